@@ -14,14 +14,13 @@ from kazoo.protocol.connection import ConnectionHandler
 from tests.conformance.conftest import MakeCoordinator
 from tests.support.tls import CERTIFICATE, KEY
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
-from tests.support.zookeeper import NoZooKeeperError, ZooKeeperServer, is_real_required
+from tests.support.zookeeper import NoZooKeeperError, ZooKeeperServer, free_port, is_real_required
 from zkcoord import AsyncZkLock, ConnectionLostError, Coordinator, ZkLock
 from zkcoord.cli import exit_codes
 from zkcoord.cli.app import run
 from zkcoord.cli.serve import server_tls
 from zkcoord.server import EmbeddedServer
 from zkcoord.testing import expire
-from zkcoord.testing.installed import free_port
 
 pytestmark = [pytest.mark.servers("real"), pytest.mark.timeout(180)]
 

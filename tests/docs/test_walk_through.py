@@ -20,8 +20,8 @@ import pytest
 
 from tests.docs.test_code_blocks import REPOSITORY
 from tests.support.doc_pages import read_blocks
+from tests.support.zookeeper import find_classpath, find_java, free_port
 from zkcoord.testing.find import is_real_required
-from zkcoord.testing.installed import find_classpath, find_java, free_port
 
 SECURE = REPOSITORY / "docs" / "howto" / "secure-zookeeper.md"
 TIMEOUT_S = 180

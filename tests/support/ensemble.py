@@ -9,7 +9,6 @@ address that another one announces.)
 from __future__ import annotations
 
 import re
-import socket
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -22,8 +21,7 @@ from kazoo.client import KazooClient
 
 from tests.support.link import Link
 from tests.support.waiting import wait_until
-from zkcoord.testing.installed import START_ATTEMPTS, ZooKeeperServer
-from zkcoord.testing.probe import PortTakenError
+from zkcoord.testing.installed import ZooKeeperServer, free_port
 
 #: Seconds that an ensemble may take to elect a leader and serve; on two busy cores it has been seen to need 8.
 SERVE_S = 60.0
@@ -108,19 +106,13 @@ class Ensemble:
             NoZooKeeperError: none is installed.
             ServerStartError: one did not start; the text ends with its log.
         """
-        for attempt in range(START_ATTEMPTS):
-            try:
-                self._set_up()
-                self.start_members(self.members)
-                return self
-            except PortTakenError:
-                self.stop()
-                if attempt == START_ATTEMPTS - 1:
-                    raise
-            except BaseException:
-                self.stop()
-                raise
-        raise AssertionError("unreachable")
+        try:
+            self._set_up()
+            self.start_members(self.members)
+        except BaseException:
+            self.stop()
+            raise
+        return self
 
     def stop(self) -> None:
         """End all servers and links, and delete the data."""
@@ -144,8 +136,7 @@ class Ensemble:
 
     def _set_up(self) -> None:
         numbers = (1, 2, 3)
-        ports = iter(_free_ports(9))
-        client, quorum, election = ({number: next(ports) for number in numbers} for _ in range(3))
+        client, quorum, election = ({number: free_port() for number in numbers} for _ in range(3))
         pairs = [(one, other) for one in numbers for other in numbers if one != other]
         self._links = {pair: (Link(quorum[pair[1]]), Link(election[pair[1]])) for pair in pairs}
 
@@ -280,15 +271,6 @@ class Ensemble:
             if member.is_paused:
                 member.resume()
         self.start_members(self.members)
-
-
-def _free_ports(count: int) -> list[int]:
-    """Loopback ports that were free a moment ago, all different."""
-    with ExitStack() as stack:
-        probes = [stack.enter_context(socket.socket()) for _ in range(count)]
-        for probe in probes:
-            probe.bind(("127.0.0.1", 0))
-        return [int(probe.getsockname()[1]) for probe in probes]
 
 
 def _at_once(do: object, members: Iterable[Member]) -> None:

@@ -1,5 +1,8 @@
 """The real ZooKeeper of the tests; the code is `zkcoord.testing`'s. As a program: which one would be used?"""
 
+import socket
+import sys
+
 from zkcoord.testing.find import (
     DEFAULT_DOCKER_HOST,
     IMAGE,
@@ -10,12 +13,10 @@ from zkcoord.testing.find import (
     ping_docker,
 )
 from zkcoord.testing.installed import (
-    START_ATTEMPTS,
     TICK_TIME_MS,
     ZooKeeperServer,
     find_classpath,
     find_java,
-    free_port,
 )
 from zkcoord.testing.probe import (
     NoZooKeeperError,
@@ -31,7 +32,6 @@ from zkcoord.testing.probe import (
 __all__ = [
     "DEFAULT_DOCKER_HOST",
     "IMAGE",
-    "START_ATTEMPTS",
     "TICK_TIME_MS",
     "DockerServer",
     "ExternalServer",
@@ -51,6 +51,22 @@ __all__ = [
     "ping_docker",
     "wait_until_ready",
 ]
+
+
+def free_port() -> int:
+    """
+    Return a loopback port that refuses connections until a server binds it with ``SO_REUSEADDR``.
+
+    It stays reserved until this process ends, so no other test gets it while that server starts or is down. Only Linux
+    allows this.
+    """
+    with socket.socket() as reserved:
+        reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        reserved.bind(("127.0.0.1", 0))
+        port: int = reserved.getsockname()[1]
+        if sys.platform == "linux":
+            reserved.detach()
+    return port
 
 
 def main() -> int:

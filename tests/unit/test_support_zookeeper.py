@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import socket
+import sys
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -197,6 +198,17 @@ def test_server_that_was_never_started_says_so() -> None:
 @pytest.fixture(scope="module")
 def own_zookeeper() -> Iterator[ZooKeeperServer]:
     yield from own_server(ZooKeeperServer())
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux lets a server bind a reserved port")
+def test_a_free_port_stays_reserved_while_its_server_is_down() -> None:
+    address = "127.0.0.1", free_port()
+    socket.create_server(address).close()
+
+    with pytest.raises(ConnectionRefusedError):
+        socket.create_connection(address)
+    with socket.socket() as other, pytest.raises(OSError, match="in use"):
+        other.bind(address)
 
 
 def test_lost_port_race_is_retried_on_another_port(
