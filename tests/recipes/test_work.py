@@ -77,12 +77,14 @@ def test_the_first_that_is_due_and_free_is_picked(own: Coordinator) -> None:
 
 
 def test_a_delayed_item_is_picked_once_it_is_due(own: Coordinator) -> None:
-    soon_ms = int(time.time() * 1000) + 200
+    looked_at = time.time()
+    soon_ms = int(looked_at * 1000) + 200
     listing = listing_of(own, name(1, soon_ms))
-    assert 0.2 >= listing.wait_s()
+    assert 0.2 >= listing.wait_s(looked_at)
     assert 1 == wait_until(lambda: pick(listing, set()))
     assert soon_ms <= time.time() * 1000
-    assert 0.2 < listing.wait_s()  # until it is listed again, whatever was told
+    assert 0.0 == listing.wait_s(looked_at)
+    assert 0.2 < listing.wait_s(time.time())  # until it is listed again, whatever was told
 
 
 def test_whoever_was_too_late_picks_among_more(own: Coordinator) -> None:

@@ -6,6 +6,7 @@ import asyncio
 import random
 import sys
 import threading
+import time
 from contextlib import suppress
 from itertools import count
 
@@ -19,11 +20,13 @@ from tests.recipes.queue_worker import when_asleep
 from tests.recipes.test_each_request import in_tasks, on_threads
 from tests.support.fronts import Tasks
 from tests.support.seeds import SEED, every, examples
-from tests.support.waiting import PATIENCE_S, in_thread, wait_until
+from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from tests.support.zookeeper import ZooKeeperServer
 from zkcoord import AcquireCancelledError, ConnectionLostError, Coordinator, GrantLostError, znodes
 from zkcoord._session.callbacks import Callbacks
 from zkcoord.recipes import AsyncWorkQueue, WorkQueue
+from zkcoord.recipes.items import MOMENT_S
+from zkcoord.recipes.work_queue import CLAIM_S
 from zkcoord.server import EmbeddedServer
 
 OPERATIONS = ["create", "getChildren", "getData", "multi", "exists", "sync", "delete"]
@@ -401,3 +404,51 @@ def test_first_claim_has_time_on_a_slow_server(server: EmbeddedServer) -> None:
             queue.claim(timeout=PATIENCE_S) as item,
         ):
             assert (b"work", 1) == (item.data, item.attempt)
+
+
+def test_a_claim_has_time_if_the_connection_has_only_just_come_back(
+    server: EmbeddedServer, monkeypatch
+) -> None:
+    """It had what was left of the half second for which a consumer waits for a server."""
+    with Coordinator(server.hosts) as client, WorkQueue("/slow", client=client, max_attempts=1) as queue:
+        queue.put(b"work")
+        step = queue._step
+        monkeypatch.setattr(
+            queue, "_step", lambda until: step(until) if queue._place() else until.within(MOMENT_S)
+        )
+        server.faults.delay(CLAIM_S + 0.1, operation="multi", path="/slow/claims/*", count=1)
+
+        with queue.claim(timeout=PATIENCE_S) as item:
+            assert 1 == item.attempt
+
+
+def test_a_claim_that_is_being_written_when_the_time_is_up_gets_its_item(
+    server: EmbeddedServer, monkeypatch
+) -> None:
+    """It gave the item back, which counted as an attempt."""
+    monkeypatch.setattr("zkcoord.recipes._sync.work_queue.CLAIM_S", PATIENCE_S)
+    with Coordinator(server.hosts) as client, WorkQueue("/slow", client=client, max_attempts=1) as queue:
+        queue.put(b"work")
+        server.faults.delay(2 * ANSWER_S, operation="multi", path="/slow/claims/*", count=1)
+
+        with queue.claim(timeout=2 * ANSWER_S) as item:
+            assert 1 == item.attempt
+
+
+def test_an_item_that_becomes_due_during_a_look_is_claimed_at_once(
+    server: EmbeddedServer, monkeypatch
+) -> None:
+    """It was too early to claim it and too late to wait for it, so the consumer slept until its next listing."""
+    monkeypatch.setattr("zkcoord.recipes._sync.items.LOOK_AGAIN_S", 3600.0)
+    with Coordinator(server.hosts) as client, WorkQueue("/due", client=client) as queue:
+        queue.put(b"work", delay=3600.0)
+        look, clock = queue._look, time.time
+
+        def look_for_an_hour(*arguments):
+            found = look(*arguments)
+            monkeypatch.setattr(time, "time", lambda: clock() + 3601.0)
+            return found
+
+        monkeypatch.setattr(queue, "_look", look_for_an_hour)
+        with in_thread(queue.claim).result(PATIENCE_S) as item:
+            assert b"work" == item.data

@@ -18,6 +18,10 @@ PATIENCE_S = 45.0
 #: By how much a deadline may be missed, in seconds: two cores with more to do than they can are late by that much.
 ROOM_S = 1.5
 
+#: The shortest timeout for a call that needs a server's answer before its time is up, for example to learn that a lock
+#: is busy. With less, a busy machine turns the expected error into a `ConnectionLostError`.
+ANSWER_S = 1.0
+
 #: The first looks are this far apart, later ones a tenth of the time waited: each may ask a server.
 _POLL_S = 0.005
 _LONGEST_POLL_S = 0.05

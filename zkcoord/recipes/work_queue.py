@@ -82,6 +82,9 @@ FIRST_RETRY_S, LONGEST_RETRY_S = 0.1, 600.0
 #: A consumer that lost the race for an item picks at random from the first ones: twice as many each time, up to WIDEST.
 WIDEST = 1000
 
+#: Least time to write a claim and read its item, in seconds. A claim that is given up half-way counts as an attempt.
+CLAIM_S = 1.0
+
 
 @dataclass(frozen=True)
 class DeadItem:
@@ -327,7 +330,8 @@ class AsyncWorkQueue(znodes.Picklable):
         Wait for a free item, and claim it: ``async with await queue.claim() as item: …``.
 
         Args:
-            timeout: seconds to wait; None = no limit, 0 = one try.
+            timeout: seconds to wait; None = no limit, 0 = one try. To claim an item that is found at the last moment
+                may take up to 1 s more.
 
         Raises:
             WaitTimeoutError: no item was free in time.
@@ -338,7 +342,7 @@ class AsyncWorkQueue(znodes.Picklable):
         began, deadline, looks = time.monotonic(), Deadline(timeout), Deadline.for_try(timeout, self._client)
         while True:
             self._check()  # before adding `changed`: in a forked child, this clears `_waiting`
-            changed = AsyncEvent()
+            changed, looked_at = AsyncEvent(), time.time()
             self._waiting.add(changed)
             try:
                 with suppress(AcquireTimeoutError, ConnectionLostError):  # the error is chosen below
@@ -348,7 +352,7 @@ class AsyncWorkQueue(znodes.Picklable):
                     busy = WaitTimeoutError(self.path, time.monotonic() - began, "there was no item to claim")
                     raise Coordinator.of(self._client).error_for(busy)
                 items = [self._listings[name] for name in self._priorities.names & self._listings.keys()]
-                wait_s = min(listing.wait_s() for listing in (self._claims, self._priorities, *items))
+                wait_s = min(each.wait_s(looked_at) for each in (self._claims, self._priorities, *items))
                 await changed.wait(deadline.within(wait_s))
             finally:
                 self._waiting.discard(changed)
@@ -443,8 +447,7 @@ class AsyncWorkQueue(znodes.Picklable):
             self._check()
             try:
                 await self._make(self._step(deadline))  # connects
-                step = self._step(deadline)
-                return await self._find(step, 0.0) or await self._find(step, since)
+                return await self._find(deadline, 0.0) or await self._find(deadline, since)
             except GrantLostError:
                 continue  # the next try acquires the read lock again
             except NoNodeError:
@@ -463,7 +466,7 @@ class AsyncWorkQueue(znodes.Picklable):
 
     async def _find(self, deadline: Deadline, since: float) -> Claimed | None:
         """Claim the first free item, by listings made after `since`."""
-        by = self._by(deadline)
+        by = self._by(self._step(deadline))
         await self._claims.read(since if self._place() is not None else time.monotonic(), **by)
         await self._priorities.read(since, **by)
         for name in sorted(self._priorities.names):
@@ -477,7 +480,8 @@ class AsyncWorkQueue(znodes.Picklable):
 
     async def _claim(self, entry: Entry, listing: Listing, deadline: Deadline) -> Claimed | None:
         """Claim an item; None if another consumer or task has it, or it cannot be claimed."""
-        lost = await self._enter(deadline)
+        lost = await self._enter(self._step(deadline))
+        deadline = self._step(deadline).at_least(CLAIM_S)
         client, mark = Coordinator.of(self._client), os.urandom(16)
         claimed = Claimed(entry, listing, lost.grant, lost, AsyncEvent(), client, mark)
         try:

@@ -82,8 +82,8 @@ class Listing:
         free = (entry for entry in self._entries if entry.due_ms <= now_ms and entry.name not in skipped)
         return random.SystemRandom().choice(list(islice(free, spread)) or [None])
 
-    def wait_s(self) -> float:
-        """Return the seconds until the next listing or the next delayed item is due."""
-        now_ms = time.time() * 1000
-        due_ms = min((entry.due_ms for entry in self._entries if entry.due_ms > now_ms), default=math.inf)
-        return max(0.0, min(self._due_at() - time.monotonic(), (due_ms - now_ms) / 1000))
+    def wait_s(self, looked_at: float) -> float:
+        """Return the seconds until the next listing is due, or an item that was not yet at `looked_at` (wall time)."""
+        delayed = (entry.due_ms for entry in self._entries if entry.due_ms > looked_at * 1000)
+        due_s = min(delayed, default=math.inf) / 1000 - time.time()
+        return max(0.0, min(self._due_at() - time.monotonic(), due_s))

@@ -39,7 +39,16 @@ from zkcoord.recipes.items import (
     parse,
     prefix,
 )
-from zkcoord.recipes.work_queue import FIRST_RETRY_S, LONGEST_RETRY_S, WIDEST, Claimed, DeadItem, _due_ms, log
+from zkcoord.recipes.work_queue import (
+    CLAIM_S,
+    FIRST_RETRY_S,
+    LONGEST_RETRY_S,
+    WIDEST,
+    Claimed,
+    DeadItem,
+    _due_ms,
+    log,
+)
 from zkcoord.znodes import DEFAULT_TIMEOUT_S, Client, Deadline, Event, at_end, safe_exit
 
 
@@ -238,7 +247,8 @@ class WorkQueue(znodes.Picklable):
         Wait for a free item, and claim it: ``with queue.claim() as item: …``.
 
         Args:
-            timeout: seconds to wait; None = no limit, 0 = one try.
+            timeout: seconds to wait; None = no limit, 0 = one try. To claim an item that is found at the last moment
+                may take up to 1 s more.
 
         Raises:
             WaitTimeoutError: no item was free in time.
@@ -249,7 +259,7 @@ class WorkQueue(znodes.Picklable):
         began, deadline, looks = time.monotonic(), Deadline(timeout), Deadline.for_try(timeout, self._client)
         while True:
             self._check()  # before adding `changed`: in a forked child, this clears `_waiting`
-            changed = Event()
+            changed, looked_at = Event(), time.time()
             self._waiting.add(changed)
             try:
                 with suppress(AcquireTimeoutError, ConnectionLostError):  # the error is chosen below
@@ -259,7 +269,7 @@ class WorkQueue(znodes.Picklable):
                     busy = WaitTimeoutError(self.path, time.monotonic() - began, "there was no item to claim")
                     raise Coordinator.of(self._client).error_for(busy)
                 items = [self._listings[name] for name in self._priorities.names & self._listings.keys()]
-                wait_s = min(listing.wait_s() for listing in (self._claims, self._priorities, *items))
+                wait_s = min(each.wait_s(looked_at) for each in (self._claims, self._priorities, *items))
                 changed.wait(deadline.within(wait_s))
             finally:
                 self._waiting.discard(changed)
@@ -353,8 +363,7 @@ class WorkQueue(znodes.Picklable):
             self._check()
             try:
                 self._make(self._step(deadline))  # connects
-                step = self._step(deadline)
-                return self._find(step, 0.0) or self._find(step, since)
+                return self._find(deadline, 0.0) or self._find(deadline, since)
             except GrantLostError:
                 continue  # the next try acquires the read lock again
             except NoNodeError:
@@ -373,7 +382,7 @@ class WorkQueue(znodes.Picklable):
 
     def _find(self, deadline: Deadline, since: float) -> Claimed | None:
         """Claim the first free item, by listings made after `since`."""
-        by = self._by(deadline)
+        by = self._by(self._step(deadline))
         self._claims.read(since if self._place() is not None else time.monotonic(), **by)
         self._priorities.read(since, **by)
         for name in sorted(self._priorities.names):
@@ -387,7 +396,8 @@ class WorkQueue(znodes.Picklable):
 
     def _claim(self, entry: Entry, listing: Listing, deadline: Deadline) -> Claimed | None:
         """Claim an item; None if another consumer or thread has it, or it cannot be claimed."""
-        lost = self._enter(deadline)
+        lost = self._enter(self._step(deadline))
+        deadline = self._step(deadline).at_least(CLAIM_S)
         client, mark = Coordinator.of(self._client), os.urandom(16)
         claimed = Claimed(entry, listing, lost.grant, lost, Event(), client, mark)
         try:
