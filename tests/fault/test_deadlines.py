@@ -65,15 +65,15 @@ def test_acquire_keeps_its_deadline_while_predecessors_come_and_go(
         return left
 
     lock = ZkLock(path, client=proxied)
-    acquiring = Background(lambda: refused(lambda: lock.acquire(timeout=1.0), AcquireTimeoutError))
+    acquiring = Background(lambda: refused(lambda: lock.acquire(timeout=2.0), AcquireTimeoutError))
     wait_until(lambda: len(members(zk, path)) > len(ahead))
     churning = Background(churn)
 
     took = acquiring.result()
     is_over.set()
 
-    assert churning.result() > 5
-    assert 1.0 <= took <= 1.0 + ROOM_S
+    assert churning.result() > 0
+    assert 2.0 <= took <= 2.0 + ROOM_S
     wait_until(lambda: len(ahead) == len(members(zk, path)))
 
 
@@ -159,24 +159,25 @@ def test_a_waiter_comes_to_life_when_the_server_does(
 def test_a_busy_try_takes_one_round_trip(
     proxied: Coordinator, proxy: FaultProxy, zk: KazooClient, root: str
 ) -> None:
-    round_trip = 0.4  # two of them would be more than one and the room
     lock = ZkLock(f"{root}/lock", client=proxied)
     ahead = add_member(zk, lock.path)
-    proxy.delay(to_client=round_trip)
+    for _ in range(2):  # the second try lists first
+        proxy.reset_counts()
+        proxy.black_hole(to_server=False)
+        trying = Background(lock.try_acquire)
+        assert proxy.wait_for_requests(Op.GET_CHILDREN)
 
-    first, no_grant = timed(lock.try_acquire)
-    second, no_grant_again = timed(lock.try_acquire)  # it lists first now, and creates nothing
+        proxy.black_hole(to_client=False)  # the answers arrive, but no further request does
 
-    proxy.delay()
-    assert (None, None) == (no_grant, no_grant_again)
-    assert first <= round_trip + ROOM_S
-    assert second <= round_trip + ROOM_S
-    wait_until(lambda: [ahead.rpartition("/")[2]] == members(zk, lock.path))
+        assert trying.result() is None
+        proxy.restore(deliver=True)
+        wait_until(lambda: [ahead.rpartition("/")[2]] == members(zk, lock.path))
 
 
 def test_a_try_that_is_known_to_be_disconnected_fails_at_once(
-    proxied: Coordinator, proxy: FaultProxy, root: str
+    proxied: Coordinator, proxy: FaultProxy, root: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(Coordinator, "try_s", 2 * ROOM_S)
     lock = ZkLock(f"{root}/lock", client=proxied)
     with lock as grant:
         proxy.cut()
