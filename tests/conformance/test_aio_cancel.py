@@ -16,7 +16,6 @@ from tests.support.loops import Run, session_is_clean, until, within
 from tests.support.waiting import PATIENCE_S, ROOM_S
 from zkcoord import (
     AcquireCancelledError,
-    AcquireTimeoutError,
     AsyncGrant,
     AsyncZkLock,
     AsyncZkMultiLock,
@@ -119,7 +118,7 @@ async def taken_in_turn(locks: list[AsyncZkLock]) -> None:
     first = asyncio.create_task(locks[0].acquire())
     try:
         await asyncio.sleep(0)
-        with suppress(AcquireTimeoutError):
+        with suppress(TimeoutError):
             await locks[1].acquire()
     finally:
         first.cancel()
@@ -201,7 +200,9 @@ def test_cancelled_at_each_await_it_leaves_nothing(
                 stepping = StepAndCancel(begin(), number, is_woken)
                 task = asyncio.create_task(step(stepping))
                 (result,) = await asyncio.gather(task, return_exceptions=True)
-                expected = (asyncio.CancelledError, AcquireTimeoutError)
+                expected = (
+                    (asyncio.CancelledError, TimeoutError) if "behind" in name else asyncio.CancelledError
+                )
                 assert not isinstance(result, BaseException) or isinstance(result, expected), result
                 if isinstance(result, AsyncGrant):
                     await result.release()

@@ -23,7 +23,7 @@ from redis.sentinel import Sentinel
 
 import zkcoord
 from tests.support.stores import KINDS, Place
-from tests.support.waiting import PATIENCE_S, in_thread, wait_until
+from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from zkcoord import (
     AcquireCancelledError,
     AcquireTimeoutError,
@@ -281,7 +281,7 @@ def test_timeout_is_kept_and_tells_who_holds(place: Place) -> None:
 def test_acquires_timeout_overrides_the_constructors(place: Place) -> None:
     lock = place.lock(timeout=PATIENCE_S)
     with lock, pytest.raises(AcquireTimeoutError) as caught:
-        in_thread(lambda: lock.acquire(timeout=0.5)).result(PATIENCE_S)
+        in_thread(lambda: lock.acquire(timeout=ANSWER_S)).result(PATIENCE_S)
     assert caught.value.waited_s < PATIENCE_S / 2
 
 

@@ -17,7 +17,7 @@ from kazoo.security import make_acl
 
 from tests.conformance.conftest import MakeCoordinator
 from tests.conftest import MakeClient
-from tests.support.waiting import PATIENCE_S, coordinator_threads, in_thread, wait_until
+from tests.support.waiting import ANSWER_S, PATIENCE_S, coordinator_threads, in_thread, wait_until
 from tests.support.zookeeper import Server
 from zkcoord import (
     AcquireCancelledError,
@@ -325,7 +325,9 @@ def test_wait_that_gave_up_leaves_no_watch_on_the_member_it_waited_for(
     assert not holder.lost.wait(0.3)
     watches_before = count_watches(zookeeper, path)
 
-    assert in_thread(lambda: ZkLock(path, client=user).try_acquire(timeout=0.5)).result(PATIENCE_S) is None
+    assert (
+        in_thread(lambda: ZkLock(path, client=user).try_acquire(timeout=ANSWER_S)).result(PATIENCE_S) is None
+    )
 
     wait_until(lambda: watches_before == count_watches(zookeeper, path))
     Coordinator.of(user).close()
@@ -341,7 +343,9 @@ def test_users_own_watch_on_a_member_survives_our_leaving(
     events: list[WatchedEvent] = []
     user.get(f"{path}/{holder.name}", events.append)
 
-    assert in_thread(lambda: ZkLock(path, client=user).try_acquire(timeout=0.5)).result(PATIENCE_S) is None
+    assert (
+        in_thread(lambda: ZkLock(path, client=user).try_acquire(timeout=ANSWER_S)).result(PATIENCE_S) is None
+    )
     holder.release()
 
     wait_until(lambda: events)

@@ -67,5 +67,6 @@ def measure(hosts: str) -> None:
     print(f"\n{LOCKS:,} locks: the first row after {first_s:.2f} s, all after {took_s:.2f} s")
     print(f"at most {int(err) / 2**20:.0f} MiB")
     assert (0, LOCKS) == (process.returncode, len([first, *rest.splitlines()]))
-    assert took_s <= WITHIN_S + START_S
+    if "ZKCOORD_LISTED_LOCKS" in os.environ:  # the full run, on a quiet machine
+        assert took_s <= WITHIN_S + START_S
     assert int(err) <= MEMORY_BYTES

@@ -18,7 +18,7 @@ from kazoo.client import KazooClient
 from sqlalchemy import orm, text
 
 from tests.support.faults import members
-from tests.support.waiting import PATIENCE_S, in_thread
+from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread
 from zkcoord import (
     AcquireTimeoutError,
     ConfigError,
@@ -261,7 +261,7 @@ def test_open_transaction_of_mysqlclient_is_refused(lock: ZkLock) -> None:
 
 
 def test_busy_lock_leaves_the_connection_alone(lock: ZkLock, connection: Any, zk: KazooClient) -> None:
-    busy = ZkLock(lock.path, client=lock._client, timeout=0.5)
+    busy = ZkLock(lock.path, client=lock._client, timeout=ANSWER_S)
     spy = Spy(zk, lock.path)
 
     def try_it() -> None:

@@ -13,7 +13,7 @@ from tests.conformance.conftest import MakeCoordinator, RunScript
 from tests.support.faults import end_session, members
 from tests.support.fronts import Front
 from tests.support.proxy import FaultProxy
-from tests.support.waiting import PATIENCE_S, in_thread, wait_until
+from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from zkcoord import (
     AcquireCancelledError,
     AcquireTimeoutError,
@@ -139,7 +139,7 @@ def test_a_timeout_says_who_is_in_the_way_and_leaves_nothing(
 ) -> None:
     held = block()
     with pytest.raises(AcquireTimeoutError) as caught:
-        make(coordinator).acquire(timeout=0.5)
+        make(coordinator).acquire(timeout=ANSWER_S)
     assert 1 == caught.value.position
     assert held.name in str(caught.value.holder)
     wait_until(lambda: [held.name] == members(zk, path))

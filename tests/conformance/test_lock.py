@@ -23,7 +23,7 @@ from tests.conformance.conftest import MakeCoordinator
 from tests.conftest import MakeClient
 from tests.support.faults import members
 from tests.support.fronts import Front
-from tests.support.waiting import PATIENCE_S, ROOM_S, in_thread, wait_until
+from tests.support.waiting import ANSWER_S, PATIENCE_S, ROOM_S, in_thread, wait_until
 from zkcoord import (
     AcquireCancelledError,
     AcquireTimeoutError,
@@ -197,9 +197,9 @@ def test_second_thread_of_one_owner_has_its_own_deadline(
 
     began = time.monotonic()
     with pytest.raises(AcquireTimeoutError, match="job-17"):
-        lock.acquire(timeout=0.5)
+        lock.acquire(timeout=ANSWER_S)
 
-    assert time.monotonic() - began < 0.5 + ROOM_S
+    assert time.monotonic() - began < ANSWER_S + ROOM_S
     assert not waiter.done()
     holder.release()
     waiter.result(PATIENCE_S).release()
@@ -228,9 +228,9 @@ def test_try_with_a_timeout_waits_and_then_returns_none(
     grant = lock.acquire()
     began = time.monotonic()
 
-    assert in_thread(lambda: lock.try_acquire(timeout=0.5)).result(PATIENCE_S) is None
+    assert in_thread(lambda: lock.try_acquire(timeout=ANSWER_S)).result(PATIENCE_S) is None
 
-    assert 0.5 <= time.monotonic() - began < 0.5 + ROOM_S
+    assert ANSWER_S <= time.monotonic() - began < ANSWER_S + ROOM_S
     wait_until(lambda: [grant.name] == children(zk, path))
     waiter = in_thread(lambda: lock.try_acquire(timeout=PATIENCE_S))
     queued(zk, path, 2)
@@ -249,11 +249,11 @@ def test_timeout_error_tells_path_time_place_and_holder(
     queued(zk, path, 2)
 
     with pytest.raises(AcquireTimeoutError) as caught:
-        in_thread(ZkLock(path, client=other, timeout=0.5).acquire).result(PATIENCE_S)
+        in_thread(ZkLock(path, client=other, timeout=ANSWER_S).acquire).result(PATIENCE_S)
 
     error = caught.value
     assert (path, 2) == (error.path, error.position)
-    assert 0.5 <= error.waited_s < 0.5 + ROOM_S
+    assert ANSWER_S <= error.waited_s < ANSWER_S + ROOM_S
     assert error.holder is not None
     assert grant.name in error.holder
     assert f"pid {os.getpid()}" in error.holder

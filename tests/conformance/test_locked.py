@@ -9,7 +9,7 @@ import pytest
 from kazoo.client import KazooClient
 
 from tests.conformance.conftest import RunScript
-from tests.support.waiting import PATIENCE_S, in_thread
+from tests.support.waiting import ANSWER_S, PATIENCE_S, ROOM_S, in_thread
 from zkcoord import (
     AcquireTimeoutError,
     Coordinator,
@@ -72,7 +72,7 @@ def test_increments_under_the_decorator_are_all_there(coordinator: Coordinator, 
 
 
 def test_sub_second_timeout_is_kept(coordinator: Coordinator, path: str) -> None:
-    @locked(path, client=coordinator, timeout=0.3)
+    @locked(path, client=coordinator, timeout=0.9)
     def run() -> None:
         raise AssertionError("the body ran without the lock")
 
@@ -80,7 +80,7 @@ def test_sub_second_timeout_is_kept(coordinator: Coordinator, path: str) -> None
         began = time.monotonic()
         with pytest.raises(AcquireTimeoutError) as caught:
             run()
-        assert 0.3 <= time.monotonic() - began < 2.0
+        assert 0.9 <= time.monotonic() - began < 0.9 + ROOM_S
     assert 1 == caught.value.position
 
 
@@ -89,7 +89,7 @@ def test_body_that_times_out_on_another_lock_is_not_taken_for_busy(
 ) -> None:
     @locked(f"{root}/outer", client=coordinator, timeout=1, on_busy="skip")
     def run() -> None:
-        ZkLock(f"{root}/inner", client=coordinator).acquire(timeout=0.5)
+        ZkLock(f"{root}/inner", client=coordinator).acquire(timeout=ANSWER_S)
 
     with (
         ZkLock(f"{root}/inner", client=coordinator, owner="somebody"),

@@ -12,7 +12,7 @@ from kazoo.client import KazooClient
 from tests.conformance.conftest import MakeCoordinator
 from tests.support.faults import add_member, end_session, members
 from tests.support.proxy import FaultProxy, Op
-from tests.support.waiting import PATIENCE_S, ROOM_S, in_thread, wait_until
+from tests.support.waiting import ANSWER_S, PATIENCE_S, ROOM_S, in_thread, wait_until
 from zkcoord import (
     AcquireTimeoutError,
     AlreadyHeldError,
@@ -347,7 +347,7 @@ def test_a_lost_create_that_times_out_leaves_nothing(
     lock.acquire().release()
     ahead = add_member(zk, paths[1])
     with proxy.hold_reply(Op.MULTI) as hold:
-        waiting = in_thread(lambda: lock.acquire(timeout=0.5))
+        waiting = in_thread(lambda: lock.acquire(timeout=ANSWER_S))
         assert hold.wait()
         wait_until(lambda: [1, 2, 1] == [len(members(zk, path)) for path in paths])
         with pytest.raises(ConnectionLostError):  # nobody said who is ahead

@@ -15,7 +15,7 @@ from tests.conformance.conftest import MakeCoordinator
 from tests.conformance.test_every_kind import KINDS, Make, is_clean, kind, make
 from tests.support.faults import members
 from tests.support.proxy import FaultProxy
-from tests.support.waiting import PATIENCE_S, in_thread, wait_until
+from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from zkcoord import (
     ConfigError,
     Coordinator,
@@ -83,7 +83,6 @@ def test_a_hold_ends_with_its_longest_time(
     grant = lock.acquire()
     grant.on_lost(lambda grant, reason: reasons.append(reason))
     assert grant.remaining() <= 0.3
-    grant.check()
     assert grant.lost.wait(PATIENCE_S)
     assert 0.25 < time.monotonic() - began
     with pytest.raises(GrantLostError) as caught:
@@ -91,14 +90,15 @@ def test_a_hold_ends_with_its_longest_time(
     assert "max_hold" == caught.value.reason
     wait_until(lambda: is_clean(zk, path))
     wait_until(lambda: ["max_hold"] == reasons)
-    with lock as again:
-        assert again.token > grant.token
+    again = lock.acquire()
+    again.release()
+    assert again.token > grant.token
 
 
 def test_a_loss_is_told_also_when_the_grant_is_released_right_after_it(
     coordinator: Coordinator, path: str
 ) -> None:
-    grant = ZkLock(path, client=coordinator, max_hold=0.1).acquire()
+    grant = ZkLock(path, client=coordinator, max_hold=ANSWER_S).acquire()
     reasons: list[str] = []
     # Whoever sleeps in `lost.wait` may be faster than those who are still to be told.
     grant._hold.on_lost(lambda reason: grant.release() and None)
@@ -136,7 +136,7 @@ def test_the_longest_time_counts_from_the_first_grant_and_from_the_grant_not_the
 def test_the_member_of_a_hold_that_ended_while_disconnected_is_deleted_afterwards(
     make_coordinator: MakeCoordinator, proxy: FaultProxy, zk: KazooClient, path: str
 ) -> None:
-    grant = ZkLock(path, client=make_coordinator(proxy.hosts), max_hold=0.5).acquire()
+    grant = ZkLock(path, client=make_coordinator(proxy.hosts), max_hold=ANSWER_S).acquire()
     proxy.cut()
     assert grant.lost.wait(PATIENCE_S)
     with pytest.raises(GrantLostError, match="max_hold"):

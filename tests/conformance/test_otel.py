@@ -20,7 +20,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 
 from tests.conformance.conftest import MakeCoordinator
 from tests.support.faults import add_member, end_session, members
-from tests.support.waiting import PATIENCE_S, in_thread, wait_until
+from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from zkcoord import (
     AcquireTimeoutError,
     ConfigError,
@@ -124,7 +124,7 @@ def test_ends_other_than_grants_are_told_apart(
         lock = ZkLock(path, client=coordinator)
         assert lock.try_acquire() is None
         with pytest.raises(AcquireTimeoutError):
-            lock.acquire(timeout=0.5)
+            lock.acquire(timeout=ANSWER_S)
         waiting = in_thread(lock.acquire)
         wait_until(lambda: 2 == len(lock.queue()))
         lock.cancel()

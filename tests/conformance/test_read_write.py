@@ -16,7 +16,7 @@ from tests.conformance.conftest import MakeCoordinator
 from tests.conftest import MakeClient
 from tests.support.faults import members
 from tests.support.proxy import FaultProxy, Op
-from tests.support.waiting import PATIENCE_S, in_thread, wait_until
+from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from zkcoord import (
     AcquireTimeoutError,
     AlreadyHeldError,
@@ -422,7 +422,7 @@ def test_kazoos_locks_and_ours_keep_each_other_out(
         with rw.read:
             pass
         with pytest.raises(AcquireTimeoutError):
-            rw.write.acquire(timeout=0.5)
+            rw.write.acquire(timeout=ANSWER_S)
         queued(zk, path, 1)
     with KazooWriteLock(theirs, path):
         for side in (rw.read, rw.write):

@@ -19,7 +19,7 @@ from tests.conformance.conftest import MakeCoordinator, RunScript
 from tests.conftest import MakeClient
 from tests.support.faults import members
 from tests.support.tls import CERTIFICATE, ENCRYPTED_KEY
-from tests.support.waiting import PATIENCE_S, ROOM_S, in_thread, wait_until
+from tests.support.waiting import ANSWER_S, PATIENCE_S, ROOM_S, in_thread, wait_until
 from tests.support.zookeeper import ZooKeeperServer
 from zkcoord import (
     AcquireTimeoutError,
@@ -54,7 +54,7 @@ def test_missing_chroot_is_made_and_all_names_are_below_it(
         with grant.transaction() as tx:
             tx.create("/state", b"made under the chroot")
         with pytest.raises(AcquireTimeoutError) as caught:
-            in_thread(lambda: lock.acquire(timeout=0.5)).result(PATIENCE_S)
+            in_thread(lambda: lock.acquire(timeout=ANSWER_S)).result(PATIENCE_S)
         assert "/locks/orders" == caught.value.path
     assert [] == members(zk, f"{root}/apps/one/locks/orders")
     assert b"made under the chroot" == zk.get(f"{root}/apps/one/state")[0]
@@ -75,7 +75,7 @@ def test_waiter_below_a_chroot_is_woken_and_leaves_no_watch(
 ) -> None:
     lock = ZkLock("orders", client=make_coordinator(f"{hosts}{root}/app"))
     grant = lock.acquire()
-    assert in_thread(lambda: lock.try_acquire(timeout=0.5)).result(PATIENCE_S) is None
+    assert in_thread(lambda: lock.try_acquire(timeout=ANSWER_S)).result(PATIENCE_S) is None
     waiter = in_thread(lock.acquire)
     wait_until(lambda: 2 == len(zk.get_children(f"{root}/app/orders")))
     grant.release()
@@ -145,7 +145,7 @@ def test_credentials_that_the_server_refuses_are_not_told_as_an_outage() -> None
         Coordinator(server.hosts, auth=[("unknown", "app")]) as coordinator,
         pytest.raises(ConnectionLostError, match="refuses these credentials"),
     ):
-        ZkLock("/lock", client=coordinator).acquire(timeout=0.5)
+        ZkLock("/lock", client=coordinator).acquire(timeout=ANSWER_S)
 
 
 def test_refused_parent_is_an_error_too(

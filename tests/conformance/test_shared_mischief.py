@@ -9,7 +9,7 @@ from kazoo.security import OPEN_ACL_UNSAFE, make_acl, make_digest_acl
 from tests.conformance.conftest import MakeCoordinator
 from tests.support.faults import end_session, members
 from tests.support.proxy import FaultProxy, Op
-from tests.support.waiting import PATIENCE_S, in_thread, wait_until
+from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from zkcoord import (
     AcquireTimeoutError,
     ConfigError,
@@ -70,7 +70,7 @@ def test_a_shrink_while_an_acquire_looks_lets_nobody_in_by_the_old_limit(
         held.pop().release()
     wait_until(lambda: proxy.requests[Op.GET_DATA] >= 2)
     with pytest.raises(AcquireTimeoutError):
-        looking.acquire(timeout=0.5)
+        looking.acquire(timeout=ANSWER_S)
     assert not waiting.done()
     for grant in held:
         grant.release()

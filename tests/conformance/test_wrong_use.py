@@ -17,7 +17,7 @@ from kazoo.client import KazooClient
 from kazoo.security import make_acl
 
 from tests.conformance.conftest import MakeCoordinator
-from tests.support.waiting import PATIENCE_S, in_thread, wait_until
+from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from zkcoord import (
     AcquireCancelledError,
     ConfigError,
@@ -294,7 +294,7 @@ def test_process_with_too_many_open_files_is_told(
 @pytest.mark.servers("embedded")
 def test_loss_is_a_truth_value(coordinator: Coordinator, path: str) -> None:
     """``while not grant.lost:`` is what people write."""
-    grant = ZkLock(path, client=coordinator, max_hold=0.3).acquire()
+    grant = ZkLock(path, client=coordinator, max_hold=ANSWER_S).acquire()
     assert not grant.lost
     assert grant.lost.wait(PATIENCE_S)
     assert grant.lost

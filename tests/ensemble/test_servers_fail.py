@@ -18,8 +18,8 @@ from kazoo.client import KazooClient
 from tests.fault.matrix.metronome import Metronome
 from tests.support.contention import ACQUIRE_S, Contention
 from tests.support.ensemble import Ensemble
-from tests.support.faults import ROOM_S, members
-from tests.support.waiting import wait_until
+from tests.support.faults import members
+from tests.support.waiting import ROOM_S, wait_until
 from zkcoord import Coordinator, ZkLock
 from zkcoord.testing.checks import assert_sound, completion, progress
 from zkcoord.testing.history import Event, History, Kind

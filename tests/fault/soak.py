@@ -21,7 +21,7 @@ from kazoo.client import KazooClient
 from kazoo.exceptions import NoNodeError
 
 from tests.fault.matrix.metronome import Metronome
-from tests.support.faults import ROOM_S, Background, members
+from tests.support.faults import OVERRUN_S, Background, members
 from tests.support.leftovers import in_use
 from tests.support.waiting import wait_until
 from tests.support.zookeeper import first_address, four_letter
@@ -190,7 +190,7 @@ class Soak:
 
     def _check_bound(self, what: str, began: float, limit_s: float) -> None:
         took_s = time.monotonic() - began
-        if took_s > limit_s + ROOM_S + self._metronome.late_since(began):
+        if took_s > limit_s + OVERRUN_S + self._metronome.late_since(began):
             self.late.append(f"{what} took {took_s:.3f} s, not {limit_s} s")
 
     def _come_and_go(self) -> None:

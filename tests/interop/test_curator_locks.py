@@ -20,7 +20,7 @@ from kazoo.client import KazooClient
 from tests.interop.conftest import OTHER_JARS, Peer
 from tests.support.faults import members
 from tests.support.turns import HAND_OVERS, check_turns, take_turns
-from tests.support.waiting import PATIENCE_S, in_thread, wait_until
+from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from zkcoord import AcquireTimeoutError, Coordinator, Grant, QueueConflictError, ZkLock, ZkReadWriteLock
 from zkcoord.cli import exit_codes
 from zkcoord.cli.app import run
@@ -90,7 +90,7 @@ def test_each_side_keeps_the_other_out_and_hands_over(
     assert "true" == waiting.result(PATIENCE_S)
     assert None is lock.try_acquire()
     with pytest.raises(AcquireTimeoutError) as caught:
-        lock.acquire(timeout=0.2)
+        lock.acquire(timeout=ANSWER_S)
     assert caught.value.holder
     acquiring = in_thread(lock.acquire)
     queued(zk, path, 2)

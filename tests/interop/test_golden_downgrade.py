@@ -13,7 +13,7 @@ import pytest
 from kazoo.client import KazooClient
 
 from tests.support.faults import members
-from tests.support.waiting import PATIENCE_S, in_thread, wait_until
+from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from zkcoord import AcquireTimeoutError, Coordinator, ZkReadWriteLock
 
 #: Java holds the write lock and takes the read lock as well: its suffix is the writer's, and it is not sequential.
@@ -54,7 +54,7 @@ def test_our_writer_waits_behind_javas_downgraded_reader(
     zk.delete(write)
     assert ["__READ__0000000000", "__WRIT__0000000002"] == suffixes(zk, path)
     with pytest.raises(AcquireTimeoutError):
-        rw.write.acquire(timeout=0.3)
+        rw.write.acquire(timeout=ANSWER_S)
     assert not writing.done()
     zk.delete(f"{path}/{members(zk, path)[0]}")
     writing.result(PATIENCE_S).release()
@@ -64,7 +64,7 @@ def test_our_reader_shares_with_javas_downgraded_one_but_not_before(
     rw: ZkReadWriteLock, zk: KazooClient, path: str
 ) -> None:
     write = javas_read(zk, path)
-    assert None is rw.read.try_acquire(timeout=0.1)
+    assert None is rw.read.try_acquire(timeout=ANSWER_S)
     reading = in_thread(rw.read.acquire)
     wait_until(lambda: len(members(zk, path)) == 3)
     assert not reading.done()

@@ -13,7 +13,7 @@ from kazoo.security import make_digest_acl
 
 from tests.support.faults import end_session
 from tests.support.fronts import Tasks
-from tests.support.waiting import PATIENCE_S, in_thread, wait_until
+from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from zkcoord import AlreadyHeldError, ConnectionLostError, Coordinator, QueueConflictError, _keeping
 from zkcoord.coordinator import redirected
 from zkcoord.recipes import ServiceInstance, ServiceRegistry
@@ -106,7 +106,7 @@ def test_the_first_one_has_the_path_or_the_last_one(
     first, second = (make(path, client=make_coordinator()) for _ in range(2))
     first.set(b"first")
     with pytest.raises(AlreadyHeldError):
-        second.set(b"second", timeout=0.5)
+        second.set(b"second", timeout=ANSWER_S)
     first.delete()
     wait_until(lambda: second.is_there)  # it was tried again
     second.delete()
@@ -140,7 +140,7 @@ def test_it_need_not_be_allowed_to_create_a_parent_that_exists(
         with Coordinator(f"{server.hosts}{chroot}") as coordinator:
             kept = make("/it" if chroot else "/open/it", client=coordinator)
             with pytest.raises(AlreadyHeldError):
-                kept.set(b"ours", timeout=0.5)
+                kept.set(b"ours", timeout=ANSWER_S)
 
 
 @pytest.mark.servers("embedded")
@@ -212,7 +212,7 @@ def test_a_late_delete_spares_whoever_has_the_path_by_now(
     assert not old.delete(timeout=PATIENCE_S)
     assert [zk.exists(path).czxid] == made
     with pytest.raises(AlreadyHeldError):
-        new.set(b"newer", timeout=0.5)
+        new.set(b"newer", timeout=ANSWER_S)
     new.delete()
 
 

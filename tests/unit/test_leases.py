@@ -29,7 +29,7 @@ from psycopg.errors import InsufficientPrivilege, SerializationFailure
 from redis.sentinel import Sentinel
 
 from tests.support.stores import Apart
-from tests.support.waiting import PATIENCE_S, wait_until
+from tests.support.waiting import ANSWER_S, PATIENCE_S, wait_until
 from zkcoord import (
     AcquireTimeoutError,
     AlreadyHeldError,
@@ -72,7 +72,7 @@ def test_processes_that_were_restored_from_one_snapshot_exclude_each_other(
         before.setattr(os, "urandom", bytes)
         one, two = (SqlLock("/a", client=Apart(connect), owner=owner) for owner in "ab")
     with one:
-        assert two.try_acquire(timeout=0.5) is None
+        assert two.try_acquire(timeout=ANSWER_S) is None
 
 
 def test_connection_of_the_users_is_refused(connect: Any) -> None:
@@ -317,7 +317,7 @@ def test_question_of_a_given_up_waiter_that_is_answered_late_leaves_nothing(
 
     monkeypatch.setattr(SqlStore, "take", late)
     with pytest.raises(ConnectionLostError):
-        SqlLock("/a", client=connect, lease=3_600.0, owner="another").acquire(timeout=0.5)
+        SqlLock("/a", client=connect, lease=3_600.0, owner="another").acquire(timeout=ANSWER_S)
     assert is_asked.wait(PATIENCE_S)
     has_given_up.set()
     time.sleep(0.1)
@@ -552,7 +552,7 @@ def test_threads_that_are_stuck_in_a_driver_are_replaced(
 
     lock = SqlLock("/a", client=connect_to_silent_server_first)
     for _ in range(MOST):
-        lock._keeper().start(lambda _: None, now() + 0.1, id)
+        lock._keeper().start(lambda _: None, now() + ANSWER_S, id)
     wait_until(lambda: not silent)
     assert lock.acquire(timeout=PATIENCE_S).release()
     gate.set()

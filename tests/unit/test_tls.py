@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.tls import CERTIFICATE, ELSEWHERE, ENCRYPTED_KEY, EXPIRED, KEY
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import ANSWER_S, PATIENCE_S
 from zkcoord import ConfigError, ConnectionLostError, Coordinator, configure
 from zkcoord.cli import exit_codes
 from zkcoord.cli.app import run
@@ -92,7 +92,7 @@ def serve(certificate, *, wants_one=False):
 def refusal(hosts, **options):
     """Return what the error of a connection that fails says."""
     with Coordinator(hosts, tls=True, **options) as coordinator, pytest.raises(ConnectionLostError) as caught:
-        coordinator.connect(0.5)
+        coordinator.connect(ANSWER_S)
     return str(caught.value)
 
 
@@ -132,7 +132,7 @@ def test_what_failed_is_said(files, capsys, certificate, wants_one, words):
         hosts = server.hosts.replace("127.0.0.1", "localhost")
 
         assert f"no connection to ZooKeeper: {words}" in refusal(hosts, ca="trusted.pem")
-        shared = ["--hosts", hosts, "--tls", "--ca", "trusted.pem", "--timeout", "0.5"]
+        shared = ["--hosts", hosts, "--tls", "--ca", "trusted.pem", "--timeout", str(ANSWER_S)]
         for command in (["locks"], ["run", "/a", "--", "true"]):
             assert exit_codes.UNAVAILABLE == run([*shared, *command])
             assert words in capsys.readouterr().err
@@ -141,7 +141,7 @@ def test_what_failed_is_said(files, capsys, certificate, wants_one, words):
 def test_a_client_without_tls_is_told_that_the_server_may_need_it(files):
     wanted = pytest.raises(ConnectionLostError)
     with serve(CERTIFICATE) as server, Coordinator(server.hosts) as coordinator, wanted as caught:
-        coordinator.connect(0.5)
+        coordinator.connect(ANSWER_S)
     assert "if it requires TLS, use tls=True or --tls" in explain(caught.value)
 
 

@@ -14,7 +14,7 @@ from tests.fault.matrix.metronome import Metronome
 from tests.fault.matrix.points import AHEAD, Stage
 from tests.fault.matrix.theatre import Theatre, delete_at_once
 from tests.fault.matrix.work import CONNECT_S, KEPT_SESSION_S, SESSION_S, Outcome, directories
-from tests.support.faults import ROOM_S, members
+from tests.support.faults import OVERRUN_S, members
 from tests.support.waiting import PATIENCE_S, wait_until
 
 #: For an acquire that is to time out. To be called silent, a server must have said nothing for 0.5 s or more by then.
@@ -272,7 +272,7 @@ class Play:
 
     def _check_bound(self, outcome: Outcome) -> None:
         late_s = self._metronome.late_since(outcome.began)
-        assert outcome.took_s <= outcome.limit_s + ROOM_S + late_s, (outcome, late_s)
+        assert outcome.took_s <= outcome.limit_s + OVERRUN_S + late_s, (outcome, late_s)
 
     def _clean_up(self, outcome: Outcome) -> None:
         """Nothing is left, and the same lock object works."""
