@@ -16,7 +16,7 @@ import pytest
 from tests.support import cli
 from tests.support.faults import members
 from tests.support.waiting import wait_until
-from zkcoord import ZkLock
+from zkcoord import Coordinator, ZkLock
 from zkcoord.cli import exit_codes
 from zkcoord.cli.app import run
 from zkcoord.cli.output import HeldOutput
@@ -32,9 +32,9 @@ pytestmark = [
 class Hosts:
     """Starts the same command as cron does on several hosts."""
 
-    def __init__(self, hosts, path, log):
+    def __init__(self, server, path, log):
         self.log = log
-        self._hosts = hosts
+        self._server = server
         self._path = path
         self._started = []
 
@@ -42,9 +42,19 @@ class Hosts:
         """One host; the script finds the name of a log as $LOG, and its first line says which run it is."""
         line = f'echo "$ZKCOORD_SLOT $ZKCOORD_ATTEMPT" >> $LOG; {script}'
         arguments = ("run", "--slot", slot, *options, self._path, "--", "sh", "-c", line)
-        process = cli.start(self._hosts, *arguments, env={"LOG": str(self.log), **env}, program=program)
+        process = cli.start(
+            self._server.hosts, *arguments, env={"LOG": str(self.log), **env}, program=program
+        )
         self._started.append(process)
         return process
+
+    def kill(self, holder):
+        """Kill the host that runs the job, and expire its session without waiting for the timeout."""
+        with Coordinator(self._server.hosts) as client:
+            session = ZkLock(f"{self._path}/lock", client=client).queue()[0].session
+        holder.kill()
+        holder.wait()
+        self._server.expire(session)
 
     def runs(self):
         return self.log.read_text().splitlines() if self.log.exists() else []
@@ -56,8 +66,8 @@ class Hosts:
 
 
 @pytest.fixture
-def cron(hosts, path, tmp_path):
-    started = Hosts(hosts, path, tmp_path / "log")
+def cron(embedded_server, path, tmp_path):
+    started = Hosts(embedded_server, path, tmp_path / "log")
     yield started
     started.stop()
 
@@ -78,12 +88,12 @@ def test_one_host_does_it_and_late_hosts_say_nothing(cron):
 
 def test_next_host_takes_over_from_one_that_fails_or_dies_and_nobody_is_mailed(cron, zk, path, hosts, capsys):
     script = 'echo "try $ZKCOORD_ATTEMPT"; case $ZKCOORD_ATTEMPT in 1) sleep 99;; 2) exit 5;; esac'
-    first = cron.start(script, "--session-timeout", "4")
+    first = cron.start(script)
     wait_until(cron.runs)
     others = [cron.start(script) for _ in range(2)]
     wait_for_waiters(zk, path, 3)
 
-    first.kill()
+    cron.kill(first)
 
     assert [(0, "", ""), (0, "try 3\n", "")] == sorted(cli.finish(process) for process in others)
     assert ["batch-1 1", "batch-1 2", "batch-1 3"] == cron.runs()
@@ -113,11 +123,11 @@ def test_a_host_that_fails_at_once_leaves_the_slot_to_those_that_begin_later(cro
 
 def test_host_of_the_last_attempt_has_died(cron, zk, path):
     script = "sleep 99"
-    first = cron.start(script, "--session-timeout", "4", "--attempts", "1")
+    first = cron.start(script, "--attempts", "1")
     wait_until(cron.runs)
     others = [cron.start(script, "--attempts", "1") for _ in range(2)]
     wait_for_waiters(zk, path, 3)
-    first.kill()
+    cron.kill(first)
 
     (code, out, err), quiet = sorted((cli.finish(process) for process in others), reverse=True)
 

@@ -107,8 +107,9 @@ def test_acquire_that_waits_for_a_server_ends_at_once_too(
     assert time.monotonic() - began < 5.0 + ROOM_S
 
 
-def test_close_waits_for_the_last_records(coordinator: Coordinator) -> None:
+def test_close_waits_for_the_last_records(coordinator: Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:
     """They were lost if the process ended right after."""
+    monkeypatch.setattr("zkcoord.coordinator._FLUSH_S", PATIENCE_S)
     coordinator.connect()
     logged: list[str] = []
 
@@ -481,7 +482,7 @@ def test_a_start_that_comes_behind_the_close_leaves_no_thread(make_coordinator: 
     coordinator = make_coordinator()
     coordinator.close()
     coordinator._start()
-    assert [] == coordinator_threads()
+    wait_until(lambda: [] == coordinator_threads())  # those of earlier tests may still be ending
     with pytest.raises(AcquireCancelledError, match="closed"):
         coordinator.session()
 

@@ -43,7 +43,7 @@ NEEDS_MONITORING = pytest.mark.skipif(sys.version_info < (3, 12), reason="needs 
 
 @pytest.fixture(scope="module")
 def server() -> Iterator[EmbeddedServer]:
-    with EmbeddedServer(tick_time=0.25, container_check_interval=3600.0) as server:
+    with EmbeddedServer(tick_time=0.25, max_session_timeout=60.0, container_check_interval=3600.0) as server:
         yield server
 
 

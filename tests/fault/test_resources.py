@@ -102,7 +102,6 @@ def test_five_hundred_waiters_are_woken_one_by_one_by_a_fixed_number_of_threads(
     coordinator = make_coordinator(hosts=proxy.hosts, session_timeout=10.0)
     path = f"{root}/lock"
     holder = ZkLock(path, client=coordinator, timeout=10.0).acquire()
-    zkcoords = coordinator_threads()
     turns: list[int] = []
 
     def take_a_turn(number: int) -> int:
@@ -117,7 +116,7 @@ def test_five_hundred_waiters_are_woken_one_by_one_by_a_fixed_number_of_threads(
         wait_until(lambda: proxy.requests[Op.GET_DATA] >= WAITERS, timeout=60.0)
         session = coordinator.session()
         wait_until(lambda: session.oldest_sent() is None, timeout=60.0)
-        assert zkcoords == coordinator_threads()
+        assert len(coordinator_threads()) < 10  # with those of earlier tests, which come and go
         proxy.reset_counts()
 
         holder.release()
@@ -138,8 +137,9 @@ def test_watches_are_given_back_after_reconnects_too(
     wait_until(lambda: 2 == len(members(zk, path)))
     for _ in range(5):
         wait_until(lambda: 2 == in_use(proxied).get("watches"))  # on the one ahead, and on its own member
-        proxy.drop_connections()
+        proxy.cut()
         wait_until(lambda: not proxied.session().is_up)
+        proxy.restore()
         wait_until(lambda: proxied.session().is_up)
     holder.release()
     waiting.result().release()

@@ -23,7 +23,7 @@ pytestmark = pytest.mark.skipif(
 )
 
 #: Long enough to be told from noise, short enough to be waited for; the server's ticks fit it.
-SESSION_S = 3.0
+SESSION_S = 5.0
 
 
 @pytest.fixture

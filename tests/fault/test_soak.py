@@ -7,7 +7,7 @@ import os
 
 import pytest
 
-from tests.fault.soak import Soak, descriptors, threads
+from tests.fault.soak import COORDINATORS, Soak, descriptors, threads
 from tests.support.seeds import SEED
 from tests.support.waiting import wait_until
 
@@ -20,6 +20,9 @@ WARM_UP_S = 4.0
 MORE_OBJECTS = 500
 MORE_BYTES = 4 * 1024 * 1024
 
+#: Both ends of the connection of each coordinator: it may be reconnecting during the first count.
+MORE_DESCRIPTORS = 2 * COORDINATORS
+
 
 @pytest.mark.timeout(SECONDS + 120)
 def test_everything_is_flat_after_a_soak(caplog: pytest.LogCaptureFixture) -> None:
@@ -30,7 +33,9 @@ def test_everything_is_flat_after_a_soak(caplog: pytest.LogCaptureFixture) -> No
         before = soak.rest()
         soak.work(SECONDS)
         # Of a connection that was cut, the server's end is closed a moment later.
-        wait_until(lambda: threads() <= before.threads and descriptors() <= before.descriptors)
+        wait_until(
+            lambda: threads() <= before.threads and descriptors() <= before.descriptors + MORE_DESCRIPTORS
+        )
         after = soak.rest()
         print(f"{before}\n{after}\n{dict(soak.did)}")
 

@@ -53,8 +53,8 @@ def _is_repeated(item: pytest.Item) -> bool:
 
 @pytest.fixture
 def server() -> Iterator[EmbeddedServer]:
-    """An embedded server of the test's own, with sessions from a fifth of a second on."""
-    with EmbeddedServer(tick_time=0.1) as own:
+    """An embedded server of the test's own, with sessions from a fifth of a second to a minute."""
+    with EmbeddedServer(tick_time=0.1, max_session_timeout=60.0) as own:
         yield own
 
 

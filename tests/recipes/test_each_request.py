@@ -181,7 +181,7 @@ _numbers = count()
 
 @pytest.fixture(scope="module")
 def own_server() -> Iterator[EmbeddedServer]:
-    with EmbeddedServer(tick_time=0.1) as server:
+    with EmbeddedServer(tick_time=0.1, max_session_timeout=60.0) as server:
         yield server
 
 
@@ -205,7 +205,7 @@ def test_it_comes_out_the_same(
     skip: int,
 ) -> None:
     path = f"/path-{next(_numbers)}"
-    with Coordinator(own_server.hosts, session_timeout=2.0) as struck, ExitStack() as stack:
+    with Coordinator(own_server.hosts, session_timeout=4.0) as struck, ExitStack() as stack:
         make = on_threads if front == "threads" else in_tasks(stack.enter_context(Tasks()))
         struck.connect(PATIENCE_S)
         strike = getattr(own_server.faults, fault)

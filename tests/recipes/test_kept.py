@@ -139,8 +139,9 @@ def test_it_need_not_be_allowed_to_create_a_parent_that_exists(
         monkeypatch.setattr(_keeping.znodes, "transaction_async", late)
         with Coordinator(f"{server.hosts}{chroot}") as coordinator:
             kept = make("/it" if chroot else "/open/it", client=coordinator)
-            with pytest.raises(AlreadyHeldError):
-                kept.set(b"ours", timeout=ANSWER_S)
+            with pytest.raises((AlreadyHeldError, ConnectionLostError)):
+                kept.set(b"ours", timeout=0.1)
+            assert isinstance(wait_until(lambda: kept._refused), AlreadyHeldError)
 
 
 @pytest.mark.servers("embedded")

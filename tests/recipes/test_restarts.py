@@ -134,7 +134,7 @@ STEPS = st.lists(
 
 @pytest.fixture(scope="module")
 def own_server() -> Iterator[EmbeddedServer]:
-    with EmbeddedServer(tick_time=0.1) as server:
+    with EmbeddedServer(tick_time=0.1, max_session_timeout=60.0) as server:
         yield server
 
 

@@ -284,7 +284,7 @@ def test_what_may_not_be_deleted_for_a_while_is_deleted_afterwards(zk, registry)
     registration = registry.register(it())
     zk.set_acls(SERVICE, [make_acl("world", "anyone", read=True, create=True, admin=True)])
     with pytest.raises(ConfigError, match="credentials"):
-        registration.deregister(timeout=0.2)
+        registration.deregister(timeout=PATIENCE_S)
     assert ["it"] == nodes(zk)
 
     zk.set_acls(SERVICE, OPEN_ACL_UNSAFE)

@@ -15,7 +15,7 @@ from kazoo.security import OPEN_ACL_UNSAFE, make_acl
 from tests.recipes.elections import TaskElection
 from tests.recipes.test_each_request import in_tasks, on_threads
 from tests.support.fronts import Tasks
-from tests.support.waiting import PATIENCE_S, in_thread, wait_until
+from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from zkcoord import (
     AcquireCancelledError,
     AcquireTimeoutError,
@@ -314,12 +314,16 @@ def test_one_look_finds_what_is_there(server: EmbeddedServer) -> None:
         partitioner.run(lambda shard: partitioner.stop(), timeout=0)
 
 
-def test_a_crowd_at_a_barrier_is_not_told_that_there_is_no_server(server: EmbeddedServer) -> None:
-    """Most of them are just asking it something when their time is up."""
+def test_a_barrier_whose_time_is_up_during_a_request_does_not_blame_the_server(
+    server: EmbeddedServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """That happens to most members of a crowd."""
+    monkeypatch.setattr("zkcoord.recipes._sync.barrier.PATIENCE_S", PATIENCE_S)
     with Coordinator(server.hosts) as coordinator:
-        members = [DoubleBarrier(PATH, 17, client=coordinator) for _ in range(16)]
-        entering = [in_thread(lambda member=member: member.enter(timeout=0.2)) for member in members]
-        assert {WaitTimeoutError} == {type(each.exception(PATIENCE_S)) for each in entering}
+        coordinator.connect(PATIENCE_S).create(PATH)
+        server.faults.delay(ANSWER_S, operation="create*", path=f"{PATH}/m-*")
+        with pytest.raises(WaitTimeoutError):
+            DoubleBarrier(PATH, 2, client=coordinator).enter(timeout=ANSWER_S)
         assert [] == coordinator.client.get_children(PATH)
 
 
