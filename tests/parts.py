@@ -2,7 +2,7 @@
 The static checks and all tests, in parts beside each other: ``python -m tests.parts``, which scripts/test runs.
 
 Most tests wait for most of their time. A part that fails shows all it said; at the end stands what failed, and the
-last line of each part.
+summary of each part.
 """
 
 from __future__ import annotations
@@ -131,11 +131,12 @@ def main() -> int:
             for future in as_completed(names):
                 name, (is_green, said) = names[future], future.result()
                 lines = [line for line in said.splitlines() if line] or ["nothing said"]
-                print(f"zkcoord: {name}: {lines[-1]}" if is_green else said, flush=True)
+                summary = next((line for line in reversed(lines) if " passed" in line), lines[-1])
+                print(f"zkcoord: {name}: {summary}" if is_green else said, flush=True)
                 failed += [line for line in lines if line.startswith(("FAILED ", "ERROR "))]
                 if not is_green:
                     failed.append(f"FAILED part: {name}")
-                last.insert(0 if name == "checks" else len(last), lines[-1])
+                last.insert(0 if name == "checks" else len(last), summary if is_green else lines[-1])
     print(f"\nzkcoord: {time.monotonic() - began:.0f} s\n" + "\n".join([*failed, *last]))
     return 1 if failed else 0
 
