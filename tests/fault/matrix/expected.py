@@ -99,6 +99,11 @@ class Cell:
         return f"{self.point.stage.value}-{self.point.name}-{self.kind}-{self.fault}"
 
     @property
+    def is_timed(self) -> bool:
+        """Whether the fault lasts until a timeout, so that the cell needs a short session."""
+        return self.fault in ("hole", "stop")
+
+    @property
     def is_apart(self) -> bool:
         """Whether it needs a process of its own."""
         return self.fault in APART

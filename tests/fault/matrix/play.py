@@ -20,9 +20,6 @@ from tests.support.waiting import PATIENCE_S, wait_until
 #: For an acquire that is to time out. To be called silent, a server must have said nothing for 0.5 s or more by then.
 TIMEOUT_S = {"timeout": 0.8, "silence": 2.5}
 
-#: Sooner than the session could take a member along: it was the service thread, as soon as the connection was back.
-BY_JANITOR_S = SESSION_S / 2
-
 #: No cell takes so many requests on one connection, heartbeats included: more is a loop that spins.
 MANY_REQUESTS = 150
 
@@ -36,6 +33,8 @@ class Play:
         self._cell = cell
         self._metronome = metronome
         self._point = cell.point
+        # On a borrowed client, the proofs for the first grant take longer with a longer session: time for the fault.
+        self._session_s = SESSION_S if cell.is_timed and not cell.point.is_borrowed else KEPT_SESSION_S
         self._theatre = theatre
         self._line = theatre.line
         self._admin = theatre.admin
@@ -78,10 +77,8 @@ class Play:
 
     def _prepare(self) -> None:
         cell, point = self._cell, self._point
-        # On a borrowed client, the proofs for the first grant take longer with a longer session: time for the fault.
-        session_s = KEPT_SESSION_S if cell.expected == "held" or point.is_borrowed else SESSION_S
         self._actor.start(
-            cell.kind, self._theatre.root, self._line.hosts, point.is_borrowed, point.is_cold, session_s
+            cell.kind, self._theatre.root, self._line.hosts, point.is_borrowed, point.is_cold, self._session_s
         )
         self._session = self._actor.look().session
         self._sessions = {self._session}
@@ -280,7 +277,8 @@ class Play:
         self._sessions.add(self._actor.look().session)
         if outcome.word == "granted":
             self._release_now()
-        wait_until(lambda: not any(map(self._theatre.own_members, self._directories)), timeout=BY_JANITOR_S)
+        # Sooner than the session could take a member along: it was the service thread, once the connection was back.
+        wait_until(lambda: not any(map(self._theatre.own_members, self._directories)), self._session_s / 2)
         self._clear_the_way()
         again = self._actor.begin("acquire", CONNECT_S).result(PATIENCE_S)
         assert "granted" == again.word, again

@@ -26,8 +26,8 @@ from tests.support.waiting import wait_until
 #: Cells at a time. More of them would keep each other from their bounds on two cores.
 AT_A_TIME = 8
 
-#: A cell tells nothing if the whole machine stood still for this long meanwhile, as under the fault "stop": sessions
-#: end that should not. It is played again then, so many times in all.
+#: A cell with a short session tells nothing if the whole machine stood still for this long meanwhile: sessions end that
+#: should not. It is played again then, so many times in all.
 PAUSED_S = SESSION_S / 5
 PLAYS = 3
 
@@ -78,7 +78,7 @@ class Pool:
     def _work(self) -> None:
         while (job := self._queue.get()) is not None:
             cell, future = job
-            for left in reversed(range(PLAYS)):
+            for left in reversed(range(PLAYS if cell.is_timed else 1)):
                 began = time.monotonic()
                 try:
                     self._play(cell)

@@ -28,7 +28,7 @@ from zkcoord import (
 
 SESSION_S = 2.0
 
-#: Session time of a victim that is to keep its grant: a busy machine may not get to prove a short session in time.
+#: Session time of a victim whose session need not run out: a busy machine may not get to prove a short session in time.
 KEPT_SESSION_S = 3 * SESSION_S
 RELEASE_S = 1.0
 CLOSE_S = 2.0
