@@ -235,6 +235,7 @@ def test_claims_whose_answer_came_too_late_are_given_back_while_their_consumer_l
         delete_later(path, data, **more)
 
     monkeypatch.setattr(znodes, "delete_later", counted)
+    monkeypatch.setattr("zkcoord.recipes._sync.work_queue.CLAIM_S", 0.0)  # so that short stalls are enough
     with Coordinator(server.hosts) as one, Coordinator(server.hosts) as other:
         impatient, rest = (WorkQueue("/paused", client=each, max_attempts=None) for each in (one, other))
         ids = {impatient.put(b"%d" % number) for number in range(60)}
