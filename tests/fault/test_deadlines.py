@@ -72,7 +72,7 @@ def test_acquire_keeps_its_deadline_while_predecessors_come_and_go(
     took = acquiring.result()
     is_over.set()
 
-    assert churning.result() > 0
+    assert churning.result() > 5
     assert 2.0 <= took <= 2.0 + ROOM_S
     wait_until(lambda: len(ahead) == len(members(zk, path)))
 

@@ -1,8 +1,8 @@
 """
 Finds races, in tests and in zkcoord: ``python -m tests.full.jitter [PYTEST ARGUMENTS]``; all tests by default.
 
-Each Python thread pauses at random for up to 0.4 s; see ``jitter.c``. No seed repeats a run, because the order of the
-threads is the system's. Needs Linux and a C compiler.
+Each Python thread pauses at random for up to 0.4 s; see ``jitter.c``. A run cannot be repeated, because the operating
+system schedules the threads. Needs Linux and a C compiler.
 """
 
 import os

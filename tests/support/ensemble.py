@@ -21,7 +21,8 @@ from kazoo.client import KazooClient
 
 from tests.support.link import Link
 from tests.support.waiting import wait_until
-from zkcoord.testing.installed import ZooKeeperServer, free_port
+from tests.support.zookeeper import free_port
+from zkcoord.testing.installed import ZooKeeperServer
 
 #: Seconds that an ensemble may take to elect a leader and serve; on two busy cores it has been seen to need 8.
 SERVE_S = 60.0
