@@ -24,7 +24,7 @@ from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from tests.support.zookeeper import ZooKeeperServer
 from zkcoord import AcquireCancelledError, ConnectionLostError, Coordinator, GrantLostError, znodes
 from zkcoord._session.callbacks import Callbacks
-from zkcoord.recipes import AsyncWorkQueue, WorkQueue
+from zkcoord.recipes import AsyncWorkQueue, WaitTimeoutError, WorkQueue
 from zkcoord.recipes.items import MOMENT_S
 from zkcoord.recipes.work_queue import CLAIM_S
 from zkcoord.server import EmbeddedServer
@@ -453,3 +453,23 @@ def test_an_item_that_becomes_due_during_a_look_is_claimed_at_once(
         monkeypatch.setattr(queue, "_look", look_for_an_hour)
         with in_thread(queue.claim).result(PATIENCE_S) as item:
             assert b"work" == item.data
+
+
+@pytest.mark.parametrize("error", [WaitTimeoutError, AcquireCancelledError])
+def test_no_further_item_is_tried_after_the_timeout_or_close(
+    server: EmbeddedServer, monkeypatch, error
+) -> None:
+    with Coordinator(server.hosts) as client, WorkQueue("/lost", client=client) as queue:
+        for _ in range(3):
+            queue.put(b"work")
+        tried = []
+
+        def lose_the_race(claimed, deadline):
+            tried.append(claimed)
+            queue.close() if error is AcquireCancelledError else time.sleep(ANSWER_S)
+            return False
+
+        monkeypatch.setattr(queue, "_take", lose_the_race)
+        with pytest.raises(error):
+            queue.claim(timeout=ANSWER_S if error is WaitTimeoutError else PATIENCE_S)
+        assert len(tried) <= 1

@@ -83,7 +83,7 @@ class Listing:
         return random.SystemRandom().choice(list(islice(free, spread)) or [None])
 
     def wait_s(self, looked_at: float) -> float:
-        """Return the seconds until the next listing is due, or an item that was not yet at `looked_at` (wall time)."""
+        """Return the seconds until the next listing, or the first item that is due after `looked_at` (wall time)."""
         delayed = (entry.due_ms for entry in self._entries if entry.due_ms > looked_at * 1000)
         due_s = min(delayed, default=math.inf) / 1000 - time.time()
         return max(0.0, min(self._due_at() - time.monotonic(), due_s))

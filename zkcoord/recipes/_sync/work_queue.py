@@ -396,6 +396,9 @@ class WorkQueue(znodes.Picklable):
 
     def _claim(self, entry: Entry, listing: Listing, deadline: Deadline) -> Claimed | None:
         """Claim an item; None if another consumer or thread has it, or it cannot be claimed."""
+        self._check()
+        if deadline.is_over:
+            raise Coordinator.of(self._client).error_for()
         lost = self._enter(self._step(deadline))
         deadline = self._step(deadline).at_least(CLAIM_S)
         client, mark = Coordinator.of(self._client), os.urandom(16)
