@@ -4,7 +4,8 @@ A candidate that notes when it believed that it led, alone (``python -m tests.re
 Alone it campaigns on a thread or, as ``asyncio``, in a task.
 
 Times are of ``time.monotonic``, which all processes of a machine share. ``begin TOKEN TIME`` is written when a term
-begins, ``end TOKEN TIME`` when it is over, with the last moment at which it was still believed in.
+begins, ``end TOKEN TIME`` when it is over, with the last moment at which it was still believed in. That is 0 if
+it was lost before the first look, because the thread was late.
 """
 
 from __future__ import annotations
@@ -28,8 +29,8 @@ def worker(note: Note, look_s: float = LOOK_S) -> Callable[[Term], None]:
     """Return a function for `LeaderElection.run`."""
 
     def work(term: Term) -> None:
-        last = time.monotonic()
-        note("begin", term.token, last)
+        last = 0.0
+        note("begin", term.token, time.monotonic())
         while True:
             now = time.monotonic()  # before the look: what it says was true at a later moment
             if term.lost.is_set():
@@ -45,8 +46,8 @@ def async_worker(note: Note, look_s: float = LOOK_S) -> Callable[[AsyncTerm], Aw
     """Return a coroutine function for `AsyncLeaderElection.run`."""
 
     async def work(term: AsyncTerm) -> None:
-        last = time.monotonic()
-        note("begin", term.token, last)
+        last = 0.0
+        note("begin", term.token, time.monotonic())
         try:
             while True:
                 now = time.monotonic()

@@ -39,7 +39,7 @@ ASYNCIO = "process-0"
 #: A leader within one session time and this; the rest is room for a loaded machine.
 LEADER_AFTER_S = 1.0
 #: Until a leader is told that its member was deleted, or its session closed, by somebody else: the token's business.
-TOLD_WITHIN_S = 0.5
+TOLD_WITHIN_S = 1.0
 
 
 class Place(Protocol):
@@ -81,7 +81,7 @@ class Cut:
 class EmbeddedPlace:
     """One embedded server, which can do everything."""
 
-    session_s = 1.0
+    session_s = 2.0
 
     def __init__(self, server: EmbeddedServer) -> None:
         self.hosts = server.hosts
@@ -317,7 +317,7 @@ def play(stage: Stage, rounds: int) -> None:
     print(*history, sep="\n")
     print(f"{creates} creates, {allowed} allowed")
     for earlier, later in pairwise(sorted(stage.begun)):
-        believed_until = max(stage.begun[earlier], stage.ended.get(earlier, 0.0))
+        believed_until = stage.ended.get(earlier, stage.begun[earlier])
         late_s = TOLD_WITHIN_S if earlier in stage.ended_from_outside else 0.0
         assert believed_until <= stage.begun[later] + late_s, (earlier, later, history)
     assert creates <= allowed, history

@@ -415,7 +415,7 @@ def test_a_claim_has_time_if_the_connection_has_only_just_come_back(
         queue.put(b"work")
         step = queue._step
         monkeypatch.setattr(
-            queue, "_step", lambda until: step(until) if queue._place() else until.within(MOMENT_S)
+            queue, "_step", lambda until: step(until) if queue._grants else until.within(MOMENT_S)
         )
         server.faults.delay(CLAIM_S + 0.1, operation="multi", path="/slow/claims/*", count=1)
 
