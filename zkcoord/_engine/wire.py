@@ -108,6 +108,12 @@ def stat(data: bytes, at: int) -> tuple[int, int]:
     return _STAT.unpack_from(data, at)
 
 
+def version(data: bytes, at: int) -> int:
+    """Return the znode's version from the answer to a `GET_DATA`."""
+    at += 4 + len(node(data, at)[0]) + 32  # behind the data, two zxids and two times
+    return int.from_bytes(data[at : at + 4], signed=True)
+
+
 def node(data: bytes, at: int) -> tuple[bytes, int]:
     """Return a node's data and the session that owns it from the reply to a GET_DATA."""
     size = max(0, _INT.unpack_from(data, at)[0])
