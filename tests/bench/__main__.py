@@ -13,9 +13,10 @@ from typing import Any
 
 import click
 
-from tests.bench.cases import CASES, QUICK, Size
+from tests.bench.cases import CASES, QUICK, Case, Size
 from tests.bench.processes import Lab
 from tests.bench.report import draw, table
+from tests.bench.revisions import cases_against
 
 
 def _version(package: str) -> str:
@@ -25,7 +26,7 @@ def _version(package: str) -> str:
         return "not installed"
 
 
-def measure(names: tuple[str, ...], size: Size, only: tuple[str, ...] = ()) -> dict[str, Any]:
+def measure(cases: dict[str, Case], size: Size, only: tuple[str, ...] = ()) -> dict[str, Any]:
     """Measure cases; returns what is written as JSON."""
     packages = ("zkcoord", "kazoo", "aiozk", "redis", "python-redis-lock")
     result: dict[str, Any] = {
@@ -34,9 +35,8 @@ def measure(names: tuple[str, ...], size: Size, only: tuple[str, ...] = ()) -> d
         "cases": {},
     }
     with Lab() as lab:
-        for number, name in enumerate(names, 1):
-            case = CASES[name]
-            click.echo(f"{number}/{len(names)} {name}: {case.about}", err=True)
+        for number, (name, case) in enumerate(cases.items(), 1):
+            click.echo(f"{number}/{len(cases)} {name}: {case.about}", err=True)
             if case.program is not None and shutil.which(case.program) is None:
                 click.echo(f"left out: {case.program} is not installed", err=True)
                 continue
@@ -54,6 +54,7 @@ def measure(names: tuple[str, ...], size: Size, only: tuple[str, ...] = ()) -> d
     "--case", "names", multiple=True, type=click.Choice(list(CASES)), help="Only this one; repeatable."
 )
 @click.option("--subject", "only", multiple=True, help="Only this one; repeatable.")
+@click.option("--against", metavar="REVISION", help="Only a free lock, in turns with this git revision.")
 @click.option("--quick", is_flag=True, help="A moment of everything, to see that it works.")
 @click.option(
     "--rounds", type=int, default=Size.rounds, show_default=True, help="Turns that the subjects take."
@@ -66,6 +67,7 @@ def measure(names: tuple[str, ...], size: Size, only: tuple[str, ...] = ()) -> d
 def main(
     names: tuple[str, ...],
     only: tuple[str, ...],
+    against: str | None,
     quick: bool,
     rounds: int,
     target: Path | None,
@@ -73,11 +75,16 @@ def main(
     source: Path | None,
 ) -> None:
     """Measure zkcoord and every peer that is installed, in turns, and print medians and ratios."""
+    if against is not None and (names or only or source):
+        raise click.UsageError("--against goes with none of --case, --subject and --from")
     size = QUICK if quick else Size(rounds=rounds)
     if source is not None:
         result = json.loads(source.read_text("utf-8"))
+    elif against is not None:
+        with cases_against(against) as cases:
+            result = measure(cases, size)
     else:
-        result = measure(names or tuple(CASES), size, only)
+        result = measure({name: CASES[name] for name in names or CASES}, size, only)
     if target is not None:
         target.write_text(json.dumps(result, indent=1, sort_keys=True) + "\n", "utf-8")
     if plots is not None:

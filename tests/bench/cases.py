@@ -17,7 +17,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from itertools import pairwise
 
-from tests.bench.processes import CURATOR, ROOT, Lab
+from tests.bench.processes import CURATOR, ROOT, Lab, Worker
 from tests.bench.subjects import REDIS, SQL
 
 #: Median, lower and upper quartile, and how many samples.
@@ -78,17 +78,22 @@ class Case:
 
 def cycles(lab: Lab, subjects: tuple[str, ...], size: Size, command: str = "cycle") -> Figures:
     """Take the lock and give it back; nobody else wants it."""
-    found: dict[str, dict[str, list[float]]] = {
-        subject: {"us": [], "client CPU us": []} for subject in subjects
-    }
     with ExitStack() as stack:
         workers = {subject: stack.enter_context(lab.workers(subject))[0] for subject in subjects}
-        for worker in workers.values():
-            worker.ask("cycle", size.warm_up)
-        for _ in range(size.rounds):
-            for subject, worker in workers.items():
-                found[subject]["us"] += [1e6 * one for one in worker.ask(command, size.cycles)]
-                found[subject]["client CPU us"].append(1e6 * worker.cpu_s / size.cycles)
+        return in_turns(workers, size, command)
+
+
+def in_turns(workers: dict[str, Worker], size: Size, command: str = "cycle") -> Figures:
+    """Warm workers up, and give each the command, round by round."""
+    found: dict[str, dict[str, list[float]]] = {
+        subject: {"us": [], "client CPU us": []} for subject in workers
+    }
+    for worker in workers.values():
+        worker.ask("cycle", size.warm_up)
+    for _ in range(size.rounds):
+        for subject, worker in workers.items():
+            found[subject]["us"] += [1e6 * one for one in worker.ask(command, size.cycles)]
+            found[subject]["client CPU us"].append(1e6 * worker.cpu_s / size.cycles)
     return _summed_up(found)
 
 

@@ -41,6 +41,13 @@ def test_a_moment_of_it_gives_figures_for_everybody(tmp_path: Path) -> None:
     assert all(f"| {case} | " in again.output for case in CASES)
 
 
+def test_an_unknown_revision_is_refused() -> None:
+    done = CliRunner().invoke(main, ["--against", "no-such-revision"])
+
+    assert 2 == done.exit_code
+    assert "Invalid value for --against" in done.output
+
+
 def test_figures_are_medians_and_quartiles() -> None:
     assert {"median": 3, "low": 1.5, "high": 4.5, "n": 5} == figure([5, 1, 4, 2, 3])
     assert {"median": 7, "low": 7, "high": 7, "n": 1} == figure([7])
