@@ -2,7 +2,7 @@
 Play faults against the locks that people choose from, and show what each really does.
 
 Whichever of Redis, PostgreSQL, pgbouncer, MariaDB and ZooKeeper are installed are started on free ports of the loopback
-interface. Takes about two minutes; progress goes to stderr.
+interface. Takes about three minutes; progress goes to stderr.
 """
 
 from __future__ import annotations
@@ -20,30 +20,43 @@ from functools import partial
 from pathlib import Path
 
 from tests.compare import faults
-from tests.compare.faults import FAULTS, Servers, clocked, make_clock, step
+from tests.compare.faults import Servers, clocked, make_clock, step
+from tests.compare.ordinary import ORDINARY
 from tests.compare.subjects import LEASE_S, SUBJECTS, postgres
 from tests.support.databases import MariaDb, NoServerError, Postgres, Redis
+from tests.support.ensemble import Ensemble
 from tests.support.zookeeper import NoZooKeeperError, ZooKeeperServer
 
 REDLOCK = "Redlock"
+
+FAULTS = {**faults.FAULTS, **ORDINARY}
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.compare", description=__doc__)
     parser.add_argument(
-        "--fault", action="append", choices=sorted(FAULTS), help="only this one; may be repeated"
+        "--fault", action="append", choices=sorted(FAULTS), help="only this column; may be repeated"
+    )
+    parser.add_argument(
+        "--lock", action="append", choices=[*SUBJECTS, REDLOCK], help="only this row; may be repeated"
     )
     parser.add_argument("--json", action="store_true", help="print JSON instead of a table")
     options = parser.parse_args()
     logging.disable()
     results: dict[str, dict[str, str]] = {}
     with contextlib.ExitStack() as stack:
-        servers = start(stack)
-        subjects = [name for name, subject in SUBJECTS.items() if subject.store in servers.ports]
-        servers.together = threading.Barrier(len(subjects))
-        pool = stack.enter_context(ThreadPoolExecutor(len(subjects)))
-        for fault in options.fault or FAULTS:
+        locks, played = options.lock or [*SUBJECTS, REDLOCK], list(dict.fromkeys(options.fault or FAULTS))
+        stores = {"redis" if name == REDLOCK else SUBJECTS[name].store for name in locks}
+        if "paused" in played:
+            stores.add("postgres")  # for the late write
+        servers = start(stack, stores)
+        subjects = [name for name in SUBJECTS if name in locks and SUBJECTS[name].store in servers.ports]
+        servers.together = threading.Barrier(len(subjects) or 1)
+        pool = stack.enter_context(ThreadPoolExecutor(len(SUBJECTS)))
+        for fault in played:
             say(f"{fault}: {FAULTS[fault].__doc__}")
+            if fault == "one silent server" and "zookeeper" in servers.ports:
+                servers.ensemble = stack.enter_context(Ensemble(tick_time_ms=2000, sync_limit=5))
             for name, found in zip(
                 subjects, pool.map(partial(play, fault, servers=servers), subjects), strict=True
             ):
@@ -51,7 +64,7 @@ def main() -> int:
                     results.setdefault(row, {})[name] = text
             if servers.clock is not None:
                 step(servers.clock, 0)
-        if "redis" in servers.ports and "clock" in (options.fault or FAULTS):
+        if "redis" in servers.ports and "clock" in played and REDLOCK in locks:
             for row, text in faults.redlock(servers).items():
                 results.setdefault(row, {})[REDLOCK] = text
     print(
@@ -60,7 +73,9 @@ def main() -> int:
         else table(results)
     )
     sys.stdout.flush()
-    has_failed = "not run" in str(results)
+    if not results:
+        say("nothing was played: these faults do not apply to these locks, or their servers are missing")
+    has_failed = not results or "not run" in str(results)
     os._exit(has_failed)  # some of the locks compared would keep the process waiting for ever
 
 
@@ -73,12 +88,14 @@ def play(fault: str, name: str, servers: Servers) -> dict[str, str]:
     return found
 
 
-def start(stack: contextlib.ExitStack) -> Servers:
-    """Start what is installed."""
+def start(stack: contextlib.ExitStack, stores: set[str]) -> Servers:
+    """Start those of the stores that are installed."""
     folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="zkcoord-compare-")))
     folder.chmod(0o755)
     servers = Servers({}, None, make_clock(folder))
     for kind in (Redis, Postgres, MariaDb):
+        if kind.__name__.lower() not in stores:
+            continue
         try:
             server = stack.enter_context(clocked(kind(), servers.clock))
         except NoServerError as error:
@@ -89,6 +106,8 @@ def start(stack: contextlib.ExitStack) -> Servers:
             servers.database = server
             with postgres(server.port) as connection:
                 connection.execute("CREATE TABLE writes (n INTEGER)")
+    if "zookeeper" not in stores:
+        return servers
     zookeeper = ZooKeeperServer(tick_time_ms=500)
     try:
         zookeeper.start()

@@ -16,6 +16,7 @@ from typing import Any
 
 from tests.compare.subjects import LEASE_S, SUBJECTS, Subject, postgres
 from tests.support.databases import NoServerError, PgBouncer, Postgres, Redis
+from tests.support.ensemble import Ensemble
 from tests.support.link import Link
 from tests.support.waiting import in_thread, wait_until
 
@@ -32,6 +33,7 @@ class Servers:
     ports: dict[str, int]
     database: Postgres | None
     clock: Path | None
+    ensemble: Ensemble | None = None
     #: Passed by all subjects at once: they share the clock.
     together: threading.Barrier = field(default_factory=lambda: threading.Barrier(1))
 
@@ -39,10 +41,10 @@ class Servers:
 class Holder:
     """A process that holds a subject's lock; see `tests.compare.subjects`."""
 
-    def __init__(self, name: str, port: int, lock: str, database: int) -> None:
+    def __init__(self, name: str, port: int, lock: str, database: int, *more: str) -> None:
         command = [sys.executable, "-m", "tests.compare.subjects", name, str(port), lock, str(database)]
         self.process = subprocess.Popen(
-            command,
+            [*command, *more],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.DEVNULL,
@@ -63,17 +65,18 @@ class Holder:
         wait_until(lambda: word in self.said, timeout)
         return self.said[word]
 
+    def tell(self, word: str) -> None:
+        print(word, file=self.process.stdin, flush=True)
+
     def write(self) -> bool:
         """Have it write to the database; whether that was let through."""
-        assert self.process.stdin is not None
-        self.process.stdin.write("write\n")
-        self.process.stdin.flush()
+        self.tell("write")
         return bool(self.hear("wrote", 60.0)[1])
 
 
 @contextlib.contextmanager
-def holding(name: str, port: int, lock: str, servers: Servers) -> Iterator[Holder]:
-    holder = Holder(name, port, lock, servers.database.port if servers.database else 0)
+def holding(name: str, port: int, lock: str, servers: Servers, *more: str) -> Iterator[Holder]:
+    holder = Holder(name, port, lock, servers.database.port if servers.database else 0, *more)
     try:
         yield holder
     finally:

@@ -3,20 +3,27 @@ The locks that are compared, behind one face.
 
 As a program, a holder: ``python -m tests.compare.subjects SUBJECT PORT LOCK DATABASE``. It takes the lock, and says
 when it got it, and when it was told of its loss. Told to write, it writes to the database.
+
+With ``LEASE [HOSTS]`` behind that, it works inside the lock for two leases when it is told how: ``busy`` or ``idle``.
 """
 
 from __future__ import annotations
 
+import ctypes
 import os
 import sys
 import threading
 import time
+from collections.abc import Callable
 from typing import Any
 
 from tests.support.stores import Apart
 
 #: Seconds after which the lock of a dead holder is free, for every lock that has such a time.
 LEASE_S = 3.0
+
+#: For how long each call of a busy holder keeps the GIL, in microseconds.
+CALL_US = 700_000
 
 
 def postgres(port: int, **options: Any) -> Any:
@@ -30,8 +37,10 @@ class Subject:
 
     store = "redis"
 
-    def __init__(self, port: int) -> None:
+    def __init__(self, port: int, lease_s: float = LEASE_S, hosts: str = "") -> None:
         self.port = port
+        self.lease_s = lease_s
+        self.hosts = hosts or f"127.0.0.1:{port}"
         self.held: Any = None
 
     def acquire(self, name: str) -> int:
@@ -40,6 +49,12 @@ class Subject:
 
     def release(self) -> object:
         return self.held.release()
+
+    def inside(self, name: str, body: Callable[[], None]) -> None:
+        """Do what the library's ``with`` does."""
+        self.acquire(name)
+        body()
+        self.release()
 
     def believes(self) -> bool:
         """Whether the library says, without asking the server, that the lock is held."""
@@ -54,7 +69,7 @@ class RedisPy(Subject):
     def acquire(self, name: str) -> int:
         import redis
 
-        self.held = redis.Redis(port=self.port).lock(name, timeout=LEASE_S)
+        self.held = redis.Redis(port=self.port).lock(name, timeout=self.lease_s)
         self.held.acquire()
         return 0
 
@@ -64,7 +79,9 @@ class PythonRedisLock(Subject):
         import redis
         import redis_lock
 
-        self.held = redis_lock.Lock(redis.Redis(port=self.port), name, expire=int(LEASE_S), auto_renewal=True)
+        self.held = redis_lock.Lock(
+            redis.Redis(port=self.port), name, expire=int(self.lease_s), auto_renewal=True
+        )
         self.held.acquire()
         return 0
 
@@ -88,7 +105,7 @@ class Kazoo(Subject):
     def acquire(self, name: str) -> int:
         from kazoo.client import KazooClient
 
-        client = KazooClient(f"127.0.0.1:{self.port}", timeout=LEASE_S)
+        client = KazooClient(self.hosts, timeout=self.lease_s)
         client.start()
         self.held = client.Lock(f"/kazoo/{name}")
         self.held.acquire()
@@ -102,11 +119,15 @@ class Ours(Subject):
     def lock(self, name: str) -> Any:
         from zkcoord import RedisLock
 
-        return RedisLock(name, client=f"redis://127.0.0.1:{self.port}", lease=LEASE_S)
+        return RedisLock(name, client=f"redis://127.0.0.1:{self.port}", lease=self.lease_s)
 
     def acquire(self, name: str) -> int:
         self.held = self.lock(name).acquire()
         return int(self.held.token)
+
+    def inside(self, name: str, body: Callable[[], None]) -> None:
+        with self.lock(name) as self.held:
+            body()
 
     def believes(self) -> bool:
         return bool(self.held.remaining() > 0)
@@ -118,7 +139,7 @@ class OursOnSql(Ours):
     def lock(self, name: str) -> Any:
         from zkcoord import SqlLock
 
-        return SqlLock(name, client=Apart(postgres, self.port, prepare_threshold=None), lease=LEASE_S)
+        return SqlLock(name, client=Apart(postgres, self.port, prepare_threshold=None), lease=self.lease_s)
 
     def write(self, database: Any) -> None:
         # What `fence` asks the database, without the look at the grant before it, which may be older than the pause.
@@ -140,7 +161,7 @@ class OursOnMariaDb(OursOnSql):
     def lock(self, name: str) -> Any:
         from zkcoord import SqlLock
 
-        return SqlLock(name, client=self.connect, lease=LEASE_S)
+        return SqlLock(name, client=self.connect, lease=self.lease_s)
 
     def write(self, database: Any) -> None:
         with self.connect() as own:
@@ -153,7 +174,7 @@ class OursOnZooKeeper(Ours):
     def lock(self, name: str) -> Any:
         from zkcoord import Coordinator, ZkLock
 
-        return ZkLock(name, client=Coordinator(hosts=f"127.0.0.1:{self.port}", session_timeout=LEASE_S))
+        return ZkLock(name, client=Coordinator(hosts=self.hosts, session_timeout=self.lease_s))
 
 
 SUBJECTS: dict[str, type[Subject]] = {
@@ -168,7 +189,20 @@ SUBJECTS: dict[str, type[Subject]] = {
 }
 
 
-def main(name: str, port: str, lock: str, database: str) -> None:
+def work(subject: Subject) -> None:
+    print("got", time.monotonic(), 0, flush=True)
+    library = ctypes.PyDLL(None) if input() == "busy" else ctypes.CDLL(None)  # only PyDLL keeps the GIL
+    until = time.monotonic() + 2 * subject.lease_s
+    while time.monotonic() < until:
+        library.usleep(CALL_US)
+    print("worked", time.monotonic(), int(subject.believes()), flush=True)
+
+
+def main(name: str, port: str, lock: str, database: str, lease_s: str = "", hosts: str = "") -> None:
+    if lease_s:
+        worker = SUBJECTS[name](int(port), float(lease_s), hosts)
+        worker.inside(lock, lambda: work(worker))
+        return
     subject = SUBJECTS[name](int(port))
     token = subject.acquire(lock)
     print("got", time.monotonic(), token, flush=True)
