@@ -11,6 +11,7 @@ from kazoo.security import make_digest_acl_credential
 
 from zkcoord.cli import exit_codes
 from zkcoord.cli.demo import remove_tree
+from zkcoord.server.codes import Op
 
 # Bound on one run: the defaults finish within 20 s on two cores, and a test machine may be busy.
 RUN_S = 60.0
@@ -42,6 +43,20 @@ def test_defaults_kill_a_holder_and_every_property_holds(demo, zk):
     assert 0.0 < found["kill"]["moved_on_s"] < 30.0
     assert "killed process 3" in ended.stderr
     assert demo_roots(zk) <= before
+
+
+@pytest.mark.parametrize("fault", ["drop_reply", "cut_before"])
+def test_a_write_of_the_counter_that_gets_no_answer_is_repeated(proxy, fault):
+    getattr(proxy, fault)(Op.SET_DATA, skip=1)
+    command = [sys.executable, "-m", "zkcoord", "demo", "--hosts", proxy.hosts, "--no-kill", "--json"]
+    small = ["--processes", "1", "--threads", "1", "--orders", "3"]
+
+    ended = subprocess.run([*command, *small], capture_output=True, text=True, timeout=RUN_S)
+
+    assert exit_codes.OK == ended.returncode, ended.stderr
+    found = json.loads(ended.stdout)
+    assert (3, 0, 0) == (found["issued"], found["duplicates"], found["gaps"])
+    assert proxy.requests[Op.SET_DATA] > 3
 
 
 def test_text_names_the_server_first_and_sums_up(demo, hosts, monkeypatch):

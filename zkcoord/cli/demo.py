@@ -27,7 +27,7 @@ from typing import TextIO
 
 import click
 
-from zkcoord import Coordinator, ZkLock, znodes
+from zkcoord import Coordinator, ZkGrant, ZkLock, znodes
 from zkcoord.cli import exit_codes, say
 from zkcoord.cli.connect import connected
 from zkcoord.cli.options import Settings, demo_options
@@ -362,6 +362,20 @@ def work(
         with sending:
             pipe.send(what)
 
+    def write(value: int, grant: ZkGrant | None) -> None:
+        while True:
+            if grant is not None:
+                grant.check()
+            try:
+                # Without a check of its version, which would make the counter atomic by itself.
+                znodes.set(counter, b"%d" % value, client=coordinator)
+            except ConnectionLostError as error:
+                # While the lock is held, it does no harm to write the same value twice.
+                if grant is None or not error.maybe_applied:
+                    raise
+            else:
+                return
+
     def draw(thread: int, count: int) -> None:
         turn = lock if options.with_lock else nullcontext()
         for index in range(count):
@@ -374,8 +388,7 @@ def work(
                     tell(token)
                     pipe.poll(_PATIENCE_S)
                     raise ConnectionLostError("this process was not killed in time")
-                # Without a check of its version, which would make the counter atomic by itself.
-                znodes.set(counter, b"%d" % value, client=coordinator)
+                write(value, grant)
                 # Report before the release: if this process is killed later, the order is not lost.
                 tell(Order(value, token, wait_s, number, thread))
 
