@@ -129,6 +129,7 @@ class Server:
         self._random = random
         self._heard: set[int] = set()
         self._outage = 0
+        self._frozen_until = 0.0
         if master is not None:
             self._ping_from_master()
 
@@ -142,6 +143,7 @@ class Server:
             self.deliver(self._catch_up)
         wire = Wire(self, self._quorum.next_number(), peer, random)
         self.wires[wire.link.number] = wire
+        wire.up.stall(self._frozen_until)
         return wire
 
     def connect(
@@ -289,6 +291,16 @@ class Server:
         limit_s = SYNC_LIMIT_TICKS * self._quorum.tick_s
         if length_s > limit_s:
             self.scheduler.after(limit_s, self.stop, until)
+
+    def freeze(self, until: float) -> None:
+        """Let nothing in or out before then; past the sync limit it wakes up to find that the leader gave it up."""
+        self._frozen_until = until
+        if until - self.scheduler.now > SYNC_LIMIT_TICKS * self._quorum.tick_s:
+            self.scheduler.at(until, self.stop, until)
+        ends: list[Server | Wire] = [self, *self.wires.values()]
+        for end in ends:
+            end.up.stall(until)
+            end.down.stall(until)
 
     def desert(self, until: float) -> None:
         """

@@ -84,6 +84,7 @@ class Plan:
 
     Attributes:
         is_together: the clients are threads of one process, on one session.
+        is_tolerated: the manual says that its faults cost no lock.
     """
 
     seed: int
@@ -96,6 +97,7 @@ class Plan:
     is_tick_stated: bool = False
     limits: Limits = Limits()
     is_together: bool = False
+    is_tolerated: bool = False
 
     def __str__(self) -> str:
         lines = [
