@@ -122,3 +122,6 @@ def test_comparison_finds_no_holder_of_ours_that_is_not_told() -> None:
     assert {"RedisLock", "SqlLock"} <= set(ours)
     assert {"told at its first look"} == set(ours.values())
     assert all("before the next one" in found["cut off"][name] for name in ours)
+    if limit_s:
+        assert not any("both" in found["busy process"][name] for name in ours), found["busy process"]
+        assert "ZkLock" not in ours or "keeps it" == found["one silent server"]["ZkLock"]

@@ -313,9 +313,16 @@ RUNS = {
     "compare": Run(
         "tests/fault/test_store_failover.py -k comparison",
         "ZKCOORD_COMPARED_S",
-        180,
-        180,
+        300,
+        300,
         "seconds that the whole of python -m tests.compare may take",
+    ),
+    "frozen-demo": Run(
+        "tests/ensemble/frozen_demo.py",
+        "ZKCOORD_FROZEN_DEMOS",
+        5,
+        1,
+        "pairs of runs of scripts/demo on three servers: a follower is frozen before one, and during the other",
     ),
     "kazoo": Run(
         "-p tests.full.kazoo_suite -W ignore --pyargs kazoo.tests",
