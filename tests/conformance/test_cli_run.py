@@ -7,6 +7,7 @@ import os
 import shutil
 import signal
 import subprocess
+import sys
 import threading
 import time
 from contextlib import suppress
@@ -315,6 +316,55 @@ def test_daemon_that_left_the_group_may_write_on(start, path, tmp_path, option):
     go.touch()
 
     wait_until(alive.exists)
+
+
+#: Leaves the command's group by the function of `os` that is named, and after TERM works on until it is let go.
+STEP = """
+import os, pathlib, signal, sys, time
+os.chdir(sys.argv[1])
+getattr(os, sys.argv[2])()
+signal.signal(signal.SIGTERM, lambda *_: pathlib.Path("told").touch())
+pathlib.Path("pid").write_text(str(os.getpid()))
+for _ in range(3000):
+    if not os.path.exists("go"):
+        time.sleep(0.02)
+"""
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux lets the keeper adopt orphans")
+@pytest.mark.parametrize(
+    ("command", "leaves_by", "end"),
+    [
+        ("run", "setpgrp", "term"),
+        ("run", "setpgrp", "exit"),
+        ("run", "setsid", "revoke"),
+        ("run", "setsid", "crash"),
+        ("elect", "setsid", "term"),
+    ],
+)
+def test_lock_is_held_until_a_step_outside_the_group_has_ended(
+    start, coordinator, zk, path, tmp_path, command, leaves_by, end
+):
+    pid, last = tmp_path / "pid", {"exit": "exit", "crash": "kill -9 $$"}.get(end, "wait")
+    script = f'trap "exit 0" TERM; "$@" & until [ -s {pid} ]; do sleep 0.05; done; {last}'
+    step = sys.executable, "-c", STEP, tmp_path, leaves_by
+    process = start(command, path, "--", "sh", "-c", script, "sh", *step)
+    wait_until(lambda: pid.exists() and pid.read_text())
+    if end == "term":
+        process.terminate()
+    elif end == "revoke":
+        revoking = in_thread(lambda: ZkLock(path, client=coordinator).revoke(wait=PATIENCE_S))
+
+    wait_until((tmp_path / "told").exists)
+    assert members(zk, path) or not is_alive(int(pid.read_text()))
+    if command == "run":  # the other step needs KILL
+        (tmp_path / "go").touch()
+
+    wait_until(lambda: not members(zk, path))
+    assert not is_alive(int(pid.read_text()))
+    assert (137 if end == "crash" else 0) == process.wait(cli.END_S)
+    if end == "revoke":
+        assert revoking.result(PATIENCE_S)
 
 
 def test_waiting_run_says_who_holds_the_lock_and_when_that_changes(hosts, make_coordinator, zk, path):

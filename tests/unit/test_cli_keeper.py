@@ -15,20 +15,22 @@ pytestmark = pytest.mark.skipif(os.name != "posix", reason="the command needs PO
 
 def test_group_that_is_gone_gets_no_more_signals_while_strays_live(monkeypatch):
     """Its number may be another group's by then."""
-    lives, signals, left = [True, False, True], [], [17]
+    lives, signals, left = [True, False, True], [], [keeper._Process(17, "S", 1, 17, 17)]
     monkeypatch.setattr(keeper, "group_lives", lambda group: lives.pop(0))
     monkeypatch.setattr(keeper, "descendants", lambda pid: left)
-    monkeypatch.setattr(keeper, "_kill", lambda pid: None)  # it belongs to somebody else, as behind sudo
+    monkeypatch.setattr(keeper, "_send", lambda *_: None)  # it belongs to somebody else, as behind sudo
     monkeypatch.setattr(os, "killpg", lambda group, number: signals.append(group))
     ours, theirs = socket.socketpair()
     with ours, theirs:
         one = keeper.Keeper(theirs, 0, frozenset())
         one._pid, one._status, one._is_ended_by_us, one._kill_at = 4711, 9, True, 0.0
+        one._has_children = True
 
         one._enforce(clock.now())
         one._enforce(clock.now())
         one._enforce(clock.now())
         left.clear()
+        one._has_children = False
         one._enforce(clock.now())
 
         assert [4711] == signals

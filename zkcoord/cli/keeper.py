@@ -9,6 +9,9 @@ out, stopped by Ctrl-Z), the keeper sends TERM one grace period before the last 
 On Linux the keeper adopts the command's orphans, so it also finds grandchildren that left the process group. If the
 keeper itself dies, the kernel kills the command.
 
+The end is reported only when the processes that the command left behind have ended, too: they get TERM, and KILL after
+the grace period. Only a command that exits by itself may leave daemons, which are processes in another session.
+
 Messages are lines of JSON. To the keeper: ``spawn`` (argv, env, until, grace), ``until`` (at) and ``signal`` (number).
 From it: ``started`` (pid), ``failed`` (errno), ``stopped`` (number, had_terminal), ``ended`` (status, is_ended_by_us,
 had_terminal). All times are of `clock.now`.
@@ -30,7 +33,7 @@ from typing import IO, Any, NamedTuple, NoReturn, Self
 from zkcoord._session import clock
 from zkcoord.cli import exit_codes
 from zkcoord.cli.output import is_pipe
-from zkcoord.cli.signals import FORWARDED, Mailbox
+from zkcoord.cli.signals import ENDING, FORWARDED, Mailbox
 
 #: KILL is sent this long before the lock's deadline, because processes take a moment to die. At most a tenth of the
 #: grace period.
@@ -151,6 +154,9 @@ class Keeper:
         self._until = self._grace_s = 0.0
         self._kill_at: float | None = None  # once it is being ended
         self._is_ended_by_us = False
+        self._is_asked_to_end = False  # by a signal that `run` has passed on
+        self._told: set[int] = set()  # processes outside the group that have got TERM
+        self._has_children = False
         self._had_terminal = False  # at its end
 
     def run(self) -> NoReturn:
@@ -201,7 +207,12 @@ class Keeper:
                 self._spawn(message["argv"], message["env"])
             case "until":
                 self._until = message["at"]
-            case "signal" if self._pid and self._status is None:
+            case "signal" if self._pid:
+                self._is_asked_to_end |= message["number"] in ENDING
+                if self._status is not None:
+                    if message["number"] == signal.SIGKILL:
+                        self._kill_at = clock.now()
+                    return
                 if message["number"] == signal.SIGCONT and _is_on_terminal():
                     self._take_terminal(self._owner_group, self._pid)
                 self._signal(message["number"])
@@ -210,7 +221,8 @@ class Keeper:
 
     def _spawn(self, argv: list[str], env: dict[str, str]) -> None:
         self._status = self._kill_at = None
-        self._is_ended_by_us = self._is_group_gone = False
+        self._is_ended_by_us = self._is_asked_to_end = self._is_group_gone = False
+        self._told.clear()
         failed, fails = os.pipe()
         keeper = os.getpid()
         pid = os.fork()
@@ -254,8 +266,10 @@ class Keeper:
             try:
                 pid, status = os.waitpid(-1, os.WNOHANG | os.WUNTRACED)
             except ChildProcessError:
+                self._has_children = False
                 return
             if pid == 0:
+                self._has_children = True
                 return
             if pid != self._pid:
                 continue
@@ -278,21 +292,19 @@ class Keeper:
     # --- the end
 
     def _enforce(self, now: float) -> None:
-        """End the command when its time is up; report its end once its whole group has ended."""
+        """End the command when its time is up; report its end once all its processes have ended."""
         self._is_group_gone = self._is_group_gone or (self._status is not None and not group_lives(self._pid))
         ahead_s = min(_KILL_AHEAD_S, self._grace_s / 10)
         if self._kill_at is None:
             is_late = now >= self._until - self._grace_s
-            if is_late or (self._status is not None and not self._is_group_gone):
+            if is_late or self._status is not None:
                 self._is_ended_by_us = is_late and self._status is None
                 self._kill_at = now + self._grace_s
                 self._signal(signal.SIGTERM)
                 self._signal(signal.SIGCONT)
         if self._kill_at is not None and now >= min(self._kill_at, self._until - ahead_s):
             self._signal(signal.SIGKILL)
-        if self._status is None or not self._is_group_gone:
-            return
-        if self._kill_strays():
+        if self._status is None or self._end_strays() or not self._is_group_gone:
             return
         status, self._pid = self._status, 0
         ended = {"is_ended_by_us": self._is_ended_by_us, "had_terminal": self._had_terminal}
@@ -303,14 +315,34 @@ class Keeper:
             with suppress(ProcessLookupError, PermissionError):
                 os.killpg(self._pid, number)
         if number == signal.SIGKILL:
-            self._kill_strays()
+            for process in self._strays():
+                _send(process.pid, number)
 
-    def _kill_strays(self) -> bool:
-        """If the command is being ended, kill its descendants that left the group. Return whether there were any."""
-        strays = descendants(os.getpid()) if self._is_ended_by_us or self._is_over else []
-        for pid in strays:
-            _kill(pid)
-        return bool(strays)
+    def _may_leave_daemons(self) -> bool:
+        """Whether the command has exited by itself. Ctrl-C on its terminal reaches it without `run`."""
+        if self._status is None or self._is_ended_by_us or self._is_asked_to_end or self._is_over:
+            return False
+        code = os.waitstatus_to_exitcode(self._status)
+        return code >= 0 and not (self._had_terminal and code == exit_codes.INTERRUPTED)
+
+    def _strays(self) -> list["_Process"]:
+        """Return the processes outside the command's group that have to end with it."""
+        if not self._has_children:
+            return []
+        spares, session = self._may_leave_daemons(), os.getsid(0)
+        found = [one for one in descendants(os.getpid()) if self._is_group_gone or one.group != self._pid]
+        return [one for one in found if one.session == session or not spares]
+
+    def _end_strays(self) -> bool:
+        """Send TERM to the strays, once, and not to what they start to clean up. Return whether any are left."""
+        strays = self._strays()
+        if not self._told:
+            self._told = {process.pid for process in strays}
+            for pid in self._told:
+                _send(pid, signal.SIGTERM)
+                _send(pid, signal.SIGCONT)
+        # A look at /proc can miss a process whose parent is just ending; `waitpid` cannot.
+        return bool(strays) or (self._has_children and not self._may_leave_daemons())
 
     def _take_terminal(self, from_group: int, to_group: int) -> bool:
         """Pass the terminal's foreground from one group to another; False if `from_group` did not have it."""
@@ -350,9 +382,9 @@ def _execute(argv: list[str], env: dict[str, str]) -> NoReturn:
         os.execve("/bin/sh", ["/bin/sh", path, *argv[1:]], env)
 
 
-def _kill(pid: int) -> None:
+def _send(pid: int, number: int) -> None:
     with suppress(ProcessLookupError, PermissionError):
-        os.kill(pid, signal.SIGKILL)
+        os.kill(pid, number)
 
 
 # --- living processes
@@ -363,6 +395,7 @@ class _Process(NamedTuple):
     state: str
     parent: int
     group: int
+    session: int
 
 
 def group_lives(group: int) -> bool:
@@ -377,8 +410,8 @@ def group_lives(group: int) -> bool:
     return any(state not in "ZX" for state in states) or not (states or os.path.isdir("/proc/self"))
 
 
-def descendants(pid: int) -> list[int]:
-    """Return the pids of a process's living descendants; empty without ``/proc``."""
+def descendants(pid: int) -> list[_Process]:
+    """Return a process's living descendants; empty without ``/proc``."""
     children: dict[int, list[_Process]] = {}
     for process in _processes():
         children.setdefault(process.parent, []).append(process)
@@ -387,7 +420,7 @@ def descendants(pid: int) -> list[int]:
         for process in children.get(at.pop(), ()):
             at.append(process.pid)
             if process.state not in "ZX":
-                found.append(process.pid)
+                found.append(process)
     return found
 
 
@@ -398,6 +431,9 @@ def _processes() -> Iterator[_Process]:
                 text = file.read()
         except OSError:  # the process has ended
             continue
-        # "pid (name) state parent group …"; the name may contain anything, parentheses too.
+        # "pid (name) state parent group session …"; the name may contain anything, parentheses too.
         fields = text.rpartition(b")")[2].split()
-        yield _Process(int(text.split()[0]), fields[0].decode(), int(fields[1]), int(fields[2]))
+        has_threads = int(fields[17]) > 1  # it lives, even if its first thread is a zombie
+        yield _Process(
+            int(text.split()[0]), "S" if has_threads else fields[0].decode(), *map(int, fields[1:4])
+        )
