@@ -166,7 +166,7 @@ def test_json_has_stable_keys_and_is_ascii():
             "thread",
         ),
         *("task", "owner", "label", "since", "held_since", "lingering_since", "age_s"),
-        *("client", "silent_s", "session_timeout_s", "note", "listens"),
+        *("client", "silent_s", "session_timeout_s", "note", "listens", "lost_since"),
     ]
     assert (1, True, "0xffffffffffffffff") == (found["position"], found["holds"], found["session"])
     assert ("2026-11-30T11:58:45Z", "2026-11-30T12:00:00Z", 0.0) == (

@@ -100,6 +100,7 @@ class Member:
         client: the state of its client; None if the servers were not asked.
         note: the holder's last note (`ZkGrant.note`); None if there is none or it was not read.
         listens: whether it reacts to requests for the lock; None if unknown.
+        lost_since: since when it is known to have lost its grant, while its body still runs; otherwise None.
     """
 
     path: str
@@ -122,6 +123,7 @@ class Member:
     client: Client | None = None
     note: str | None = None
     listens: bool | None = None
+    lost_since: datetime | None = None
 
 
 @value
@@ -288,6 +290,7 @@ def _description(data: bytes) -> dict[str, Any]:
         "label": text_of(fields.get("label")),
         "since": time_of(fields.get("since")),
         "held_since": time_of(fields.get("held_since")),
+        "lost_since": time_of(fields.get("lost_since")),
         "lingering_since": time_of(fields.get("lingering_since")),
     }
 

@@ -137,7 +137,7 @@ class BackgroundWriter:
     def _write_note(self, hold: Hold, fields: dict[str, object]) -> None:
         """Write the note of a hold if it has changed, or delete it if the hold is no longer in use."""
         name = f"/notes/{hold.nodes[0].czxid}"
-        if hold.is_over or hold.is_idle:
+        if hold.has_left or hold.is_idle:
             self._notes.pop(hold, None)
             if self._written.pop(hold, None) is not None:
                 with suppress(NoNodeError):

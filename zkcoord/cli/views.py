@@ -101,7 +101,7 @@ def queue_view(members: Iterable[Member], path: str, now: datetime, *, only_wait
 
     def line(place: int, member: Member) -> Entry:
         state = "waits" if not member.holds else "lingers" if member.lingering_since else "holds"
-        cells = {"POS": place, "STATE": state, "LABEL": name_of(member)}
+        cells = {"POS": place, "STATE": "lost" if member.lost_since else state, "LABEL": name_of(member)}
         return Entry(member_cells(member, now) | cells, {"position": place, **member_object(member, now)})
 
     return View(
@@ -153,6 +153,7 @@ def member_object(member: Member, now: datetime) -> dict[str, Json]:
         **client_object(member.client),
         "note": member.note,
         "listens": member.listens,
+        "lost_since": iso(member.lost_since),
     }
 
 

@@ -181,11 +181,11 @@ class WorkerId:
 
     def _choose(self, deadline: Deadline) -> tuple[int, ZkGrant] | None:
         taken = self._numbers(deadline)
-        for number in range(self._count):
-            if str(number) not in taken:
-                lock = ZkLock(f"{self.path}/{number}", reentrant=False, **self._options)
-                if grant := lock.try_acquire():
-                    return number, grant
+        for number in sorted(range(self._count), key=lambda number: str(number) in taken):
+            lock = ZkLock(f"{self.path}/{number}", reentrant=False, **self._options)
+            # A body that has lost its number must not wait for its own end.
+            if (str(number) not in taken or lock._stays_for_caller()) and (grant := lock.try_acquire()):
+                return number, grant
         return None
 
     def _numbers(self, deadline: Deadline) -> set[str]:
