@@ -1,18 +1,23 @@
 """The errors of an acquire that ended without a grant. Locks for threads and for asyncio share them."""
 
 from typing import assert_never
+from weakref import WeakKeyDictionary
 
 from kazoo.exceptions import (
     InvalidACLError,
     NoAuthError,
     NoChildrenForEphemeralsError,
+    QuotaExceededError,
     SystemZookeeperError,
+    ThrottledOpError,
 )
 
 from zkcoord._core import messages as m
 from zkcoord._core.grant import LossReason
 from zkcoord._core.names import Rule
 from zkcoord._engine.acquire import Acquire
+from zkcoord._session import clock
+from zkcoord._session.wire import PASSING
 from zkcoord.coordinator import Coordinator
 from zkcoord.errors import (
     AcquireCancelledError,
@@ -36,6 +41,17 @@ _REFUSALS: dict[type[Exception], str] = {
     NoChildrenForEphemeralsError: "the path is or contains an ephemeral znode, which cannot have children: use another"
     " path",
 }
+
+#: Where to look if the server refuses a request for now.
+_HINTS: dict[type[Exception], str] = {
+    SystemZookeeperError: "; its disk or memory may be full: see its log",
+    QuotaExceededError: "; a hard quota is used up: delete znodes, or raise it",
+    ThrottledOpError: "; it is overloaded: try again",
+}
+
+#: The time and the kind of each coordinator's last passing refusal, and for how many seconds it explains a timeout.
+_last: WeakKeyDictionary[Coordinator, tuple[float, type[Exception]]] = WeakKeyDictionary()
+_RECENT_S = 1.5
 
 
 def error_for(
@@ -104,11 +120,25 @@ def refused(path: str, error: Exception, coordinator: Coordinator) -> ZkCoordErr
     if isinstance(error, ConfigError):
         return error
     where = f"{path} at {coordinator.hosts}"
-    text = f"the server refused a request: {type(error).__name__}"
-    if isinstance(error, SystemZookeeperError):  # from `zkcoord serve`
-        text += "; its disk or memory may be full: see its log"
-    problem = ZkCoordError(text, f"{where}: {error!r}")
+    problem = ZkCoordError(_text_of(type(error)), f"{where}: {error!r}")
     if type(error) in _REFUSALS:
         problem = ConfigError(_REFUSALS[type(error)], where)
-    problem.__cause__ = error
+    problem.__cause__, problem.is_passing_refusal = error, isinstance(error, PASSING)
+    if problem.is_passing_refusal:
+        _last[coordinator] = clock.now(), type(error)
     return problem
+
+
+def timed_out(coordinator: Coordinator, *, maybe_applied: bool = False) -> ZkCoordError:
+    """Return the error for a wait for the server that has ended. If it was just refusing requests, say so."""
+    error = coordinator.error_for(maybe_applied=maybe_applied)
+    last = _last.get(coordinator)
+    is_answering = isinstance(error, ConnectionLostError) and error.since is None
+    if is_answering and last is not None and clock.now() < last[0] + _RECENT_S:
+        error = ConnectionLostError(_text_of(last[1]), maybe_applied, hosts=coordinator.hosts)
+        error.__cause__, error.is_passing_refusal = last[1](), True
+    return error
+
+
+def _text_of(kind: type[Exception]) -> str:
+    return f"the server refused a request: {kind.__name__}{_HINTS.get(kind, '')}"

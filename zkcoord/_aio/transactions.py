@@ -17,7 +17,7 @@ from zkcoord._aio.zk_grants import AsyncZkGrant
 from zkcoord._arguments import check_data, check_version, optional_seconds
 from zkcoord._core.grant import LossReason
 from zkcoord._core.paths import normalize
-from zkcoord._session.wire import cause_of, full_path
+from zkcoord._session.wire import PASSING, cause_of, full_path
 from zkcoord.errors import ConfigError, GrantLostError, TransactionError
 
 
@@ -108,7 +108,9 @@ class AsyncTransaction:
         place = answers.index(cause) - len(hold.nodes)
         if place >= 0:
             path = self._grant._session.client.unchroot(self._requests[place].path)
-            raise TransactionError(path, place, _why(cause)) from cause
+            error = TransactionError(path, place, _why(cause))
+            error.is_passing_refusal = isinstance(cause, PASSING)
+            raise error from cause
         if isinstance(cause, NoNodeError):
             hold.lose(LossReason.DELETED)
             detail = "nothing was written" if self._requests else ""

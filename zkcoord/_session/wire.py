@@ -31,6 +31,10 @@ NOT_APPLIED = (
 #: The server is overloaded; the same request may succeed a moment later.
 OVERLOADED = exceptions.ThrottledOpError, exceptions.OperationTimeoutError, exceptions.RequestTimeoutError
 
+#: The server has refused the request for now, without applying it: throttling, a hard quota, or the full disk or memory
+#: of `zkcoord serve`.
+PASSING = exceptions.ThrottledOpError, exceptions.QuotaExceededError, exceptions.SystemZookeeperError
+
 #: The longest request, header included, that a server accepts with the default ``jute.maxbuffer``.
 USUAL_REQUEST_BYTES = 1_048_575
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from zkcoord._arguments import check_data
 from zkcoord._keeping import Keeper
+from zkcoord._refusals import timed_out
 from zkcoord._sync.znodes import Event
 from zkcoord.coordinator import Coordinator
 from zkcoord.znodes import DEFAULT_TIMEOUT_S, Deadline, Timeout
@@ -75,5 +76,5 @@ class Kept(Keeper):
         limit, answer, answered = Deadline.of(timeout), self._want(data, is_change=is_change), Event()
         answer.add_done_callback(lambda _: answered.set())
         if not answered.wait(limit):
-            raise self._refused or Coordinator.of(self._client).error_for(maybe_applied=True)
+            raise self._refused or timed_out(Coordinator.of(self._client), maybe_applied=True)
         return answer.result()

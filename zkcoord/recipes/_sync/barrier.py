@@ -5,7 +5,6 @@ import os
 import time
 import uuid
 from collections.abc import Callable, Iterator, Set
-from contextlib import suppress
 from typing import Any
 
 from zkcoord import AlreadyHeldError, ConnectionLostError, Coordinator, ZkCoordError, znodes
@@ -182,7 +181,7 @@ class DoubleBarrier:
             self._pid = os.getpid()
             while not deadline.is_over:
                 states = znodes.follow(self.path, "tree", client=self._client, timeout=deadline)
-                with suppress(ConnectionLostError):  # the next read shows whether it was applied
+                try:
                     for tree in states:
                         found, alive = tree and tree[""], {name.removeprefix("m-") for name in tree or ()}
                         state = self._read(found)
@@ -197,13 +196,19 @@ class DoubleBarrier:
                             self._write(found, new, deadline)
                         elif new is not None:
                             return new
+                except ConnectionLostError as error:  # the next read shows whether it was applied
+                    if error.is_passing_refusal and deadline.is_over:
+                        raise
             while True:
                 found = znodes.get(self.path, client=self._client, timeout=PATIENCE_S)
                 new = leave(self._read(found))
                 if not isinstance(new, State):
                     return new
-                with suppress(ConnectionLostError):
+                try:
                     self._write(found, new, Deadline(PATIENCE_S))
+                except ConnectionLostError as error:
+                    if error.is_passing_refusal:  # a server that refuses writes still answers reads
+                        raise
         except BaseException:
             self._give_up()
             raise

@@ -216,5 +216,8 @@ def apply(place: Place, change: Change, client: Client, timeout: float | Deadlin
         except ConnectionLostError as error:
             if error.maybe_applied and unsure_at is None:
                 unsure_at = version
+            if error.is_passing_refusal and deadline.is_over:  # no other client was faster
+                error.maybe_applied = unsure_at is not None
+                raise
         tries += 1
         znodes.backoff(tries, timeout=deadline)

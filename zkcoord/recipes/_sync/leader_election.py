@@ -6,6 +6,7 @@ import threading
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from itertools import count
 from typing import Any, Literal
 
 from zkcoord import (
@@ -15,6 +16,7 @@ from zkcoord import (
     ConnectionLostError,
     GrantLostError,
     Member,
+    ZkCoordError,
     ZkGrant,
     ZkLock,
     znodes,
@@ -85,7 +87,7 @@ class Term:
         if not isinstance(value, str):
             raise ConfigError(f"value must be str, not {type(value).__name__}")
         data, deadline = self._record.encode(token=self.token, value=value), Deadline(timeout)
-        while True:
+        for tries in count(1):
             try:
                 with self.grant.transaction(deadline.remaining()) as writes:
                     writes.set_data(self.path, data)
@@ -95,6 +97,8 @@ class Term:
                     raise
                 # Not `self.lost`: after `stop`, that is set while the grant is still held.
                 self.grant.lost.wait(deadline.within(0.1).remaining())
+            except ZkCoordError as error:
+                znodes.wait_out(error, tries, timeout=deadline)
 
     def resign(self) -> bool:
         """Let the next candidate lead. Stop the work first. Returns False if the term was over already."""
@@ -193,7 +197,7 @@ class LeaderElection:
         errors of `lead`, but goes on after a lost leadership or connection.
         """
         znodes.check_function("function", function)
-        pauses = 0  # in a row
+        pauses = refusals = 0  # in a row
         while not self._stopped.is_set():
             longest_s = 0.0  # no pause
             failures: list[BaseException] = []  # of the function
@@ -201,6 +205,7 @@ class LeaderElection:
                 self._stopped.wait(RESTART_S)
             try:
                 with self.lead() as term:
+                    refusals = 0
                     longest_s = self._call(function, term, failures)
             except GrantLostError:  # however the function ended
                 longest_s = 0.0
@@ -210,6 +215,9 @@ class LeaderElection:
             except ConnectionLostError:
                 log.warning("election.unreachable: %s", self.path, exc_info=True)
                 longest_s = ERROR_PAUSE_S
+            except ZkCoordError as error:
+                refusals += 1
+                znodes.wait_out(error, refusals)
             finally:
                 for error in failures:  # logged only now, because a logging handler can take long
                     log.error("election.failed: %s, token %s", self.path, term.token, exc_info=error)
