@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections import deque
 from functools import partial
 from itertools import islice
@@ -16,6 +17,8 @@ from kazoo.protocol.states import EventType, KazooState, WatchedEvent
 
 from zkcoord._aio.waiting import OneShotEvent
 from zkcoord._aio.znodes import node_of, path_of, read_all
+from zkcoord._core.paths import parent
+from zkcoord._kazoo.watches import remove_later
 from zkcoord._session.mutex import Mutex
 from zkcoord.coordinator import Coordinator
 from zkcoord.errors import ConfigError, ConnectionLostError, ZkCoordError
@@ -83,6 +86,12 @@ class AsyncFollower:
         self._nodes: dict[str, Znode] = {}
         self._names: dict[str, frozenset[str]] = {}
         self._last: object = self  # differs from every state
+        self._watching: tuple[int, KazooClient, _Watcher] | None = None  # with the id of its process
+
+    def __del__(self) -> None:
+        if vars(self).get("_watching") and not self._is_closed:
+            self._is_closed = True
+            self._unwatch()
 
     def __aiter__(self) -> Self:
         return self
@@ -99,6 +108,7 @@ class AsyncFollower:
                 if self._is_closed:  # checked only now, so that no `close` is missed
                     break
                 watcher.add(self)
+                self._watching = os.getpid(), coordinator.client, watcher
                 self._mark()
                 if self._is_certain:
                     # Report the state even if it looks the same: a znode may have come and gone.
@@ -122,13 +132,28 @@ class AsyncFollower:
         finally:
             self._session = coordinator.session_id
             coordinator.client.remove_listener(self._hear)
+            if self._is_closed:  # it may have set more watches since `close`
+                self._unwatch()
         raise StopAsyncIteration
 
     def close(self) -> None:
-        """End the iteration."""
+        """End the iteration, and remove its watches in the background."""
         self._is_closed = True
         self._deadline.at = self._first_by.at = 0.0  # for a read that waits for a connection
         self._wake.set()
+        self._unwatch()
+
+    def _unwatch(self) -> None:
+        if self._watching is not None:
+            pid, client, watcher = self._watching
+            if pid == os.getpid():
+                paths = {self.path, *self._nodes, *self._names, *self._stale}
+                remove_later(client, watcher, paths, watcher.is_needed)
+
+    def _needs(self, path: str) -> bool:
+        """Whether it watches a path, which is its own or below it."""
+        is_followed = path == self.path or self._what == "tree"
+        return not self._is_closed and (is_followed or (self._what == "values" and parent(path) == self.path))
 
     def _hear(self, state: str) -> None:
         """Listen to kazoo's connection state: watches do not always report that a session or client has ended."""
@@ -225,15 +250,24 @@ class _Watcher:
             follower.peers = peers = self._followers.setdefault(follower.path, WeakSet())
             peers.add(follower)
 
+    def is_needed(self, path: str) -> bool:
+        """Whether any follower still watches a path."""
+        with self._lock:
+            return any(follower._needs(path) for follower in self._above(path))
+
+    def _above(self, path: str | None) -> list[AsyncFollower]:
+        """Return the followers of a path and of its ancestors; None = all followers."""
+        signs = enumerate(f"{path}/")
+        above = {path[:end] or "/" for end, sign in signs if sign == "/"} if path else self._followers
+        return [follower for root in list(above) for follower in self._followers.get(root, ())]
+
     def __call__(self, event: WatchedEvent) -> None:
         path = None if event.type == EventType.NONE else event.path
         with self._lock:
             if event.type == EventType.CREATED:
                 for follower in self._followers.get(event.path, ()):
                     follower._is_certain = True
-            signs = enumerate(f"{path}/")
-            above = {path[:end] or "/" for end, sign in signs if sign == "/"} if path else self._followers
-            told = [follower for root in list(above) for follower in self._followers.get(root, ())]
+            told = self._above(path)
         for follower in told:
             follower._tell(path)
 

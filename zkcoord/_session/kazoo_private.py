@@ -36,7 +36,7 @@ def wake(client: KazooClient, count: int = 1) -> bool:
     if wake_socket is None:
         return True  # closed meanwhile: the state listener ends the requests
     try:
-        return wake_socket.send(b"\0" * count, AT_ONCE) == count
+        return wake_socket.send(b"\0" * count, AT_ONCE) in (count, None)  # None: see `zkcoord._kazoo.loop`
     except BlockingIOError:
         return False
     except OSError:

@@ -199,6 +199,8 @@ class DoubleBarrier:
                 except ConnectionLostError as error:  # the next read shows whether it was applied
                     if error.is_passing_refusal and deadline.is_over:
                         raise
+                finally:
+                    states.close()
             while True:
                 found = znodes.get(self.path, client=self._client, timeout=PATIENCE_S)
                 new = leave(self._read(found))

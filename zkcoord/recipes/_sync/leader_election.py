@@ -284,6 +284,7 @@ class LeaderElection:
                     yield leader
         finally:
             self._followers.discard(follower)
+            follower.close()
 
     def _check_not_stopped(self) -> None:
         if self._stopped.is_set():

@@ -243,6 +243,7 @@ class ServiceRegistry(znodes.Picklable):
                     yield instances
         finally:
             self._followers.discard(follower)
+            follower.close()
 
     def pick(
         self,
