@@ -14,10 +14,12 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from tests.simulation.assumptions import ASSUMPTIONS
+from tests.simulation.wasteful_rules import WASTEFUL
 from tests.simulation.weaker_rules import WEAKER, FromTheCreateAlone
 from tests.support.seeds import SEED, examples
 from tests.support.simulated.plan import Plan
 from tests.support.simulated.run import explain, fault_of, plan_of, run
+from tests.support.simulated.tolerated import draw_silent_follower, draw_tolerated
 from tests.support.simulated.world import play
 from zkcoord._core.lease import Lease
 from zkcoord._engine import session
@@ -34,10 +36,25 @@ def quiet() -> Iterator[None]:
 
 
 @pytest.mark.timeout(1800)
-def test_no_schedule_breaks_a_promise() -> None:
-    for _, failing in run(SEED, COUNT):
+@pytest.mark.parametrize(
+    ("make", "count"),
+    [(plan_of, COUNT), (draw_tolerated, COUNT // 4)],
+    ids=["any faults", "tolerated faults"],
+)
+def test_no_schedule_breaks_a_promise(make: Callable[[int], Plan], count: int) -> None:
+    for _, failing in run(SEED, count, make):
         for seed in failing:
-            pytest.fail(explain(plan_of(seed)))
+            pytest.fail(explain(make(seed)))
+
+
+@pytest.mark.parametrize("weaken", WASTEFUL, ids=lambda weaken: weaken.__name__)
+def test_every_wasteful_rule_is_found_to_lose_a_lock_without_need(weaken, monkeypatch) -> None:
+    plans = map(draw_silent_follower, range(WASTEFUL[weaken], WASTEFUL[weaken] + 1000))
+    with monkeypatch.context() as patch:
+        weaken(patch)
+        plan = next(plan for plan in plans if (fault_of(plan) or "").startswith("needless loss"))
+
+    assert fault_of(plan) is None
 
 
 def two_holders(make: Callable[[int], Plan], first: int) -> Plan:

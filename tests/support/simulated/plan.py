@@ -84,6 +84,7 @@ class Plan:
 
     Attributes:
         is_together: the clients are threads of one process, on one session.
+        lists_servers: the clients have an address for each server; else one that leads to any of them.
         is_tolerated: the manual says that its faults cost no lock.
     """
 
@@ -97,6 +98,7 @@ class Plan:
     is_tick_stated: bool = False
     limits: Limits = Limits()
     is_together: bool = False
+    lists_servers: bool = False
     is_tolerated: bool = False
 
     def __str__(self) -> str:

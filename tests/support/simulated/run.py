@@ -6,7 +6,9 @@ import gc
 import logging
 import multiprocessing
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from functools import partial
 
 from tests.support.simulated.draw import draw, draw_late_ping, draw_shortened, draw_worst
 from tests.support.simulated.plan import Plan, shrink
@@ -21,7 +23,8 @@ FEW = 1_000
 
 def plan_of(seed: int) -> Plan:
     """Every other plan is made for one of the worst moments."""
-    return (draw, draw_worst, draw, draw_late_ping, draw, draw_worst, draw, draw_shortened)[seed % 8](seed)
+    plan = (draw, draw_worst, draw, draw_late_ping, draw, draw_worst, draw, draw_shortened)[seed % 8](seed)
+    return replace(plan, lists_servers=seed % 32 >= 24)
 
 
 def fault_of(plan: Plan) -> str | None:
@@ -38,9 +41,9 @@ def explain(plan: Plan) -> str:
     return fault_of(shrink(plan, lambda smaller: fault_of(smaller) is not None)) or "it does not fail again"
 
 
-def run(first: int, count: int) -> Iterator[tuple[int, list[int]]]:
+def run(first: int, count: int, make: Callable[[int], Plan] = plan_of) -> Iterator[tuple[int, list[int]]]:
     """
-    Play `count` seeds from `first` on.
+    Play the plans that `make` draws for `count` seeds from `first` on.
 
     Yields:
         How many are done, and the failing seeds among the last ones.
@@ -48,10 +51,10 @@ def run(first: int, count: int) -> Iterator[tuple[int, list[int]]]:
     chunks = [(at, min(CHUNK, first + count - at)) for at in range(first, first + count, CHUNK)]
     done = 0
     if count <= FEW:
-        yield count, [seed for chunk in chunks for seed in _play_chunk(chunk)[1]]
+        yield count, [seed for chunk in chunks for seed in _play_chunk(make, chunk)[1]]
         return
     with multiprocessing.get_context("spawn").Pool(len(os.sched_getaffinity(0)), _begin) as pool:
-        for size, failing in pool.imap(_play_chunk, chunks):
+        for size, failing in pool.imap(partial(_play_chunk, make), chunks):
             done += size
             yield done, failing
 
@@ -63,6 +66,6 @@ def _begin() -> None:
     gc.set_threshold(20_000)  # few objects outlive their schedule, so that more collections find no more
 
 
-def _play_chunk(chunk: tuple[int, int]) -> tuple[int, list[int]]:
+def _play_chunk(make: Callable[[int], Plan], chunk: tuple[int, int]) -> tuple[int, list[int]]:
     first, count = chunk
-    return count, [seed for seed in range(first, first + count) if fault_of(plan_of(seed)) is not None]
+    return count, [seed for seed in range(first, first + count) if fault_of(make(seed)) is not None]

@@ -51,6 +51,7 @@ def draw_tolerated(seed: int, faults: tuple[str, ...] = (*TOLERATED, "freeze_ser
         timeout_s=timeout_s,
         rounds=((holds,), *others),
         disturbances=tuple(disturbances),
+        lists_servers=True,
         is_tolerated=True,
     )
 
