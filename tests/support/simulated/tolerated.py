@@ -8,38 +8,41 @@ from random import Random
 from tests.support.simulated.draw import draw
 from tests.support.simulated.plan import Disturbance, Plan
 
-#: The usual tick, and session timeouts for it.
+#: The usual tick.
 TICK_S = 2.0
-TIMEOUTS_S = (4.0, 6.0, 10.0, 15.0, 30.0)
 
-#: Each fault with its greatest length, in session timeouts. One that outlasts a session could last for ever.
-TOLERATED = {
-    "freeze_server": 2.0,
-    "stop_server": 2.0,
-    "stall_connection": 2.0,
-    "stall_requests": 2.0,
-    "stall_answers": 2.0,
-    "cut_server_off": 2.0,
-    "stall_from_leader": 2.0,
-    "stall_to_leader": 2.0,
-    "cut_connection": 0.0,
-    "pause": 0.25,
-    "pause_leader": 0.25,
-    "elect": 0.25,
-}
+#: Faults of one follower, or of the connection to it. They may last for ever; two session timeouts stand for that.
+OF_ONE_SERVER = (
+    "freeze_server",
+    "stop_server",
+    "cut_server_off",
+    "stall_from_leader",
+    "stall_to_leader",
+    "cut_connection",
+    "stall_connection",
+    "stall_requests",
+    "stall_answers",
+)
+
+#: Faults against which no other server helps, and for how long they may last at each session timeout.
+STANDSTILLS = ("pause", "pause_leader", "elect")
+STANDSTILL_S = {4.0: 1.0, 6.0: 2.0, 10.0: 5.0, 15.0: 7.5, 30.0: 15.0}
+
+TOLERATED = (*OF_ONE_SERVER, *STANDSTILLS)
 
 
 def draw_tolerated(seed: int, faults: tuple[str, ...] = (*TOLERATED, "freeze_server")) -> Plan:
     """Return a plan with up to two tolerated faults, and a session timeout of calm between them."""
     plan, random = draw(seed), Random(f"tolerated {seed}")
-    timeout_s = random.choice(TIMEOUTS_S)
+    timeout_s = random.choice(tuple(STANDSTILL_S))
     since = random.choice(("grant", "grant", "start"))
     idle_s = random.choice((0.0, random.uniform(0, 1.5) * timeout_s))
     at = random.choice((0.03, timeout_s)) * random.random() + (idle_s if since == "start" else 0.0)
     disturbances, hold_s = [], 1.5 * timeout_s
     for _ in range(random.choice((0, 1, 1, 1, 1, 1, 1, 2))):
         what = random.choice(faults)
-        length_s = TOLERATED[what] * timeout_s * random.choice((1.0, random.random(), random.random() / 4))
+        longest_s = STANDSTILL_S[timeout_s] if what in STANDSTILLS else 2 * timeout_s
+        length_s = longest_s * random.choice((1.0, random.random(), random.random() / 4))
         disturbances.append(Disturbance(what, 0, at, length_s, since))
         hold_s = at + 1.1 * timeout_s
         at += length_s + timeout_s
