@@ -29,6 +29,7 @@ from zkcoord.errors import (
     LimitMismatchError,
     QueueConflictError,
     SequenceExhaustedError,
+    SessionFullError,
     ZkCoordError,
     how_to_look,
 )
@@ -117,7 +118,7 @@ def bad_limit(directory: str, rule: Rule, recorded: int | None) -> ZkCoordError:
 
 def refused(path: str, error: Exception, coordinator: Coordinator) -> ZkCoordError:
     """Return the error for a request that the server refused."""
-    if isinstance(error, ConfigError):
+    if isinstance(error, ConfigError | SessionFullError):
         return error
     where = f"{path} at {coordinator.hosts}"
     problem = ZkCoordError(_text_of(type(error)), f"{where}: {error!r}")

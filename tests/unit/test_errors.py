@@ -20,6 +20,7 @@ from zkcoord.errors import (
     NotHeldError,
     QueueConflictError,
     SequenceExhaustedError,
+    SessionFullError,
     TransactionError,
     UpgradeError,
     ZkCoordError,
@@ -47,6 +48,7 @@ EXAMPLES = [
     (LimitMismatchError("/a", 3, 4), {"path": "/a", "asked": 3, "recorded": 4}),
     (UpgradeError("/a"), {"path": "/a"}),
     (ForeignProcessError("x"), {}),
+    (SessionFullError("/a", 11, 10), {"path": "/a", "needed": 11, "limit": 10}),
     (SequenceExhaustedError("/a", 2_147_483_000), {"path": "/a", "sequence": 2_147_483_000}),
     (ConnectionLostError("no answer", True), {"maybe_applied": True, "since": None, "hosts": None}),
     (

@@ -54,12 +54,15 @@ class AsyncTransaction:
         Raises:
             GrantLostError: the grant was lost; nothing was applied.
             TransactionError: the server rejected an operation; nothing was applied.
+            SessionFullError: there is no room for its ephemeral znodes; nothing was applied.
             ConnectionLostError: no answer came; the writes may have been applied.
         """
         self._grant.check()
         self._check_open()
         self._is_sent = True
-        answers = await self._grant._ask(self.request(), self._grant._deadline_in(self._timeout_s))
+        request = self.request()
+        with self._grant._session.budget.writing(request.operations) as answers:
+            answers += await self._grant._ask(request, self._grant._deadline_in(self._timeout_s))
         self.results = self.take(answers)
         return self.results
 

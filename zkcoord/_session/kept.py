@@ -14,12 +14,13 @@ import socket
 import threading
 from collections import deque
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from typing import Any
 
 from kazoo.client import KazooClient
 from kazoo.exceptions import KazooException, NoNodeError
+from kazoo.protocol.serialization import Create, Delete
 from kazoo.security import ACL
 
 from zkcoord._core.paths import normalize
@@ -29,8 +30,8 @@ from zkcoord._session import identity, kazoo_private, process
 from zkcoord._session.clock import now
 from zkcoord._session.log import get_logger
 from zkcoord._session.mutex import Mutex
-from zkcoord._session.wire import NO_ANSWER
-from zkcoord.errors import ConfigError, ConnectionLostError
+from zkcoord._session.wire import NO_ANSWER, full_path
+from zkcoord.errors import ConfigError, ConnectionLostError, SessionFullError
 
 log = get_logger("operator")
 
@@ -47,6 +48,8 @@ _SOON_S = 0.05
 #: How many events are kept in ZooKeeper, and how many wait in this process while there is no connection.
 KEPT, _WAITING = 1000, 10
 
+_EPHEMERAL = 1
+
 
 def state_path() -> str:
     """Return the path below which notes and history are stored."""
@@ -61,6 +64,8 @@ class BackgroundWriter:
     """
 
     def __init__(self, client: KazooClient, acl: Sequence[ACL]) -> None:
+        #: `Budget.writing` of the session, once there is one.
+        self.counted: Callable[[list[Any]], AbstractContextManager[list[Any]]] = lambda _: nullcontext([])
         self._acl = acl
         self._client = client
         # Always enter the mutex, not the condition: Ctrl-C in the condition's Python code could leave it locked.
@@ -130,7 +135,7 @@ class BackgroundWriter:
                     self._events.clear()
                     self._changed.notify_all()
             return False
-        except (KazooException, ConfigError) as error:
+        except (KazooException, ConfigError, SessionFullError) as error:
             log.info("state.refused", path=os.environ.get(VARIABLE) or _PATH, error=repr(error))
         return True
 
@@ -140,8 +145,8 @@ class BackgroundWriter:
         if hold.has_left or hold.is_idle:
             self._notes.pop(hold, None)
             if self._written.pop(hold, None) is not None:
-                with suppress(NoNodeError):
-                    self._client.delete(state_path() + name)
+                with suppress(NoNodeError), self.counted([Delete(self._full(name), -1)]) as results:
+                    results.append(self._client.delete(state_path() + name))
             return
         data = json.dumps(fields).encode()
         # Wait a little with new holds that have no text, because most of them end soon.
@@ -152,7 +157,11 @@ class BackgroundWriter:
         try:
             self._client.set(state_path() + name, data)
         except NoNodeError:
-            self._client.create(state_path() + name, data, self._acl, ephemeral=True, makepath=True)
+            with self.counted([Create(self._full(name), data, self._acl, _EPHEMERAL)]):
+                self._client.create(state_path() + name, data, self._acl, ephemeral=True, makepath=True)
+
+    def _full(self, name: str) -> str:
+        return full_path(self._client, state_path() + name)
 
     def _next(self, path: str, token: object) -> dict[str, object] | None:
         """Return the next holder of a lock whose holder was lost; None if there is none or it cannot be read."""

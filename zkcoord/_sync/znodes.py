@@ -23,7 +23,7 @@ from kazoo.exceptions import (
 from kazoo.handlers.threading import KazooTimeoutError
 from kazoo.interfaces import IAsyncResult
 from kazoo.protocol.paths import join
-from kazoo.protocol.serialization import Create, Transaction
+from kazoo.protocol.serialization import Create, Delete, Transaction
 from kazoo.protocol.states import ZnodeStat
 from kazoo.security import ACL
 
@@ -151,6 +151,7 @@ def create(
 
     Raises:
         ConnectionLostError: no answer in time. If its ``maybe_applied`` is set, the znode may have been created.
+        SessionFullError: the session has no room for another ephemeral znode.
         AcquireCancelledError, ConfigError: as for `get`.
     """
     coordinator = Coordinator.of(client)
@@ -228,7 +229,7 @@ def delete(
         return kazoo.delete_async(path, version)
 
     try:
-        _write(path, send, client, timeout)
+        _write(path, send, client, timeout, lambda kazoo: [Delete(full_path(kazoo, path), version)])
     except (BadVersionError, NoNodeError, NotEmptyError):
         return False
     return True
@@ -285,17 +286,19 @@ def transaction(
 
     Other arguments and errors are as for `create`.
     """
+    transaction: TransactionRequest
 
-    def send(kazoo: KazooClient) -> IAsyncResult[list[Any]]:
+    def prepare(kazoo: KazooClient) -> Sequence[object]:
+        nonlocal transaction
         transaction = _Writes(kazoo, Coordinator.of(client).acl)
         write(transaction)
         for each in transaction.operations:
             check_version(getattr(each, "version", -1))
         size = len(Transaction(transaction.operations).serialize())
         check_size("the transaction", size, USUAL_REQUEST_BYTES)
-        return transaction.commit_async()
+        return transaction.operations
 
-    cause = cause_of(_write("/", send, client, timeout))
+    cause = cause_of(_write("/", lambda _: transaction.commit_async(), client, timeout, prepare))
     if cause is None or isinstance(cause, _CONFLICTS):
         return cause is None
     raise _error_for("one of the znodes", cause, Coordinator.of(client)) from cause
@@ -359,10 +362,11 @@ class _Writes(TransactionRequest):
 
 def _make(path: str, data: bytes, flags: int, coordinator: Coordinator, limit: Deadline) -> bool:
     """Create a znode by its full path, and its missing parents: also a chroot, which kazoo does not always create."""
-    create = partial(kazoo_private.ask, request=Create(path, data, list(coordinator.acl), flags))
+    request = Create(path, data, list(coordinator.acl), flags)
+    create = partial(kazoo_private.ask, request=request)
     while True:
         try:
-            _write(coordinator.client.unchroot(path), create, coordinator, limit)
+            _write(coordinator.client.unchroot(path), create, coordinator, limit, lambda _: [request])
             return True
         except NodeExistsError:
             return False
@@ -443,13 +447,20 @@ def read_all(
 
 
 def _write(
-    path: str, send: Callable[[KazooClient], IAsyncResult[Any]], client: Client, timeout: Timeout
+    path: str,
+    send: Callable[[KazooClient], IAsyncResult[Any]],
+    client: Client,
+    timeout: Timeout,
+    prepare: Callable[[KazooClient], Sequence[object]] = lambda _: (),
 ) -> Any:
+    """Send a write. Before each try, `prepare` returns its operations, if it creates or deletes znodes."""
     coordinator, limit, tries = Coordinator.of(client), Deadline.of(timeout), 0
     while True:
         kazoo = _connected(coordinator, limit)
         try:
-            answer = answer_to(send(kazoo), limit.at)
+            with (session_of(coordinator)).budget.writing(prepare(kazoo)) as results:
+                answer = answer_to(send(kazoo), limit.at)
+                results += answer if isinstance(answer, list) else [answer]
             if isinstance(answer, list) and isinstance(cause := cause_of(answer), PASSING):
                 raise cause  # a quota refuses one operation of a transaction, not the request
             return answer

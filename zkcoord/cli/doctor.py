@@ -18,6 +18,7 @@ from zkcoord._queues.requests import read_members, walk_batches, windowed
 from zkcoord.cli import exit_codes, render
 from zkcoord.cli.connect import connected
 from zkcoord.cli.doctor_rules import Directory, Finding, Server, check_directories, check_servers
+from zkcoord.cli.doctor_sessions import Sample, check_sessions, sizes_in_dump
 from zkcoord.cli.liveness import ask, ask_config, at_once, ensemble_size, number
 from zkcoord.cli.look import Look, patience, reading
 from zkcoord.cli.options import Settings, common_options, root_argument
@@ -52,6 +53,9 @@ def doctor(settings: Settings, root: str) -> int:
     Locks: paths that two libraries use without seeing each other, foreign znodes in a lock's queue, sequence numbers
     that run out, wrong clocks, and locks that anyone can delete.
 
+    Sessions: so many ephemeral znodes that the servers would not survive the session's end. Unless the servers allow
+    dump, only those under ROOT count.
+
     The exit code is 1 if there is a fault, and 69 if no server answers. To show roles and tick times, the servers must
     allow srvr and conf in 4lw.commands.whitelist.
     """
@@ -63,6 +67,8 @@ def doctor(settings: Settings, root: str) -> int:
     if all(server.error is not None for server in servers):
         render.show(findings_view(check_servers(servers, asked_s, None), title), settings.output)
         raise ConnectionLostError(f"no ZooKeeper server of {settings.hosts} answered; see above")
+    answering = next(at for at, server in zip(addresses, servers, strict=True) if server.error is None)
+    sizes = sizes_in_dump(ask(settings, *answering, b"dump") or "")
     has_fault = False
     with reading(settings) as look:
 
@@ -70,9 +76,11 @@ def doctor(settings: Settings, root: str) -> int:
             nonlocal has_fault
             node = look.deadline.find(ask_config(look.client))
             of_servers = check_servers(servers, asked_s, ensemble_size(node[0]) if node else None)
-            for finding in chain(of_servers, check_directories(_read_directories(look, root))):
+            sample = Sample(look)
+            for finding in chain(of_servers, check_directories(_read_directories(look, root, sample))):
                 has_fault = has_fault or finding.level == "fault"
                 yield finding
+            yield from check_sessions(sample.sizes() if sizes is None else sizes)
 
         look.show(findings_view(findings(), title))
         if look.is_missing(root):
@@ -116,8 +124,10 @@ def _word(settings: Settings, host: str, port: int, word: bytes) -> dict[str, st
     return {name.strip(): value.strip() for name, found, value in pairs if found}
 
 
-def _read_directories(look: Look, root: str) -> Iterator[Directory]:
-    for batch in walk_batches(look.client, root, look.deadline, look.unreadable):
+def _read_directories(look: Look, root: str, sample: Sample) -> Iterator[Directory]:
+    for walked in walk_batches(look.client, root, look.deadline, look.unreadable, every=True):
+        sample.add(walked)
+        batch = {path: names for path, names in walked.items() if ordered(names)}
         samples = {path: dict(list(ordered(names).items())[:_SAMPLE]) for path, names in batch.items()}
         wanted = [(path, name) for path, names in samples.items() for name in names]
         skews: dict[str, list[tuple[str, float]]] = {path: [] for path in batch}

@@ -1,0 +1,75 @@
+"""Finds sessions with so many ephemeral znodes that their end could stop the servers; see `zkcoord._engine.budget`."""
+
+import re
+from collections import Counter
+from collections.abc import Iterator, Mapping
+
+from kazoo.protocol.paths import join
+
+from zkcoord._engine.budget import RECORD_BYTES, size_of
+from zkcoord._queues.requests import read_stats
+from zkcoord._session.wire import full_path
+from zkcoord.cli.doctor_rules import Finding
+from zkcoord.cli.look import Look
+from zkcoord.cli.views import session_text
+
+#: Less than the default of ``max_ephemeral_bytes``, so that the warning comes before acquires are refused.
+_NEAR_BYTES = 1_500_000
+
+#: One znode is read for this many bytes of paths. A prime, so that a regular tree does not bias the sample.
+_STEP_BYTES = 2003
+
+_SESSION = re.compile(r"^0x([0-9a-f]+):\r?\n((?:\t.*\n)*)", re.MULTILINE)
+
+
+def sizes_in_dump(text: str) -> dict[int, int] | None:
+    """Return each session's bytes from the answer to ``dump``; None if the answer is incomplete."""
+    groups, is_whole, _ = text.partition("Sessions with Ephemerals")[2].partition("\nConnections dump:")
+    if not is_whole:
+        return None
+    return {
+        int(session, 16): size_of(re.findall(r"\t([^\r\n]*)", paths))
+        for session, paths in _SESSION.findall(groups + "\n")
+    }
+
+
+class Sample:
+    """Estimates each session's bytes from a walk through the tree, for servers that do not allow ``dump``."""
+
+    def __init__(self, look: Look) -> None:
+        self._look = look
+        self._total = 0
+        self._stands_for: dict[str, int] = {}  # bytes, by the paths to read
+
+    def add(self, batch: Mapping[str, list[str]]) -> None:
+        """Note the children of some znodes."""
+        for directory, names in batch.items():
+            for name in names:
+                path, before = join(directory, name), self._total
+                self._total += size_of([full_path(self._look.client, path)])
+                if steps := self._total // _STEP_BYTES - before // _STEP_BYTES:
+                    self._stands_for[path] = steps * _STEP_BYTES
+
+    def sizes(self) -> dict[int, int]:
+        """Return the bytes by session. Reads nothing if all paths together are harmless."""
+        sizes: Counter[int] = Counter()
+        if self._total >= _NEAR_BYTES:
+            for path, stat in read_stats(self._look.client, self._stands_for, self._look.deadline).items():
+                if stat.ephemeralOwner:
+                    sizes[stat.ephemeralOwner] += self._stands_for[path]
+        return sizes
+
+
+def check_sessions(sizes: Mapping[int, int]) -> Iterator[Finding]:
+    """Warn of large sessions. None is a fault, since the servers do not tell their ``jute.maxbuffer``."""
+    for session, size in sorted(sizes.items()):
+        if size >= _NEAR_BYTES:
+            yield Finding(
+                "warning",
+                "session size",
+                f"the paths of its ephemeral znodes take {size / RECORD_BYTES:.0%} of the 2 MiB that a server with the"
+                " default jute.maxbuffer can read. If a session ends above 100%, the servers stop and do not start"
+                " again. Do not kill its process: let it release locks, and spread them over several sessions, or raise"
+                " jute.maxbuffer on all servers",
+                session_text(session),
+            )
