@@ -8,7 +8,7 @@ from collections.abc import Callable
 import pytest
 
 from tests.support.waiting import PATIENCE_S, wait_until
-from zkcoord import Coordinator, recipes
+from zkcoord import Coordinator, recipes, znodes
 from zkcoord.recipes import ServiceInstance
 from zkcoord.server import EmbeddedServer
 
@@ -22,7 +22,7 @@ def work(path: str, client: Coordinator) -> None:
         with queue.claim(timeout=PATIENCE_S):
             pass
         assert 0 == queue.size()
-    wait_until(lambda: [] == client.client.get_children(f"{path}/consumers"))
+    wait_until(lambda: [] == znodes.children(f"{path}/consumers", client=client))
 
 
 def register(path: str, client: Coordinator) -> None:
@@ -36,7 +36,7 @@ def register(path: str, client: Coordinator) -> None:
 def belong(path: str, client: Coordinator) -> None:
     with recipes.Group(path, "it", client=client) as group:
         assert ["it"] == list(group.members())
-    wait_until(lambda: [] == client.client.get_children(path))
+    wait_until(lambda: [] == znodes.children(path, client=client))
 
 
 def shut_and_open(path: str, client: Coordinator) -> None:
@@ -49,7 +49,7 @@ def shut_and_open(path: str, client: Coordinator) -> None:
 def meet(path: str, client: Coordinator) -> None:
     with recipes.DoubleBarrier(path, 1, client=client).inside(timeout=PATIENCE_S):
         pass
-    wait_until(lambda: [] == client.client.get_children(path))
+    wait_until(lambda: [] == znodes.children(path, client=client))
 
 
 def lead(path: str, client: Coordinator) -> None:

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from kazoo.exceptions import NoNodeError
 
-from zkcoord import znodes
+from zkcoord import Coordinator, znodes
 from zkcoord.recipes import __getattr__  # noqa: F401 - Listing for threads, made from the one for tasks
 from zkcoord.znodes import AsyncEvent, Deadline
 
@@ -76,6 +76,16 @@ class Listing:
                 listing.change()
 
         self._changed = changed
+        self._watching: Coordinator | None = None
+
+    def __del__(self) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Remove the watch."""
+        if client := vars(self).get("_watching"):
+            self._watching = None
+            znodes.unwatch(self.path, self._changed, client=client)
 
     def change(self) -> None:
         """Note a change, and wake pending claims. From any thread."""
@@ -90,6 +100,7 @@ class Listing:
         if not self._is_due(since, now):
             return
         began, changes = time.monotonic(), self._changes
+        client = Coordinator.of(by.get("client"))
         self._reading = reading = AsyncEvent()
         try:
             names = await znodes.children_async(self.path, watch=self._changed, **by)
@@ -103,6 +114,7 @@ class Listing:
             known = {entry.name: entry for entry in self._entries}
             self._entries = sorted(entry for name in names if (entry := known.get(name) or parse(name)))
         finally:
+            self._watching = client  # only now: `close` may have been called meanwhile
             reading.set()
 
     def _is_due(self, since: float, now: float) -> bool:

@@ -215,9 +215,9 @@ class LeaderElection:
             except ConnectionLostError:
                 log.warning("election.unreachable: %s", self.path, exc_info=True)
                 longest_s = ERROR_PAUSE_S
-            except ZkCoordError as error:
+            except ZkCoordError as refusal:
                 refusals += 1
-                znodes.wait_out(error, refusals)
+                znodes.wait_out(refusal, refusals)
             finally:
                 for error in failures:  # logged only now, because a logging handler can take long
                     log.error("election.failed: %s, token %s", self.path, term.token, exc_info=error)

@@ -5,7 +5,7 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
-from zkcoord import AlreadyHeldError, ConnectionLostError, GrantLostError, ZkCoordError
+from zkcoord import AlreadyHeldError, ConnectionLostError, GrantLostError, ZkCoordError, znodes
 from zkcoord.recipes._sync.jobs import Job
 from zkcoord.recipes.jobs import MOMENT_S
 from zkcoord.recipes.scheduled import log
@@ -25,6 +25,7 @@ def call(
     if job.worker is threading.current_thread():
         raise AlreadyHeldError(job.path, "the function calls itself, and would wait for itself to end")
     deadline, was_asked = Deadline.for_try(timeout, job.client), False
+    refusals = 0
     while True:
         turn, has_returned, value, error = None, False, None, None
         try:
@@ -50,6 +51,9 @@ def call(
                 job.end_late(turn, timeout)
             elif deadline.is_over and error is None:
                 raise
+        except ZkCoordError as refusal:
+            refusals += 1
+            znodes.wait_out(refusal, refusals, timeout=deadline)
         if turn is None:
             continue
         if turn.state is State.DIED:
