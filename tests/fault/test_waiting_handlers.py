@@ -1,0 +1,85 @@
+"""A signal handler that waits for another thread, as a graceful shutdown does, keeps nobody from the connection."""
+
+import signal
+import sys
+import threading
+
+import pytest
+
+from tests.support.proxy import FaultProxy, Op
+from tests.support.waiting import PATIENCE_S, in_thread, wait_until
+from zkcoord import Coordinator, ZkLock
+from zkcoord._engine import reader
+from zkcoord.server import EmbeddedServer
+
+
+@pytest.fixture
+def door():
+    with EmbeddedServer(tick_time=0.25) as server, FaultProxy("127.0.0.1", server.port) as door:
+        yield door
+
+
+@pytest.fixture
+def client(door):
+    with Coordinator(door.hosts, session_timeout=4.0, tick_time=0.25) as client:
+        use(client, "/main")
+        yield client
+
+
+def use(client, path):
+    with ZkLock(path, client=client, timeout=PATIENCE_S) as grant:
+        return grant.token
+
+
+@pytest.mark.parametrize("reconnects", [False, True])
+def test_other_threads_go_on_wherever_a_handler_waits(client, door, reconnects):
+    """A profile function runs where a signal handler can: when a function begins, and when C code has returned."""
+    tokens = {}
+
+    def handler(frame, event, _):
+        place = frame.f_code.co_name, frame.f_lasti
+        is_new = frame.f_code.co_filename == reader.__file__ and place not in tokens
+        if event in ("call", "c_return") and is_new and len(tokens) == known:
+            if reconnects:
+                door.drop_connections()
+            tokens[place] = in_thread(use, client, "/worker").result()
+
+    in_vain = 0
+    while in_vain < 20:
+        known = len(tokens)
+        sys.setprofile(handler)
+        try:
+            use(client, "/main")
+        finally:
+            sys.setprofile(None)
+        in_vain += known == len(tokens)
+
+    assert {"_add", "_flush", "_read_for", "_read"} <= {name for name, _ in tokens}
+    assert sorted(set(tokens.values())) == list(tokens.values())
+
+
+def test_heartbeats_go_on_while_a_handler_interrupts_the_wait_for_a_reply(door, monkeypatch):
+    monkeypatch.setattr(reader, "READ_S", 0.9)  # so that the signal arrives within the system call
+    seen = []
+
+    def handler(*_):
+        reply.release()
+        deadline = client._session.lease.deadline
+        wait_until(lambda: client._session.lease.deadline > deadline + 0.5)
+        seen.append(held.loss_reason)
+
+    def send():
+        assert reply.wait()
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
+
+    before = signal.signal(signal.SIGUSR1, handler)
+    try:
+        with Coordinator(door.hosts, session_timeout=5.0, tick_time=0.25) as client:
+            with ZkLock("/held", client=client) as held:
+                reply = door.hold_reply(Op.CREATE2)
+                sending = in_thread(send)
+                use(client, "/main")
+                sending.result()
+    finally:
+        signal.signal(signal.SIGUSR1, before)
+    assert [None] == seen
