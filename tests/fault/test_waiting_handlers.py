@@ -74,12 +74,12 @@ def test_heartbeats_go_on_while_a_handler_interrupts_the_wait_for_a_reply(door, 
 
     before = signal.signal(signal.SIGUSR1, handler)
     try:
-        with Coordinator(door.hosts, session_timeout=5.0, tick_time=0.25) as client:
-            with ZkLock("/held", client=client) as held:
-                reply = door.hold_reply(Op.CREATE2)
-                sending = in_thread(send)
-                use(client, "/main")
-                sending.result()
+        client = Coordinator(door.hosts, session_timeout=5.0, tick_time=0.25)
+        with client, ZkLock("/held", client=client) as held:
+            reply = door.hold_reply(Op.CREATE2)
+            sending = in_thread(send)
+            use(client, "/main")
+            sending.result()
     finally:
         signal.signal(signal.SIGUSR1, before)
     assert [None] == seen
