@@ -75,6 +75,62 @@ def test_command_of_page_runs(page: Path, line: int, command: str, run: Run) -> 
     assert code == 0, f"{page_name(page)}:{line}: {command}\n{out}{err}"
 
 
+#: Blocks that other tests run or parse, by page; None stands for every page.
+CHECKED_ELSEWHERE = {
+    "cron": None,
+    "yaml": None,
+    "ini": {"one-server", "run-an-ensemble"},
+    "sh": {"secure-zookeeper"},
+}
+
+
+@pytest.mark.parametrize("page", PAGES, ids=page_name)
+def test_each_block_is_run_or_marked(page: Path) -> None:
+    for block in read_blocks(page):
+        if block.not_run or block.language in {"python", "text", "output", ""}:
+            continue
+        if block.language == "console":
+            assert {"zkcoord"} == set(re.findall(r"^\$ (\S+)", block.code, re.MULTILINE)), block.line
+        else:
+            pages = CHECKED_ELSEWHERE.get(block.language, ())
+            assert pages is None or page.stem in pages, block.line
+
+
+#: What calls the functions that a page only defines.
+CALLS = {
+    "web-service": """
+import asyncio, httpx
+
+async def main():
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://shop") as client:
+        async with AsyncZkLock("/howto/web/17", owner="another"):
+            assert 409 == (await client.post("/orders/17/ship")).status_code
+        assert 200 == (await client.post("/orders/17/ship")).status_code
+
+asyncio.run(main())
+""",
+    "celery": """
+from celery.contrib.testing.worker import start_worker
+
+with start_worker(app, pool="solo", perform_ping_check=False):
+    assert import_feed.delay("prices").get(timeout=30).startswith("imported prices")
+    assert "sent" == report.delay().get(timeout=30)
+""",
+}
+
+
+@pytest.mark.parametrize("name", CALLS)
+def test_program_of_page_works_in_its_framework(name: str, run: Run, tmp_path: Path) -> None:
+    text = (REPOSITORY / "docs" / "howto" / f"{name}.md").read_text("utf-8")
+    page = write(tmp_path, f"{text}\n```python{CALLS[name]}```\n")
+    if missing := missing_packages(page):
+        pytest.skip(f"the extra `dev` is not installed as a whole: no {' and no '.join(missing)}")
+
+    code, out, err = run(PAGES_PYTHON, str(page))
+
+    assert code == 0, out + err
+
+
 # --- the test of the test --------------------------------------------------------------------------------------------
 
 PAGE = """\

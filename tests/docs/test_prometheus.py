@@ -23,7 +23,7 @@ from zkcoord.recipes.slots import Attempt, History, State
 HOWTO = Path(__file__).resolve().parents[2] / "docs" / "howto"
 METRIC = re.compile(r"zkcoord_[a-z_]+[a-z]")
 
-#: From the processes themselves, by way of OpenTelemetry (docs/howto/metrics-and-traces.md).
+#: From the processes themselves, by way of OpenTelemetry (docs/howto/prometheus.md).
 OF_PROCESSES = {"zkcoord_losses_total", "zkcoord_reason"}
 
 

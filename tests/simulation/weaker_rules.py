@@ -2,7 +2,7 @@
 Simpler ways to reckon until when a session lives, each of which somebody might think good enough.
 
 They stand in for `zkcoord._core.lease.Lease` in a simulation, which must find every one of them unsafe. Some are chains
-that failed in the search of ``tests/model``; for others ``docs/concepts/session-loss.md`` has measurements.
+that failed in the search of ``tests/model``; ``docs/concepts/deadline.md`` compares them.
 """
 
 from __future__ import annotations
