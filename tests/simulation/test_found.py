@@ -75,3 +75,12 @@ def test_a_process_that_was_paused_before_it_read_that_the_lease_is_fresh_gets_n
             timeout_s=4.0,
         )
     )
+
+
+def test_a_grant_right_after_a_silence_lasts_until_the_next_proof() -> None:
+    """It had an eighth of the session timeout left, and was lost on healthy servers before a new chain was complete."""
+    for tenths in range(14, 27):
+        silent = Disturbance("stall_answers", 0, 4.99, tenths / 10)
+        plan = locks(held(5.0, 3.0), disturbances=(silent,))
+
+        assert 1 == play(replace(plan, tick_s=2.0, timeout_s=4.0, is_tolerated=True)).grants
