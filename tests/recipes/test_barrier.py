@@ -79,14 +79,14 @@ def test_what_is_no_barrier_is_refused_and_left_alone(coordinator, zk, path):
     assert Barrier(f"{path}-java", client=coordinator).open()
 
 
-def test_waiters_end_with_their_coordinator_and_leave_one_watch_at_most(make_coordinator, path):
+def test_waiters_end_with_their_coordinator_and_leave_no_watch(make_coordinator, path):
     waiter = make_coordinator()
     barrier = Barrier(path, client=waiter)
     barrier.shut()
     for _ in range(5):
         with pytest.raises(WaitTimeoutError):
             barrier.wait(timeout=0)
-    assert 1 == len(waiter.client._data_watchers[path])
+    wait_until(lambda: path not in waiter.client._data_watchers)
     waiting = in_thread(barrier.wait)
     wait_until(lambda: waiter.client.state_listeners)
     waiter.close()

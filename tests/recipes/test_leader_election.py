@@ -343,12 +343,13 @@ def test_observe_goes_on_after_the_observers_session_has_ended(
     assert [None] == list(islice(leaders, 1))
 
 
-def test_observers_of_one_object_leave_one_watch(make_coordinator: MakeCoordinator, path: str) -> None:
+def test_observers_of_one_object_share_one_watch(make_coordinator: MakeCoordinator, path: str) -> None:
     observer = make_coordinator()
     watcher = LeaderElection(path, client=observer)
     with LeaderElection(path, client=make_coordinator()).lead():
-        for _ in range(5):
-            assert next(watcher.observe()) is not None
+        observers = [watcher.observe() for _ in range(5)]
+        for leaders in observers:
+            assert next(leaders) is not None
         watches = observer.client._data_watchers
         assert {1} == {len(watches[one]) for one in (path, f"{path}/{watcher.candidates()[0].name}")}
 
