@@ -154,6 +154,13 @@ def drop_refused_arguments(
     return signature, returns
 
 
+def is_internal(
+    _app: Sphinx, _kind: str, _name: str, value: object, _skip: bool, _options: object
+) -> bool | None:
+    """Leave out members whose docstring says that they are not for users."""
+    return "For zkcoord itself" in " ".join(str(value.__doc__).split()) or None
+
+
 def write_front_page(app: Sphinx, _error: Exception | None) -> None:
     """Lead from the site's address to its first page."""
     page = f'<!doctype html><meta http-equiv="refresh" content="0; url={root_doc}.html">\n'
@@ -166,4 +173,5 @@ def setup(app: Sphinx) -> None:
     app.connect("source-read", complete)
     app.connect("autodoc-process-docstring", mark_examples, priority=400)  # before napoleon
     app.connect("autodoc-process-signature", drop_refused_arguments)
+    app.connect("autodoc-skip-member", is_internal)
     app.connect("build-finished", write_front_page)
