@@ -15,7 +15,7 @@ from zkcoord.cli.run import run
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def test_the_first_block_is_a_crontab_that_runs_once_on_two_hosts(hosts, tmp_path):
+def test_the_first_block_is_a_crontab_that_runs_once_on_two_hosts(hosts, root, tmp_path):
     first = next(iter(read_blocks(ROOT / "docs/howto/run-a-job-once.md")))
     setting, line = first.code.splitlines()
     job = line.split(maxsplit=5)[5]
@@ -27,7 +27,7 @@ def test_the_first_block_is_a_crontab_that_runs_once_on_two_hosts(hosts, tmp_pat
     job = job.replace("/opt/zkcoord/bin/zkcoord", str(zkcoord)).replace("/usr/local/bin/backup", str(backup))
     # What cron gives, and the setting.
     name, _, value = setting.partition("=")
-    env = {"HOME": "/", "LOGNAME": "root", "SHELL": "/bin/sh", "PATH": "/usr/bin:/bin", name: hosts}
+    env = {"HOME": "/", "LOGNAME": "root", "SHELL": "/bin/sh", "PATH": "/usr/bin:/bin", name: hosts + root}
 
     done = [
         subprocess.run(["/bin/sh", "-c", job], env=env, capture_output=True, text=True, cwd="/")
