@@ -1,0 +1,131 @@
+"""
+The long run ``python -m tests.full releases``: each release, installed from git, beside an install of today's code.
+
+It needs the history of the repository and a package index.
+"""
+
+import os
+import re
+import subprocess
+import sysconfig
+from concurrent.futures import ThreadPoolExecutor
+from functools import cache
+from pathlib import Path
+
+import pytest
+
+from tests.releases.running import REPOSITORY, Host, check_out, install, install_release
+from tests.releases.samples import load, releases
+from tests.support import doc_pages
+from tests.support.databases import MariaDb, Postgres, Redis
+from tests.support.waiting import PATIENCE_S
+from zkcoord.server import EmbeddedServer
+
+pytestmark = pytest.mark.timeout(1800)
+
+TURNS = int(os.environ.get("ZKCOORD_RELEASE_TURNS", "10"))
+SERVERS = {
+    "redis": (Redis, "redis://127.0.0.1:{}"),
+    "postgres": (Postgres, "postgresql+psycopg://postgres@127.0.0.1:{}/postgres"),
+    "mariadb": (MariaDb, "mysql+pymysql://root@127.0.0.1:{}/shop"),
+}
+LOCKS = {
+    "zookeeper": "ZkLock",
+    "embedded": "ZkLock",
+    "redis": "RedisLock",
+    **dict.fromkeys(("sqlite", "postgres", "mariadb"), "SqlLock"),
+}
+
+
+@pytest.fixture(scope="session")
+def new_python(tmp_path_factory):
+    """Today's code as users get it, with the packages of this environment for the examples, but without the clone."""
+    folder = tmp_path_factory.mktemp("today")
+    python = install(folder, "--no-deps", REPOSITORY)
+    packages = sysconfig.get_path("purelib", "venv", {"base": folder})
+    Path(packages, "examples.pth").write_text(sysconfig.get_path("purelib"))
+    return python
+
+
+@pytest.fixture(scope="session")
+def old_python(tmp_path_factory):
+    return cache(lambda release: install_release(release, tmp_path_factory.mktemp("release")))
+
+
+@pytest.mark.parametrize("release", releases())
+@pytest.mark.parametrize("language", ["python", "commands"])
+def test_examples_of_the_manual_run_unchanged(release, language, new_python, zk, hosts, root, tmp_path):
+    source, examples, failed = check_out(release, tmp_path / "source"), {}, []
+    for page in [source / "README.md", *sorted(source.glob("docs/**/*.md"))]:
+        name = page.relative_to(source)
+        if language == "commands":
+            for line, command in doc_pages.zkcoord_commands(page):
+                examples[f"{name}:{line}"] = ("bash", "-o", "pipefail", "-c", command)
+        elif doc_pages.python_blocks(page):
+            examples[name] = (new_python, "-I", doc_pages.__file__, page)
+
+    for number, (name, words) in enumerate(examples.items()):
+        host = Host(new_python, hosts + zk.create(f"{root}/{number}", makepath=True), tmp_path / str(number))
+        host.folder.mkdir()
+        with host.start(*words, stderr=subprocess.STDOUT) as process:
+            output = process.communicate(timeout=4 * PATIENCE_S)[0]
+        if process.returncode:
+            failed.append(f"{name}:\n{output[-1500:]}")
+
+    assert examples
+    assert not failed, "\n".join([f"{len(failed)} of {len(examples)} fail", *failed])
+
+
+@pytest.fixture
+def place(request, started):
+    """The hosts of a ZooKeeper, and the store of the locks."""
+    if request.param == "zookeeper":
+        zk, hosts, root = map(request.getfixturevalue, ("zk", "hosts", "root"))
+        return hosts + zk.create(root), "zookeeper"
+    hosts = started(EmbeddedServer).hosts
+    if request.param in SERVERS:
+        kind, url = SERVERS[request.param]
+        return hosts, url.format(started(kind).port)
+    return hosts, "zookeeper" if request.param == "embedded" else "sqlite:///locks.db"
+
+
+@pytest.mark.parametrize("first", ["old", "new"])
+@pytest.mark.parametrize(
+    ("release", "place"),
+    [
+        (one, store)
+        for one in releases()
+        for store, lock in LOCKS.items()
+        if f"zkcoord:{lock}" in load(one, "names")
+    ],
+    indirect=["place"],
+)
+def test_old_and_new_clients_share_each_kind_of_lock(release, place, first, old_python, new_python, tmp_path):
+    """The first one also creates the table or the znodes."""
+    hosts, store = place
+    old, new = (Host(python, hosts, tmp_path) for python in (old_python(release), new_python))
+    holder, other = (old, new) if first == "old" else (new, old)
+
+    with holder.holding(store) as held:
+        during, holders = other.call("sharing.look", store)
+        assert holder.call("sharing.holders", store) == holders
+    after = other.call("sharing.attempt", store, PATIENCE_S)
+
+    kinds = [kind for kind in held if kind in during and kind != "RunOnce"]
+    assert dict.fromkeys(kinds, ("busy", "free")) == {kind: (during[kind], after[kind]) for kind in kinds}
+
+    with ThreadPoolExecutor() as pool:
+        sides = [
+            pool.submit(host.call, "sharing.take_turns", store, kinds, side, TURNS)
+            for side, host in enumerate((holder, other))
+        ]
+    tokens = sides[0].result()
+    assert tokens == sides[1].result()
+    assert {TURNS} == {len(each) for each in tokens.values()}
+    assert tokens == {kind: sorted(set(each)) for kind, each in tokens.items()}
+
+    if store == "zookeeper":
+        # That release cannot read the newer record of a job. It must say so, and not run the slot.
+        refusal = "|QueueConflictError: .*" if (release, first) == ("ce55082", "new") else ""
+        assert re.fullmatch(f"busy{refusal}", during["RunOnce"])
+        assert re.fullmatch(f"done{refusal}", after["RunOnce"])

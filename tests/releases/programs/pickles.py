@@ -1,0 +1,197 @@
+"""An object of each public class that can be pickled: `record` makes them, `load` looks at them and uses them."""
+
+import asyncio
+import base64
+import enum
+import inspect
+import pickle
+import pkgutil
+from datetime import UTC, datetime
+
+from common import PATIENCE_S, outcome, recipes
+from names import HANDED_OUT, describe_member, exported, members
+
+import zkcoord
+
+#: Parts of running servers and processes, and base classes.
+NO_VALUES = {
+    "ServerEngine",
+    "EmbeddedServer",
+    "ZooKeeperServer",
+    "Picklable",
+    "Deadline",
+    "Mutex",
+    "AsyncMutex",
+}
+
+#: By the name of a parameter; other required ones get the number 3.
+ARGUMENTS = {
+    **dict.fromkeys("why what text message check name recipe".split(), "sample"),
+    **{"data": b"\x00\xff", "count": 1, "shards": 1},
+    **dict.fromkeys(("children", "members", "missing"), ("a", "b")),
+    **{"reason": "closed", "holds": True, "is_there": True, "kind": "exclusive"},
+}
+OPTIONS = {
+    "timeout": PATIENCE_S,
+    "label": "import",
+    "id": "sample",
+    "initial": 40,
+    "start": 100,
+    "port": 8080,
+}
+
+
+def _samples():
+    from zkcoord.testing.history import Kind
+
+    with recipes.LeaderElection("/pickled/led").lead(timeout=PATIENCE_S):
+        leader = recipes.LeaderElection("/pickled/led").leader()
+    ready = {
+        "Leader": leader,
+        "Member": leader.member,
+        "Run": recipes.RunOnce("/pickled/ran").run(lambda grant: 7, slot="a"),
+    }
+    seen = set()
+    for path, cls in exported().items():
+        if (
+            not inspect.isclass(cls)
+            or cls in seen
+            or HANDED_OUT.fullmatch(cls.__name__)
+            or cls.__name__ in NO_VALUES
+        ):
+            continue
+        seen.add(cls)
+        name = cls.__name__
+        if issubclass(cls, enum.Enum):
+            yield from ((f"{path} {one.name}", one) for one in cls)
+            continue
+        special = {
+            "ZkMultiLock": lambda name=name: {
+                "locks": [getattr(zkcoord, name.replace("Multi", ""))(f"/pickled/{part}") for part in "ab"]
+            },
+            "RedisLock": lambda: {"client": "redis://redis.invalid"},
+            "SqlLock": lambda: {"client": "sqlite:///pickled.db"},
+            "Rule": lambda: {"action": pkgutil.resolve_name("zkcoord.server:Action.STALL")},
+            "Event": lambda path=path: {"kind": Kind.OK} if "history" in path else {},
+        }.get(name.removeprefix("Async"), dict)
+        sample = ready.get(name) or _make(cls, special())
+        yield path, sample
+        if name.endswith("ReadWriteLock"):
+            yield from (
+                (f"builtins:object {name}.{side}", getattr(sample, side)) for side in ("read", "write")
+            )
+    yield "builtins:object DEFAULT", zkcoord.DEFAULT
+
+
+def _make(cls, special):
+    if issubclass(cls, Exception) and "__init__" not in vars(cls):
+        return cls("sample")
+    text = describe_member(cls, "__init__")
+    signature = inspect.signature(eval(f"lambda {text[1:-1]}: 0") if text else cls)
+    arguments = {}
+    for name, one in signature.parameters.items():
+        if name in OPTIONS:
+            arguments[name] = OPTIONS[name]
+        elif one.default is one.empty and one.kind not in (one.VAR_POSITIONAL, one.VAR_KEYWORD):
+            arguments[name] = f"/pickled/{cls.__name__}" if name == "path" else ARGUMENTS.get(name, 3)
+    given = [
+        arguments.pop(name)
+        for name, one in signature.parameters.items()
+        if one.kind is one.POSITIONAL_ONLY and name in arguments
+    ]
+    return cls(*given, **arguments | special)
+
+
+def record():
+    """Return the pickles by ``module:Class``, which a space and more may follow."""
+    found = {}
+    for name, sample in _samples():
+        try:
+            data = pickle.dumps(sample, 4)
+            pickle.loads(data)
+        except (TypeError, AttributeError, pickle.PicklingError):
+            continue
+        found[name] = base64.b64encode(data).decode()
+    return found
+
+
+def load(pickles):
+    return {name: outcome(_load, name, text) for name, text in pickles.items()}
+
+
+def _load(name, text):
+    thing = pickle.loads(base64.b64decode(text))
+    thing = pickle.loads(pickle.dumps(thing))  # as a worker that passes it on
+    assert isinstance(thing, pkgutil.resolve_name(name.split()[0])), f"it has become a {type(thing)}"
+    found = {"state": _state(thing)}
+    kind = name.partition(":")[2]
+    if hasattr(thing, "try_acquire") and "Redis" not in kind:
+        found["use"] = _enter(thing)
+    elif use := USES.get(kind.removeprefix("Async")):
+        result = use(thing)
+        found["use"] = _state(asyncio.run(_awaited(result)) if inspect.isawaitable(result) else result)
+    return found
+
+
+def _state(thing, depth=3):
+    if thing is zkcoord.DEFAULT:
+        return "DEFAULT"
+    if thing is None or isinstance(thing, str | int | float):
+        return thing
+    if isinstance(thing, enum.Enum):
+        return thing.name
+    if isinstance(thing, bytes):
+        return repr(thing)
+    if isinstance(thing, datetime):
+        return thing.astimezone(UTC).isoformat()
+    if isinstance(thing, list | tuple):
+        return [_state(one, depth) for one in thing]
+    values = {name: getattr(thing, name) for name in sorted(members(type(thing))) if depth and name[0] != "_"}
+    if isinstance(thing, Exception):
+        values["args"] = thing.args
+    return {name: _state(one, depth - 1) for name, one in values.items() if not callable(one)}
+
+
+async def _awaited(result):
+    return await result
+
+
+def _enter(manager):
+    """Return the labels in the queue of a lock while it is held; of anything else, that it could be entered."""
+
+    async def in_task():
+        async with manager:
+            return [one.label for one in await manager.queue()] if hasattr(manager, "queue") else True
+
+    if "Async" in type(manager).__name__:
+        return asyncio.run(in_task())
+    with manager:
+        return [one.label for one in manager.queue()] if hasattr(manager, "queue") else True
+
+
+def _run(job):
+    async def in_task():
+        async def work(grant):
+            return 7
+
+        return (await job.run(work, slot="a")).value
+
+    return in_task() if "Async" in type(job).__name__ else job.run(lambda grant: 7, slot="a").value
+
+
+USES = {
+    **dict.fromkeys(("ConfigWatch", "Group", "WorkerId"), _enter),
+    "Barrier": lambda barrier: barrier.is_shut(),
+    "Counter": lambda counter: counter.add(2),
+    "DoubleBarrier": lambda barrier: barrier.enter(timeout=PATIENCE_S),
+    "HashRing": lambda ring: [ring.owner(key) for key in "abcdefgh"],
+    "LeaderElection": lambda election: election.candidates(),
+    "OrderNumbers": lambda numbers: numbers.next(),
+    "Partitioner": lambda partitioner: len(partitioner.owned()),
+    "Record": lambda record: record.encode(),
+    "RunOnce": _run,
+    "ServiceRegistry": lambda registry: registry.names(),
+    "StripedLock": lambda striped: striped.lock("key"),
+    "WorkQueue": lambda queue: queue.size(),
+    "ZkReadWriteLock": lambda lock: _enter(lock.write),
+}

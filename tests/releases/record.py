@@ -1,0 +1,150 @@
+"""
+Records what a release offers and stores: ``python -m tests.releases.record TAG``.
+
+It installs the release from git and writes ``tests/releases/recorded/TAG``. It needs Redis.
+"""
+
+import argparse
+import base64
+import json
+import re
+import shutil
+import socket
+import sqlite3
+import time
+import zipfile
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+from tempfile import TemporaryDirectory, gettempdir
+
+from tests.releases.running import PROGRAMS, REPOSITORY, fresh_host, install_release
+from tests.releases.samples import RECORDED, dump_znodes
+from tests.support.databases import Redis
+from tests.support.waiting import PATIENCE_S
+
+LISTS = {
+    "names": "names.record",
+    "commands": "settings.commands",
+    "variables": "settings.variables",
+    "loggers": "settings.loggers",
+    "output": "output.record",
+}
+
+
+def record(python, folder):
+    def save(name, value, depth=2):
+        (folder / f"{name}.json").write_text(_in_lines(value, depth) + "\n", "utf-8")
+        return value
+
+    with fresh_host(python) as host:
+        lists = {name: save(name, host.call(program)) for name, program in LISTS.items()}
+        pickles = host.call("pickles.record")
+        save("pickles", {"pickles": pickles, "read": _without_errors(host.call("pickles.load", pickles))})
+    with fresh_host(python) as host:
+        readers, at = host.call("stored.write"), time.time()
+        save(
+            "recipes",
+            {
+                "at": at,
+                "znodes": dump_znodes(host.hosts),
+                "read": _without_errors(host.call("stored.read", readers, at)),
+            },
+        )
+    with fresh_host(python) as host:
+        save("held-zookeeper", _held(host, "zookeeper", lambda: dump_znodes(host.hosts)))
+        if "zkcoord:SqlLock" in lists["names"]:
+            with closing(sqlite3.connect(host.folder / "locks.db")) as database:
+                save("held-sql", _held(host, "sqlite:///locks.db", lambda: list(database.iterdump())))
+        if "zkcoord:RedisLock" in lists["names"]:
+            with Redis() as server, server.client(decode_responses=True) as redis:
+                url = f"redis://127.0.0.1:{server.port}"
+                save(
+                    "held-redis",
+                    _held(
+                        host,
+                        url,
+                        lambda: {key: [redis.get(key), redis.ttl(key)] for key in redis.scan_iter()},
+                    ),
+                )
+        if "zkcoord serve --data VALUE" in lists["commands"]:
+            save("serve-data", _data_folder(host, folder / "serve-data.zip"), depth=1)
+
+
+def _without_errors(read):
+    errors = {name: one for name, one in read.items() if isinstance(one, str)}
+    assert not errors, f"the release cannot read its own samples: {errors}"
+    return read
+
+
+def _held(host, store, dump):
+    with host.holding(store) as kinds:
+        return {"kinds": kinds, "stored": dump(), "holders": host.call("sharing.holders", store)}
+
+
+def _data_folder(host, target):
+    """Archive the folder of a server that was once stopped and once killed; return its znodes."""
+    for program, end in (("stored.write", "terminate"), ("pickles.record", "kill")):
+        with host.start(
+            host.python, "-I", PROGRAMS, "zkcoord", "serve", "--port", "0", "--data", "data"
+        ) as server:
+            hosts = re.search(r"127\.0\.0\.1:\d+", server.stdout.readline())[0]
+            replace(host, hosts=hosts).call(program)
+            znodes = dump_znodes(hosts)
+            getattr(server, end)()
+            server.wait(PATIENCE_S)
+    with zipfile.ZipFile(target, "w") as archive:
+        for path in sorted((host.folder / "data").rglob("*")):
+            if path.is_file():
+                entry = zipfile.ZipInfo(str(path.relative_to(host.folder / "data")))
+                archive.writestr(entry, path.read_bytes(), zipfile.ZIP_DEFLATED)
+    return znodes
+
+
+def _in_lines(value, depth, indent=""):
+    """Return JSON with a line for each entry of the outer levels."""
+    if not depth or not isinstance(value, dict | list):
+        return json.dumps(value)
+    inner = indent + " "
+    if isinstance(value, list):
+        return "[\n" + ",\n".join(inner + json.dumps(one) for one in value) + f"\n{indent}]"
+    lines = (f"{inner}{json.dumps(key)}: {_in_lines(value[key], depth - 1, inner)}" for key in sorted(value))
+    return "{\n" + ",\n".join(lines) + f"\n{indent}}}"
+
+
+def traces(folder, texts):
+    """Return those of the texts that are in a file, an archive or a pickle."""
+    contents = [path.read_bytes().replace(b'\\"', b'"') for path in folder.glob("*.json")]
+    contents += map(base64.b64decode, json.loads((folder / "pickles.json").read_text())["pickles"].values())
+    for path in folder.glob("*.zip"):
+        with zipfile.ZipFile(path) as archive:
+            contents += map(archive.read, archive.namelist())
+    return [text for text in texts if any(text.encode() in content for content in contents)]
+
+
+def main():
+    parser = argparse.ArgumentParser(prog="python -m tests.releases.record", description=__doc__)
+    parser.add_argument("release", help="a tag or commit")
+    parser.add_argument(
+        "--python", type=Path, help="an interpreter that has this release and its extras already"
+    )
+    options = parser.parse_args()
+    target = RECORDED / options.release
+    if target.exists():
+        parser.error(f"{target} exists: delete it to record the release again")
+    with TemporaryDirectory() as name:
+        folder = Path(name, "recorded")
+        folder.mkdir()
+        record(
+            str(options.python.absolute())
+            if options.python
+            else install_release(options.release, Path(name)),
+            folder,
+        )
+        if found := traces(folder, [f'"{socket.gethostname()}"', gettempdir() + "/", str(REPOSITORY)]):
+            raise SystemExit(f"nothing was recorded, because the samples name this machine: {found}")
+        shutil.copytree(folder, target)
+
+
+if __name__ == "__main__":
+    main()
