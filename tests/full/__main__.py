@@ -324,6 +324,13 @@ RUNS = {
         1,
         "pairs of runs of scripts/demo on three servers: a follower is frozen before one, and during the other",
     ),
+    "releases": Run(
+        "tests/releases/from_git.py",
+        "ZKCOORD_RELEASE_TURNS",
+        10,
+        10,
+        "turns of old and new clients at each kind of lock on each store; the examples of the old manuals",
+    ),
     "kazoo": Run(
         "-p tests.full.kazoo_suite -W ignore --pyargs kazoo.tests",
         "ZKCOORD_KAZOO_SUITE",
