@@ -19,9 +19,9 @@ from pathlib import Path
 from tempfile import TemporaryDirectory, gettempdir
 
 from tests.releases.running import PROGRAMS, REPOSITORY, fresh_host, install_release
-from tests.releases.samples import RECORDED, dump_znodes
+from tests.releases.samples import RECORDED, connected, dump_znodes
 from tests.support.databases import Redis
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import PATIENCE_S, wait_until
 
 LISTS = {
     "names": "names.record",
@@ -90,6 +90,8 @@ def _data_folder(host, target):
         ) as server:
             hosts = re.search(r"127\.0\.0\.1:\d+", server.stdout.readline())[0]
             replace(host, hosts=hosts).call(program)
+            if end == "terminate":
+                _move_into_snapshot(hosts, host.folder / "data")
             znodes = dump_znodes(hosts)
             getattr(server, end)()
             server.wait(PATIENCE_S)
@@ -99,6 +101,21 @@ def _data_folder(host, target):
                 entry = zipfile.ZipInfo(str(path.relative_to(host.folder / "data")))
                 archive.writestr(entry, path.read_bytes(), zipfile.ZIP_DEFLATED)
     return znodes
+
+
+def _move_into_snapshot(hosts, folder):
+    """Write until the server makes a snapshot, and delete the files that it replaces."""
+    first = set(folder.glob("version-2/*"))
+    with connected(hosts) as client:
+        client.create("/filler")
+        for _ in range(1000):
+            client.set("/filler", bytes(1_000_000))
+            if set(folder.glob("version-2/log.*")) - first:
+                break
+        client.delete("/filler")
+    wait_until(lambda: set(folder.glob("version-2/snapshot.*[!~]")) - first)
+    for path in first:
+        path.unlink()
 
 
 def _in_lines(value, depth, indent=""):
