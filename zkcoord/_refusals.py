@@ -105,7 +105,8 @@ def bad_limit(directory: str, rule: Rule, recorded: int | None) -> ZkCoordError:
     """Return the error for a semaphore's recorded limit that does not suit the rule; see `BadLimit`."""
     if recorded == 0:
         return ConfigError(
-            f"{directory} has data of another recipe or library, so it cannot be a semaphore: use another path"
+            f"{directory} has data of another recipe or library, so it cannot be a semaphore: use another path."
+            " If a newer release has written it, upgrade this client"
         )
     if recorded is None:
         return ConfigError(

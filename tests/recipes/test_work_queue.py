@@ -557,10 +557,10 @@ def test_wrong_use(coordinator, zk, path):
 def test_a_path_of_another_recipe_is_refused_and_so_is_ours_there(coordinator, zk, path):
     Counter(f"{path}-counter", client=coordinator).add()
     zk.create(f"{path}-json", b'{"v":2}')
-    zk.create(f"{path}-old", b'{"v":1,"recipe":"work-queue"}')
+    zk.create(f"{path}-newer", b'{"v":3,"recipe":"work-queue"}')
     zk.create(f"{path}-children/more", makepath=True)
     with ZkLock(f"{path}-lock", client=coordinator, timeout=PATIENCE_S):
-        for kind in ("counter", "json", "old", "children", "lock"):
+        for kind in ("counter", "json", "newer", "children", "lock"):
             queue = WorkQueue(f"{path}-{kind}", client=coordinator)
             for call in (queue.size, queue.try_claim, lambda queue=queue: queue.put(b"")):
                 with pytest.raises(QueueConflictError):

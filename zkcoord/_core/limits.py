@@ -24,6 +24,6 @@ def decode_limit(data: bytes) -> int | None:
         value = json.loads(data)
     except (ValueError, RecursionError):
         return 0
-    limit = value.get("permits") if isinstance(value, dict) else None
+    limit = value.get("permits") if isinstance(value, dict) and value.get("v", 1) == 1 else None
     is_limit = isinstance(limit, int) and not isinstance(limit, bool) and 0 < limit <= MAX_PERMITS
     return limit if is_limit else 0

@@ -102,7 +102,8 @@ def election(members: tuple[Member, ...], data: bytes) -> Election:
     """Return the election of these members. A value from an earlier term is ignored."""
     found = Election(members[0].path, members)
     fields, leader = json_object(data) or {}, found.leader
-    is_current = recipe_of(data) == _RECIPE and leader is not None and fields.get("token") == leader.token
+    is_readable = recipe_of(data) == _RECIPE and fields["v"] == 1
+    is_current = is_readable and leader is not None and fields.get("token") == leader.token
     return Election(found.path, members, text_of(fields.get("value")) if is_current else None)
 
 

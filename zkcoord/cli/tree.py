@@ -120,7 +120,9 @@ def recipe_of(data: bytes) -> str | None:
     """Return the name of the zkcoord recipe that wrote a znode's data; None if there is none."""
     fields = json_object(data) or {}
     recipe = fields.get("recipe")
-    return printable(recipe) if fields.get("v") == 1 and isinstance(recipe, str) and recipe else None
+    return (
+        printable(recipe) if isinstance(fields.get("v"), int) and isinstance(recipe, str) and recipe else None
+    )
 
 
 def _entries(node: Node, now: datetime) -> Iterator[Entry]:
