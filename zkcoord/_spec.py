@@ -99,6 +99,18 @@ class Spec:
         return tuple([(path, rule.marker, owner_key) for path, rule in self.places])
 
 
+def as_plain(spec: Spec) -> dict[str, Any]:
+    """Return the fields without classes of this package, for pickles."""
+    fields = {name: getattr(spec, name) for name in spec.__match_args__}
+    return fields | {"rule": vars(spec.rule), "more": [(path, vars(rule)) for path, rule in spec.more]}
+
+
+def from_plain(fields: dict[str, Any]) -> Spec:
+    """Undo `as_plain`."""
+    more = tuple((path, Rule(**rule)) for path, rule in fields["more"])
+    return replace(Spec(**fields), rule=Rule(**fields["rule"]), more=more)
+
+
 def with_on_lost(spec: Spec, on_lost: object) -> Spec:
     """Return the spec with an ``on_lost=`` argument: what an ``async with`` does when the lock is lost."""
     if on_lost not in ("cancel", "signal"):

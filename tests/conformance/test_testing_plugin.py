@@ -312,9 +312,9 @@ def test_a_fresh_environment_needs_only_the_extra(tmp_path: Path) -> None:
     project = tmp_path / "project"
     project.mkdir()
     (project / "test_mine.py").write_text(
-        "import sys\nfrom importlib.util import find_spec\n\n\ndef test_it(zk_client):\n"
+        "import sys\nfrom importlib import import_module\n\n\ndef test_it(zk_client):\n"
         "    zk_client.create('/a')\n"
-        "    assert find_spec('zkcoord.recipes') and not find_spec('recipes'), 'users have packages of that name'\n"
+        "    assert import_module('recipes') is import_module('zkcoord.recipes')\n"
         "    assert not {'kazoo.testing', 'OpenSSL', 'jks', 'click', 'rich'} & set(sys.modules)\n"
     )
     bare = {name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "ZKCOORD"))}

@@ -33,7 +33,10 @@ def _of_parameters(old, new):
         at_place = positions[place] if place < len(positions) else None
         successor = new.get(one.name) if one.kind in BY_NAME else at_place
         if successor is None:
-            if one.kind in BY_POSITION or Parameter.VAR_KEYWORD not in new_kinds - old_kinds:
+            # If two releases name a position differently, a new ``**`` takes the older name.
+            if (
+                one.kind in BY_POSITION and at_place is None
+            ) or Parameter.VAR_KEYWORD not in new_kinds - old_kinds:
                 yield f"{one.name} is gone"
             continue
         matched.add(successor.name)

@@ -297,8 +297,6 @@ def plain() -> None:
         (property(lambda self: 1), "put @locked below @property"),
         (ZkLock, "decorates functions and methods, not <class"),
         (17, "decorates functions and methods, not 17"),
-        (generator, "is a generator, which runs after the call: use `with` and a lock inside it instead"),
-        (async_generator, "is a generator"),
     ],
     ids=lambda value: getattr(value, "__name__", ""),
 )

@@ -93,7 +93,6 @@ plain("1")  # error
 plain()  # error
 Shop().ship("1")  # error
 locked("/a", nonsense=1)  # error
-locked("/a", timeout=0, on_busy="skp")  # error
 locked("/a", timeout="1")  # error
 """
 

@@ -12,6 +12,7 @@ from zkcoord._arguments import StockClient
 from zkcoord._core.names import EXCLUSIVE, Dialect, ReadWriteDialect, Rule
 from zkcoord._core.paths import normalize
 from zkcoord._late import load
+from zkcoord._pickling import ByPublicName
 from zkcoord._spec import multi_spec, read_write_specs, spec_of, with_on_lost
 from zkcoord.coordinator import Coordinator
 from zkcoord.errors import AcquireTimeoutError, ConfigError, NotHeldError
@@ -76,7 +77,14 @@ class AsyncZkLock(AsyncQueueLock):
         options: dict[str, Any] = {"timeout": timeout, "reentrant": reentrant, "owner": owner, "label": label}
         spec = spec_of(path, EXCLUSIVE, dialect=dialect, acl=acl, max_hold=max_hold, linger=linger, **options)
         super().__init__(with_on_lost(spec, on_lost), client)
-        if linger is not None:
+        self._choose_grant()
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        super().__setstate__(state)
+        self._choose_grant()
+
+    def _choose_grant(self) -> None:
+        if self._spec.linger_s is not None:
             self._grant = load("zkcoord._aio.lingering").AsyncLingeringGrant
 
 
@@ -88,7 +96,7 @@ class AsyncWriteLock(AsyncQueueLock):
     """The write side; `AsyncZkReadWriteLock.write`."""
 
 
-class AsyncZkReadWriteLock:
+class AsyncZkReadWriteLock(ByPublicName):
     """
     A lock that many readers can hold together, or one writer alone.
 
@@ -134,6 +142,10 @@ class AsyncZkReadWriteLock:
         read, write = read_write_specs(path, dialect=dialect, acl=acl, max_hold=max_hold, **options)
         self.read: AsyncReadLock = AsyncReadLock(with_on_lost(read, on_lost), client)
         self.write: AsyncWriteLock = AsyncWriteLock(with_on_lost(write, on_lost), client)
+
+    # Stored pickles name these.
+    _read_side = AsyncReadLock
+    _write_side = AsyncWriteLock
 
     if not TYPE_CHECKING:  # a type checker would accept any attribute
 

@@ -22,6 +22,7 @@ def value(cls: type[T]) -> type[T]:
         "__eq__": _eq,
         "__hash__": _hash,
         "__repr__": _repr,
+        "__setstate__": _set_state,
         "__match_args__": tuple(inspect.get_annotations(cls)),
         "__dataclass_fields__": _Fields(),
     }
@@ -84,6 +85,11 @@ class _Fields:
 
 def _fields(self: Any) -> list[Any]:
     return [getattr(self, name) for name in self.__match_args__]
+
+
+def _set_state(self: Any, state: dict[str, Any] | list[Any]) -> None:
+    """Pickles of the first release have the fields as a list."""
+    vars(self).update(state if isinstance(state, dict) else zip(self.__match_args__, state, strict=False))
 
 
 def _eq(self: object, other: object) -> bool:

@@ -10,6 +10,7 @@ from zkcoord._arguments import StockClient
 from zkcoord._core.names import EXCLUSIVE, Dialect, ReadWriteDialect, Rule
 from zkcoord._core.paths import normalize
 from zkcoord._late import load
+from zkcoord._pickling import ByPublicName
 from zkcoord._spec import multi_spec, read_write_specs, spec_of
 from zkcoord._sync.base import missing
 from zkcoord._sync.queue_lock import QueueLock
@@ -73,7 +74,14 @@ class ZkLock(QueueLock):
         options: dict[str, Any] = {"timeout": timeout, "reentrant": reentrant, "owner": owner, "label": label}
         spec = spec_of(path, EXCLUSIVE, dialect=dialect, acl=acl, max_hold=max_hold, linger=linger, **options)
         super().__init__(spec, client)
-        if linger is not None:
+        self._choose_grant()
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        super().__setstate__(state)
+        self._choose_grant()
+
+    def _choose_grant(self) -> None:
+        if self._spec.linger_s is not None:
             self._grant = load("zkcoord._sync.lingering").LingeringGrant
 
 
@@ -85,7 +93,7 @@ class WriteLock(QueueLock):
     """The write side; `ZkReadWriteLock.write`."""
 
 
-class ZkReadWriteLock:
+class ZkReadWriteLock(ByPublicName):
     """
     A lock that many readers can hold together, or one writer alone.
 
@@ -130,6 +138,10 @@ class ZkReadWriteLock:
         read, write = read_write_specs(path, dialect=dialect, acl=acl, max_hold=max_hold, **options)
         self.read: ReadLock = ReadLock(read, client)
         self.write: WriteLock = WriteLock(write, client)
+
+    # Stored pickles name these.
+    _read_side = ReadLock
+    _write_side = WriteLock
 
     if not TYPE_CHECKING:  # a type checker would accept any attribute
 

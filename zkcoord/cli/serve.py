@@ -12,6 +12,7 @@ from typing import TextIO
 
 import click
 
+from zkcoord._moved import deprecated
 from zkcoord._session.callbacks import wait_logged, write_later
 from zkcoord.cli import exit_codes, say
 from zkcoord.cli.options import port_option
@@ -53,6 +54,7 @@ class _Handler(logging.StreamHandler[TextIO]):
 @click.option("--keyfile", metavar="FILE", help="Its key, PEM.")
 @click.option("--ca", metavar="FILE", help="Accept only clients with a certificate of this authority, PEM.")
 @click.option("--insecure", is_flag=True, help="Accept all clients that can reach ADDRESS, without TLS.")
+@click.option("--allow-remote", is_flag=True, help="Deprecated: the same as --insecure.")
 @click.option("--ttl-nodes", is_flag=True, help="Allow TTL nodes with --data, too. Real servers refuse them.")
 def serve(
     port: int,
@@ -63,6 +65,7 @@ def serve(
     keyfile: str | None,
     ca: str | None,
     insecure: bool,
+    allow_remote: bool,
     ttl_nodes: bool,
 ) -> int:
     """
@@ -79,13 +82,15 @@ def serve(
         data = os.path.expanduser(data)  # shells leave the tilde in --data=~/zookeeper
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
+        if allow_remote:
+            deprecated("--allow-remote", "--insecure")
         server = EmbeddedServer(
             port,
             host,
             tick_time=tick_time,
             has_ttl_nodes=ttl_nodes or None,
             tls=server_tls(certfile, keyfile, ca),
-            insecure=insecure,
+            insecure=insecure or allow_remote,
             data=data,
         )
     for warning in caught:

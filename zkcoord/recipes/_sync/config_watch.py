@@ -60,7 +60,6 @@ class ConfigWatch(znodes.Picklable):
         self._locks: dict[int, Mutex] = {}  # by process: a fork may copy a locked one
         self._calling = threading.Lock()
         self._changed = Event()  # set at the next change of any state above
-        self._thread: threading.Thread | None = None
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.path}>"
