@@ -7,8 +7,8 @@ from typing import Any, Protocol, TypeVar, cast
 from kazoo.client import KazooClient
 
 from zkcoord._core.paths import normalize
+from zkcoord._lock.members import Member, printable
 from zkcoord._queues import reading
-from zkcoord._queues.members import Member, printable
 from zkcoord._queues.requests import Deadline
 
 __all__ = [

@@ -35,7 +35,7 @@ from zkcoord import (
     hold_until_commit,
     locked,
 )
-from zkcoord._session.callbacks import wait_logged
+from zkcoord._runtime.callbacks import wait_logged
 from zkcoord.cli.app import run
 from zkcoord.leases.redis import _warn_of_eviction
 

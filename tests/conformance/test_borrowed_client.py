@@ -30,9 +30,9 @@ from zkcoord import (
     ZkLock,
     znodes,
 )
+from zkcoord._engine.borrowed import Borrowed
 from zkcoord._engine.session import all_sessions
-from zkcoord._kazoo.borrowed import Borrowed
-from zkcoord._session import kazoo_private
+from zkcoord._kazoo import private as kazoo_private
 
 pytestmark = pytest.mark.fronts("threads", "asyncio", slow=True)
 

@@ -22,7 +22,7 @@ from tests.support.forks import Forks
 from tests.support.processes import is_alive
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import ZkLock, ZkReadWriteLock, ZkSemaphore
-from zkcoord._session.identity import RUNS_VARIABLE
+from zkcoord._lock.identity import RUNS_VARIABLE
 from zkcoord.cli import exit_codes
 from zkcoord.cli.run_loop import NAMES_VARIABLE
 

@@ -17,7 +17,7 @@ from tests.conformance.test_cli_options import add_member, tree
 from tests.support import cli
 from tests.support.waiting import wait_until
 from zkcoord import ZkSemaphore
-from zkcoord._queues.following import LockReader
+from zkcoord._queues.refresh import LockReader
 from zkcoord._queues.requests import Deadline
 from zkcoord.cli import exit_codes
 from zkcoord.cli.app import run

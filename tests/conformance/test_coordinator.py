@@ -24,8 +24,8 @@ from tests.support.faults import members
 from tests.support.proxy import FaultProxy
 from tests.support.waiting import PATIENCE_S, ROOM_S, coordinator_threads, in_thread, wait_until
 from zkcoord import AcquireCancelledError, ConfigError, Coordinator, Grant, GrantLostError, Status, ZkLock
-from zkcoord._kazoo import loop
-from zkcoord._session import callbacks
+from zkcoord._engine import owned as loop
+from zkcoord._runtime import callbacks
 
 
 def loss(grant: Grant) -> str:

@@ -20,7 +20,7 @@ from tests.support.doc_pages import read_blocks
 from tests.support.stores import LEASE_S, Place
 from tests.support.waiting import PATIENCE_S, in_thread
 from zkcoord import ConfigError, GrantLostError, NotHeldError, hold_until_commit
-from zkcoord.leases.keeper import Keeper
+from zkcoord.leases.pool import Keeper
 from zkcoord.leases.sql import _kind, _spelled
 
 SQL = [kind for kind in stores.KINDS if kind not in ("embedded", "real", "redis")]

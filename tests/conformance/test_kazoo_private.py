@@ -20,10 +20,10 @@ from kazoo.protocol.states import KazooState, KeeperState
 
 from tests.conftest import MakeClient
 from tests.support.waiting import PATIENCE_S, ROOM_S, wait_until
-from zkcoord._kazoo.borrowed import Borrowed
-from zkcoord._session import kazoo_private
-from zkcoord._session.clock import now
-from zkcoord._session.handler import QuickHandler
+from zkcoord._engine.borrowed import Borrowed
+from zkcoord._kazoo import private as kazoo_private
+from zkcoord._kazoo.handler import QuickHandler
+from zkcoord._runtime.clock import now
 
 
 def enqueue(client: KazooClient, request: Any, sink: Any) -> bool:
@@ -350,7 +350,7 @@ def test_forgotten_exit_hook_is_not_called(run_script: Callable[[str], str]) -> 
     printed = run_script("""
 from kazoo.client import KazooClient
 from kazoo.handlers.threading import SequentialThreadingHandler
-from zkcoord._session import kazoo_private
+from zkcoord._kazoo import private as kazoo_private
 
 class Telling(SequentialThreadingHandler):
     def stop(self):

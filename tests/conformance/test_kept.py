@@ -13,8 +13,8 @@ from tests.conformance.test_cli_options import add_member, identity
 from tests.support import cli
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import ConfigError, GrantLostError, ZkLock
-from zkcoord._core.grant import LossReason
-from zkcoord._session import kept
+from zkcoord._core.status import LossReason
+from zkcoord._queues import notes as kept
 from zkcoord.cli import exit_codes
 from zkcoord.cli.app import run
 

@@ -38,9 +38,9 @@ from zkcoord import (
     TransactionError,
     ZkLock,
 )
-from zkcoord._core.grant import LossReason
-from zkcoord._engine.holds import Hold
-from zkcoord._session import kazoo_private
+from zkcoord._core.status import LossReason
+from zkcoord._kazoo import private as kazoo_private
+from zkcoord._lock.hold import Hold
 from zkcoord.errors import explain
 
 pytestmark = [pytest.mark.servers("embedded", "real"), pytest.mark.fronts("threads", "asyncio")]

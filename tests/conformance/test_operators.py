@@ -43,7 +43,7 @@ def test_a_lost_lock_is_free_before_its_loss_is_logged(
 ) -> None:
     """The first record of a process loads the library for it, which takes seconds on a busy machine."""
     is_free = threading.Event()
-    monkeypatch.setattr("zkcoord._engine.holds.log.log", lambda *_, **__: is_free.wait(PATIENCE_S))
+    monkeypatch.setattr("zkcoord._lock.hold.log.log", lambda *_, **__: is_free.wait(PATIENCE_S))
     grant = ZkLock(path, client=make_coordinator(), max_hold=0.1).acquire()
     try:
         following = ZkLock(path, client=make_coordinator(), owner="next").acquire(timeout=PATIENCE_S / 3)
@@ -61,7 +61,7 @@ def test_a_holder_is_kept_alive_while_a_request_is_logged(
     """As above: without heartbeats, the holder would lose the lock because somebody has asked for it."""
     is_over, is_logging = threading.Event(), threading.Event()
     monkeypatch.setattr(
-        "zkcoord._engine.holds.log.log", lambda *_, **__: is_logging.set() or is_over.wait(PATIENCE_S)
+        "zkcoord._lock.hold.log.log", lambda *_, **__: is_logging.set() or is_over.wait(PATIENCE_S)
     )
     grant = ZkLock(path, client=make_coordinator()).acquire()
     try:

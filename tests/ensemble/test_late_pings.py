@@ -23,7 +23,7 @@ from tests.support.ensemble import Ensemble, Member
 from tests.support.faults import Background
 from tests.support.seeds import SEED
 from zkcoord import Coordinator, Status, ZkCoordError, ZkLock
-from zkcoord._core.lease import Lease
+from zkcoord._core.deadline import Lease
 from zkcoord._engine import session
 
 SESSIONS_S = (4.0, 6.0, 10.0, 15.0)

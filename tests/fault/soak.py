@@ -37,7 +37,7 @@ from zkcoord import (
     ZkReadWriteLock,
     ZkSemaphore,
 )
-from zkcoord._session import identity
+from zkcoord._lock import identity
 from zkcoord.server import EmbeddedServer
 
 SESSION_S = 1.0

@@ -8,11 +8,11 @@ import pytest
 from tests.support.proxy import FaultProxy
 from tests.support.waiting import wait_until
 from zkcoord import Coordinator, ZkLock
-from zkcoord._core.lease import Lease, Proof
+from zkcoord._core.deadline import Lease, Proof
 from zkcoord._core.silence import Silence
-from zkcoord._kazoo import loop
+from zkcoord._engine import owned as loop
 from zkcoord._kazoo.servers import Servers
-from zkcoord._session.clock import now
+from zkcoord._runtime.clock import now
 from zkcoord.server import EmbeddedServer
 
 

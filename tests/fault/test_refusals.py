@@ -26,7 +26,7 @@ from zkcoord import (
     ZkSemaphore,
 )
 from zkcoord._engine import ahead
-from zkcoord._session.identity import current_thread_owner, encode, new_uuid
+from zkcoord._lock.identity import current_thread_owner, encode, new_uuid
 from zkcoord.server import EmbeddedServer
 
 pytestmark = pytest.mark.fronts("threads", "asyncio")

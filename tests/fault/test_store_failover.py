@@ -18,7 +18,7 @@ from tests.support.link import Link
 from tests.support.stores import Apart
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import GrantLostError, RedisLock, SqlLock
-from zkcoord._session.clock import now
+from zkcoord._runtime.clock import now
 
 LEASE_S = 9.0
 

@@ -41,8 +41,8 @@ from zkcoord import (
     SqlLock,
     Status,
 )
-from zkcoord.leases.keeper import MOST, MOST_RENEWING
 from zkcoord.leases.lease import ASK_S
+from zkcoord.leases.pool import MOST, MOST_RENEWING
 
 ROOT = Path(__file__).parents[2]
 MAKE = """

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from types import FrameType
 
-from zkcoord._exits import _SafeExit
-from zkcoord._sync.grants import Grant
+from zkcoord._lock.grant import Grant
+from zkcoord._runtime.exits import _SafeExit
 
 
 def is_unguarded(frame: FrameType | None, *, begins: bool = True) -> bool:

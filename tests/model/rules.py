@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-#: How a proof looks in `zkcoord._core.lease`.
+#: How a proof looks in `zkcoord._core.deadline`.
 RULE = "led=1 read K:sync D:sync either"
 
 

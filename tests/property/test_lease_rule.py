@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from tests.model.rules import RULE
 from tests.support.seeds import examples
-from zkcoord._core.lease import CATCH_UP_S, SAMPLE_S, Lease, Proof, heartbeat_s, margin_s, report_gap_s
+from zkcoord._core.deadline import CATCH_UP_S, SAMPLE_S, Lease, Proof, heartbeat_s, margin_s, report_gap_s
 
 NEVER = float("-inf")
 

@@ -13,10 +13,11 @@ import pytest
 
 from tests.support.waiting import PATIENCE_S
 from zkcoord import ConfigError, ConnectionLostError, QueueConflictError, ZkSemaphore, recipes
-from zkcoord._sync import transactions, znodes
+from zkcoord._zk_locks import transactions
 from zkcoord.recipes import AsyncRunOnce, AsyncWorkQueue, RunOnce, WorkQueue
 from zkcoord.recipes._sync.jobs import Job
 from zkcoord.recipes.slots import Slot
+from zkcoord.znodes import _calls as znodes
 
 SLOTS = ["2026-11", "Zoë / 12"]
 ITEMS = [(b"urgent", 1, 1), (b"tried", 100, 4), (b"plain", 100, 1)]

@@ -18,7 +18,7 @@ from tests.fault.test_exits import (
 )
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import Coordinator
-from zkcoord._sync.grants import Grant
+from zkcoord._lock.grant import Grant
 from zkcoord.recipes import (
     ConfigWatch,
     DoubleBarrier,

@@ -19,7 +19,7 @@ from zkcoord import (
     hold_until_commit,
     locked,
 )
-from zkcoord._core.grant import LossReason
+from zkcoord._core.status import LossReason
 from zkcoord._engine import staying
 from zkcoord.cli.views import queue_view
 from zkcoord.recipes import (

@@ -38,9 +38,9 @@ from zkcoord import (
     ZkReadWriteLock,
     znodes,
 )
-from zkcoord._sync import znodes as for_threads
 from zkcoord.recipes import AsyncWorkQueue, Counter, WaitTimeoutError, WorkQueue
 from zkcoord.recipes.items import LOOK_AGAIN_S, SMALL, prefix
+from zkcoord.znodes import _calls as for_threads
 
 pytestmark = pytest.mark.servers("embedded", "real")
 

@@ -23,7 +23,7 @@ from tests.support.seeds import SEED, every, examples
 from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from tests.support.zookeeper import ZooKeeperServer
 from zkcoord import AcquireCancelledError, ConnectionLostError, Coordinator, GrantLostError, znodes
-from zkcoord._session.callbacks import Callbacks
+from zkcoord._runtime.callbacks import Callbacks
 from zkcoord.recipes import AsyncWorkQueue, WaitTimeoutError, WorkQueue
 from zkcoord.recipes.items import MOMENT_S
 from zkcoord.recipes.work_queue import CLAIM_S

@@ -11,7 +11,7 @@ from kazoo.client import KazooClient
 from tests.support.faults import end_session
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import Coordinator, GrantLostError
-from zkcoord._core.grant import LossReason
+from zkcoord._core.status import LossReason
 from zkcoord.recipes import AsyncWorkQueue, WaitTimeoutError
 from zkcoord.znodes import Deadline
 

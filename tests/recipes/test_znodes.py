@@ -22,11 +22,11 @@ from tests.support.faults import end_session
 from tests.support.fronts import Tasks
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import AcquireCancelledError, ConfigError, ConnectionLostError, Coordinator, znodes
-from zkcoord._aio import following as for_tasks
-from zkcoord._session import kazoo_private
-from zkcoord._sync import following as for_threads
+from zkcoord._kazoo import private as kazoo_private
 from zkcoord.recipes import update_many
 from zkcoord.server import EmbeddedServer
+from zkcoord.znodes import _follow as for_threads
+from zkcoord.znodes import _follow_async as for_tasks
 
 Front = Callable[..., Any]
 
@@ -603,7 +603,7 @@ def test_a_clean_up_spares_what_another_client_has_created_since(
             wait_until(lambda: coordinator.session_id != ended and coordinator.client.connected)
             return delete(path, **more)
 
-        monkeypatch.setattr("zkcoord._sync.znodes.delete", late)
+        monkeypatch.setattr("zkcoord.znodes._calls.delete", late)
         znodes.delete_later("/claim", b"mine", client=coordinator)
         for thread in threading.enumerate():
             if thread.name == "zkcoord-delete":

@@ -21,7 +21,7 @@ from tests.support.simulated.plan import Plan
 from tests.support.simulated.run import explain, fault_of, plan_of, run
 from tests.support.simulated.tolerated import draw_silent_follower, draw_tolerated
 from tests.support.simulated.world import play
-from zkcoord._core.lease import Lease
+from zkcoord._core.deadline import Lease
 from zkcoord._engine import session
 
 #: The same ones in each ordinary run, so that a red run is the fault of the change; mutants get more.

@@ -1,6 +1,6 @@
 """Rules that never allow two holders, but give locks up without need. The simulation must find that of each."""
 
-from zkcoord._core import lease
+from zkcoord._core import deadline as lease
 from zkcoord._core.silence import Silence
 
 

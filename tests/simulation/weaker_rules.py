@@ -1,8 +1,8 @@
 """
 Simpler ways to reckon until when a session lives, each of which somebody might think good enough.
 
-They stand in for `zkcoord._core.lease.Lease` in a simulation, which must find every one of them unsafe. Some are chains
-that failed in the search of ``tests/model``; ``docs/concepts/deadline.md`` compares them.
+They stand in for `zkcoord._core.deadline.Lease` in a simulation, which must find every one of them unsafe. Some are
+chains that failed in the search of ``tests/model``; ``docs/concepts/deadline.md`` compares them.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from collections.abc import Callable
 from tests.model import rules
 from tests.support.simulated.draw import draw_deserted, draw_late_ping, draw_shortened, draw_worst
 from tests.support.simulated.plan import Plan
-from zkcoord._core.lease import CATCH_UP_S, Lease, Proof, least_grant_s, report_gap_s
+from zkcoord._core.deadline import CATCH_UP_S, Lease, Proof, least_grant_s, report_gap_s
 
 NEVER = float("-inf")
 

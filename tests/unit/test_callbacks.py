@@ -6,7 +6,7 @@ import time
 import pytest
 
 from tests.support.waiting import wait_until
-from zkcoord._session.callbacks import Callbacks, wait_logged, write_later
+from zkcoord._runtime.callbacks import Callbacks, wait_logged, write_later
 
 WAIT_S = 10
 
@@ -51,7 +51,7 @@ def test_a_logging_handler_that_raises_does_not_end_the_only_thread(monkeypatch,
     def fail(*_, **__):
         raise error
 
-    monkeypatch.setattr("zkcoord._session.callbacks.log.exception", fail)
+    monkeypatch.setattr("zkcoord._runtime.callbacks.log.exception", fail)
     one, done = Callbacks("one", 1), threading.Event()
     one.run(fail)
     one.run(done.set)
@@ -61,7 +61,7 @@ def test_a_logging_handler_that_raises_does_not_end_the_only_thread(monkeypatch,
 
 
 def test_a_thread_with_nothing_to_do_ends_and_later_callbacks_run_on_another(callbacks, monkeypatch):
-    monkeypatch.setattr("zkcoord._session.callbacks._IDLE_S", 0.01)
+    monkeypatch.setattr("zkcoord._runtime.callbacks._IDLE_S", 0.01)
     threads, done = [], threading.Event()
     callbacks.run(lambda: threads.append(threading.current_thread()))
     while not threads:
@@ -117,7 +117,7 @@ def test_a_callback_waits_while_the_system_has_no_thread_left(callbacks, monkeyp
 
 def test_thread_whose_start_ctrl_c_has_interrupted_ends_too(monkeypatch):
     """It was not counted. After the close, it looked for work again and again without a pause."""
-    monkeypatch.setattr("zkcoord._session.callbacks._IDLE_S", 0.0)
+    monkeypatch.setattr("zkcoord._runtime.callbacks._IDLE_S", 0.0)
     callbacks, threads, start = Callbacks("interrupted"), [], threading.Thread.start
 
     def interrupted(thread):
@@ -137,7 +137,7 @@ def test_thread_whose_start_ctrl_c_has_interrupted_ends_too(monkeypatch):
 
 
 def test_close_lets_run_what_was_asked_for_and_ends_the_threads(monkeypatch):
-    monkeypatch.setattr("zkcoord._session.callbacks._IDLE_S", threading.TIMEOUT_MAX / 2)
+    monkeypatch.setattr("zkcoord._runtime.callbacks._IDLE_S", threading.TIMEOUT_MAX / 2)
     callbacks = Callbacks("closing")
     done = []
     for n in range(10):
@@ -154,7 +154,7 @@ def test_close_lets_run_what_was_asked_for_and_ends_the_threads(monkeypatch):
 
 def test_callbacks_after_close_run_on_a_thread_that_ends_at_once(monkeypatch):
     """Otherwise `on_lost` would not tell of a grant that is lost because its coordinator was closed just before."""
-    monkeypatch.setattr("zkcoord._session.callbacks._IDLE_S", threading.TIMEOUT_MAX / 2)
+    monkeypatch.setattr("zkcoord._runtime.callbacks._IDLE_S", threading.TIMEOUT_MAX / 2)
     callbacks, threads = Callbacks("closed"), []
     callbacks.close()
     assert callbacks.run(lambda: threads.append(threading.current_thread()))
@@ -168,7 +168,7 @@ def test_callbacks_after_close_run_on_a_thread_that_ends_at_once(monkeypatch):
 def records(monkeypatch):
     """The executor for log records, new for this test."""
     records = Callbacks("records", 1)
-    monkeypatch.setattr("zkcoord._session.callbacks._records", records)
+    monkeypatch.setattr("zkcoord._runtime.callbacks._records", records)
     yield records
     records.close()
 
@@ -191,7 +191,7 @@ def test_a_close_goes_on_while_the_system_has_no_thread_left_for_records(records
 
 def test_a_logging_handler_that_blocks_does_not_fill_the_memory(records, monkeypatch):
     """For example, the output of `zkcoord serve` may be piped into a program that is stopped."""
-    monkeypatch.setattr("zkcoord._session.callbacks._MOST_RECORDS", 3)
+    monkeypatch.setattr("zkcoord._runtime.callbacks._MOST_RECORDS", 3)
     is_over, written = threading.Event(), []
     write_later(lambda: is_over.wait(WAIT_S))
     for number in range(5):

@@ -9,7 +9,7 @@ from tests.changed import Expected, Imports, Stop
 def test_nearest_tests_come_first() -> None:
     imports = Imports()
 
-    assert "tests/unit/test_hold.py" == imports.nearest_tests({"zkcoord/_engine/holds.py"})[0]
+    assert "tests/unit/test_hold.py" == imports.nearest_tests({"zkcoord/_lock/hold.py"})[0]
     assert "tests/conformance/test_cli_run.py" in imports.nearest_tests({"zkcoord/cli/run.py"})[:5]
 
 

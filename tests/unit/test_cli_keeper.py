@@ -7,7 +7,7 @@ import socket
 
 import pytest
 
-from zkcoord._session import clock
+from zkcoord._runtime import clock
 from zkcoord.cli import keeper
 
 pytestmark = pytest.mark.skipif(os.name != "posix", reason="the command needs POSIX")

@@ -15,8 +15,8 @@ import click
 import pytest
 from rich.cells import cell_len
 
+from zkcoord._lock.members import LockView, Member
 from zkcoord._queues.deadlocks import Step
-from zkcoord._queues.members import LockView, Member
 from zkcoord.cli import exit_codes, look, main, render, views
 from zkcoord.cli.app import cli, run
 from zkcoord.cli.doctor import findings_view

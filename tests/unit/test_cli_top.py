@@ -11,8 +11,8 @@ import pytest
 from rich.cells import cell_len
 from rich.console import Console
 
+from zkcoord._lock.members import Member
 from zkcoord._queues.deadlocks import WaitGraph
-from zkcoord._queues.members import Member
 from zkcoord._queues.table import Row
 from zkcoord.cli.history import entry_of
 from zkcoord.cli.liveness import Connection, Connections

@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from zkcoord._queues.members import Member
+from zkcoord._lock.members import Member
 from zkcoord.cli import views
 from zkcoord.cli.elections import election, elections_view, is_election, term_since
 from zkcoord.cli.liveness import Connection, Connections, _newest, _timed, ensemble_size, parse_cons

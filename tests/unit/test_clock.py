@@ -13,7 +13,7 @@ from queue import Empty, SimpleQueue
 import pytest
 
 from tests.support.waiting import PATIENCE_S, in_thread
-from zkcoord._session import clock
+from zkcoord._runtime import clock
 
 NEEDS_SIGNALS = pytest.mark.skipif(
     not hasattr(signal, "pthread_kill"), reason="signals interrupt nothing there"
@@ -127,7 +127,7 @@ class Queue(queue._PySimpleQueue):
         return super().get(block, timeout)
 
 queue.SimpleQueue = Queue
-from zkcoord._session import clock
+from zkcoord._runtime import clock
 try:
     clock.get(Queue(), clock.now() + 0.01)
 except queue.Empty:

@@ -1,6 +1,6 @@
 """What users compare a grant's status and the reason of a loss with."""
 
-from zkcoord._core.grant import LossReason, Status
+from zkcoord._core.status import LossReason, Status
 
 
 def test_words_that_users_compare_with():

@@ -2,7 +2,15 @@
 
 import pytest
 
-from zkcoord._core.lease import CATCH_UP_S, Lease, Proof, heartbeat_s, least_grant_s, margin_s, report_gap_s
+from zkcoord._core.deadline import (
+    CATCH_UP_S,
+    Lease,
+    Proof,
+    heartbeat_s,
+    least_grant_s,
+    margin_s,
+    report_gap_s,
+)
 
 NEVER = float("-inf")
 HEARD, ORDERED, LED = Proof.HEARD, Proof.ORDERED, Proof.LED

@@ -9,7 +9,8 @@ from typing import Any
 
 from zkcoord._engine import wire
 from zkcoord._engine.reader import Reader
-from zkcoord._session import identity, kazoo_private
+from zkcoord._kazoo import private as kazoo_private
+from zkcoord._lock import identity
 
 
 def make_reader() -> Reader:

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from zkcoord import AsyncZkLock
-from zkcoord._aio.base import Entry
+from zkcoord._lock.lock_async import Entry
 
 
 class Lock(AsyncZkLock):

@@ -12,8 +12,8 @@ from types import ModuleType
 
 import pytest
 
-from zkcoord._session import identity, process
-from zkcoord._session.identity import (
+from zkcoord._lock import identity
+from zkcoord._lock.identity import (
     current_task_owner,
     current_thread_owner,
     decode,
@@ -21,6 +21,7 @@ from zkcoord._session.identity import (
     encode,
     is_made_here,
 )
+from zkcoord._runtime import process
 from zkcoord._version import VERSION
 from zkcoord.errors import ConfigError
 
@@ -86,7 +87,7 @@ def test_a_name_cannot_pose_as_a_threads_key():
 def test_a_forked_child_is_another_owner():
     code = """
 import os
-from zkcoord._session.identity import current_thread_owner
+from zkcoord._lock.identity import current_thread_owner
 parent = current_thread_owner().key
 read, write = os.pipe()
 if os.fork() == 0:

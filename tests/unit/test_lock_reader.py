@@ -9,7 +9,7 @@ from kazoo.exceptions import ConnectionClosedError, NoAuthError, NoNodeError
 from kazoo.handlers.threading import KazooTimeoutError
 from kazoo.protocol.serialization import GetChildren
 
-from zkcoord._queues.following import LockReader
+from zkcoord._queues.refresh import LockReader
 from zkcoord._queues.requests import Deadline
 from zkcoord.cli.jobs import slots_of
 from zkcoord.errors import ConnectionLostError

@@ -7,7 +7,7 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
 from zkcoord._core.names import MAX_SEQUENCE
-from zkcoord._queues.members import ordered
+from zkcoord._lock.members import ordered
 from zkcoord._queues.table import LockTable, Row
 from zkcoord.cli.exporter_metrics import grouped, shortened
 

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from tests.support.waiting import PATIENCE_S, in_thread
-from zkcoord._session.log import KazooLog, get_logger
+from zkcoord._runtime.log import KazooLog, get_logger
 from zkcoord.coordinator import Coordinator
 
 
@@ -58,7 +58,7 @@ def test_an_applications_own_structlog_set_up_does_not_matter():
     code = """
 import structlog
 structlog.configure(processors=[lambda *args: 1 / 0], logger_factory=structlog.PrintLoggerFactory())
-from zkcoord._session.log import get_logger
+from zkcoord._runtime.log import get_logger
 get_logger("x").warning("event", a=1)
 """
     run = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
@@ -68,7 +68,7 @@ get_logger("x").warning("event", a=1)
 
 def test_an_application_that_configured_nothing_sees_warnings_on_stderr_and_nothing_on_stdout():
     code = """
-from zkcoord._session.log import KazooLog, get_logger
+from zkcoord._runtime.log import KazooLog, get_logger
 log = get_logger("x")
 log.debug("debug"); log.info("info"); log.warning("warning")
 kazoo = KazooLog(False, lambda emit: emit()).logger

@@ -8,7 +8,7 @@ from functools import partial
 
 import pytest
 
-from zkcoord._session.loops import LoopFinalizers, off_loop, tell
+from zkcoord._runtime.loops import LoopFinalizers, off_loop, tell
 
 
 def test_a_loop_is_told_from_another_thread_and_a_closed_one_is_not():

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zkcoord._queues.members import RAW_BYTES, TEXT_LIMIT, holding, member, ordered, printable
+from zkcoord._lock.members import RAW_BYTES, TEXT_LIMIT, holding, member, ordered, printable
 
 CURATOR = "_c_01234567-89ab-4cde-8f01-23456789abcd"
 KAZOO = "0123456789abcdef0123456789abcdef"

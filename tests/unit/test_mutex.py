@@ -6,7 +6,7 @@ import signal
 from contextlib import suppress
 
 from tests.support.waiting import PATIENCE_S, in_thread
-from zkcoord._session.mutex import Mutex
+from zkcoord._runtime.mutex import Mutex
 
 
 def test_signals_leave_it_free() -> None:

@@ -8,12 +8,12 @@ from kazoo.client import KazooClient
 from kazoo.exceptions import BadVersionError, InvalidACLError, NoAuthError, NoChildrenForEphemeralsError
 from kazoo.security import OPEN_ACL_UNSAFE
 
-from zkcoord._arguments import check_hosts, optional_seconds, seconds
 from zkcoord._core.messages import Busy, Cancelled, Conflicted, Exhausted, Refused, Stopped, TimedOut
 from zkcoord._core.names import EXCLUSIVE
-from zkcoord._refusals import error_for
-from zkcoord._spec import DEFAULT, spec_of
+from zkcoord._kazoo.client import check_hosts, optional_seconds, seconds
+from zkcoord._lock.spec import DEFAULT, spec_of
 from zkcoord.coordinator import Coordinator
+from zkcoord.coordinator._refusals import error_for
 from zkcoord.errors import (
     AcquireCancelledError,
     AcquireTimeoutError,

@@ -1,5 +1,5 @@
 """
-Keeps a program from waiting for its own lost hold, which stays until its body ends (see `zkcoord._engine.holds`).
+Keeps a program from waiting for its own lost hold, which stays until its body ends (see `zkcoord._lock.hold`).
 
 A body may react to the loss by acquiring the lock again. If that acquire finds members ahead, the hold gives way:
 
@@ -15,13 +15,13 @@ from functools import partial
 from queue import SimpleQueue
 
 from zkcoord._engine import wire
-from zkcoord._engine.attempt import Attempt
-from zkcoord._engine.holds import Hold, is_inside, reacting_to, seen_by_body
-from zkcoord._engine.mail import Mailbox, Steps
 from zkcoord._engine.places import Places
 from zkcoord._engine.session import Session, all_sessions
-from zkcoord._session import process
-from zkcoord._session.clock import now
+from zkcoord._lock.attempt import Attempt
+from zkcoord._lock.hold import Hold, is_inside, reacting_to, seen_by_body
+from zkcoord._runtime import process
+from zkcoord._runtime.clock import now
+from zkcoord._runtime.mail import Mailbox, Steps
 
 #: Seconds that an acquire waits for a lost body of its own process, if that body may be waiting for it.
 HELPER_S = 10.0

@@ -1,1 +1,1 @@
-"""Sessions on a kazoo client's connection. Uses private names of kazoo, like `zkcoord._session.kazoo_private`."""
+"""Makes kazoo clients, and wraps the private names of kazoo."""

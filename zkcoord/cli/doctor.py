@@ -12,8 +12,8 @@ from kazoo.handlers.threading import KazooTimeoutError
 from kazoo.hosts import collect_hosts
 from kazoo.security import Permissions
 
-from zkcoord._arguments import address_of, check_hosts
-from zkcoord._queues.members import member, ordered
+from zkcoord._kazoo.client import address_of, check_hosts
+from zkcoord._lock.members import member, ordered
 from zkcoord._queues.requests import read_members, walk_batches, windowed
 from zkcoord.cli import exit_codes, render
 from zkcoord.cli.connect import connected

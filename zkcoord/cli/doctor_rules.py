@@ -8,9 +8,9 @@ cause trouble later; ``fault``, a lock library cannot keep a promise.
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
-from zkcoord._core.lease import report_gap_s
+from zkcoord._core.deadline import report_gap_s
 from zkcoord._core.names import MAX_SEQUENCE
-from zkcoord._queues.members import FAMILIES, parse_member, printable
+from zkcoord._lock.members import FAMILIES, parse_member, printable
 
 #: Servers older than this are not supported.
 _OLDEST = (3, 6)

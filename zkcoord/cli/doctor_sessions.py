@@ -7,8 +7,8 @@ from collections.abc import Iterator, Mapping
 from kazoo.protocol.paths import join
 
 from zkcoord._engine.budget import RECORD_BYTES, size_of
+from zkcoord._kazoo.records import full_path
 from zkcoord._queues.requests import read_stats
-from zkcoord._session.wire import full_path
 from zkcoord.cli.doctor_rules import Finding
 from zkcoord.cli.look import Look
 from zkcoord.cli.views import session_text

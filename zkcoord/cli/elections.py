@@ -14,7 +14,7 @@ from itertools import islice
 
 import click
 
-from zkcoord._queues.members import ELECTION_OWNER, Member, json_object, text_of
+from zkcoord._lock.members import ELECTION_OWNER, Member, json_object, text_of
 from zkcoord._queues.reading import iter_queues
 from zkcoord._queues.requests import WINDOW, read_nodes
 from zkcoord.cli import views

@@ -10,13 +10,13 @@ import click
 from kazoo.client import KazooClient
 from kazoo.exceptions import KazooException
 
-from zkcoord._arguments import address_of
 from zkcoord._core.values import value
-from zkcoord._queues.following import LockReader
+from zkcoord._kazoo import private as kazoo_private
+from zkcoord._kazoo.client import address_of
 from zkcoord._queues.reading import still_queued
+from zkcoord._queues.refresh import LockReader
 from zkcoord._queues.requests import Deadline
 from zkcoord._queues.table import Row
-from zkcoord._session import kazoo_private
 from zkcoord.cli import exit_codes, say
 from zkcoord.cli.connect import make_coordinator
 from zkcoord.cli.history import BreakCounter

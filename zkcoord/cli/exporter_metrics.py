@@ -7,7 +7,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.registry import Collector
 
 from zkcoord._core.names import MAX_SEQUENCE
-from zkcoord._queues.members import printable
+from zkcoord._lock.members import printable
 from zkcoord._queues.table import Row
 from zkcoord.cli.exporter import Found, Scraper
 from zkcoord.recipes.slots import State

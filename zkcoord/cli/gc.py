@@ -27,7 +27,7 @@ from kazoo.protocol.paths import join
 from kazoo.protocol.states import ZnodeStat
 
 from zkcoord._core.paths import normalize, parent
-from zkcoord._queues.members import ordered, server_time
+from zkcoord._lock.members import ordered, server_time
 from zkcoord._queues.requests import Deadline, read_stats, walk_batches, windowed
 from zkcoord.cli import exit_codes, views
 from zkcoord.cli.look import Look, reading

@@ -7,9 +7,9 @@ import click
 from kazoo.client import KazooClient
 from kazoo.exceptions import NoAuthError, NoNodeError
 
-from zkcoord._queues.members import json_object, printable, text_of, time_of
+from zkcoord._lock.members import json_object, printable, text_of, time_of
+from zkcoord._queues.notes import state_path
 from zkcoord._queues.requests import Deadline, get_data, read_each, read_nodes
-from zkcoord._session.kept import state_path
 from zkcoord.cli import views
 from zkcoord.cli.look import reading
 from zkcoord.cli.options import Settings, common_options, root_argument

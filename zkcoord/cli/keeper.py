@@ -30,7 +30,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from typing import IO, Any, NamedTuple, NoReturn, Self
 
-from zkcoord._session import clock
+from zkcoord._runtime import clock
 from zkcoord.cli import exit_codes
 from zkcoord.cli.output import is_pipe
 from zkcoord.cli.signals import ENDING, FORWARDED, Mailbox

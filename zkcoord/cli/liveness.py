@@ -24,13 +24,13 @@ from kazoo.handlers.threading import KazooTimeoutError
 from kazoo.hosts import collect_hosts
 from kazoo.protocol.serialization import GetData
 
-from zkcoord._arguments import address_of
 from zkcoord._engine.reader import Reader
-from zkcoord._queues.members import Client, Member, json_object, text_of, time_of
+from zkcoord._kazoo import private as kazoo_private
+from zkcoord._kazoo.client import address_of
+from zkcoord._kazoo.tls import make_context
+from zkcoord._lock.members import Client, Member, json_object, text_of, time_of
+from zkcoord._queues.notes import state_path
 from zkcoord._queues.requests import Deadline, read_nodes
-from zkcoord._session import kazoo_private
-from zkcoord._session.kept import state_path
-from zkcoord._tls import make_context
 from zkcoord.cli.connect import connected
 from zkcoord.cli.options import Settings
 from zkcoord.coordinator import Coordinator

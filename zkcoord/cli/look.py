@@ -15,7 +15,7 @@ import click
 from kazoo.client import KazooClient
 from kazoo.exceptions import KazooException
 
-from zkcoord._queues.members import Member
+from zkcoord._lock.members import Member
 from zkcoord._queues.reading import iter_queues, read_queue, still_queued
 from zkcoord._queues.requests import Deadline
 from zkcoord.cli import exit_codes, render, say
@@ -27,7 +27,7 @@ from zkcoord.coordinator import Coordinator
 from zkcoord.errors import ConfigError, ConnectionLostError
 
 if TYPE_CHECKING:
-    from zkcoord._queues.following import Directories, LockReader
+    from zkcoord._queues.refresh import Directories, LockReader
 
 #: Least time for reading, even if connecting took all of ``--timeout``.
 _LEAST_S = 0.1

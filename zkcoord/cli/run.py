@@ -276,7 +276,7 @@ def elect(settings: Settings, /, path: str, command: Sequence[str], shell: bool,
       zkcoord elect /app/leader -- ./scheduler
       zkcoord elect --dialect curator-latch /app/leader -- ./scheduler
     """
-    from zkcoord._queues.members import ELECTION_OWNER
+    from zkcoord._lock.members import ELECTION_OWNER
 
     # `zkcoord elections` knows an election by this owner, as it does for a LeaderElection.
     plan = replace(_plan(path, options, command, shell), owner=f"{ELECTION_OWNER}{uuid.uuid4()}")

@@ -13,7 +13,7 @@ from typing import TextIO
 import click
 
 from zkcoord._moved import deprecated
-from zkcoord._session.callbacks import wait_logged, write_later
+from zkcoord._runtime.callbacks import wait_logged, write_later
 from zkcoord.cli import exit_codes, say
 from zkcoord.cli.options import port_option
 from zkcoord.cli.signals import Mailbox

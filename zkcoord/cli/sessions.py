@@ -6,8 +6,8 @@ from datetime import UTC, datetime
 
 import click
 
-from zkcoord._arguments import check_hosts
-from zkcoord._queues.members import Client, Member, printable, server_time
+from zkcoord._kazoo.client import check_hosts
+from zkcoord._lock.members import Client, Member, printable, server_time
 from zkcoord._queues.reading import iter_queues
 from zkcoord.cli import views
 from zkcoord.cli.liveness import Connection, Connections

@@ -10,9 +10,9 @@ from typing import Any
 import click
 from rich.console import Console
 
-from zkcoord._queues.following import LockReader
+from zkcoord._queues.refresh import LockReader
 from zkcoord._queues.requests import Deadline
-from zkcoord._sync import operators
+from zkcoord._zk_locks import operators
 from zkcoord.cli import views
 from zkcoord.cli.connect import connected
 from zkcoord.cli.history import read_events

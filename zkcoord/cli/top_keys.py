@@ -5,7 +5,7 @@ from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from typing import Literal
 
-from zkcoord._queues.members import Member
+from zkcoord._lock.members import Member
 from zkcoord._queues.table import Row
 
 #: The values of ``--sort``.

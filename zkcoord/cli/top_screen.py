@@ -6,8 +6,8 @@ from datetime import datetime
 
 from rich.cells import cell_len, set_cell_size
 
+from zkcoord._lock.members import LockView, Member, search_text
 from zkcoord._queues.deadlocks import WaitGraph
-from zkcoord._queues.members import LockView, Member, search_text
 from zkcoord._queues.table import Row
 from zkcoord.cli import render, views
 from zkcoord.cli.history import history_view

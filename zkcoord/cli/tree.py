@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 import click
 
 from zkcoord._core.limits import decode_limit
-from zkcoord._queues.members import (
+from zkcoord._lock.members import (
     RAW_BYTES,
     Member,
     holding,

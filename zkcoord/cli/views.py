@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from datetime import datetime
 
 from zkcoord._core.paths import parent
-from zkcoord._queues.members import Client, LockView, Member, name_of, parse_member, printable
+from zkcoord._lock.members import Client, LockView, Member, name_of, parse_member, printable
 
 #: Longer paths are cut to this many characters.
 PATH_LIMIT = 1000

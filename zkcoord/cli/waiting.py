@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
-from zkcoord._queues.members import Member, printable
+from zkcoord._lock.members import Member, printable
 from zkcoord.cli import say
 from zkcoord.cli.views import holder_text, since_text
 from zkcoord.errors import ConnectionLostError, ZkCoordError, explain

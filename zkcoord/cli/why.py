@@ -7,8 +7,8 @@ from datetime import UTC, datetime
 
 import click
 
+from zkcoord._lock.members import Member
 from zkcoord._queues.deadlocks import Step, WaitGraph
-from zkcoord._queues.members import Member
 from zkcoord._queues.reading import read_queue
 from zkcoord.cli import exit_codes, views
 from zkcoord.cli.liveness import Connections

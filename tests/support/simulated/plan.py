@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 
 from zkcoord._core.names import EXCLUSIVE, READ, WRITE, Rule, permits
-from zkcoord._spec import Spec
+from zkcoord._lock.spec import Spec
 
 #: A semaphore's permits.
 LIMIT = 3

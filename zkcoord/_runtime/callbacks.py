@@ -1,0 +1,119 @@
+"""Runs users' callbacks on daemon threads of their own, so that a callback that blocks cannot stop heartbeats."""
+
+import logging
+import queue
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from itertools import count
+
+from zkcoord._runtime import clock, process
+from zkcoord._runtime.log import EventLog, get_logger
+from zkcoord._runtime.mutex import Mutex
+
+log = get_logger("callbacks")
+
+#: An idle thread ends after so many seconds.
+_IDLE_S = 5.0
+
+#: Most log records that wait for a logging handler that blocks. Later ones are dropped.
+_MOST_RECORDS = 10_000
+
+
+class Callbacks:
+    """An executor that starts a new thread if all others are busy, up to `most`, which may change. Thread-safe."""
+
+    def __init__(self, name: str, most: int = 100) -> None:
+        self._name = name
+        self.most = most
+        self._queue: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
+        self._lock = Mutex()
+        self._names = count(1)
+        self._threads = 0
+        self._under_way = 0  # callbacks that are queued or running
+        self._is_closed = False
+
+    def run(self, callback: Callable[[], object]) -> bool:
+        """
+        Run `callback` on another thread. Callbacks start in order.
+
+        Returns False if no thread will run it, because there is none and the process is exiting.
+
+        Raises:
+            RuntimeError: the system has no thread left. `go_on` runs the callback later.
+        """
+        with self._lock:
+            self._under_way += 1
+            self._queue.put(callback)
+            return self.go_on()
+
+    def go_on(self) -> bool:
+        """Start a thread if callbacks wait for one. Returns and raises as `run`."""
+        with self._lock:
+            if self._threads < min(self._under_way, self.most):
+                name = f"{self._name}-callback-{next(self._names)}"
+                thread = threading.Thread(target=self._work, name=name, daemon=True)
+                self._threads += process.start(thread)
+            return self._threads > 0
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a callback is queued or running."""
+        return self._under_way > 0
+
+    def close(self) -> None:
+        """From now on, end each thread as soon as it has nothing to do. Does not wait for that."""
+        with self._lock:
+            self._is_closed = True
+            for _ in range(self._threads):
+                self._queue.put(None)
+
+    def _work(self) -> None:
+        while True:
+            try:
+                callback = clock.get(self._queue, clock.now() + (0.0 if self._is_closed else _IDLE_S))
+            except queue.Empty:
+                callback = None
+            if callback is None:  # idle for too long, or woken by `close`
+                with self._lock:
+                    if self._under_way >= self._threads and not self._queue.empty():
+                        continue  # a callback was queued just now
+                    # This thread was not counted if Ctrl-C has interrupted its start.
+                    self._threads = max(0, self._threads - 1)
+                return
+            try:
+                callback()
+            except BaseException:  # also SystemExit: if this thread ended, later callbacks might never run
+                with suppress(BaseException):  # from a logging handler
+                    log.exception("callback.failed", callback=repr(callback))
+            del callback  # do not keep its objects alive while this thread waits
+            with self._lock:
+                self._under_way -= 1
+
+
+def log_later(log: EventLog, event: str, level: int = logging.WARNING, **fields: object) -> None:
+    """Log an event as `write_later` does."""
+    if level >= log.logger.getEffectiveLevel():
+        write_later(partial(log.log, level, event, **fields))
+
+
+def write_later(write: Callable[[], object]) -> None:
+    """Write a log record on another thread, because one that keeps locks alive must not wait for a logging handler."""
+    if _records._under_way >= _MOST_RECORDS:
+        return
+    with suppress(RuntimeError):  # the system has no thread left: the next record tries again
+        if not _records.run(write):  # the process is exiting
+            write()
+
+
+def wait_logged(timeout_s: float) -> None:
+    """Wait until the records of `write_later` are written, for at most `timeout_s`."""
+    written: queue.SimpleQueue[None] = queue.SimpleQueue()
+    with suppress(queue.Empty, RuntimeError):  # RuntimeError: see `write_later`
+        if _records.is_busy and _records.run(partial(written.put, None)):
+            clock.get(written, clock.now() + timeout_s)
+
+
+_records = Callbacks("zkcoord-log", 1)
+process.in_child(partial(Callbacks.__init__, _records, "zkcoord-log", 1))  # its thread is the parent's

@@ -1,0 +1,1 @@
+"""The locks on ZooKeeper."""
