@@ -16,8 +16,8 @@ from kazoo.security import make_digest_acl
 
 from tests.support.waiting import ROOM_S
 from zkcoord import Coordinator, ZkLock
-from zkcoord.cli import exit_codes
 from zkcoord.cli.app import run
+from zkcoord.cli.common import exit_codes
 
 # Bound on waiting for another thread or process; nothing here takes a second on an idle machine.
 PATIENCE_S = 30.0

@@ -13,8 +13,8 @@ from tests.support import cli
 from tests.support.faults import members
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import ZkLock, ZkReadWriteLock, ZkSemaphore
-from zkcoord.cli import exit_codes
 from zkcoord.cli.app import run
+from zkcoord.cli.common import exit_codes
 
 pytestmark = pytest.mark.servers("embedded")
 

@@ -10,8 +10,8 @@ from kazoo.security import make_digest_acl
 
 from tests.conformance.test_cli_options import tree
 from zkcoord import ZkLock
-from zkcoord.cli import exit_codes
 from zkcoord.cli.app import run
+from zkcoord.cli.common import exit_codes
 
 
 @pytest.fixture

@@ -23,9 +23,9 @@ from tests.conformance.test_cli_waits import Holders
 from tests.support import cli
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import ZkLock, ZkSemaphore
-from zkcoord.cli import exit_codes
 from zkcoord.cli.app import run
-from zkcoord.cli.exporter import Scraper
+from zkcoord.cli.common import exit_codes
+from zkcoord.cli.exporter.command import Scraper
 from zkcoord.recipes import once
 
 pytestmark = pytest.mark.servers("embedded")

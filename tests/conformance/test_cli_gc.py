@@ -20,9 +20,9 @@ from tests.conformance.test_cli_options import add_member, tree
 from tests.support.faults import Background
 from zkcoord import Coordinator, ZkLock, ZkMultiLock, ZkReadWriteLock, ZkSemaphore
 from zkcoord._queues.requests import Deadline
-from zkcoord.cli import exit_codes
 from zkcoord.cli.app import run
-from zkcoord.cli.gc import Parent, delete_parents
+from zkcoord.cli.commands.gc import Parent, delete_parents
+from zkcoord.cli.common import exit_codes
 
 pytestmark = pytest.mark.servers("embedded", "real")
 

@@ -10,8 +10,8 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from tests.conformance.test_cli_options import tree
-from zkcoord.cli import exit_codes
 from zkcoord.cli.app import run
+from zkcoord.cli.common import exit_codes
 from zkcoord.recipes import RunOnce, once
 from zkcoord.recipes._sync.jobs import Job
 from zkcoord.recipes.slots import LONGEST_HISTORY, State, slot_at

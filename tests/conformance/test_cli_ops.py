@@ -12,8 +12,8 @@ from tests.support import cli
 from tests.support.faults import Background
 from tests.support.waiting import wait_until
 from zkcoord import ZkLock, ZkSemaphore
-from zkcoord.cli import exit_codes
 from zkcoord.cli.app import run
+from zkcoord.cli.common import exit_codes
 from zkcoord.recipes import LeaderElection
 
 pytestmark = pytest.mark.servers("embedded", "real")
@@ -147,7 +147,7 @@ def test_strange_notes_are_passed_over(zkcoord, zk, root):
 def test_server_that_does_not_say_is_named(zkcoord, hosts, zk, root, monkeypatch):
     add_member(zk, f"{root}/a")
     left = []
-    monkeypatch.setattr("zkcoord.cli.liveness.ask", lambda settings, *_: left.append(settings.timeout))
+    monkeypatch.setattr("zkcoord.cli.common.liveness.ask", lambda settings, *_: left.append(settings.timeout))
 
     code, out, err = zkcoord("sessions", root, "--json", "--timeout", "20")
 

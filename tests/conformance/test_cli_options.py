@@ -14,10 +14,10 @@ from kazoo.security import make_acl, make_digest_acl
 
 from tests.support import cli
 from tests.support.waiting import PATIENCE_S, wait_until
-from zkcoord.cli import exit_codes
 from zkcoord.cli.app import cli as cli_command
 from zkcoord.cli.app import run
-from zkcoord.cli.options import Settings
+from zkcoord.cli.common import exit_codes
+from zkcoord.cli.common.options import Settings
 
 pytestmark = pytest.mark.servers("embedded")
 
@@ -160,7 +160,9 @@ HOSTILE = {
 @pytest.mark.parametrize("data", HOSTILE.values(), ids=HOSTILE)
 @pytest.mark.parametrize("command", ["locks", "holders", "why", "deadlocks", "doctor", "revoke"])
 def test_hostile_data_breaks_no_output(zkcoord, zk, root, data, command, monkeypatch):
-    monkeypatch.setattr("zkcoord.cli.why._SOON_S", PATIENCE_S)  # a slow machine is told of the holder early
+    monkeypatch.setattr(
+        "zkcoord.cli.commands.why._SOON_S", PATIENCE_S
+    )  # a slow machine is told of the holder early
     for marker in MARKERS:
         for _ in range(2):
             add_member(zk, f"{root}/l{MARKERS.index(marker)}", marker, data)

@@ -23,8 +23,8 @@ from tests.support.processes import is_alive
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import ZkLock, ZkReadWriteLock, ZkSemaphore
 from zkcoord._lock.identity import RUNS_VARIABLE
-from zkcoord.cli import exit_codes
-from zkcoord.cli.run_loop import NAMES_VARIABLE
+from zkcoord.cli.common import exit_codes
+from zkcoord.cli.run.loop import NAMES_VARIABLE
 
 pytestmark = [
     pytest.mark.servers("embedded"),
@@ -271,7 +271,7 @@ def test_lock_is_given_back_on_request_although_nobody_reads_stderr(hosts, coord
 
 def test_command_is_dead_before_the_release_whatever_goes_wrong(hosts, zk, path, tmp_path):
     pid = tmp_path / "pid"
-    patch = "import sys, time, zkcoord, zkcoord.cli.run_loop as loop; close = zkcoord.Coordinator.close\n"
+    patch = "import sys, time, zkcoord, zkcoord.cli.run.loop as loop; close = zkcoord.Coordinator.close\n"
     patch += "zkcoord.Coordinator.close = lambda *a, **k: (time.sleep(1), close(*a, **k))\n"
     patch += "loop.Command._forward = None; sys.exit(zkcoord.cli.main())"
     script = f"trap '' TERM; echo $$ > {pid}; while :; do sleep 0.05; done"
@@ -577,7 +577,7 @@ def test_candidate_stands_again_after_a_loss_however_long_the_servers_are_away(
     # The first term lasts until it is ended; the second one ends by itself.
     script = f"echo $ZKCOORD_LOCK_TOKEN >> {terms}; [ $(wc -l < {terms}) -gt 1 ] && exit 6"
     script = f"trap 'echo x > {reloaded}' HUP; {script}; while :; do sleep 0.05; done"
-    patch = "import sys, zkcoord.cli, zkcoord.cli.run_loop as loop; connect = loop.connect\n"
+    patch = "import sys, zkcoord.cli, zkcoord.cli.run.loop as loop; connect = loop.connect\n"
     patch += "loop.connect = lambda who, timeout: (print(timeout, flush=True), connect(who, timeout))\n"
     program = [*cli.PROGRAM[:1], "-c", f"{patch}sys.exit(zkcoord.cli.main())"]
     process = cli.start(hosts, "elect", path, "--", "sh", "-c", script, program=program)

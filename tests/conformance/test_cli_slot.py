@@ -17,9 +17,9 @@ from tests.support import cli
 from tests.support.faults import members
 from tests.support.waiting import wait_until
 from zkcoord import Coordinator, ZkLock
-from zkcoord.cli import exit_codes
 from zkcoord.cli.app import run
-from zkcoord.cli.output import HeldOutput
+from zkcoord.cli.common import exit_codes
+from zkcoord.cli.run.output import HeldOutput
 from zkcoord.recipes._sync.jobs import Job
 from zkcoord.recipes.slots import slot_at
 

@@ -19,9 +19,9 @@ from tests.support.waiting import wait_until
 from zkcoord import ZkSemaphore
 from zkcoord._queues.refresh import LockReader
 from zkcoord._queues.requests import Deadline
-from zkcoord.cli import exit_codes
 from zkcoord.cli.app import run
-from zkcoord.cli.jobs import slots_of
+from zkcoord.cli.commands.jobs import slots_of
+from zkcoord.cli.common import exit_codes
 from zkcoord.errors import ConnectionLostError
 
 pytestmark = pytest.mark.servers("embedded", "real")

@@ -11,8 +11,8 @@ from tests.conformance.test_cli_options import add_member
 from tests.support.faults import Background, members
 from tests.support.waiting import wait_until
 from zkcoord import AcquireCancelledError, ZkLock
-from zkcoord.cli import exit_codes
 from zkcoord.cli.app import run
+from zkcoord.cli.common import exit_codes
 
 pytestmark = pytest.mark.servers("embedded")
 

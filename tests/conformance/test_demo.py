@@ -9,8 +9,8 @@ import sys
 import pytest
 from kazoo.security import make_digest_acl_credential
 
-from zkcoord.cli import exit_codes
-from zkcoord.cli.demo import remove_tree
+from zkcoord.cli.commands.demo import remove_tree
+from zkcoord.cli.common import exit_codes
 from zkcoord.server.codes import Op
 
 # Bound on one run: the defaults finish within 20 s on two cores, and a test machine may be busy.

@@ -15,8 +15,8 @@ from kazoo.client import KazooClient
 
 from tests.support import incident
 from zkcoord._queues.reading import read_queue
-from zkcoord.cli import exit_codes
 from zkcoord.cli.app import run
+from zkcoord.cli.common import exit_codes
 from zkcoord.server import EmbeddedServer
 
 LOCKS = int(os.environ.get("ZKCOORD_INCIDENT_LOCKS", "300"))

@@ -15,8 +15,8 @@ from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import ConfigError, GrantLostError, ZkLock
 from zkcoord._core.status import LossReason
 from zkcoord._queues import notes as kept
-from zkcoord.cli import exit_codes
 from zkcoord.cli.app import run
+from zkcoord.cli.common import exit_codes
 
 pytestmark = pytest.mark.servers("embedded")
 

@@ -14,8 +14,9 @@ from tests.support.faults import members
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import AsyncZkLock, ConfigError, Coordinator, SessionFullError, ZkLock, ZkMultiLock, znodes
 from zkcoord._engine.budget import DEFAULT_LIMIT, RECORD_BYTES
-from zkcoord.cli import app, doctor
-from zkcoord.cli.views import session_text
+from zkcoord.cli import app
+from zkcoord.cli.commands import doctor
+from zkcoord.cli.common.views import session_text
 from zkcoord.recipes import WorkQueue
 from zkcoord.testing import expire
 

@@ -22,7 +22,7 @@ from rich.console import Console
 from rich.text import Text
 
 from zkcoord.cli.app import run
-from zkcoord.cli.liveness import Connection
+from zkcoord.cli.common.liveness import Connection
 from zkcoord.server import EmbeddedServer
 
 IMAGES = Path(__file__).resolve().parents[2] / "docs" / "images"
@@ -114,7 +114,7 @@ def shown(hosts: str, command: str) -> str:
     terminal = {"COLUMNS": str(WIDTH), "LINES": "40", "TERM": "xterm-256color", "ZKCOORD_HOSTS": hosts}
     with (
         mock.patch.dict("os.environ", terminal),
-        mock.patch("zkcoord.cli.liveness._timed", heard_a_second_ago),
+        mock.patch("zkcoord.cli.common.liveness._timed", heard_a_second_ago),
         redirect_stdout(screen),
     ):
         run(arguments)

@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 
 from tests.support.doc_pages import read_blocks
-from zkcoord.cli.run import run
+from zkcoord.cli.run.command import run
 
 ROOT = Path(__file__).resolve().parents[2]
 

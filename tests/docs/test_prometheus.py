@@ -14,10 +14,10 @@ from prometheus_client.samples import Sample
 
 from zkcoord._queues.table import Row
 from zkcoord.cli.app import cli
-from zkcoord.cli.exporter import Found
-from zkcoord.cli.exporter_metrics import LockCollector
-from zkcoord.cli.jobs import Job
-from zkcoord.cli.liveness import Note
+from zkcoord.cli.commands.jobs import Job
+from zkcoord.cli.common.liveness import Note
+from zkcoord.cli.exporter.command import Found
+from zkcoord.cli.exporter.metrics import LockCollector
 from zkcoord.recipes.slots import Attempt, History, State
 
 HOWTO = Path(__file__).resolve().parents[2] / "docs" / "howto"

@@ -11,8 +11,8 @@ import pytest
 
 from tests.ensemble.conftest import started
 from tests.support.doc_pages import read_blocks
-from zkcoord.cli import exit_codes
 from zkcoord.cli.app import run
+from zkcoord.cli.common import exit_codes
 
 HOWTO = Path(__file__).resolve().parents[2] / "docs" / "howto"
 

@@ -12,7 +12,7 @@ from tests.support.ensemble import Ensemble
 from tests.support.processes import FAMILY, is_alive
 from tests.support.waiting import wait_until
 from zkcoord import Coordinator, ZkLock
-from zkcoord.cli import exit_codes
+from zkcoord.cli.common import exit_codes
 
 SESSION_S = 6.0
 

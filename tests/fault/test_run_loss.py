@@ -15,7 +15,7 @@ from tests.support.processes import FAMILY, is_alive
 from tests.support.proxy import FaultProxy
 from tests.support.waiting import wait_until
 from zkcoord import Coordinator, ZkLock
-from zkcoord.cli import exit_codes
+from zkcoord.cli.common import exit_codes
 from zkcoord.server import EmbeddedServer
 
 pytestmark = pytest.mark.skipif(

@@ -22,8 +22,8 @@ from tests.support.faults import members
 from tests.support.turns import HAND_OVERS, check_turns, take_turns
 from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from zkcoord import AcquireTimeoutError, Coordinator, Grant, QueueConflictError, ZkLock, ZkReadWriteLock
-from zkcoord.cli import exit_codes
 from zkcoord.cli.app import run
+from zkcoord.cli.common import exit_codes
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
 

@@ -16,7 +16,8 @@ import time
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 
-from zkcoord.cli import app, slot_loop
+from zkcoord.cli import app
+from zkcoord.cli.run import slots as slot_loop
 
 #: By the clock of a host that is not ahead, when `BEGAN` was.
 MIDNIGHT = datetime(2026, 12, 1, tzinfo=UTC)

@@ -21,7 +21,7 @@ from zkcoord import (
 )
 from zkcoord._core.status import LossReason
 from zkcoord._engine import staying
-from zkcoord.cli.views import queue_view
+from zkcoord.cli.common.views import queue_view
 from zkcoord.recipes import (
     AsyncLeaderElection,
     AsyncRunOnce,

@@ -23,7 +23,9 @@ from tests.support.waiting import PATIENCE_S, in_thread
 ROOT = Path(__file__).parents[2]
 
 #: All that the programs load, apart from what few of them need.
-LOADED = "zkcoord.cli.run_loop, zkcoord.cli.look, zkcoord.cli.render, zkcoord.recipes, kazoo.client"
+LOADED = (
+    "zkcoord.cli.run.loop, zkcoord.cli.common.look, zkcoord.cli.common.render, zkcoord.recipes, kazoo.client"
+)
 
 
 class Forks:

@@ -10,7 +10,7 @@ def test_nearest_tests_come_first() -> None:
     imports = Imports()
 
     assert "tests/unit/test_hold.py" == imports.nearest_tests({"zkcoord/_lock/hold.py"})[0]
-    assert "tests/conformance/test_cli_run.py" in imports.nearest_tests({"zkcoord/cli/run.py"})[:5]
+    assert "tests/conformance/test_cli_run.py" in imports.nearest_tests({"zkcoord/cli/run/command.py"})[:5]
 
 
 def test_tests_of_a_changed_message_are_found() -> None:

@@ -14,10 +14,10 @@ from pathlib import Path
 import pytest
 
 from tests.support.tls import CERTIFICATE, KEY
-from zkcoord.cli import liveness
-from zkcoord.cli.connect import connected
-from zkcoord.cli.liveness import Connection, ask
-from zkcoord.cli.options import Settings
+from zkcoord.cli.common import liveness
+from zkcoord.cli.common.connect import connected
+from zkcoord.cli.common.liveness import Connection, ask
+from zkcoord.cli.common.options import Settings
 from zkcoord.server import EmbeddedServer
 
 #: Longer than kazoo reads.

@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from zkcoord.cli.gc import Parent, Sweep, sweep_view
+from zkcoord.cli.commands.gc import Parent, Sweep, sweep_view
 
 HOUR_MS = 3_600_000
 NOW_MS = 1_800_000_000_000

@@ -8,7 +8,7 @@ import socket
 import pytest
 
 from zkcoord._runtime import clock
-from zkcoord.cli import keeper
+from zkcoord.cli.run import supervisor as keeper
 
 pytestmark = pytest.mark.skipif(os.name != "posix", reason="the command needs POSIX")
 

@@ -17,16 +17,17 @@ from rich.cells import cell_len
 
 from zkcoord._lock.members import LockView, Member
 from zkcoord._queues.deadlocks import Step
-from zkcoord.cli import exit_codes, look, main, render, views
+from zkcoord.cli import main
 from zkcoord.cli.app import cli, run
-from zkcoord.cli.doctor import findings_view
-from zkcoord.cli.doctor_rules import Directory, check_directories
-from zkcoord.cli.elections import Election, elections_view
-from zkcoord.cli.history import entry_of, history_view
-from zkcoord.cli.liveness import Connections
-from zkcoord.cli.sessions import gather, sessions_view
-from zkcoord.cli.take_back import outcomes_view
-from zkcoord.cli.why import Link, deadlocks_view, why_view
+from zkcoord.cli.commands.doctor import findings_view
+from zkcoord.cli.commands.doctor_rules import Directory, check_directories
+from zkcoord.cli.commands.elections import Election, elections_view
+from zkcoord.cli.commands.history import entry_of, history_view
+from zkcoord.cli.commands.sessions import gather, sessions_view
+from zkcoord.cli.commands.take_back import outcomes_view
+from zkcoord.cli.commands.why import Link, deadlocks_view, why_view
+from zkcoord.cli.common import exit_codes, look, render, views
+from zkcoord.cli.common.liveness import Connections
 from zkcoord.errors import ConnectionLostError
 
 NOW = datetime(2026, 11, 30, 12, 0, 0, tzinfo=UTC)

@@ -13,12 +13,12 @@ import pytest
 
 from tests.unit.test_cli_render import HOLDER
 from zkcoord import Coordinator
-from zkcoord.cli import exit_codes
 from zkcoord.cli.app import run
-from zkcoord.cli.labels import label_of
-from zkcoord.cli.run_loop import Command, Holding, Plan
-from zkcoord.cli.signals import Mailbox
-from zkcoord.cli.waiting import holder_line
+from zkcoord.cli.common import exit_codes
+from zkcoord.cli.common.signals import Mailbox
+from zkcoord.cli.common.waiting import holder_line
+from zkcoord.cli.run.labels import label_of
+from zkcoord.cli.run.loop import Command, Holding, Plan
 from zkcoord.errors import ConnectionLostError
 
 
@@ -85,7 +85,7 @@ def test_machine_without_a_process_left_is_not_taken_for_a_busy_lock(capsys, mon
     def refuse(*_):
         raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
 
-    monkeypatch.setattr("zkcoord.cli.run.KeeperLink", refuse)
+    monkeypatch.setattr("zkcoord.cli.run.command.KeeperLink", refuse)
 
     assert exit_codes.INTERNAL == run(["run", "--wait", "0", "/a", "--", "true"])
     assert os.strerror(errno.EAGAIN) in capsys.readouterr().err
@@ -112,7 +112,7 @@ def test_wait_limits_the_time_to_connect_too(monkeypatch, wait, longest):
         raise ConnectionLostError("")
 
     asked = []
-    monkeypatch.setattr("zkcoord.cli.run_loop.connect", refuse)
+    monkeypatch.setattr("zkcoord.cli.run.loop.connect", refuse)
     with Coordinator("127.0.0.1:1") as coordinator, pytest.raises(ConnectionLostError):
         Holding(Plan("/a", wait=wait, quiet=True), coordinator, Mailbox(), 10).held().__enter__()
 

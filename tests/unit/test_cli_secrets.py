@@ -7,9 +7,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from zkcoord.cli import exit_codes
 from zkcoord.cli.app import run
-from zkcoord.cli.run_loop import child_environment
+from zkcoord.cli.common import exit_codes
+from zkcoord.cli.run.loop import child_environment
 
 #: Nobody listens there.
 NOWHERE = ("--hosts", "127.0.0.1:1", "--timeout", "0.1")

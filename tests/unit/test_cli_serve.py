@@ -17,10 +17,10 @@ import pytest
 from tests.support.tls import CERTIFICATE, KEY
 from tests.support.waiting import PATIENCE_S
 from tests.support.zk_raw import ClosedError, RawClient, create, path_watch
-from zkcoord.cli import exit_codes
 from zkcoord.cli.app import run
-from zkcoord.cli.serve import _banner, serve
-from zkcoord.cli.signals import Mailbox
+from zkcoord.cli.commands.serve import _banner, serve
+from zkcoord.cli.common import exit_codes
+from zkcoord.cli.common.signals import Mailbox
 from zkcoord.server import EmbeddedServer
 from zkcoord.server.codes import Code, Op
 
@@ -49,7 +49,7 @@ def test_it_ends_though_a_second_signal_strikes_while_the_first_is_noted() -> No
     """As with Ctrl-C in a terminal, which a program around it passes on as well."""
     script = """
 import signal, sys
-from zkcoord.cli.signals import Mailbox
+from zkcoord.cli.common.signals import Mailbox
 
 with Mailbox() as mailbox:
     sys.setprofile(lambda *_: signal.raise_signal(signal.SIGTERM))
@@ -96,7 +96,8 @@ def test_its_last_log_records_are_written() -> None:
     """Such as that the data could not be written. Here they are written only once the process exits."""
     script = """
 import atexit, logging, threading
-from zkcoord.cli import app, serve
+from zkcoord.cli import app
+from zkcoord.cli.commands import serve
 is_over, wait, emit = threading.Event(), serve.wait_logged, logging.StreamHandler.emit
 atexit.register(is_over.set)
 serve.wait_logged = lambda limit_s: (is_over.set(), wait(60))

@@ -14,11 +14,11 @@ from rich.console import Console
 from zkcoord._lock.members import Member
 from zkcoord._queues.deadlocks import WaitGraph
 from zkcoord._queues.table import Row
-from zkcoord.cli.history import entry_of
-from zkcoord.cli.liveness import Connection, Connections
-from zkcoord.cli.top_keys import HELP, Controls, Intent, Page, ordered
-from zkcoord.cli.top_screen import Line, Seen, compose
-from zkcoord.cli.top_terminal import Terminal, keys
+from zkcoord.cli.commands.history import entry_of
+from zkcoord.cli.common.liveness import Connection, Connections
+from zkcoord.cli.top.keys import HELP, Controls, Intent, Page, ordered
+from zkcoord.cli.top.screen import Line, Seen, compose
+from zkcoord.cli.top.terminal import Terminal, keys
 
 NOW = datetime(2026, 11, 30, 12, 0, 0, tzinfo=UTC)
 HOLDER = Member(

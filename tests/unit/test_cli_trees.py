@@ -9,11 +9,11 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from zkcoord._lock.members import Member
-from zkcoord.cli import views
-from zkcoord.cli.elections import election, elections_view, is_election, term_since
-from zkcoord.cli.liveness import Connection, Connections, _newest, _timed, ensemble_size, parse_cons
-from zkcoord.cli.sessions import gather, sessions_view
-from zkcoord.cli.tree import Node, tree_view
+from zkcoord.cli.commands.elections import election, elections_view, is_election, term_since
+from zkcoord.cli.commands.sessions import gather, sessions_view
+from zkcoord.cli.commands.tree import Node, tree_view
+from zkcoord.cli.common import views
+from zkcoord.cli.common.liveness import Connection, Connections, _newest, _timed, ensemble_size, parse_cons
 
 NOW = datetime(2026, 11, 30, 12, 0, 0, tzinfo=UTC)
 UUID = "01234567-89ab-4cde-8f01-23456789abcd"

@@ -1,6 +1,6 @@
 """The demo's properties are found to hold, and found to be broken."""
 
-from zkcoord.cli.demo import Kill, Order, do_tokens_grow, judge
+from zkcoord.cli.commands.demo import Kill, Order, do_tokens_grow, judge
 
 KILL = Kill(pid=1, token=102, moved_on_s=4.2)
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from zkcoord.cli.doctor_rules import Directory, Server, check_directories, check_servers
+from zkcoord.cli.commands.doctor_rules import Directory, Server, check_directories, check_servers
 
 LEADER = Server("zk1:2181", None, 0.001, 15.0, "leader", "3.8.4", 2.0, 5)
 FOLLOWER = replace(LEADER, address="zk2:2181", mode="follower")

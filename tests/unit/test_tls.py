@@ -10,8 +10,8 @@ import pytest
 from tests.support.tls import CERTIFICATE, ELSEWHERE, ENCRYPTED_KEY, EXPIRED, KEY
 from tests.support.waiting import ANSWER_S, PATIENCE_S
 from zkcoord import ConfigError, ConnectionLostError, Coordinator, configure
-from zkcoord.cli import exit_codes
 from zkcoord.cli.app import run
+from zkcoord.cli.common import exit_codes
 from zkcoord.errors import explain
 from zkcoord.server import EmbeddedServer
 

@@ -9,9 +9,9 @@ from kazoo.protocol.paths import join
 from zkcoord._engine.budget import RECORD_BYTES, size_of
 from zkcoord._kazoo.records import full_path
 from zkcoord._queues.requests import read_stats
-from zkcoord.cli.doctor_rules import Finding
-from zkcoord.cli.look import Look
-from zkcoord.cli.views import session_text
+from zkcoord.cli.commands.doctor_rules import Finding
+from zkcoord.cli.common.look import Look
+from zkcoord.cli.common.views import session_text
 
 #: Less than the default of ``max_ephemeral_bytes``, so that the warning comes before acquires are refused.
 _NEAR_BYTES = 1_500_000

@@ -13,8 +13,8 @@ from typing import Any
 
 from rich.console import Console
 
-from zkcoord.cli.signals import ENDING, Mailbox, Terminated, suspend
-from zkcoord.cli.top_screen import Line
+from zkcoord.cli.common.signals import ENDING, Mailbox, Terminated, suspend
+from zkcoord.cli.top.screen import Line
 
 #: The input that special keys send.
 _KEYS = {

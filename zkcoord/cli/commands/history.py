@@ -10,10 +10,10 @@ from kazoo.exceptions import NoAuthError, NoNodeError
 from zkcoord._lock.members import json_object, printable, text_of, time_of
 from zkcoord._queues.notes import state_path
 from zkcoord._queues.requests import Deadline, get_data, read_each, read_nodes
-from zkcoord.cli import views
-from zkcoord.cli.look import reading
-from zkcoord.cli.options import Settings, common_options, root_argument
-from zkcoord.cli.views import Entry, Json, View, path_text
+from zkcoord.cli.common import views
+from zkcoord.cli.common.look import reading
+from zkcoord.cli.common.options import Settings, common_options, root_argument
+from zkcoord.cli.common.views import Entry, Json, View, path_text
 from zkcoord.errors import ConfigError
 
 

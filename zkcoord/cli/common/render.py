@@ -11,7 +11,7 @@ from itertools import zip_longest
 
 from rich.cells import cell_len, chop_cells
 
-from zkcoord.cli.views import Entry, View
+from zkcoord.cli.common.views import Entry, View
 
 #: Narrower terminals get fewer columns.
 _WIDE = 120

@@ -9,11 +9,11 @@ import click
 from zkcoord._kazoo.client import check_hosts
 from zkcoord._lock.members import Client, Member, printable, server_time
 from zkcoord._queues.reading import iter_queues
-from zkcoord.cli import views
-from zkcoord.cli.liveness import Connection, Connections
-from zkcoord.cli.look import reading
-from zkcoord.cli.options import Settings, common_options, root_argument
-from zkcoord.cli.views import Entry, Json, View, path_text
+from zkcoord.cli.common import views
+from zkcoord.cli.common.liveness import Connection, Connections
+from zkcoord.cli.common.look import reading
+from zkcoord.cli.common.options import Settings, common_options, root_argument
+from zkcoord.cli.common.views import Entry, Json, View, path_text
 
 
 @click.command()

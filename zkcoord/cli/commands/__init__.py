@@ -1,0 +1,1 @@
+"""The commands that fit into a file or two."""

@@ -1,0 +1,1 @@
+"""``zkcoord exporter``: metrics for Prometheus."""

@@ -1,0 +1,1 @@
+"""The commands that hold a lock: ``run``, ``elect`` and ``lock-hold``."""

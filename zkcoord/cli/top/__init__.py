@@ -1,0 +1,1 @@
+"""``zkcoord top``: locks and jobs on a live screen."""
