@@ -33,7 +33,7 @@ CHECKS = (
     # The pure core and the errors have no branch that their own unit tests leave out. Without our own plugin, which
     # would import them before anybody counts.
     (
-        *(*PYTHON, "pytest", "-q", "-p", "no:zkcoord", "tests/unit/test_errors.py"),
+        *(*PYTHON, "pytest", "-q", "-p", "no:zkcoord", "tests/project/test_errors.py"),
         *sorted(str(path) for path in ROOT.glob("tests/unit/test_core_*.py")),
         *("--cov=zkcoord._core", "--cov=zkcoord.errors", "--cov-branch"),
         *("--cov-report=term:skip-covered", "--cov-fail-under=100"),
@@ -44,13 +44,13 @@ CHECKS = (
 TESTS = {
     "recipes, A to O": ("tests/recipes", "--ignore-glob=*/test_[p-z]*.py"),
     "conformance, C and D": ("tests/conformance", "--ignore-glob=*/test_[!cd]*.py"),
-    "fault, A to M": ("tests/fault", "--ignore-glob=*/test_[n-z]*.py"),
-    "fault, N to Z": ("tests/fault", "--ignore-glob=*/test_[!n-z]*.py"),
+    "fault, A to M": ("tests/promises", "--ignore-glob=*/test_[n-z]*.py"),
+    "fault, N to Z": ("tests/promises", "--ignore-glob=*/test_[!n-z]*.py"),
     "conformance, O to Z": ("tests/conformance", "--ignore-glob=*/test_[!o-z]*.py"),
-    "ensemble": ("tests/ensemble",),
+    "ensemble": ("tests/promises/ensemble",),
     "recipes, P to Z": ("tests/recipes", "--ignore-glob=*/test_[a-o]*.py"),
     "the rest": (),
-    "docs, bench": ("tests/docs", "tests/bench"),
+    "docs, bench": ("tests/docs", "tests/tools/bench"),
     "conformance, E to N": ("tests/conformance", "--ignore-glob=*/test_[!e-n]*.py"),
     "conformance, A and B": ("tests/conformance", "--ignore-glob=*/test_[!ab]*.py"),
     "interop": ("tests/interop",),
@@ -122,9 +122,7 @@ def main() -> int:
     os.environ["ZKCOORD_TEST_WHOLE"] = "1"  # see tests/conftest.py
     with ThreadPoolExecutor(AT_A_TIME) as pool:
         # Compile shared modules once, while Java starts; else each part would do it.
-        compiling = pool.submit(
-            run, [(*PYTHON, "pytest", "--collect-only", "tests/conformance/test_lock.py")]
-        )
+        compiling = pool.submit(run, [(*PYTHON, "pytest", "--collect-only", "tests/zk_locks/test_lock.py")])
         with one_zookeeper():
             compiling.result()
             names = {pool.submit(run, commands): name for name, commands in parts().items()}

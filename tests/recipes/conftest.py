@@ -1,4 +1,4 @@
-"""Fixtures for the recipes: those of the conformance tests, and an embedded server of a test's own for faults."""
+"""Fixtures for the recipes: their front ends, and an embedded server of a test's own for faults."""
 
 from __future__ import annotations
 
@@ -6,36 +6,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.conformance.conftest import (
-    container_server,
-    coordinator,
-    embedded_server,
-    hosts,
-    make_coordinator,
-    path,
-    pytest_generate_tests,
-    run_script,
-)
-from tests.recipes.elections import TaskElection
-from tests.recipes.registries import TaskServiceRegistry
+from tests.recipes.leader_election.elections import TaskElection
+from tests.recipes.service_registry.registries import TaskServiceRegistry
 from tests.support.fronts import IS_FULL, Tasks
 from zkcoord.recipes import AsyncDoubleBarrier
 from zkcoord.server import EmbeddedServer
-
-__all__ = [
-    "barrier_front",
-    "container_server",
-    "coordinator",
-    "election_front",
-    "embedded_server",
-    "hosts",
-    "make_coordinator",
-    "path",
-    "pytest_generate_tests",
-    "registry_front",
-    "run_script",
-]
-
 
 #: Fixtures that choose a front end.
 FRONTS = ("election_front", "barrier_front", "registry_front")

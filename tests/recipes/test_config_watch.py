@@ -17,8 +17,8 @@ from kazoo.client import KazooClient
 from kazoo.protocol.states import ZnodeStat
 from kazoo.security import OPEN_ACL_UNSAFE, make_acl
 
-from tests.conformance.conftest import MakeCoordinator, RunScript
 from tests.support.faults import end_session, timed
+from tests.support.fixtures import MakeCoordinator, RunScript
 from tests.support.fronts import Tasks
 from tests.support.waiting import PATIENCE_S, ROOM_S, in_thread, wait_until
 from zkcoord import AcquireCancelledError, ConfigError, ConnectionLostError, Coordinator, znodes
@@ -154,7 +154,7 @@ def test_it_follows_all_that_is_below_a_znode(
 
 @pytest.mark.timeout(300)
 def test_many_children(make_coordinator: MakeCoordinator, zk: KazooClient, path: str) -> None:
-    """``python -m tests.full children`` takes 100,000, and compares the time with that of a plain listing."""
+    """``python -m tests.tools.full children`` takes 100,000, and compares the time with that of a plain listing."""
 
     def each(request: Callable[[int], Any]) -> None:
         """Have a request made for each child, many at a time."""

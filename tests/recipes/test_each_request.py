@@ -2,7 +2,7 @@
 The connection is cut, or the session ended, at one request after the other of all that a recipe sends about its path.
 
 Each time all comes out as without it, and nothing stays. What is struck here is drawn, evenly over the requests;
-``python -m tests.full requests`` strikes each.
+``python -m tests.tools.full requests`` strikes each.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import pytest
 from kazoo.client import KazooClient
 
-from tests.recipes.registries import TaskServiceRegistry
+from tests.recipes.service_registry.registries import TaskServiceRegistry
 from tests.support.fronts import Tasks
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import Coordinator, GrantLostError, recipes

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.fault.test_exits import (
+from tests.promises.signals.test_exits import (
     LARGE,
     STRIKE_S,
     Struck,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.conformance.conftest import RunScript
+from tests.support.fixtures import RunScript
 
 pytestmark = pytest.mark.servers("embedded")
 

@@ -1,5 +1,6 @@
 """
-The long run ``python -m tests.full releases``: each release, installed from git, beside an install of today's code.
+The long run ``python -m tests.tools.full releases``: each release, installed from git, beside an install of today's
+code.
 
 It needs the history of the repository and a package index.
 """

@@ -1,1 +1,0 @@
-"""What each lock really does when something goes wrong: ``python -m tests.compare``."""

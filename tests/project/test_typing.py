@@ -1,0 +1,226 @@
+"""What type checkers make of a user's code."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import subprocess
+import sys
+import sysconfig
+from pathlib import Path
+
+import pytest
+
+api = pytest.importorskip("mypy.api")
+
+SOURCE = """
+from zkcoord import AsyncGrant, AsyncZkReadWriteLock, Grant, ZkReadWriteLock, locked
+from zkcoord.recipes import once
+
+@locked("/a/{order_id}")
+def plain(order_id: int, *, region: str = "eu") -> str:
+    return region
+
+@locked("/a", timeout=0, on_busy="skip")
+def skipped(order_id: int) -> str:
+    return "x"
+
+@locked("/a", grant="grant", linger=2.0, label="x")
+def granted(order_id: int, *, grant: Grant) -> str:
+    return str(grant.token)
+
+@locked("/a", timeout=0, on_busy="skip", grant="grant")
+def granted_skipped(order_id: int, *, grant: Grant) -> str:
+    return str(grant.token)
+
+@locked("/a", lock=lambda path, **options: ZkReadWriteLock(path, **options).read)
+def reading() -> int:
+    return 1
+
+class Shop:
+    @locked("/a/{self.name}/{order_id}")
+    def ship(self, order_id: int) -> str:
+        return "x"
+
+    @staticmethod
+    @locked("/a/{order_id}")
+    def static(order_id: int) -> str:
+        return "x"
+
+    @classmethod
+    @locked("/a")
+    def of_class(cls, order_id: int) -> str:
+        return "x"
+
+@locked("/a/{order_id}", on_lost="signal")
+async def waiting(order_id: int) -> str:
+    return "x"
+
+@locked("/a", timeout=0, on_busy="skip", grant="grant")
+async def waiting_skipped(order_id: int, *, grant: AsyncGrant) -> str:
+    return "x"
+
+@locked("/a", lock=lambda path, **options: AsyncZkReadWriteLock(path, **options).read)
+async def reading_too() -> int:
+    return 1
+
+@once("/a", slot="hour")
+def report(shop: int) -> str:
+    return "x"
+
+@once("/a", slot="hour")
+async def report_too(shop: int) -> str:
+    return "x"
+
+async def main() -> None:
+    reveal_type(await report_too(1))  # -> str | None
+    reveal_type(await waiting(1))  # -> str
+    reveal_type(await waiting_skipped(1))  # -> str | None
+    reveal_type(await reading_too())  # -> int
+    await waiting("1")  # error
+
+reveal_type(report(1))  # -> str | None
+reveal_type(plain(1, region="us"))  # -> str
+reveal_type(skipped(1))  # -> str | None
+reveal_type(granted(1))  # -> str
+reveal_type(granted_skipped(1))  # -> str | None
+reveal_type(reading())  # -> int
+reveal_type(Shop().ship(1))  # -> str
+reveal_type(Shop.static(1))  # -> str
+reveal_type(Shop.of_class(1))  # -> str
+plain("1")  # error
+plain()  # error
+Shop().ship("1")  # error
+locked("/a", nonsense=1)  # error
+locked("/a", timeout="1")  # error
+"""
+
+REVEALED = re.compile(r'^\S+?:(\d+): note: Revealed type is "(.*)"$', re.MULTILINE)
+ERROR = re.compile(r"^\S+?:(\d+): error: ", re.MULTILINE)
+
+
+def check(source: str, folder: Path) -> str:
+    """Return what mypy says to a user, who has none of our stubs for kazoo."""
+    root = Path(__file__).resolve().parents[2]
+    page, settings = folder / "user.py", folder / "mypy.ini"
+    page.write_text(source, "utf-8")
+    settings.write_text(
+        f"[mypy]\nstrict = True\nmypy_path = {root}\nfollow_imports = silent\n"
+        "[mypy-kazoo.*]\nignore_missing_imports = True\n"
+    )
+    cache = root / ".mypy_cache" / "users"
+    output, complaint, _ = api.run(["--config-file", str(settings), "--cache-dir", str(cache), str(page)])
+    assert "" == complaint
+    return output
+
+
+def test_decorator_keeps_the_types(tmp_path: Path) -> None:
+    output = check(SOURCE, tmp_path)
+
+    lines = list(enumerate(SOURCE.splitlines(), 1))
+    wanted = {number: line.partition("# -> ")[2] for number, line in lines if "# -> " in line}
+    revealed = {
+        int(number): re.sub(r"\b(?:builtins|collections\.abc|typing)\.", "", shown)
+        for number, shown in REVEALED.findall(output)
+    }
+    assert wanted == revealed, output
+    assert {number for number, line in lines if line.endswith("# error")} == {
+        int(number) for number in ERROR.findall(output)
+    }, output
+
+
+WRONG = """
+from kazoo.client import KazooClient
+from zkcoord import AsyncZkLock, Coordinator, ZkLock, ZkReadWriteLock, ZkSemaphore, configure, locked
+from zkcoord import hold_until_commit
+from zkcoord.recipes import RunOnce, ServiceRegistry
+from zkcoord import ZkLok  # error
+from zkcoord.recipes import LeaderElektion  # error
+from zkcoord.testing import Histry  # error
+from zkcoord.znodes import folow  # error
+
+client = KazooClient()
+ZkLock("/a", client=client, dialect="kazoo")
+ZkReadWriteLock("/a", client=Coordinator(kazoo=client), dialect="kazoo")
+ZkLock("/a", client=5)  # error
+ZkSemaphore("/a", client="localhost:2181")  # error
+Coordinator(kazoo=5)  # error
+ZkLock("/a", dialect="curatr")  # error
+AsyncZkLock("/a", dialect="curatr")  # error
+ZkReadWriteLock("/a", dialect="curator-latch")  # error
+AsyncZkLock("/a", on_lost="cancl")  # error
+locked("/a", dialect="curatr")  # error
+locked("/a", on_lost="cancl")  # error
+RunOnce("/a", busy="wiat")  # error
+ServiceRegistry("/a").pick("web", "randm")  # error
+configure(hosts="zk1:2181", session_timeout=10, kazoo=None)
+configure(hots="zk1:2181")  # error
+configure(session_timeout="10")  # error
+ZkLock("/a").acquire(True, 5)  # error
+
+class Proxy:  # as Django's `connection`
+    def __getattr__(self, item: str) -> object: ...
+
+hold_until_commit(ZkLock("/a"), Proxy())
+hold_until_commit(ZkLock("/a"), 5)  # error
+"""
+
+
+def test_wrong_names_clients_and_dialects_are_errors_though_kazoo_has_no_types(tmp_path: Path) -> None:
+    output = check(WRONG, tmp_path)
+
+    wrong = {number for number, line in enumerate(WRONG.splitlines(), 1) if line.endswith("# error")}
+    assert wrong == {int(number) for number in ERROR.findall(output)}, output
+
+
+@pytest.fixture
+def pyright() -> list[str]:
+    """The command that runs it."""
+    if "ZKCOORD_PYRIGHT" not in os.environ:
+        pytest.skip("long: python -m tests.tools.full types")
+    pytest.importorskip("pyright")
+    command = [sys.executable, "-m", "pyright"]  # loads itself from npm when it first runs
+    if subprocess.run([*command, "--version"], capture_output=True, check=False).returncode:
+        pytest.skip("pyright cannot be loaded from npm")
+    return command
+
+
+@pytest.mark.slow
+def test_pyright_accepts_a_kazoo_client_as_it_sees_it(tmp_path: Path, pyright: list[str]) -> None:
+    """Unlike mypy, it reads the types of kazoo from its code. In an editor, each such lock was marked as an error."""
+    settings = {"include": ["user.py"], "extraPaths": [str(Path(__file__).resolve().parents[2])]}
+    (tmp_path / "pyrightconfig.json").write_text(json.dumps(settings))
+    (tmp_path / "user.py").write_text("""
+from kazoo.client import KazooClient
+from zkcoord import Coordinator, ZkLock
+
+client = KazooClient()
+ZkLock("/a", client=client)
+Coordinator(kazoo=client)
+ZkLock("/a", client=5)
+""")
+    command = [*pyright, "--pythonpath", sys.executable]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert ["8"] == re.findall(r"user\.py:(\d+):\d+ - error", done.stdout), done.stdout + done.stderr
+
+
+@pytest.mark.slow
+def test_pyright_knows_the_type_of_every_public_name(tmp_path: Path, pyright: list[str]) -> None:
+    root = Path(__file__).resolve().parents[2]
+    # As after an installation; and without types of kazoo, all that comes from there would count as unknown.
+    installed = {path.name: path for path in Path(sysconfig.get_path("purelib")).iterdir()}
+    installed |= {"zkcoord": root / "zkcoord", "kazoo-stubs": root / "stubs" / "kazoo"}
+    for name, path in installed.items():
+        (tmp_path / name).symlink_to(path)
+
+    done = subprocess.run(
+        [*pyright, "--verifytypes", "zkcoord", "--ignoreexternal"],
+        cwd=tmp_path,
+        env=os.environ | {"PYTHONPATH": str(tmp_path)},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+
+    assert "Type completeness score: 100%" in done.stdout, done.stdout + done.stderr

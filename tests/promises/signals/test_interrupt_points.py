@@ -1,0 +1,333 @@
+"""
+Ctrl-C at every single moment of an acquire and release, one after the other; then a second one while that is undone,
+and one at every moment from there on, in finalisers too.
+
+Python looks for signals when a function begins, when a call of C code returns and when a loop goes round; a profile
+function is called at the first two of these, so one that raises strikes exactly where Ctrl-C can. Left out are the
+moments that Python gives no way to guard, in `unguarded` (``with lock:`` has none).
+"""
+
+from __future__ import annotations
+
+import gc
+import sys
+import threading
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from inspect import CO_GENERATOR
+from pathlib import Path
+from types import CodeType, FrameType
+from typing import Any
+
+import pytest
+from kazoo.client import KazooClient
+from kazoo.exceptions import ConnectionClosedError
+from kazoo.handlers.threading import KazooTimeoutError
+
+from tests.promises.signals.unguarded import is_finalizing, is_unguarded
+from tests.support.faults import Background
+from tests.support.seeds import every
+from tests.support.waiting import PATIENCE_S, wait_until
+from zkcoord import Coordinator, ZkLock, ZkMultiLock, ZkReadWriteLock, hold_until_commit, locked
+from zkcoord._kazoo.handler import Handler
+from zkcoord._lock.lock import Lock
+from zkcoord.server import EmbeddedServer
+
+#: More moments than any of the bodies has; reaching it means that something loops.
+MANY = 5_000
+
+
+NEEDS_MONITORING = pytest.mark.skipif(sys.version_info < (3, 12), reason="needs sys.monitoring")
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[EmbeddedServer]:
+    with EmbeddedServer(tick_time=0.25, max_session_timeout=60.0, container_check_interval=3600.0) as server:
+        yield server
+
+
+@pytest.fixture(scope="module")
+def coordinator(server: EmbeddedServer) -> Iterator[Coordinator]:
+    with Coordinator(server.hosts, session_timeout=1.0, tick_time=0.25) as coordinator:
+        coordinator.connect()
+        yield coordinator
+
+
+@pytest.fixture(scope="module")
+def zk(server: EmbeddedServer) -> Iterator[KazooClient]:
+    """Whose session outlives a busy machine."""
+    client = KazooClient(server.hosts, timeout=60.0)
+    client.start(PATIENCE_S)
+    yield client
+    client.stop()
+    client.close()
+
+
+class Strike:
+    """Interrupts this thread at the n-th moment from here, and once more at the m-th call of a function after that."""
+
+    def __init__(self, first: int, second: int = 0) -> None:
+        self._left = first
+        self._second = second
+        self._runs: FrameType | None = None
+        self.struck: list[str] = []
+
+    def run(self, body: Callable[[], object]) -> bool:
+        """Whether it struck."""
+        self._runs = sys._getframe()
+        gc.disable()  # whose callbacks are not ours, and whose errors Python only reports
+        sys.setprofile(self._first_event)
+        try:
+            body()
+        except KeyboardInterrupt:
+            return True
+        finally:
+            sys.settrace(None)
+            sys.setprofile(None)
+            gc.enable()
+            self._runs = None
+        return False
+
+    def _first_event(self, frame: FrameType, event: str, arg: Any) -> None:
+        if event not in ("call", "c_return") or self._is_spared(frame, event):
+            return
+        self._left -= 1
+        if not self._left:
+            self.struck.append(moment(frame, event, arg))
+            if self._second:
+                sys.settrace(self._call)
+            raise KeyboardInterrupt
+
+    def _call(self, frame: FrameType, event: str, arg: Any) -> None:
+        # A generator that is thrown away is traced as if it were called, but Python looks for no signals there.
+        if frame.f_code.co_flags & CO_GENERATOR or self._is_spared(frame, event):
+            return
+        self._second -= 1
+        if not self._second:
+            self.struck.append(moment(frame, event, arg))
+            raise KeyboardInterrupt
+
+    def _is_spared(self, frame: FrameType, event: str) -> bool:
+        code = frame.f_code
+        return (
+            is_finalizing(frame, above=self._runs)
+            or code is Strike.run.__code__
+            or code.co_name == "<genexpr>"
+            or is_unguarded(frame, begins=event == "call")
+        )
+
+
+class Storm:
+    """Interrupts this thread at the n-th moment from here, and at every single one after that, in finalisers too."""
+
+    def __init__(self, first: int) -> None:
+        self._left = float(first)
+        self._thread = threading.get_ident()
+        self.struck: list[str] = []
+
+    def run(self, body: Callable[[], object]) -> bool:
+        """Whether it struck."""
+        events = sys.monitoring.events
+        sys.monitoring.use_tool_id(sys.monitoring.DEBUGGER_ID, "storm")
+        for event in (events.PY_START, events.C_RETURN):
+            sys.monitoring.register_callback(sys.monitoring.DEBUGGER_ID, event, self._strike)
+        gc.disable()
+        try:
+            sys.monitoring.set_events(sys.monitoring.DEBUGGER_ID, events.PY_START | events.CALL)
+            body()
+        except KeyboardInterrupt:
+            return True
+        finally:
+            self._left = float("inf")
+            sys.monitoring.set_events(sys.monitoring.DEBUGGER_ID, 0)
+            sys.monitoring.free_tool_id(sys.monitoring.DEBUGGER_ID)
+            gc.enable()
+        return False
+
+    def _strike(self, code: CodeType, offset: int, *call: Any) -> None:
+        frame = sys._getframe(1)
+        is_ours = threading.get_ident() == self._thread and code is not Storm.run.__code__
+        if is_ours and not is_unguarded(frame, begins=not call):
+            self._left -= 1
+            if self._left <= 0:
+                self.struck.append(moment(frame, "c_return" if call else "call", *call[:1]))
+                raise KeyboardInterrupt
+
+
+def moment(frame: FrameType, event: str, arg: Any = None) -> str:
+    code = frame.f_code
+    what = getattr(arg, "__qualname__", "") if event == "c_return" else "begins"
+    return f"{Path(code.co_filename).name}:{frame.f_lineno} {code.co_qualname} {what}"
+
+
+def enter(lock: Lock) -> None:
+    with lock:
+        pass
+
+
+def enter_twice(lock: Lock) -> None:
+    with lock, lock:
+        pass
+
+
+def enter_grant(lock: Lock) -> None:
+    with lock.acquire(timeout=5.0):
+        pass
+
+
+def read(lock: Lock) -> None:
+    """Use the client beside the locks, whose connection they share."""
+    try:
+        lock._coordinator().client.get_children(lock.path)  # type: ignore[attr-defined]
+    except ConnectionClosedError as error:  # kazoo takes any exception for that while it wakes its thread
+        raise KeyboardInterrupt from error
+
+
+def call_locked(lock: Lock) -> None:
+    @locked(lock.path, lock=lambda path, **more: lock)
+    def work() -> None:
+        pass
+
+    work()
+
+
+def enter_again(lock: Lock) -> None:
+    with lock:
+        pass
+    with lock:
+        pass
+    with lock.acquire(timeout=5.0):
+        pass
+
+
+def lingering(coordinator: Coordinator, path: str) -> Lock:
+    return ZkLock(path, client=coordinator, timeout=5.0, linger=0.3)
+
+
+def commit(lock: Lock) -> None:
+    with hold_until_commit(lock, Connection()):
+        pass
+
+
+class Connection:
+    """Enough of a database connection."""
+
+    def commit(self) -> None:
+        pass
+
+    def rollback(self) -> None:
+        pass
+
+
+def plain(coordinator: Coordinator, path: str) -> Lock:
+    return ZkLock(path, client=coordinator, timeout=5.0)
+
+
+def downgrade(coordinator: Coordinator, path: str) -> Lock:
+    return ZkReadWriteLock(path, client=coordinator, timeout=5.0).read
+
+
+def multi(coordinator: Coordinator, path: str) -> Lock:
+    return ZkMultiLock([f"{path}/a", f"{path}/b"], client=coordinator, timeout=5.0)
+
+
+CASES = {
+    "with": (plain, enter),
+    "re-entry": (plain, enter_twice),
+    "grant": (plain, enter_grant),
+    "read": (downgrade, enter),
+    "multi": (multi, enter),
+    "locked": (plain, call_locked),
+    "commit": (plain, commit),
+    "lingering": (lingering, enter_again),
+    "client": (plain, read),
+}
+
+
+def make(zk: KazooClient, paths: list[str]) -> None:
+    """Make nodes, with all above them."""
+    zk.ensure_path(paths[0].rpartition("/")[0])
+    for answer in [zk.create_async(path, makepath=True) for path in paths]:
+        answer.get()
+
+
+def left_behind(
+    coordinator: Coordinator, zk: KazooClient, struck: dict[str, Strike | Storm]
+) -> dict[str, list[str]]:
+    """What is left of whom, by when it was struck."""
+    session = coordinator.session()
+    tracked = [path.rpartition("/")[0] for path in (*session.tables.holds, *session.clean_up.leaving)]
+    registered = [path for path, _, _ in session.tables.owners]
+    registered += [path for one in tuple(session.tables.acquires) for path, _, _ in one.keys]
+    members = [root for root in struck if zk.get_children(root)]
+    return {
+        f"{path} {struck[path].struck}": sorted(
+            kind
+            for kind, paths in (("tracked", tracked), ("registered", registered), ("member", members))
+            if path in paths
+        )
+        for path in {*tracked, *registered, *members}
+    }
+
+
+def strikes(often: str, step: int) -> Iterator[Strike | Storm]:
+    if often == "storm":
+        yield from (Storm(first) for first in range(1, MANY, 7 * step))
+    elif often == "once":
+        yield from (Strike(first) for first in range(1, MANY, step))
+    else:
+        # Every third first moment, and after each one of the calls that undo it; over all of them, each is struck.
+        yield from (Strike(first, first % 23 + 1) for first in range(1, MANY, 3 * step))
+
+
+# A grant that is thrown away while the guard has yet to give it back says so.
+@pytest.mark.filterwarnings("ignore:.* was dropped without release:ResourceWarning")
+@pytest.mark.filterwarnings("ignore:.* was never entered:ResourceWarning")
+@pytest.mark.parametrize("often", ["once", "twice", pytest.param("storm", marks=NEEDS_MONITORING)])
+@pytest.mark.parametrize("name", CASES)
+def test_ctrl_c_at_each_moment_leaves_nothing(
+    coordinator: Coordinator, zk: KazooClient, name: str, often: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Told of what struck a callback of `weakref`. In pytest's own one, the second interrupt could strike.
+    monkeypatch.setattr(sys, "unraisablehook", deque(maxlen=0).append)
+    lock_on, body = CASES[name]
+    root = f"/interrupts/{name}-{often}"
+    ends = ("/a", "/b") if name == "multi" else ("",)
+    struck: dict[str, Strike | Storm] = {}
+    # All others do mostly the same as a plain `with`.
+    step = 1 if name == "with" else every(3)
+    for number, strike in enumerate(strikes(often, step)):
+        if number % 100 == 0:  # making directories is not the matter here
+            make(zk, [f"{root}/{one}{end}" for one in range(number, number + 100) for end in ends])
+        lock = lock_on(coordinator, f"{root}/{number}")
+        struck |= {f"{root}/{number}{end}": strike for end in ends}
+        if not strike.run(lambda lock=lock: body(lock)):
+            break
+    print(f"{name}: {number} moments, {sum(len(strike.struck) for strike in struck.values())} interrupts")
+    assert number * step > (30 if often == "once" else 5)
+    with suppress(AssertionError):
+        wait_until(lambda: not left_behind(coordinator, zk, struck), timeout=5.0)
+    assert {} == left_behind(coordinator, zk, struck)
+
+
+def test_ctrl_c_while_waiting_for_the_client_does_not_stop_its_thread() -> None:
+    """Which answers everybody: with kazoo's own answers, it waits for ever for a lock that nobody gives back."""
+    handler = Handler(1.0)
+    handler.start()
+    for first in range(1, MANY):
+        answer, strike, told = handler.async_result(), Strike(first), threading.Event()
+
+        def wait(answer: Any = answer, told: threading.Event = told) -> None:
+            answer.rawlink(lambda _: told.set())
+            with suppress(KazooTimeoutError):
+                answer.get(timeout=0.0001)
+
+        is_struck = strike.run(wait)
+        Background(lambda answer=answer: answer.set(1)).result()
+        assert 1 == answer.get()
+        if not is_struck:
+            break
+    assert first > 5
+    assert told.wait(PATIENCE_S), "and so does the thread that runs callbacks"
+    handler.stop()

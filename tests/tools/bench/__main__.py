@@ -1,0 +1,96 @@
+"""``python -m tests.tools.bench``: measure zkcoord beside its peers, on a ZooKeeper of its own, in one run."""
+
+from __future__ import annotations
+
+import json
+import os
+import platform
+import shutil
+import sys
+from importlib.metadata import PackageNotFoundError, version
+from pathlib import Path
+from typing import Any
+
+import click
+
+from tests.tools.bench.cases import CASES, QUICK, Case, Size
+from tests.tools.bench.processes import Lab
+from tests.tools.bench.report import draw, table
+from tests.tools.bench.revisions import cases_against
+
+
+def _version(package: str) -> str:
+    try:
+        return version(package)
+    except PackageNotFoundError:
+        return "not installed"
+
+
+def measure(cases: dict[str, Case], size: Size, only: tuple[str, ...] = ()) -> dict[str, Any]:
+    """Measure cases; returns what is written as JSON."""
+    packages = ("zkcoord", "kazoo", "aiozk", "redis", "python-redis-lock")
+    result: dict[str, Any] = {
+        "machine": {"python": sys.version.split()[0], "system": platform.platform(), "cores": os.cpu_count()},
+        "versions": {package: _version(package) for package in packages},
+        "cases": {},
+    }
+    with Lab() as lab:
+        for number, (name, case) in enumerate(cases.items(), 1):
+            click.echo(f"{number}/{len(cases)} {name}: {case.about}", err=True)
+            if case.program is not None and shutil.which(case.program) is None:
+                click.echo(f"left out: {case.program} is not installed", err=True)
+                continue
+            wanted = [subject for subject in case.subjects if not only or subject in only]
+            if name != "imports":
+                wanted = [subject for subject in wanted if lab.has(subject)]
+            figures = case.run(lab, tuple(wanted), size)
+            result["cases"][name] = {"about": case.about, "figures": figures}
+            click.echo(table({"cases": {name: result["cases"][name]}}), err=True)
+    return result
+
+
+@click.command()
+@click.option(
+    "--case", "names", multiple=True, type=click.Choice(list(CASES)), help="Only this one; repeatable."
+)
+@click.option("--subject", "only", multiple=True, help="Only this one; repeatable.")
+@click.option("--against", metavar="REVISION", help="Only a free lock, in turns with this git revision.")
+@click.option("--quick", is_flag=True, help="A moment of everything, to see that it works.")
+@click.option(
+    "--rounds", type=int, default=Size.rounds, show_default=True, help="Turns that the subjects take."
+)
+@click.option("--json", "target", type=click.Path(path_type=Path), help="Write the figures here.")
+@click.option("--plots", type=click.Path(path_type=Path), help="Draw plots into this directory.")
+@click.option(
+    "--from", "source", type=click.Path(exists=True, path_type=Path), help="Measured before: only report."
+)
+def main(
+    names: tuple[str, ...],
+    only: tuple[str, ...],
+    against: str | None,
+    quick: bool,
+    rounds: int,
+    target: Path | None,
+    plots: Path | None,
+    source: Path | None,
+) -> None:
+    """Measure zkcoord and every peer that is installed, in turns, and print medians and ratios."""
+    if against is not None and (names or only or source):
+        raise click.UsageError("--against goes with none of --case, --subject and --from")
+    size = QUICK if quick else Size(rounds=rounds)
+    if source is not None:
+        result = json.loads(source.read_text("utf-8"))
+    elif against is not None:
+        with cases_against(against) as cases:
+            result = measure(cases, size)
+    else:
+        result = measure({name: CASES[name] for name in names or CASES}, size, only)
+    if target is not None:
+        target.write_text(json.dumps(result, indent=1, sort_keys=True) + "\n", "utf-8")
+    if plots is not None:
+        draw(result, plots)
+    click.echo(table(result))
+
+
+if __name__ == "__main__":
+    main()

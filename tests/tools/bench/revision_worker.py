@@ -1,0 +1,52 @@
+"""
+A worker on the zkcoord of another folder: ``python revision_worker.py FOLDER WAY HOSTS PATH``.
+
+It answers ``cycle N`` as `tests.tools.bench.worker` does, and uses only what every release has.
+"""
+
+import asyncio
+import json
+import sys
+import time
+from pathlib import Path
+
+from kazoo.client import KazooClient
+
+
+def main(folder: str, way: str, hosts: str, path: str) -> None:
+    sys.path.insert(0, folder)
+    import zkcoord
+
+    assert Path(zkcoord.__file__).is_relative_to(folder), f"{zkcoord.__file__} is not in {folder}"
+    client = KazooClient(hosts) if way == "on kazoo" else zkcoord.Coordinator(hosts)
+    if isinstance(client, KazooClient):
+        client.start()
+
+    def in_thread(count: int) -> list[float]:
+        lock, took = zkcoord.ZkLock(path, client=client), []
+        for _ in range(count):
+            began = time.perf_counter()
+            with lock:
+                pass
+            took.append(time.perf_counter() - began)
+        return took
+
+    async def in_task(count: int) -> list[float]:
+        lock, took = zkcoord.AsyncZkLock(path, client=client), []
+        for _ in range(count):
+            began = time.perf_counter()
+            async with lock:
+                pass
+            took.append(time.perf_counter() - began)
+        return took
+
+    print(json.dumps(["ready", 0.0]), flush=True)
+    with asyncio.Runner() as runner:
+        for line in sys.stdin:
+            count, before_s = int(line.removeprefix("cycle")), time.process_time()
+            took = runner.run(in_task(count)) if way == "asyncio" else in_thread(count)
+            print(json.dumps([took, time.process_time() - before_s]), flush=True)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

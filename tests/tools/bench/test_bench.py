@@ -1,0 +1,66 @@
+"""The benchmark itself: that it measures, not what. Its figures are for people, on a machine that does nothing else."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from tests.support.zookeeper import find_classpath, find_java
+from tests.tools.bench.__main__ import main
+from tests.tools.bench.cases import QUICK, figure
+from tests.tools.bench.report import rows
+from tests.tools.bench.subjects import REDIS
+
+CASES = ("cycle", "waiters-10", "held")
+SUBJECTS = ("kazoo", "zkcoord", "zkcoord on kazoo")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.skipif(not (find_java() and find_classpath()), reason="it starts an installed ZooKeeper")
+def test_a_moment_of_it_gives_figures_for_everybody(tmp_path: Path) -> None:
+    target, plots = tmp_path / "figures.json", tmp_path / "plots"
+    chosen = [word for case in CASES for word in ("--case", case)]
+    chosen += [word for subject in (*SUBJECTS, *REDIS) for word in ("--subject", subject)]
+    runner = CliRunner()
+
+    done = runner.invoke(main, ["--quick", "--json", str(target), "--plots", str(plots), *chosen])
+
+    assert 0 == done.exit_code, done.output
+    result = json.loads(target.read_text())
+    figures = {name: set(case["figures"]) for name, case in result["cases"].items()}
+    assert {*SUBJECTS, *REDIS} == figures["cycle"]
+    assert all("client CPU us" in one for one in result["cases"]["cycle"]["figures"].values())
+    assert set(SUBJECTS) == figures["waiters-10"]
+    assert {"zkcoord, 1 held", f"zkcoord, {QUICK.held} held"} == figures["held"]
+    assert {f"bench-{case}.svg" for case in CASES} == {plot.name for plot in plots.iterdir()}
+    again = runner.invoke(main, ["--from", str(target)])
+    assert all(f"| {case} | " in again.output for case in CASES)
+
+
+def test_an_unknown_revision_is_refused() -> None:
+    done = CliRunner().invoke(main, ["--against", "no-such-revision"])
+
+    assert 2 == done.exit_code
+    assert "Invalid value for --against" in done.output
+
+
+def test_figures_are_medians_and_quartiles() -> None:
+    assert {"median": 3, "low": 1.5, "high": 4.5, "n": 5} == figure([5, 1, 4, 2, 3])
+    assert {"median": 7, "low": 7, "high": 7, "n": 1} == figure([7])
+
+
+def test_ratios_are_to_the_first_subject_of_a_case() -> None:
+    result = {
+        "cases": {
+            "c": {"figures": {"a": {"us": figure([200, 200])}, "b": {"us": figure([100]), "x": figure([1])}}}
+        }
+    }
+    assert [
+        ("c", "a", "us", "200 (200–200)", "1.00"),
+        ("c", "b", "us", "100", "0.50"),
+        ("c", "b", "x", "1", ""),
+    ] == rows(result)

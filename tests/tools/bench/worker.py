@@ -1,0 +1,183 @@
+"""
+A worker process: ``python -m tests.tools.bench.worker SUBJECT HOSTS PATH``. A command a line in; out, as JSON, its
+answer and the CPU seconds that it took.
+
+    cycle N            seconds of each of N cycles
+    contend S          [taken, given back] of each hold within S seconds, on the clock that all processes share
+    many N             seconds of each of N cycles, each on a lock of its own
+    join N             seconds until N threads or tasks have taken the same lock, all at once
+    tasks N            seconds until N tasks have taken a lock each, and for how long they have blocked their loop
+    queue N            have N threads wait for the lock that this worker holds; answers when all stand in line
+    drain N            give it back, and let N of them take it in turn; answers CPU seconds, seconds, and
+                       bytes sent and received
+    held N S           hold N locks for S seconds; answers CPU and bytes sent a second, and how old the proof
+                       of life was
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import resource
+import socket
+import struct
+import sys
+import threading
+import time
+from typing import Any
+
+from tests.tools.bench.subjects import SUBJECTS, Own, OwnAsync, Subject
+
+
+def cpu_s() -> float:
+    """CPU seconds of this process so far."""
+    used = resource.getrusage(resource.RUSAGE_SELF)
+    return used.ru_utime + used.ru_stime
+
+
+def wire_bytes(subject: Subject) -> tuple[int, int]:
+    """Bytes that its connection has sent and received so far, as the kernel counts them; zeros where it does not."""
+    connection = subject.client._connection._socket if subject.client is not None else None
+    if connection is None or not hasattr(socket, "TCP_INFO"):
+        return 0, 0
+    info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 192)
+    return struct.unpack_from("=QQ", info, 120) if len(info) >= 136 else (0, 0)  # tcpi_bytes_acked, _received
+
+
+class Line:
+    """Threads that wait for one lock, in the order in which they came."""
+
+    def __init__(self, subject: Subject) -> None:
+        self._subject = subject
+        self._holder = subject.make(subject.path)
+        self._holder.__enter__()
+        self._left = 0
+        self._counted = threading.Lock()
+        self._enough = threading.Event()
+        self._over = threading.Event()
+
+    def queue(self, count: int) -> None:
+        """Let so many threads wait."""
+        threading.stack_size(256 * 1024)
+        for number in range(count):
+            threading.Thread(target=self._wait, daemon=True).start()
+            while number % 50 == 49 and self._length() < number:  # not all at once
+                time.sleep(0.01)
+        while self._length() < count + 1:
+            time.sleep(0.05)
+
+    def drain(self, count: int) -> list[float]:
+        """Let so many of them through."""
+        self._left = count
+        cpu, began, (sent, received) = cpu_s(), time.perf_counter(), wire_bytes(self._subject)
+        self._holder.__exit__(None, None, None)
+        self._enough.wait(300)
+        took = time.perf_counter() - began
+        now_sent, now_received = wire_bytes(self._subject)
+        return [cpu_s() - cpu, took, now_sent - sent, now_received - received]
+
+    def _length(self) -> int:
+        assert self._subject.client is not None
+        stat = self._subject.client.exists(self._subject.path)
+        return 0 if stat is None else int(stat.numChildren)
+
+    def _wait(self) -> None:
+        with self._subject.make(self._subject.path):
+            with self._counted:
+                self._left -= 1
+                is_last = self._left == 0
+            if is_last:
+                self._enough.set()
+                self._over.wait()  # nobody behind gets it any more
+
+
+class Worker:
+    """Carries the commands out."""
+
+    def __init__(self, subject: Subject) -> None:
+        self._subject = subject
+        self._line: Line | None = None
+
+    def cycle(self, count: str) -> Any:
+        return self._subject.cycle(int(count))
+
+    def contend(self, seconds: str) -> Any:
+        found = []
+        end = time.monotonic() + float(seconds)
+        with_lock = self._subject
+        while time.monotonic() < end:
+            with with_lock.lock:
+                taken = time.monotonic_ns()
+                given = time.monotonic_ns()
+            found.append([taken, given])
+        return found
+
+    def many(self, count: str) -> Any:
+        locks = [self._subject.make(f"{self._subject.path}-{number}") for number in range(int(count))]
+        found = []
+        for lock in locks:
+            began = time.perf_counter()
+            with lock:
+                pass
+            found.append(time.perf_counter() - began)
+        return found
+
+    def join(self, count: str) -> Any:
+        return self._subject.join(int(count))
+
+    def tasks(self, count: str) -> Any:
+        assert isinstance(self._subject, OwnAsync)
+        return self._subject.tasks(int(count))
+
+    def queue(self, count: str) -> Any:
+        self._line = Line(self._subject)
+        self._line.queue(int(count))
+        return True
+
+    def drain(self, count: str) -> Any:
+        assert self._line is not None
+        return self._line.drain(int(count))
+
+    def held(self, count: str, seconds: str) -> Any:
+        subject = self._subject
+        assert isinstance(subject, Own)
+        grants = [
+            subject.make(f"{subject.path}-{number}").acquire()  # type: ignore[attr-defined]
+            for number in range(int(count))
+        ]
+        session_s = subject.coordinator.session_timeout
+        time.sleep(session_s / 2)  # until what is done once for each hold is done
+        cpu, end, least = cpu_s(), time.monotonic() + float(seconds), float("inf")
+        sent, _ = wire_bytes(subject)
+        while time.monotonic() < end:
+            least = min(least, grants[0].remaining())
+            time.sleep(0.02)
+        used = (cpu_s() - cpu) / float(seconds)
+        sent_s = (wire_bytes(subject)[0] - sent) / float(seconds)
+        most = session_s - max(0.1, session_s / 50)
+        return {
+            "core": used,
+            "sent_s": sent_s,
+            "least_left_s": least,
+            "most_left_s": most,
+            "session_s": session_s,
+        }
+
+
+def main(name: str, hosts: str, path: str) -> None:
+    """Serve until the input ends."""
+    subject = SUBJECTS[name](hosts, path)
+    worker = Worker(subject)
+    print(json.dumps(["ready", cpu_s()]), flush=True)
+    for line in sys.stdin:
+        command, *arguments = line.split()
+        cpu = cpu_s()
+        answer = getattr(worker, command)(*arguments)
+        print(json.dumps([answer, cpu_s() - cpu]), flush=True)
+    if worker._line is not None:
+        os._exit(0)  # with threads that wait
+    subject.close()
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

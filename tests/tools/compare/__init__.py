@@ -1,0 +1,1 @@
+"""What each lock really does when something goes wrong: ``python -m tests.tools.compare``."""

@@ -1,0 +1,277 @@
+"""One fault each: a holder process, the next one that wants the lock, and what both learn. Times in seconds."""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from tests.support.databases import NoServerError, PgBouncer, Postgres, Redis
+from tests.support.ensemble import Ensemble
+from tests.support.link import Link
+from tests.support.waiting import in_thread, wait_until
+from tests.tools.compare.subjects import LEASE_S, SUBJECTS, Subject, postgres
+
+ROOT = Path(__file__).parents[3]
+
+#: Seconds after which nobody gets the lock, or is told of its loss, any more.
+NEVER_S = 2.5 * LEASE_S
+
+
+@dataclass
+class Servers:
+    """Where everything runs; ports of the loopback interface. What is not installed is missing."""
+
+    ports: dict[str, int]
+    database: Postgres | None
+    clock: Path | None
+    ensemble: Ensemble | None = None
+    #: Passed by all subjects at once: they share the clock.
+    together: threading.Barrier = field(default_factory=lambda: threading.Barrier(1))
+
+
+class Holder:
+    """A process that holds a subject's lock; see `tests.tools.compare.subjects`."""
+
+    def __init__(self, name: str, port: int, lock: str, database: int, *more: str) -> None:
+        command = [sys.executable, "-m", "tests.tools.compare.subjects", name, str(port), lock, str(database)]
+        self.process = subprocess.Popen(
+            [*command, *more],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.DEVNULL,
+            text=True,
+            cwd=ROOT,
+        )
+        self.said: dict[str, tuple[float, int]] = {}
+        threading.Thread(target=self._read, daemon=True).start()
+        self.token = self.hear("got", 60.0)[1]
+
+    def _read(self) -> None:
+        assert self.process.stdout is not None
+        for line in self.process.stdout:
+            word, at, value, *_ = line.split()
+            self.said[word] = float(at), int(value)
+
+    def hear(self, word: str, timeout: float) -> tuple[float, int]:
+        wait_until(lambda: word in self.said, timeout)
+        return self.said[word]
+
+    def tell(self, word: str) -> None:
+        print(word, file=self.process.stdin, flush=True)
+
+    def write(self) -> bool:
+        """Have it write to the database; whether that was let through."""
+        self.tell("write")
+        return bool(self.hear("wrote", 60.0)[1])
+
+
+@contextlib.contextmanager
+def holding(name: str, port: int, lock: str, servers: Servers, *more: str) -> Iterator[Holder]:
+    holder = Holder(name, port, lock, servers.database.port if servers.database else 0, *more)
+    try:
+        yield holder
+    finally:
+        holder.process.kill()
+        holder.process.wait()
+
+
+def next_one(name: str, port: int, lock: str) -> Callable[[], tuple[float, int] | None]:
+    """Have somebody else wait for the lock; returns what tells when it was granted, and its token; None = never."""
+
+    def take() -> tuple[float, int]:
+        token = SUBJECTS[name](port).acquire(lock)
+        return time.monotonic(), token
+
+    taking = in_thread(take)
+
+    def granted() -> tuple[float, int] | None:
+        try:
+            return taking.result(NEVER_S)
+        except TimeoutError:
+            return None
+
+    time.sleep(0.5)
+    return granted
+
+
+def overlap(holder: Holder, following: tuple[float, int] | None) -> str:
+    """Say for how long both believed that they held it."""
+    if following is None:
+        return "nobody else gets it"
+    with contextlib.suppress(AssertionError):
+        holder.hear("told", NEVER_S)
+    told = holder.said.get("told")
+    if told is None:
+        return "**both, never told**"
+    both_s = told[0] - following[0]
+    rises = "; token rises" if following[1] > holder.token else ""
+    return f"told {-both_s:.1f} s before the next one" if both_s <= 0 else f"both for {both_s:.1f} s{rises}"
+
+
+def paused(name: str, servers: Servers) -> dict[str, str]:
+    """The holder's process stops, as for a garbage collection or a frozen machine, for longer than its lease."""
+    port = servers.ports[SUBJECTS[name].store]
+    with holding(name, port, "paused", servers) as holder:
+        granted = next_one(name, port, "paused")
+        holder.process.send_signal(signal.SIGSTOP)
+        following = granted()
+        holder.process.send_signal(signal.SIGCONT)
+        time.sleep(0.5)
+        if following is None:
+            return {"paused": "nobody else gets it", "late write": "–"}
+        is_told = "told at its first look" if "told" in holder.said else "**goes on, never told**"
+        late = "–"
+        if servers.database:
+            late = "refused by the database"
+            if holder.write():
+                late = "goes through, unless tokens are compared" if holder.token else "**goes through**"
+        return {"paused": is_told, "late write": late}
+
+
+def killed(name: str, servers: Servers) -> dict[str, str]:
+    """The holder's process is killed."""
+    port = servers.ports[SUBJECTS[name].store]
+    with holding(name, port, "killed", servers) as holder:
+        granted = next_one(name, port, "killed")
+        killed_at = time.monotonic()
+        holder.process.kill()
+        following = granted()
+        return {"killed": f"free after {following[0] - killed_at:.1f} s" if following else "**never free**"}
+
+
+def cut_off(name: str, servers: Servers) -> dict[str, str]:
+    """The network loses all packets of the holder."""
+    port = servers.ports[SUBJECTS[name].store]
+    with Link(port) as link, holding(name, link.port, "cut_off", servers) as holder:
+        granted = next_one(name, port, "cut_off")
+        link.black_hole()
+        return {"cut off": overlap(holder, granted())}
+
+
+def stepped(name: str, servers: Servers) -> dict[str, str]:
+    """The wall clock of the server steps by an hour."""
+    if servers.clock is None:
+        return {"clock steps": "not run: no C compiler"}
+    port = servers.ports[SUBJECTS[name].store]
+    with holding(name, port, "stepped", servers) as holder:
+        granted = next_one(name, port, "stepped")
+        if servers.together.wait(60.0) == 0:
+            step(servers.clock, 3600)
+        return {"clock steps": overlap(holder, granted())}
+
+
+def make_clock(folder: Path) -> Path | None:
+    """Return a file through which servers can read their wall clock, see `clocked`; None without a C compiler."""
+    clock, compiler = folder / "clock", shutil.which("cc")
+    if compiler is None:
+        return None
+    clock.write_bytes(bytes(8))
+    source, library = Path(__file__).with_name("clock.c"), clock.with_name("clock.so")
+    done = subprocess.run([compiler, "-shared", "-fPIC", "-O1", str(source), "-o", str(library)], check=False)
+    return None if done.returncode else clock
+
+
+def step(clock: Path, seconds: int) -> None:
+    """Step the clock of the servers that were started with this file."""
+    with clock.open("r+b") as file:
+        file.write(seconds.to_bytes(8, "little", signed=True))
+
+
+def promoted(name: str, servers: Servers) -> dict[str, str]:
+    """The Redis master dies, and a replica that lags behind takes its place."""
+    if SUBJECTS[name].store != "redis":
+        return {}
+    with (
+        Redis() as master,
+        Link(master.port) as link,
+        Redis("--replicaof", "127.0.0.1", str(link.port)) as replica,
+    ):
+        wait_until(lambda: replica.client().info("replication")["master_link_status"] == "up")
+        with Link(master.port) as entry:  # clients find the master through one address, as with Sentinel
+            link.black_hole()
+            with holding(name, entry.port, "promoted", servers) as holder:
+                master.kill()
+                replica.client().replicaof("no", "one")
+                entry.lead_to(replica.port)
+                return {"replica promoted": overlap(holder, next_one(name, entry.port, "promoted")())}
+
+
+def pooled(name: str, servers: Servers) -> dict[str, str]:
+    """40 turns of four clients behind pgbouncer in transaction mode."""
+    if SUBJECTS[name].store != "postgres" or servers.database is None:
+        return {}
+    stuck, inside, twice = 0, 0, 0
+    with PgBouncer(servers.database) as pooler:
+
+        def turns() -> None:
+            nonlocal stuck, inside, twice
+            subject: Subject = SUBJECTS[name](pooler.port)
+            for _ in range(10):
+                if in_thread(subject.acquire, "pooled").exception(NEVER_S):
+                    return
+                inside += 1
+                twice += inside > 1
+                time.sleep(0.002)
+                inside -= 1
+                stuck += not subject.release()
+
+        with contextlib.suppress(TimeoutError):
+            for one in [in_thread(turns) for _ in range(4)]:
+                one.result(NEVER_S)
+        with postgres(servers.database.port) as connection:  # what is stuck must not disturb the other faults
+            connection.execute("SELECT pg_terminate_backend(pid) FROM pg_locks WHERE locktype = 'advisory'")
+    result = f"{stuck} of 40 not released, {twice} second holders"
+    return {"released behind a pooler": f"**{result}**" if stuck or twice else result}
+
+
+def redlock(servers: Servers) -> dict[str, str]:
+    """Two clients of Redlock, and one of its three masters, whose clock steps."""
+    if servers.clock is None:
+        return {}
+    with contextlib.ExitStack() as stack:
+        masters = [
+            stack.enter_context(clocked(Redis(), servers.clock if number == 1 else None))
+            for number in range(3)
+        ]
+
+        def acquire(owner: str, reached: list[Any]) -> bool:
+            return sum(bool(master.client().set("a", owner, nx=True, px=30_000)) for master in reached) >= 2
+
+        first = acquire("1", masters[:2])
+        before = acquire("2", masters[1:])
+        masters[2].client().delete("a")
+        step(servers.clock, 60)
+        time.sleep(0.2)
+        both = first and not before and acquire("2", masters[1:])
+        step(servers.clock, 0)
+    return {"clock steps": "**both, never told**" if both else "one holder"}
+
+
+def clocked(server: Any, clock: Path | None) -> Any:
+    """Have a server read its wall clock through a file."""
+    if not server.program:
+        raise NoServerError(
+            f"{server.programs[0]} is not installed, and containers cannot be played all faults on"
+        )
+    if clock is not None:
+        server.environment = {"LD_PRELOAD": str(clock.with_name("clock.so")), "CLOCK_FILE": str(clock)}
+    return server
+
+
+FAULTS = {
+    "paused": paused,
+    "killed": killed,
+    "cut off": cut_off,
+    "clock": stepped,
+    "failover": promoted,
+    "pooler": pooled,
+}
