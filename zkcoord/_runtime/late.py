@@ -12,11 +12,12 @@ from collections.abc import Callable, Mapping
 from importlib import import_module
 from types import ModuleType
 
-_importing = threading.RLock()
+#: Hold it for an import inside a function.
+importing = threading.RLock()
 
 #: Run in every forked child, newest first. This module registers them, because it comes with ``import zkcoord``: a hook
 #: that the user registers after that may use locks, and must not find the parent's session.
-child_hooks: list[Callable[[], None]] = [getattr(_importing, "_at_fork_reinit")]  # noqa: B009  # also unlocks it
+child_hooks: list[Callable[[], None]] = [getattr(importing, "_at_fork_reinit")]  # noqa: B009  # also unlocks it
 
 
 def after_fork() -> None:
@@ -27,13 +28,13 @@ def after_fork() -> None:
 
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(
-        before=_importing.acquire, after_in_parent=_importing.release, after_in_child=after_fork
+        before=importing.acquire, after_in_parent=importing.release, after_in_child=after_fork
     )
 
 
 def load(module: str) -> ModuleType:
     """Import a module by its full name."""
-    with _importing:
+    with importing:
         return import_module(module)
 
 
