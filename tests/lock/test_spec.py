@@ -10,8 +10,9 @@ from kazoo.security import OPEN_ACL_UNSAFE
 
 from zkcoord._core.messages import Busy, Cancelled, Conflicted, Exhausted, Refused, Stopped, TimedOut
 from zkcoord._core.names import EXCLUSIVE
-from zkcoord._kazoo.client import check_hosts, optional_seconds, seconds
+from zkcoord._kazoo.client import check_hosts
 from zkcoord._lock.spec import DEFAULT, spec_of
+from zkcoord._runtime.checks import optional_seconds, seconds
 from zkcoord.coordinator import Coordinator
 from zkcoord.coordinator._refusals import error_for
 from zkcoord.errors import (

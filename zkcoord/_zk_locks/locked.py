@@ -14,8 +14,8 @@ from kazoo.security import ACL
 from zkcoord._core import template
 from zkcoord._core.names import Dialect
 from zkcoord._core.template import Key
-from zkcoord._kazoo.client import optional_seconds
 from zkcoord._lock.lock import wrap as wrap_for_threads
+from zkcoord._runtime.checks import optional_seconds
 from zkcoord._runtime.late import load
 from zkcoord._zk_locks.locked_generators import Busy, wrap_generator
 from zkcoord._zk_locks.locks import ZkLock

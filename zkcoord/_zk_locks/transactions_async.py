@@ -15,8 +15,8 @@ from kazoo.protocol import serialization
 
 from zkcoord._core.paths import normalize
 from zkcoord._core.status import LossReason
-from zkcoord._kazoo.client import check_data, check_version, optional_seconds
 from zkcoord._kazoo.records import PASSING, cause_of, full_path
+from zkcoord._runtime.checks import check_data, check_version, optional_seconds
 from zkcoord._zk_locks.grant_async import AsyncZkGrant
 from zkcoord.errors import ConfigError, GrantLostError, TransactionError
 

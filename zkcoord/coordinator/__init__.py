@@ -33,21 +33,19 @@ from zkcoord._kazoo.client import (
     check_acl,
     check_auth,
     check_borrowed,
-    check_count,
     check_hosts,
     check_threads,
     make_client,
-    optional_seconds,
-    seconds,
 )
+from zkcoord._kazoo.log import KazooLog
 from zkcoord._lock.hold import Hold
 from zkcoord._lock.spec import Key
 from zkcoord._moved import deprecated
 from zkcoord._queues.notes import BackgroundWriter
 from zkcoord._runtime import process
 from zkcoord._runtime.callbacks import wait_logged, write_later
+from zkcoord._runtime.checks import check_count, optional_seconds, seconds
 from zkcoord._runtime.late import load
-from zkcoord._runtime.log import KazooLog
 from zkcoord._runtime.loops import off_loop
 from zkcoord._runtime.mutex import Mutex
 from zkcoord.errors import AcquireCancelledError, ConfigError, ConnectionLostError, ZkCoordError

@@ -25,16 +25,9 @@ from kazoo.protocol.states import ZnodeStat
 from zkcoord._core.paths import normalize
 from zkcoord._engine.watches import Watch, remove_later
 from zkcoord._kazoo import private as kazoo_private
-from zkcoord._kazoo.client import (
-    StockClient,
-    check_count,
-    check_data,
-    check_function,
-    check_result,
-    check_size,
-    seconds,
-)
+from zkcoord._kazoo.client import StockClient
 from zkcoord._runtime import clock, process
+from zkcoord._runtime.checks import check_count, check_data, check_function, check_result, check_size, seconds
 from zkcoord._runtime.exits import at_end, safe_contextmanager, safe_exit
 from zkcoord._runtime.late import exports
 from zkcoord._runtime.mutex import Mutex
