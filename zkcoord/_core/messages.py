@@ -1,11 +1,10 @@
 """The events, commands and outcomes of the state machine in `contender.py`."""
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 
-from zkcoord._core.values import value
 
-
-@value
+@dataclass(unsafe_hash=True)
 class Node:
     """
     A member that this acquire has created.
@@ -31,7 +30,7 @@ class Node:
 # --- events -----------------------------------------------------------------------------------------------------------
 
 
-@value
+@dataclass(unsafe_hash=True)
 class Start:
     """Begin. `session` is None while disconnected. With `list_first`, a busy lock ends the acquire before a create."""
 
@@ -39,14 +38,14 @@ class Start:
     list_first: bool = False
 
 
-@value
+@dataclass(unsafe_hash=True)
 class Up:
     """Connected, or connected again. Answers to earlier requests will not come."""
 
     session: int
 
 
-@value
+@dataclass(unsafe_hash=True)
 class Created:
     """The create of `prefix` succeeded. There is one node for each place, in their order."""
 
@@ -54,19 +53,19 @@ class Created:
     nodes: tuple[Node, ...]
 
 
-@value
+@dataclass(unsafe_hash=True)
 class ParentMissing:
     """The create of `prefix` failed because a lock's directory does not exist."""
 
     prefix: str
 
 
-@value
+@dataclass(unsafe_hash=True)
 class ParentsMade:
     """The directories of all places have been created, or existed."""
 
 
-@value
+@dataclass(unsafe_hash=True)
 class Listed:
     """
     The children of a place. `children` is None if the directory does not exist.
@@ -80,7 +79,7 @@ class Listed:
     limit: int | None = None
 
 
-@value
+@dataclass(unsafe_hash=True)
 class Found:
     """The stat of the acquire's own member. `node` is None if it does not exist."""
 
@@ -89,7 +88,7 @@ class Found:
     node: Node | None
 
 
-@value
+@dataclass(unsafe_hash=True)
 class Watched:
     """
     The answer to Watch. If `exists` is False, the member is gone and there is no watch.
@@ -103,7 +102,7 @@ class Watched:
     limit: int | None = None
 
 
-@value
+@dataclass(unsafe_hash=True)
 class Fired:
     """A watch has fired. `was_held` is set if the deleted member is known to have been a holder."""
 
@@ -113,50 +112,50 @@ class Fired:
     was_held: bool = False
 
 
-@value
+@dataclass(unsafe_hash=True)
 class OwnGone:
     """The acquire's own member does not exist any more."""
 
     name: str
 
 
-@value
+@dataclass(unsafe_hash=True)
 class Confirmed:
     """The session's lease has enough time left for a grant."""
 
     prefix: str
 
 
-@value
+@dataclass(unsafe_hash=True)
 class Stop:
     """End without a grant. The outcome has the same `why`: one of the following classes, or an `AlreadyHeldError`."""
 
     why: object
 
 
-@value
+@dataclass(unsafe_hash=True)
 class TimedOut:
     """The timeout has passed."""
 
 
-@value
+@dataclass(unsafe_hash=True)
 class Cancelled:
     """The caller cancelled it ("cancelled"), or the coordinator was closed ("closed")."""
 
     reason: str
 
 
-@value
+@dataclass(unsafe_hash=True)
 class ClientEnded:
     """kazoo's connection thread has died, or the user stopped the client."""
 
 
-@value
+@dataclass(unsafe_hash=True)
 class HasPairedHold:
     """The owner has acquired the write lock in the meantime: acquire the read lock again, paired with that."""
 
 
-@value
+@dataclass(unsafe_hash=True)
 class Refused:
     """The server refused a request."""
 
@@ -182,7 +181,7 @@ Event = (
 # --- commands ---------------------------------------------------------------------------------------------------------
 
 
-@value
+@dataclass(unsafe_hash=True)
 class Create:
     """
     Create a member in each place, all at once. Report Created or ParentMissing.
@@ -196,17 +195,17 @@ class Create:
     others: tuple[str, ...] = ()
 
 
-@value
+@dataclass(unsafe_hash=True)
 class MakeParents:
     """Create the missing directories. Report ParentsMade."""
 
 
-@value
+@dataclass(unsafe_hash=True)
 class CatchUp:
     """Have the next read show everything that is committed by now. Nothing to report."""
 
 
-@value
+@dataclass(unsafe_hash=True)
 class List:
     """Read the children of a place. Report Listed."""
 
@@ -214,7 +213,7 @@ class List:
     place: int
 
 
-@value
+@dataclass(unsafe_hash=True)
 class Find:
     """Read the stat of the acquire's own member. Report Found."""
 
@@ -222,7 +221,7 @@ class Find:
     name: str
 
 
-@value
+@dataclass(unsafe_hash=True)
 class Watch:
     """
     Read a member's data and set a watch. Report Watched, and Fired when it fires.
@@ -234,7 +233,7 @@ class Watch:
     name: str
 
 
-@value
+@dataclass(unsafe_hash=True)
 class Unwatch:
     """Remove a watch that has not fired."""
 
@@ -242,7 +241,7 @@ class Unwatch:
     name: str
 
 
-@value
+@dataclass(unsafe_hash=True)
 class RecordLimit:
     """Record a semaphore's limit in its directory, unless it has one; then list again. Report Listed."""
 
@@ -251,14 +250,14 @@ class RecordLimit:
     limit: int
 
 
-@value
+@dataclass(unsafe_hash=True)
 class Confirm:
     """Wait until the session's lease has enough time left for a grant. Report Confirmed."""
 
     prefix: str
 
 
-@value
+@dataclass(unsafe_hash=True)
 class Abandon:
     """Delete `node`. If it is None, the create's outcome is unknown: delete any member that begins with `prefix`."""
 
@@ -267,7 +266,7 @@ class Abandon:
     node: Node | None
 
 
-@value
+@dataclass(unsafe_hash=True)
 class Finish:
     """The acquire has ended. This is the last command."""
 
@@ -281,7 +280,7 @@ Command = (
 # --- outcomes ---------------------------------------------------------------------------------------------------------
 
 
-@value
+@dataclass(unsafe_hash=True)
 class Won:
     """Granted. `nodes` are in the order of the places; `first_position` is how many were ahead at first."""
 
@@ -290,12 +289,12 @@ class Won:
     token: int | None = None
 
 
-@value
+@dataclass(unsafe_hash=True)
 class Busy:
     """A try found other members ahead."""
 
 
-@value
+@dataclass(unsafe_hash=True)
 class Conflicted:
     """The directory has members of another library, or of another kind of lock."""
 
@@ -303,7 +302,7 @@ class Conflicted:
     children: tuple[str, ...]
 
 
-@value
+@dataclass(unsafe_hash=True)
 class Exhausted:
     """The directory's sequence numbers are nearly used up."""
 
@@ -311,7 +310,7 @@ class Exhausted:
     sequence: int
 
 
-@value
+@dataclass(unsafe_hash=True)
 class Stopped:
     """Ended by Stop. `position` is how many members were ahead at the last list; None if there was none."""
 
@@ -319,7 +318,7 @@ class Stopped:
     position: int | None
 
 
-@value
+@dataclass(unsafe_hash=True)
 class BadLimit:
     """
     A semaphore's recorded limit differs from the caller's, or is too small for the permits it wants.
@@ -331,7 +330,7 @@ class BadLimit:
     recorded: int | None
 
 
-@value
+@dataclass(unsafe_hash=True)
 class PairedNodeGone:
     """The paired node was deleted, or its session has ended; see `contender.py`."""
 

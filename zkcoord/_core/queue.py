@@ -10,19 +10,19 @@ are reported as a conflict.
 """
 
 from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 from functools import lru_cache
 
 from zkcoord._core.messages import BadLimit, Exhausted, Node, Outcome
 from zkcoord._core.names import DIGITS, MAX_SEQUENCE, SEQUENCE_HEADROOM, Rule, parse
-from zkcoord._core.values import record, value
 
 
-@value
+@dataclass(unsafe_hash=True)
 class Granted:
     """No blocker is ahead."""
 
 
-@value
+@dataclass(unsafe_hash=True)
 class Wait:
     """
     Blockers are ahead.
@@ -40,12 +40,12 @@ class Wait:
     others: tuple[str, ...] = ()
 
 
-@value
+@dataclass(unsafe_hash=True)
 class Gone:
     """The acquire's own member is not among the children."""
 
 
-@value
+@dataclass(unsafe_hash=True)
 class Conflict:
     """Children that other clients would sort differently: at least one, sorted by name."""
 
@@ -55,7 +55,7 @@ class Conflict:
 Decision = Granted | Wait | Gone | Conflict
 
 
-@record
+@dataclass(eq=False, repr=False)
 class Place:
     """
     One queue of a contender: a directory, its rule, and the state of the contender's member there.

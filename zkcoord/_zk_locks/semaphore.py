@@ -5,13 +5,13 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Never, Self
 
 from kazoo.security import ACL
 
 from zkcoord._core.limits import decode_limit, encode_limit
 from zkcoord._core.queue import find_conflicts, free_permits
-from zkcoord._core.values import replace
 from zkcoord._kazoo.client import StockClient
 from zkcoord._lock.identity import Owner, alone
 from zkcoord._lock.spec import DEFAULT, Default, semaphore_spec
