@@ -4,8 +4,8 @@ import pytest
 
 from zkcoord._core.deadline import (
     CATCH_UP_S,
-    Lease,
     Proof,
+    SessionDeadline,
     heartbeat_s,
     least_grant_s,
     margin_s,
@@ -25,7 +25,7 @@ def until(basis):
 
 def fed(*answers, connect=None, timeout=T, tick=None):
     """A lease after one connection with these answers: (sent, proof) each, answered 0.01 s later."""
-    lease = Lease(timeout, tick)
+    lease = SessionDeadline(timeout, tick)
     lease.connected(connect)
     for sent, proof in answers:
         lease.answered(sent, sent + 0.01, proof)
@@ -59,7 +59,7 @@ def test_four_heartbeats_cover_the_report_gap(timeout, tick, seconds):
 
 
 def test_nothing_is_proved_before_the_first_answer():
-    lease = Lease(T)
+    lease = SessionDeadline(T)
 
     assert (NEVER, NEVER, None) == (lease.deadline, lease.basis, lease.next_proof())
 
@@ -186,7 +186,7 @@ def test_after_the_deadline_only_a_write_completes_a_chain():
 
 
 def test_the_least_session_time_ever_granted_counts():
-    lease = Lease(12.0)
+    lease = SessionDeadline(12.0)
     lease.connected(100.0, 12.0)
     lease.answered(100.1, 100.2, LED)
     lease.connected(101.0, 4.0)

@@ -10,7 +10,15 @@ from hypothesis import strategies as st
 
 from tests.promises.model.rules import RULE
 from tests.support.seeds import examples
-from zkcoord._core.deadline import CATCH_UP_S, SAMPLE_S, Lease, Proof, heartbeat_s, margin_s, report_gap_s
+from zkcoord._core.deadline import (
+    CATCH_UP_S,
+    SAMPLE_S,
+    Proof,
+    SessionDeadline,
+    heartbeat_s,
+    margin_s,
+    report_gap_s,
+)
 
 NEVER = float("-inf")
 
@@ -67,8 +75,8 @@ def histories(draw: st.DrawFn, spacing: float) -> list[tuple[float | None, list[
     return connections
 
 
-def fed(connections: list[tuple[float | None, list[Answer]]], timeout: float) -> Lease:
-    lease = Lease(timeout)
+def fed(connections: list[tuple[float | None, list[Answer]]], timeout: float) -> SessionDeadline:
+    lease = SessionDeadline(timeout)
     for connect, answers in connections:
         lease.connected(connect)
         for answer in answers:
@@ -99,7 +107,7 @@ def test_keeping_answers_that_come_close_together_as_one_only_makes_the_proof_ol
 )
 def test_heartbeats_tolerate_a_long_silence(timeout: float, tolerated_s: float, writes_per_s: float) -> None:
     """At the worst moment, one heartbeat after the newest answer; and few of them are writes."""
-    lease, now, worst, writes = Lease(timeout), 100.0, float("inf"), 0
+    lease, now, worst, writes = SessionDeadline(timeout), 100.0, float("inf"), 0
     lease.connected(now)
     lease.answered(now, now + 0.02, Proof.LED)
     for beat in range(200):

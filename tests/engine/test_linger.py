@@ -12,7 +12,7 @@ from kazoo.protocol.states import ZnodeStat
 from tests.support.clock import FakeClock
 from zkcoord._core.messages import Node, Won
 from zkcoord._engine import linger as _lingering
-from zkcoord._engine.linger import Kept
+from zkcoord._engine.linger import Lingerer
 from zkcoord._lock import hold as holds
 
 NODE = Node("/a", "x-lock-0000000001", czxid=17, session=7)
@@ -61,9 +61,9 @@ def hold(clock: FakeClock, client: Client) -> holds.Hold:
 
 
 @pytest.fixture
-def kept(hold: holds.Hold, client: Client) -> Kept:
+def kept(hold: holds.Hold, client: Client) -> Lingerer:
     """One after its first use."""
-    kept = Kept(hold, hold._guard, LINGER_S)
+    kept = Lingerer(hold, hold._guard, LINGER_S)
     kept.begin(lambda: None)
     client.answer([NODE.name])
     assert 1 == hold.leave([hold])
@@ -77,7 +77,7 @@ def is_given_back(hold: holds.Hold) -> bool:
 @pytest.mark.parametrize("children", [None, [], [NODE.name, "y-lock-0000000002"], ["y-lock-0000000000"]])
 def test_who_was_there_already_gets_it_after_the_use(hold: holds.Hold, client: Client, children: Any) -> None:
     told: list[str] = []
-    Kept(hold, hold._guard, LINGER_S).begin(lambda: told.append("seen"))
+    Lingerer(hold, hold._guard, LINGER_S).begin(lambda: told.append("seen"))
     client.answer(children)
 
     assert (["seen"], False) == (told, is_given_back(hold))
@@ -85,7 +85,7 @@ def test_who_was_there_already_gets_it_after_the_use(hold: holds.Hold, client: C
 
 
 @pytest.mark.parametrize("how", ["watch", "revoke"])
-def test_who_comes_gets_it_at_once_or_after_the_use(kept: Kept, hold: holds.Hold, how: str) -> None:
+def test_who_comes_gets_it_at_once_or_after_the_use(kept: Lingerer, hold: holds.Hold, how: str) -> None:
     come = kept if how == "watch" else next(iter(hold._on_revoke.values()))
     use: Any = SimpleNamespace()
     assert hold.join(use, [hold])
@@ -94,7 +94,7 @@ def test_who_comes_gets_it_at_once_or_after_the_use(kept: Kept, hold: holds.Hold
     assert 0 == hold.leave(use.claim)
 
 
-def test_it_is_given_back_when_its_time_is_over(kept: Kept, hold: holds.Hold, clock: FakeClock) -> None:
+def test_it_is_given_back_when_its_time_is_over(kept: Lingerer, hold: holds.Hold, clock: FakeClock) -> None:
     clock.now += LINGER_S - 0.1
     assert clock.now + 0.1 == pytest.approx(kept.look(clock.now))
     clock.now += 0.1
@@ -102,7 +102,7 @@ def test_it_is_given_back_when_its_time_is_over(kept: Kept, hold: holds.Hold, cl
     assert is_given_back(hold)
 
 
-def test_a_use_longer_than_that_harms_nothing(kept: Kept, hold: holds.Hold, clock: FakeClock) -> None:
+def test_a_use_longer_than_that_harms_nothing(kept: Lingerer, hold: holds.Hold, clock: FakeClock) -> None:
     assert hold.join(SimpleNamespace(), [hold])
     for _ in range(10):
         clock.now += LINGER_S
@@ -110,16 +110,16 @@ def test_a_use_longer_than_that_harms_nothing(kept: Kept, hold: holds.Hold, cloc
     assert 2 == hold.grants
 
 
-def test_of_two_threads_that_keep_it_one_does(kept: Kept, hold: holds.Hold) -> None:
+def test_of_two_threads_that_keep_it_one_does(kept: Lingerer, hold: holds.Hold) -> None:
     told: list[str] = []
-    Kept(hold, hold._guard, LINGER_S).begin(lambda: told.append("seen"))
+    Lingerer(hold, hold._guard, LINGER_S).begin(lambda: told.append("seen"))
 
-    assert (["seen"], kept, 1) == (told, hold.kept, hold.grants)
+    assert (["seen"], kept, 1) == (told, hold.linger, hold.grants)
 
 
 @pytest.mark.parametrize("is_ended", [False, True])
 def test_it_says_so_when_it_rests_for_long_and_takes_that_back(
-    kept: Kept, hold: holds.Hold, client: Client, clock: FakeClock, is_ended: bool
+    kept: Lingerer, hold: holds.Hold, client: Client, clock: FakeClock, is_ended: bool
 ) -> None:
     clock.now += _lingering.SHOWN_AFTER_S
     kept.look(clock.now)
@@ -135,7 +135,9 @@ def test_it_says_so_when_it_rests_for_long_and_takes_that_back(
     assert (NODE.path, b'{"v":1,"lingering_since":null}', 4) == client.asked[-1]
 
 
-def test_it_leaves_alone_what_somebody_else_has_written(kept: Kept, client: Client, clock: FakeClock) -> None:
+def test_it_leaves_alone_what_somebody_else_has_written(
+    kept: Lingerer, client: Client, clock: FakeClock
+) -> None:
     clock.now += _lingering.SHOWN_AFTER_S
     kept.look(clock.now)
     asked = len(client.asked)
@@ -143,7 +145,9 @@ def test_it_leaves_alone_what_somebody_else_has_written(kept: Kept, client: Clie
     assert asked == len(client.asked)
 
 
-def test_it_is_used_by_who_re_entered_it_also_when_it_lingers_no_more(kept: Kept, hold: holds.Hold) -> None:
+def test_it_is_used_by_who_re_entered_it_also_when_it_lingers_no_more(
+    kept: Lingerer, hold: holds.Hold
+) -> None:
     assert hold.join(SimpleNamespace(), [hold])
     assert not hold.is_idle
     kept.end()
@@ -151,7 +155,7 @@ def test_it_is_used_by_who_re_entered_it_also_when_it_lingers_no_more(kept: Kept
     assert not hold.is_idle
 
 
-def test_it_stays_unused_while_it_is_given_back(kept: Kept, hold: holds.Hold) -> None:
+def test_it_stays_unused_while_it_is_given_back(kept: Lingerer, hold: holds.Hold) -> None:
     """Its loss is told after whoever watches the lock's directory has given it back."""
     assert hold.is_idle
     kept.end()
@@ -161,7 +165,7 @@ def test_it_stays_unused_while_it_is_given_back(kept: Kept, hold: holds.Hold) ->
 
 @pytest.mark.parametrize("is_used", [False, True])
 def test_loss_is_that_of_a_use_also_if_the_use_ends_before_it_is_told(
-    kept: Kept, hold: holds.Hold, is_used: bool
+    kept: Lingerer, hold: holds.Hold, is_used: bool
 ) -> None:
     """As after a pause of the process, if the holder's own thread finds out first."""
     told: list[str] = []

@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.clock import FakeClock
 from tests.support.waiting import PATIENCE_S
-from zkcoord._core.deadline import Lease, Proof
+from zkcoord._core.deadline import Proof, SessionDeadline
 from zkcoord._core.messages import Node, Won
 from zkcoord._core.status import LossReason, Status
 from zkcoord._engine.service import Service
@@ -29,7 +29,7 @@ class Session:
     chroot, is_up, beat_s, on_loss = "", True, 1.25, None
 
     def __init__(self) -> None:
-        self.lease = Lease(10.0)
+        self.lease = SessionDeadline(10.0)
         self.lease.connected(START)
         self.lease.answered(START, START, Proof.LED)
         self.service = self

@@ -8,7 +8,7 @@ import pytest
 from tests.support.proxy import FaultProxy
 from tests.support.waiting import wait_until
 from zkcoord import Coordinator, ZkLock
-from zkcoord._core.deadline import Lease, Proof
+from zkcoord._core.deadline import Proof, SessionDeadline
 from zkcoord._core.silence import Silence
 from zkcoord._engine import owned as loop
 from zkcoord._kazoo.servers import Servers
@@ -24,7 +24,7 @@ def server():
 
 @pytest.mark.parametrize("idle_s", [0.1, 3.0, 4.1, 9.9, 60.0, 60.4, 3600.7])
 def test_few_idle_heartbeats_and_one_write_leave_enough_time(idle_s):
-    lease = Lease(10.0)
+    lease = SessionDeadline(10.0)
     lease.connected(0.0)
     for number in range(int(idle_s / lease.idle_heartbeat_s) + 1):
         sent = number * lease.idle_heartbeat_s

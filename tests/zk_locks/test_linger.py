@@ -525,7 +525,7 @@ def test_two_threads_of_an_owner_do_not_both_take_up_what_does_not_re_enter(
     def join_late(hold: Hold, use: Any, claim: list[Hold]) -> bool:
         monkeypatch.setattr(Hold, "join", join)
         faster.append(lock.acquire())
-        hold.kept.end()
+        hold.linger.end()
         return join(hold, use, claim)
 
     monkeypatch.setattr(Hold, "join", join_late)

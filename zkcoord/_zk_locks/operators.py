@@ -39,7 +39,7 @@ def ask_back(
             is_done = replace(path, found, asked, client=coordinator, timeout=limit)
     event, what = ("holder.broken", "broken") if breaks else ("revoke.requested", "asked back")
     log.warning(event, path=path, token=holder.token, holder=describe(holder.name, data))
-    coordinator.kept.record(what, holder.path, holder.token, holder=who(holder), reason=reason)
+    coordinator.notes.record(what, holder.path, holder.token, holder=who(holder), reason=reason)
     return True
 
 

@@ -151,7 +151,7 @@ class Coordinator:
         #: Whether `close` was called.
         self.is_closed: bool = False
         self.is_borrowed: bool = kazoo is not None
-        #: Paths of the recipes' ephemeral znodes, by keeper. The session of a borrowed client outlives this object, so
+        #: Paths of the recipes' ephemeral znodes, by upkeep. The session of a borrowed client outlives this object, so
         #: `close` deletes them there.
         self.ephemerals: dict[object, str] = {}
         if kazoo is not None:
@@ -189,7 +189,8 @@ class Coordinator:
         is_own = kazoo is None and loop.is_possible(client)
         # The class of sessions on kazoo's own loop, if it is needed. Loaded here, since connecting must import nothing.
         self._borrowed: Any = None if is_own else load("zkcoord._engine.borrowed").Borrowed
-        self.kept: BackgroundWriter = BackgroundWriter(client, self.acl)
+        self.notes: BackgroundWriter = BackgroundWriter(client, self.acl)
+        self.kept: BackgroundWriter = self.notes  # its name in earlier releases
         if self.is_borrowed:
             self._session = self._attach()
         process.close_at_exit(self)
@@ -455,7 +456,7 @@ class Coordinator:
                     session.inbox.put((session.clean_up.discard, session.chroot + path, True, None))
             session.close(Stop(Cancelled("closed")))
             if may_block:  # after a lost session, another one is probably on its way
-                self.kept.flush(min(_FLUSH_S, max(0.0, deadline - time.monotonic())))
+                self.notes.flush(min(_FLUSH_S, max(0.0, deadline - time.monotonic())))
             waits = may_block and self.is_borrowed
             while waits and session.is_up and not session.service.is_clean() and time.monotonic() < deadline:
                 time.sleep(_CLEAN_POLL_S)
@@ -519,9 +520,9 @@ class Coordinator:
             session = self._borrowed(client, name, self._tick_s, None if self.is_borrowed else revive)
             if not self.is_borrowed:
                 loop.warn_slower(client)
-        session.service.on_loss = partial(self.kept.record, "lost")
+        session.service.on_loss = partial(self.notes.record, "lost")
         session.budget.limit = self._max_ephemeral_bytes
-        self.kept.counted = session.budget.writing
+        self.notes.counted = session.budget.writing
         session.observer = self._observer
         if self._borrowed is not None:
             try:

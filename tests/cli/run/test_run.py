@@ -331,7 +331,7 @@ for _ in range(3000):
 """
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux lets the keeper adopt orphans")
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux lets the supervisor adopt orphans")
 @pytest.mark.parametrize(
     ("command", "leaves_by", "end"),
     [

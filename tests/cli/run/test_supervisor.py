@@ -8,21 +8,21 @@ import socket
 import pytest
 
 from zkcoord._runtime import clock
-from zkcoord.cli.run import supervisor as keeper
+from zkcoord.cli.run import supervisor
 
 pytestmark = pytest.mark.skipif(os.name != "posix", reason="the command needs POSIX")
 
 
 def test_group_that_is_gone_gets_no_more_signals_while_strays_live(monkeypatch):
     """Its number may be another group's by then."""
-    lives, signals, left = [True, False, True], [], [keeper._Process(17, "S", 1, 17, 17)]
-    monkeypatch.setattr(keeper, "group_lives", lambda group: lives.pop(0))
-    monkeypatch.setattr(keeper, "descendants", lambda pid: left)
-    monkeypatch.setattr(keeper, "_send", lambda *_: None)  # it belongs to somebody else, as behind sudo
+    lives, signals, left = [True, False, True], [], [supervisor._Process(17, "S", 1, 17, 17)]
+    monkeypatch.setattr(supervisor, "group_lives", lambda group: lives.pop(0))
+    monkeypatch.setattr(supervisor, "descendants", lambda pid: left)
+    monkeypatch.setattr(supervisor, "_send", lambda *_: None)  # it belongs to somebody else, as behind sudo
     monkeypatch.setattr(os, "killpg", lambda group, number: signals.append(group))
     ours, theirs = socket.socketpair()
     with ours, theirs:
-        one = keeper.Keeper(theirs, 0, frozenset())
+        one = supervisor.Supervisor(theirs, 0, frozenset())
         one._pid, one._status, one._is_ended_by_us, one._kill_at = 4711, 9, True, 0.0
         one._has_children = True
 
@@ -38,7 +38,7 @@ def test_group_that_is_gone_gets_no_more_signals_while_strays_live(monkeypatch):
 
 
 def test_command_that_refuses_to_die_is_looked_for_less_often():
-    one = keeper.Keeper(None, 0, frozenset())
+    one = supervisor.Supervisor(None, 0, frozenset())
     one._pid, one._kill_at = 4711, clock.now()
     soon = one._sleep_s()
     one._kill_at -= 10

@@ -85,7 +85,7 @@ def test_machine_without_a_process_left_is_not_taken_for_a_busy_lock(capsys, mon
     def refuse(*_):
         raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
 
-    monkeypatch.setattr("zkcoord.cli.run.command.KeeperLink", refuse)
+    monkeypatch.setattr("zkcoord.cli.run.command.SupervisorLink", refuse)
 
     assert exit_codes.INTERNAL == run(["run", "--wait", "0", "/a", "--", "true"])
     assert os.strerror(errno.EAGAIN) in capsys.readouterr().err

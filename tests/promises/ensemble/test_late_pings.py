@@ -23,7 +23,7 @@ from tests.support.ensemble import Ensemble, Member
 from tests.support.faults import Background
 from tests.support.seeds import SEED
 from zkcoord import Coordinator, Status, ZkCoordError, ZkLock
-from zkcoord._core.deadline import Lease
+from zkcoord._core.deadline import SessionDeadline
 from zkcoord._engine import session
 
 SESSIONS_S = (4.0, 6.0, 10.0, 15.0)
@@ -162,9 +162,9 @@ def test_a_weaker_rule_lets_two_believe(
     slow_ensemble: Ensemble,
     monkeypatch: pytest.MonkeyPatch,
     name: str,
-    rule: type[Lease],
+    rule: type[SessionDeadline],
     sessions_s: tuple[float, ...],
 ) -> None:
-    monkeypatch.setattr(session, "Lease", rule)
+    monkeypatch.setattr(session, "SessionDeadline", rule)
     outcomes = attack(slow_ensemble, name, f"/weaker-{name[0]}", sessions_s, 1, STALL_S)
     assert [one for one in outcomes if one.margin_s <= 0]

@@ -21,7 +21,7 @@ from tests.promises.simulation.simulated.world import play
 from tests.promises.simulation.wasteful_rules import WASTEFUL
 from tests.promises.simulation.weaker_rules import WEAKER, FromTheCreateAlone
 from tests.support.seeds import SEED, examples
-from zkcoord._core.deadline import Lease
+from zkcoord._core.deadline import SessionDeadline
 from zkcoord._engine import session
 
 #: The same ones in each ordinary run, so that a red run is the fault of the change; mutants get more.
@@ -66,9 +66,9 @@ def two_holders(make: Callable[[int], Plan], first: int) -> Plan:
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("rule", WEAKER, ids=lambda rule: rule.__name__)
 def test_every_weaker_deadline_rule_is_found_unsafe(
-    rule: type[Lease], monkeypatch: pytest.MonkeyPatch
+    rule: type[SessionDeadline], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(session, "Lease", rule)
+    monkeypatch.setattr(session, "SessionDeadline", rule)
 
     two_holders(*WEAKER[rule])
 
@@ -80,7 +80,7 @@ def test_the_rule_needs_each_of_its_assumptions(beyond: Callable[[int], Plan]) -
 
 
 def test_a_failing_schedule_is_shrunk_and_shown(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(session, "Lease", FromTheCreateAlone)
+    monkeypatch.setattr(session, "SessionDeadline", FromTheCreateAlone)
     plan = two_holders(*WEAKER[FromTheCreateAlone])
 
     text = explain(plan)

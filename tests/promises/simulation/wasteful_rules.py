@@ -16,8 +16,10 @@ def beats_half_as_often(patch):
 
 
 def ignores_what_a_connect_proves(patch):
-    connected = lease.Lease.connected
-    patch.setattr(lease.Lease, "connected", lambda self, _, timeout_s: connected(self, None, timeout_s))
+    connected = lease.SessionDeadline.connected
+    patch.setattr(
+        lease.SessionDeadline, "connected", lambda self, _, timeout_s: connected(self, None, timeout_s)
+    )
 
 
 #: Each with a seed from which on one of the next plans loses a lock.

@@ -1,7 +1,7 @@
 """
 Simpler ways to reckon until when a session lives, each of which somebody might think good enough.
 
-They stand in for `zkcoord._core.deadline.Lease` in a simulation, which must find every one of them unsafe. Some are
+They stand in for `SessionDeadline` in a simulation, which must find every one of them unsafe. Some are
 chains that failed in the search of ``tests/promises/model``; ``docs/concepts/deadline.md`` compares them.
 """
 
@@ -13,14 +13,14 @@ from collections.abc import Callable
 from tests.promises.model import rules
 from tests.promises.simulation.simulated.draw import draw_deserted, draw_late_ping, draw_shortened, draw_worst
 from tests.promises.simulation.simulated.plan import Plan
-from zkcoord._core.deadline import CATCH_UP_S, Lease, Proof, least_grant_s, report_gap_s
+from zkcoord._core.deadline import CATCH_UP_S, Proof, SessionDeadline, least_grant_s, report_gap_s
 
 NEVER = float("-inf")
 
 KINDS = {"read": Proof.HEARD, "sync": Proof.ORDERED, "either": Proof.ORDERED, "write": Proof.LED}
 
 
-class _Chain(Lease):
+class _Chain(SessionDeadline):
     """The rule of a text in `tests.promises.model.rules`."""
 
     text: str
@@ -65,7 +65,7 @@ class NoCatchUp(_Chain):
     text = rules.NO_CATCH_UP
 
 
-class FromTheCreateAlone(Lease):
+class FromTheCreateAlone(SessionDeadline):
     """``c + T``: every answered write counts from when it was sent."""
 
     less_s = 0.0
@@ -95,14 +95,14 @@ class LessBoth(FromTheCreateAlone):
         self.less_s = least_grant_s(timeout_s) + timeout_s / 4
 
 
-class ReadsAreEnough(Lease):
+class ReadsAreEnough(SessionDeadline):
     """Any answer counts as the leader's: a follower that is cut off goes on answering reads."""
 
     def answered(self, sent: float, arrived: float, proof: Proof) -> None:
         super().answered(sent, arrived, Proof.LED)
 
 
-class AConnectAlone(Lease):
+class AConnectAlone(SessionDeadline):
     """A Connect counts by itself: a leader that the others have deserted goes on taking sessions back."""
 
     def connected(self, sent: float | None, timeout_s: float = float("inf")) -> None:
@@ -111,14 +111,14 @@ class AConnectAlone(Lease):
             self.basis = max(self.basis, sent)
 
 
-class TheFirstTimeGranted(Lease):
+class TheFirstTimeGranted(SessionDeadline):
     """The session time is read once: a server may grant less at a reconnect."""
 
     def connected(self, sent: float | None, timeout_s: float = float("inf")) -> None:
         super().connected(sent)
 
 
-class NoGap(Lease):
+class NoGap(SessionDeadline):
     """The rule without its K: the report to the leader may be still to come."""
 
     def __init__(self, timeout_s: float, tick_s: float | None = None) -> None:
@@ -126,7 +126,7 @@ class NoGap(Lease):
 
 
 #: Each with what draws its plans, and a seed from which on one of the next plans breaks it.
-WEAKER: dict[type[Lease], tuple[Callable[[int], Plan], int]] = {
+WEAKER: dict[type[SessionDeadline], tuple[Callable[[int], Plan], int]] = {
     AReadAndAWrite: (draw_late_ping, 30),
     NoCatchUp: (draw_late_ping, 41),
     FromTheCreateAlone: (draw_worst, 6),
