@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord._runtime import clock
-from zkcoord.coordinator._waiting import OneShotEvent
+from zkcoord._runtime.threads import OneShotEvent
 
 
 def test_setting_it_wakes_all_that_wait() -> None:

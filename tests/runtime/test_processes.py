@@ -224,11 +224,11 @@ def test_locks_import_nothing_late_and_a_fork_waits_for_what_else_is_imported(ru
         """
 import sys, threading
 import zkcoord
-from zkcoord._runtime.late import _importing
+from zkcoord._runtime.late import importing
 
 class Unguarded:
     def find_spec(self, name, *_):
-        if not _importing._is_owned():  # a fork would not wait
+        if not importing._is_owned():  # a fork would not wait
             print(name)
 
 with zkcoord.Coordinator(HOSTS + ROOT) as coordinator:
