@@ -1,0 +1,69 @@
+"""Removes watches and znodes in the background. Finalizers call this, so it is loaded with the package."""
+
+import sys
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+
+from zkcoord._core.paths import normalize
+from zkcoord._engine.watches import Watch, remove_later
+from zkcoord._runtime import process
+from zkcoord.coordinator import Coordinator
+from zkcoord.errors import ConfigError, ForeignProcessError, ZkCoordError
+from zkcoord.znodes._values import Client, is_over
+
+
+def unwatch(path: str, watch: Callable[[], object], *, client: Client = None) -> None:
+    """
+    Remove a `watch` of `children` that has not been called, here and on the server, in the background.
+
+    Do not pass the same function to `children` for this path again: that watch might be removed, too.
+    """
+    path = path if path == "/" else normalize(path)
+    with suppress(ConfigError, ForeignProcessError):  # the client was stopped, or is the parent's
+        coordinator = Coordinator.of(client)
+        coordinator.check_process()
+        remove_later(coordinator.client, Watch(watch), [path])
+
+
+def delete_later(path: str, data: bytes, *, client: Client = None) -> None:
+    """
+    Delete a znode in the background if it has these data: to clean up after an interrupted call.
+
+    It is tried until the znode is surely gone or the session ends, also after lost connections and errors. A forked
+    child does nothing: the znode is its parent's.
+
+    Args:
+        path: the znode.
+        data: unique data, which another znode that is created at this path later does not have.
+        client: a `Coordinator` or a started `KazooClient`; None = the default coordinator.
+    """
+
+    def work(coordinator: Coordinator) -> None:
+        from zkcoord.znodes import _calls as znodes  # not at exit, when nothing can be imported
+
+        tries = 0
+        while not is_over(coordinator):
+            with suppress(ZkCoordError):  # a refusal may be temporary, too
+                # This no-op transaction needs a quorum, so the read after it is not stale.
+                znodes.transaction(lambda writes: writes.check("/", -1), client=coordinator)
+                found = znodes.get(path, client=coordinator)
+                if found is None or found.data != data:
+                    return
+                session = found.stat.ephemeralOwner or -1  # if that ends, another client may create this path
+                if znodes.delete(path, session=session, client=coordinator):
+                    return
+            tries += 1
+            znodes.backoff(tries)
+        # If the coordinator borrowed its client, the session may live on.
+        if coordinator.is_closed and coordinator.is_borrowed and not process.is_exiting():
+            with suppress(ConfigError):
+                work(Coordinator.of(coordinator.client))
+
+    with suppress(ConfigError, ForeignProcessError):  # the client was stopped, so its session has ended
+        coordinator = Coordinator.of(client)
+        coordinator.check_process()
+        if not sys.is_finalizing():  # at exit no thread can start, but the session ends
+            process.start(
+                threading.Thread(target=work, args=(coordinator,), name="zkcoord-delete", daemon=True)
+            )

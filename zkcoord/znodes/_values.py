@@ -1,0 +1,203 @@
+"""What the calls take and return: clients, deadlines, znodes and the records of recipes."""
+
+import json
+import threading
+from typing import Any, NamedTuple
+
+from kazoo.protocol.states import ZnodeStat
+
+from zkcoord._kazoo import private as kazoo_private
+from zkcoord._kazoo.client import StockClient
+from zkcoord._runtime import clock, process
+from zkcoord._runtime.checks import check_size, seconds
+from zkcoord.coordinator import Coordinator
+from zkcoord.errors import ConfigError, QueueConflictError
+
+#: The ``client=`` of every recipe and lock.
+Client = Coordinator | StockClient | None
+
+#: Default timeout in seconds.
+DEFAULT_TIMEOUT_S = 10.0
+
+
+def check_client(client: Client) -> Client:
+    """Return `client`. Raises `ConfigError` if it cannot be used as one."""
+    if client is not None:
+        Coordinator.of(client)
+    return client
+
+
+def has_ended(client: Client) -> bool:
+    """Return whether `client` is closed or stopped for good, or the process exits."""
+    if process.is_exiting() and threading.current_thread().daemon:
+        return True  # coordinators are being closed, and a background thread must not open new ones
+    try:
+        return is_over(Coordinator.of(client))
+    except ConfigError:
+        return True
+
+
+def is_over(coordinator: Coordinator) -> bool:
+    is_stopped = coordinator.is_borrowed and kazoo_private.is_stopped(coordinator.client)
+    return coordinator.is_closed or is_stopped
+
+
+class Znode(NamedTuple):
+    """
+    A znode's data and stat, as they were read.
+
+    Attributes:
+        data: the bytes.
+        stat: kazoo's ``ZnodeStat``: ``version``, ``czxid``, ``mzxid``, ``ephemeralOwner``, ``numChildren``, …
+    """
+
+    data: bytes
+    stat: ZnodeStat
+
+
+class Deadline:
+    """
+    A time limit for several calls together: pass it to each of them as ``timeout=``.
+
+    Args:
+        timeout: seconds from now; None = no limit.
+
+    Raises:
+        ConfigError: `timeout` is not a number of seconds.
+    """
+
+    __slots__ = ("at",)
+
+    def __init__(self, timeout: float | None) -> None:
+        self.at: float | None = None if timeout is None else clock.now() + seconds("timeout", timeout)
+
+    @classmethod
+    def of(cls, timeout: "float | Deadline | None") -> "Deadline":
+        """Return the deadline for a call's ``timeout=``."""
+        return timeout if isinstance(timeout, Deadline) else cls(timeout)
+
+    @classmethod
+    def for_try(cls, timeout: float | None, client: Client = None) -> "Deadline":
+        """As `Deadline`, but 0 means one try, as for a lock: it leaves time for the server's answer."""
+        return cls(Coordinator.of(client).try_s if timeout == 0 else timeout)
+
+    def remaining(self) -> float | None:
+        """Return the seconds left, 0 if it has passed, None if there is no limit."""
+        return None if self.at is None else max(0.0, self.at - clock.now())
+
+    def within(self, seconds: float) -> "Deadline":
+        """Return a deadline `seconds` from now, or this one if that is earlier."""
+        rest = self.remaining()
+        return Deadline(seconds if rest is None else min(rest, seconds))
+
+    def at_least(self, seconds: float) -> "Deadline":
+        """Return a deadline `seconds` from now, or this one if that is later."""
+        rest = self.remaining()
+        return Deadline(None if rest is None else max(rest, seconds))
+
+    def limited(self) -> float:
+        """Return the seconds left, but from 0.1 to 10: for calls that need a positive limit."""
+        return max(0.1, self.within(DEFAULT_TIMEOUT_S).remaining() or 0.0)
+
+    @property
+    def is_over(self) -> bool:
+        """Whether it has passed."""
+        return self.remaining() == 0.0
+
+
+#: The ``timeout=`` of each function: seconds, a deadline that several calls share, or None to wait forever.
+Timeout = float | Deadline | None
+
+
+class Record:
+    """
+    Reads and writes a recipe's data in a znode: ``{"v":1,"recipe":NAME,…}``.
+
+    Data of another recipe or library raises `QueueConflictError` and is never overwritten.
+
+    Args:
+        path: the znode.
+        recipe: the recipe's name.
+        version: the version of its data. Data of another version raises the same error, which says if it is newer.
+        form: the required fields. Each is a type; ``[form]`` for a list of any length; or ``(form, …)`` for a list of
+            exactly these items.
+    """
+
+    def __init__(self, path: str, recipe: str, version: int = 1, /, **form: Any) -> None:
+        self.path = path
+        self.recipe = recipe
+        self._version = version
+        self._form = form
+
+    def encode(self, **fields: object) -> bytes:
+        """Return the data for these fields; raise `ConfigError` if it is too large for a znode."""
+        fields = {"v": self._version, "recipe": self.recipe, **fields}
+        data = json.dumps(fields, separators=(",", ":"), ensure_ascii=False).encode("utf-8", "surrogatepass")
+        check_size(self.path, len(data))
+        return data
+
+    def decode(self, data: bytes) -> dict[str, Any] | None:
+        """
+        Return the fields; None if `data` is empty, as in a directory that a lock has created.
+
+        Raises:
+            QueueConflictError: the data belongs to another recipe or library, or a required field is wrong.
+        """
+        if not data:
+            return None
+        fields = _json_of(data)
+        if (fields.get("v"), fields.get("recipe")) != (self._version, self.recipe):
+            what = "data of a semaphore" if "permits" in fields else "data that no recipe has written"
+            if "recipe" in fields:
+                what = f"data of the recipe {fields['recipe']!r:.40}, version {fields.get('v')!r:.20}"
+            raise QueueConflictError(self.path, (), what, is_newer=self.is_newer(data))
+        wrong = [name for name, form in self._form.items() if not _is_of_form(fields.get(name), form)]
+        if wrong:
+            what = f"data whose {' and '.join(wrong)} this version cannot read"
+            raise QueueConflictError(self.path, (), what)
+        return fields
+
+    def is_newer(self, data: bytes) -> bool:
+        """Return whether `data` is of this recipe, in a later version."""
+        fields = _json_of(data)
+        version = fields.get("v")
+        return fields.get("recipe") == self.recipe and isinstance(version, int) and version > self._version
+
+    def check(self, data: bytes) -> dict[str, Any] | None:
+        """Return the fields as `decode`, but accept data of other libraries: for them, return None."""
+        return self.decode(data) if _json_of(data).keys() & {"recipe", "permits"} else None
+
+    def found(self, found: Znode | None) -> dict[str, Any] | None:
+        """
+        Return the fields of a znode; None if it does not exist or is still empty.
+
+        Raises:
+            QueueConflictError: the data belongs to another recipe or library, or there are children but no data.
+        """
+        fields = None if found is None else self.decode(found.data)
+        if found is not None and fields is None and found.stat.numChildren:
+            raise self.conflict()
+        return fields
+
+    def conflict(self, *children: str) -> QueueConflictError:
+        """Return the error for a path that is used for something else, as `children` show."""
+        return QueueConflictError(
+            self.path, children, "" if children else "children of another recipe or lock"
+        )
+
+
+def _json_of(data: bytes) -> dict[str, Any]:
+    """Return a JSON object; empty if the data is something else."""
+    try:
+        fields = json.loads(data)
+    except (ValueError, RecursionError):
+        return {}
+    return fields if isinstance(fields, dict) else {}
+
+
+def _is_of_form(value: object, form: Any) -> bool:
+    if isinstance(form, list):
+        return isinstance(value, list) and all(_is_of_form(one, form[0]) for one in value)
+    if isinstance(form, tuple):
+        return isinstance(value, list) and len(value) == len(form) and all(map(_is_of_form, value, form))
+    return isinstance(value, form) and (form is bool or not isinstance(value, bool))
