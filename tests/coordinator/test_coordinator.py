@@ -109,7 +109,7 @@ def test_acquire_that_waits_for_a_server_ends_at_once_too(
 
 def test_close_waits_for_the_last_records(coordinator: Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:
     """They were lost if the process ended right after."""
-    monkeypatch.setattr("zkcoord.coordinator._FLUSH_S", PATIENCE_S)
+    monkeypatch.setattr("zkcoord.coordinator._coordinator._FLUSH_S", PATIENCE_S)
     coordinator.connect()
     logged: list[str] = []
 
