@@ -16,8 +16,8 @@ from zkcoord._queues.table import Row
 from zkcoord.cli.app import cli
 from zkcoord.cli.commands.jobs import Job
 from zkcoord.cli.common.liveness import Note
-from zkcoord.cli.exporter.command import Found
 from zkcoord.cli.exporter.metrics import LockCollector
+from zkcoord.cli.exporter.scrape import Found
 from zkcoord.recipes.slots import Attempt, History, State
 
 HOWTO = Path(__file__).resolve().parents[2] / "docs" / "howto"
