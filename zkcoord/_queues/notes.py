@@ -30,7 +30,7 @@ from zkcoord._lock import identity
 from zkcoord._lock.hold import Hold
 from zkcoord._runtime import process
 from zkcoord._runtime.clock import now
-from zkcoord._runtime.late import load
+from zkcoord._runtime.late import importing, load
 from zkcoord._runtime.log import get_logger
 from zkcoord._runtime.mutex import Mutex
 from zkcoord.errors import ConfigError, ConnectionLostError, SessionFullError
@@ -167,12 +167,14 @@ class BackgroundWriter:
 
     def _next(self, path: str, token: object) -> dict[str, object] | None:
         """Return the next holder of a lock whose holder was lost; None if there is none or it cannot be read."""
-        reading: Any = load("zkcoord._queues.reading")
+        with importing:
+            from zkcoord._lock.members import who
+            from zkcoord._queues import reading
         with suppress(ConfigError):
             for holder in reading.read_queue(self._client, path, with_waiters=False):
                 # With shared locks, another holder may have been there before.
                 if holder.token != token and holder.kind not in ("read", "permit"):
-                    return dict(load("zkcoord._lock.members").who(holder))
+                    return dict(who(holder))
         return None
 
     def _write_event(self) -> None:
