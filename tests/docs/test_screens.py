@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.docs.screens import COMMANDS, FRONT_PAGE, IMAGES, picture, plain, shown, stage, words
+from tests.tools.screens import COMMANDS, FRONT_PAGE, IMAGES, picture, plain, shown, stage, words
 
 
 def test_screens_are_what_the_commands_show() -> None:
@@ -11,7 +11,7 @@ def test_screens_are_what_the_commands_show() -> None:
             stored = words((IMAGES / f"{name}.svg").read_text("utf-8"))
 
             assert words(picture(name, command, shown(hosts, command))) == stored, (
-                "run python -m tests.docs.screens"
+                "run python -m tests.tools.screens"
             )
         readme = (IMAGES.parents[1] / "README.md").read_text("utf-8")
         assert f"```console\n{plain(FRONT_PAGE, shown(hosts, FRONT_PAGE))}```" in readme

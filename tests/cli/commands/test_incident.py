@@ -14,7 +14,7 @@ import time
 import pytest
 from kazoo.client import KazooClient
 
-from tests.support import incident
+from tests.tools import incident
 from zkcoord._queues.reading import read_queue
 from zkcoord.cli.app import run
 from zkcoord.cli.common import exit_codes

@@ -1,5 +1,5 @@
 """
-The screens that the pages show, made by the commands themselves: ``python -m tests.docs.screens`` writes them anew.
+The screens that the pages show, made by the commands themselves: ``python -m tests.tools.screens`` writes them anew.
 
 The locks are made up, of fixed members on a fresh server, so that the same screens come out each time.
 """

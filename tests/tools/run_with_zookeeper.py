@@ -1,5 +1,5 @@
 """
-Run a command with a real ZooKeeper around it: ``python -m tests.support.run_with_zookeeper -- COMMAND [ARGUMENT…]``.
+Run a command with a real ZooKeeper around it: ``python -m tests.tools.run_with_zookeeper -- COMMAND [ARGUMENT…]``.
 
 Says in one line which ZooKeeper is used, sets ``ZKCOORD_HOSTS``, runs the command, stops what it started and returns
 the command's exit code.
@@ -21,7 +21,7 @@ EXIT_USAGE = 64
 
 def main(arguments: list[str]) -> int:
     if not arguments or arguments[0] != "--" or len(arguments) == 1:
-        print("usage: python -m tests.support.run_with_zookeeper -- COMMAND [ARGUMENT...]", file=sys.stderr)
+        print("usage: python -m tests.tools.run_with_zookeeper -- COMMAND [ARGUMENT...]", file=sys.stderr)
         return EXIT_USAGE
     signal.signal(
         signal.SIGTERM, lambda number, frame: sys.exit(128 + number)

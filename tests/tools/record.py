@@ -1,5 +1,5 @@
 """
-Records what a release offers and stores: ``python -m tests.releases.record TAG``.
+Records what a release offers and stores: ``python -m tests.tools.record TAG``.
 
 It installs the release from git and writes ``tests/releases/recorded/TAG``. It needs Redis.
 """
@@ -140,7 +140,7 @@ def traces(folder, texts):
 
 
 def main():
-    parser = argparse.ArgumentParser(prog="python -m tests.releases.record", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m tests.tools.record", description=__doc__)
     parser.add_argument("release", help="a tag or commit")
     parser.add_argument(
         "--python", type=Path, help="an interpreter that has this release and its extras already"

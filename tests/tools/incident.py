@@ -1,7 +1,7 @@
 """
 An ensemble in trouble, for exercises: thousands of locks of all libraries, and in them what keeps people awake.
 
-``python -m tests.support.incident [LOCKS]`` starts a server with all of it, and serves until Ctrl-C.
+``python -m tests.tools.incident [LOCKS]`` starts a server with all of it, and serves until Ctrl-C.
 """
 
 from __future__ import annotations

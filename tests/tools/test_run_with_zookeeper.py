@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.run_with_zookeeper import EXIT_UNAVAILABLE, EXIT_USAGE
 from tests.support.zookeeper import Server
+from tests.tools.run_with_zookeeper import EXIT_UNAVAILABLE, EXIT_USAGE
 
 REPOSITORY = Path(__file__).resolve().parents[2]
-WRAPPER = [sys.executable, "-m", "tests.support.run_with_zookeeper"]
+WRAPPER = [sys.executable, "-m", "tests.tools.run_with_zookeeper"]
 SHOW_HOSTS = "import os, sys; print(os.environ['ZKCOORD_HOSTS'], flush=True)"
 WAIT_FOR_INPUT = f"{SHOW_HOSTS}; sys.stdin.read()"
 
