@@ -10,19 +10,7 @@ from kazoo.security import make_digest_acl
 
 from tests.cli.common.test_options import tree
 from zkcoord import ZkLock
-from zkcoord.cli.app import run
 from zkcoord.cli.common import exit_codes
-
-
-@pytest.fixture
-def zkcoord(capsys, hosts):
-    def call(*arguments, at=hosts):
-        capsys.readouterr()
-        code = run(["--hosts", at, *arguments])
-        captured = capsys.readouterr()
-        return code, captured.out, captured.err
-
-    return call
 
 
 def by_check(out):

@@ -21,7 +21,6 @@ from tests.cli.common.test_options import add_member, tree
 from tests.support.faults import Background
 from zkcoord import Coordinator, ZkLock, ZkMultiLock, ZkReadWriteLock, ZkSemaphore
 from zkcoord._queues.requests import Deadline
-from zkcoord.cli.app import run
 from zkcoord.cli.commands.gc import Parent, delete_parents
 from zkcoord.cli.common import exit_codes
 
@@ -32,17 +31,6 @@ ROUNDS = int(os.environ.get("ZKCOORD_GC_ROUNDS", "10"))
 
 #: Sessions that the clients have: as many as there are clients only in the full run.
 SESSIONS = CLIENTS if "ZKCOORD_GC_ROUNDS" in os.environ else 10
-
-
-@pytest.fixture
-def zkcoord(capsys, hosts):
-    def call(*arguments, at=hosts):
-        capsys.readouterr()
-        code = run(["--hosts", at, *arguments])
-        captured = capsys.readouterr()
-        return code, captured.out, captured.err
-
-    return call
 
 
 def desert(zk, path, **arguments):

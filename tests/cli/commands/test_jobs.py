@@ -10,7 +10,6 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from tests.cli.common.test_options import tree
-from zkcoord.cli.app import run
 from zkcoord.cli.common import exit_codes
 from zkcoord.recipes import RunOnce, once
 from zkcoord.recipes._sync.jobs import Job
@@ -26,13 +25,11 @@ WITHIN_S = 2.0
 
 
 @pytest.fixture
-def zkcoord(capsys, hosts):
+def zkcoord(zkcoord):
     def call(*arguments):
-        capsys.readouterr()
-        code = run(["--hosts", hosts, *arguments])
-        captured = capsys.readouterr()
-        assert (exit_codes.OK, "") == (code, captured.err)
-        return captured.out
+        code, out, err = zkcoord(*arguments)
+        assert (exit_codes.OK, "") == (code, err)
+        return out
 
     return call
 

@@ -23,19 +23,6 @@ from zkcoord.cli.common import exit_codes
 PATIENCE_S = 30.0
 
 
-@pytest.fixture
-def zkcoord(capsys, hosts):
-    """``zkcoord(*arguments)``: run the command line here; gives exit code, stdout and stderr."""
-
-    def call(*arguments, hosts=hosts):
-        capsys.readouterr()
-        code = run(["--hosts", hosts, *arguments])
-        captured = capsys.readouterr()
-        return code, captured.out, captured.err
-
-    return call
-
-
 def add_member(client, path, marker="-lock-", data=b"127.0.0.1", acl=None):
     """Join a queue as Curator does; give the name."""
     made = client.create(
@@ -194,7 +181,7 @@ def test_path_above_or_below_a_lock_leads_to_it(zkcoord, zk, root, command):
 def test_paths_count_from_the_chroot(zkcoord, zk, hosts, root):
     add_member(zk, f"{root}/app/orders")
 
-    code, out, _err = zkcoord("locks", "--json", hosts=f"{hosts}{root}")
+    code, out, _err = zkcoord("locks", "--json", at=f"{hosts}{root}")
 
     assert exit_codes.OK == code
     assert ["/app/orders"] == [lock["path"] for lock in json.loads(out)]
@@ -251,7 +238,7 @@ def address_of(listener):
 def test_unreachable_hosts_are_named_within_the_timeout(zkcoord, silent_server):
     for unreachable in ("127.0.0.1:1", address_of(silent_server), "host.invalid:2181"):
         began = time.monotonic()
-        code, out, err = zkcoord("locks", "--timeout", "1", hosts=unreachable)
+        code, out, err = zkcoord("locks", "--timeout", "1", at=unreachable)
 
         assert (exit_codes.UNAVAILABLE, "") == (code, out)
         assert unreachable in err

@@ -20,17 +20,6 @@ pytestmark = pytest.mark.servers("embedded")
 
 
 @pytest.fixture
-def zkcoord(capsys, hosts):
-    def call(*arguments):
-        capsys.readouterr()
-        code = run(["--hosts", hosts, *arguments])
-        captured = capsys.readouterr()
-        return code, captured.out, captured.err
-
-    return call
-
-
-@pytest.fixture
 def lock(coordinator, path):
     return ZkLock(path, client=coordinator, label="nightly report", timeout=10.0)
 

@@ -24,19 +24,6 @@ pytestmark = pytest.mark.servers("embedded")
 MARKERS = ("-lock-", "-__READ__", "-permit-")
 
 
-@pytest.fixture
-def zkcoord(capsys, hosts):
-    """``zkcoord(*arguments)``: run the command line here; gives exit code, stdout and stderr."""
-
-    def call(*arguments):
-        capsys.readouterr()
-        code = run(["--hosts", hosts, *arguments])
-        captured = capsys.readouterr()
-        return code, captured.out, captured.err
-
-    return call
-
-
 def add_member(client, path, marker="-lock-", data=b"", head="_c_"):
     made = client.create(
         f"{path}/{head}{uuid.uuid4()}{marker}", data, ephemeral=True, sequence=True, makepath=True
