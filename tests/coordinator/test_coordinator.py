@@ -347,7 +347,6 @@ def test_close_races_with_acquires(make_coordinator: MakeCoordinator, zk: KazooC
 def test_threads_stay_fixed_whatever_the_number_of_locks(
     coordinator: Coordinator, zk: KazooClient, root: str
 ) -> None:
-    wait_until(lambda: [] == coordinator_threads())  # earlier tests' clients may take long to stop
     lock = ZkLock(f"{root}/first", client=coordinator)
     lock.acquire().release()
     grants = [ZkLock(f"{root}/lock-{number}", client=coordinator).acquire() for number in range(200)]
@@ -377,7 +376,6 @@ def test_one_session_serves_all_locks(coordinator: Coordinator, zk: KazooClient,
 
 
 def test_nothing_is_connected_before_the_first_use(make_coordinator: MakeCoordinator, path: str) -> None:
-    wait_until(lambda: [] == coordinator_threads())  # of earlier tests
     coordinator = make_coordinator()
     ZkLock(path, client=coordinator)
     assert (None, None) == (coordinator.session_id, coordinator.session_timeout)
@@ -482,7 +480,6 @@ def test_a_start_that_comes_behind_the_close_leaves_no_thread(make_coordinator: 
     coordinator = make_coordinator()
     coordinator.close()
     coordinator._start()
-    wait_until(lambda: [] == coordinator_threads())  # those of earlier tests may still be ending
     with pytest.raises(AcquireCancelledError, match="closed"):
         coordinator.session()
 

@@ -116,7 +116,7 @@ def test_five_hundred_waiters_are_woken_one_by_one_by_a_fixed_number_of_threads(
         wait_until(lambda: proxy.requests[Op.GET_DATA] >= WAITERS, timeout=60.0)
         session = coordinator.session()
         wait_until(lambda: session.oldest_sent() is None, timeout=60.0)
-        assert len(coordinator_threads()) < 10  # with those of earlier tests, which come and go
+        assert len(coordinator_threads()) < 10
         proxy.reset_counts()
 
         holder.release()

@@ -72,8 +72,12 @@ def in_thread(function: Callable[..., _T], *arguments: Any, name: str | None = N
     return call
 
 
+#: The threads that ran when the test began; `tests/conftest.py` keeps it.
+earlier_threads: set[threading.Thread] = set()
+
+
 def coordinator_threads() -> list[str]:
-    """Return the names of the threads that coordinators have now, without those that all tests share."""
-    names = [thread.name for thread in threading.enumerate()]
-    shared = "zkcoord-lease-", "zkcoord-log-"
+    """Return the names of the threads that this test's coordinators have now, without those that all tests share."""
+    names = [thread.name for thread in threading.enumerate() if thread not in earlier_threads]
+    shared = "zkcoord-lease-", "zkcoord-log-", "zkcoord-background"
     return [name for name in names if name.startswith("zkcoord-") and not name.startswith(shared)]
