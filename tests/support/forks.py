@@ -6,6 +6,7 @@ For tests in which the start of a program is not the point; `tests.support.cli` 
 
 from __future__ import annotations
 
+import gc
 import json
 import os
 import runpy
@@ -74,6 +75,7 @@ class Forks:
 
 def serve(orders_fd: int) -> None:
     """Run programs until nobody is left who could ask for one. Each returns from here, and ends as any program does."""
+    gc.freeze()  # else each fork copies and searches all that is loaded when it ends
     with socket.socket(fileno=orders_fd) as orders:
         while True:
             order, descriptors, _, _ = socket.recv_fds(orders, 65_536, 3)

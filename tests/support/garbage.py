@@ -1,0 +1,27 @@
+"""
+A plugin for pytest that keeps the garbage collector away from pytest's own objects and the loaded modules.
+
+With all tests collected, a full collection takes a third of a second and stops every thread. Each test that runs an
+event loop asks for one. What a test makes itself is collected as always.
+"""
+
+import gc
+
+import pytest
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _freeze_what_a_file_leaves():
+    yield
+    gc.collect()
+    gc.freeze()
