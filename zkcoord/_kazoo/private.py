@@ -1,7 +1,7 @@
 """
 Functions that use private names of kazoo. Other code uses them only in `zkcoord._kazoo`.
 
-Tests in ``tests/conformance/test_kazoo_*.py`` fail if a release of kazoo changes one of them.
+Tests in ``tests/kazoo`` fail if a release of kazoo changes one of them.
 
 They are needed because kazoo's public methods can block forever while disconnected, and run callbacks on the thread
 that also runs users' callbacks.

@@ -48,7 +48,7 @@ class Run:
 
 RUNS = {
     "chance": Run(
-        "tests/unit tests/property tests/recipes tests/conformance",
+        "tests --ignore=tests/promises --ignore=tests/interop --ignore=tests/docs --ignore=tests/tools",
         "ZKCOORD_CHANCE",
         1,
         5,
@@ -111,14 +111,14 @@ RUNS = {
         "tasks of one process that wait at once",
     ),
     "asyncio": Run(
-        "tests/conformance tests/promises -k asyncio",
+        "tests -k asyncio",
         "ZKCOORD_TEST_ASYNCIO",
         1,
         1,
-        "runs of all conformance and fault tests that can be on asyncio, on both servers",
+        "runs of all tests that can be on asyncio, on both servers",
     ),
     "uvloop": Run(
-        "tests/conformance tests/promises -k asyncio",
+        "tests -k asyncio",
         "ZKCOORD_TEST_UVLOOP",
         1,
         1,

@@ -16,7 +16,7 @@ def main(arguments: list[str]) -> int:
     with TemporaryDirectory() as folder:
         source, library = Path(__file__).with_suffix(".c"), f"{folder}/jitter.so"
         subprocess.run(["cc", "-O2", "-shared", "-fPIC", "-o", library, source, "-ldl"], check=True)
-        command = [sys.executable, "-m", "pytest" if arguments else "tests.parts", *arguments]
+        command = [sys.executable, "-m", "pytest" if arguments else "tests.tools.gate", *arguments]
         return subprocess.run(command, env={**os.environ, "LD_PRELOAD": library}).returncode
 
 

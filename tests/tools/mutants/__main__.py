@@ -4,7 +4,7 @@
 Without options each mutant is shown to the suites until one kills it. ``--all-suites`` asks all of them, and shows what
 each is good for. Only mutants whose name has TEXT in it, if given. The exit code is 1 when one survives.
 
-A suite that fails without any fault would kill every mutant, so that is an error.
+A test that fails without any fault would kill every mutant, so the killers run once more without one.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import argparse
 from concurrent.futures import ThreadPoolExecutor, as_completed
 
 from tests.tools.mutants.faults import MUTANTS, Mutant
-from tests.tools.mutants.kill import SUITES, killers
+from tests.tools.mutants.kill import ROOT, SUITES, Kill, fail_anyway, failed, killers
 
 
 def main() -> int:
@@ -23,22 +23,29 @@ def main() -> int:
     parser.add_argument(
         "--suite", action="append", choices=sorted(SUITES), help="only this suite; repeatable"
     )
-    parser.add_argument("--jobs", type=int, default=2, help="how many at the same time")
+    parser.add_argument("--jobs", type=int, default=6, help="how many at the same time")
     options = parser.parse_args()
     chosen = [mutant for mutant in MUTANTS if options.text in mutant.name]
     asked = options.suite or list(SUITES)
-    if blind := list(killers(Mutant("nothing", ()), asked, first_only=False)):
-        parser.exit(2, f"fails without any fault: {', '.join(blind)}\n")
+    # Compile once what most copies need.
+    failed(ROOT, "likely", ["--collect-only", "tests/core", "tests/engine", "tests/promises/simulation"])
 
-    def kill(mutant: Mutant) -> tuple[Mutant, list[str]]:
+    def kill(mutant: Mutant) -> tuple[Mutant, list[Kill]]:
         return mutant, list(killers(mutant, asked, first_only=not options.all_suites))
 
-    survived = 0
+    survived, all_kills = 0, []
     with ThreadPoolExecutor(options.jobs) as pool:
-        for done in as_completed([pool.submit(kill, mutant) for mutant in chosen]):
-            mutant, suites = done.result()
-            survived += not suites
-            print(f"{'killed  ' if suites else 'SURVIVED'}  {mutant.name}: {', '.join(suites)}", flush=True)
+        # The last ones wait longest for their failure.
+        for done in as_completed([pool.submit(kill, mutant) for mutant in reversed(chosen)]):
+            mutant, kills = done.result()
+            survived += not kills
+            all_kills += kills
+            print(
+                f"{'killed  ' if kills else 'SURVIVED'}  {mutant.name}: {', '.join(map(str, kills))}",
+                flush=True,
+            )
+    if blind := fail_anyway(all_kills):
+        parser.exit(2, f"fails without any fault: {' '.join(blind)}\n")
     print(f"{len(chosen) - survived} of {len(chosen)} killed, {survived} survived")
     return 1 if survived else 0
 

@@ -3,42 +3,36 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
+from typing import NamedTuple
 
-from tests.changed import Imports
 from tests.tools.mutants.faults import Mutant
+from tests.tools.mutants.likely import likely
 
 ROOT = Path(__file__).parents[3]
 
-#: The suites in the order in which they are asked: the quick ones first. None needs a real server.
+_SIMULATION = ("tests/promises/simulation/test_simulation.py", "-k", "no_schedule")
+
+#: The suites in the order in which they are asked: the quick ones first.
 SUITES: dict[str, tuple[str, ...]] = {
-    "nearest": (),  # the `FIRST` files of `tests/unit` and of `tests/conformance` that are nearest to the fault
-    "core": tuple(f"tests/unit/{path.name}" for path in ROOT.glob("tests/unit/test_core_*.py")),
-    # The three are about our own tools; in a copy, mypy has no cache and takes longer than a test may.
-    "unit": (
-        "tests/unit",
-        *(f"--ignore-glob=*/test_{name}.py" for name in ("core_*", "changed", "mutants", "typing")),
-    ),
-    "property": ("tests/property", "-k", "not server and not paths"),
-    "simulation": ("tests/promises/simulation", "-k", "no_schedule"),
-    "conformance": (
-        "tests/conformance",
-        "tests/engine/faults/test_own_node.py",
-        "-k",
-        "embedded or own_node",
-    ),
+    "likely": (),  # depends on the mutant
+    "simulation": _SIMULATION,
+    "parts": ("tests/engine", "tests/core", "tests/runtime", "-m", "not real and not slow"),
+    "locks": ("tests/zk_locks", "tests/coordinator", "tests/lock", "-m", "not real and not slow"),
+    "faults": ("tests/engine/faults", "-m", "real"),
+    "long-simulation": _SIMULATION,
 }
 
-#: Schedules for each mutant; those that matter are found within some hundreds.
-SEEDS = 6_000
-
-FIRST = 10
+#: Schedules of the simulation; those that matter are found within some hundreds.
+SEEDS = {"simulation": 100, "long-simulation": 6_000}
 
 _COPIED = ("zkcoord", "tests", "scripts", "stubs", "pyproject.toml", "README.md", "docs", "CHANGELOG.md")
 
@@ -58,50 +52,69 @@ def mutate(mutant: Mutant, root: Path) -> None:
         path.write_text(text.replace(old, new))
 
 
-def copy(to: Path) -> None:
-    """Copy what the tests need."""
-    for name in _COPIED:
-        source = ROOT / name
-        if source.is_dir():
-            shutil.copytree(source, to / name, ignore=shutil.ignore_patterns("__pycache__"))
-        elif source.exists():
-            shutil.copy(source, to / name)
+class Kill(NamedTuple):
+    """A suite that noticed a fault. `tests` is the test that failed, or the suite's arguments if pytest named none."""
+
+    suite: str
+    tests: tuple[str, ...]
+    seconds: float
+
+    def __str__(self) -> str:
+        return f"{self.suite} ({self.seconds:.0f} s, {' '.join(self.tests)})"
 
 
-def killers(mutant: Mutant, suites: Sequence[str], *, first_only: bool) -> Iterator[str]:
-    """Yield the suites that kill a mutant, with the seconds that took and the test that failed."""
+@contextmanager
+def copy() -> Iterator[Path]:
+    """Copy what the tests need. The bytecode comes along, and stays valid because the files keep their times."""
     with tempfile.TemporaryDirectory() as folder:
-        root = Path(folder)
-        copy(root)
+        for name in _COPIED:
+            (shutil.copytree if (ROOT / name).is_dir() else shutil.copy2)(ROOT / name, Path(folder, name))
+        yield Path(folder)
+
+
+def killers(mutant: Mutant, suites: Sequence[str], *, first_only: bool) -> Iterator[Kill]:
+    """Yield the suites that kill a mutant."""
+    with copy() as root:
         mutate(mutant, root)
-        # What is for threads has the fault, too: else the test that compares the two would find every one of them.
-        subprocess.run([sys.executable, "scripts/make_sync.py"], cwd=root, check=True)
-        nearest = Imports().nearest_tests({name for name, _, _ in mutant.edits})
-        first = [name for name in nearest if name.startswith("tests/unit/")][:FIRST]
-        first += [name for name in nearest if name.startswith("tests/conformance/")][:FIRST]
+        if any(name.endswith("_async.py") for name, _, _ in mutant.edits):
+            subprocess.run([sys.executable, "scripts/make_sync.py"], cwd=root, check=True)
         for suite in suites:
-            arguments, begun = SUITES[suite] or (first and [*first, "-k", "not real"]), time.monotonic()
-            if arguments and (failed := _failed(root, arguments)):
-                yield f"{suite} ({time.monotonic() - begun:.0f} s, {failed})"
+            arguments, begun = SUITES[suite] or likely(mutant), time.monotonic()
+            if arguments and (tests := failed(root, suite, arguments)):
+                yield Kill(suite, tests, time.monotonic() - begun)
                 if first_only:
                     return
 
 
-def _failed(root: Path, arguments: Sequence[str]) -> str:
-    """Return the test that fails, or else the last that pytest says; nothing if all pass."""
-    command = [sys.executable, "-m", "pytest", "-x", "-q", "-p", "no:randomly", "-p", "no:cacheprovider"]
-    with (root / "said").open("w+") as said:  # no pipe: a server that outlives its test would keep it open
+def fail_anyway(kills: Sequence[Kill]) -> list[str]:
+    """Return killers that also fail in a copy without a fault."""
+    runs = {(kill.suite, kill.tests) for kill in kills if len(kill.tests) > 1}
+    for suite in SUITES:
+        if tests := {kill.tests[0] for kill in kills if kill.suite == suite and len(kill.tests) == 1}:
+            runs.add((suite, tuple(sorted(tests))))
+    with copy() as root:
+        return [test for suite, tests in sorted(runs) for test in failed(root, suite, tests)]
+
+
+def failed(root: Path, suite: str, arguments: Sequence[str]) -> tuple[str, ...]:
+    """Return the test that fails, or `arguments` if pytest names none; nothing if all pass."""
+    command = [sys.executable, "-m", "pytest", "-x", "-q", "--tb=no", "--timeout=180"]
+    command += [f"-pno:{name}" for name in ("cacheprovider", "xdist", "pytest_cov", "anyio")]
+    variables = {"PYTHONPATH": str(root), "PYTHONDONTWRITEBYTECODE": ""}
+    if suite in SEEDS:
+        variables["ZKCOORD_SIMULATION_SEEDS"] = str(SEEDS[suite])
+    with tempfile.TemporaryFile("w+") as said:  # no pipe: a server that outlives its test would keep it open
         code = subprocess.run(
-            [*command, "--timeout=180", *arguments],
+            [*command, *arguments],
             cwd=root,
-            env={**os.environ, "ZKCOORD_SIMULATION_SEEDS": str(SEEDS)},
+            env={**os.environ, **variables},
             stdout=said,
             stderr=subprocess.STDOUT,
             check=False,
         ).returncode
         said.seek(0)
-        lines = said.read().splitlines()
-    if code not in (0, 1, 2, 3):  # 2 and 3: the mutant broke pytest's own run, a timeout included
-        raise RuntimeError(f"pytest {' '.join(arguments)} ended with {code}: {lines[-1:]}")
-    failures = [line.split(" - ")[0] for line in lines if line.startswith(("FAILED ", "ERROR "))]
-    return [*lines, *failures][-1] if code else ""
+        text = said.read()
+    if code not in (0, 1, 2, 3):  # 2 and 3: the mutant broke pytest's own run
+        raise RuntimeError(f"pytest {' '.join(arguments)} ended with {code}: {text[-500:]}")
+    named = re.findall(r"^(?:FAILED|ERROR) (tests/[^\s\[]+(?:\[.*?\])?)(?: - |$)", text, re.MULTILINE)
+    return tuple(named[:1] or arguments) if code else ()

@@ -9,6 +9,7 @@ import pytest
 
 from tests.tools.mutants.faults import MUTANTS, Mutant
 from tests.tools.mutants.kill import ROOT, mutate
+from tests.tools.mutants.likely import ELSEWHERE
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
@@ -29,6 +30,10 @@ def test_mutant_that_does_not_apply_is_an_error(tmp_path: Path) -> None:
     for old in ("three", "two"):
         with pytest.raises(ValueError, match=r"has this [02] times"):
             mutate(Mutant("x", (("file.py", old, ""),)), tmp_path)
+
+
+def test_guesses_are_for_mutants_that_exist() -> None:
+    assert ELSEWHERE.keys() <= {mutant.name for mutant in MUTANTS}
 
 
 def test_names_are_unique() -> None:

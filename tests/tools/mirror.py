@@ -1,0 +1,33 @@
+"""Prints the tests that mirror the files named on stdin, for ``scripts/test --changed``."""
+
+import sys
+from pathlib import Path
+
+ROOT = Path(__file__).parents[2]
+
+
+def mirror(name: str) -> str:
+    """Return the folder or file with the tests of a file; both are named from the root of the project."""
+    path = Path(name)
+    top, *below = path.with_suffix("").parts
+    if top in ("docs", "recipes") or path.suffix == ".md":
+        return "tests/docs"
+    if top == "tests":
+        candidates = [path] * path.match("test_*.py") + [*path.parents][:-2]
+    elif top == "zkcoord":
+        *folders, stem = (part.strip("_").removesuffix("_async") for part in below)
+        folder = Path("tests", *(folders or ["project"]))
+        candidates = [folder, *folder.parents][:-2]
+        if folder.name in ("recipes", "project"):  # each file is a subject of its own
+            candidates[:0] = folder / stem, folder / f"test_{stem}.py"
+    else:
+        candidates = []
+    return next((str(one) for one in candidates if _has_tests(ROOT / one)), "tests/project")
+
+
+def _has_tests(path: Path) -> bool:
+    return path.is_file() or any(path.rglob("test_*.py"))
+
+
+if __name__ == "__main__":
+    print(*sorted({mirror(name) for name in sys.stdin.read().splitlines()}))

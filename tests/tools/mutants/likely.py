@@ -1,0 +1,52 @@
+"""Which tests a mutant meets first. A wrong guess only costs time: the suites follow."""
+
+from pathlib import Path
+
+from tests.tools.mirror import ROOT, mirror
+from tests.tools.mutants.faults import Mutant
+
+_SERVICE = "tests/engine/test_service.py"
+_OWN_NODE = "tests/engine/faults/test_own_node.py"
+_LINGER = "tests/zk_locks/test_linger.py"
+_AIO = "tests/zk_locks/test_aio.py"
+_LOSS = "tests/zk_locks/test_aio_loss.py"
+
+#: For mutants whose killer is not in the test file that is named like the changed one: a file, and pytest's ``-k``.
+ELSEWHERE = {
+    "what is bounded takes up what is not": (_LINGER, "bounded_hold"),
+    "several places linger as one": (_LINGER, "another_kind"),
+    "an exit gives back what another thread has entered": ("tests/lock/test_entered.py", "test"),
+    "two exits give back the same grant": ("tests/lock/test_entered.py", "test"),
+    "a delete by hand goes unnoticed": (_OWN_NODE, "round_trip"),
+    "clean-up searches without catching up": (_SERVICE, "searched"),
+    "a delete is forgotten with its connection": (_SERVICE, "sent_again"),
+    "a cancelled acquire leaves its member": (
+        "tests/zk_locks/test_aio_cancel.py",
+        "no_free_lock or comes_with",
+    ),
+    "our cancellation is never taken back": (_LOSS, "test"),
+    "an outside cancellation is taken for ours": (_LOSS, "cancellation"),
+    "a loss after the body cancels what comes next": (_LOSS, "test"),
+    "a child task inherits": (_AIO, "children_do_not"),
+    "a closed loop's grants stay held": (_AIO, "closed_loops"),
+    "a deleted member is a good release on asyncio": (_OWN_NODE, "was_deleted_says_so"),
+    "a coordinator stays open when its entering is cancelled": (
+        "tests/zk_locks/test_aio_cancel.py",
+        "each_await",
+    ),
+}
+
+
+def likely(mutant: Mutant) -> list[str]:
+    """Return arguments for pytest; none if there is no guess."""
+    if mutant.name in ELSEWHERE:
+        file, words = ELSEWHERE[mutant.name]
+        return [file, "-k", words]
+    files = {
+        path
+        for name, _, _ in mutant.edits
+        for path in (ROOT / mirror(name)).glob(f"test_{Path(name).stem.removesuffix('_async')}*.py")
+    }
+    # Fixed examples first: to shrink a drawn one takes long.
+    ordered = sorted(files, key=lambda path: ("hypothesis" in path.read_text("utf-8"), path))
+    return [str(path.relative_to(ROOT)) for path in ordered]
