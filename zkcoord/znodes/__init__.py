@@ -21,9 +21,10 @@ from zkcoord._runtime.exits import at_end, safe_contextmanager, safe_exit
 from zkcoord._runtime.late import exports
 from zkcoord._runtime.mutex import Mutex
 from zkcoord._runtime.picklable import Picklable
+from zkcoord.znodes import _values
 from zkcoord.znodes._clean_up import delete_later, unwatch
 from zkcoord.znodes._values import DEFAULT_TIMEOUT_S as DEFAULT_TIMEOUT_S
-from zkcoord.znodes._values import Client, Deadline, Record, Znode, check_client, has_ended
+from zkcoord.znodes._values import Deadline, Record, Znode, check_client, has_ended
 from zkcoord.znodes._values import Timeout as Timeout
 
 if TYPE_CHECKING:
@@ -118,6 +119,8 @@ __all__ = [
     "wait_out_async",
 ]
 
+#: The ``client=`` of every recipe and lock.
+Client = _values.Client
 
 if not TYPE_CHECKING:  # with `__getattr__`, a type checker would accept misspelt names
     __getattr__, __dir__ = exports(

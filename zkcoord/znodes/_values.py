@@ -13,7 +13,6 @@ from zkcoord._runtime.checks import check_size, seconds
 from zkcoord.coordinator import Coordinator
 from zkcoord.errors import ConfigError, QueueConflictError
 
-#: The ``client=`` of every recipe and lock.
 Client = Coordinator | StockClient | None
 
 #: Default timeout in seconds.
