@@ -1,5 +1,5 @@
 """
-The engine's marked lines are steps: no signal handler can run between them. Their bytecode is read.
+Marked lines are steps: no signal handler can run between them. Their bytecode is read.
 
 Consecutive lines that end in ``# |`` are one step. Its first line may call something before it stores the result, and
 its last line may end with one call; nothing else in it may be a place where CPython looks for signals.
@@ -15,7 +15,7 @@ from types import CodeType
 
 import pytest
 
-import zkcoord._engine
+import zkcoord
 
 #: Where CPython looks for signals, in any of the versions that are supported.
 LOOKS = re.compile("CALL(?!_INTRINSIC)|(POP_)?JUMP_BACKWARD|RESUME|SEND|IMPORT_NAME")
@@ -24,7 +24,7 @@ ENDS = re.compile(
     "POP_TOP|CACHE|JUMP_FORWARD|NOP|LOAD_(COMMON_)?CONST|RETURN|POP_EXCEPT|NOT_TAKEN|EXTENDED_ARG|JUMP_BACKWARD"
 )
 
-SOURCES = sorted(Path(zkcoord._engine.__path__[0]).glob("*.py"))
+SOURCES = sorted(path for path in Path(zkcoord.__path__[0]).rglob("*.py") if b"# |" in path.read_bytes())
 
 
 def steps(source: str) -> list[list[int]]:
