@@ -30,6 +30,7 @@ from zkcoord._engine.acquire import Acquire
 from zkcoord._engine.owned import serve
 from zkcoord._engine.reader import Reader
 from zkcoord._kazoo.handler import Handler
+from zkcoord._lock.attempt import Owners
 from zkcoord._lock.hold import Hold
 from zkcoord._lock.identity import Owner
 from zkcoord._lock.spec import spec_of
@@ -317,7 +318,7 @@ def test_a_hold_that_ends_while_its_owner_re_enters_is_no_hindrance(
     assert isinstance(run(first), Won)
     (hold,) = first.claim
 
-    class Ending(dict[Any, Any]):
+    class Ending(Owners):
         def get(self, key: object, default: object = None) -> Any:
             if hold.leave(first.claim) == 0 and hold.release():
                 delete(hold)

@@ -196,7 +196,7 @@ class Soak:
     def _come_and_go(self) -> None:
         """A coordinator of its own for one acquire."""
         with Coordinator(self._server.hosts, session_timeout=SESSION_S) as coordinator:
-            grant = ZkLock("/soak-guest", client=coordinator).try_acquire(timeout=2.0)
+            grant = ZkLock("/soak-guest", client=coordinator).try_acquire(timeout=20.0)
             if grant:
                 grant.release()
         self.did["came and went"] += 1
