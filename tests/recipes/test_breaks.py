@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 from tests.support.fronts import Tasks
 from tests.support.seeds import every, examples
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
-from zkcoord import Coordinator, GrantLostError, recipes
+from zkcoord import AsyncGrant, Coordinator, GrantLostError, recipes
 from zkcoord.recipes import BarrierBrokenError, Outcome
 from zkcoord.server import EmbeddedServer
 
@@ -99,7 +99,7 @@ def run_a_job(make: Make, path: str, mine: Coordinator, other: Coordinator, has_
 
     def job(grant: Any) -> Any:
         tokens.append(grant.token)
-        return nothing() if isinstance(grant, recipes.run_once.AsyncGrant) else None
+        return nothing() if isinstance(grant, AsyncGrant) else None
 
     async def nothing() -> None:
         pass

@@ -15,7 +15,7 @@ from tests.support.waiting import PATIENCE_S
 from zkcoord import ConfigError, ConnectionLostError, QueueConflictError, ZkSemaphore, recipes
 from zkcoord._zk_locks import transactions
 from zkcoord.recipes import AsyncRunOnce, AsyncWorkQueue, RunOnce, WorkQueue
-from zkcoord.recipes._sync.jobs import Job
+from zkcoord.recipes.jobs import Job
 from zkcoord.recipes.slots import Slot
 from zkcoord.znodes import _calls as znodes
 

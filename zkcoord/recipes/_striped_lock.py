@@ -4,9 +4,9 @@ from typing import Any
 
 from zkcoord import AsyncZkLock, ZkLock, znodes
 from zkcoord._moved import deprecated
-from zkcoord.recipes._sync.optimistic import update
+from zkcoord._runtime.checks import seconds as check_seconds
 from zkcoord.recipes.errors import CountMismatchError
-from zkcoord.recipes.optimistic import update_async
+from zkcoord.recipes.optimistic import update, update_async
 from zkcoord.recipes.stripes import stripe
 from zkcoord.znodes import Client, Record
 
@@ -20,7 +20,7 @@ class _Striped:
         self.path: str = znodes.check_path(path)
         self.stripes: int = stripes
         self._client = znodes.check_client(client)
-        self._timeout = None if timeout is None else znodes.check_seconds("timeout", timeout)
+        self._timeout = None if timeout is None else check_seconds("timeout", timeout)
         self._is_agreed = False
 
     def __repr__(self) -> str:

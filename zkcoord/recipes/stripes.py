@@ -16,7 +16,8 @@ deadlock, as with any locks. All clients must use the same number of stripes; th
 import hashlib
 
 from zkcoord import ConfigError
-from zkcoord.znodes import check_count, check_path
+from zkcoord._runtime.checks import check_count
+from zkcoord.znodes import check_path
 
 
 def stripe(path: str, key: str, stripes: int) -> str:

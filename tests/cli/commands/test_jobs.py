@@ -12,7 +12,7 @@ import pytest
 from tests.cli.common.test_options import tree
 from zkcoord.cli.common import exit_codes
 from zkcoord.recipes import RunOnce, once
-from zkcoord.recipes._sync.jobs import Job
+from zkcoord.recipes.jobs import Job
 from zkcoord.recipes.slots import LONGEST_HISTORY, State, slot_at
 
 pytestmark = pytest.mark.servers("embedded")

@@ -20,7 +20,7 @@ from zkcoord import Coordinator, ZkLock
 from zkcoord.cli.app import run
 from zkcoord.cli.common import exit_codes
 from zkcoord.cli.run.output import HeldOutput
-from zkcoord.recipes._sync.jobs import Job
+from zkcoord.recipes.jobs import Job
 from zkcoord.recipes.slots import slot_at
 
 pytestmark = [

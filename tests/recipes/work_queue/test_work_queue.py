@@ -711,7 +711,7 @@ def test_an_urgent_item_is_found_without_a_listing_of_all_that_wait(queue, other
 
 
 def test_a_waiting_consumer_seldom_lists_many_delayed_items(queue, other, monkeypatch):
-    monkeypatch.setattr("zkcoord.recipes._sync.items.LISTING_SHARE", 1e9)
+    monkeypatch.setattr("zkcoord.recipes.items.LISTING_SHARE", 1e9)
     for _ in range(SMALL + 1):
         other.put(b"later", delay=3600)
     waiting = when_asleep(queue)

@@ -1,1 +1,0 @@
-"""The recipes for threads, made from those for asyncio."""

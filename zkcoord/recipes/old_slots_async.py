@@ -1,0 +1,54 @@
+"""
+Converts a job of release ce55082, which lists its last 64 finished slots in the job's znode.
+
+That release reads and writes the list only under the job's lock, and refuses a record without it. So one transaction
+under that lock replaces the list by a znode for each slot. Both forms have version 1, which release cdd79b4d requires.
+"""
+
+from contextlib import suppress
+from itertools import count
+
+from kazoo.exceptions import BadVersionError, NodeExistsError, NoNodeError
+
+from zkcoord import AsyncZkGrant, ConfigError, ZkCoordError, quote, znodes
+from zkcoord.recipes.slots import RECIPE, SLOT_PREFIX, State
+from zkcoord.znodes import Client, Deadline, Record, Znode
+
+#: The data of a converted slot. It is never forgotten, since its release did not forget slots by age.
+CONVERTED = Record("/", RECIPE).encode(outcome=State.DONE, attempt=1, converted=True)
+
+
+def listed(record: Record, job: Znode | None) -> list[str] | None:
+    """Return the finished slots that a job's znode lists; None if it is not of the old form."""
+    if job is None or "slots" not in (fields := record.decode(job.data) or {}):
+        return None
+    Record(record.path, RECIPE, slots=[str]).decode(job.data)
+    return list(fields["slots"])
+
+
+async def convert_async(record: Record, grant: AsyncZkGrant, client: Client, deadline: Deadline) -> None:
+    """Convert a job, unless that is done. `grant` is of its lock."""
+    for tries in count(1):
+        job = await znodes.get_async(record.path, client=client, timeout=deadline)
+        names = listed(record, job)
+        if job is None or names is None:
+            return
+        paths = []
+        for name in set(names):
+            with suppress(ConfigError):  # nobody can ask for a slot whose name cannot be quoted
+                paths.append(f"{record.path}/{SLOT_PREFIX}{quote(name)}")
+        found = await znodes.get_many_async(paths, client=client, timeout=deadline)
+        try:
+            async with grant.transaction(deadline.remaining()) as writes:
+                writes.set_data(record.path, record.encode(), job.stat.version)
+                for path, slot in zip(paths, found, strict=True):
+                    if slot is None:
+                        writes.create(path, CONVERTED)
+                    else:
+                        record.decode(slot.data)
+                        writes.set_data(path, CONVERTED, slot.stat.version)
+            return
+        except ZkCoordError as error:
+            # Hosts ask for slots without the lock.
+            if not isinstance(error.__cause__, BadVersionError | NodeExistsError | NoNodeError):
+                await znodes.wait_out_async(error, tries, timeout=deadline)
