@@ -10,7 +10,37 @@ TESTS = Path(__file__).parents[2]
 COSTLY = ("slow_ensemble", "quick_ensemble", "java", "place")
 
 #: Files and folders that take long, so that none of them is left for the end. `--durations=50` shows candidates.
-FIRST = ("promises",)
+FIRST = (
+    "promises/ensemble",
+    "cli/run/test_run.py",
+    "lock/test_any_store.py",
+    "zk_locks/test_every_kind.py",
+    "leases/test_stores.py",
+    "interop",
+    "promises/test_deadlines.py",
+    "project/test_static.py",
+    "zk_locks/test_operators.py",
+    "docs",
+    "recipes/work_queue",
+    "recipes/test_config_watch.py",
+    "promises",
+    "project/test_typing.py",
+    "recipes/service_registry",
+    "tools",
+    "recipes/leader_election",
+    "cli/common/test_options.py",
+    "cli/exporter",
+    "zk_locks",
+    "engine/faults",
+    "znodes",
+    "releases",
+    "runtime/test_processes.py",
+    "recipes",
+    "cli",
+    "coordinator",
+    "leases",
+    "server",
+)
 
 
 def rank(path: Path) -> int:

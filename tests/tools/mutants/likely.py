@@ -13,6 +13,8 @@ _LOSS = "tests/zk_locks/test_aio_loss.py"
 
 #: For mutants whose killer is not in the test file that is named like the changed one: a file, and pytest's ``-k``.
 ELSEWHERE = {
+    "granted without a proof that lasts": ("tests/promises/simulation/test_found.py", "test"),
+    "grants outlive their session": ("tests/coordinator/test_borrowed_client.py", "lost_at_once"),
     "what is bounded takes up what is not": (_LINGER, "bounded_hold"),
     "several places linger as one": (_LINGER, "another_kind"),
     "an exit gives back what another thread has entered": ("tests/lock/test_entered.py", "test"),
