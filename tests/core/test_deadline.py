@@ -263,3 +263,15 @@ def test_a_sync_that_comes_close_behind_a_read_keeps_its_place_in_the_chain():
     lease = fed(*(answer for at in moments for answer in ((at, HEARD), (at + 0.001, LED))))
 
     assert 106.0 < lease.heard
+
+
+def test_a_silence_is_outlasted_only_while_a_chain_still_fits():
+    lease = fed(*CHAIN)
+    assert lease.outlasts_silence(102.0)
+    assert not lease.outlasts_silence(lease.deadline - K)
+
+
+def test_only_a_write_that_completes_a_chain_gains_time():
+    assert fed(*CHAIN[:3]).gains_by_write(101.9)
+    assert not fed(*CHAIN[:2]).gains_by_write(101.9)
+    assert not fed(*CHAIN).gains_by_write(102.0)

@@ -9,7 +9,6 @@ from tests.support.proxy import FaultProxy
 from tests.support.waiting import wait_until
 from zkcoord import Coordinator, ZkLock
 from zkcoord._core.deadline import Proof, SessionDeadline
-from zkcoord._core.silence import Silence
 from zkcoord._engine import owned as loop
 from zkcoord._kazoo.servers import Servers
 from zkcoord._runtime.clock import now
@@ -68,14 +67,6 @@ def test_holders_leave_a_silent_server_in_time(server, monkeypatch):
         for grant, door in holders:
             wait_until(lambda grant=grant: grant.loss_reason or grant._hold.lease.basis > silent_at)
             assert (None, 1) == (grant.loss_reason, door.accepted)
-
-
-def test_a_server_gets_its_time_from_when_the_ping_was_sent():
-    silence = Silence(12.0)
-    assert (102.0, 104.0) == (silence.due(100.0, True), silence.due(100.0, False))
-    silence.pinged(100.0, 107.0)  # after a stall
-    assert (True, 109.0) == (silence.is_pinged(100.0), silence.due(100.0, True))
-    assert (False, 110.0) == (silence.is_pinged(108.0), silence.due(108.0, True))
 
 
 @pytest.mark.parametrize(

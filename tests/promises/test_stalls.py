@@ -6,7 +6,6 @@ import sys
 import pytest
 
 from tests.leases.test_stores import server, store  # noqa: F401
-from zkcoord._core.stalls import Stalls
 from zkcoord.server import EmbeddedServer
 
 BUSY = """
@@ -51,21 +50,3 @@ def test_error_and_log_name_the_stall_and_the_remedy(lock, setting, tmp_path):
     for text in ended.stderr.partition("GrantLostError: ")[2], ended.stdout.partition("grant.lost")[2]:
         assert "this process was stalled for" in text, ended
         assert f"another process, or raise {setting}" in text
-
-
-@pytest.mark.parametrize(
-    ("runs", "said"),
-    [
-        (range(0, 21), ""),
-        ([0, *range(9, 21)], ""),
-        ([*range(13), *range(14, 21)], ""),
-        (range(0, 21, 2), "5.0 of the last 10.0 s"),
-        (range(13), "7.0 of the last 10.0 s"),
-    ],
-    ids=["none", "long ago", "short", "many", "still stalled"],
-)
-def test_only_a_stall_that_mattered_is_blamed(runs, said):
-    stalls = Stalls()
-    for moment in runs:
-        stalls.runs(moment, moment + 1)
-    assert said == stalls.explain(20.0, 20.0, 10.0, "lease").partition("stalled for ")[2].partition(" (")[0]
