@@ -630,6 +630,7 @@ def test_watch_must_be_a_plain_function(do: Front, path: str) -> None:
 
 def test_nothing_is_imported_at_exit(monkeypatch: pytest.MonkeyPatch) -> None:
     """An item of a module ended with the traceback of an ImportError."""
-    monkeypatch.setitem(sys.modules, "zkcoord._sync", None)  # cannot be imported
+    monkeypatch.delattr(znodes, "_calls", raising=False)
+    monkeypatch.setitem(sys.modules, "zkcoord.znodes._calls", None)  # cannot be imported
     monkeypatch.setattr(sys, "is_finalizing", lambda: True)
     znodes.delete_later("/claim", b"", client=Coordinator("127.0.0.1:1"))
