@@ -11,8 +11,9 @@ from kazoo.security import OPEN_ACL_UNSAFE
 from zkcoord._core.messages import Busy, Cancelled, Conflicted, Exhausted, Refused, Stopped, TimedOut
 from zkcoord._core.names import EXCLUSIVE
 from zkcoord._kazoo.client import check_hosts
-from zkcoord._lock.spec import DEFAULT, spec_of
+from zkcoord._lock.spec import DEFAULT
 from zkcoord._runtime.checks import optional_seconds, seconds
+from zkcoord._zk_locks.specs import zk_spec
 from zkcoord.coordinator import Coordinator
 from zkcoord.coordinator._refusals import error_for
 from zkcoord.errors import (
@@ -53,7 +54,7 @@ def error_of(outcome, **how):
 
 
 def spec(path="/a", **changes):
-    return spec_of(path, EXCLUSIVE, **{**ARGUMENTS, **changes})
+    return zk_spec(path, EXCLUSIVE, **{**ARGUMENTS, **changes})
 
 
 # --- a lock's arguments

@@ -13,10 +13,11 @@ from zkcoord._core.limits import decode_limit, encode_limit
 from zkcoord._core.queue import find_conflicts, free_permits
 from zkcoord._kazoo.client import StockClient
 from zkcoord._lock.identity import Owner, alone
-from zkcoord._lock.spec import DEFAULT, Default, semaphore_spec, with_on_lost
+from zkcoord._lock.spec import DEFAULT, Default, with_on_lost
 from zkcoord._runtime.checks import check_count, seconds
 from zkcoord._zk_locks.grant_async import AsyncZkGrant
 from zkcoord._zk_locks.queue_lock_async import AsyncQueueLock
+from zkcoord._zk_locks.specs import semaphore_spec
 from zkcoord.coordinator import Coordinator
 from zkcoord.coordinator._refusals import bad_limit
 from zkcoord.errors import ConfigError, QueueConflictError
