@@ -16,7 +16,7 @@ from zkcoord._core.names import Dialect
 from zkcoord._core.template import Key
 from zkcoord._lock.lock import wrap as wrap_for_threads
 from zkcoord._runtime.checks import optional_seconds
-from zkcoord._runtime.late import load
+from zkcoord._runtime.late import importing
 from zkcoord._zk_locks.locked_generators import Busy, wrap_generator
 from zkcoord._zk_locks.locks import ZkLock
 from zkcoord.errors import AcquireTimeoutError, ConfigError
@@ -151,10 +151,13 @@ def locked(
         shown = _without(_signature(function), grant, name)
         path_of = _path_of(key, shown, name)
         is_async = inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
-        # The locks for asyncio are loaded only for coroutine functions.
-        by_default: Callable[..., object] = (
-            load("zkcoord._zk_locks.locks_async").AsyncZkLock if is_async else ZkLock
-        )
+        by_default: Callable[..., object] = ZkLock
+        wrap: Callable[..., Callable[..., object]] = wrap_for_threads
+        if is_async:  # only then is asyncio loaded
+            with importing:
+                from zkcoord._lock.lock_async import wrap_async
+                from zkcoord._zk_locks.locks_async import AsyncZkLock
+            by_default, wrap = AsyncZkLock, wrap_async
         maker = make or by_default
         make_lock = functools.partial(maker, **{**options, "label": label_})
         # Find wrong options now. A factory function may have side effects, so it is only called with the function.
@@ -170,9 +173,6 @@ def locked(
                 raise TypeError(f"{grant} is passed by @locked, not by the caller")
             return _check_lock(make_lock(path_of(*arguments, **keywords)), is_async)
 
-        wrap: Callable[..., Any] = (
-            load("zkcoord._lock.lock_async").wrap_async if is_async else wrap_for_threads
-        )
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             wrap = wrap_generator
         wrapper = functools.wraps(function)(wrap(function, lock_of, busy, grant))
