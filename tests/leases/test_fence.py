@@ -20,7 +20,7 @@ from tests.support.doc_pages import read_blocks
 from tests.support.stores import LEASE_S, Place
 from tests.support.waiting import PATIENCE_S, in_thread
 from zkcoord import ConfigError, GrantLostError, NotHeldError, hold_until_commit
-from zkcoord.leases.pool import Keeper
+from zkcoord.leases.lease import Renewer
 from zkcoord.leases.sql import _kind, _spelled
 
 SQL = [kind for kind in stores.KINDS if kind not in ("embedded", "real", "redis")]
@@ -55,8 +55,8 @@ def data(place: Place) -> Callable[[], int]:
 
 def stop_renewing(grant: Any) -> None:
     """Have the holder's process do nothing more, as if it were paused."""
-    keeper: Keeper = grant._keeper
-    keeper.leases.clear()
+    renewer: Renewer = grant._renewer
+    renewer.leases.clear()
 
 
 def test_nobody_gets_the_lock_before_the_fenced_transaction_has_ended(place: Place, data: Any) -> None:

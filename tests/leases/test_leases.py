@@ -43,8 +43,9 @@ from zkcoord._runtime.clock import now
 from zkcoord._runtime.mail import Steps
 from zkcoord.cli.app import run
 from zkcoord.errors import explain
-from zkcoord.leases.lease import Lease
-from zkcoord.leases.pool import MOST, Busy, Keeper
+from zkcoord.leases.backend import Busy
+from zkcoord.leases.lease import Lease, Renewer
+from zkcoord.leases.pool import MOST
 from zkcoord.leases.redis import RedisStore
 from zkcoord.leases.sql import SqlStore
 
@@ -138,7 +139,7 @@ def test_refused_password_is_not_tried_again_in_the_background() -> None:
     lock = SqlLock("/a", client=connect, lease=3_600)
     with pytest.raises(ConfigError, match="rejects this client"):
         lock.acquire()
-    assert {} == lock._keeper().leases
+    assert {} == lock._renewer().leases
 
 
 def test_certificate_that_is_not_trusted_is_told_of_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -172,9 +173,9 @@ def test_server_with_too_few_connections_does_not_fill_the_log(
     def fail(_: object) -> None:
         raise OSError("too many connections")
 
-    keeper, answers = SqlLock("/a", client=connect)._keeper(), list[object]()
+    renewer, answers = SqlLock("/a", client=connect)._renewer(), list[object]()
     for step in [fail, str] * 3:
-        keeper._work(step, now() + PATIENCE_S, answers.append)
+        renewer.pool._work(step, now() + PATIENCE_S, answers.append)
     assert [True, False] * 3 == [isinstance(answer, OSError) for answer in answers]
     wait_logged(PATIENCE_S)
     assert 1 == caplog.text.count("too many connections")
@@ -340,7 +341,7 @@ def test_question_that_arrives_after_the_release_leaves_nothing(
     grant = SqlLock("/a", client=connect, lease=3_600.0).acquire()
     assert grant.release()
     with contextlib.closing(connect()) as connection:
-        assert grant.token < take(grant._keeper.store, connection, **late[0])
+        assert grant.token < take(grant._renewer.store, connection, **late[0])
         connection.commit()
     assert SqlLock("/a", client=connect, owner="another").acquire(timeout=PATIENCE_S).release()
 
@@ -354,10 +355,10 @@ def test_who_becomes_next_in_line_asks_often_again(connect: Any, monkeypatch: py
         yield
 
     lock = SqlLock("/a", client=connect)
-    keeper = lock._keeper()
-    monkeypatch.setattr(keeper, "call", answer)
+    renewer = lock._renewer()
+    monkeypatch.setattr(renewer, "call", answer)
     monkeypatch.setattr("zkcoord.leases.lease.clock", SimpleNamespace(now=lambda: 60.0))
-    call = Lease(keeper, SimpleQueue(), lock._spec, lock._owner(), 10.0, None)
+    call = Lease(renewer, SimpleQueue(), lock._spec, lock._owner(), 10.0, None)
     call._waits_since = 0.0
     steps = call.run()
     assert [(60.5, 1), (60.005, 1)] == [next(steps), next(steps)]
@@ -368,10 +369,12 @@ def test_who_becomes_next_in_line_asks_often_again(connect: Any, monkeypatch: py
 def test_interrupt_before_a_release_is_sent_frees_the_lock_at_once(
     connect: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("zkcoord.leases.lease.ASK_S", 10 * PATIENCE_S)  # the keeper would look again after it
+    monkeypatch.setattr(
+        "zkcoord.leases.lease.ASK_S", 10 * PATIENCE_S
+    )  # the renewer would look again after it
     grant = SqlLock("/a", client=connect, lease=3_600.0).acquire()
     with monkeypatch.context() as patched:
-        patched.setattr(grant._keeper, "call", interrupt)
+        patched.setattr(grant._renewer, "call", interrupt)
         with pytest.raises(KeyboardInterrupt):
             grant.release()
     assert SqlLock("/a", client=connect, owner="another").acquire(timeout=PATIENCE_S).release()
@@ -552,18 +555,18 @@ def test_threads_that_are_stuck_in_a_driver_are_replaced(
 
     lock = SqlLock("/a", client=connect_to_silent_server_first)
     for _ in range(MOST):
-        lock._keeper().start(lambda _: None, now() + ANSWER_S, id)
+        lock._renewer().pool.start(lambda _: None, now() + ANSWER_S, id)
     wait_until(lambda: not silent)
     assert lock.acquire(timeout=PATIENCE_S).release()
     gate.set()
 
 
 def test_what_is_held_is_renewed_while_others_wait_to_be_served(connect: Any) -> None:
-    keeper, done, gate = Keeper(SqlStore(connect)), list[str](), threading.Event()
+    renewer, done, gate = Renewer(SqlStore(connect)), list[str](), threading.Event()
     for _ in range(MOST + 1):
-        keeper.start(lambda _: gate.wait(PATIENCE_S), float("inf"), done.append)
-    wait_until(lambda: len(keeper._running) == MOST)
-    keeper.start(lambda _: done.append("renewal"), float("inf"))
+        renewer.pool.start(lambda _: gate.wait(PATIENCE_S), float("inf"), done.append)
+    wait_until(lambda: len(renewer.pool._running) == MOST)
+    renewer.pool.start(lambda _: done.append("renewal"), float("inf"))
     wait_until(lambda: ["renewal"] == done)
     gate.set()
     wait_until(lambda: len(done) == MOST + 2)
@@ -706,7 +709,7 @@ def test_logging_handler_that_blocks_delays_no_lock(connect: Any, monkeypatch: p
     logger.addHandler(handler)
     lock = SqlLock("/a", client=connect)
     for _ in range(MOST):
-        lock._keeper().start(lambda _: 1 / 0, now() + PATIENCE_S, failed.put)
+        lock._renewer().pool.start(lambda _: 1 / 0, now() + PATIENCE_S, failed.put)
         assert isinstance(failed.get(timeout=PATIENCE_S), ZeroDivisionError)
     try:
         assert lock.acquire(timeout=PATIENCE_S / 2).release()

@@ -280,9 +280,9 @@ def test_silent_server_delays_no_renewal_on_another(store: Store, tmp_path: Path
 def test_deleted_lock_is_noticed_and_does_not_come_back(store: Store) -> None:
     """Eviction, a flushed cache, a failover that forgot it, or a clock that made it expire."""
     grant = store.lock(lease=3 * LEASE_S).acquire()
-    keeper = grant._keeper
-    keeper.start(
-        lambda connection: keeper.store.drop(connection, name=grant.path, owner=grant._lease.owner),
+    renewer = grant._renewer
+    renewer.pool.start(
+        lambda connection: renewer.store.drop(connection, name=grant.path, owner=grant._lease.id),
         float("inf"),
     )
 
@@ -308,7 +308,7 @@ def test_step_that_breaks_once_is_made_up_for(
     store: Store, monkeypatch: pytest.MonkeyPatch, step: str, is_applied: bool
 ) -> None:
     lock = store.lock(lease=2 * LEASE_S if step == "renew" else 30.0)
-    real, broken = getattr(lock._keeper().store, step), []
+    real, broken = getattr(lock._renewer().store, step), []
 
     def breaking(connection: Any, *arguments: Any, **keywords: Any) -> Any:
         if broken:
@@ -316,7 +316,7 @@ def test_step_that_breaks_once_is_made_up_for(
         broken.append(is_applied and real(connection, *arguments, **keywords))
         raise ConnectionResetError("cut")
 
-    monkeypatch.setattr(lock._keeper().store, step, breaking)
+    monkeypatch.setattr(lock._renewer().store, step, breaking)
     with lock as grant:
         proven = grant._lease.ordered
         while step == "renew" and grant._lease.ordered == proven:
@@ -330,13 +330,13 @@ def test_given_up_acquire_whose_answer_was_lost_leaves_nothing(
     store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lock = store.lock(lease=30.0)
-    take = lock._keeper().store.take
+    take = lock._renewer().store.take
 
     def mute(connection: Any, **values: Any) -> Any:
         take(connection, **values)
         raise ConnectionResetError("cut")
 
-    monkeypatch.setattr(lock._keeper().store, "take", mute)
+    monkeypatch.setattr(lock._renewer().store, "take", mute)
     with pytest.raises(ConnectionLostError) as caught:
         lock.acquire(timeout=0.1)
     assert caught.value.maybe_applied

@@ -144,8 +144,8 @@ class OursOnSql(Ours):
     def write(self, database: Any) -> None:
         # What `fence` asks the database, without the look at the grant before it, which may be older than the pause.
         grant = self.held
-        values = {"name": grant.path, "owner": grant._lease.owner, "token": grant.token}
-        if not grant._keeper.store.fence(database, **values):
+        values = {"name": grant.path, "owner": grant._lease.id, "token": grant.token}
+        if not grant._renewer.store.fence(database, **values):
             raise PermissionError("not held")
         database.cursor().execute("INSERT INTO writes VALUES (1)")
 
