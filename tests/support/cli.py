@@ -25,10 +25,11 @@ PROGRAM = [sys.executable, "-m", "zkcoord"]
 
 
 def patched(**values: float) -> list[str]:
-    """The program with other values of constants: ``module__NAME=value``, of modules below zkcoord.cli."""
+    """The program with other values of constants: ``folder__module__NAME=value``, of modules below zkcoord.cli."""
     lines = ["import sys, zkcoord.cli"]
     for name, value in values.items():
-        module, _, constant = name.partition("__")
+        folder, file, constant = name.split("__", 2)
+        module = f"{folder}.{file}"
         lines += [f"import zkcoord.cli.{module}", f"zkcoord.cli.{module}.{constant} = {value}"]
     return [sys.executable, "-c", "\n".join([*lines, "sys.exit(zkcoord.cli.main())"])]
 

@@ -374,7 +374,7 @@ def test_waiting_run_says_who_holds_the_lock_and_when_that_changes(hosts, make_c
     grant = first.acquire()
     waiter = in_thread(second.acquire)
     wait_for_members(zk, path, 2)
-    program = cli.patched(waiting__REPORT_S=0.1)
+    program = cli.patched(common__waiting__REPORT_S=0.1)
     loud, quiet = (
         cli.start(hosts, "run", *more, path, "--", "true", program=program) for more in ([], ["--quiet"])
     )
@@ -562,7 +562,7 @@ def test_broken_lock_kills_the_command(start, coordinator, path, tmp_path):
 
 @pytest.mark.parametrize("command", [["lock-hold"], ["elect"]])
 def test_person_at_a_busy_lock_is_told_who_has_it(hosts, coordinator, path, command):
-    program = cli.patched(waiting__REPORT_S=0.1)
+    program = cli.patched(common__waiting__REPORT_S=0.1)
     with ZkLock(path, client=coordinator, label="one"):
         process = cli.start(hosts, *command, path, *["true"] * (command == ["elect"]), program=program)
         assert any(f"waiting for {path}: held by one on " in line for line in process.stderr)

@@ -141,7 +141,7 @@ def test_of_slots_behind_a_long_run_only_the_newest_runs(cron, zk, path, tmp_pat
     first = cron.start(f"while [ ! -e '{go_on}' ]; do sleep 0.05; done", slot="1")
     wait_until(cron.runs)
     # The first that waits looks often, and leaves when it sees that a later one waits, too.
-    early = cron.start("true", slot="2", program=cli.patched(slot_loop___LOOK_S=0.1))
+    early = cron.start("true", slot="2", program=cli.patched(run__slots___LOOK_S=0.1))
     wait_for_waiters(zk, path, 2)
     waiting = [cron.start("true", slot="3")]
     assert (0, "", "") == cli.finish(early)
@@ -251,7 +251,7 @@ def test_one_try_of_a_slot_that_another_host_is_at(cron, coordinator, path):
 
 def test_servers_that_come_back_late_are_waited_for_and_one_host_tells(proxy, path, tmp_path):
     proxy.black_hole()
-    program, log = cli.patched(slot_loop___LATE_S=0.1), tmp_path / "log"
+    program, log = cli.patched(run__slots___LATE_S=0.1), tmp_path / "log"
     arguments = ("run", "--slot", "day", path, "--", "sh", "-c", f"echo x >> {log}")
     together = [cli.start(proxy.hosts, *arguments, program=program) for _ in range(2)]
     wait_until(lambda: proxy.accepted >= 2)
@@ -270,7 +270,7 @@ def test_errors_of_all_attempts_are_in_a_log_file_also_when_they_are_kept(hosts,
     arguments = ("run", "--slot", "1", "--keep-output", "--attempts", "2", path, "--", "sh", "-c")
     with log.open("ab") as out:
         subprocess.run(
-            [*cli.patched(slot_loop__LEAVE_S=0.0), *arguments, "echo try $ZKCOORD_ATTEMPT >&2; exit 3"],
+            [*cli.patched(run__slots__LEAVE_S=0.0), *arguments, "echo try $ZKCOORD_ATTEMPT >&2; exit 3"],
             stderr=out,
             env=cli.environment(hosts),
             check=False,
@@ -328,7 +328,7 @@ def test_closed_output_is_no_reason_not_to_run(hosts, path, tmp_path):
 
 def test_tells_a_person_at_a_terminal_what_it_waits_for_and_why_nothing_ran(coordinator, hosts, path):
     Job(path, coordinator).make()
-    command = [*cli.patched(waiting__REPORT_S=0.1), "run", "--slot", "1", path, "true"]
+    command = [*cli.patched(common__waiting__REPORT_S=0.1), "run", "--slot", "1", path, "true"]
     with ZkLock(f"{path}/lock", client=coordinator, label="yesterday"):
         terminal = cli.on_terminal(hosts, command=command)
         terminal.wait_for(b"held by yesterday")
@@ -339,7 +339,7 @@ def test_tells_a_person_at_a_terminal_what_it_waits_for_and_why_nothing_ran(coor
 
 
 def test_tells_a_person_at_a_terminal_why_a_failed_command_begins_again(hosts, path):
-    command = [*cli.patched(slot_loop__LEAVE_S=0.1), "run", "--slot", "1", "--attempts", "2", path, "false"]
+    command = [*cli.patched(run__slots__LEAVE_S=0.1), "run", "--slot", "1", "--attempts", "2", path, "false"]
     code, shown = cli.on_terminal(hosts, command=command).finish()
     assert (1, 1) == (code, shown.count(b"attempt 1 of 2 failed with exit code 1"))
 
