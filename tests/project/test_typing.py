@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-api = pytest.importorskip("mypy.api")
+pytest.importorskip("mypy")
 
 SOURCE = """
 from zkcoord import AsyncGrant, AsyncZkReadWriteLock, Grant, ZkReadWriteLock, locked
@@ -110,9 +110,11 @@ def check(source: str, folder: Path) -> str:
         "[mypy-kazoo.*]\nignore_missing_imports = True\n"
     )
     cache = root / ".mypy_cache" / "users"
-    output, complaint, _ = api.run(["--config-file", str(settings), "--cache-dir", str(cache), str(page)])
-    assert "" == complaint
-    return output
+    # In this process, mypy would change the garbage collector and the recursion limit for all later tests.
+    command = [sys.executable, "-m", "mypy", "--config-file", settings, "--cache-dir", cache, page]
+    done = subprocess.run(command, capture_output=True, text=True)
+    assert "" == done.stderr
+    return done.stdout
 
 
 def test_decorator_keeps_the_types(tmp_path: Path) -> None:

@@ -18,7 +18,7 @@ from tests.support.zookeeper import NoZooKeeperError, ServerStartError, ZooKeepe
 ROOT = Path(__file__).parents[3]
 
 #: Most tests wait for most of their time. More workers would make each other late on two cores.
-WORKERS = 8
+WORKERS = 7
 
 OPTIONS = (
     *("-q", "-p", "tests.tools.gate.order", f"-n{WORKERS}", "--dist=loadgroup", "--no-loadscope-reorder"),

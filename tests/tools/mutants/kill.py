@@ -101,6 +101,7 @@ def failed(root: Path, suite: str, arguments: Sequence[str]) -> tuple[str, ...]:
     command = [sys.executable, "-m", "pytest", "-x", "-q", "--tb=no", "--timeout=180"]
     command += [f"-pno:{name}" for name in ("cacheprovider", "xdist", "pytest_cov", "anyio")]
     variables = {"PYTHONPATH": str(root), "PYTHONDONTWRITEBYTECODE": ""}
+    variables["HYPOTHESIS_STORAGE_DIRECTORY"] = str(ROOT / ".hypothesis")  # else it parses every module again
     if suite in SEEDS:
         variables["ZKCOORD_SIMULATION_SEEDS"] = str(SEEDS[suite])
     with tempfile.TemporaryFile("w+") as said:  # no pipe: a server that outlives its test would keep it open
