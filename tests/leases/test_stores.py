@@ -460,7 +460,7 @@ def test_fork_leaves_the_parents_hold_and_connections_alone(store: Store) -> Non
 
 
 #: Python 3.12.0 to 3.12.2 start no threads at exit.
-NO_THREADS = "\nfrom zkcoord._session import process; process.start = lambda thread: False"
+NO_THREADS = "\nfrom zkcoord._runtime import process; process.start = lambda thread: False"
 
 
 @pytest.mark.parametrize("more", ["", NO_THREADS], ids=["threads", "no threads"])
