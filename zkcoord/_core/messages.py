@@ -4,8 +4,22 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 
-@dataclass(unsafe_hash=True)
-class Node:
+class _Message:
+    """Compares and prints by fields. `dataclass` would compile these methods for each class, at each start."""
+
+    def __eq__(self, other: object) -> bool:
+        return type(self) is type(other) and vars(self) == vars(other)
+
+    def __hash__(self) -> int:
+        return hash((type(self), *vars(self).values()))
+
+    def __repr__(self) -> str:
+        fields = ", ".join(f"{name}={value!r}" for name, value in vars(self).items())
+        return f"{type(self).__name__}({fields})"
+
+
+@dataclass(eq=False, repr=False)
+class Node(_Message):
     """
     A member that this acquire has created.
 
@@ -30,43 +44,43 @@ class Node:
 # --- events -----------------------------------------------------------------------------------------------------------
 
 
-@dataclass(unsafe_hash=True)
-class Start:
+@dataclass(eq=False, repr=False)
+class Start(_Message):
     """Begin. `session` is None while disconnected. With `list_first`, a busy lock ends the acquire before a create."""
 
     session: int | None
     list_first: bool = False
 
 
-@dataclass(unsafe_hash=True)
-class Up:
+@dataclass(eq=False, repr=False)
+class Up(_Message):
     """Connected, or connected again. Answers to earlier requests will not come."""
 
     session: int
 
 
-@dataclass(unsafe_hash=True)
-class Created:
+@dataclass(eq=False, repr=False)
+class Created(_Message):
     """The create of `prefix` succeeded. There is one node for each place, in their order."""
 
     prefix: str
     nodes: tuple[Node, ...]
 
 
-@dataclass(unsafe_hash=True)
-class ParentMissing:
+@dataclass(eq=False, repr=False)
+class ParentMissing(_Message):
     """The create of `prefix` failed because a lock's directory does not exist."""
 
     prefix: str
 
 
-@dataclass(unsafe_hash=True)
-class ParentsMade:
+@dataclass(eq=False, repr=False)
+class ParentsMade(_Message):
     """The directories of all places have been created, or existed."""
 
 
-@dataclass(unsafe_hash=True)
-class Listed:
+@dataclass(eq=False, repr=False)
+class Listed(_Message):
     """
     The children of a place. `children` is None if the directory does not exist.
 
@@ -79,8 +93,8 @@ class Listed:
     limit: int | None = None
 
 
-@dataclass(unsafe_hash=True)
-class Found:
+@dataclass(eq=False, repr=False)
+class Found(_Message):
     """The stat of the acquire's own member. `node` is None if it does not exist."""
 
     place: int
@@ -88,8 +102,8 @@ class Found:
     node: Node | None
 
 
-@dataclass(unsafe_hash=True)
-class Watched:
+@dataclass(eq=False, repr=False)
+class Watched(_Message):
     """
     The answer to Watch. If `exists` is False, the member is gone and there is no watch.
 
@@ -102,8 +116,8 @@ class Watched:
     limit: int | None = None
 
 
-@dataclass(unsafe_hash=True)
-class Fired:
+@dataclass(eq=False, repr=False)
+class Fired(_Message):
     """A watch has fired. `was_held` is set if the deleted member is known to have been a holder."""
 
     place: int
@@ -112,51 +126,51 @@ class Fired:
     was_held: bool = False
 
 
-@dataclass(unsafe_hash=True)
-class OwnGone:
+@dataclass(eq=False, repr=False)
+class OwnGone(_Message):
     """The acquire's own member does not exist any more."""
 
     name: str
 
 
-@dataclass(unsafe_hash=True)
-class Confirmed:
+@dataclass(eq=False, repr=False)
+class Confirmed(_Message):
     """The session's lease has enough time left for a grant."""
 
     prefix: str
 
 
-@dataclass(unsafe_hash=True)
-class Stop:
+@dataclass(eq=False, repr=False)
+class Stop(_Message):
     """End without a grant. The outcome has the same `why`: one of the following classes, or an `AlreadyHeldError`."""
 
     why: object
 
 
-@dataclass(unsafe_hash=True)
-class TimedOut:
+@dataclass(eq=False, repr=False)
+class TimedOut(_Message):
     """The timeout has passed."""
 
 
-@dataclass(unsafe_hash=True)
-class Cancelled:
+@dataclass(eq=False, repr=False)
+class Cancelled(_Message):
     """The caller cancelled it ("cancelled"), or the coordinator was closed ("closed")."""
 
     reason: str
 
 
-@dataclass(unsafe_hash=True)
-class ClientEnded:
+@dataclass(eq=False, repr=False)
+class ClientEnded(_Message):
     """kazoo's connection thread has died, or the user stopped the client."""
 
 
-@dataclass(unsafe_hash=True)
-class HasPairedHold:
+@dataclass(eq=False, repr=False)
+class HasPairedHold(_Message):
     """The owner has acquired the write lock in the meantime: acquire the read lock again, paired with that."""
 
 
-@dataclass(unsafe_hash=True)
-class Refused:
+@dataclass(eq=False, repr=False)
+class Refused(_Message):
     """The server refused a request."""
 
     path: str
@@ -181,8 +195,8 @@ Event = (
 # --- commands ---------------------------------------------------------------------------------------------------------
 
 
-@dataclass(unsafe_hash=True)
-class Create:
+@dataclass(eq=False, repr=False)
+class Create(_Message):
     """
     Create a member in each place, all at once. Report Created or ParentMissing.
 
@@ -195,34 +209,34 @@ class Create:
     others: tuple[str, ...] = ()
 
 
-@dataclass(unsafe_hash=True)
-class MakeParents:
+@dataclass(eq=False, repr=False)
+class MakeParents(_Message):
     """Create the missing directories. Report ParentsMade."""
 
 
-@dataclass(unsafe_hash=True)
-class CatchUp:
+@dataclass(eq=False, repr=False)
+class CatchUp(_Message):
     """Have the next read show everything that is committed by now. Nothing to report."""
 
 
-@dataclass(unsafe_hash=True)
-class List:
+@dataclass(eq=False, repr=False)
+class List(_Message):
     """Read the children of a place. Report Listed."""
 
     prefix: str
     place: int
 
 
-@dataclass(unsafe_hash=True)
-class Find:
+@dataclass(eq=False, repr=False)
+class Find(_Message):
     """Read the stat of the acquire's own member. Report Found."""
 
     place: int
     name: str
 
 
-@dataclass(unsafe_hash=True)
-class Watch:
+@dataclass(eq=False, repr=False)
+class Watch(_Message):
     """
     Read a member's data and set a watch. Report Watched, and Fired when it fires.
 
@@ -233,16 +247,16 @@ class Watch:
     name: str
 
 
-@dataclass(unsafe_hash=True)
-class Unwatch:
+@dataclass(eq=False, repr=False)
+class Unwatch(_Message):
     """Remove a watch that has not fired."""
 
     place: int
     name: str
 
 
-@dataclass(unsafe_hash=True)
-class RecordLimit:
+@dataclass(eq=False, repr=False)
+class RecordLimit(_Message):
     """Record a semaphore's limit in its directory, unless it has one; then list again. Report Listed."""
 
     prefix: str
@@ -250,15 +264,15 @@ class RecordLimit:
     limit: int
 
 
-@dataclass(unsafe_hash=True)
-class Confirm:
+@dataclass(eq=False, repr=False)
+class Confirm(_Message):
     """Wait until the session's lease has enough time left for a grant. Report Confirmed."""
 
     prefix: str
 
 
-@dataclass(unsafe_hash=True)
-class Abandon:
+@dataclass(eq=False, repr=False)
+class Abandon(_Message):
     """Delete `node`. If it is None, the create's outcome is unknown: delete any member that begins with `prefix`."""
 
     place: int
@@ -266,8 +280,8 @@ class Abandon:
     node: Node | None
 
 
-@dataclass(unsafe_hash=True)
-class Finish:
+@dataclass(eq=False, repr=False)
+class Finish(_Message):
     """The acquire has ended. This is the last command."""
 
     outcome: "Outcome"
@@ -280,8 +294,8 @@ Command = (
 # --- outcomes ---------------------------------------------------------------------------------------------------------
 
 
-@dataclass(unsafe_hash=True)
-class Won:
+@dataclass(eq=False, repr=False)
+class Won(_Message):
     """Granted. `nodes` are in the order of the places; `first_position` is how many were ahead at first."""
 
     nodes: tuple[Node, ...]
@@ -289,37 +303,37 @@ class Won:
     token: int | None = None
 
 
-@dataclass(unsafe_hash=True)
-class Busy:
+@dataclass(eq=False, repr=False)
+class Busy(_Message):
     """A try found other members ahead."""
 
 
-@dataclass(unsafe_hash=True)
-class Conflicted:
+@dataclass(eq=False, repr=False)
+class Conflicted(_Message):
     """The directory has members of another library, or of another kind of lock."""
 
     directory: str
     children: tuple[str, ...]
 
 
-@dataclass(unsafe_hash=True)
-class Exhausted:
+@dataclass(eq=False, repr=False)
+class Exhausted(_Message):
     """The directory's sequence numbers are nearly used up."""
 
     directory: str
     sequence: int
 
 
-@dataclass(unsafe_hash=True)
-class Stopped:
+@dataclass(eq=False, repr=False)
+class Stopped(_Message):
     """Ended by Stop. `position` is how many members were ahead at the last list; None if there was none."""
 
     why: object
     position: int | None
 
 
-@dataclass(unsafe_hash=True)
-class BadLimit:
+@dataclass(eq=False, repr=False)
+class BadLimit(_Message):
     """
     A semaphore's recorded limit differs from the caller's, or is too small for the permits it wants.
 
@@ -330,8 +344,8 @@ class BadLimit:
     recorded: int | None
 
 
-@dataclass(unsafe_hash=True)
-class PairedNodeGone:
+@dataclass(eq=False, repr=False)
+class PairedNodeGone(_Message):
     """The paired node was deleted, or its session has ended; see `contender.py`."""
 
 
