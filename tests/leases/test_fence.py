@@ -21,7 +21,8 @@ from tests.support.stores import LEASE_S, Place
 from tests.support.waiting import PATIENCE_S, in_thread
 from zkcoord import ConfigError, GrantLostError, NotHeldError, hold_until_commit
 from zkcoord.leases.lease import Renewer
-from zkcoord.leases.sql import _kind, _spelled
+from zkcoord.leases.sql import _spelled
+from zkcoord.leases.sql_client import kind_of
 
 SQL = [kind for kind in stores.KINDS if kind not in ("embedded", "real", "redis")]
 pytestmark = pytest.mark.parametrize("place", SQL, indirect=True)
@@ -100,7 +101,7 @@ def test_old_locks_are_found_without_reading_all(place: Place) -> None:
         if place.kind != "sqlite":
             run(mine, "SET enable_seqscan = off")  # as for a large table
         explain = "EXPLAIN QUERY PLAN" if place.kind == "sqlite" else "EXPLAIN"
-        plan = run(mine, f"{explain} {_spelled(_kind(mine), 'forget', True)}").fetchall()
+        plan = run(mine, f"{explain} {_spelled(kind_of(mine), 'forget', True)}").fetchall()
     assert re.search(r"\(token\s?<", str(plan))
 
 

@@ -666,7 +666,7 @@ def test_clients_of_one_sentinel_are_the_same() -> None:
 
 def test_server_that_hangs_while_a_lock_connects_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """Else every thread that asks would be stuck for good."""
-    monkeypatch.setattr("zkcoord.leases.redis._SILENT_S", 0.1)
+    monkeypatch.setattr("zkcoord.leases.redis_client._SILENT_S", 0.1)
     with socket.create_server(("127.0.0.1", 0)) as server, contextlib.ExitStack() as accepted:
         server.setblocking(False)
         lock = RedisLock("/a", client=f"redis://127.0.0.1:{server.getsockname()[1]}")
