@@ -18,7 +18,7 @@ from kazoo.protocol.serialization import Auth, Delete, Exists
 from kazoo.protocol.states import Callback
 
 from tests.support.waiting import PATIENCE_S
-from zkcoord._engine.borrowed import _Connection
+from zkcoord._engine.borrowed import _Hooks
 from zkcoord._kazoo.handler import Handler, QuickHandler, _poll
 
 
@@ -259,14 +259,16 @@ def test_our_watchers_run_at_once_and_others_on_kazoos_thread(handler, caplog):
 
 def test_client_can_be_given_back_while_its_thread_is_in_our_methods(monkeypatch):
     """An error there would end kazoo's thread, and the user's client with it."""
-    client = KazooClient()  # has kazoo's own classes again
+    client = KazooClient()
+    hooks = _Hooks(client._connection)
+    hooks.remove()
 
     def connect(**_):
         raise ConnectionLoss
 
     monkeypatch.setattr(client.handler, "create_connection", connect)
     with pytest.raises(ConnectionLoss):
-        _Connection._connect(client._connection, "localhost", "127.0.0.1", 2181)
+        hooks._connect("localhost", "127.0.0.1", 2181)
     QuickHandler.dispatch_callback(client.handler, Callback("watch", print, ()))
     assert 1 == client.handler.callback_queue.qsize()
 
@@ -274,7 +276,7 @@ def test_client_can_be_given_back_while_its_thread_is_in_our_methods(monkeypatch
 def borrow(*requests):
     """A client whose connection is as in use by a coordinator, and the requests with their results."""
     client = KazooClient()
-    client._connection.__class__ = _Connection
+    _Hooks(client._connection)
     return client, [(request, client.handler.async_result()) for request in requests]
 
 

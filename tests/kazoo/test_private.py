@@ -242,7 +242,7 @@ def test_sessions_of_one_client_come_and_go_in_any_order(make_client: MakeClient
     assert (1, 1) == (len(first.told), len(second.told))
 
     first.end()
-    wait_until(lambda: client._connection.sessions == (second,))
+    wait_until(lambda: client._connection._zkcoord.sessions == (second,))
     kazoo_private.drop_connection(client)
     wait_until(lambda: 2 == len(second.told))
     assert 1 == len(first.told)
@@ -265,11 +265,10 @@ def test_session_can_begin_while_the_one_before_gives_the_client_back(make_clien
                 beginning.join(0.2)  # it has to wait for us
             return super().__iter__()
 
-    client._connection.sessions = Slow((first,))
+    client._connection._zkcoord.sessions = Slow((first,))
     first.end()
     wait_until(lambda: later and not beginning.is_alive())
-    wait_until(lambda: first not in client._connection.sessions)
-    assert (later[0],) == client._connection.sessions
+    assert (later[0],) == client._connection._zkcoord.sessions
     assert QuickHandler is type(client.handler)
     later[0].end()
 
