@@ -518,5 +518,4 @@ def test_locks_work_and_one_warning_says_that_they_take_longer(
         coordinator.close()
     wait_until(lambda: [] == coordinator_threads())
     warnings = [one for one in caplog.messages if one.startswith("session.slower")]
-    assert 1 == len(warnings)
-    assert missing in warnings[0]
+    assert [True] * (missing == "kazoo") == ["kazoo" in one for one in warnings]  # nobody can add epoll

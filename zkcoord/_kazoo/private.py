@@ -14,8 +14,10 @@ from typing import Any
 
 from kazoo.client import KazooClient
 
+from zkcoord import _platform
+
 #: Flags to send without blocking, and without a SIGPIPE: programs that may be piped into `head` let that end them.
-AT_ONCE: int = getattr(socket, "MSG_DONTWAIT", 0) | getattr(socket, "MSG_NOSIGNAL", 0)
+AT_ONCE: int = _platform.MSG_DONTWAIT | _platform.MSG_NOSIGNAL
 
 
 def ask(client: KazooClient, request: Any) -> Any:

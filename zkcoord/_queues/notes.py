@@ -23,6 +23,7 @@ from kazoo.exceptions import KazooException, NoNodeError
 from kazoo.protocol.serialization import Create, Delete
 from kazoo.security import ACL
 
+from zkcoord import _platform
 from zkcoord._core.paths import normalize
 from zkcoord._kazoo import private as kazoo_private
 from zkcoord._kazoo.records import NO_ANSWER, full_path
@@ -194,5 +195,5 @@ def _by() -> dict[str, object]:
     try:
         user = load("getpass").getuser()
     except (KeyError, OSError, ImportError):  # the user id has no name, as is common in containers
-        user = str(os.getuid()) if hasattr(os, "getuid") else ""
+        user = _platform.user_id()
     return {"user": user, "host": socket.gethostname(), "pid": os.getpid()}

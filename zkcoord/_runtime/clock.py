@@ -5,13 +5,14 @@ The clock is monotonic and also counts the time for which the machine is suspend
 during suspend, so after waking up a laptop would still consider its locks held.
 """
 
+import signal
 import sys
 import threading
-import time
 from collections.abc import Callable
-from functools import partial
 from queue import Empty, SimpleQueue
-from typing import Any, TypeVar
+from typing import TypeVar
+
+from zkcoord._platform import SIG_BLOCK, SIG_SETMASK, mask_signals, steady_clock
 
 T = TypeVar("T")
 
@@ -26,21 +27,9 @@ HEED_S = 1.0
 _IS_TIMELY = sys.version_info >= (3, 13) or SimpleQueue.__module__ != "_queue"
 _LONGEST_S = HEED_S if _IS_TIMELY else 0.05
 
-if not _IS_TIMELY:
-    import signal
+_SIGNALS = [int(number) for number in signal.valid_signals()]
 
-    #: Sets the signal mask of this thread. `signal.pthread_sigmask` is slower, because it converts each signal to an
-    #: enum. Windows has neither this function nor signals that interrupt a wait.
-    _mask: Any = getattr(sys.modules["_signal"], "pthread_sigmask", lambda how, numbers: ())
-    _BLOCK, _SET = getattr(signal, "SIG_BLOCK", 0), getattr(signal, "SIG_SETMASK", 2)
-    _SIGNALS = [int(number) for number in signal.valid_signals()]
-
-
-now: Callable[[], float] = time.monotonic
-if hasattr(time, "CLOCK_BOOTTIME"):
-    now = partial(time.clock_gettime, time.CLOCK_BOOTTIME)
-elif sys.platform == "darwin":  # there, CLOCK_MONOTONIC counts suspended time, but time.monotonic() does not
-    now = partial(time.clock_gettime, time.CLOCK_MONOTONIC)
+now: Callable[[], float] = steady_clock()
 
 
 def deadline_in(limit_s: float | None) -> float:
@@ -68,10 +57,10 @@ def get(queue: SimpleQueue[T], until: float | None) -> T:
         before: list[set[int]] = []
         try:
             if not _IS_TIMELY:
-                before += map(_mask, (_BLOCK,), (_SIGNALS,))
+                before += map(mask_signals, (SIG_BLOCK,), (_SIGNALS,))
             return queue.get(timeout=left_s)
         except Empty:
             continue
         finally:
             if before:
-                _mask(_SET, before[0])
+                mask_signals(SIG_SETMASK, before[0])

@@ -12,12 +12,14 @@ from collections.abc import Callable, Mapping
 from importlib import import_module
 from types import ModuleType
 
+from zkcoord import _platform
+
 #: Hold it for an import inside a function.
 importing = threading.RLock()
 
 #: Run in every forked child, newest first. This module registers them, because it comes with ``import zkcoord``: a hook
 #: that the user registers after that may use locks, and must not find the parent's session.
-child_hooks: list[Callable[[], None]] = [getattr(importing, "_at_fork_reinit")]  # noqa: B009  # also unlocks it
+child_hooks: list[Callable[[], None]] = [_platform.unlocker(importing)]
 
 
 def after_fork() -> None:
@@ -26,7 +28,7 @@ def after_fork() -> None:
         hook()
 
 
-if hasattr(os, "register_at_fork"):
+if _platform.CAN_FORK:
     os.register_at_fork(
         before=importing.acquire, after_in_parent=importing.release, after_in_child=after_fork
     )

@@ -5,16 +5,19 @@ import os
 import re
 import signal
 import sys
-import termios
-import tty
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
 from rich.console import Console
 
+from zkcoord import _platform
 from zkcoord.cli.common.signals import ENDING, Mailbox, Terminated, suspend
 from zkcoord.cli.top.screen import Line
+
+if not _platform.IS_WINDOWS:
+    import termios
+    import tty
 
 #: The input that special keys send.
 _KEYS = {
