@@ -10,7 +10,7 @@ from zkcoord._core.names import READ, WRITE, Rule
 from zkcoord._core.names import permits as permit_rule
 from zkcoord._kazoo.client import check_acl
 from zkcoord._lock.spec import Spec, spec_of
-from zkcoord._runtime.checks import check_count
+from zkcoord._runtime.checks import check_count, check_data
 from zkcoord.errors import ConfigError
 
 
@@ -47,6 +47,17 @@ def zk_spec(
         max_hold=options.get("max_hold"),
         linger=linger,
     )
+
+
+def with_identifier(spec: Spec, identifier: object) -> Spec:
+    """Return the spec with an ``identifier=`` argument."""
+    if identifier is None:
+        return spec
+    if not isinstance(identifier, str):
+        raise ConfigError(f"identifier must be str, not {type(identifier).__name__}")
+    if spec.rule.dialect != "kazoo" or spec.label is not None:
+        raise ConfigError("identifier needs dialect='kazoo', and takes the place of label")
+    return replace(spec, identifier=check_data("identifier", identifier.encode("utf-8", "backslashreplace")))
 
 
 def read_write_specs(

@@ -436,7 +436,7 @@ def test_a_path_that_java_has_created_can_have_an_election(
 
 def test_wrong_use(coordinator: Coordinator, zk: KazooClient, path: str) -> None:
     with pytest.raises(ConfigError, match="dialect"):
-        LeaderElection(path, client=coordinator, dialect="kazoo")
+        LeaderElection(path, client=coordinator, dialect="etcd")
     with pytest.raises(ConfigError, match="grace"):
         LeaderElection(path, client=coordinator, grace=-1)
     with pytest.raises(ConfigError, match="function must be"):
