@@ -171,7 +171,7 @@ def test_a_first_try_has_time_to_connect_also_past_servers_that_are_down(hosts, 
     ],
 )
 def test_connection_strings_are_taken(hosts):
-    assert hosts == check_hosts(f" {hosts} ")
+    assert hosts.replace(" ", "") == check_hosts(f" {hosts} ")
 
 
 def test_chroot_of_slashes_is_none():
@@ -239,10 +239,9 @@ def test_a_coordinators_arguments_are_checked_by_name(arguments, words, monkeypa
         Coordinator(**arguments)
 
 
-def test_sasl_options_stay_as_they_are(monkeypatch):
+def test_sasl_options_stay_as_they_are():
     """kazoo adds to its own, and `configure` with the same ones, as in a notebook, was an error then."""
-    monkeypatch.setitem(sys.modules, "puresasl", sys)
-    options = {"mechanism": "DIGEST-MD5"}
+    options = {"mechanism": "DIGEST-MD5", "username": "app", "password": "example"}
     used = Coordinator("zk1", sasl_options=options).client._connection.sasl_options
     assert options == used
     assert options is not used

@@ -6,6 +6,7 @@ Each check raises a `ConfigError` that says what to pass instead.
 
 import logging
 import os
+import re
 import struct
 import sys
 from collections.abc import Callable, Sequence
@@ -19,8 +20,10 @@ from kazoo.security import ACL
 
 from zkcoord._core.paths import normalize
 from zkcoord._kazoo import private as kazoo_private
+from zkcoord._kazoo.credentials import scheme_of
 from zkcoord._kazoo.handler import Handler
 from zkcoord._kazoo.tls import make_context
+from zkcoord._runtime import settings
 from zkcoord._runtime.late import load
 from zkcoord.errors import ConfigError
 
@@ -43,32 +46,55 @@ class StockClient(Protocol):
 
 
 def check_hosts(hosts: object, name: str = "hosts") -> str:
-    """Return a connection string ``host:port,…[/chroot]`` without surrounding spaces. `name` is for messages."""
-    if not isinstance(hosts, str) or not hosts.strip():
-        raise ConfigError(f"{name} must be 'host:port,host:port/chroot', not {hosts!r:.80}")
-    if "://" in hosts:  # kazoo would parse the scheme as a host
-        raise ConfigError(f"{name} {hosts!r:.200} has a scheme: write 'host:port,host:port/chroot'")
-    try:
-        parsed, chroot = collect_hosts(hosts.strip())
-        load("encodings.idna")  # else the first lookup of a host would import it, perhaps during a fork
-        for host, _ in parsed:
-            host.encode("idna")  # as each lookup does: in "zk1..example.com", a label is empty
-    except ValueError as error:
+    """Return the clean form of a connection string ``host:port,…[/chroot]``. `name` is for messages."""
+    form = "'host:port,host:port/chroot'"
+    if not isinstance(hosts, str):
+        raise ConfigError(f"{name} must be {form}, not {settings.shown(hosts)}")
+    if "://" in settings.clean(hosts):  # kazoo would parse the scheme as a host
+        raise ConfigError(f"{name} has a scheme, as a URL has: write {form}")
+    servers, slash, chroot = hosts.strip().partition("/")
+    if slash and settings.without_comments(servers) != servers:
         raise ConfigError(
-            f"{name} {hosts!r:.200} cannot be read ({error}): write 'host:port,host:port/chroot'"
-        ) from error
-    for host, port in parsed:
-        # kazoo treats port 0 as missing and connects to 2181.
-        is_zero = f"{host}:0" in hosts.partition("/")[0].replace(" ", "").split(",")
-        if is_zero or not host or ";" in host or any(character.isspace() for character in host):
-            raise ConfigError(f"{name} {hosts!r:.200}: {host}:{port} is not a host and port")
-    if chroot and "," in chroot:  # as in a:1/app,b:1/app, which would lock in another tree than a:1,b:1/app
-        raise ConfigError(
-            f"{name} {hosts!r:.200} has a chroot before a comma: give it once, after the last server"
+            f"{name} has a comment with a slash, which would begin a chroot: remove the comment"
         )
-    if chroot and chroot.strip("/"):
-        normalize(chroot, f"the path in {name}")
-    return hosts.strip().rstrip("/")
+    settings.exact(f"the chroot in {name}", chroot.rstrip("/"))
+    entries = [one for one in map(settings.unwrap, settings.clean(servers).split(",")) if one]
+    if not entries:
+        raise ConfigError(f"{name} must be {form}, but its list of servers is empty")
+    for number, entry in enumerate(entries, 1):
+        if flaw := _flaw_of(entry):
+            raise ConfigError(f"server {number} in {name} {flaw}: write {form}")
+    if "," in chroot:  # as in a:1/app,b:1/app, which would lock in another tree than a:1,b:1/app
+        raise ConfigError(f"{name} has a chroot before a comma: give it once, after the last server")
+    if re.search(r"(?i)[?&;]\w+=|@.*:\d", chroot):
+        raise ConfigError(f"the chroot in {name} has options or credentials, as a URL has: write {form}")
+    if chroot.strip("/"):
+        normalize(slash + chroot, f"the path in {name}")
+    return (",".join(entries) + slash + chroot).rstrip("/")
+
+
+def _flaw_of(server: str) -> str:
+    """Say what is wrong with a ``host:port``, without repeating it: it may be ``user:password``."""
+    for pattern, what in (
+        (r"@", "has credentials, which belong in auth= or --auth"),
+        (r"[\"'`“”‘’]", "has a quote"),
+        (r"[\s;]", "has a space, line break or semicolon, but commas separate the servers"),
+        (r"[${}]", "has a variable that was not expanded"),
+        (r"[=?]", "has an = or ?, but only addresses belong here"),
+        (r"\A[^\[].*:.*:|\A::", "has several colons, but an IPv6 address needs brackets, as in [::1]:2181"),
+        (r":0+\Z", "has port 0"),  # kazoo would connect to 2181
+    ):
+        if re.search(pattern, server):
+            return what
+    load("encodings.idna")  # else the first lookup of a host would import it, perhaps during a fork
+    try:
+        [(host, _)], _ = collect_hosts(server)
+        host.encode("idna")  # as each lookup does
+    except UnicodeError:
+        return "has a host name with an empty or too long part"
+    except ValueError:
+        return "is not a host with a port from 1 to 65535"
+    return ""
 
 
 def address_of(host: str, port: int) -> str:
@@ -83,8 +109,10 @@ def check_acl(acl: object) -> tuple[ACL, ...]:
             raise TypeError
         Create("/", b"", acl, 0).serialize()
     except (TypeError, ValueError, AttributeError, struct.error) as error:  # ValueError: cannot be encoded
-        wrong = f"acl must be a list of kazoo.security.ACL, from make_acl(), not {acl!r:.80}"
-        raise ConfigError(wrong) from error
+        kind = type(acl[0] if isinstance(acl, list | tuple) else acl).__name__  # a text may have a password
+        raise ConfigError(
+            f"acl must be a list of kazoo.security.ACL, from make_acl(); this {kind} is none"
+        ) from error
     if not acl:
         raise ConfigError(
             "acl is empty: give None for the default, or kazoo.security.OPEN_ACL_UNSAFE to allow everyone"
@@ -102,7 +130,38 @@ def check_auth(auth: object) -> list[tuple[str, str]]:
         "".join(map("".join, pairs)).encode()
     except UnicodeEncodeError:
         raise ConfigError("auth has characters that are not valid Unicode: decode it as UTF-8") from None
-    return [(scheme, credential) for scheme, credential in pairs]
+    return [(scheme_of(scheme), credential) for scheme, credential in pairs]
+
+
+def _check_sasl(options: Any, auth: list[tuple[str, str]]) -> dict[str, Any] | None:
+    """Return kazoo's ``sasl_options``. kazoo would find a mistake only when it connects."""
+    for secret in {secret for scheme, secret in auth if scheme == "sasl"}:
+        if options is not None:
+            raise ConfigError(
+                "a session has one SASL identity: give one sasl: credential, or Kerberos, or sasl_options"
+            )
+        user, _, password = secret.partition(":")
+        options = {"mechanism": "DIGEST-MD5", "username": user, "password": password}
+    if options is None:
+        return None
+    if not isinstance(options, dict) or "mechanism" not in options:
+        raise ConfigError(
+            "sasl_options must be a dict: {'mechanism': 'DIGEST-MD5', 'username': 'user', 'password': '…'}"
+        )
+    try:
+        load("puresasl")
+        known = load("puresasl.mechanisms").mechanisms
+    except ImportError as error:
+        raise ConfigError("SASL needs the package pure-sasl: pip install pure-sasl") from error
+    mechanism = settings.clean(str(options["mechanism"])).upper()
+    if mechanism == "GSSAPI" and mechanism not in known:
+        raise ConfigError("Kerberos needs the package pykerberos: pip install pykerberos")
+    if mechanism not in known:
+        raise ConfigError("the mechanism in sasl_options must be DIGEST-MD5, or GSSAPI for Kerberos")
+    has_user = options.get("callback") or (options.get("username") and options.get("password"))
+    if mechanism == "DIGEST-MD5" and not has_user:
+        raise ConfigError("SASL with DIGEST-MD5 needs a username and a password, as in sasl:user:password")
+    return {**options, "mechanism": mechanism}
 
 
 def check_threads() -> None:
@@ -146,16 +205,14 @@ def make_client(
         raise ConfigError(
             f"session_timeout must be at most {_MAX_SESSION_TIMEOUT_S} seconds, not {timeout_s!r}"
         )
-    if sasl_options is not None:  # kazoo would find a mistake only when it connects, and try again forever
-        if not isinstance(sasl_options, dict) or "mechanism" not in sasl_options:
-            raise ConfigError(
-                "sasl_options must be a dict: {'mechanism': 'DIGEST-MD5', 'username': 'user', 'password': '…'}"
-            )
-        sasl_options = {**sasl_options}  # kazoo adds to it
-        try:
-            load("puresasl")
-        except ImportError as error:
-            raise ConfigError("sasl_options needs the package pure-sasl: pip install pure-sasl") from error
+    sasl_options = _check_sasl(sasl_options, auth)
+    for name in ("ca", "certfile", "keyfile"):
+        if isinstance(tls_options[name], str):
+            tls_options[name] = settings.existing(tls_options[name])
+    for name in ("verify_certs", "check_hostname"):
+        tls_options[name] = settings.switch(tls_options[name])
+    if tls_options["keyfile_password"] and not tls_options["keyfile"]:
+        settings.warn_once("settings.ignored", "keyfile_password", "it has no effect without a keyfile")
     make_context(tls=tls, **tls_options)
     # The files are read again at each connection, and the program may change its working directory.
     for name in ("ca", "certfile", "keyfile"):
@@ -168,7 +225,7 @@ def make_client(
         handler=Handler(min(max(timeout_s / 8, _MIN_CONNECT_S), _MAX_CONNECT_S), new_context),
         connection_retry={"max_tries": -1, "delay": 0.02, "max_delay": min(_MAX_PAUSE_S, timeout_s / 20)},
         logger=logger,
-        auth_data=auth or None,
+        auth_data=[pair for pair in auth if pair[0] != "sasl"] or None,
         default_acl=acl or None,
         use_ssl=tls,
         sasl_options=sasl_options,

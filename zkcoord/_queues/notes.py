@@ -29,7 +29,7 @@ from zkcoord._kazoo import private as kazoo_private
 from zkcoord._kazoo.records import NO_ANSWER, full_path
 from zkcoord._lock import identity
 from zkcoord._lock.hold import Hold
-from zkcoord._runtime import process
+from zkcoord._runtime import process, settings
 from zkcoord._runtime.clock import now
 from zkcoord._runtime.late import importing, load
 from zkcoord._runtime.log import get_logger
@@ -56,7 +56,7 @@ _EPHEMERAL = 1
 
 def state_path() -> str:
     """Return the path below which notes and history are stored."""
-    return normalize(os.environ.get(VARIABLE) or _PATH, VARIABLE)
+    return normalize(settings.exact(VARIABLE, settings.variable(VARIABLE)) or _PATH, VARIABLE)
 
 
 class BackgroundWriter:
@@ -139,7 +139,10 @@ class BackgroundWriter:
                     self._changed.notify_all()
             return False
         except (KazooException, ConfigError, SessionFullError) as error:
-            log.info("state.refused", path=os.environ.get(VARIABLE) or _PATH, error=repr(error))
+            if isinstance(error, ConfigError) and VARIABLE in str(error):
+                settings.warn_once("settings.ignored", VARIABLE, f"no notes and events are kept: {error}")
+            else:
+                log.info("state.refused", path=os.environ.get(VARIABLE) or _PATH, error=repr(error))
         return True
 
     def _write_note(self, hold: Hold, fields: dict[str, object]) -> None:

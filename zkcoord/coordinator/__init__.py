@@ -7,6 +7,7 @@ from zkcoord.coordinator._coordinator import (
     SILENT_S,
     Coordinator,
     configure,
+    configure_from_env,
     redirected,
 )
 
@@ -17,5 +18,6 @@ __all__ = [
     "SILENT_S",
     "Coordinator",
     "configure",
+    "configure_from_env",
     "redirected",
 ]

@@ -138,7 +138,7 @@ def test_it_keeps_its_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> N
         (["--host", "0.0.0.0"], "--insecure"),
         (["--host", "nowhere.invalid"], "--insecure"),
         (["--ca", "ca.pem"], "--keyfile and --ca together"),
-        (["--certfile", "no.crt", "--keyfile", "no.key", "--ca", "no.pem"], "cannot use no.crt"),
+        (["--certfile", "no.crt", "--keyfile", "no.key", "--ca", "no.pem"], "'no.crt' cannot be read"),
         (["--tick-time", "0"], "tick-time"),
         (["--data", ""], "is not a folder"),
         (["--port", "99999"], "port"),

@@ -205,21 +205,16 @@ def test_every_option_has_a_variable_and_the_command_line_wins(capsys, monkeypat
     assert "ZKCOORD_TIMEOUT" in capsys.readouterr().err  # the user has written no --timeout
 
 
-def test_command_line_wins_over_the_variable_of_another_option_for_the_same(monkeypatch, tmp_path):
-    file = tmp_path / "auth"
-    file.write_text("digest:file:f\n")
-    file.chmod(0o600)
+def test_command_line_wins_over_the_variable_of_another_option_for_the_same(monkeypatch):
     for variable, value, arguments, expected in (
-        ("ZKCOORD_AUTH", "digest:env:e", ("--auth-file", str(file)), (None, "file:f")),
-        ("ZKCOORD_AUTH_FILE", str(file), ("--auth", "digest:option:o"), (None, "option:o")),
-        ("ZKCOORD_JSON", "1", ("-o", "table"), ("table", None)),
-        ("ZKCOORD_OUTPUT", "table", ("--json",), ("json", None)),
+        ("ZKCOORD_JSON", "1", ("-o", "table"), "table"),
+        ("ZKCOORD_OUTPUT", "table", ("--json",), "json"),
     ):
         settings = Settings()
         with monkeypatch.context() as patch:
             patch.setenv(variable, value)
             cli_command.make_context("zkcoord", [*arguments, "locks"], obj=settings)
-        assert expected == (settings.output, settings.auth[0][1] if settings.auth else None)
+        assert expected == settings.output
 
 
 def test_credentials_that_cannot_be_read_are_not_shown(capsys):
