@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 import os
+import shutil
 import socket
+import subprocess
+import sys
+from pathlib import Path
 
 import pytest
 
+from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord._runtime import clock
 from zkcoord.cli.run import supervisor
 
@@ -44,3 +49,35 @@ def test_command_that_refuses_to_die_is_looked_for_less_often():
     one._kill_at -= 10
 
     assert one._sleep_s() > soon
+
+
+@pytest.mark.parametrize("name", ["run", "elect"])
+def test_as_process_1_it_reaps_children_that_it_has_not_started(name, zk_hosts):
+    box = ["unshare", *["-r"] * bool(os.getuid()), "-pf", "--mount-proc", "--kill-child"]
+    if not shutil.which("unshare") or subprocess.run([*box, "true"], capture_output=True).returncode:
+        pytest.skip("needs the right to make a namespace of processes")
+    entry_point = ["sh", "-c", 'sleep 100 & export OTHER=$!; sleep 0.05 & exec "$@"', "sh"]
+    work = ["sh", "-c", "kill $OTHER; echo working; read line; exit 3"]
+    command = [
+        *box,
+        *entry_point,
+        sys.executable,
+        "-m",
+        "zkcoord",
+        name,
+        "--hosts",
+        zk_hosts,
+        "/a",
+        "--",
+        *work,
+    ]
+
+    def children(pid):
+        return Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
+
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as outer:
+        assert b"working\n" == outer.stdout.readline()
+        (first,) = children(outer.pid)
+        wait_until(lambda: 1 == len(children(first)))  # the supervisor
+        outer.communicate(b"\n", PATIENCE_S)
+    assert 3 == outer.returncode
