@@ -269,6 +269,21 @@ def test_an_engine_must_answer(monkeypatch: pytest.MonkeyPatch, answer: bytes, e
         engine.close()
 
 
+def test_engine_that_only_the_docker_context_names_is_found(monkeypatch, tmp_path) -> None:
+    docker = pytest.importorskip("docker")
+    monkeypatch.delenv("DOCKER_HOST", raising=False)
+    monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path))
+    monkeypatch.setattr("testcontainers.core.config.testcontainers_config.tc_properties", {})
+    monkeypatch.setattr(find, "DEFAULT_DOCKER_HOST", f"unix://{tmp_path}/none")
+    (tmp_path / "config.json").write_text('{"currentContext": "mine"}')
+    engine = FakeServer(b"HTTP/1.0 200 OK")
+    try:
+        docker.ContextAPI.create_context("mine", host=f"tcp://127.0.0.1:{engine.port}")
+        assert ping_docker()
+    finally:
+        engine.close()
+
+
 def test_container_is_started_with_what_tests_need(answering: FakeServer) -> None:
     events: list[str] = []
     made: list[FakeContainer] = []
