@@ -8,7 +8,7 @@
 FROM python:3.13-slim AS build
 RUN python -m venv /opt/zkcoord
 COPY . /source
-RUN /opt/zkcoord/bin/pip install --no-cache-dir '/source[cli]'
+RUN /opt/zkcoord/bin/pip install --no-cache-dir '/source[metrics]'
 
 FROM python:3.13-slim
 COPY --from=build /opt/zkcoord /opt/zkcoord
