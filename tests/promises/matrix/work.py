@@ -127,6 +127,7 @@ class Work:
         if is_borrowed:
             self._kazoo = KazooClient(hosts, timeout=session_s)
             self._kazoo.start(timeout=CONNECT_S)
+            time.sleep(session_s / 3)  # until then, its connect would be proof enough
             self._coordinator = Coordinator(kazoo=self._kazoo, release_timeout=RELEASE_S)
         else:
             self._coordinator = Coordinator(hosts, session_timeout=session_s, release_timeout=RELEASE_S)
