@@ -74,8 +74,8 @@ class RedisClient:
         connection.disconnect()
 
 
-def key_names(name: str) -> tuple[str, str, str]:
-    return f"zkcoord:{name}", f"zkcoord:token:{name}", f"zkcoord:next:{name}"
+def key_names(name: str) -> list[str]:
+    return [f"zkcoord:{kind}{name}" for kind in ("", "token:", "next:", "line:", "waiters:")]
 
 
 def _settings(client: object) -> tuple[Any, dict[str, Any]]:

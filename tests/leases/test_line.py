@@ -1,0 +1,261 @@
+"""Waiters on Redis and SQL get the lock oldest first, and a release calls one of them. Renewals go in batches."""
+
+import uuid
+from contextlib import ExitStack, closing
+from datetime import UTC, datetime
+from functools import cache, partial
+from unittest.mock import Mock
+
+import pytest
+
+import zkcoord
+from tests.support.databases import NoServerError
+from tests.support.stores import KINDS, Place, in_file, start
+from tests.support.waiting import PATIENCE_S, in_thread, wait_until
+from tests.support.zookeeper import is_real_required
+from zkcoord._runtime.clock import now
+from zkcoord.leases import backend, sql
+from zkcoord.leases.backend import Busy
+from zkcoord.leases.lease import Lease
+
+STORES = [kind for kind in KINDS if kind not in ("embedded", "real")]
+
+
+def on(*kinds):
+    return pytest.mark.parametrize("place", [kind for kind in kinds if kind in STORES], indirect=True)
+
+
+@pytest.fixture(scope="module")
+def clients_of():
+    with ExitStack() as stack:
+        yield cache(lambda kind: stack.enter_context(start(kind)))
+
+
+@pytest.fixture(params=STORES)
+def place(request, clients_of, tmp_path):
+    kind = request.param
+    try:
+        clients = in_file(tmp_path / "locks.db") if kind == "sqlite" else clients_of(kind)
+    except NoServerError as error:
+        if is_real_required():
+            raise
+        pytest.skip(str(error))
+    name = "RedisLock" if kind.startswith("red") else "SqlLock"
+    return Place(kind, name, f"/{uuid.uuid4().hex}", clients, {name: getattr(zkcoord, name)})
+
+
+@pytest.fixture
+def ask(place):
+    """One `take` of a client that does nothing else."""
+    store = place.lock(client=place.clients())._renewer().store
+    connection = store.connect()
+
+    def take(letter, ticket=0, keep_s=600.0, waits=True):
+        owner = place.path[2:] + letter
+        return store.take(connection, place.path, owner, 600.0, "{}", waits, backend.Place(ticket, keep_s))
+
+    yield take
+    store.close(connection)
+
+
+@pytest.fixture
+def no_polls(monkeypatch):
+    """A waiter that listens asks only when it is called. Gives those that sleep like that."""
+    pause_s, asleep = Lease._pause_s, set()
+
+    def pause(lease, answer, now):
+        usual_s = pause_s(lease, answer, now)
+        if not (usual_s and lease.renewer.waiters.are_called):
+            return usual_s
+        asleep.add(lease)
+        return 600.0
+
+    monkeypatch.setattr(Lease, "_pause_s", pause)
+    monkeypatch.setattr(Lease, "_place", backend.Place(0, 600.0))
+    monkeypatch.setattr("zkcoord.leases.lease.NEWCOMER", Lease._place)
+    monkeypatch.setattr("zkcoord.leases.waiters._UNUSED_S", 600.0)
+    return asleep
+
+
+def in_line(lock, work=None):
+    """Start an acquire, and wait until the store knows it; return its future and its `Lease`."""
+    future = in_thread(work or lock.acquire)
+    wait_until(lambda: any(call._place.ticket for call in list(lock._waiting)))
+    return future, next(iter(lock._waiting))
+
+
+def spy(monkeypatch, target, name):
+    monkeypatch.setattr(target, name, Mock(wraps=getattr(target, name)))
+    return getattr(target, name)
+
+
+def test_oldest_goes_first_and_the_holder_last(place):
+    holder, order = place.lock(), []
+
+    def turn(lock, number):
+        with lock as grant:
+            order.append((number, grant.token))
+
+    with holder:
+        locks = [place.lock(client=place.clients()) for _ in range(4)]
+        turns = [in_line(lock, partial(turn, lock, number))[0] for number, lock in enumerate(locks)]
+    turn(holder, 4)
+    for one in turns:
+        one.result(PATIENCE_S)
+    assert [0, 1, 2, 3, 4] == [number for number, _ in order]
+    assert sorted({token for _, token in order}) == [token for _, token in order]
+
+
+def test_ticket_brings_a_stalled_waiter_back_to_its_place(place, ask):
+    with place.lock():
+        ticket = ask("a").ticket
+        assert [1, 2] == [ask("b").ahead, ask("c").ahead]
+        assert 0 == ask("d", ticket - 1_000_000).ahead
+
+
+def test_dead_waiters_have_their_turn_but_keep_nobody_out(place, ask):
+    with place.lock():
+        ask("a"), ask("b")
+    assert isinstance(ask("c", waits=False), Busy)
+    assert place.lock().acquire(timeout=PATIENCE_S).release()
+
+
+def test_who_gives_up_leaves_the_line(place, ask, no_polls):
+    lock = place.lock(client=place.clients())
+    with place.lock():
+        waiting, call = in_line(lock)
+        lock.cancel()
+        assert isinstance(waiting.exception(PATIENCE_S), zkcoord.AcquireCancelledError)
+        wait_until(lambda: not call.renewer.leases)
+    assert isinstance(ask("a", waits=False), int)
+    assert {} == call.renewer.waiters.all
+
+
+@on("redis", "postgres", "redlock")
+def test_one_release_wakes_one_waiter(place, no_polls, monkeypatch):
+    grant = place.lock().acquire()
+    line = [in_line(place.lock(client=place.clients())) for _ in range(3)]
+    wait_until(lambda: len(no_polls) == 3)
+    wakes = [spy(monkeypatch, call, "wake") for _, call in line]
+    for number, (waiting, _) in enumerate(line):
+        assert grant.release()
+        grant = waiting.result(PATIENCE_S)
+        assert not any(wake.called for wake in wakes[number + 1 :])
+    assert grant.release()
+
+
+@on("redis", "postgres")
+def test_broken_listener_is_replaced(place, monkeypatch):
+    monkeypatch.setattr("zkcoord.leases.waiters._RETRY_S", 0.0)
+    with place.lock():
+        waiting, call = in_line(place.lock(client=place.clients()))
+        waiters = call.renewer.waiters
+        wait_until(lambda: waiters.are_called)
+        (listener,) = waiters._listeners.values()
+        broken = listener._connection
+        call.renewer.store.abort(broken)
+        wait_until(lambda: listener._connection not in (broken, None) and waiters.are_called)
+    assert waiting.result(PATIENCE_S).release()
+    waiters.close(PATIENCE_S)
+    assert listener._connection is None
+
+
+@on("redis", "pgbouncer")
+def test_who_cannot_listen_polls(place):
+    client = place.clients()
+    if place.kind == "redis":
+        client.execute_command(
+            *"ACL SETUSER deaf on nopass ~zkcoord:* resetchannels +@all -@dangerous".split()
+        )
+        client = f"redis://deaf:any@127.0.0.1:{client.get_connection_kwargs()['port']}"
+    with place.lock(client=client):
+        waiting, call = in_line(place.lock(client=client))
+        (listener,) = call.renewer.waiters._listeners.values()
+        wait_until(lambda: listener._not_before > now() + 60)
+        assert not call.renewer.waiters.are_called
+    assert waiting.result(PATIENCE_S).release()
+
+
+@on("redis")
+def test_release_hands_the_lock_to_who_has_just_asked(place):
+    other = place.lock(client=place.clients(), label="Größe")
+
+    def is_handed_over():
+        with place.lock() as before:
+            waiting, call = in_line(other)
+            released = datetime.now(UTC)
+        with waiting.result(PATIENCE_S) as grant:
+            (member,) = other.queue()
+            assert before.token < grant.token == member.token
+            assert "Größe" == member.label
+            return call._called == grant.token and member.since >= released
+
+    wait_until(is_handed_over)
+
+
+@on("redis")
+def test_late_news_of_a_hand_over_grants_nothing(place):
+    """The lease that was handed over has expired since, and another client has the lock."""
+    with place.lock() as grant:
+        waiting, call = in_line(place.lock(client=place.clients()))
+        asked = call.ordered
+        call.wake(grant.token - 1)
+        wait_until(lambda: call.ordered > asked or waiting.done())
+        assert not waiting.done()
+    assert waiting.result(PATIENCE_S).release()
+
+
+@on("postgres", "pgbouncer")
+def test_free_lock_takes_two_statements_on_a_new_and_on_a_used_path(place, monkeypatch):
+    monkeypatch.setattr("zkcoord.leases.pool._HERE_S", PATIENCE_S)
+    first = place.lock(f"{place.path}/first")
+    first.acquire().release()
+    run = spy(monkeypatch, sql, "_run")
+    for _ in range(2):
+        place.lock().acquire().release()
+    assert 4 == sum(call.args[2]["name"] == place.path for call in run.call_args_list)
+
+
+def make_due(grants):
+    """Have the next look renew them all; return the time before that."""
+
+    def age():
+        for grant in grants:
+            grant._lease.ordered -= 250.0
+
+    began = now()
+    grants[0]._renewer.inbox.put((age,))
+    return began
+
+
+def test_leases_are_renewed_together_and_a_lost_one_is_told(place, monkeypatch):
+    monkeypatch.setattr("zkcoord.leases.lease._BATCH", 7)
+    names = [*range(18), "Größe", "x" * 300, "a\"b'c,{d}%s:e\\"]
+    lost, *kept = grants = [place.lock(f"{place.path}/{name}", lease=600).acquire() for name in names]
+    store = lost._renewer.store
+    connection = store.connect()
+    store.drop(connection, lost.path, lost._lease.id)
+    many, single = (spy(monkeypatch, store, name) for name in ("renew_many", "renew"))
+
+    with place.lock(lost.path, client=place.clients()):
+        began = make_due(grants)
+        assert lost.lost.wait(PATIENCE_S)
+    wait_until(lambda: all(grant._lease.ordered > began for grant in kept))
+
+    assert ("deleted", 3, 1) == (lost.loss_reason, many.call_count, single.call_count)
+    store.renew_many(connection, {grant._lease.id: grant.path for grant in kept}, 9_000.0)
+    assert all(store.take(connection, one.path, "f" * 32, 1.0, "{}", False).left_s > 8_000 for one in kept)
+    assert all(grant.release() for grant in kept)
+    store.close(connection)
+
+
+@on("postgres", "pgbouncer", "mariadb")
+def test_row_that_a_transaction_has_locked_delays_no_other_renewal(place):
+    blocked, *others = grants = [place.lock(f"{place.path}/{name}", lease=600).acquire() for name in "abc"]
+    with closing(place.client()) as mine:
+        mine.cursor().execute("SELECT 1 FROM zkcoord_locks WHERE name = %s FOR UPDATE", [blocked.path])
+        began = make_due(grants)
+        wait_until(lambda: all(grant._lease.ordered > began for grant in others))
+        assert blocked._lease.ordered < began
+    wait_until(lambda: blocked._lease.ordered > began)
+    assert all(grant.release() for grant in grants)
