@@ -6,13 +6,11 @@ import socket
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from kazoo.client import KazooClient
 from kazoo.exceptions import NoAuthError, UnimplementedError
-from kazoo.protocol.serialization import Create
 from kazoo.security import make_acl, make_digest_acl
 
 from tests.conftest import MakeClient
@@ -29,11 +27,7 @@ from zkcoord import (
     GrantLostError,
     ZkLock,
 )
-from zkcoord._core.messages import ParentsMade
-from zkcoord._core.names import EXCLUSIVE
 from zkcoord._engine import service
-from zkcoord._engine.places import Places
-from zkcoord._kazoo.records import CreateContainer
 from zkcoord.errors import explain
 from zkcoord.server import EmbeddedServer
 
@@ -237,32 +231,15 @@ def test_directories_vanishing_at_any_moment_fail_no_acquire(container_server: Z
         assert sorted(set(tokens)) == tokens
 
 
-class OldServer:
-    """Answers as a server before 3.5.1, which knows no containers; stands for a session with it."""
+@pytest.mark.parametrize("operation", ["createContainer", "create2"])
+def test_server_that_answers_unimplemented_gets_plain_creates(operation: str) -> None:
+    with EmbeddedServer() as server, Coordinator(server.hosts) as client:
+        refusals = server.faults.fail(UnimplementedError.code, operation=operation)
 
-    chroot, has_containers = "", True
+        for path in ("/a", "/locks/b"):
+            assert ZkLock(path, client=client).acquire(timeout=PATIENCE_S).release()
 
-    def __init__(self) -> None:
-        self.asked: list[tuple[type, str]] = []
-
-    def submit(self, mailbox: None, request: Any, done: Any) -> None:
-        self.asked.append((type(request), request.path))
-        is_container = isinstance(request, CreateContainer)
-        done(None if is_container else request.path, UnimplementedError() if is_container else None)
-
-
-def test_server_without_containers_gets_plain_directories() -> None:
-    server = OldServer()
-    places = [(path, EXCLUSIVE["curator"]) for path in ("/locks/a", "/locks/b")]
-    outcomes: list[object] = []
-    acquire: Any = SimpleNamespace(session=server, mailbox=None, acl=(), post=outcomes.append)
-    acquire.spec = SimpleNamespace(places=places)
-    made = Places(server, acquire, ())
-
-    made.send(made.make_parents())
-
-    assert [ParentsMade()] == outcomes
-    assert [(CreateContainer, "/locks/a"), (Create, "/locks/a"), (Create, "/locks/b")] == server.asked
+        assert 1 == refusals.hits
 
 
 # --- servers that are not there

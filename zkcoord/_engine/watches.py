@@ -16,6 +16,7 @@ from kazoo.protocol.serialization import Exists, GetChildren, GetChildren2
 from kazoo.protocol.states import WatchedEvent
 
 from zkcoord._engine import wire
+from zkcoord._engine.operations import Read
 from zkcoord._engine.session import all_sessions
 from zkcoord._kazoo import private as kazoo_private
 from zkcoord._kazoo.records import NO_ANSWER, full_path
@@ -68,7 +69,9 @@ class _Sweep:
             for request, *_ in client._pending.copy()
             if getattr(request, "watcher", None)
         }
-        of_locks = [session.watches for session in all_sessions() if session.client is client]
+        sessions = [session for session in all_sessions() if session.client is client]
+        of_locks = [session.watches for session in sessions]
+        learners = [one.operations.trying(wire.REMOVE_WATCHES, one.connections) for one in sessions]
         for path in [full_path(client, path) for path in self.paths if not self.is_needed(path)]:
             for kind, table in ((_CHILDREN, client._child_watchers), (_DATA, client._data_watchers)):
                 watchers = table.get(path, set())
@@ -79,8 +82,9 @@ class _Sweep:
                     table.pop(path, None)
                     is_of_lock = kind == _DATA and any(path in watches for watches in of_locks)
                     if not is_of_lock and (kind, path) not in asked:
-                        removals.append(_Removal(client, path, kind))
-        if removals and kazoo_private.wake(client, len(removals)):
+                        removals.append(_Removal(client, path, kind, learners))
+        is_lacking = any(wire.REMOVE_WATCHES in one.operations.lacking for one in sessions)
+        if removals and not is_lacking and kazoo_private.wake(client, len(removals)):
             client._queue.extendleft(zip(removals, removals, strict=True))
 
     def set_exception(self, error: BaseException) -> None:
@@ -95,6 +99,7 @@ class _Removal:
     client: KazooClient
     path: str
     kind: int
+    learners: list[Read]
     type: ClassVar[int] = wire.REMOVE_WATCHES
 
     def serialize(self) -> bytes:
@@ -105,9 +110,15 @@ class _Removal:
 
     def set(self, answer: None) -> None:
         """Let locks read again: their requests bypass kazoo's queue, so one may just have set this watch."""
+        self._report(0)
         for session in all_sessions():
             if session.client is self.client and self.kind == _DATA:
                 session.fire(self.path, 0)
 
     def set_exception(self, error: BaseException) -> None:
         """The watch has fired meanwhile, or ends with the connection."""
+        self._report(wire.CONNECTION_LOSS if isinstance(error, NO_ANSWER) else getattr(error, "code", 0))
+
+    def _report(self, code: int) -> None:
+        for learn in self.learners:
+            learn(code, b"", 1)

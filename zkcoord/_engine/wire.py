@@ -6,12 +6,12 @@ from struct import Struct
 
 from kazoo.security import ACL
 
-DELETE, EXISTS, GET_DATA, SET_DATA, GET_CHILDREN = 2, 3, 4, 5, 8
-SYNC, PING, MULTI, CREATE2, REMOVE_WATCHES = 9, 11, 14, 15, 18
+CREATE, DELETE, EXISTS, GET_DATA, SET_DATA, GET_CHILDREN = 1, 2, 3, 4, 5, 8
+SYNC, PING, MULTI, CREATE2, REMOVE_WATCHES, CREATE_CONTAINER = 9, 11, 14, 15, 18, 19
 
 #: Error codes. No server sends CONNECTION_LOSS: it replaces an answer that will not come. The third argument of the
 #: callback is then 1 if the request may have been sent, else 0.
-CONNECTION_LOSS, NO_NODE, NO_AUTH = -4, -101, -102
+CONNECTION_LOSS, UNIMPLEMENTED, NO_NODE, NO_AUTH, NODE_EXISTS = -4, -6, -101, -102, -110
 
 #: Session unknown, expired or moved to another server: the connection is useless.
 SESSION_GONE = frozenset((-12, -112, -118))
@@ -22,7 +22,7 @@ EVENT_XID, PING_XID = -1, -2
 #: The kind of event for a deleted node.
 DELETED = 2
 
-EPHEMERAL, EPHEMERAL_SEQUENTIAL = 1, 3
+PERSISTENT, EPHEMERAL, EPHEMERAL_SEQUENTIAL, CONTAINER = 0, 1, 3, 4
 
 #: The header of a request: length, xid, operation. The header of a reply: length, xid, zxid, error code.
 REQUEST = Struct(">iii")
@@ -101,6 +101,11 @@ def created(data: bytes, at: int) -> tuple[str, int, int]:
     path, at = _text(data, at)
     czxid, session = _STAT.unpack_from(data, at)
     return path, czxid, session
+
+
+def created_path(data: bytes, at: int) -> str:
+    """Return the path from the reply to a CREATE."""
+    return _text(data, at)[0]
 
 
 def stat(data: bytes, at: int) -> tuple[int, int]:

@@ -1,0 +1,35 @@
+"""Which directories a client creates in front of a member."""
+
+from zkcoord._core.directories import LASTING_S, MOST, TRUSTED_S, Directories
+
+
+def test_only_levels_below_the_chroot_that_were_not_used_lately_are_doubted():
+    known = Directories("/app")
+
+    assert [("/app/a", 0), ("/app/a/b", 0)] == known.doubtful("/app/a/b", 1)
+    assert [] == known.doubtful("/app/a/b", 2)
+    assert [("/app/a/c", 0)] == known.doubtful("/app/a/c", 3)
+    assert [("/app/a/b", TRUSTED_S)] == known.doubtful("/app/a/b", 2 + TRUSTED_S)
+
+
+def test_a_directory_that_outlives_its_pauses_is_trusted_until_it_is_missed():
+    known = Directories("")
+    known.outlived("/a", LASTING_S / 2)
+    known.made("/a")
+    known.outlived("/a", LASTING_S / 2)
+    assert known.doubtful("/a", 1000)
+
+    known.outlived("/a", LASTING_S / 2)
+    assert not known.doubtful("/a", 2000)
+
+    known.forget("/a/b")
+    assert known.doubtful("/a", 2000)
+
+
+def test_memory_is_bounded():
+    known = Directories("")
+    for number in range(MOST + 1):
+        known.used(f"/{number}", 0)
+
+    assert known.doubtful("/0", 0)
+    assert not known.doubtful(f"/{MOST}", 0)
