@@ -48,6 +48,9 @@ E = TypeVar("E", bound=IntEnum)
 class Replica:
     """A tree and its watches. A watcher is the number of a connection."""
 
+    #: Whether ``exists`` needs the right to read the znode, as from ZooKeeper 3.8.4 and 3.9.2 on.
+    exists_needs_read: bool = False
+
     def __init__(self, tree: DataTree | None = None) -> None:
         self.tree: DataTree = tree or DataTree()
         self.watches: Watches = Watches()
@@ -71,6 +74,8 @@ class Replica:
             case Op.EXISTS, PathWatchRequest(path, watch):
                 if "\0" in path:
                     raise OperationError(Code.BAD_ARGUMENTS)
+                if self.exists_needs_read and tree.find(path) is not None:
+                    self._readable(path, client)
                 if watch:  # even if the node does not exist: the watch fires when it is created
                     watches.data.add(path, watcher)
                 return StatResponse(self._node(path).stat())
