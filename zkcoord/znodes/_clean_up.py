@@ -45,8 +45,8 @@ def delete_later(path: str, data: bytes, *, client: Client = None) -> None:
         tries = 0
         while not is_over(coordinator):
             with suppress(ZkCoordError):  # a refusal may be temporary, too
-                # This no-op transaction needs a quorum, so the read after it is not stale.
-                znodes.transaction(lambda writes: writes.check("/", -1), client=coordinator)
+                # This no-op transaction needs a quorum even if it fails, so the read after it is not stale.
+                znodes.transaction(lambda writes: writes.check(path, -1), client=coordinator)
                 found = znodes.get(path, client=coordinator)
                 if found is None or found.data != data:
                     return
