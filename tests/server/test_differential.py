@@ -13,6 +13,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from tests.support import versions
 from tests.support.differential import CLIENTS, OPEN, Step, compare, first_difference
 from tests.support.seeds import examples
 from tests.support.zk_raw import digest_auth, multi
@@ -40,7 +41,8 @@ def servers() -> Iterator[tuple[str, str]]:
         if is_real_required():
             pytest.fail(f"ZKCOORD_REQUIRE_REAL is set, but: {error}", pytrace=False)
         pytest.skip(str(error))
-    with EmbeddedServer(container_check_interval=NEVER_S) as embedded:
+    needs_read = versions.exists_needs_read(versions.version_of(real.hosts))
+    with EmbeddedServer(container_check_interval=NEVER_S, exists_needs_read=needs_read) as embedded:
         yield embedded.hosts, real.hosts
     real.stop()
 
@@ -194,8 +196,20 @@ UNREADABLE = (r.ACL(30, r.Id("world", "anyone")),)
             Step(1, Op.CHECK_WATCHES, r.PathTypeRequest("!", 1)),
             Step(0, Op.REMOVE_WATCHES, r.PathTypeRequest("!", 3)),
         ],
+        [
+            Step(0, Op.CREATE, r.CreateRequest("/a", b"", UNREADABLE, 0)),
+            Step(0, Op.EXISTS, r.PathWatchRequest("/a", True)),
+            Step(0, Op.EXISTS, r.PathWatchRequest("/a/missing", False)),
+            Step(0, Op.SET_ACL, r.SetACLRequest("/a", OPEN, -1)),
+            Step(0, Op.DELETE, r.PathVersionRequest("/a", -1)),
+        ],
     ],
-    ids=["texts beyond U+FFFF", "events on unreadable nodes", "watches on the empty path"],
+    ids=[
+        "texts beyond U+FFFF",
+        "events on unreadable nodes",
+        "watches on the empty path",
+        "exists without rights",
+    ],
 )
 def test_found_difference_is_gone(servers: tuple[str, str], steps: list[Step]) -> None:
     embedded, real = compare(*servers, steps)

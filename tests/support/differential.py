@@ -11,6 +11,7 @@ import itertools
 from dataclasses import dataclass
 from typing import Any
 
+from tests.support import versions
 from tests.support.zk_raw import OPEN, Answer, ClosedError, RawClient, create, digest_auth, multi
 from zkcoord.server import records as r
 from zkcoord.server.codes import Op
@@ -185,8 +186,29 @@ class Player:
 _numbers = itertools.count(1)
 
 
+def is_comparable(step: Step, version: tuple[int, ...]) -> bool:
+    """Whether a server of this version treats a step as 3.8.0 does, which the embedded server follows."""
+    parts = step.body.operations if isinstance(step.body, MultiRequest) else [step]
+    if not versions.withholds_events(version) and any(
+        getattr(part.body, "acl", OPEN) != OPEN for part in parts
+    ):
+        return False
+    match step.op:
+        case Op.WHO_AM_I:
+            return versions.has_who_am_i(version)
+        case Op.CHECK:
+            return versions.has_lone_check(version)
+        case Op.MULTI if any(part.op in (Op.CREATE2, Op.CREATE_CONTAINER, Op.CREATE_TTL) for part in parts):
+            return not versions.has_create2_in_multi(version)
+        case Op.ADD_WATCH | Op.CHECK_WATCHES | Op.REMOVE_WATCHES | Op.SET_WATCHES2:
+            return not versions.keeps_watch_modes_apart(version)
+    return True
+
+
 def compare(one: str, other: str, steps: list[Step]) -> tuple[Trace, Trace]:
-    """Play steps on two servers; the traces should be equal."""
+    """Play steps on two servers; the traces should be equal. Leaves out what differs in the version of `other`."""
+    version = versions.version_of(other)
+    steps = [step for step in steps if is_comparable(step, version)]
     root = f"/differential-{next(_numbers)}"
     return Player(one, root).play(steps), Player(other, root).play(steps)
 

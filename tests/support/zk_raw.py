@@ -143,7 +143,7 @@ class RawClient:
         """Wait for the next watch event, when no reply is due."""
         reader = Reader(self.receive_frame())
         header = decode(r.ReplyHeader, reader)
-        assert header == r.ReplyHeader(NOTIFICATION, -1, 0)
+        assert (NOTIFICATION, 0) == (header.xid, header.error)  # from 3.9 on, it has a zxid
         return decode(r.WatcherEvent, reader)
 
     def take_events(self) -> list[r.WatcherEvent]:

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.versions import version_of
 from tests.support.zk_raw import TICK_S, ClosedError, Connect, RawClient, create
 from tests.support.zookeeper import NoZooKeeperError, ZooKeeperServer, is_real_required
 from zkcoord.server import EmbeddedServer
@@ -36,6 +37,11 @@ def server(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
         pytest.skip(str(error))
     yield real
     real.stop()
+
+
+@pytest.fixture(scope="session")
+def version(server):
+    return version_of(server.hosts)
 
 
 @pytest.fixture

@@ -203,8 +203,8 @@ def test_client_survives_the_loss_of_its_connection(zk: KazooClient, make_kazoo:
     assert session == zk.client_id
 
 
-def test_version_is_understood(zk: KazooClient) -> None:
-    assert (3, 8) == zk.server_version()[:2]
+def test_version_is_understood(zk: KazooClient, version) -> None:
+    assert (3, 6) <= version == zk.server_version()[:3]
 
 
 def test_zk_lock_is_exclusive_and_fenced(server: Any, path: str) -> None:

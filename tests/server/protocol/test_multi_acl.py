@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from tests.support import versions
 from tests.support.zk_raw import (
     OPEN,
     Connect,
@@ -20,7 +21,7 @@ from tests.support.zk_raw import (
 from zkcoord.server import records as r
 from zkcoord.server.acl import digest_id
 from zkcoord.server.codes import Code, Op
-from zkcoord.server.requests import error_result, ok_result
+from zkcoord.server.requests import error_result
 
 
 def test_multi_does_all_with_one_zxid(client: RawClient, base: str) -> None:
@@ -57,14 +58,15 @@ def test_failed_multi_does_nothing_and_says_where(client: RawClient, base: str) 
     assert f"{base}/n-0000000000" == client.call(Op.CREATE, create(f"{base}/n-", b"", 2)).record.path
 
 
-def test_multi_answers_create2_like_create(client: RawClient, base: str) -> None:
+def test_multi_answers_create2_as_its_version_does(client: RawClient, base: str, version) -> None:
     answer = client.call(
         Op.MULTI,
         multi((Op.CREATE2, create(f"{base}/a")), (Op.CREATE_CONTAINER, create(f"{base}/c", b"", 4))),
     )
 
     plain, container = answer.record.results
-    assert ok_result(Op.CREATE, r.PathResponse(f"{base}/a")) == plain
+    op = Op.CREATE2 if versions.has_create2_in_multi(version) else Op.CREATE
+    assert (op, f"{base}/a") == (plain.op, plain.record.path)
     assert (Op.CREATE2, f"{base}/c") == (container.op, container.record.path)
 
 
@@ -102,7 +104,9 @@ def test_multi_read_answers_each_by_itself(client: RawClient, base: str) -> None
     assert Code.MARSHALLING_ERROR == client.call(Op.MULTI_READ, wrong).error
 
 
-def test_check_outside_a_multi_is_only_answered_when_it_fails(client: RawClient, base: str) -> None:
+def test_check_outside_a_multi_is_only_answered_when_it_fails(client: RawClient, base: str, version) -> None:
+    if not versions.has_lone_check(version):
+        pytest.skip("this server may refuse it")
     client.send(Op.CHECK, r.PathVersionRequest(base, 0))
     assert -2 == client.call(Op.PING).xid
     assert Code.BAD_VERSION == client.call(Op.CHECK, r.PathVersionRequest(base, 1)).error
@@ -131,7 +135,7 @@ def test_acls_are_checked(client: RawClient, base: str, acl: tuple[r.ACL, ...], 
     assert error == client.call(Op.SET_ACL, r.SetACLRequest(base, acl, -1)).error
 
 
-def test_auth_stands_for_the_own_digest(client: RawClient, connect: Connect, base: str) -> None:
+def test_auth_stands_for_the_own_digest(client: RawClient, connect: Connect, base: str, version) -> None:
     answer = client.call(Op.AUTH, digest_auth("one:secret"), xid=-4)
     assert (-4, 0, Code.OK) == (answer.xid, answer.zxid, answer.error)
     client.call(Op.CREATE, create(f"{base}/a", acl=(r.ACL(31, r.Id("auth", "ignored")),)))
@@ -143,7 +147,8 @@ def test_auth_stands_for_the_own_digest(client: RawClient, connect: Connect, bas
     assert Code.NO_AUTH == stranger.call(Op.SET_DATA, r.SetDataRequest(f"{base}/a", b"", 7)).error
     assert Code.NO_AUTH == stranger.call(Op.CREATE, create(f"{base}/a/b")).error
     assert Code.NO_AUTH == stranger.call(Op.GET_ACL, r.PathRequest(f"{base}/a")).error
-    assert Code.OK == stranger.call(Op.EXISTS, path_watch(f"{base}/a")).error  # exists asks for no right
+    of_exists = Code.NO_AUTH if versions.exists_needs_read(version) else Code.OK
+    assert of_exists == stranger.call(Op.EXISTS, path_watch(f"{base}/a")).error
     assert (
         Code.OK == stranger.call(Op.DELETE, r.PathVersionRequest(f"{base}/a", -1)).error
     )  # the parent's right
@@ -179,7 +184,9 @@ def test_wrong_scheme_of_authentication_closes_the_connection(client: RawClient)
     assert client.is_closed_by_server()
 
 
-def test_who_am_i_names_users_not_digests(client: RawClient) -> None:
+def test_who_am_i_names_users_not_digests(client: RawClient, version) -> None:
+    if not versions.has_who_am_i(version):
+        pytest.skip("this server lacks it")
     client.call(Op.AUTH, digest_auth("one:secret"), xid=-4)
     client.call(Op.AUTH, digest_auth("one:secret"), xid=-4)
 
@@ -187,8 +194,9 @@ def test_who_am_i_names_users_not_digests(client: RawClient) -> None:
     assert [("digest", "one"), ("ip", "127.0.0.1")] == sorted(clients)
 
 
-def test_sasl_without_a_set_up_gives_no_token(client: RawClient) -> None:
+def test_sasl_without_a_set_up_gives_no_token(client: RawClient, version) -> None:
     answer = client.call(Op.SASL, r.SaslToken(b"token"))
 
     assert (Code.OK, r.SaslToken(None)) == (answer.error, answer.record)
-    assert [("ip", "127.0.0.1")] == list(client.call(Op.WHO_AM_I).record.clients)
+    if versions.has_who_am_i(version):
+        assert [("ip", "127.0.0.1")] == list(client.call(Op.WHO_AM_I).record.clients)

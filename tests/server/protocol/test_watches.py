@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from tests.support import versions
 from tests.support.zk_raw import (
     CHANGED,
     CHILDREN,
@@ -57,14 +58,15 @@ def test_failed_get_data_leaves_no_watch_but_exists_does(client: RawClient, base
     assert [(CREATED, f"{base}/b")] == events_of(client)
 
 
-def test_event_is_withheld_from_who_may_not_read(client: RawClient, base: str) -> None:
+def test_event_is_withheld_from_who_may_not_read(client: RawClient, base: str, version) -> None:
     secret = (r.ACL(30, r.Id("world", "anyone")),)
     client.call(Op.EXISTS, path_watch(f"{base}/a", watch=True))
     client.call(Op.CREATE, create(f"{base}/a", acl=secret))
     client.call(Op.DELETE, r.PathVersionRequest(f"{base}/a", -1))
     client.call(Op.CREATE, create(f"{base}/a"))
 
-    assert [] == events_of(client)  # the watch was used up by what it may not tell
+    told = [] if versions.withholds_events(version) else [(CREATED, f"{base}/a")]
+    assert told == events_of(client)  # the watch was used up by what it may not tell
 
 
 def test_persistent_watch_keeps_telling(client: RawClient, base: str) -> None:

@@ -338,6 +338,27 @@ RUNS = {
         1,
         "runs of kazoo's own tests on the embedded server",
     ),
+    "windows": Run(
+        "tests/systems/elsewhere.py::test_windows",
+        "ZKCOORD_ELSEWHERE",
+        1,
+        1,
+        "runs of everyday use on Python for Windows, which need wine, micromamba and uv",
+    ),
+    "macos": Run(
+        "tests/systems/elsewhere.py::test_macos",
+        "ZKCOORD_ELSEWHERE",
+        1,
+        1,
+        "runs of everyday use without what macOS lacks, and of mypy for macOS",
+    ),
+    "zookeepers": Run(
+        "tests/systems/elsewhere.py::test_zookeeper",
+        "ZKCOORD_ELSEWHERE",
+        1,
+        1,
+        "runs of what depends on the server's version, on ZooKeeper 3.6 and 3.9",
+    ),
     "types": Run(
         "tests/project/test_typing.py",
         "ZKCOORD_PYRIGHT",

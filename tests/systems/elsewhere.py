@@ -1,0 +1,73 @@
+"""The long runs on other systems and versions of ZooKeeper. Each starts pytest again, on a selection of the tests."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.databases import MariaDb, Postgres, Redis
+from tests.support.versions import version_of
+from tests.support.zookeeper import ZooKeeperServer
+from tests.systems import fetch
+
+pytestmark = pytest.mark.timeout(1800)
+
+#: Arguments for pytest on Windows and macOS. The workflows read this file, too.
+PORTABLE = "@tests/systems/portable.txt"
+
+#: What depends most on the server's version.
+OF_SERVERS = """
+    tests/server/protocol tests/server/test_differential.py tests/server/test_stored.py tests/kazoo/test_tls.py
+    tests/systems/test_protected_root.py tests/zk_locks/test_every_kind.py tests/zk_locks/test_operators.py
+    tests/queues/test_queues.py tests/cli/commands/test_doctor.py tests/docs/test_programs.py
+""".split()
+
+
+def passes(python, arguments, variables):
+    # Pipes, because Python under Wine cannot use every kind of file as its input and output.
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+    command = [*python, "-m", "pytest", "-q", "--tb=short", *arguments]
+    with subprocess.Popen(command, cwd=fetch.ROOT, env=variables, errors="replace", **pipes) as process:
+        process.stdin.close()
+        for line in process.stdout:
+            print(line, end="", flush=True)
+    return 0 == process.returncode
+
+
+@pytest.fixture
+def _stores_by_url(monkeypatch):
+    with Redis() as redis, Postgres() as postgres, MariaDb() as maria:
+        monkeypatch.setenv(
+            "ZKCOORD_TEST_STORES",
+            f"redis://127.0.0.1:{redis.port} postgresql+psycopg://postgres@127.0.0.1:{postgres.port}/postgres"
+            f" mysql+pymysql://root@127.0.0.1:{maria.port}/shop",
+        )
+        yield
+
+
+@pytest.mark.usefixtures("_stores_by_url")
+def test_windows():
+    folder = fetch.windows()
+
+    assert passes(["wine", folder / "python/python.exe"], [PORTABLE], fetch.wine_variables(folder))
+
+
+@pytest.mark.usefixtures("_stores_by_url")
+def test_macos():
+    variables = {**os.environ, "PYTHONPATH": str(fetch.ROOT / "tests/systems/like_macos")}
+
+    assert passes([sys.executable], [PORTABLE], variables)
+    fetch.run("mypy", "--platform=darwin", "--cache-dir=.mypy_cache/darwin", cwd=fetch.ROOT)
+
+
+@pytest.mark.parametrize("version", fetch.ZOOKEEPERS)
+def test_zookeeper(version, monkeypatch):
+    home = fetch.zookeeper(version)
+    monkeypatch.setenv("ZOOKEEPER_HOME", str(home))
+    with ZooKeeperServer() as server:
+        assert version == "{}.{}".format(*version_of(server.hosts))
+        print(f"\n{server.description}, with ZOOKEEPER_HOME={home}")
+        variables = {**os.environ, "ZKCOORD_TEST_HOSTS": server.hosts, "ZKCOORD_REQUIRE_REAL": "1"}
+
+        assert passes([sys.executable], ["-m", "real", *OF_SERVERS], variables)
