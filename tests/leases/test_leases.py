@@ -90,8 +90,6 @@ def test_connection_of_the_users_is_refused(connect: Any) -> None:
     for client in (None, connect, "nonsense", "http://x"):
         with pytest.raises(ConfigError, match=r"^client"):
             RedisLock("/a", client=client)
-    with pytest.raises(ConfigError, match="a RedisLock lives on one server"):
-        RedisLock("/a", client=redis.RedisCluster.__new__(redis.RedisCluster))
 
 
 def test_function_that_cannot_connect_is_told_of_at_once() -> None:
@@ -210,12 +208,6 @@ def test_engine_with_a_driver_that_keeps_no_lock_is_told_which_do() -> None:
     engine = SimpleNamespace(pool=pool, raw_connection=None, dialect=SimpleNamespace(is_async=False))
     with pytest.raises(ConfigError, match=r"not of pg8000; choose one of them in the URL"):
         SqlLock("/a", client=engine).acquire(timeout=PATIENCE_S)
-
-
-def test_engine_for_asyncio_is_refused() -> None:
-    engine = sqlalchemy.create_engine("postgresql+psycopg_async://")
-    with pytest.raises(ConfigError, match=r"^client has the driver psycopg for asyncio"):
-        SqlLock("/a", client=engine)
 
 
 def test_coroutine_function_that_connects_is_refused() -> None:
@@ -719,12 +711,12 @@ def test_logging_handler_that_blocks_delays_no_lock(connect: Any, monkeypatch: p
 
 
 @pytest.mark.parametrize(
-    ("module", "cure"), [("sqlalchemy", "pip install 'zkcoord[sql]'"), ("MySQLdb", "install that driver")]
+    ("module", "cure"), [("sqlalchemy", "pip install sqlalchemy"), ("MySQLdb", "install that driver")]
 )
 def test_missing_module_is_named(module: str, cure: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, module, None)  # its import fails
     with pytest.raises(ConfigError, match=f"^client .* needs the module {module}: {re.escape(cure)}"):
-        SqlLock("/a", client="mysql://localhost/shop")
+        SqlLock("/a", client="mysql+mysqldb://localhost/shop")
 
 
 def test_exit_of_a_child_without_fork_hooks_leaves_the_parents_lock_alone(tmp_path: Path) -> None:

@@ -29,7 +29,7 @@ from tests.support.databases import Database, MariaDb, NoServerError, Postgres, 
 from tests.support.link import Link
 from tests.support.stores import KINDS, LEASE_S, Apart
 from tests.support.waiting import PATIENCE_S, ROOM_S, in_thread, wait_until
-from tests.support.zookeeper import free_port, is_real_required
+from tests.support.zookeeper import is_real_required
 from zkcoord import (
     AcquireTimeoutError,
     AsyncRedisLock,
@@ -109,7 +109,8 @@ def server(request: pytest.FixtureRequest) -> Iterator[Database]:
 
 
 @pytest.fixture
-def store(server: Database) -> Iterator[Store]:
+def store(server: Database, monkeypatch: pytest.MonkeyPatch) -> Iterator[Store]:
+    monkeypatch.setattr("zkcoord.leases.lease._WAKE_S", 2.0)  # a silent server looks like one that wakes
     found = Store(server)
     yield found
     found.link.close()
@@ -183,20 +184,6 @@ def test_missing_right_to_make_the_table_names_the_statement(store: Store) -> No
         connection.execute(str(caught.value).partition("run: ")[2])
         connection.execute("GRANT SELECT, INSERT, UPDATE, DELETE ON zkcoord_locks TO clerk")
     assert lock.acquire(timeout=PATIENCE_S).release()
-
-
-def test_redis_cluster_is_refused_by_its_name() -> None:
-    """Each key of a lock would be on another server."""
-    port = free_port()
-    try:
-        cluster = Redis("--cluster-enabled", "yes", "--cluster-port", str(port))
-    except NoServerError as error:
-        pytest.skip(str(error))
-    with (
-        cluster as node,
-        pytest.raises(ConfigError, match="leads to a Redis Cluster: a RedisLock lives on one"),
-    ):
-        RedisLock("/faults", client=node.client()).acquire(timeout=PATIENCE_S)
 
 
 def test_one_broken_connection_costs_nothing(store: Store) -> None:

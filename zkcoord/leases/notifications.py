@@ -14,9 +14,13 @@ def notifications(connection: Any, channel: str) -> Generator[str, None, None]:
     """As `Announcer.listen`."""
     cursor = connection.cursor()
     cursor.execute("SELECT pg_backend_pid()")
+    bridge, connection = connection, getattr(connection, "driver_connection", connection)
+    is_asyncpg = kind_of(connection) == "asyncpg"
     # A pooler makes up the process id of its greeting. LISTEN would stay on a connection that it lends to others.
-    if next_row(cursor)[0] != connection.info.backend_pid:
+    if next_row(cursor)[0] != (connection.get_server_pid() if is_asyncpg else connection.info.backend_pid):
         return
+    if is_asyncpg:
+        yield from bridge.listen(channel)
     cursor.execute(f"LISTEN {channel}")
     received = _of_psycopg if kind_of(connection) == "psycopg" else _of_psycopg2
     with selectors.DefaultSelector() as selector:

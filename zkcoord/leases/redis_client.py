@@ -4,13 +4,20 @@ from __future__ import annotations
 
 import contextlib
 import re
+from collections.abc import Callable
 from functools import cache, partial
-from typing import Any
+from typing import Any, TypeVar
 
 from zkcoord._runtime.callbacks import log_later
+from zkcoord._runtime.late import load
 from zkcoord._runtime.log import EventLog, get_logger
 from zkcoord.errors import ConfigError
-from zkcoord.leases.backend import shut_down
+from zkcoord.leases.backend import describe, shut_down
+from zkcoord.leases.passwords import connecting
+from zkcoord.leases.redis_cluster import Cluster, Nodes
+from zkcoord.leases.redis_settings import Address, Settings, settings_of
+
+T = TypeVar("T")
 
 log: EventLog = get_logger("lease")
 #: Logged once, since a program may connect for each request.
@@ -18,18 +25,8 @@ _warn_of_eviction = cache(
     partial(log_later, log, "lease.may_be_evicted", advice="set maxmemory-policy to noeviction")
 )
 
-#: The settings that are copied from the user's client, besides those for TLS.
-_SETTINGS = frozenset(
-    "host port path db username password credential_provider client_name connection_pool".split()
-)
-_DEFAULTS = (("host", "localhost"), ("port", 6379), ("db", 0))
-
 #: Socket timeout in seconds; longer than any step may take.
 _SILENT_S = 5.0
-
-_ONE_SERVER = (
-    "client leads to a Redis Cluster: a RedisLock lives on one server, so use one that is not part of it"
-)
 
 
 class RedisClient:
@@ -38,36 +35,37 @@ class RedisClient:
     refusals: re.Pattern[str] = re.compile(
         "^(Authentication|NoPermission|ClusterCrossSlot)|DB index is out of range|without any password configured"
         "|certificate verify failed|Client names cannot|executing the script can't|ACL failure in script"
+        "|unknown command|SELECT is not allowed|in protected mode|^InvalidResponse|NOPROTO|CROSSSLOT|NOAUTH|WRONGPASS"
+        "|WRONG_VERSION_NUMBER|ALERT_(CERTIFICATE|UNKNOWN_CA|BAD_CERT|PROTOCOL)|PEM lib|KEY_VALUES|NO_CERTIFICATE"
+        "|No cipher can be selected"
     )
 
     def __init__(self, client: object) -> None:
-        self._kind, self._settings = _settings(client)
-        # With Sentinel, each client has its own pool, so compare what the pools lead to.
-        pool = self._settings.get("connection_pool")
-        master = pool and (pool.sentinel_manager, pool.service_name, pool.is_master)
+        self._settings = settings_of(client)
+        self._nodes = Nodes(self._settings.nodes, self._settings.remap)
         #: Equal for clients with the same server and settings.
-        self.key: str = repr((self._kind, sorted({**self._settings, "connection_pool": master}.items())))
+        self.key: str = self._settings.key
 
     def connect(self) -> Any:
-        from redis.backoff import NoBackoff
-        from redis.exceptions import ResponseError
-        from redis.retry import Retry
-
-        # Without a timeout, a server that hangs during the connect would block this thread forever.
-        connection = self._kind(**self._settings, socket_timeout=_SILENT_S, retry=Retry(NoBackoff(), 0))
-        connection.connect()
-        connection.send_command("INFO")
-        with contextlib.suppress(ResponseError):  # this user may not be allowed to run INFO
-            state = connection.read_response()
-            if b"cluster_enabled:1" in state:
+        """Return a connection of redis-py, or a `Cluster`."""
+        address, connection = self._nodes.best(), None
+        try:
+            connection = _open(self._settings, address)
+            connection.send_command("INFO")
+            with contextlib.suppress(load("redis").ResponseError):  # this user may not be allowed to run INFO
+                if b"maxmemory_policy:noeviction" not in connection.read_response():
+                    _warn_of_eviction()
+            if _has_slots(connection):
+                return Cluster(connection, address, self._nodes, partial(_open, self._settings))
+            return connection
+        except BaseException:
+            self._nodes.failed(address)
+            if connection is not None:
                 connection.disconnect()
-                raise ConfigError(_ONE_SERVER)
-            if b"maxmemory_policy:noeviction" not in state:
-                _warn_of_eviction()
-        return connection
+            raise
 
     def abort(self, connection: Any) -> None:
-        shut_down(connection._sock.fileno())
+        shut_down(any_node(connection)._sock.fileno())
 
     @staticmethod
     def close(connection: Any) -> None:
@@ -78,35 +76,51 @@ def key_names(name: str) -> list[str]:
     return [f"zkcoord:{kind}{name}" for kind in ("", "token:", "next:", "line:", "waiters:")]
 
 
-def _settings(client: object) -> tuple[Any, dict[str, Any]]:
-    """Return the connection class and settings of a client."""
-    try:
-        import redis.asyncio
-    except ImportError as error:
-        raise ConfigError("RedisLock needs the redis package: pip install 'zkcoord[redis]'") from error
-    if isinstance(client, str):
-        try:
-            client = redis.Redis.from_url(client)
-        except ValueError as error:
-            raise ConfigError(f"client is not the URL of a Redis server: {error}") from error
-    if isinstance(client, redis.RedisCluster | redis.asyncio.RedisCluster):
-        raise ConfigError(_ONE_SERVER)
-    if not isinstance(client, redis.Redis | redis.asyncio.Redis):
-        expected = "a redis.Redis, a redis.asyncio.Redis or a URL such as redis://localhost:6379"
-        raise ConfigError(f"client must be {expected}, not {type(client).__name__}")
-    pool = client.connection_pool
-    kind = pool.connection_class
-    if isinstance(client, redis.asyncio.Redis):
-        kind = getattr(redis.connection, kind.__name__, None)
-        if kind is None:
-            raise ConfigError(
-                "client must be the redis.Redis from Sentinel's master_for(), not the one from redis.asyncio"
-            )
-    settings = {
-        name: value
-        for name, value in pool.connection_kwargs.items()
-        if (name in _SETTINGS or name.startswith("ssl_"))
-        and value is not None
-        and (name, value) not in _DEFAULTS
+def on_node(connection: Any, name: str, ask: Callable[[Any, list[str]], T]) -> T:
+    """Call `ask` with a connection of redis-py to the server that has a lock, and with the lock's keys there."""
+    if not isinstance(connection, Cluster):
+        return ask(connection, key_names(name))
+    keys = key_names(f"{{{name}}}")  # a hash tag. Elsewhere, earlier releases use the keys without one
+    return connection.on_node(keys[0], lambda node: ask(node, keys))
+
+
+def any_node(connection: Any) -> Any:
+    """Return a connection of redis-py for what `connect` has returned."""
+    return connection.current if isinstance(connection, Cluster) else connection
+
+
+def _open(settings: Settings, address: Address | None) -> Any:
+    # Without a timeout, a server that hangs during the connect would block this thread forever.
+    own = {
+        "socket_timeout": _SILENT_S,
+        "retry": load("redis.retry").Retry(load("redis.backoff").NoBackoff(), 0),
     }
-    return kind, settings
+    if address is not None:
+        own["host"], own["port"] = address
+    settings.check_files()
+    with connecting(settings.passwords, RedisClient.refusals):
+        try:
+            connection = settings.kind(**settings.options | own)
+        except Exception as error:
+            cure = "; options for TLS need rediss://" if "argument 'ssl_" in str(error) else ""
+            raise ConfigError(f"redis-py cannot use the client's settings: {error}{cure}") from error
+        connection.connect()
+    return connection
+
+
+def _has_slots(connection: Any) -> bool:
+    """
+    Whether the keys of a script must be in one slot.
+
+    INFO would not tell all users, and some servers only imitate a cluster. All clients must come to the same answer,
+    or they would use different keys.
+    """
+    connection.send_command("EVAL", "return 1", 2, "zkcoord:/", "zkcoord:token:/")
+    try:
+        connection.read_response()
+    except load("redis").ResponseError as error:
+        if re.search("(?i)crossslot", describe(error)):
+            return True
+        if not re.search("(?i)noperm|readonly", describe(error)):
+            raise
+    return False

@@ -1,0 +1,104 @@
+"""`hold_until_commit_async`: keeps a lock until a transaction of SQLAlchemy's asyncio extension has committed."""
+
+import asyncio
+import sys
+from collections.abc import AsyncIterator
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from typing import Any
+
+from zkcoord._lock.commit import begin_under, check_idle, fence
+from zkcoord._lock.grant_async import AsyncGrant
+from zkcoord._lock.lock_async import AsyncLock
+from zkcoord._runtime import clock
+from zkcoord.errors import ConfigError, GrantLostError
+
+#: How long a cancelled task waits for a commit that is under way, in seconds.
+_COMMIT_S = 5.0
+
+
+def hold_until_commit_async(
+    lock: AsyncLock[Any] | AsyncGrant, connection: object
+) -> AbstractAsyncContextManager[AsyncGrant]:
+    """
+    As `hold_until_commit`, for asyncio.
+
+        async with hold_until_commit_async(lock, session) as grant:
+            ...
+
+    A loss cancels the body, as in ``async with lock``, but never the commit. If the task is cancelled during the
+    commit, it keeps the lock until that has ended, for at most 5 seconds.
+
+    Args:
+        lock: any lock for asyncio, which is acquired with its own timeout; or a grant, which is released at the end.
+        connection: an ``AsyncSession`` or ``AsyncConnection`` of SQLAlchemy without an open transaction.
+
+    Raises:
+        ConfigError: an argument is wrong, a transaction is open already, or the connection is in autocommit mode.
+        GrantLostError: the lock was lost before the commit; the transaction was rolled back.
+        The errors of `acquire` and of the connection.
+    """
+    if not isinstance(lock, AsyncLock | AsyncGrant):
+        raise ConfigError(f"lock must be a lock or a grant for asyncio, not {type(lock).__name__}")
+    extension = sys.modules.get("sqlalchemy.ext.asyncio")
+    if extension is not None and isinstance(connection, extension.async_scoped_session):
+        connection = connection()
+    if extension is None or not isinstance(connection, extension.AsyncSession | extension.AsyncConnection):
+        raise ConfigError(
+            f"connection must be an AsyncSession or AsyncConnection of SQLAlchemy, not {type(connection).__name__}:"
+            " with others, put the whole transaction inside `async with lock`"
+        )
+    return _hold(lock, connection)
+
+
+@asynccontextmanager
+async def _hold(lock: AsyncLock[Any] | AsyncGrant, connection: Any) -> AsyncIterator[AsyncGrant]:
+    if isinstance(lock, AsyncLock):
+        check_idle(connection)  # before the wait, too
+    grant: AsyncGrant = lock if isinstance(lock, AsyncGrant) else await lock.acquire()
+    is_committed = False
+    try:
+        async with grant:
+            async with _transaction(grant, connection):
+                yield grant
+            is_committed = True
+    except GrantLostError:
+        if not is_committed:  # else it would wrongly say that nothing was committed
+            raise
+
+
+@asynccontextmanager
+async def _transaction(grant: AsyncGrant, connection: Any) -> AsyncIterator[None]:
+    check_idle(connection)
+    try:
+        await connection.run_sync(begin_under, grant)
+        yield
+        if hasattr(connection, "flush"):
+            await connection.flush()  # may take long, so check the grant after it
+        grant.check()
+        await connection.run_sync(lambda inner: fence(grant, inner))
+        grant._end_work()
+        await _commit(connection)
+    except GeneratorExit:
+        raise  # nothing can be awaited
+    except BaseException as error:
+        grant._end_work()  # a loss must not cancel the rollback either
+        try:
+            await connection.rollback()
+        except Exception as failure:
+            error.add_note(f"rolling back failed as well: {failure!r}")
+        raise
+
+
+async def _commit(connection: Any) -> None:
+    """Commit. A cancellation waits for that: the next holder must not read before the server has finished it."""
+    commit = asyncio.ensure_future(connection.commit())
+    try:
+        await asyncio.shield(commit)
+    except asyncio.CancelledError:
+        until = clock.now() + _COMMIT_S
+        while not commit.done() and clock.now() < until:
+            with suppress(asyncio.CancelledError):  # anyio repeats it
+                await asyncio.wait([commit], timeout=until - clock.now())
+        if commit.cancel():
+            await asyncio.wait([commit])
+        raise

@@ -1,0 +1,152 @@
+"""
+`Cluster`: sends each command to the node of a Redis Cluster that has its keys.
+
+redis-py's client of clusters would not do: it retries and sleeps past any deadline, and cannot be aborted.
+"""
+
+import re
+import time
+from binascii import crc_hqx
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Any, TypeVar
+
+from zkcoord._runtime import clock
+from zkcoord._runtime.late import load
+from zkcoord.leases.backend import describe
+from zkcoord.leases.redis_settings import Address
+
+T = TypeVar("T")
+
+_SLOTS = 16384
+
+#: Depending on its version, redis-py has the kind in the class of the error, or in its text.
+_REDIRECT = re.compile(r"(?i).*?(?P<kind>moved|ask)(Error:)? \d+ (?P<host>\S*):(?P<port>\d+)")
+
+#: Most nodes that one command is sent to. During a failover, two may point at each other.
+_HOPS = 4
+
+#: How long other threads wait for the one that tries a node after its failure, in seconds.
+_PROBE_S = 0.25
+
+
+class Nodes:
+    """
+    What all connections of a client know about its servers. None stands for the address in its settings. Thread-safe.
+
+    Attributes:
+        owners: by slot, as far as they are known.
+        suspects: the nodes that have not answered since their last failure.
+    """
+
+    def __init__(self, known: list[Address], remap: Callable[[Address], Address] | None) -> None:
+        self._failures: dict[Address | None, int] = dict.fromkeys(known, 0) if known else {None: 0}
+        self._remap = remap
+        self.owners: dict[int, Address | None] = {}
+        self.suspects: set[Address | None] = set()
+        self._probes: dict[Address | None, list[float]] = {}  # since when a thread tries a suspect
+
+    def best(self) -> Address | None:
+        """Return the node whose last failure is longest ago."""
+        return min(self._failures.copy().items(), key=lambda item: item[1])[0]
+
+    def add(self, host: str, port: int) -> Address:
+        """Note a node by the address that the cluster tells; return how this client reaches it."""
+        address = self._remap((host, port)) if self._remap else (host, port)
+        self._failures.setdefault(address, 0)
+        return address
+
+    def failed(self, address: Address | None) -> None:
+        """Ask other nodes from now on: one of them may have taken over."""
+        self._failures[address] = max(self._failures.copy().values()) + 1
+        self.suspects.add(address)
+
+    @contextmanager
+    def using(self, address: Address | None) -> Iterator[None]:
+        """Let only one thread wait for a suspect. The others have locks on other nodes to renew."""
+        ours = [clock.now()]
+        try:
+            while address in self.suspects and (probe := self._probes.setdefault(address, ours)) is not ours:
+                if clock.now() >= probe[0] + _PROBE_S:
+                    raise ConnectionError("the node of the cluster that has the lock does not answer")
+                time.sleep(0.01)
+            yield
+            self.suspects.discard(address)
+        finally:
+            if self._probes.get(address) is ours:
+                del self._probes[address]
+
+
+class Cluster:
+    """
+    Connections to the nodes of a cluster, for one thread at a time.
+
+    Attributes:
+        current: the connection that was used last.
+    """
+
+    #: For `Pool`: a step may have to connect, which cannot be aborted.
+    connects_late: bool = True
+
+    def __init__(
+        self, first: Any, address: Address | None, nodes: Nodes, connect: Callable[[Address | None], Any]
+    ) -> None:
+        self.current = first
+        self._open = {address: first}
+        self._nodes = nodes
+        self._connect = connect
+        self._errors = load("redis.exceptions")
+        first.send_command("CLUSTER", "SLOTS")  # for when this node is gone
+        with suppress(self._errors.ResponseError):  # a proxy, or a user with few rights
+            for _, _, *servers in first.read_response():
+                for host, port, *_ in servers:
+                    nodes.add(host.decode() if host else first.host, port)
+
+    def is_suspect(self, key: str) -> bool:
+        """Whether the node that has a key has failed lately."""
+        return self._nodes.owners.get(slot_of(key)) in self._nodes.suspects
+
+    def on_node(self, key: str, ask: Callable[[Any], T]) -> T:
+        """Call `ask`, which sends one command and reads its answer, with a connection to the node that has a key."""
+        slot, nodes = slot_of(key), self._nodes
+        address, is_moving = nodes.owners.get(slot), False
+        if slot not in nodes.owners or address in nodes.suspects:
+            address = nodes.best()
+        for _ in range(_HOPS):
+            try:
+                with nodes.using(address):
+                    if address not in self._open:
+                        self._open[address] = self._connect(address)
+                    self.current = self._open[address]
+                    if is_moving:
+                        self.current.send_command("ASKING")
+                        self.current.read_response()
+                    answer = ask(self.current)
+                if not is_moving:
+                    nodes.owners[slot] = address
+                return answer
+            except self._errors.ResponseError as error:
+                if re.search("(?i)clusterdown", describe(error)):
+                    nodes.failed(address)
+                redirect = _REDIRECT.fullmatch(describe(error))
+                if redirect is None:
+                    raise
+                address = nodes.add(redirect["host"] or self.current.host, int(redirect["port"]))
+                is_moving = redirect["kind"].lower() == "ask"
+                if not is_moving:
+                    nodes.owners[slot] = address
+            except (self._errors.ConnectionError, self._errors.TimeoutError):
+                nodes.failed(address)
+                self._open.pop(address, None)  # redis-py has closed it
+                raise
+        raise ConnectionError("the nodes of the cluster disagree on which of them has the lock")
+
+    def disconnect(self) -> None:
+        """Close all connections."""
+        for connection in self._open.values():
+            connection.disconnect()
+
+
+def slot_of(key: str) -> int:
+    """Return the slot of a key with a hash tag."""
+    return crc_hqx(key.partition("{")[2].partition("}")[0].encode(), 0) % _SLOTS

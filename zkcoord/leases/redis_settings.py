@@ -1,0 +1,167 @@
+"""`Settings`: what a lock takes over from a Redis URL or from the user's client."""
+
+import inspect
+import os
+import re
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import cache
+from typing import Any
+from urllib.parse import urlsplit
+
+from zkcoord._runtime.late import load
+from zkcoord.errors import ConfigError
+from zkcoord.leases.urls import ESCAPE, clean, store_of
+
+Address = tuple[str, int]
+
+#: Settings that are not taken over: how answers are read and waited for, and the state of the user's pool.
+_OWN = re.compile(
+    "decode_responses|encoding.*|legacy_responses|parser_class|command_packer|socket_timeout|retry.*"
+    "|health_check_interval|event_dispatcher|.*maint.*|orig_.*|.*_registry|.*cache.*"
+)
+#: Clients that differ only in these share their locks' connections, so that an owner can re-enter.
+_TUNING = re.compile("socket_.*|lib_.*|driver_info")
+_DEFAULTS = (("host", "localhost"), ("port", 6379), ("db", 0))
+
+_NO_URL = "client is not the URL of a Redis server"
+
+
+@dataclass(repr=False)
+class Settings:
+    """
+    How to connect to Redis.
+
+    Attributes:
+        kind: redis-py's class of connections, for threads.
+        options: its arguments.
+        nodes: the nodes that a client of a cluster knows.
+        remap: that client's ``address_remap``.
+    """
+
+    kind: Any
+    options: dict[str, Any]
+    nodes: list[Address] = field(default_factory=list)
+    remap: Callable[[Address], Address] | None = None
+
+    @property
+    def key(self) -> str:
+        """Equal for clients with the same server and settings."""
+        options = {name: value for name, value in self.options.items() if not _TUNING.fullmatch(name)}
+        options.pop("protocol", None)
+        # With Sentinel, each client has its own pool, so compare what the pools lead to.
+        if pool := options.get("connection_pool"):
+            options["connection_pool"] = pool.sentinel_manager, pool.service_name, pool.is_master
+        return repr((self.kind, sorted(options.items()), sorted(self.nodes)))
+
+    @property
+    def passwords(self) -> list[str]:
+        """What no error may show."""
+        found = map(self.options.get, ("password", "ssl_password"))
+        return [one.decode(errors="replace") if isinstance(one, bytes) else str(one) for one in found if one]
+
+    def check_files(self) -> None:
+        """Raise if a file for TLS is missing, which redis-py would report like a server that is down."""
+        for name in ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile"):
+            if (path := self.options.get(name)) and not os.access(path, os.R_OK):
+                raise ConfigError(f"the client's {name} is not the name of a file that this user can read")
+
+
+def settings_of(client: Any) -> Settings:
+    """Return the settings of a URL, or of any client of redis-py."""
+    try:
+        redis, for_asyncio = load("redis"), load("redis.asyncio")
+    except ImportError as error:
+        raise ConfigError("RedisLock needs the redis package: pip install redis") from error
+    if isinstance(client, str):
+        return _of_url(client)
+    if isinstance(client, redis.RedisCluster | for_asyncio.RedisCluster):
+        return _of_cluster(client)
+    pool = client.connection_pool if isinstance(client, redis.Redis | for_asyncio.Redis) else client
+    if not isinstance(pool, redis.ConnectionPool | for_asyncio.ConnectionPool):
+        expected = "a client or pool of redis-py, or a URL such as redis://localhost:6379"
+        raise ConfigError(f"client must be {expected}, not {type(client).__name__}")
+    settings = _copy(pool.connection_class, pool.connection_kwargs)
+    if isinstance(pool, for_asyncio.SentinelConnectionPool):
+        settings.options["connection_pool"] = _sentinels_for_threads(pool)
+    return settings
+
+
+def _of_url(text: str) -> Settings:
+    if store_of(text) == "sql":
+        raise ConfigError(f"{_NO_URL}, but of a database: use a SqlLock")
+    if store_of(text) is None:
+        raise ConfigError(f"{_NO_URL}: it must begin with redis://, rediss:// or unix://")
+    url, redis = clean(text), load("redis")
+    try:
+        parts, options = urlsplit(url), redis.connection.parse_url(url)
+    except ValueError:  # its text may have a part of the password
+        parts = None
+    if parts is None:
+        raise ConfigError(f"{_NO_URL}: its host, port or the value of an option is invalid; {ESCAPE}")
+    if parts.scheme == "unix":
+        if options.get("virtual_host", "").isdigit():  # Celery's name
+            options.setdefault("db", int(options["virtual_host"]))
+    elif "@" in parts.path + parts.fragment + re.sub("=[^&]*", "", parts.query):
+        raise ConfigError(f"{_NO_URL}: {ESCAPE}")
+    elif "db" not in options and parts.path.strip("/"):
+        raise ConfigError(f"{_NO_URL}: only the number of a database may follow the host, as in /0")
+    elif re.search(r"[\s,;]", options.get("host", "")):
+        raise ConfigError(f"{_NO_URL}: it must have one host, without spaces")
+    if "ssl_cert_reqs" in options:
+        options["ssl_cert_reqs"] = options["ssl_cert_reqs"].lower().removeprefix("cert_")  # as for Celery
+    is_tls = str(options.get("ssl")).lower() == "true"
+    return _copy(
+        options.get("connection_class", redis.SSLConnection if is_tls else redis.Connection), options
+    )
+
+
+def _of_cluster(client: Any) -> Settings:
+    redis, manager = load("redis"), client.nodes_manager
+    options = {**manager.connection_kwargs, "host": None, "port": None}
+    options["redis_connect_func"] = getattr(client, "user_on_connect_func", None)
+    kind = options.get("connection_class", redis.SSLConnection if options.get("ssl") else redis.Connection)
+    if kind is redis.Connection:
+        options = {name: value for name, value in options.items() if not name.startswith("ssl_")}
+    nodes = [(node.host, int(node.port)) for node in list(manager.startup_nodes.values())]
+    settings = _copy(kind, options)
+    return Settings(settings.kind, settings.options, nodes, manager.address_remap)
+
+
+def _sentinels_for_threads(pool: Any) -> Any:
+    """Return a pool for threads that asks the same sentinels as one for asyncio."""
+    redis, theirs = load("redis"), pool.sentinel_manager
+    ip = getattr(theirs, "_force_master_ip", None)
+    ours = redis.Sentinel([], theirs.min_other_sentinels, **({"force_master_ip": ip} if ip else {}))
+    for sentinel in theirs.sentinels:
+        settings = settings_of(sentinel)
+        timeout_s = sentinel.connection_pool.connection_kwargs.get("socket_timeout")
+        options = {**dict(_DEFAULTS), **settings.options, "socket_timeout": timeout_s}
+        ours.sentinels.append(redis.Redis(connection_pool=redis.ConnectionPool(settings.kind, **options)))
+    return redis.SentinelConnectionPool(pool.service_name, ours, is_master=pool.is_master)
+
+
+def _copy(kind: Any, given: dict[str, Any]) -> Settings:
+    if inspect.iscoroutinefunction(kind.connect):
+        name, given = kind.__name__, {**given, "redis_connect_func": None}
+        kind = getattr(load("redis"), name, None)
+        if kind is None:
+            raise ConfigError(
+                f"client has connections of the class {name}, for asyncio: use a client for threads"
+            )
+    options = {
+        name: value
+        for name, value in given.items()
+        if (name in _arguments(kind) or name.startswith("ssl_"))
+        and (value is not None or name in ("ssl_cert_reqs", "driver_info", "lib_name", "lib_version"))
+        and type(value) is not object  # redis-py's mark for "not given"
+        and (name, value) not in _DEFAULTS
+    }
+    return Settings(kind, options)
+
+
+@cache
+def _arguments(kind: Any) -> frozenset[str]:
+    """Return the names of the settings that are taken over for a class of connections."""
+    names = {name for base in kind.__mro__ for name in inspect.signature(base.__init__).parameters}
+    return frozenset(name for name in {*names, "connection_pool"} if not _OWN.fullmatch(name))

@@ -1,0 +1,154 @@
+"""
+`Bridge`: lets a lock's threads use a driver for asyncio.
+
+The driver runs on an event loop of its own. The user's would not do: if it is blocked, locks must still be renewed.
+"""
+
+import asyncio
+import re
+import threading
+from collections.abc import Coroutine, Iterator, Mapping
+from concurrent.futures import CancelledError, Future
+from queue import Empty, SimpleQueue
+from typing import Any, TypeVar
+
+from zkcoord._runtime import process
+from zkcoord._runtime.late import importing, load
+from zkcoord.leases.backend import LISTEN_S
+
+T = TypeVar("T")
+
+_THREAD = "zkcoord-lease-driver"
+
+#: Longest wait for a connection to close, in seconds.
+_CLOSE_S = 1.0
+
+#: PostgreSQL would guess the type of a parameter from its neighbours: an integer for the 0.5 in ``1000 * $1``.
+_TYPES = {str: "::text", int: "::bigint", float: "::float8", bytes: "::bytea", bool: "::boolean"}
+
+#: By process. A child keeps its parent's, since closing it would disturb the parent.
+_loops: dict[int, asyncio.AbstractEventLoop] = {}
+
+
+class Bridge:
+    """
+    A new connection with the settings of an engine for asyncio. It commits each statement.
+
+    Attributes:
+        bridged_dialect: SQLAlchemy's name of the database.
+        driver_connection: the driver's own.
+    """
+
+    def __init__(self, engine: Any) -> None:
+        self.bridged_dialect: str = engine.dialect.name
+        self._driver: str = engine.dialect.driver
+        self._spawn = load("sqlalchemy.util").greenlet_spawn
+        self._loop = _loop()
+        self._call: Future[Any] = Future()
+        self._adapted = self._wait(self._spawn(self._connect, engine))
+        self.driver_connection: Any = self._adapted.driver_connection
+        self._heard: SimpleQueue[str | None] = SimpleQueue()  # None ends `listen`
+
+    def cursor(self) -> "Cursor":
+        """Return a cursor, as in DB-API."""
+        return Cursor(self)
+
+    def run(self, text: str, values: Mapping[str, object]) -> tuple[int, list[Any]]:
+        """Run a statement with ``%(name)s`` for values; return the number of changed rows, and the result."""
+        if self._driver == "asyncpg":
+            return self._wait(self._run_unnamed(text, values))
+        return self._wait(self._spawn(self._run, text, values))
+
+    def listen(self, channel: str) -> Iterator[str]:
+        """As `Announcer.listen`, with asyncpg."""
+        self._wait(self.driver_connection.add_listener(channel, lambda *event: self._heard.put(event[-1])))
+        heard: str | None = ""
+        while heard is not None and not self.driver_connection.is_closed():
+            yield heard
+            try:
+                heard = self._heard.get(timeout=LISTEN_S)
+            except Empty:
+                heard = ""
+        raise ConnectionError("the connection was closed")
+
+    def abort(self) -> None:
+        """Make the call fail that another thread waits for."""
+        self._call.cancel()
+        self._heard.put(None)
+
+    def close(self) -> None:
+        """Close the connection, also on a silent network."""
+        closing = asyncio.run_coroutine_threadsafe(self._close(), self._loop)
+        if threading.current_thread().name != _THREAD:  # a finalizer can run on any thread
+            closing.result(_CLOSE_S)
+
+    def _wait(self, call: Coroutine[Any, Any, T]) -> T:
+        self._call = future = asyncio.run_coroutine_threadsafe(call, self._loop)
+        try:
+            return future.result()
+        except CancelledError:
+            raise TimeoutError("no answer in time") from None
+
+    def _connect(self, engine: Any) -> Any:
+        pooled = engine.pool.recreate().connect()
+        adapted = pooled.dbapi_connection
+        pooled.detach()
+        adapted.commit()  # an event listener of the engine may have begun a transaction
+        engine.dialect.set_isolation_level(adapted, "AUTOCOMMIT")
+        if self._driver == "psycopg":
+            adapted.driver_connection.prepare_threshold = None
+        elif self.bridged_dialect != "postgresql":
+            adapted.cursor().execute("SET SESSION innodb_lock_wait_timeout = 1")
+        return adapted
+
+    def _run(self, text: str, values: Mapping[str, object]) -> tuple[int, list[Any]]:
+        cursor = self._adapted.cursor()
+        cursor.execute(text, values or None)
+        return cursor.rowcount, list(cursor.fetchall()) if cursor.description else []
+
+    async def _run_unnamed(self, text: str, values: Mapping[str, object]) -> tuple[int, list[Any]]:
+        """Run a statement with asyncpg. One with a name would not be found behind a pooler."""
+        names = list(dict.fromkeys(re.findall(r"%\((\w+)\)s", text)))
+        places = {name: f"${n}{_TYPES.get(type(values[name]), '')}" for n, name in enumerate(names, 1)}
+        statement = await self.driver_connection.prepare(text % places if values else text, name="")
+        rows = await statement.fetch(*map(values.get, names))
+        count = statement.get_statusmsg().rpartition(" ")[2]
+        return int(count) if count.isdigit() else -1, list(map(tuple, rows))
+
+    async def _close(self) -> None:
+        connection = self.driver_connection
+        closing = connection.terminate() if self._driver == "asyncpg" else connection.close()
+        await (closing or asyncio.sleep(0))  # a transport closes its socket in the loop's next turn
+
+
+class Cursor:
+    """As much of a DB-API cursor as the store uses."""
+
+    def __init__(self, bridge: Bridge) -> None:
+        self._bridge = bridge
+        self._rows: list[Any] = []
+        self.rowcount: int = -1
+
+    def execute(self, text: str, values: Mapping[str, object] | None = None) -> None:
+        """Run a statement."""
+        self.rowcount, self._rows = self._bridge.run(text, values or {})
+
+    def fetchone(self) -> Any:
+        """Return the next row, or None."""
+        return self._rows.pop(0) if self._rows else None
+
+    def fetchall(self) -> list[Any]:
+        """Return the rows that are left."""
+        rows, self._rows = self._rows, []
+        return rows
+
+
+def _loop() -> asyncio.AbstractEventLoop:
+    with importing:  # a lock that no child inherits locked
+        if process.pid not in _loops:
+            loop = asyncio.SelectorEventLoop()  # psycopg cannot use the default one of Windows
+            if not process.start(threading.Thread(target=loop.run_forever, name=_THREAD, daemon=True)):
+                loop.close()
+                raise RuntimeError("the process is exiting")
+            _loops[process.pid] = loop
+        return _loops[process.pid]
