@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import functools
 import inspect
-import sys
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from typing import Any, Literal, Never, ParamSpec, Protocol, TypedDict, TypeVar, Unpack, overload
 
 from kazoo.security import ACL
 
-from zkcoord._core import template
 from zkcoord._core.names import Dialect
 from zkcoord._core.template import Key
+from zkcoord._lock.keys import path_maker, signature_of
 from zkcoord._lock.lock import wrap as wrap_for_threads
 from zkcoord._runtime.checks import optional_seconds
 from zkcoord._runtime.late import importing
@@ -28,13 +27,6 @@ V_co = TypeVar("V_co", covariant=True)
 
 #: Longest label made from a function's name.
 _MAX_LABEL = 200
-
-_signature = inspect.signature
-if sys.version_info >= (3, 14):
-    from annotationlib import Format
-
-    # By default, it fails there if a type in the signature is only imported for type checkers, or defined later.
-    _signature = functools.partial(_signature, annotation_format=Format.FORWARDREF)
 
 
 class LockedOptions(TypedDict, total=False):
@@ -148,8 +140,8 @@ def locked(
         _check_function(function)
         name = getattr(function, "__qualname__", repr(function))
         label_ = f"{getattr(function, '__module__', '?')}.{name}"[:_MAX_LABEL] if label is None else label
-        shown = _without(_signature(function), grant, name)
-        path_of = _path_of(key, shown, name)
+        shown = _without(signature_of(function), grant, name)
+        path_of = path_maker(key, shown, name)
         is_async = inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
         by_default: Callable[..., object] = ZkLock
         wrap: Callable[..., Callable[..., object]] = wrap_for_threads
@@ -235,22 +227,3 @@ def _without(signature: inspect.Signature, grant: str | None, name: str) -> insp
             f"grant={grant!r}: {name}() needs a keyword-only parameter of that name: (…, *, {grant})"
         )
     return signature.replace(parameters=list(others.values()))
-
-
-def _path_of(key: object, signature: inspect.Signature, name: str) -> Callable[..., str]:
-    if callable(key):
-        return key
-    if not isinstance(key, str):
-        raise ConfigError(f"key must be a template or a function, not {key!r:.80}")
-    filled = template.parse(key, signature, name)
-
-    def path_of(*arguments: object, **keywords: object) -> str:
-        try:
-            bound = signature.bind(*arguments, **keywords)
-        except TypeError as error:
-            raise TypeError(f"{name}() {error}") from None
-        bound.apply_defaults()
-        return filled.fill(bound.arguments)
-
-    constant = filled.fill({}) if filled.is_constant else ""
-    return (lambda *arguments, **keywords: constant) if filled.is_constant else path_of
