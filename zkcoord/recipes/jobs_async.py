@@ -5,16 +5,17 @@ The znodes of a job that runs once for each slot. `recipes.slots` has the rules,
 the work, and call ``end``.
 """
 
-import difflib
 import logging
+import os
 import random
-import re
+import shlex
 import socket
 import time
 import uuid
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from itertools import count
 from typing import Any
 
@@ -27,6 +28,7 @@ from zkcoord import (
     GrantLostError,
     ZkCoordError,
     quote,
+    unquote,
     znodes,
 )
 from zkcoord._runtime.checks import check_result
@@ -34,11 +36,14 @@ from zkcoord._runtime.tasks import (
     current,
 )
 from zkcoord.recipes import slots as rules
+from zkcoord.recipes.endings import is_interruption, is_success, summary
+from zkcoord.recipes.errors import SlotFailedError
 from zkcoord.recipes.old_slots_async import (
     CONVERTED,
     convert_async,
     listed,
 )
+from zkcoord.recipes.slot_names import ADVICE, warn
 from zkcoord.recipes.slots import LEAVE_S, SLOT_PREFIX, Attempt, History, Slot, State
 from zkcoord.znodes import DEFAULT_TIMEOUT_S, Client, Deadline, Record, Znode, check_client, check_path
 
@@ -51,7 +56,10 @@ REMEMBER_S = 30 * 86_400.0
 #: How many random slots each run checks, to delete old ones. Each run adds only one.
 _LOOKED_AT = 16
 
-#: Time limit for that in seconds, since the lock is still held. The next run continues.
+#: If a job is stuck and has more slots than this, hosts delete old ones without the lock.
+_CROWDED = 200
+
+#: Time limit for that in seconds. The next run continues.
 _FORGET_S = 2.0
 
 #: How long the record of a failure waits for a server that refuses it, in seconds. Without it, the attempt has died.
@@ -59,29 +67,6 @@ _FAILED_S = 5.0
 
 #: Least seconds for the first reads under the lock, even if `timeout` is almost over.
 MOMENT_S = 1.0
-
-_DAYS = r"((mon|tues|wednes|thurs|fri|satur|sun|to)?day|week(day|end)|(mid)?night)"
-
-#: Names of slots that probably mean "repeat", but would run only once; and words that may have been misspelt.
-_UNIT = rf"(minute|hour|dai|{_DAYS}|week|month|year)(s|ly)?"
-_PERIOD = re.compile(rf"\s*@?(every\W)?(\d{{0,3}}\W?{_UNIT}|\d{{1,3}}(min|[smhdw]))\s*", re.IGNORECASE)
-_PERIODS = ("minute", "minutely", "hour", "hourly", "day", "daily", "week", "weekly", "month", "monthly")
-
-#: Maximum number of characters of a slot's name.
-LONGEST_SLOT = 200
-
-
-def check_slot(slot: object) -> str:
-    """Check the name of a slot, and return it."""
-    if not isinstance(slot, str) or not 0 < len(slot) <= LONGEST_SLOT:
-        raise ConfigError(f"slot must be text of 1 to {LONGEST_SLOT} characters, not {slot!r:.80}")
-    is_misspelt = slot.isalpha() and difflib.get_close_matches(slot.lower(), _PERIODS, cutoff=0.75)
-    if slot not in rules.PERIODS_S and (_PERIOD.fullmatch(slot) or is_misspelt):
-        raise ConfigError(
-            f"slot {slot!r} would run once and never again: use minute, hour or day, or a text that changes, such as"
-            " the week's number"
-        )
-    return slot
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,6 +82,7 @@ class Turn:
     history: History = field(default_factory=History)  # the job's last attempts, with this one
     began: float = field(default_factory=time.monotonic)
     writes: dict[str, bytes] = field(default_factory=dict)  # the data that `begin` has written, by path
+    before: object = None  # the label, host and pid of the attempt before this one, if it died
 
 
 class AsyncJob:
@@ -110,6 +96,9 @@ class AsyncJob:
         is_newest_only: if several slots wait for a long run, run only the newest.
         remember: seconds until a slot is forgotten; None = never.
     """
+
+    #: Paths of some slots, which the next `begin` deletes if they are old. Pickles of releases do not have it.
+    _sample: tuple[str, ...] = ()
 
     def __init__(
         self,
@@ -128,7 +117,6 @@ class AsyncJob:
         self._remember_s = remember
         self._record = Record(self.path, rules.RECIPE)
         self._is_made = False
-        self.worker: object = None  # the task that runs a function of `once` now
 
     def lock(self, slot: Slot | None = None, **options: Any) -> AsyncZkLock:
         """Return the job's lock, with these options. With a slot, other hosts can see which slot this one waits for."""
@@ -143,21 +131,52 @@ class AsyncJob:
             self._is_made = True
 
     async def ask(
-        self, slot: Slot, *, again: bool = False, timeout: float | Deadline | None = DEFAULT_TIMEOUT_S
+        self,
+        slot: Slot,
+        *,
+        again: bool = False,
+        tell: Callable[[str], None] = warn,
+        timeout: float | Deadline | None = DEFAULT_TIMEOUT_S,
     ) -> State | None:
         """
         Record that a slot is due, and return how it ended. None = it has not: wait for the lock, then call `begin`.
 
         `again` says that this host has asked before. If the slot's znode is gone now, it was forgotten while this host
-        was suspended. The slot may be done, so it is skipped.
+        was suspended. The slot may be done, so it is skipped. `tell` gets warnings.
+
+        Raises:
+            ConfigError: the job has another schedule.
+            SlotFailedError: the slot had failed for good long before this start.
         """
         deadline = Deadline.of(timeout)
-        await self.make(timeout=deadline)
-        found = await self._slot(slot, deadline, is_new=not again)
-        return rules.settled(self._record.decode(found.data), self._attempts) if found else State.SKIPPED
+        job, found = await self._read(slot, deadline)
+        history = self._history(job)
+        if not again and (doubt := rules.check_schedule(self.path, slot, history)):
+            tell(doubt)
+        fields = (self._record.decode(found.data) if found else None) or {}
+        if slot.is_forced:
+            return None
+        if found is None:
+            if again:
+                return State.SKIPPED
+            await self._create(slot.name, history, deadline)
+        elif (ended := rules.settled(fields, self._attempts)) is not None:
+            if not again:
+                at = fields.get("at")
+                self._check_late(slot, ended, at if isinstance(at, int) else found.stat.mtime / 1000, tell)
+            return ended
+        if job and not again and not fields.get("attempt") and self._remember_s is not None:
+            with suppress(ZkCoordError):
+                await self._find_old(slot, history, deadline.within(_FORGET_S))
+        return None
 
     async def begin(
-        self, grant: AsyncZkGrant, slot: Slot, *, timeout: float | Deadline | None = DEFAULT_TIMEOUT_S
+        self,
+        grant: AsyncZkGrant,
+        slot: Slot,
+        *,
+        label: str | None = None,
+        timeout: float | Deadline | None = DEFAULT_TIMEOUT_S,
     ) -> Turn:
         """
         Begin an attempt at a slot, if it still needs one. Call this while holding the lock.
@@ -166,19 +185,26 @@ class AsyncJob:
         is for the reads, and writes are repeated as long as the lock is held.
         """
         deadline = Deadline.of(timeout)
-        found = await self._slot(slot, deadline, is_new=not self._is_newest_only)
+        sample, self._sample = self._sample, ()
+        try:
+            job, found, *others = await self._read(slot, deadline, *sample)
+        except ConfigError:  # an old slot that may not be read must not stop the job
+            job, found, *others = await self._read(slot, deadline)
+        history = self._history(job)
         if found is None:
-            return Turn(slot, State.SKIPPED)
-        fields = self._record.decode(found.data)
+            if self._is_newest_only:
+                return Turn(slot, State.SKIPPED)
+            await self._create(slot.name, history, deadline)
+            return await self.begin(grant, slot, label=label, timeout=deadline.at_least(MOMENT_S))
+        fields = self._record.decode(found.data) or {}
         ended = rules.settled(fields, self._attempts)
-        if ended is not None:
+        if ended is not None and not slot.is_forced:
             return Turn(slot, ended)
-        job = await znodes.get_async(self.path, client=self.client, timeout=deadline)
         if listed(self._record, job) is not None:
             await convert_async(self._record, grant, self.client, deadline.at_least(MOMENT_S))
-            return await self.begin(grant, slot, timeout=deadline.at_least(MOMENT_S))
-        history = self._history(job)
-        number, state = rules.next_attempt(fields, self._attempts), State.RUNNING
+            return await self.begin(grant, slot, label=label, timeout=deadline.at_least(MOMENT_S))
+        rules.check_schedule(self.path, slot, history)
+        number, state = rules.next_attempt(fields, None if slot.is_forced else self._attempts), State.RUNNING
         if number is None:
             number, state, history = self._attempts or 0, State.DIED, history.closed()
         elif self._is_newest_only and rules.is_blocked(slot, fields, history):
@@ -188,10 +214,15 @@ class AsyncJob:
         if state is not State.DIED:
             host, now = socket.gethostname(), round(time.time(), 3)
             run = Attempt(slot.name, slot.due, slot.asked, number, state, host, now)
-            history = history.add(run, slot.every)
-        writes = self._writes(slot, State.FAILED if state is State.DIED else state, number, history)
-        await self._write(grant, writes, deadline)
-        return Turn(slot, state, number, number == self._attempts, history, writes=writes)
+            history = history.add(run, slot.every, slot.plan)
+        holder = {"label": label, "host": socket.gethostname(), "pid": os.getpid()}
+        writes = self._writes(
+            slot, State.FAILED if state is State.DIED else state, number, history, holder=holder
+        )
+        old = self._old(slot, history, found, dict(zip(sample, others, strict=False)))
+        await self._write(grant, writes, deadline, old)
+        is_last = slot.is_forced or number == self._attempts
+        return Turn(slot, state, number, is_last, history, writes=writes, before=fields.get("holder"))
 
     async def end(
         self,
@@ -220,8 +251,12 @@ class AsyncJob:
                 writes.set_data(path, data)
             if not (is_whole and await grant._commit_late(writes)):
                 raise
-        if state is State.DONE:
-            await self._forget(turn.slot)
+
+    async def interrupt(self, grant: AsyncZkGrant, turn: Turn, error: BaseException) -> None:
+        """Record that an attempt was stopped from outside, if a server answers at once. Else it counts as died."""
+        if not isinstance(error, GeneratorExit):  # a coroutine that is closed may not wait
+            with suppress(ZkCoordError):
+                await self._commit(grant, self._ended(turn, State.FAILED, summary(error)), (), MOMENT_S)
 
     async def leave(self, slot: Slot, seconds: float) -> None:
         """Let other hosts try a slot: wait until it has ended, at most `seconds`."""
@@ -248,51 +283,140 @@ class AsyncJob:
             why = "no server answered to record that: it may run again"
             log.warning("%s: slot %s is done, but %s", self.path, turn.slot.name, why)
 
-    async def _write(self, grant: AsyncZkGrant, values: dict[str, bytes], deadline: Deadline) -> None:
-        """Write data by path in one transaction, while the lock is held. Only refusals count against `deadline`."""
+    async def read(self, deadline: Deadline) -> History:
+        """Return the job's schedule and last runs. Raises `ConfigError` if there is no such job."""
+        job = await znodes.get_async(self.path, client=self.client, timeout=deadline)
+        if job is None or not job.data:
+            raise ConfigError(f"there is no job at {self.path}: `zkcoord jobs` lists them")
+        return self._history(job)
+
+    async def reschedule(
+        self, grant: AsyncZkGrant, schedule: str, now: datetime, deadline: Deadline
+    ) -> History:
+        """Change the job's schedule. Call this while holding the lock."""
+        history = await self.read(deadline)
+        if not history.runs:
+            raise ConfigError(f"{self.path} has no schedule yet: its first run sets it")
+        history, done = rules.rescheduled(history, schedule, now)
+        writes = {self.path: self._record.encode(**history.fields())}
+        if done is not None:
+            await self._create(done, history, deadline)
+            writes[self._slot_path(done)] = self._record.encode(outcome=State.DONE, attempt=1)
+        await self._write(grant, writes, deadline)
+        return history
+
+    async def forget(self, timeout: float) -> None:
+        """Delete the job and its slots, but nothing else below it. Raises `AcquireTimeoutError` if it is running."""
+        await self.read(Deadline(timeout))
+        async with self.lock(label="forget", timeout=0) as grant:
+            for path in await self._slot_paths(Deadline(timeout)):
+                grant.check()
+                await znodes.delete_async(path, client=self.client, timeout=timeout)
+            await self._write(grant, {self.path: self._record.encode()}, Deadline(timeout))
+        for path in (self.lock_path, self.path):  # they stay if they have children
+            await znodes.delete_async(path, client=self.client, timeout=timeout)
+
+    async def _commit(
+        self,
+        grant: AsyncZkGrant,
+        values: dict[str, bytes],
+        old: Collection[str],
+        timeout: float | None = None,
+    ) -> None:
+        async with grant.transaction(timeout) as writes:
+            for path, data in values.items():
+                writes.set_data(path, data)
+            for path in old:
+                writes.delete(path)
+
+    async def _write(
+        self, grant: AsyncZkGrant, values: dict[str, bytes], deadline: Deadline, old: Collection[str] = ()
+    ) -> None:
+        """
+        Write data by path in one transaction, while the lock is held. Only refusals count against `deadline`.
+
+        The first try also deletes the paths in `old`. If it fails, they are left to a later run.
+        """
+        if old:
+            with suppress(ZkCoordError):
+                return await self._commit(grant, values, old)
         for tries in count(1):
             try:
-                async with grant.transaction() as writes:
-                    for path, data in values.items():
-                        writes.set_data(path, data)
-                return
+                return await self._commit(grant, values, ())
             except ZkCoordError as error:
                 if isinstance(error, ConnectionLostError) and not error.is_passing_refusal:
                     await grant.lost.wait(0.1)
                 else:
                     await znodes.wait_out_async(error, tries, timeout=deadline)
 
-    async def _slot(self, slot: Slot, deadline: Deadline, *, is_new: bool) -> Znode | None:
-        """Return the slot's znode. If there is none and `is_new`, create it."""
-        path, client = self._slot_path(slot.name), self.client
-        while True:
-            found = await znodes.get_async(path, client=client, timeout=deadline)
-            if found is not None or not is_new:
-                return found
-            job = await znodes.get_async(self.path, client=client, timeout=deadline)
-            if job and slot.name in (listed(self._record, job) or ()):
-                return job._replace(data=CONVERTED)
-            asked = self._record.encode(outcome=State.ASKED, behind=rules.running(self._history(job)))
-            with suppress(ConnectionLostError):  # the next read shows whether it was applied
-                await znodes.create_async(path, asked, client=client, timeout=deadline)
+    async def _read(self, slot: Slot, deadline: Deadline, *more: str) -> list[Znode | None]:
+        """Return the znodes of the job, of a slot and at `more`. If the job's is missing, it is created afterwards."""
+        paths, client = [self.path, self._slot_path(slot.name), *more], self.client
+        job, found, *others = await znodes.get_many_async(paths, client=client, timeout=deadline)
+        self._is_made = job is not None and self._record.decode(job.data) is not None
+        if job is None:
+            with suppress(ConnectionLostError):
+                empty = self._record.encode()
+                self._is_made = await znodes.create_async(self.path, empty, client=client, timeout=deadline)
+        await self.make(timeout=deadline)
+        if job and slot.name in (listed(self._record, job) or ()):
+            found = job._replace(data=CONVERTED)
+        return [job, found, *others]
 
-    async def _forget(self, slot: Slot) -> None:
-        """Delete some old slots. Errors are ignored, since the job is done."""
-        if self._remember_s is None:
+    async def _create(self, name: str, history: History, deadline: Deadline) -> None:
+        """Create a slot's znode, unless it exists."""
+        asked = self._record.encode(outcome=State.ASKED, behind=rules.running(history))
+        for tries in count(1):
+            try:
+                await znodes.create_async(self._slot_path(name), asked, client=self.client, timeout=deadline)
+                return
+            except ConnectionLostError as error:
+                await znodes.wait_out_async(error, tries, timeout=deadline)
+
+    def _check_late(self, slot: Slot, state: State, ended: float, tell: Callable[[str], None]) -> None:
+        if not rules.is_long_after(slot, state, ended):
             return
-        client, deadline = self.client, Deadline(_FORGET_S)
-        remember_s = min(self._remember_s, rules.REMEMBER_S.get(slot.every or "", self._remember_s))
-        with suppress(ZkCoordError):
-            names = await znodes.children_async(self.path, client=client, timeout=deadline) or []
-            slots = [f"{self.path}/{name}" for name in names if name.startswith(SLOT_PREFIX)]
-            # The slot itself was just written: its mtime is the servers' current time.
-            paths = [self._slot_path(slot.name), *random.sample(slots, min(len(slots), _LOOKED_AT))]
-            this, *others = await znodes.get_many_async(paths, client=client, timeout=deadline)
-            for path, node in zip(paths[1:], others, strict=True):
-                if node is None or node.data == CONVERTED or self._record.is_newer(node.data):
-                    continue
-                if this and node.stat.mtime < this.stat.mtime - remember_s * 1000:
-                    await znodes.delete_async(path, client=client, timeout=deadline)
+        when = f"{datetime.fromtimestamp(max(0, ended), UTC):%Y-%m-%d %H:%M:%SZ}"
+        if state is State.FAILED:
+            raise SlotFailedError(
+                f"not run: slot {slot.name} has failed for good at {when}, see `zkcoord jobs {shlex.quote(self.path)}`;"
+                " to run it again, use `zkcoord run --again` or RunOnce.run(again=True)"
+            )
+        tell(f"not run: slot {slot.name!r} of {self.path} is a name, and was {state} at {when}: {ADVICE}")
+
+    async def _slot_paths(self, deadline: Deadline) -> list[str]:
+        names = await znodes.children_async(self.path, client=self.client, timeout=deadline) or []
+        return [f"{self.path}/{name}" for name in names if name.startswith(SLOT_PREFIX)]
+
+    async def _find_old(self, slot: Slot, history: History, deadline: Deadline) -> None:
+        """Choose the slots that `begin` looks at. If no run begins any more, delete the old ones now."""
+        paths, client = await self._slot_paths(deadline), self.client
+        self._sample = sample = tuple(random.sample(paths, min(len(paths), _LOOKED_AT)))
+        if slot.every and len(paths) > _CROWDED and slot.asked > (history.overdue_at() or 0.0):
+            job, this, *others = await self._read(slot, deadline, *sample)
+            old = (
+                self._old(slot, self._history(job), this, dict(zip(sample, others, strict=True)))
+                if this
+                else {}
+            )
+            for path, node in old.items():
+                await znodes.delete_async(path, version=node.stat.version, client=client, timeout=deadline)
+
+    def _old(
+        self, slot: Slot, history: History, this: Znode, others: dict[str, Znode | None]
+    ) -> dict[str, Znode]:
+        """Return the slots that may be forgotten. `this`, the znode of `slot`, is new: it has the servers' time."""
+        in_use = [run.slot for run in (*history.runs[-1:], history.plan) if run]
+        old = {}
+        for path, node in others.items():
+            if node is None or node.data == CONVERTED or self._record.is_newer(node.data):
+                continue
+            with suppress(ConfigError):  # zkcoord has not made this name
+                name = unquote(path.removeprefix(f"{self.path}/{SLOT_PREFIX}"))
+                kept_s = rules.remembered_s(name, slot, self._remember_s or 0.0)
+                if name not in in_use and node.stat.mtime < this.stat.mtime - kept_s * 1000:
+                    old[path] = node
+        return old
 
     def _slot_path(self, name: str) -> str:
         return f"{self.path}/{SLOT_PREFIX}{quote(name)}"
@@ -300,9 +424,13 @@ class AsyncJob:
     def _history(self, job: Znode | None) -> History:
         return rules.history_of(self._record.decode(job.data) if job else None)
 
-    def _writes(self, slot: Slot, state: State, number: int, history: History) -> dict[str, bytes]:
+    def _writes(
+        self, slot: Slot, state: State, number: int, history: History, **more: object
+    ) -> dict[str, bytes]:
         return {
-            self._slot_path(slot.name): self._record.encode(outcome=state, attempt=number),
+            self._slot_path(slot.name): self._record.encode(
+                outcome=state, attempt=number, at=int(time.time()), **more
+            ),
             self.path: self._record.encode(**history.fields()),
         }
 
@@ -318,9 +446,15 @@ async def call_async(
     label: str | None,
     attempt: str | None,
     timeout: float | None,
+    working: set[tuple[str, object]],
 ) -> Any:
-    """Call a function of `once` if it is this process's turn. Return when the slot has ended."""
-    if job.worker is current():
+    """
+    Call a function of `once` if it is this process's turn. Return when the slot has ended.
+
+    `working` has the path and the task of each call that is in the function now.
+    """
+    worker = job.path, current()
+    if worker in working:
         raise AlreadyHeldError(job.path, "the function calls itself, and would wait for itself to end")
     deadline, was_asked = Deadline.for_try(timeout, job.client), False
     refusals = 0
@@ -332,20 +466,25 @@ async def call_async(
             was_asked = True
             patience_s = timeout and deadline.remaining()  # 0 = one try
             async with job.lock(slot, label=label, timeout=patience_s) as grant:
-                turn = await job.begin(grant, slot, timeout=deadline.at_least(MOMENT_S))
+                turn = await job.begin(grant, slot, label=label, timeout=deadline.at_least(MOMENT_S))
                 if turn.state is State.RUNNING:
-                    job.worker = current()
+                    working.add(worker)
                     try:
                         value = check_result(
                             function, await function(**{attempt: turn.number} if attempt else {})
                         )
                         has_returned = True
-                    except Exception as failure:
-                        error = failure
+                    except BaseException as failure:
+                        if is_interruption(failure):
+                            await job.interrupt(grant, turn, failure)
+                            raise
+                        error, has_returned = failure, is_success(failure)
                     finally:
-                        job.worker = None
-                    state, text = (State.FAILED, type(error).__name__) if error else (State.DONE, None)
-                    await job.end(grant, turn, state, text)
+                        working.discard(worker)
+                    if error is None or has_returned:
+                        await job.end(grant, turn, State.DONE)
+                    else:
+                        await job.end(grant, turn, State.FAILED, summary(error))
         except (GrantLostError, ConnectionLostError):  # not the function's: `error` has that
             if has_returned and turn:
                 await job.end_late(turn, timeout)
@@ -358,7 +497,9 @@ async def call_async(
             continue
         if turn.state is State.DIED:
             why = f"the process that made the last of {turn.number} attempts at slot {slot.name} has died"
-            raise ZkCoordError(why, job.path)
+            raise SlotFailedError(why, job.path)
+        if has_returned and error is not None:  # sys.exit(0)
+            raise error
         if has_returned or turn.state is not State.RUNNING:
             return value
         if error is not None:

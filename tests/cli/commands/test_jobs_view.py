@@ -49,7 +49,7 @@ def test_missing_jobs_come_first_then_those_that_failed():
         ("/e", "died", "2026-12-01 01:30:00Z", "-", "host-1", "v1", "2", "failed", "-"),
         ("/b", "running", "2026-12-01 01:30:00Z", "-", "host-1", "2026-12-01", "1", "-", "-"),
         ("/a", "done", "2026-12-01 01:30:00Z", "1m15s", "host-1", "v1", "1", "-", "-"),
-    ] == rows(jobs_view(jobs, "/", tomorrow))
+    ] == [row[:9] for row in rows(jobs_view(jobs, "/", tomorrow))]
     assert "done" == rows(jobs_view(jobs[3:4], "/", BEGAN + timedelta(hours=26)))[0][1]
 
 

@@ -215,7 +215,9 @@ def test_last_lines_of_an_error_are_kept_only_if_asked_for(cron, zk, path):
     "wrong",
     [
         ["--slot", ""],
-        ["--slot", "daily"],
+        ["--slot", "0 24 * * *"],
+        ["--slot", "1", "--slot-name", "1"],
+        ["--again"],
         ["--slot", "1", "--shared"],
         ["--slot", "1", "--min-hold", "3"],
         ["--attempts", "2"],

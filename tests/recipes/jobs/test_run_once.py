@@ -215,7 +215,7 @@ def test_wrong_use(coordinator, path, job):
     for arguments in ({"busy": "steal"}, {"min_hold": -1}, {"timeout": "1"}, {"remember": -1}):
         with pytest.raises(ConfigError):
             RunOnce(path, client=coordinator, **arguments)
-    for slot in ("", "x" * 201, 17, "daily", "Week"):
+    for slot in ("", "x" * 201, 17, "* * * *", "0m"):
         with pytest.raises(ConfigError):
             RunOnce(path, client=coordinator).run(job, slot=slot)
     for function in (coroutine, generator, None):

@@ -239,16 +239,11 @@ def test_wrong_use(path):
             once(path, slot="day")(function)
     for wrong in (
         {"slot": ""},
-        {"slot": "weekly"},
-        {"slot": "dialy"},
-        {"slot": "Monday"},
-        {"slot": "day\r"},
-        {"slot": "24h"},
-        {"slot": "every 2 days"},
+        {"slot": "61 * * * *"},
         {"slot": "day", "attempts": 0},
         {"slot": "day", "timeout": -1},
     ):
         with pytest.raises(ConfigError):
             once(path, **wrong)
-    with pytest.raises(ConfigError, match="not a template"):
-        once("/jobs/{customer}", slot="day")
+    with pytest.raises(ConfigError, match="customer"):
+        once("/jobs/{customer}", slot="day")(lambda tenant: None)

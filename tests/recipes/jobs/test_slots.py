@@ -30,13 +30,13 @@ def test_no_day_and_no_hour_of_a_year_is_missing_or_comes_twice(zone, at):
 
 
 def test_names_and_order_of_slots_are_the_same_in_all_zones():
-    now = datetime(2026, 12, 1, 7, 59, 58, tzinfo=UTC)
+    now = datetime(2026, 12, 1, 7, 59, 50, tzinfo=UTC)
     for zone in ("Asia/Kolkata", "America/New_York"):
         there = now.astimezone(ZoneInfo(zone))
         assert ("2026-12-01T07Z", "2026-12-01T07:59Z") == tuple(
             slot_at(every, there).name for every in ("hour", "minute")
         )
-        assert slot_at("hour", now).due == slot_at("hour", there).due == now.timestamp() - 59 * 60 - 58
+        assert slot_at("hour", now).due == slot_at("hour", there).due == now.timestamp() - 59 * 60 - 50
     assert Slot("v1.2", now.timestamp(), now.timestamp()) == slot_at("v1.2", now)
 
 

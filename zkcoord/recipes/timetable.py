@@ -1,0 +1,139 @@
+"""Reads schedules, and finds their planned times. Times are in seconds since 1970."""
+
+import re
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from functools import lru_cache
+
+from zkcoord import ConfigError
+from zkcoord._runtime.late import importing
+from zkcoord.recipes.zones import zone_named
+
+#: These words mean the current minute, hour or day. Their slots are shared with release cdd79b4d.
+PERIODS_S = {"minute": 60.0, "hour": 3_600.0, "day": 86_400.0}
+
+_CALENDAR = {"week": ("0 0 * * 1", "%G-W%V"), "month": ("0 0 1 * *", "%Y-%m")}
+_MACROS = {
+    "@hourly": "0 * * * *",
+    "@daily": "0 0 * * *",
+    "@midnight": "0 0 * * *",
+    "@weekly": "0 0 * * 0",
+    "@monthly": "0 0 1 * *",
+    "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
+}
+_UNITS_S = {"s": 1, "m": 60, "min": 60, "h": 3_600, "d": 86_400, "w": 604_800}
+_FIELDS = "minute, hour, day-of-month, month and day-of-week"
+
+#: A longer number before a "d" is rather the hash of a commit.
+_PERIOD = r"([0-9]{1,3}|[0-9]{4,5}(?=[sm]))(min|[smhdw])"
+
+
+@dataclass(frozen=True, slots=True)
+class Timetable:
+    """A schedule: either `cron` or `period_s` gives its times."""
+
+    text: str  # as it was written, without the zone
+    zone: str | None = None
+    cron: str = ""
+    period_s: float = 0.0
+    is_exact: bool = False  # whether runs are planned at these times, not somewhere between them
+
+    def around(self, moment: float) -> tuple[float, float]:
+        """Return the last planned time up to a moment, and the first after it."""
+        if not self.cron:
+            last = moment // self.period_s * self.period_s
+            return last, last + self.period_s
+        with importing:
+            from cronsim import CronSim
+        start = datetime.fromtimestamp(int(moment) + 1, zone_named(self.zone or "UTC"))
+        before = next(one for one in CronSim(self.cron, start, reverse=True) if one.timestamp() <= moment)
+        # In the hour that a clock change repeats, the step back goes too far.
+        last, later = before.timestamp(), CronSim(self.cron, before)
+        while (following := next(later).timestamp()) <= moment:
+            last = following
+        return last, following
+
+    def planned(self, start: float) -> tuple[float, float]:
+        """Return the time of the run that a start belongs to, and of the next. Starts are seconds early, or late."""
+        last, following = self.around(start)
+        is_early = following - start <= min(60 if self.is_exact else 30, (following - last) / 6)
+        return self.around(following) if is_early else (last, following)
+
+    def name(self, due: float) -> str:
+        """Return the name of the slot at a planned time."""
+        if self.text in _CALENDAR:
+            return datetime.fromtimestamp(due, zone_named(self.zone or "UTC")).strftime(
+                _CALENDAR[self.text][1]
+            )
+        return datetime.fromtimestamp(due, UTC).strftime(
+            "%Y-%m-%dT%H:%M:%SZ" if due % 60 else "%Y-%m-%dT%H:%MZ"
+        )
+
+    def agrees(self, other: "Timetable", now: float) -> bool:
+        """Return whether another spelling or zone has the same slots, now and at moments all over the next year."""
+        for moment in range(int(now), int(now) + 366 * 86_400, 310_061):
+            times = self.around(moment)
+            if times != other.around(moment) or self.name(times[0]) != other.name(times[0]):
+                return False
+        return True
+
+
+@lru_cache(maxsize=256)
+def parse(text: str) -> Timetable | None:
+    """Return the schedule that a text means; None if it is a name. Raises `ConfigError` for a malformed one."""
+    if zoned := re.fullmatch(r"\s*(?:CRON_)?TZ=([^\s$`]*)\s+(.*)", text, re.DOTALL):
+        zone = zoned[1].strip("'\"")
+        zone_named(zone)
+        return replace(parse(zoned[2]) or _expression(zoned[2].split()), zone=zone)
+    if text in PERIODS_S:
+        return Timetable(text, period_s=PERIODS_S[text])
+    if text in _CALENDAR:
+        return Timetable(text, cron=_CALENDAR[text][0])
+    if period := re.fullmatch(_PERIOD, text):
+        return _period(text, int(period[1]) * _UNITS_S[period[2]])
+    if (macro := text.strip().lower()) in _MACROS:
+        return Timetable(macro, cron=_MACROS[macro], is_exact=True)
+    words = text.split()
+    if len(words) not in (4, 5) or re.search(r"['\"`$%{(:\\]", text):
+        return None
+    stars, has_minute = sum(word[0] in "*?" for word in words), re.fullmatch(r"[\d*,/-]+", words[0])
+    if stars > 1 or (stars and has_minute):
+        return _expression(words)
+    try:
+        return _expression(words) if has_minute else None
+    except ConfigError:  # such as "2026 12 01 10 30"
+        return None
+
+
+def _period(text: str, seconds: int) -> Timetable:
+    """Hours that divide a day follow the local clock, as the crontab line that starts them does."""
+    if not seconds:
+        raise ConfigError(f"slot {text!r}: a period must be longer than 0")
+    if seconds == _UNITS_S["w"]:
+        return Timetable(text, cron=_CALENDAR["week"][0])
+    if seconds == _UNITS_S["d"]:
+        return Timetable(text, cron=_MACROS["@daily"])
+    if seconds / 3_600 in (2, 3, 4, 6, 8, 12):
+        return Timetable(text, cron=f"0 */{seconds // 3_600} * * *")
+    return Timetable(text, period_s=seconds)
+
+
+def _expression(words: list[str]) -> Timetable:
+    with importing:
+        from cronsim import CronSim, CronSimError
+    text = " ".join(words)
+    if len(words) != 5:
+        raise ConfigError(f"slot {text!r} has {len(words)} fields, but a cron expression has five: {_FIELDS}")
+    cron = " ".join("*" if word == "?" else word for word in words).lower()
+    cron = re.sub(r"\b(mon|tue|wed|thu|fri|sat|sun)(s|nes|rs|ur)?day\b", r"\1", cron)
+    cron = re.sub(r"(?<!sun)(?<!0)-sun\b", "-7", cron)
+    try:
+        next(CronSim(cron, datetime(2000, 1, 1)))
+    except CronSimError as error:
+        raise ConfigError(f"slot {text!r} is no valid cron expression: {str(error).lower()}") from None
+    except StopIteration:
+        raise ConfigError(
+            f"slot {text!r} is never due: no date has this day-of-month and day-of-week"
+        ) from None
+    return Timetable(text, cron=cron, is_exact=True)
