@@ -13,7 +13,7 @@ import pytest
 
 from tests.support.waiting import PATIENCE_S
 from zkcoord import ConfigError, ConnectionLostError, QueueConflictError, ZkSemaphore, recipes
-from zkcoord._zk_locks import transactions
+from zkcoord._zk_locks.grant import Transaction
 from zkcoord.recipes import AsyncRunOnce, AsyncWorkQueue, RunOnce, WorkQueue
 from zkcoord.recipes.jobs import Job
 from zkcoord.recipes.slots import Slot
@@ -82,7 +82,7 @@ def test_a_damaged_list_of_slots_is_refused(coordinator, zk, path):
 @pytest.mark.parametrize("is_applied", [False, True])
 def test_a_job_is_whole_if_its_conversion_stops(coordinator, zk, path, monkeypatch, is_applied):
     old_job(zk, path)
-    commit = transactions.Transaction.commit
+    commit = Transaction.commit
 
     def stop(writes):
         if is_applied:
@@ -90,7 +90,7 @@ def test_a_job_is_whole_if_its_conversion_stops(coordinator, zk, path, monkeypat
         raise Killed
 
     with monkeypatch.context() as patch:
-        patch.setattr(transactions.Transaction, "commit", stop)
+        patch.setattr(Transaction, "commit", stop)
         with pytest.raises(Killed):
             outcomes(path, coordinator, ["a"])
     assert ["ran", "done", "done"] == outcomes(path, coordinator, ["a", *SLOTS], busy="wait")

@@ -23,8 +23,8 @@ ADVICE = (
 #: What a shell, a template or strftime would have removed, and the stump that an empty variable leaves.
 _UNEXPANDED = r"""[$`\\{}\x00-\x1f]|%[-(]?[a-zA-Z]|^[\s'"“‘<]|[\s'"”’_=/:+-]$"""
 
-#: Wildcards, macros, and a row of fields.
-_CRON = r"[*?]|^@|tz=|^(\d\d?([,/-]\d+)*\s+){3,}\S+"
+#: Wildcards, macros, and a row of fields, in which a shell may have put names of files.
+_CRON = r"[*?]|^@|tz=|^(\d\d?([,/-]\d+)*\s+){2}(\S+\s+){2}\S"
 
 _UNIT = r"(sec(ond)?|min(ute)?|hour|hr|day|night|week|month|quarter|year)s?"
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import signal
+import sys
 import threading
 import time
 from datetime import UTC, datetime
@@ -247,3 +249,53 @@ def test_wrong_use(path):
             once(path, **wrong)
     with pytest.raises(ConfigError, match="customer"):
         once("/jobs/{customer}", slot="day")(lambda tenant: None)
+
+
+def test_a_template_makes_a_job_for_each_value(coordinator, zk, path):
+    decorate = once(path + "/{tenant}", slot="batch-1", client=coordinator, attempt="attempt")
+
+    @decorate
+    def bill(tenant="north", *, attempt):
+        return tenant if tenant != "both" else [bill("a/b"), bill()]
+
+    @decorate
+    async def bill_task(tenant, attempt):
+        return attempt
+
+    assert ["north", None, ["a/b", None]] == [bill(), bill(tenant="north"), bill("both")]
+    assert [None, 1] == [asyncio.run(bill_task(tenant)) for tenant in ("north", "west")]
+    assert {"north", "both", "a%2Fb", "west"} == set(zk.get_children(path))
+
+
+@pytest.mark.parametrize(
+    ("error", "runs"),
+    [
+        (SystemExit(), [("done", None)]),
+        (SystemExit(0), [("done", None)]),
+        (SystemExit(3), [("failed", "exit code 3")] * 2),
+        (SystemExit("s3cret"), [("failed", "exit code 1")] * 2),
+        (type("Empty", (Exception,), {"__len__": lambda _: 0})(), [("failed", "Empty")] * 2),
+        (KeyboardInterrupt(), [("failed", "KeyboardInterrupt")]),
+        (asyncio.CancelledError(), [("failed", "CancelledError")]),
+    ],
+    ids=repr,
+)
+def test_each_end_counts_as_that_of_a_command(schedulers, monkeypatch, zk, path, error, runs):
+    def work():
+        raise error
+
+    for module in ("jobs", "jobs_async"):
+        monkeypatch.setattr(f"zkcoord.recipes.{module}.LEAVE_S", 0)
+    with pytest.raises(type(error)):
+        schedulers(work, 1, attempts=2)[0]()
+    assert runs == [(run["state"], run.get("error")) for run in json.loads(zk.get(path)[0])["runs"]]
+
+
+def test_an_exit_by_a_signal_handler_is_no_success(schedulers):
+    before = signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+    try:
+        with pytest.raises(SystemExit):
+            schedulers(lambda: signal.raise_signal(signal.SIGTERM), 1)[0]()
+    finally:
+        signal.signal(signal.SIGTERM, before)
+    assert "sent" == schedulers(lambda: "sent", 1)[0]()

@@ -1,0 +1,218 @@
+"""A job with a schedule over days: its hosts, what `zkcoord jobs` says, and what operators can do."""
+
+import json
+import time
+from datetime import datetime
+from types import SimpleNamespace
+from zoneinfo import ZoneInfo
+
+import pytest
+
+from tests.support import cli
+from tests.support.waiting import wait_until
+from zkcoord import ConfigError, ZkLock
+from zkcoord.cli.commands import change_job, jobs
+from zkcoord.recipes import RunOnce, SlotFailedError, SlotName, SlotWarning, once, scheduled
+from zkcoord.recipes.jobs import Job
+from zkcoord.recipes.slots import State, slot_at
+
+pytestmark = pytest.mark.servers("embedded")
+
+
+@pytest.fixture
+def at(monkeypatch):
+    """``at("08 01:30")`` sets the clock of hosts and operators to that time in January 2027. The 8th is a Friday."""
+
+    def set_clock(text, zone="UTC"):
+        class Clock(datetime):
+            now = classmethod(lambda cls, tz=None: moment)
+
+            def astimezone(self, tz=None):
+                return super().astimezone(tz) if tz else self
+
+        moment = Clock.fromisoformat(f"2027-01-{text}").replace(tzinfo=ZoneInfo(zone))
+        for module in (scheduled, jobs, change_job):
+            monkeypatch.setattr(module, "datetime", Clock)
+        monkeypatch.setattr(
+            "zkcoord.recipes.jobs.time", SimpleNamespace(time=moment.timestamp, monotonic=time.monotonic)
+        )
+
+    return set_clock
+
+
+@pytest.fixture
+def start(at, path, coordinator):
+    def call(slot, *when, work=lambda: True):
+        at(*when)
+        return once(path, slot=slot, client=coordinator, attempts=1)(work)()
+
+    return call
+
+
+@pytest.fixture
+def shown(at, path, zkcoord):
+    return lambda when: at(when) or json.loads(zkcoord("jobs", path, "--json")[1])[0]
+
+
+@pytest.mark.parametrize(
+    ("slot", "following", "healthy", "missing"),
+    [
+        ("0 7 * * 1-5", "11T07:00", "11 07:30", "11 10:01"),
+        ("*/5 * * * *", "08T07:05", "08 07:06", "08 07:08"),
+        ("0 6,7 * * *", "09T06:00", "09 06:10", "09 06:45"),
+        ("week", "15T07:00", "15 08:00", "16 08:00"),
+        ("day", "09T07:00", "09 08:00", "09 10:01"),
+    ],
+)
+def test_a_job_is_missing_only_after_a_run_was_due(
+    start, shown, zkcoord, path, slot, following, healthy, missing
+):
+    start(slot, "08 07:00:01")
+    job = shown(healthy)
+    assert ("done", slot, f"2027-01-{following}") == (job["state"], job["every"], job["next_at"][:16])
+    assert slot in zkcoord("jobs", path)[1]
+    assert start("test", missing)
+    assert "missing" == shown(missing)["state"]
+    assert start(slot, missing)
+    assert "done" == shown(missing)["state"]
+
+
+def test_a_host_with_other_times_is_refused_and_stores_nothing(start, zk, path):
+    assert start("@daily", "08 00:00", "Europe/Berlin")
+    before = zk.get(path)
+    for slot, zone in (
+        ("@daily", "UTC"),
+        ("@daily", "Africa/Lagos"),
+        ("0 0 * * 1-5", "Europe/Berlin"),
+        ("day", "UTC"),
+    ):
+        with pytest.raises(ConfigError, match=r"@daily \(Europe/Berlin\).*zkcoord reschedule"):
+            start(slot, "08 00:00", zone)
+    assert before == zk.get(path)
+    assert not start("0 0 * * *", "08 00:00", "Europe/Paris")
+
+
+def test_hosts_that_a_release_let_differ_are_warned(start):
+    start("day", "08 01:30")
+    with pytest.warns(SlotWarning, match=r"\+0900"):
+        assert not start("day", "08 01:30", "Asia/Tokyo")
+    with pytest.warns(SlotWarning, match="hour"):
+        assert start("hour", "08 02:30")
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "changed", "following"),
+    [
+        ("day", "30 1 * * *", "08 01:31", "09 01:30"),
+        ("30 1 * * *", "0 3 * * *", "08 12:00", "09 03:00"),
+        ("30 1 * * *", "0 3 * * *", "09 01:00", "09 03:00"),
+        ("30 1 * * *", "CRON_TZ=Asia/Tokyo 30 1 * * *", "08 12:00", "08 16:30"),
+        ("30 1 * * *", "day", "08 12:00", "09 01:30"),
+        ("day", "hour", "08 01:40", "08 02:30"),
+    ],
+)
+def test_a_change_neither_doubles_nor_drops_a_run(
+    start, at, shown, zkcoord, path, old, new, changed, following
+):
+    assert start(old, "08 01:30:01")
+    at(changed)
+    code, out, _ = zkcoord("reschedule", "--slot", new, path)
+
+    assert (0, True, "done") == (code, following in out, shown(changed)["state"])
+    assert not start(new, changed)
+    assert [True, None] == [start(new, following) for _ in range(2)]
+    with pytest.raises(ConfigError, match="not run"):
+        start(old, following)
+
+
+@pytest.mark.parametrize("new", ["30 1 * * *", "0 3 * * *"])
+def test_a_run_that_is_owed_stays_so_after_a_change(start, at, shown, zkcoord, path, new):
+    start("day", "08 01:30:01")
+    at("09 09:00")
+    assert [64, 0] == [zkcoord("reschedule", "--slot", slot, path)[0] for slot in ("nightly", new)]
+    assert "missing" == shown("09 09:00")["state"]
+    assert start(new, "09 09:00")
+
+
+def test_a_late_call_is_told_of_a_failure_or_a_used_name(start):
+    with pytest.raises(ZeroDivisionError):
+        start("day", "08 01:30", work=lambda: 1 / 0)
+    assert not start("day", "08 01:32")
+    with pytest.raises(SlotFailedError, match="01:30"):
+        start("day", "08 09:00")
+    assert [True, None] == [start("backup", when) for when in ("08 10:00", "08 10:05")]
+    with pytest.warns(SlotWarning, match="is a name"):
+        assert not start("backup", "08 11:00")
+    assert not start(SlotName("backup"), "08 11:00")
+
+
+def test_the_command_says_so_without_a_terminal_and_runs_again(hosts, coordinator, zk, path):
+    def run(*options):
+        return cli.finish(cli.start(hosts, "run", *options, path, "--", "printenv", "ZKCOORD_ATTEMPT"))
+
+    Job(path, coordinator).make()
+    for name, outcome in (("nightly", "done"), ("1", "failed")):
+        fields = {"v": 1, "recipe": "run-once", "outcome": outcome, "attempt": 3, "at": 0}
+        zk.create(f"{path}/slot-{name}", json.dumps(fields).encode())
+
+    code, out, err = run("--slot", "nightly")
+    assert (0, "", True, True) == (code, out, "looks like a schedule" in err, "was done at 1970" in err)
+    assert (0, "", "") == run("--slot-name", "nightly")
+    code, out, err = run("--slot", "1")
+    assert (1, "", True) == (code, out, "--again" in err)
+    assert (0, "4\n", "") == run("--slot", "1", "--again")
+    job = RunOnce(path, client=coordinator)
+    assert [False, True] == [job.run(repr, slot="1", again=again).ran for again in (False, True)]
+
+
+def test_a_malformed_expression_stores_nothing(zkcoord, zk, path):
+    code, _, err = zkcoord("run", "--slot", "0 25 * * *", path, "--", "true")
+    assert (64, True, None) == (code, "bad hour" in err, zk.exists(path))
+
+
+def test_forget_deletes_only_an_idle_job(zkcoord, coordinator, zk, path):
+    job, below = (RunOnce(each, client=coordinator) for each in (path, f"{path}/below"))
+    assert 1 == job.run(lambda _: zkcoord("forget", "-y", path)[0], slot="1").value
+    below.run(repr, slot="1")
+    assert 64 == zkcoord("forget", path)[0] == zkcoord("forget", "-y", f"{path}/none")[0]
+    assert 64 == zkcoord("forget", "-y", f"{path}/slot-1")[0]
+    assert 0 == zkcoord("forget", "-y", path)[0]
+    assert [below.path] == [one["path"] for one in json.loads(zkcoord("jobs", path, "--json")[1])]
+    assert (0, []) == (zkcoord("forget", "-y", below.path)[0], zk.get_children(path))
+    assert below.run(repr, slot="1").ran
+
+
+@pytest.mark.parametrize("end", [State.DONE, State.FAILED, State.DIED, State.ASKED])
+def test_a_job_of_each_minute_stays_small_however_it_ends(coordinator, zk, path, monkeypatch, end):
+    monkeypatch.setattr("zkcoord.recipes.slots._KEPT", 0)
+    monkeypatch.setattr("zkcoord.recipes.slots._KEPT_S", 0)
+    monkeypatch.setattr("zkcoord.recipes.jobs._CROWDED", 5)
+    RunOnce(path, client=coordinator).run(repr, slot="kept")
+    job = Job(path, coordinator)
+    with job.lock() as grant:
+        for minute in range(40):
+            slot = slot_at("* * * * *", datetime(2027, 1, 8, 0, minute, tzinfo=ZoneInfo("UTC")))
+            job.ask(slot)
+            turn = None if end is State.ASKED else job.begin(grant, slot)
+            if end in (State.DONE, State.FAILED):
+                job.end(grant, turn, end)
+    assert len(zk.get_children(path)) < 15
+    assert zk.exists(f"{path}/slot-kept")
+
+
+@pytest.mark.parametrize("command", ["why", "holders"])
+def test_the_path_of_a_job_shows_its_runner(zkcoord, coordinator, path, command):
+    job = RunOnce(path, client=coordinator, name="the backup")
+    assert "the backup" in job.run(lambda _: zkcoord(command, path)[1], slot="day").value
+
+
+@pytest.mark.parametrize("options", [{"label": "nightly"}, {"owner": "request-7"}, {}], ids=str)
+def test_history_gives_a_holder_one_name(zkcoord, coordinator, path, options):
+    def events():
+        return json.loads(zkcoord("history", path, "--json")[1])
+
+    grant = ZkLock(path, client=coordinator, **options).acquire()
+    zkcoord("break", path, "--token", str(grant.token), "--yes")
+    wait_until(lambda: grant.lost and len(events()) == 2)
+    grant.release()
+    assert 1 == len({event["holder"] for event in events()})

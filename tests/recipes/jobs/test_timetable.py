@@ -1,0 +1,147 @@
+"""Schedules as slots: which run a start belongs to, and which texts are names. No server."""
+
+import os
+import subprocess
+import sys
+from datetime import UTC, datetime, timedelta
+from itertools import pairwise
+from random import Random
+from zoneinfo import ZoneInfo
+
+import pytest
+
+from zkcoord import ConfigError
+from zkcoord.recipes import SlotName, SlotWarning
+from zkcoord.recipes.slot_names import check_slot
+from zkcoord.recipes.slots import slot_at
+
+IS_FULL = "ZKCOORD_JOB_SLOTS" in os.environ
+ZONES = "UTC Europe/Berlin Europe/London America/New_York America/Santiago Asia/Kolkata Africa/Cairo".split()
+MINUTES = {"0": [0], "30": [30], "59": [59], "5,6,40": [5, 6, 40], "*/20": [0, 20, 40]}
+HOURS = {"0": [0], "2": [2], "23": [23], "1-3": [1, 2, 3], "*/6": range(0, 24, 6), "*": range(24)}
+DAYS = {
+    "* * *": lambda day: True,
+    "* * mon-fri": lambda day: day.weekday() < 5,
+    "* * Sat-Sun": lambda day: day.weekday() >= 5,
+    "1,31 * *": lambda day: day.day in (1, 31),
+    "13 mar,oct 0": lambda day: day.month in (3, 10) and (day.day == 13 or day.weekday() == 6),
+}
+
+
+def planned(minutes, hours, days, zone):
+    """As Debian's cron: a fixed time runs once, at the change if it is skipped; with a star, it follows the clock."""
+    times, is_fixed = set(), "*" not in minutes + hours
+
+    def exists(wall):
+        return wall.astimezone(UTC).astimezone(zone) == wall
+
+    for day in filter(DAYS[days], (datetime(2027, 1, 1, tzinfo=zone) + timedelta(n) for n in range(366))):
+        for wall in (day.replace(hour=h, minute=m) for h in HOURS[hours] for m in MINUTES[minutes]):
+            while is_fixed and not exists(wall):
+                wall += timedelta(minutes=1)
+            if exists(wall):
+                times |= {wall.timestamp(), wall.replace(fold=0 if is_fixed else 1).timestamp()}
+    return sorted(times)
+
+
+@pytest.mark.parametrize("seed", range(100 if IS_FULL else 20))
+def test_each_planned_run_of_a_year_has_one_slot_on_three_hosts(seed):
+    """The ordinary run takes all runs near a clock change, and about a hundred others."""
+    random = Random(seed)
+    *fields, name = (random.choice(list(each)) for each in (MINUTES, HOURS, DAYS, ZONES))
+    zone, text = ZoneInfo(name), f"CRON_TZ={name} {' '.join(fields)}"
+    times, names = planned(*fields, zone), []
+    for (before, due), (_, after) in pairwise(pairwise(times)):
+        offsets = {datetime.fromtimestamp(one, zone).utcoffset() for one in (before - 9_000, after + 9_000)}
+        if IS_FULL or len(offsets) > 1 or random.random() < 100 / len(times):
+            earliest, latest = due - min(30, (due - before) / 6), due + 0.8 * (after - due)
+            starts = earliest, random.uniform(earliest, latest), latest
+            slots = [slot_at(text, datetime.fromtimestamp(start, UTC)) for start in starts]
+            assert {(slots[0].name, due, after)} == {
+                (one.name, one.due, one.plan.next_at) for one in slots
+            }, text
+            names.append(slots[0].name)
+    assert 0 < len(names) == len(set(names))
+
+
+@pytest.mark.parametrize(
+    ("text", "start", "name"),
+    [
+        ("day", "01-08 23:59:30", "2027-01-08"),
+        ("day", "01-08 23:59:57", "2027-01-09"),
+        ("CRON_TZ=Asia/Tokyo day", "01-08 20:00", "2027-01-09"),
+        ("hour", "01-08 10:59:57", "2027-01-08T10Z"),
+        ("minute", "01-08 10:00:50", "2027-01-08T09:00Z"),
+        ("* * * * *", "01-08 10:00:50", "2027-01-08T09:01Z"),
+        ("5m", "01-08 10:04:00", "2027-01-08T09:00Z"),
+        ("5m", "01-08 10:04:30", "2027-01-08T09:05Z"),
+        ("30s", "01-08 10:00:31", "2027-01-08T09:00:30Z"),
+        ("6h", "03-28 10:45", "2027-03-28T04:00Z"),
+        ("week", "01-03 23:59:01", "2026-W53"),
+        ("week", "01-03 23:59:40", "2027-W01"),
+        ("month", "01-31 23:59:01", "2027-01"),
+        ("@daily", "01-08 19:00", "2027-01-07T23:00Z"),
+        (" 0\t7 ? JAN Monday\r", "01-08 19:00", "2027-01-04T06:00Z"),
+        ("0 0 29 2 *", "01-08 19:00", "2024-02-28T23:00Z"),
+        (SlotName("day"), "01-08 19:00", "day"),
+    ],
+)
+def test_the_slot_of_a_start_in_berlin(text, start, name):
+    now = datetime.fromisoformat(f"2027-{start}").replace(tzinfo=ZoneInfo("Europe/Berlin"))
+    assert name == slot_at(check_slot(text), now).name
+
+
+@pytest.mark.parametrize(
+    ("text", "field"),
+    [
+        ("60 * * * *", "minute"),
+        ("*/0 * * * *", "minute"),
+        ("0 24 * * *", "hour"),
+        ("0 0 30 2 *", "day-of-month"),
+        ("0 0 * 13 *", "bad month"),
+        ("0 0 * * fry", "day-of-week"),
+        ("0 0 * *", "4 fields"),
+        ("CRON_TZ=Mars/Base 0 0 * * *", "time zone"),
+        ("CRON_TZ=../x @daily", "time zone"),
+        ("0m", "period"),
+    ],
+)
+def test_a_malformed_schedule_names_its_field(text, field):
+    with pytest.raises(ConfigError, match=field):
+        check_slot(text)
+
+
+@pytest.mark.parametrize(
+    "text",
+    "nightly|Day|day\r|dialy|Monday|biweekly|every 2 days|twice a day|1h30m|PT5M|03:00|Mon..Fri 07:00|@reboot"
+    "|rate(5 minutes)|*-*-* 00,12:00:00|0 */5 * * * *|'*/5 * * * *'|\"day\"|$(date +%F)|%Y-%m-%d|{{ ds }}|backup-"
+    "|0 3 a.txt b.txt a.txt b.txt".split("|"),
+)
+def test_a_name_that_was_meant_to_repeat_is_valid_with_a_warning(text):
+    with pytest.warns(SlotWarning, match="only once") as caught:
+        assert text == check_slot(text)
+    assert __file__ == caught[0].filename
+    assert text == check_slot(SlotName(text), pytest.fail)
+
+
+@pytest.mark.parametrize(
+    "text",
+    "test|second|initial-import|v1.2|17|123456d|2026-W01|2026-12-01 03:00:00+01:00|nightly-2026-12-01|week 3|July"
+    "|2026 12 01 10 30|Fri Dec 25 11:09:34 UTC 2026|Zoë / 12".split("|"),
+)
+def test_other_names_are_taken_in_silence(text):
+    assert text == slot_at(check_slot(text, pytest.fail), datetime.now(UTC)).name
+
+
+def test_libraries_are_loaded_when_needed_and_find_a_zone_without_a_name():
+    code = """if True:
+        import datetime, sys
+        from zkcoord.recipes.slots import slot_at
+        now = datetime.datetime(2027, 3, 28, 12).astimezone()
+        slots = [slot_at(text, now) for text in ("day", "5m", "batch-1")]
+        print({"cronsim", "tzlocal"} & set(sys.modules), slot_at("30 1 * * *", now).name)
+    """
+    env = {**os.environ, "TZ": "CET-1CEST,M3.5.0,M10.5.0/3"}
+    assert "set() 2027-03-28T00:30Z\n" == subprocess.check_output(
+        [sys.executable, "-c", code], env=env, text=True
+    )
