@@ -170,7 +170,7 @@ def test_loss_is_that_of_a_use_also_if_the_use_ends_before_it_is_told(
     """As after a pause of the process, if the holder's own thread finds out first."""
     told: list[str] = []
     session: Any = hold._guard
-    session.ended, session.on_loss = None, lambda path, token, reason: told.append(reason)
+    session.ended, session.on_loss = None, lambda path, token, reason, names: told.append(reason)
     if is_used:
         assert hold.join(SimpleNamespace(), [hold])
     hold.lose(holds.LossReason.DEADLINE)

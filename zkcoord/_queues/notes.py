@@ -186,6 +186,10 @@ class BackgroundWriter:
         if "taken_over_by" not in event:
             event["taken_over_by"] = self._next(str(event["path"]), event["token"])
         by = _by()  # may block, if a directory service knows the users
+        if isinstance(names := event.pop("names", None), tuple):  # this process is the holder
+            with importing:
+                from zkcoord._lock.members import shown_name
+            event["holder"] = {"host": by["host"], "pid": by["pid"], "label": shown_name(*names)}
         path, data = f"{state_path()}/history/e-", json.dumps({"by": by, "holder": by} | event).encode()
         made = self._client.create(path, data, self._acl, sequence=True, makepath=True)
         last = int(made[-10:])
