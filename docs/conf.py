@@ -49,6 +49,7 @@ maximum_signature_line_length = 90
 MODULES = {
     "docs/reference/python/zkcoord": "zkcoord",
     "docs/reference/python/recipes": "zkcoord.recipes",
+    "docs/reference/python/compat": "zkcoord.compat",
     "docs/reference/python/testing": "zkcoord.testing",
     "docs/reference/python/znodes": "zkcoord.znodes",
 }

@@ -73,7 +73,9 @@ def test_search_knows_the_pages(site: Path) -> None:
     assert '"docs/howto/lock"' in (site / "searchindex.js").read_text("utf-8")
 
 
-@pytest.mark.parametrize("module", ["zkcoord", "zkcoord.recipes", "zkcoord.testing", "zkcoord.znodes"])
+@pytest.mark.parametrize(
+    "module", ["zkcoord", "zkcoord.compat", "zkcoord.recipes", "zkcoord.testing", "zkcoord.znodes"]
+)
 def test_reference_has_every_public_name_and_sets_examples_as_code(site: Path, module: str) -> None:
     path = site / "docs/reference/python" / f"{module.rpartition('.')[2]}.html"
 

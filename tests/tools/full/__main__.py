@@ -359,6 +359,13 @@ RUNS = {
         1,
         "runs of what depends on the server's version, on ZooKeeper 3.6 and 3.9",
     ),
+    "compat": Run(
+        "tests/compat/their_suites.py",
+        "ZKCOORD_COMPAT_SUITES",
+        1,
+        1,
+        "runs of the tests of kazoo and tooz, from PyPI, on zkcoord.compat and a real server",
+    ),
     "types": Run(
         "tests/project/test_typing.py",
         "ZKCOORD_PYRIGHT",
