@@ -415,7 +415,7 @@ class RedisPy(Subject):
         from redis import Redis
 
         host, port = self.hosts.split(":")
-        self.redis = Redis(host, int(port))
+        self.redis = Redis(host, int(port), socket_timeout=None)  # python-redis-lock waits in a request
 
     def make(self, path: str) -> AbstractContextManager[Any]:
         lock: AbstractContextManager[Any] = self.redis.lock(path, timeout=10)
@@ -426,17 +426,17 @@ class RedisPy(Subject):
 
 
 class RedisLock(RedisPy):
-    """python-redis-lock's Lock, of ten seconds at most."""
+    """python-redis-lock's Lock, of a minute at most."""
 
     def make(self, path: str) -> AbstractContextManager[Any]:
         from redis_lock import Lock
 
-        lock: AbstractContextManager[Any] = Lock(self.redis, path, expire=10)
+        lock: AbstractContextManager[Any] = Lock(self.redis, path, expire=60)
         return lock
 
 
 class OwnRedis(RedisPy):
-    """zkcoord's `RedisLock`, of the same lease."""
+    """zkcoord's `RedisLock`, with a lease of ten seconds."""
 
     def make(self, path: str) -> AbstractContextManager[Any]:
         return zkcoord.RedisLock(path, client=self.redis)
@@ -477,6 +477,26 @@ class OwnSql(Statements):
         Subject.hold(self)
 
 
+class AdvisoryLock:
+    """It belongs to a connection."""
+
+    def __init__(self, connection: Any, path: str) -> None:
+        self._run = partial(connection.execute, params=[path])
+
+    def __enter__(self) -> None:
+        self._run("SELECT pg_advisory_lock(hashtext(%s))")
+
+    def __exit__(self, *_: object) -> None:
+        self._run("SELECT pg_advisory_unlock(hashtext(%s))")
+
+
+class Advisory(OwnSql):
+    """PostgreSQL's advisory lock."""
+
+    def make(self, path: str) -> AbstractContextManager[Any]:
+        return AdvisoryLock(self.connect(autocommit=True), path)
+
+
 def _is_installed(module: str) -> bool:
     return importlib.util.find_spec(module) is not None
 
@@ -493,7 +513,7 @@ REDIS: dict[str, Callable[[str, str], Subject]] = (
 
 #: Those on PostgreSQL.
 SQL: dict[str, Callable[[str, str], Subject]] = (
-    {"two statements": Statements, "SqlLock": OwnSql}
+    {"two statements": Statements, "SqlLock": OwnSql, "advisory lock": Advisory}
     if find_program("postgres") and _is_installed("psycopg")
     else {}
 )

@@ -12,6 +12,10 @@ answer and the CPU seconds that it took.
                        bytes sent and received
     held N S           hold N locks for S seconds; answers CPU and bytes sent a second, and how old the proof
                        of life was
+    waits S H          [asked, taken] of each hold of H seconds within S seconds
+    keep N, let_go     take N locks; release one of them, and answer when that began
+    want N, granted    have a thread wait for each of those; answer when the next one has got its lock
+    renew N S          hold N leases for S seconds; answers the share of a core, and how many were lost
 """
 
 from __future__ import annotations
@@ -24,6 +28,7 @@ import struct
 import sys
 import threading
 import time
+from queue import SimpleQueue
 from typing import Any
 
 from tests.tools.bench.subjects import SUBJECTS, Own, OwnAsync, Subject
@@ -97,6 +102,8 @@ class Worker:
     def __init__(self, subject: Subject) -> None:
         self._subject = subject
         self._line: Line | None = None
+        self._kept: list[Any] = []
+        self._granted: SimpleQueue[float] = SimpleQueue()
 
     def cycle(self, count: str) -> Any:
         return self._subject.cycle(int(count))
@@ -112,8 +119,48 @@ class Worker:
             found.append([taken, given])
         return found
 
+    def waits(self, seconds: str, hold_s: str) -> Any:
+        found, end = [], time.monotonic() + float(seconds)
+        while (asked := time.monotonic()) < end:
+            with self._subject.lock:
+                found.append([asked, time.monotonic()])
+                time.sleep(float(hold_s))
+        return found
+
+    def keep(self, count: str) -> None:
+        self._kept = self._locks(count)
+        for lock in self._kept:
+            lock.__enter__()
+
+    def let_go(self) -> float:
+        began = time.monotonic()
+        self._kept.pop().__exit__(None, None, None)
+        return began
+
+    def want(self, count: str) -> None:
+        def wait(lock: Any) -> None:
+            with lock:
+                taken = time.monotonic()
+            self._granted.put(taken)
+
+        for lock in self._locks(count):
+            threading.Thread(target=wait, args=(lock,), daemon=True).start()
+
+    def granted(self) -> float:
+        return self._granted.get(timeout=60)
+
+    def renew(self, count: str, seconds: str) -> Any:
+        grants = [lock.acquire() for lock in self._locks(count)]
+        time.sleep(float(seconds) / 3)  # until all are being renewed
+        cpu = cpu_s()
+        time.sleep(float(seconds))
+        return [(cpu_s() - cpu) / float(seconds), sum(not grant.remaining() for grant in grants)]
+
+    def _locks(self, count: str) -> list[Any]:
+        return [self._subject.make(f"{self._subject.path}-{number}") for number in range(int(count))]
+
     def many(self, count: str) -> Any:
-        locks = [self._subject.make(f"{self._subject.path}-{number}") for number in range(int(count))]
+        locks = self._locks(count)
         found = []
         for lock in locks:
             began = time.perf_counter()
