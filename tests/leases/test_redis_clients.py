@@ -3,6 +3,7 @@
 import signal
 import subprocess
 import traceback
+from unittest.mock import Mock
 
 import pytest
 import redis
@@ -176,6 +177,22 @@ def test_all_clients_of_a_cluster_exclude_each_other(cluster):
         assert following.token > grants[-1].token
     with pytest.raises(ConfigError):
         lock_of(f"redis://127.0.0.1:{cluster[0].port}/1").acquire()
+
+
+def test_batch_of_renewals_takes_two_round_trips_for_each_shard(cluster, monkeypatch):
+    client, sent = cluster[0].client(), []
+    grants = [lock_of(client, f"/batch/{number}", lease=600).acquire() for number in range(30)]
+    store, names = grants[0]._renewer.store, {grant._lease.id: grant.path for grant in grants}
+    connection = store.connect()
+    store.renew_many(connection, names, 600.0)  # connects, and loads the script
+    assert grants.pop().release()
+    for node in connection._open.values():
+        sent.append(Mock(wraps=node.send_packed_command))
+        monkeypatch.setattr(node, "send_packed_command", sent[-1])
+    assert {grant._lease.id for grant in grants} == store.renew_many(connection, names, 600.0)
+    assert 6 == sum(one.call_count for one in sent)
+    store.close(connection)
+    assert all(grant.release() for grant in grants)
 
 
 def test_lock_follows_its_slot_to_another_shard(cluster):

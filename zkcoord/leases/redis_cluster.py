@@ -7,7 +7,7 @@ redis-py's client of clusters would not do: it retries and sleeps past any deadl
 import re
 import time
 from binascii import crc_hqx
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, TypeVar
 
@@ -102,9 +102,12 @@ class Cluster:
                 for host, port, *_ in servers:
                     nodes.add(host.decode() if host else first.host, port)
 
-    def is_suspect(self, key: str) -> bool:
-        """Whether the node that has a key has failed lately."""
-        return self._nodes.owners.get(slot_of(key)) in self._nodes.suspects
+    def by_node(self, keys: Iterable[str]) -> list[list[str]]:
+        """Group keys by the node that had them last. Leaves out those of nodes that have failed lately."""
+        groups: dict[Address | None, list[str]] = {}
+        for key in keys:
+            groups.setdefault(self._nodes.owners.get(slot_of(key)), []).append(key)
+        return [group for address, group in groups.items() if address not in self._nodes.suspects]
 
     def on_node(self, key: str, ask: Callable[[Any], T]) -> T:
         """Call `ask`, which sends one command and reads its answer, with a connection to the node that has a key."""
