@@ -174,7 +174,7 @@ def test_fixtures_work_on_every_server(pytester: pytest.Pytester, choice: str) -
     result.assert_outcomes(passed=6)
 
 
-def test_real_server_is_started_for_the_run(pytester: pytest.Pytester, hosts: str) -> None:
+def test_real_server_is_started_for_the_run(pytester: pytest.Pytester, zookeeper) -> None:
     pytester.makepyfile(
         "def test_it(zk_client, zk_server):\n"
         "    assert zk_server.mntr()\n"
