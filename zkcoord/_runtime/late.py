@@ -19,7 +19,7 @@ importing = threading.RLock()
 
 #: Run in every forked child, newest first. This module registers them, because it comes with ``import zkcoord``: a hook
 #: that the user registers after that may use locks, and must not find the parent's session.
-child_hooks: list[Callable[[], None]] = [_platform.unlocker(importing)]
+child_hooks: list[Callable[[], None]] = []
 
 
 def after_fork() -> None:
@@ -29,6 +29,8 @@ def after_fork() -> None:
 
 
 if _platform.CAN_FORK:
+    # Not among the hooks: if they run later than the fork, a thread of the child may hold this lock.
+    os.register_at_fork(after_in_child=_platform.unlocker(importing))
     os.register_at_fork(
         before=importing.acquire, after_in_parent=importing.release, after_in_child=after_fork
     )
@@ -37,7 +39,23 @@ if _platform.CAN_FORK:
 def load(module: str) -> ModuleType:
     """Import a module by its full name."""
     with importing:
-        return import_module(module)
+        try:
+            return import_module(module)
+        except ImportError as error:
+            if (error.name or "").startswith("kazoo."):
+                raise unfit_kazoo(str(error)) from error
+            raise
+
+
+def unfit_kazoo(why: str) -> Exception:
+    """Return the `ConfigError` for a release of kazoo with which locks cannot work."""
+    with importing:
+        from zkcoord.errors import ConfigError
+
+    version = getattr(sys.modules.get("kazoo.version"), "__version__", "as installed")
+    return ConfigError(
+        f"zkcoord cannot use kazoo {version} ({why}): pip install kazoo==2.11.0, or upgrade zkcoord"
+    )
 
 
 def exports(
