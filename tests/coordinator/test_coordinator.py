@@ -501,7 +501,7 @@ def test_locks_work_and_one_warning_says_that_they_take_longer(
     if missing == "epoll":  # FreeBSD has `eventfd`
         monkeypatch.delattr(select, "epoll", raising=False)
     else:
-        monkeypatch.setattr(loop, "_KNOWN", "0.")
+        monkeypatch.setattr(loop.fit, "TESTED", "0.1")
     both = make_coordinator(), make_coordinator()
     holder = ZkLock(path, client=both[0]).acquire(timeout=PATIENCE_S)
     waiter = in_thread(lambda: ZkLock(path, client=both[1]).acquire(timeout=PATIENCE_S))

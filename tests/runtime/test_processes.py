@@ -163,6 +163,11 @@ def test_child_of_a_fork_without_hooks_has_a_session_of_its_own(run_script: RunS
         APP
         + """
 import ctypes
+from kazoo.client import KazooClient
+
+os.register_at_fork(after_in_child=lambda: say("a hook of somebody else"))
+theirs = KazooClient(HOSTS)
+theirs.start()
 
 with lock as grant:
     # If another thread asks for the GIL during such a fork, the child waits for that thread for ever.
@@ -175,6 +180,11 @@ with lock as grant:
             grant.release()
         except ForeignProcessError:
             say("foreign")
+        if sys.platform == "linux":
+            try:
+                say(Coordinator(kazoo=theirs))
+            except zkcoord.ConfigError as error:
+                assert "the parent" in str(error)
         say(lock.try_acquire(timeout=1.0))
         with ZkLock("/other", timeout=30.0) as other:
             say(other.status.value, len({lock.queue()[0].session, ZkLock("/other").queue()[0].session}))

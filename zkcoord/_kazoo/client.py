@@ -219,11 +219,17 @@ def make_client(
         if tls_options[name]:
             tls_options[name] = os.path.abspath(tls_options[name])
     new_context = partial(make_context, tls=tls, **tls_options)
+    handler = Handler(min(max(timeout_s / 8, _MIN_CONNECT_S), _MAX_CONNECT_S), new_context)
     return KazooClient(
         hosts=hosts,
         timeout=timeout_s,
-        handler=Handler(min(max(timeout_s / 8, _MIN_CONNECT_S), _MAX_CONNECT_S), new_context),
-        connection_retry={"max_tries": -1, "delay": 0.02, "max_delay": min(_MAX_PAUSE_S, timeout_s / 20)},
+        handler=handler,
+        connection_retry={
+            "max_tries": -1,
+            "sleep_func": handler.sleep_func,
+            "delay": 0.02,
+            "max_delay": min(_MAX_PAUSE_S, timeout_s / 20),
+        },
         logger=logger,
         auth_data=[pair for pair in auth if pair[0] != "sasl"] or None,
         default_acl=acl or None,

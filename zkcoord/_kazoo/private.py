@@ -1,7 +1,7 @@
 """
 Functions that use private names of kazoo. Other code uses them only in `zkcoord._kazoo`.
 
-Tests in ``tests/kazoo`` fail if a release of kazoo changes one of them.
+`zkcoord._kazoo.fit` refuses a release of kazoo that changes one of them.
 
 They are needed because kazoo's public methods can block forever while disconnected, and run callbacks on the thread
 that also runs users' callbacks.
@@ -15,6 +15,7 @@ from typing import Any
 from kazoo.client import KazooClient
 
 from zkcoord import _platform
+from zkcoord._runtime import process
 
 #: Flags to send without blocking, and without a SIGPIPE: programs that may be piped into `head` let that end them.
 AT_ONCE: int = _platform.MSG_DONTWAIT | _platform.MSG_NOSIGNAL
@@ -74,7 +75,7 @@ def is_inherited(client: KazooClient) -> bool:
     routine = (
         client._connection._connection_routine
     )  # None if the client has connected before `start` has stored it
-    return is_live(client) and routine is not None and routine not in threading.enumerate()
+    return is_live(client) and routine is not None and not process.runs_here(routine)
 
 
 def requested_timeout_s(client: KazooClient) -> float:

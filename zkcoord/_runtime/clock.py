@@ -13,6 +13,7 @@ from queue import Empty, SimpleQueue
 from typing import TypeVar
 
 from zkcoord._platform import SIG_BLOCK, SIG_SETMASK, mask_signals, steady_clock
+from zkcoord._runtime import green
 
 T = TypeVar("T")
 
@@ -30,6 +31,14 @@ _LONGEST_S = HEED_S if _IS_TIMELY else 0.05
 _SIGNALS = [int(number) for number in signal.valid_signals()]
 
 now: Callable[[], float] = steady_clock()
+
+
+def _follow_gevent() -> None:
+    global _IS_TIMELY, _LONGEST_S
+    _IS_TIMELY, _LONGEST_S = True, HEED_S
+
+
+green.hooks.append(_follow_gevent)
 
 
 def deadline_in(limit_s: float | None) -> float:

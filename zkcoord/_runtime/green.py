@@ -1,0 +1,50 @@
+"""
+gevent, which may patch the standard library after zkcoord was imported, as under ``gunicorn -k gevent --preload``.
+
+zkcoord's modules then still have the names that they imported before: a wait for such a queue would stop all greenlets,
+and all greenlets would be one owner. `follow` updates these names. It changes no module but zkcoord's own.
+"""
+
+import sys
+from collections.abc import Callable
+
+from zkcoord.errors import ConfigError
+
+#: The patched names that zkcoord's modules may import with ``from``.
+NAMES = (("queue", "SimpleQueue"), ("threading", "get_ident"))
+
+#: `follow` runs them, for what else a module has derived from the standard library.
+hooks: list[Callable[[], None]] = []
+
+is_followed = False
+
+
+def is_on() -> bool:
+    """Whether threads are greenlets."""
+    if "gevent.monkey" not in sys.modules:
+        return False
+    is_patched = getattr(sys.modules["gevent.monkey"], "is_module_patched", None)  # None during its import
+    return is_patched is not None and bool(is_patched("threading"))
+
+
+def follow() -> None:
+    """Make zkcoord's modules use gevent's queues and threads. Raise `ConfigError` if a wait would block them all."""
+    global is_followed
+    monkey = sys.modules["gevent.monkey"]
+    if missing := [name for name in ("queue", "select") if not monkey.is_module_patched(name)]:
+        raise ConfigError(
+            f"gevent has patched threads, but not {' and '.join(missing)}: call monkey.patch_all() without exceptions"
+        )
+    for module, name in NAMES:
+        rebind(monkey.get_original(module, name), getattr(sys.modules[module], name))
+    for hook in hooks:
+        hook()
+    is_followed = True
+
+
+def rebind(old: object, new: object) -> None:
+    """Let each global name of zkcoord that means `old` mean `new`."""
+    for name, module in list(sys.modules.items()):
+        if name.startswith("zkcoord."):
+            names = vars(module)
+            names.update({key: new for key, value in list(names.items()) if value is old})
