@@ -11,10 +11,13 @@ from tests.support.zookeeper import free_port
 
 REPOSITORY = Path(__file__).parents[2]
 
+#: Tools for development, and what must be compiled against a system library.
+LEFT_OUT = {"dev", "docs", "kerberos"}
+
 
 def test_lowest_versions_work(tmp_path):
     project = tomllib.loads((REPOSITORY / "pyproject.toml").read_text("utf-8"))["project"]
-    extras = [f"--extra={name}" for name in project["optional-dependencies"].keys() - {"dev", "docs"}]
+    extras = [f"--extra={name}" for name in project["optional-dependencies"].keys() - LEFT_OUT]
     uv, python = [sys.executable, "-m", "uv"], tmp_path / "venv" / "bin" / "python"
     subprocess.run([*uv, "venv", "--python", sys.executable, tmp_path / "venv"], check=True)
     install = "pip install --resolution lowest-direct --requirement pyproject.toml .".split()
