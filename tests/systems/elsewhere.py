@@ -13,8 +13,7 @@ from tests.systems import fetch
 
 pytestmark = pytest.mark.timeout(1800)
 
-#: Arguments for pytest on Windows and macOS. The workflows read this file, too.
-PORTABLE = "@tests/systems/portable.txt"
+EVERYDAY = "tests/systems/everyday.py"
 
 #: What depends most on the server's version.
 OF_SERVERS = """
@@ -30,8 +29,8 @@ def passes(python, arguments, variables):
     command = [*python, "-m", "pytest", "-q", "--tb=short", *arguments]
     with subprocess.Popen(command, cwd=fetch.ROOT, env=variables, errors="replace", **pipes) as process:
         process.stdin.close()
-        for line in process.stdout:
-            print(line, end="", flush=True)
+        while character := process.stdout.read(1):
+            print(character, end="", flush=True)
     return 0 == process.returncode
 
 
@@ -50,14 +49,14 @@ def _stores_by_url(monkeypatch):
 def test_windows():
     folder = fetch.windows()
 
-    assert passes(["wine", folder / "python/python.exe"], [PORTABLE], fetch.wine_variables(folder))
+    assert passes(["wine", folder / "python/python.exe"], [EVERYDAY], fetch.wine_variables(folder))
 
 
 @pytest.mark.usefixtures("_stores_by_url")
 def test_macos():
     variables = {**os.environ, "PYTHONPATH": str(fetch.ROOT / "tests/systems/like_macos")}
 
-    assert passes([sys.executable], [PORTABLE], variables)
+    assert passes([sys.executable], [EVERYDAY], variables)
     fetch.run("mypy", "--platform=darwin", "--cache-dir=.mypy_cache/darwin", cwd=fetch.ROOT)
 
 

@@ -141,9 +141,9 @@ def test_the_program_of_each_recipe(program, zk_default, capsys, caplog):
         ("sessions", "0x"),
         ("doctor", "127.0.0.1"),
         ("deadlocks", "deadlock"),
-        ("elections", ""),
+        ("elections", "no elections"),
         ("jobs", "job"),
-        ("history", ""),
+        ("history", "no events"),
         ("--help", "lock-hold"),
     ],
 )
@@ -191,8 +191,8 @@ def test_a_server_has_its_port_alone_and_gets_it_back():
     with (
         EmbeddedServer() as server,
         Coordinator(server.hosts) as client,
-        ZkLock("/a", client=client) as grant,
     ):
+        grant = ZkLock("/a", client=client).acquire(timeout=PATIENCE_S)
         with pytest.raises(OSError):
             EmbeddedServer(server.port).start()
         server.stop()
