@@ -57,7 +57,7 @@ def connect(tmp_path: Path) -> Callable[[], sqlite3.Connection]:
 
 @pytest.mark.parametrize(
     "lease",
-    [0, None, -1, True, "5", float("nan"), float("inf"), 1e300, datetime.timedelta(seconds=3)],
+    [0, None, -1, True, "5", float("nan"), float("inf"), 1e300, datetime.timedelta(days=3)],
     ids=str,
 )
 def test_lease_is_a_sensible_number_of_seconds(connect: Any, lease: Any) -> None:

@@ -69,7 +69,9 @@ def test_function_for_new_connections_is_called(server):
         "rediss://127.0.0.1:{tls}?ssl_certfile={file}",
         "rediss://127.0.0.1:{tls}?ssl_cert_reqs=never",
         "redis://127.0.0.1:{plain}?ssl_cert_reqs=none",
-        "redis://127.0.0.1:{plain}?protocol=4",
+        "redis://127.0.0.1:{plain}?protocol=4&client_name=four",
+        "redis://127.0.0.1:{tls}",
+        "rediss://127.0.0.1:{plain}",
     ],
 )
 def test_wrong_setting_is_no_outage(server, url):

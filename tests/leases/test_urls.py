@@ -39,6 +39,7 @@ def test_unusual_names_of_files_stay(name):
 @pytest.mark.parametrize(
     ("typed", "usual"),
     [
+        ("redis://127.0.0.1:1/0/cache", "redis://127.0.0.1:1"),
         ("valkey://127.0.0.1:1/", "redis://127.0.0.1:1"),
         ("redis://127.0.0.1:1?family=0&decode_responses=True", "redis://127.0.0.1:1"),
         ("redis://127.0.0.1:1?ssl=true", "rediss://127.0.0.1:1"),
@@ -53,7 +54,7 @@ def test_spellings_of_redis(typed, usual):
 @pytest.mark.parametrize(
     ("make", "url", "cause"),
     [
-        (RedisLock, "redis://127.0.0.1:1/cache", "number of a database"),
+        (RedisLock, "redis://127.0.0.1:1/1/cache", "number of a database"),
         (RedisLock, "redis://127.0.0.1:1/1,", "comma"),
         (RedisLock, "'redis://127.0.0.1:1", "quote"),
         (RedisLock, "postgres://127.0.0.1:1", "use a SqlLock"),

@@ -16,6 +16,7 @@ from zkcoord.leases.backend import describe, shut_down
 from zkcoord.leases.passwords import connecting
 from zkcoord.leases.redis_cluster import Cluster, Nodes
 from zkcoord.leases.redis_settings import Address, Settings, settings_of
+from zkcoord.leases.redis_tls import check_tls
 
 T = TypeVar("T")
 
@@ -104,7 +105,13 @@ def _open(settings: Settings, address: Address | None) -> Any:
         except Exception as error:
             cure = "; options for TLS need rediss://" if "argument 'ssl_" in str(error) else ""
             raise ConfigError(f"redis-py cannot use the client's settings: {error}{cure}") from error
-        connection.connect()
+        try:
+            connection.connect()
+        except (load("redis").ConnectionError, load("redis").TimeoutError) as error:
+            if not settings.has_worked and settings.options.keys().isdisjoint(("path", "connection_pool")):
+                check_tls((connection.host, connection.port), hasattr(connection, "cert_reqs"), error)
+            raise
+    settings.has_worked = True
     return connection
 
 

@@ -37,12 +37,14 @@ class Settings:
         options: its arguments.
         nodes: the nodes that a client of a cluster knows.
         remap: that client's ``address_remap``.
+        has_worked: whether a connection was made with them.
     """
 
     kind: Any
     options: dict[str, Any]
     nodes: list[Address] = field(default_factory=list)
     remap: Callable[[Address], Address] | None = None
+    has_worked: bool = False
 
     @property
     def key(self) -> str:
@@ -100,11 +102,11 @@ def _of_url(text: str) -> Settings:
     if parts is None:
         raise ConfigError(f"{_NO_URL}: its host, port or the value of an option is invalid; {ESCAPE}")
     if parts.scheme == "unix":
-        if options.get("virtual_host", "").isdigit():  # Celery's name
+        if "redis+socket:" in text.lower() and options.get("virtual_host", "").isdigit():  # Celery's name
             options.setdefault("db", int(options["virtual_host"]))
     elif "@" in parts.path + parts.fragment + re.sub("=[^&]*", "", parts.query):
         raise ConfigError(f"{_NO_URL}: {ESCAPE}")
-    elif "db" not in options and parts.path.strip("/"):
+    elif "db" not in options and re.match("/+[1-9]", parts.path):  # redis-py would take database 0
         raise ConfigError(f"{_NO_URL}: only the number of a database may follow the host, as in /0")
     elif re.search(r"[\s,;]", options.get("host", "")):
         raise ConfigError(f"{_NO_URL}: it must have one host, without spaces")
