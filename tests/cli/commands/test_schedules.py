@@ -200,7 +200,7 @@ def test_a_job_of_each_minute_stays_small_however_it_ends(coordinator, zk, path,
     assert zk.exists(f"{path}/slot-kept")
 
 
-@pytest.mark.parametrize("command", ["why"])
+@pytest.mark.parametrize("command", ["why", "holders"])
 def test_the_path_of_a_job_shows_its_runner(zkcoord, coordinator, path, command):
     job = RunOnce(path, client=coordinator, name="the backup")
     assert "the backup" in job.run(lambda _: zkcoord(command, path)[1], slot="day").value

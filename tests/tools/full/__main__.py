@@ -226,7 +226,7 @@ RUNS = {
         "items that wait in a work queue while an urgent one is claimed, beside the time of a plain listing",
     ),
     "jobs": Run(
-        "tests/recipes/jobs/test_many_slots.py tests/cli/commands/test_jobs.py",
+        "tests/recipes/jobs/test_many_slots.py tests/recipes/jobs/test_timetable.py tests/cli/commands/test_jobs.py",
         "ZKCOORD_JOB_SLOTS",
         500,
         500,
