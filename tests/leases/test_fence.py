@@ -24,7 +24,7 @@ from zkcoord.leases.lease import Renewer
 from zkcoord.leases.sql import _spelled
 from zkcoord.leases.sql_client import kind_of
 
-SQL = [kind for kind in stores.KINDS if kind not in ("embedded", "real", "redis")]
+SQL = [kind for kind in stores.KINDS if kind not in ("embedded", "real", "redis", "redlock")]
 pytestmark = pytest.mark.parametrize("place", SQL, indirect=True)
 
 #: Of SQLAlchemy, where it is not that of PostgreSQL.

@@ -1,16 +1,16 @@
 """Waiters on Redis and SQL get the lock oldest first, and a release calls one of them. Renewals go in batches."""
 
 import uuid
-from contextlib import ExitStack, closing
+from contextlib import closing
 from datetime import UTC, datetime
-from functools import cache, partial
+from functools import partial
 from unittest.mock import Mock
 
 import pytest
 
 import zkcoord
 from tests.support.databases import NoServerError
-from tests.support.stores import KINDS, Place, in_file, start
+from tests.support.stores import KINDS, Place, in_file
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from tests.support.zookeeper import is_real_required
 from zkcoord._runtime.clock import now
@@ -18,24 +18,18 @@ from zkcoord.leases import backend, sql
 from zkcoord.leases.backend import Busy
 from zkcoord.leases.lease import Lease
 
-STORES = [kind for kind in KINDS if kind not in ("embedded", "real")]
+STORES = [kind for kind in dict.fromkeys([*KINDS, "redlock"]) if kind not in ("embedded", "real")]
 
 
 def on(*kinds):
     return pytest.mark.parametrize("place", [kind for kind in kinds if kind in STORES], indirect=True)
 
 
-@pytest.fixture(scope="module")
-def clients_of():
-    with ExitStack() as stack:
-        yield cache(lambda kind: stack.enter_context(start(kind)))
-
-
 @pytest.fixture(params=STORES)
-def place(request, clients_of, tmp_path):
+def place(request, _stores, tmp_path):
     kind = request.param
     try:
-        clients = in_file(tmp_path / "locks.db") if kind == "sqlite" else clients_of(kind)
+        clients = in_file(tmp_path / "locks.db") if kind == "sqlite" else _stores(kind)
     except NoServerError as error:
         if is_real_required():
             raise

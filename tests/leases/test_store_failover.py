@@ -120,8 +120,8 @@ def test_comparison_finds_no_holder_of_ours_that_is_not_told() -> None:
     assert 0 == done.returncode, done.stderr
     assert not limit_s or now() - began < limit_s
     found = json.loads(done.stdout)["results"]
-    ours = {name: text for name, text in found["paused"].items() if name.startswith(("Redis", "Sql", "Zk"))}
-    assert {"RedisLock", "SqlLock"} <= set(ours)
+    ours = {name: text for name, text in found["paused"].items() if name.startswith(("Red", "Sql", "Zk"))}
+    assert {"RedisLock", "Redlock", "SqlLock"} <= set(ours)
     assert {"told at its first look"} == set(ours.values())
     assert all("before the next one" in found["cut off"][name] for name in ours)
     if limit_s:

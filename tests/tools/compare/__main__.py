@@ -27,8 +27,6 @@ from tests.tools.compare.faults import Servers, clocked, make_clock, step
 from tests.tools.compare.ordinary import ORDINARY
 from tests.tools.compare.subjects import LEASE_S, SUBJECTS, postgres
 
-REDLOCK = "Redlock"
-
 FAULTS = {**faults.FAULTS, **ORDINARY}
 
 
@@ -38,15 +36,15 @@ def main() -> int:
         "--fault", action="append", choices=sorted(FAULTS), help="only this column; may be repeated"
     )
     parser.add_argument(
-        "--lock", action="append", choices=[*SUBJECTS, REDLOCK], help="only this row; may be repeated"
+        "--lock", action="append", choices=list(SUBJECTS), help="only this row; may be repeated"
     )
     parser.add_argument("--json", action="store_true", help="print JSON instead of a table")
     options = parser.parse_args()
     logging.disable()
     results: dict[str, dict[str, str]] = {}
     with contextlib.ExitStack() as stack:
-        locks, played = options.lock or [*SUBJECTS, REDLOCK], list(dict.fromkeys(options.fault or FAULTS))
-        stores = {"redis" if name == REDLOCK else SUBJECTS[name].store for name in locks}
+        locks, played = options.lock or list(SUBJECTS), list(dict.fromkeys(options.fault or FAULTS))
+        stores = {SUBJECTS[name].store for name in locks}
         if "paused" in played:
             stores.add("postgres")  # for the late write
         servers = start(stack, stores)
@@ -64,9 +62,6 @@ def main() -> int:
                     results.setdefault(row, {})[name] = text
             if servers.clock is not None:
                 step(servers.clock, 0)
-        if "redis" in servers.ports and "clock" in played and REDLOCK in locks:
-            for row, text in faults.redlock(servers).items():
-                results.setdefault(row, {})[REDLOCK] = text
     print(
         json.dumps({"lease_s": LEASE_S, "results": results}, indent=2, ensure_ascii=False)
         if options.json
@@ -106,6 +101,12 @@ def start(stack: contextlib.ExitStack, stores: set[str]) -> Servers:
             servers.database = server
             with postgres(server.port) as connection:
                 connection.execute("CREATE TABLE writes (n INTEGER)")
+    if "redlock" in stores:
+        try:
+            three = [stack.enter_context(clocked(Redis(), clock)) for clock in (servers.clock, None, None)]
+            servers.ports["redlock"] = faults.ports_of(three)
+        except NoServerError as error:
+            say(f"left out: {error}")
     if "zookeeper" not in stores:
         return servers
     zookeeper = ZooKeeperServer(tick_time_ms=500)
@@ -121,7 +122,7 @@ def start(stack: contextlib.ExitStack, stores: set[str]) -> Servers:
 
 def table(results: dict[str, dict[str, str]]) -> str:
     """Return a table in Markdown: a row for each lock."""
-    names = [name for name in (*SUBJECTS, REDLOCK) if any(name in found for found in results.values())]
+    names = [name for name in SUBJECTS if any(name in found for found in results.values())]
     lines = [["lock", *results], ["---"] * (len(results) + 1)]
     lines += [[name, *(found.get(name, "–") for found in results.values())] for name in names]
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)

@@ -30,7 +30,7 @@ NEVER_S = 2.5 * LEASE_S
 class Servers:
     """Where everything runs; ports of the loopback interface. What is not installed is missing."""
 
-    ports: dict[str, int]
+    ports: dict[str, Any]
     database: Postgres | None
     clock: Path | None
     ensemble: Ensemble | None = None
@@ -151,9 +151,12 @@ def killed(name: str, servers: Servers) -> dict[str, str]:
 def cut_off(name: str, servers: Servers) -> dict[str, str]:
     """The network loses all packets of the holder."""
     port = servers.ports[SUBJECTS[name].store]
-    with Link(port) as link, holding(name, link.port, "cut_off", servers) as holder:
+    with contextlib.ExitStack() as stack:
+        links = [stack.enter_context(Link(int(one))) for one in str(port).split()]
+        holder = stack.enter_context(holding(name, ports_of(links), "cut_off", servers))
         granted = next_one(name, port, "cut_off")
-        link.black_hole()
+        for link in links:
+            link.black_hole()
         return {"cut off": overlap(holder, granted())}
 
 
@@ -162,11 +165,25 @@ def stepped(name: str, servers: Servers) -> dict[str, str]:
     if servers.clock is None:
         return {"clock steps": "not run: no C compiler"}
     port = servers.ports[SUBJECTS[name].store]
-    with holding(name, port, "stepped", servers) as holder:
-        granted = next_one(name, port, "stepped")
+    with contextlib.ExitStack() as stack:
+        reached, pairs = {"stepped": port}, []
+        if SUBJECTS[name].store == "redlock":  # the clock of its first server steps
+            others, _, last = port.rpartition(" ")
+            link = stack.enter_context(Link(int(last)))
+            link.black_hole()
+            reached["stepped-and-cut"] = f"{others} {link.port}"
+        for lock, ports in reached.items():
+            pairs.append(
+                (stack.enter_context(holding(name, ports, lock, servers)), next_one(name, port, lock))
+            )
         if servers.together.wait(60.0) == 0:
             step(servers.clock, 3600)
-        return {"clock steps": overlap(holder, granted())}
+        found = [overlap(holder, granted()) for holder, granted in pairs]
+        return {"clock steps": ". If cut off from a second server: ".join(found)}
+
+
+def ports_of(servers: list[Any]) -> Any:
+    return " ".join(str(server.port) for server in servers)
 
 
 def make_clock(folder: Path) -> Path | None:
@@ -188,8 +205,9 @@ def step(clock: Path, seconds: int) -> None:
 
 def promoted(name: str, servers: Servers) -> dict[str, str]:
     """The Redis master dies, and a replica that lags behind takes its place."""
-    if SUBJECTS[name].store != "redis":
+    if SUBJECTS[name].store not in ("redis", "redlock"):
         return {}
+    others = str(servers.ports[SUBJECTS[name].store]).split()[1:]
     with (
         Redis() as master,
         Link(master.port) as link,
@@ -198,11 +216,12 @@ def promoted(name: str, servers: Servers) -> dict[str, str]:
         wait_until(lambda: replica.client().info("replication")["master_link_status"] == "up")
         with Link(master.port) as entry:  # clients find the master through one address, as with Sentinel
             link.black_hole()
-            with holding(name, entry.port, "promoted", servers) as holder:
+            port: Any = " ".join([str(entry.port), *others]) if others else entry.port
+            with holding(name, port, "promoted", servers) as holder:
                 master.kill()
                 replica.client().replicaof("no", "one")
                 entry.lead_to(replica.port)
-                return {"replica promoted": overlap(holder, next_one(name, entry.port, "promoted")())}
+                return {"replica promoted": overlap(holder, next_one(name, port, "promoted")())}
 
 
 def pooled(name: str, servers: Servers) -> dict[str, str]:
@@ -231,29 +250,6 @@ def pooled(name: str, servers: Servers) -> dict[str, str]:
             connection.execute("SELECT pg_terminate_backend(pid) FROM pg_locks WHERE locktype = 'advisory'")
     result = f"{stuck} of 40 not released, {twice} second holders"
     return {"released behind a pooler": f"**{result}**" if stuck or twice else result}
-
-
-def redlock(servers: Servers) -> dict[str, str]:
-    """Two clients of Redlock, and one of its three masters, whose clock steps."""
-    if servers.clock is None:
-        return {}
-    with contextlib.ExitStack() as stack:
-        masters = [
-            stack.enter_context(clocked(Redis(), servers.clock if number == 1 else None))
-            for number in range(3)
-        ]
-
-        def acquire(owner: str, reached: list[Any]) -> bool:
-            return sum(bool(master.client().set("a", owner, nx=True, px=30_000)) for master in reached) >= 2
-
-        first = acquire("1", masters[:2])
-        before = acquire("2", masters[1:])
-        masters[2].client().delete("a")
-        step(servers.clock, 60)
-        time.sleep(0.2)
-        both = first and not before and acquire("2", masters[1:])
-        step(servers.clock, 0)
-    return {"clock steps": "**both, never told**" if both else "one holder"}
 
 
 def clocked(server: Any, clock: Path | None) -> Any:

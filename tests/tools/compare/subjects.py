@@ -133,6 +133,18 @@ class Ours(Subject):
         return bool(self.held.remaining() > 0)
 
 
+class Redlock(Ours):
+    """Its port is a text with three of them."""
+
+    store = "redlock"
+
+    def lock(self, name: str) -> Any:
+        from zkcoord import RedisLock
+
+        urls = [f"redis://127.0.0.1:{port}" for port in str(self.port).split()]
+        return RedisLock(name, client=urls, lease=self.lease_s)
+
+
 class OursOnSql(Ours):
     store = "postgres"
 
@@ -181,6 +193,7 @@ SUBJECTS: dict[str, type[Subject]] = {
     "redis-py Lock": RedisPy,
     "python-redis-lock": PythonRedisLock,
     "RedisLock": Ours,
+    "Redlock": Redlock,
     "advisory lock": Advisory,
     "SqlLock": OursOnSql,
     "SqlLock, MariaDB": OursOnMariaDb,
@@ -199,11 +212,12 @@ def work(subject: Subject) -> None:
 
 
 def main(name: str, port: str, lock: str, database: str, lease_s: str = "", hosts: str = "") -> None:
+    where: Any = int(port) if port.isdigit() else port
     if lease_s:
-        worker = SUBJECTS[name](int(port), float(lease_s), hosts)
+        worker = SUBJECTS[name](where, float(lease_s), hosts)
         worker.inside(lock, lambda: work(worker))
         return
-    subject = SUBJECTS[name](int(port))
+    subject = SUBJECTS[name](where)
     token = subject.acquire(lock)
     print("got", time.monotonic(), token, flush=True)
 
