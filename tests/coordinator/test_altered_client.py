@@ -1,11 +1,14 @@
 """A borrowed client keeps what its owner has given it, or is refused."""
 
+from types import SimpleNamespace
+
 import pytest
 from kazoo.handlers.threading import SequentialThreadingHandler
 from kazoo.protocol.connection import WATCH_XID, ConnectionHandler
 
-from tests.support.waiting import PATIENCE_S, coordinator_threads, in_thread, wait_until
+from tests.support.waiting import ANSWER_S, PATIENCE_S, coordinator_threads, in_thread, wait_until
 from zkcoord import ConfigError, Coordinator, ZkLock
+from zkcoord._engine import wire
 from zkcoord._kazoo import private as kazoo_private
 
 pytestmark = pytest.mark.servers("embedded")
@@ -90,6 +93,29 @@ def test_subclass_may_deliver_events_in_its_own_way(client, use):
     client._connection.__class__ = Own
     use(events.clear)
     assert events
+
+
+@pytest.mark.servers("real")
+def test_persistent_watch_on_the_locks_directory_goes_on(client, coordinator, zk, path):
+    seen = []
+
+    class Own(ConnectionHandler):
+        def _read_watch_event(self, data, at):
+            seen.append(wire.event(data, at)[1])
+
+    client._connection.__class__ = Own
+    client.start()
+    zk.ensure_path(path)
+    add_watch = SimpleNamespace(
+        type=106, serialize=lambda: wire.text(path) + (1).to_bytes(4), deserialize=lambda *_: None
+    )
+    kazoo_private.ask(client, add_watch).get(timeout=PATIENCE_S)
+    lock = ZkLock(path, client=client, owner="other")
+    with ZkLock(path, client=coordinator):
+        assert None is lock.try_acquire(timeout=ANSWER_S)  # sets a watch, and removes it
+    with lock:
+        zk.create(f"{path}/note")
+        wait_until(lambda: f"{path}/note" in seen)
 
 
 @pytest.mark.parametrize("where", ["subclass", "object", "kazoo's class"])
