@@ -235,10 +235,12 @@ def test_lock_survives_the_failover_of_its_shard(started):
     replica = started(Redis, "--cluster-enabled", "yes", "--cluster-port", str(bus))
     for node in nodes:
         tell(node, "MEET", "127.0.0.1", replica.port, bus)
-    wait_until(lambda: tell(master, "MYID") in tell(replica, "NODES"))
+    wait_until(lambda: b"slots_assigned:16384" in tell(replica, "INFO"))
+    wait_until(lambda: all(tell(replica, "MYID") in tell(node, "NODES") for node in nodes))
     tell(replica, "REPLICATE", tell(master, "MYID"))
     with lock_of(master.client(), lease=15) as grant:
         wait_until(replica.client().dbsize)
+        wait_until(lambda: all(b"slave" in tell(node, "NODES") for node in nodes))
         master.kill()
         tell(replica, "FAILOVER", "TAKEOVER")
         until_renewed([grant])

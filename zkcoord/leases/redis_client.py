@@ -59,11 +59,13 @@ class RedisClient:
             if _has_slots(connection):
                 return Cluster(connection, address, self._nodes, partial(_open, self._settings))
             return connection
-        except BaseException:
+        except BaseException as error:
             self._nodes.failed(address)
             if connection is not None:
                 connection.disconnect()
-            raise
+            if not isinstance(error, load("redis").RedisError) or self._nodes.best() in self._nodes.suspects:
+                raise
+        return self.connect()  # to another node of the cluster
 
     def abort(self, connection: Any) -> None:
         shut_down(any_node(connection)._sock.fileno())

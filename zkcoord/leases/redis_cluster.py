@@ -36,12 +36,14 @@ class Nodes:
 
     Attributes:
         owners: by slot, as far as they are known.
+        aliases: for an address in the settings, the one by which the cluster knows the node that last answered there.
         suspects: the nodes that have not answered since their last failure.
     """
 
     def __init__(self, known: list[Address], remap: Callable[[Address], Address] | None) -> None:
         self._failures: dict[Address | None, int] = dict.fromkeys(known, 0) if known else {None: 0}
         self._remap = remap
+        self.aliases: dict[Address | None, Address] = {}
         self.owners: dict[int, Address | None] = {}
         self.suspects: set[Address | None] = set()
         self._probes: dict[Address | None, list[float]] = {}  # since when a thread tries a suspect
@@ -58,8 +60,10 @@ class Nodes:
 
     def failed(self, address: Address | None) -> None:
         """Ask other nodes from now on: one of them may have taken over."""
-        self._failures[address] = max(self._failures.copy().values()) + 1
-        self.suspects.add(address)
+        address = self.aliases.get(address, address)
+        for one in [*(alias for alias, node in self.aliases.copy().items() if node == address), address]:
+            self._failures[one] = max(self._failures.copy().values()) + 1
+            self.suspects.add(one)
 
     @contextmanager
     def using(self, address: Address | None) -> Iterator[None]:
@@ -92,15 +96,24 @@ class Cluster:
         self, first: Any, address: Address | None, nodes: Nodes, connect: Callable[[Address | None], Any]
     ) -> None:
         self.current = first
-        self._open = {address: first}
         self._nodes = nodes
         self._connect = connect
         self._errors = load("redis.exceptions")
-        first.send_command("CLUSTER", "SLOTS")  # for when this node is gone
+        self._home = address
+        own_id = self._tell("MYID")
+        for _, _, *servers in self._tell("SLOTS") or ():  # for when this node is gone
+            for host, port, *more in servers:
+                known = nodes.add(host.decode() if host else first.host, port)
+                if own_id in more:
+                    self._home = nodes.aliases[address] = known
+        nodes.suspects.difference_update((address, self._home))
+        self._open = {self._home: first}
+
+    def _tell(self, what: str) -> Any:
+        self.current.send_command("CLUSTER", what)
         with suppress(self._errors.ResponseError):  # a proxy, or a user with few rights
-            for _, _, *servers in first.read_response():
-                for host, port, *_ in servers:
-                    nodes.add(host.decode() if host else first.host, port)
+            return self.current.read_response()
+        return None
 
     def by_node(self, keys: Iterable[str]) -> list[list[str]]:
         """Group keys by the node that had them last. Leaves out those of nodes that have failed lately."""
@@ -114,7 +127,7 @@ class Cluster:
         slot, nodes = slot_of(key), self._nodes
         address, is_moving = nodes.owners.get(slot), False
         if slot not in nodes.owners or address in nodes.suspects:
-            address = nodes.best()
+            address = nodes.best() if self._home in nodes.suspects else self._home
         for _ in range(_HOPS):
             try:
                 with nodes.using(address):

@@ -7,7 +7,7 @@ The driver runs on an event loop of its own. The user's would not do: if it is b
 import asyncio
 import re
 import threading
-from collections.abc import Coroutine, Iterator, Mapping
+from collections.abc import Callable, Coroutine, Iterator, Mapping
 from concurrent.futures import CancelledError, Future
 from queue import Empty, SimpleQueue
 from typing import Any, TypeVar
@@ -42,7 +42,7 @@ class Bridge:
     def __init__(self, engine: Any) -> None:
         self.bridged_dialect: str = engine.dialect.name
         self._driver: str = engine.dialect.driver
-        self._spawn = load("sqlalchemy.util").greenlet_spawn
+        self._spawn: Callable[..., Coroutine[Any, Any, Any]] = load("sqlalchemy.util").greenlet_spawn
         self._loop = _loop()
         self._call: Future[Any] = Future()
         self._adapted = self._wait(self._spawn(self._connect, engine))
@@ -57,7 +57,8 @@ class Bridge:
         """Run a statement with ``%(name)s`` for values; return the number of changed rows, and the result."""
         if self._driver == "asyncpg":
             return self._wait(self._run_unnamed(text, values))
-        return self._wait(self._spawn(self._run, text, values))
+        count, rows = self._wait(self._spawn(self._run, text, values))
+        return count, rows
 
     def listen(self, channel: str) -> Iterator[str]:
         """As `Announcer.listen`, with asyncpg."""
