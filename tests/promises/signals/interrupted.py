@@ -19,7 +19,7 @@ from types import FrameType
 from kazoo.client import KazooClient
 
 from tests.promises.signals.unguarded import is_finalizing, is_unguarded
-from zkcoord import Coordinator, ZkLock, hold_until_commit, locked
+from zkcoord import Coordinator, ZkLock, _platform, hold_until_commit, locked
 
 interrupts = 0
 is_armed = False
@@ -65,6 +65,7 @@ def begin(call: Callable[[], object]) -> object:
 
 def acquire(hosts: str, path: str, is_borrowed: bool) -> None:
     if is_borrowed:
+        _platform.thread_started = lambda: None  # so that the first grant waits for a proof
         client = KazooClient(hosts, timeout=6.0)
         client.start(timeout=20)
         coordinator = Coordinator(kazoo=client)
