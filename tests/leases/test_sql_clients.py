@@ -123,6 +123,11 @@ def test_database_can_be_dropped_after_closing(postgres, driver):
         lock.acquire()
 
 
+def test_missing_certificate_for_mysql_is_no_outage(tmp_path):
+    with pytest.raises(ConfigError, match="ssl_ca"):
+        lock_of(f"mysql+pymysql:///shop?unix_socket={tmp_path}/socket&ssl_ca={tmp_path}/missing").acquire()
+
+
 def test_try_waits_for_a_database_that_wakes(postgres):
     def wake():
         time.sleep(2.5)
