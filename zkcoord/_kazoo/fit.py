@@ -21,6 +21,7 @@ NEEDED = """
     _call _child_watchers _connection _data_watchers _live _pending _queue _session_id _session_timeout _stopped
     _connection._connect _connection._connection_routine _connection._expand_client_hosts _connection._read_header
     _connection._read_sock _connection._send_request _connection._socket _connection._write_sock handler._workers
+    _connection.sasl_options
 """.split()
 
 #: What `zkcoord._engine.owned` needs in addition. Without them, kazoo's own loop serves the connection.

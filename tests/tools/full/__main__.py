@@ -89,6 +89,13 @@ RUNS = {
         1,
         "search of every order of events for two clients that believe in one lock",
     ),
+    "refusals": Run(
+        "tests/coordinator/real_refusals.py",
+        "ZKCOORD_REFUSALS",
+        1,
+        1,
+        "rounds of all ways in which a real server turns a client away, with SASL and Kerberos",
+    ),
     "hostile": Run(
         "tests/server/test_hostile.py::test_memory_stays_bounded_under_masses_of_broken_frames",
         "ZKCOORD_HOSTILE_FRAMES",

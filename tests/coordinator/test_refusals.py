@@ -1,0 +1,151 @@
+"""A server that turns a client away is no outage. ``real_refusals.py`` has the same on real servers."""
+
+import asyncio
+import socketserver
+import struct
+import threading
+from contextlib import contextmanager, suppress
+
+import pytest
+from kazoo.client import KazooClient
+
+from tests.support.waiting import PATIENCE_S, in_thread, wait_until
+from zkcoord import AsyncZkLock, Coordinator, ZkLock
+from zkcoord._engine import owned
+from zkcoord._kazoo import admission
+from zkcoord.cli.app import run
+from zkcoord.errors import LoginRefusedError, explain
+from zkcoord.recipes import Barrier, Counter, LeaderElection, RunOnce
+from zkcoord.server import EmbeddedServer
+
+
+@pytest.fixture(params=["own loop", "kazoo's loop"])
+def loop(request, monkeypatch):
+    if request.param != "own loop":
+        monkeypatch.setattr(owned, "is_possible", lambda _: False)
+        monkeypatch.setattr(owned, "warn_slower", lambda _: None)
+
+
+@contextmanager
+def answering(code, timeout_ms=10_000):
+    """A server that grants a session, answers the first request with this error, and closes the connection."""
+
+    class Once(socketserver.StreamRequestHandler):
+        def frame(self):
+            return self.rfile.read(int.from_bytes(self.rfile.read(4)))
+
+        def handle(self):
+            with suppress(OSError):
+                self.frame()
+                self.wfile.write(struct.pack(">iiiqi16s?", 37, 0, timeout_ms, 7, 16, b"", False))
+                xid = self.frame()[:4]
+                if code:
+                    self.wfile.write(struct.pack(">i4sqi", 16, xid, 0, code))
+                self.connection.shutdown(1)
+                self.rfile.read()
+
+    with socketserver.ThreadingTCPServer(("127.0.0.1", 0), Once) as server:
+        threading.Thread(target=server.serve_forever, args=(0.02,)).start()
+        try:
+            yield f"127.0.0.1:{server.server_address[1]}"
+        finally:
+            server.shutdown()
+
+
+WAITS = {
+    "lock": lambda client: ZkLock("/a", client=client).acquire(),
+    "task": lambda client: asyncio.run(AsyncZkLock("/a", client=client).acquire()),
+    "counter": lambda client: Counter("/a", client=client).add(1, timeout=None),
+    "barrier": lambda client: Barrier("/a", client=client).wait(timeout=None),
+    "job": lambda client: RunOnce("/a", client=client).run(print, slot="a"),
+    "election": lambda client: LeaderElection("/a", client=client).run(print),
+}
+
+
+@pytest.mark.parametrize("wait", WAITS.values(), ids=WAITS)
+@pytest.mark.parametrize(
+    ("code", "auth", "words"),
+    [
+        (-124, [], "requires a login, by SASL"),
+        (-115, [("app", "example")], "scheme"),
+        (-124, [("sasl", "app:example")], "password is wrong"),
+    ],
+)
+def test_a_refused_login_ends_a_wait_without_a_limit(loop, wait, code, auth, words):
+    wanted = pytest.raises(LoginRefusedError, match=words)
+    with answering(code) as hosts, Coordinator(hosts, auth=auth) as client, wanted as caught:
+        in_thread(wait, client).result(PATIENCE_S)
+    assert "quorum" not in explain(caught.value)
+
+
+def test_a_borrowed_client_is_told_of_a_required_login():
+    with answering(-124) as hosts:
+        client = KazooClient(hosts)
+        client.start(PATIENCE_S)
+        try:
+            with Coordinator(kazoo=client) as coordinator, pytest.raises(LoginRefusedError):
+                in_thread(WAITS["lock"], coordinator).result(PATIENCE_S)
+        finally:
+            client.stop()
+            client.close()
+
+
+@pytest.mark.parametrize("auth", ["", "--auth app:example"])
+@pytest.mark.parametrize(
+    "command",
+    ["locks", "jobs", "tree", "run --slot day /a -- true", "elect /a -- true", "exporter --port 0", "doctor"],
+)
+def test_a_refused_login_ends_a_command(command, auth, capsys):
+    with answering(-115 if auth else -124) as hosts:
+        code = run(f"--hosts {hosts} --timeout 1h {auth} {command}".split())
+    assert (69 if command == "doctor" else 64) == code
+    assert "credentials" in "".join(capsys.readouterr())
+
+
+@pytest.mark.parametrize("words", ["--wait 0", "--wait 0.1"])
+def test_wait_bounds_the_wait_for_a_server(words, monkeypatch):
+    monkeypatch.setattr("zkcoord.cli.run.loop._CONNECT_S", 0.1)
+    with EmbeddedServer() as server, server.faults.refuse():
+        assert 69 == run(f"--hosts {server.hosts} --timeout 1h run {words} /a -- true".split())
+
+
+def test_one_server_that_refuses_does_not_end_the_wait(loop):
+    with answering(-115) as hosts, EmbeddedServer() as server:
+        client = Coordinator(f"{hosts},{server.hosts}", auth=[("digest", "app:example")])
+        with client:
+            client.client.randomize_hosts = False
+            assert ZkLock("/a", client=client).acquire(timeout=PATIENCE_S).release()
+
+
+def test_a_client_that_was_let_in_waits_for_the_refusal_to_end(loop, caplog):
+    with EmbeddedServer() as server, Coordinator(server.hosts) as client:
+        lock = ZkLock("/a", client=client)
+        lock.acquire().release()
+        wait_until(lambda: client.admission.was_admitted)
+        client.client.auth_data.add(("unknown", "example"))
+        with server.faults.cut_before(count=1):
+            waiter = in_thread(lambda: lock.acquire().release())
+            wait_until(lambda: "session.refused" in caplog.text)
+        client.client.auth_data.clear()
+        assert waiter.result(PATIENCE_S)
+
+
+def test_a_server_that_closes_new_connections_has_its_likely_causes_named(loop):
+    with EmbeddedServer() as server, server.faults.refuse(), Coordinator(server.hosts) as client:
+        client.session()
+        wait_until(lambda: client.admission.refusal)
+        assert "maxClientCnxns" in explain(client.error_for())
+
+
+@pytest.mark.parametrize(
+    "answer", [(0,), (-6,), (-112,), (-118,), (-124,), (0, 0)], ids="none -6 -112 -118 -124 expired".split()
+)
+def test_pauses_grow_whatever_the_server_answers(loop, answer, monkeypatch):
+    monkeypatch.setattr(admission, "_BRIEF_S", PATIENCE_S)
+    pauses = []
+    with answering(*answer) as hosts, Coordinator(hosts) as client:
+        client.client._stopped.wait = pauses.append
+        client.session()
+        wait_until(lambda: len(pauses) >= 5)
+    assert sorted(pauses[:5]) == pauses[:5]
+    assert pauses[4] > 0.25
