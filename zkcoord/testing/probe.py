@@ -76,7 +76,7 @@ def first_address(hosts: str) -> tuple[str, int]:
     """Return host and port of the first server in a connection string such as ``a:2181,b:2181/chroot``."""
     first = hosts.split("/", 1)[0].split(",", maxsplit=1)[0].strip()
     host, _, port = first.rpartition(":")
-    if not host:
+    if not host or first.endswith("]"):
         host, port = first, "2181"
     return host.strip("[]"), int(port)
 
