@@ -75,3 +75,22 @@ def test_whatever_happens_acquires_end_once_keep_others_out_and_leave_nothing(se
         world.check_ended(client)
         assert isinstance(client.outcomes[0], Won | Stopped | Busy)
     assert [] == [name for members in world.server.directories.values() for name in members]
+
+
+@settings(max_examples=examples(150), deadline=None)
+@given(st.integers(0, 2**64 - 1))
+def test_in_a_long_queue_for_permits_nobody_waits_in_vain(seed):
+    random = Random(seed)
+    rules = [permits(random.choice([1, 1, 1, 1, 2]), None) for _ in range(random.randint(6, 11))]
+    plans = [Plan([("/a", rule)], False, False, True, random.random() < 0.2) for rule in rules]
+    world = World(plans, "semaphore", is_made=True, mischief=random.randint(0, 8), can_grow=seed % 2)
+    world.server.limits["/a"] = LIMIT
+    for client in world.clients:
+        client.tells = random.random() < 0.85
+
+    for _ in range(random.randint(0, 250)):
+        world.step(random)
+    world.run_out()
+
+    for client in world.clients:
+        world.check_ended(client)

@@ -130,3 +130,15 @@ def test_old_and_new_clients_share_each_kind_of_lock(release, place, first, old_
         refusal = "|QueueConflictError: .*" if (release, first) == ("ce55082", "new") else ""
         assert re.fullmatch(f"busy{refusal}", during["RunOnce"])
         assert re.fullmatch(f"done{refusal}", after["RunOnce"])
+
+
+@pytest.mark.parametrize("release", releases())
+@pytest.mark.parametrize("place", ["zookeeper"], indirect=True)
+def test_old_and_new_waiters_share_a_busy_semaphore(release, place, old_python, new_python, tmp_path):
+    with ThreadPoolExecutor() as pool:
+        sides = [
+            pool.submit(Host(python, place[0], tmp_path).call, "sharing.crowd", side, 4, 5 * TURNS)
+            for side, python in enumerate((old_python(release), new_python))
+        ]
+
+    assert 4 == max(side.result() for side in sides)

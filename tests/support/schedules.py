@@ -1,12 +1,13 @@
 """A tiny model of a server and of what runs contenders against it, for schedules drawn from a seed."""
 
 from collections import deque
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from zkcoord._core.contender import Contender
 from zkcoord._core.messages import (
     Abandon,
     CatchUp,
+    Changed,
     Confirm,
     Confirmed,
     Create,
@@ -17,14 +18,18 @@ from zkcoord._core.messages import (
     Found,
     List,
     Listed,
+    Look,
     MakeParents,
     Node,
     OwnGone,
     ParentMissing,
     ParentsMade,
     RecordLimit,
+    Remind,
+    Reminded,
     Start,
     Stop,
+    Tell,
     Unwatch,
     Up,
     Watch,
@@ -35,7 +40,10 @@ from zkcoord._core.names import Rule, parse
 from zkcoord._core.queue import Wait, decide, decide_permits
 
 # Rounds in which everything runs to its end; a fair run of five contenders needs some tens.
-ROUNDS = 200
+ROUNDS = 400
+
+# In the place of a name, for a watch on the children.
+CHILDREN = "/"
 
 
 @dataclass(eq=False)
@@ -55,6 +63,7 @@ class Server:
     sessions: set = field(default_factory=set)
     limits: dict = field(default_factory=dict)  # directory -> permits
     watches: dict = field(default_factory=dict)  # path -> [(client, subscription)]
+    silent: set = field(default_factory=set)  # members that were written, or are of an earlier release
     zxid: int = 100
 
     def create(self, paths, session):
@@ -67,6 +76,7 @@ class Server:
             self.counters[directory] += 1
             self.directories[directory][f"{prefix}{number:010}"] = (self.zxid, session)
             nodes.append(Node(directory, f"{prefix}{number:010}", self.zxid, session))
+            self.fire(directory, CHILDREN, False)
         return tuple(nodes)
 
     def make(self, directory):
@@ -76,6 +86,7 @@ class Server:
     def delete(self, directory, name):
         if self.directories.get(directory, {}).pop(name, None) is not None:
             self.fire(directory, name, True)
+            self.fire(directory, CHILDREN, False)
 
     def fire(self, directory, name, is_deleted):
         for client, subscription in self.watches.pop((directory, name), []):
@@ -97,6 +108,7 @@ class Client:
         self.places = places
         self.directories = [directory for directory, _ in places]
         self.attempts = 0
+        self.tells = True
         self.session = None
         self.is_up = False
         self.requests = deque()
@@ -123,8 +135,10 @@ class Client:
     def carry_out(self, command):
         assert not self.outcomes, f"{command} after the end"
         match command:
-            case Create() | List() | Find() | CatchUp() | MakeParents() | RecordLimit():
+            case Create() | List() | Find() | CatchUp() | MakeParents() | RecordLimit() | Look() | Tell():
                 self.send(command)
+            case Remind():
+                pass  # see `run_out`
             case Watch(place, name):
                 old = self.subscriptions.get((place, name))
                 assert not (old and old.is_active), "a watch that nobody takes back"
@@ -164,11 +178,20 @@ class Client:
                 paths = list(zip(self.directories, (prefix, *others), strict=True))
                 nodes = server.create(paths, self.session)
                 self.made += nodes or ()
+                server.silent.update(node.name for node in nodes or () if not self.tells)
                 if nodes and len(nodes) > 1:  # a transaction answers with names only
                     nodes = tuple(Node(node.directory, node.name) for node in nodes)
                 self.answers.append(ParentMissing(prefix) if nodes is None else Created(prefix, nodes))
             case List(prefix, place):
                 self.answers.append(self.listed(prefix, place))
+            case Look(prefix, is_watched):
+                self.answers.append(replace(self.listed(prefix, 0), is_watched=is_watched))
+                watchers = server.watches.setdefault((self.directories[0], CHILDREN), [])
+                if is_watched and all(client is not self for client, _ in watchers):
+                    watchers.append((self, Subscription(0, self.directories[0], CHILDREN)))
+            case Tell(name):
+                if name not in server.silent:
+                    self.world.touch((self.directories[0], name))
             case RecordLimit(prefix, place, limit):
                 if server.limits.setdefault(self.directories[place], limit) == limit:
                     server.fire(self.directories[place], "", False)
@@ -189,7 +212,9 @@ class Client:
                     watchers = server.watches.setdefault((self.directories[place], name), [])
                     watchers.append((self, subscription))
                 limit = None if name else server.limits.get(self.directories[place])
-                self.answers.append((Watched(place, name, exists, limit), subscription))
+                self.answers.append(
+                    (Watched(place, name, exists, limit, name in server.silent), subscription)
+                )
             case ("clean", directory, start):
                 for name in [
                     name for name in server.directories.get(directory, ()) if name.startswith(start)
@@ -236,7 +261,9 @@ class Client:
         event = self.next_event()
         self.events.remove(event)
         _, subscription, is_deleted = event
-        if subscription.is_active:
+        if subscription.name == CHILDREN:
+            self.tell(Changed())
+        elif subscription.is_active:
             subscription.is_active = False
             self.tell(Fired(subscription.place, subscription.name, is_deleted))
 
@@ -260,6 +287,7 @@ class Client:
         self.tell(OwnGone(node.name))
 
     def disconnect(self):
+        self.world.needs_reminders |= any(isinstance(request, Tell) for request in self.requests)
         self.is_up = False
         self.requests.clear()
         self.answers.clear()
@@ -290,6 +318,7 @@ class World:
         self.fences = {}
         self.by_hand = set()
         self.mischief = mischief
+        self.needs_reminders = False  # whether a member may have been granted without telling
         if is_made:
             for directory in "/a", "/b":
                 self.server.make(directory)
@@ -449,10 +478,12 @@ class World:
         self.server.delete(*member)
 
     def touch(self, member):
+        self.server.silent.add(member[1])
         self.server.fire(*member, False)
 
     def grow(self, directory):
         self.server.limits[directory] += 1
+        self.needs_reminders = True
         self.server.fire(directory, "", False)
 
     def collect(self, directory):
@@ -465,6 +496,13 @@ class World:
                 if client.is_up and client.session not in self.server.sessions:
                     client.disconnect()
             steps = [step for step in self.steps() if step[0] != self.release]
+            if not steps and self.needs_reminders:
+                for client in self.clients:
+                    client.tell(Reminded())
+                    while client.requests and isinstance(client.requests[0], Look):
+                        client.serve()
+                        client.receive()
+                steps = [step for step in self.steps() if step[0] != self.release]
             if not steps:
                 for client in self.clients:
                     assert client.outcomes or self.must_wait(client), f"{client.number} waits in vain"

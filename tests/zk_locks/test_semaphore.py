@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-from itertools import pairwise
 from random import Random
 
 import pytest
@@ -17,7 +16,6 @@ from zkcoord import (
     AcquireCancelledError,
     ConfigError,
     Coordinator,
-    Grant,
     LimitMismatchError,
     QueueConflictError,
     Status,
@@ -362,49 +360,6 @@ def test_processes_with_mixed_weights_never_exceed_the_limit(
     most = [int(run.result(90.0)) for run in runs]
     assert max(most) <= 4
     assert [] == members(zk, path)
-
-
-@pytest.mark.servers("real")
-def test_two_hundred_waiters_are_woken_by_those_who_matter_only(
-    make_coordinator: MakeCoordinator, proxy: FaultProxy, zk: KazooClient, path: str
-) -> None:
-    limit, waiters = 4, 200
-    holder = ZkSemaphore(path, permits=limit, client=make_coordinator())
-    held = [holder.acquire() for _ in range(limit)]
-    pool = ZkSemaphore(path, permits=limit, client=make_coordinator(proxy.hosts))
-    granted: list[Grant] = []
-    for number in range(waiters):
-        in_thread(lambda: granted.append(pool.acquire()))
-        if number % 20 == 19:
-            queued(zk, path, limit + number + 1)
-    wait_until(lambda: session_is_quiet(pool) and waiters == len(positions(pool)))
-    # Whoever is woken lists once. (All waiters share a session here, which gets one notification for each member that
-    # leaves; had each a session of its own, there would be one for each wake-up.)
-    woken, notifications = [], []
-    for released in range(waiters):
-        lists, told = proxy.requests[Op.GET_CHILDREN], proxy.notifications
-        (held.pop() if held else granted[released - limit]).release()
-        wait_until(lambda released=released: len(granted) == released + 1)
-        wait_until(lambda: session_is_quiet(pool))
-        woken.append(proxy.requests[Op.GET_CHILDREN] - lists)
-        notifications.append(proxy.notifications - told)
-    # The last list of a release may be counted with the next one.
-    assert max(first + second for first, second in pairwise(woken)) <= 2 * limit
-    assert sum(woken) / waiters <= limit / 2 + 1
-    assert max(notifications) <= 1
-    for grant in granted[waiters - limit :]:
-        grant.release()
-
-
-def session_is_quiet(pool: ZkSemaphore) -> bool:
-    """Whether all that a release has woken has been done."""
-    return pool._coordinator().session().oldest_sent() is None
-
-
-def positions(pool: ZkSemaphore) -> list[int]:
-    """Return how many stand ahead of each acquire that has seen its queue."""
-    acquires = tuple(pool._coordinator().session().tables.acquires)
-    return [one.position for one in acquires if one.position is not None]
 
 
 # --- faults and others

@@ -85,12 +85,14 @@ class Listed(_Message):
     The children of a place. `children` is None if the directory does not exist.
 
     `limit` is a semaphore's recorded limit: None if the directory has no data, 0 if it has other data.
+    `is_watched` is set if this very read has set a watch on the children.
     """
 
     prefix: str
     place: int
     children: Sequence[str] | None
     limit: int | None = None
+    is_watched: bool = False
 
 
 @dataclass(eq=False, repr=False)
@@ -107,13 +109,14 @@ class Watched(_Message):
     """
     The answer to Watch. If `exists` is False, the member is gone and there is no watch.
 
-    `limit` is the semaphore's limit at that moment, as in Listed.
+    `limit` is the semaphore's limit at that moment, as in Listed. For `is_silent`, see `relay.py`.
     """
 
     place: int
     name: str
     exists: bool
     limit: int | None = None
+    is_silent: bool = False
 
 
 @dataclass(eq=False, repr=False)
@@ -124,6 +127,16 @@ class Fired(_Message):
     name: str
     is_deleted: bool
     was_held: bool = False
+
+
+@dataclass(eq=False, repr=False)
+class Changed(_Message):
+    """The watch on a semaphore's children has fired."""
+
+
+@dataclass(eq=False, repr=False)
+class Reminded(_Message):
+    """The time of the last Remind has come."""
 
 
 @dataclass(eq=False, repr=False)
@@ -187,6 +200,8 @@ Event = (
     | Found
     | Watched
     | Fired
+    | Changed
+    | Reminded
     | OwnGone
     | Confirmed
     | Stop
@@ -225,6 +240,32 @@ class List(_Message):
 
     prefix: str
     place: int
+
+
+@dataclass(eq=False, repr=False)
+class Look(_Message):
+    """
+    Read a semaphore's children again. Report Listed and, with `is_watched`, Changed at their next change.
+
+    That watch is never removed: it fires when the own member goes.
+    """
+
+    prefix: str
+    is_watched: bool
+
+
+@dataclass(eq=False, repr=False)
+class Remind(_Message):
+    """Report Reminded after so many seconds, in place of an earlier Remind."""
+
+    seconds: float
+
+
+@dataclass(eq=False, repr=False)
+class Tell(_Message):
+    """Write the own member of a semaphore, to wake those who watch it. Nothing to report."""
+
+    name: str
 
 
 @dataclass(eq=False, repr=False)
@@ -288,7 +329,20 @@ class Finish(_Message):
 
 
 Command = (
-    Create | MakeParents | CatchUp | List | Find | Watch | Unwatch | RecordLimit | Confirm | Abandon | Finish
+    Create
+    | MakeParents
+    | CatchUp
+    | List
+    | Look
+    | Remind
+    | Tell
+    | Find
+    | Watch
+    | Unwatch
+    | RecordLimit
+    | Confirm
+    | Abandon
+    | Finish
 )
 
 # --- outcomes ---------------------------------------------------------------------------------------------------------

@@ -10,11 +10,15 @@ are reported as a conflict.
 """
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import lru_cache
+from itertools import accumulate
 
 from zkcoord._core.messages import BadLimit, Exhausted, Node, Outcome
 from zkcoord._core.names import DIGITS, MAX_SEQUENCE, SEQUENCE_HEADROOM, Rule, parse
+
+#: How many places a scout is ahead; see `relay.py`.
+SCOUT = 4
 
 
 @dataclass(unsafe_hash=True)
@@ -32,12 +36,16 @@ class Wait:
         head: the first blocker in the queue, which may be the same.
         position: how many blockers are ahead, at least 1.
         others: more members to watch, for a semaphore. As long as all of them and `name` exist, it cannot be granted.
+        waiters: how many of a semaphore's members ahead are waiting themselves.
+        scout: the waiter `SCOUT` places ahead, if there is one.
     """
 
     name: str
     head: str
     position: int
     others: tuple[str, ...] = ()
+    waiters: int = field(default=0, compare=False)
+    scout: str = field(default="", compare=False)
 
 
 @dataclass(unsafe_hash=True)
@@ -183,8 +191,8 @@ def decide_permits(children: Iterable[str], me: str, rule: Rule, limit: int) -> 
     """
     Decide whether a semaphore's member is granted: its permits and those of all members ahead must fit the limit.
 
-    If not, it watches the nearest members ahead that together leave too little room. It cannot be granted while all of
-    them exist, so no wake-up is lost. The limit must be at least the rule's weight.
+    If not, it names the nearest members ahead that together leave too little room. It cannot be granted while all of
+    them exist. The limit must be at least the rule's weight.
     """
     mine = me[-DIGITS:]
     ahead: list[tuple[str, int, str]] = []
@@ -213,7 +221,9 @@ def decide_permits(children: Iterable[str], me: str, rule: Rule, limit: int) -> 
         enough += ahead[count][1]
         count += 1
     nearest, *others = (name for _, _, name in ahead[:count])
-    return Wait(nearest, ahead[-1][2], len(ahead), tuple(others))
+    waiters = sum(taken > limit for taken in accumulate(weight for _, weight, _ in reversed(ahead)))
+    scout = ahead[SCOUT - 1][2] if waiters >= SCOUT else ""
+    return Wait(nearest, ahead[-1][2], len(ahead), tuple(others), waiters, scout)
 
 
 def free_permits(children: Iterable[str], limit: int) -> int:

@@ -16,6 +16,7 @@ from kazoo.protocol.serialization import Exists, GetChildren, GetChildren2
 from kazoo.protocol.states import WatchedEvent
 
 from zkcoord._engine import wire
+from zkcoord._engine.connection import children_key
 from zkcoord._engine.operations import Read
 from zkcoord._engine.session import all_sessions
 from zkcoord._kazoo import private as kazoo_private
@@ -80,7 +81,8 @@ class _Sweep:
                 watchers.discard(self.watcher)
                 if not watchers:
                     table.pop(path, None)
-                    is_of_lock = kind == _DATA and any(path in watches for watches in of_locks)
+                    key = path if kind == _DATA else children_key(path)
+                    is_of_lock = any(key in watches for watches in of_locks)
                     if not is_of_lock and (kind, path) not in asked:
                         removals.append(_Removal(client, path, kind, learners))
         is_lacking = any(wire.REMOVE_WATCHES in one.operations.lacking for one in sessions)
@@ -112,8 +114,8 @@ class _Removal:
         """Let locks read again: their requests bypass kazoo's queue, so one may just have set this watch."""
         self._report(0)
         for session in all_sessions():
-            if session.client is self.client and self.kind == _DATA:
-                session.fire(self.path, 0)
+            if session.client is self.client:
+                session.fire(self.path, 0 if self.kind == _DATA else wire.CHILDREN_CHANGED)
 
     def set_exception(self, error: BaseException) -> None:
         """The watch has fired meanwhile, or ends with the connection."""

@@ -7,7 +7,7 @@ from struct import Struct
 from kazoo.security import ACL
 
 CREATE, DELETE, EXISTS, GET_DATA, SET_DATA, GET_CHILDREN = 1, 2, 3, 4, 5, 8
-SYNC, PING, MULTI, CREATE2, REMOVE_WATCHES, CREATE_CONTAINER = 9, 11, 14, 15, 18, 19
+SYNC, PING, GET_CHILDREN2, MULTI, CREATE2, REMOVE_WATCHES, CREATE_CONTAINER = 9, 11, 12, 14, 15, 18, 19
 
 #: Error codes. No server sends CONNECTION_LOSS: it replaces an answer that will not come. The third argument of the
 #: callback is then 1 if the request may have been sent, else 0.
@@ -19,8 +19,8 @@ SESSION_GONE = frozenset((-12, -112, -118))
 #: The xids of messages that are not replies to a request.
 EVENT_XID, PING_XID = -1, -2
 
-#: The kind of event for a deleted node.
-DELETED = 2
+#: Kinds of events.
+DELETED, CHILDREN_CHANGED = 2, 4
 
 PERSISTENT, EPHEMERAL, EPHEMERAL_SEQUENTIAL, CONTAINER = 0, 1, 3, 4
 
@@ -31,6 +31,8 @@ REPLY = Struct(">iiqi")
 _INT = Struct(">i")
 #: From a stat: czxid and ephemeralOwner.
 _STAT = Struct(">q36xq")
+#: From a stat: czxid and mzxid.
+_ZXIDS = Struct(">qq")
 #: From a multi's first result: operation and error code.
 _RESULT = Struct(">ixi")
 _CHECK, _FAILED = 13, -1
@@ -117,6 +119,17 @@ def version(data: bytes, at: int) -> int:
     """Return the znode's version from the answer to a `GET_DATA`."""
     at += 4 + len(node(data, at)[0]) + 32  # behind the data, two zxids and two times
     return int.from_bytes(data[at : at + 4], signed=True)
+
+
+def zxids(data: bytes, at: int) -> tuple[int, int]:
+    """Return the transactions that created a node and last wrote it from the reply to a GET_DATA."""
+    return _ZXIDS.unpack_from(data, at + 4 + len(node(data, at)[0]))
+
+
+def parent_written(data: bytes, at: int) -> int:
+    """Return the transaction that last wrote the parent's data from the reply to a GET_CHILDREN2."""
+    names = children(data, at)
+    return int(_ZXIDS.unpack_from(data, at + 4 + 4 * len(names) + len("".join(names).encode()))[1])
 
 
 def node(data: bytes, at: int) -> tuple[bytes, int]:

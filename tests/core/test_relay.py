@@ -1,0 +1,73 @@
+"""What wakes a waiter of a semaphore with three permits."""
+
+import pytest
+
+from zkcoord._core import messages as m
+from zkcoord._core.contender import Contender
+from zkcoord._core.names import permits
+from zkcoord._core.relay import NEAR_S, must_tell
+
+PREFIX = "_c_u-permit-"
+
+
+def name(number):
+    return f"{PREFIX}{number:010}"
+
+
+def listed(ahead, limit=3, is_watched=False):
+    return m.Listed(PREFIX, 0, [name(number) for number in range(20 - ahead, 22)], limit, is_watched)
+
+
+def waiter(ahead, limit=3):
+    it = Contender([("/s", permits(1, None))], lambda: "u")
+    it.handle(m.Start(7))
+    it.handle(m.Created(PREFIX, (m.Node("/s", name(20), 50, 7),)))
+    return it, it.handle(listed(ahead, limit))
+
+
+def test_the_way_from_the_back_to_the_grant():
+    it, commands = waiter(13)
+
+    assert [m.Watch(0, name(16)), m.Watch(0, name(19)), m.Watch(0, ""), m.Remind(20)] == commands
+    assert [] == it.handle(m.Changed())
+    assert [m.Remind(NEAR_S)] == it.handle(m.Fired(0, name(16), False))
+    assert [m.Look(PREFIX, False)] == it.handle(m.Reminded())
+    assert [m.Remind(NEAR_S)] == it.handle(listed(5))
+    assert [m.Look(PREFIX, True)] == it.handle(m.Fired(0, name(19), False))
+    assert [] == it.handle(listed(3, is_watched=True))
+    assert [] == it.handle(m.Reminded())
+    assert [m.Look(PREFIX, True)] == it.handle(m.Changed())
+    assert [m.Tell(name(20)), m.Unwatch(0, ""), m.Confirm(PREFIX)] == it.handle(listed(2, is_watched=True))
+
+
+def test_the_first_waiter_rests_only_on_a_list_whose_watch_stands():
+    it, commands = waiter(3)
+
+    assert m.Look(PREFIX, True) == commands[-1]
+    assert [m.Look(PREFIX, True)] == it.handle(listed(3))
+    assert [] == it.handle(m.Changed())
+    assert [m.Look(PREFIX, True)] == it.handle(listed(3, is_watched=True))
+    assert [] == it.handle(listed(3, is_watched=True))
+    assert [] == it.handle(m.Watched(0, name(19), True, is_silent=True))
+    assert m.List(PREFIX, 0) == it.handle(m.Up(7))[-1]
+
+
+def test_behind_a_silent_waiter_all_members_in_the_way_are_watched():
+    it, _ = waiter(5)
+
+    assert [m.Look(PREFIX, True)] == it.handle(m.Watched(0, name(19), True, is_silent=True))
+    assert [m.Watch(0, name(18)), m.Watch(0, name(17))] == it.handle(listed(5, is_watched=True))
+
+
+def test_after_a_shrink_no_holder_is_expected_to_tell():
+    it, _ = waiter(5, limit=5)
+
+    assert [m.Watch(0, name(18)), m.Watch(0, name(17))] == it.handle(listed(5))
+
+
+@pytest.mark.parametrize(
+    ("me", "limit", "has_waited", "tells"),
+    [(1, 3, False, True), (2, 3, True, False), (1, 2, True, False), (1, 9, False, False), (1, 9, True, True)],
+)
+def test_only_a_member_that_may_be_watched_tells(me, limit, has_waited, tells):
+    assert tells == must_tell([name(0), name(1), name(2)], name(me), limit, has_waited)
