@@ -106,6 +106,11 @@ class Listing:
         free = (entry for entry in self._entries if entry.due_ms <= now_ms and entry.name not in skipped)
         return random.SystemRandom().choice(list(islice(free, spread)) or [None])
 
+    def knows_next(self, busy: set[str]) -> bool:
+        """Return whether a short and recent listing still has a free item. Newer items come behind that one."""
+        is_recent = time.monotonic() < self._began + LOOK_AGAIN_S
+        return is_recent and len(self.names) <= self._small and self.pick(busy, 1) is not None
+
     def wait_s(self, looked_at: float) -> float:
         """Return the seconds until the next listing, or the first item that is due after `looked_at` (wall time)."""
         delayed = (entry.due_ms for entry in self._entries if entry.due_ms > looked_at * 1000)

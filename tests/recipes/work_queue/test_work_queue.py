@@ -36,7 +36,6 @@ from zkcoord import (
     TransactionError,
     ZkLock,
     ZkReadWriteLock,
-    znodes,
 )
 from zkcoord.recipes import AsyncWorkQueue, Counter, WaitTimeoutError, WorkQueue
 from zkcoord.recipes.items import LOOK_AGAIN_S, SMALL, prefix
@@ -664,12 +663,12 @@ def test_a_session_keeps_nothing_of_a_queue_whose_calls_were_interrupted(queue, 
     class StrikeError(BaseException):
         pass
 
-    def strike(paths, **keywords):
-        assert znodes.get(paths[1], **keywords)  # it is claimed
+    def strike(*_):
+        assert zk.get_children(f"{path}/claims")
         raise StrikeError
 
     with monkeypatch.context() as struck:
-        struck.setattr(znodes, "get_many", strike)
+        struck.setattr("zkcoord._zk_locks.grant.answer_to", strike)
         with pytest.raises(StrikeError):
             queue.claim(timeout=PATIENCE_S)
 
