@@ -28,6 +28,11 @@ class Call:
     sent: dict[str, tuple[int, Any]] = field(default_factory=dict)
     result: Any | None = None
 
+    @property
+    def can_board(self) -> bool:
+        """One that may have been applied has to wait for `Line.settle`."""
+        return self.is_shared and not self.sent
+
 
 class Line:
     """Calls in the order of their arrival. Thread-safe without a lock, which Ctrl-C or a fork could leave held."""
@@ -51,8 +56,7 @@ class Line:
         """Add the waiting changes to a write in which `call` makes `value`. Return all results, and the last."""
         call.sent[write], aboard = (version, value), {call: value}
         for other in list(self.calls) if self.first is call else ():
-            # One that may have been applied waits for `settle`.
-            if other.sent or not other.is_shared:
+            if not other.can_board:
                 continue
             try:
                 new = other.change(value)
