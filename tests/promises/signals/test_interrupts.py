@@ -155,6 +155,11 @@ ALL_POINTS = [
 ]
 
 
+@pytest.fixture(autouse=True)
+def _borrowed_clients_wait_for_a_proof(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("zkcoord._platform.thread_started", lambda: None)
+
+
 @contextmanager
 def child(mode: str, hosts: str, path: str, *more: str) -> Iterator[subprocess.Popen[str]]:
     command = [sys.executable, "-m", "tests.promises.signals.interrupted", mode, hosts, path, *more]
