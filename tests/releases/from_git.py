@@ -142,3 +142,18 @@ def test_old_and_new_waiters_share_a_busy_semaphore(release, place, old_python, 
         ]
 
     assert 4 == max(side.result() for side in sides)
+
+
+@pytest.mark.parametrize("slot", ["minute", "hour", "day", "batch-1"])
+def test_old_and_new_hosts_share_a_job(slot, old_python, new_python, started, tmp_path):
+    hosts = started(EmbeddedServer).hosts
+    old, new = (Host(python, hosts, tmp_path) for python in (old_python("cdd79b4d"), new_python))
+    for path, order in (("/old-first", (old, new)), ("/new-first", (new, old))):
+        ran = []
+        for host in order:
+            words = "-I", "-m", "zkcoord", "run", "--slot", slot, path, "printenv", "ZKCOORD_SLOT"
+            with host.start(host.python, *words) as process:
+                ran += process.communicate(timeout=PATIENCE_S)[0].split()
+            assert 0 == process.returncode
+        # The next slot may have begun between the two.
+        assert len(ran) == 1 or (ran[0] != ran[1] and len(ran[0]) == len(ran[1]))
