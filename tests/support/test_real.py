@@ -87,7 +87,7 @@ def test_stopped_server_leaves_no_files(own_zookeeper: ZooKeeperServer) -> None:
 
 
 def test_containers_are_supported_and_checked_soon() -> None:
-    for server in own_server(ZooKeeperServer(container_check_ms=100)):
+    with ZooKeeperServer(container_check_ms=100) as server:
         assert "standalone" in server.four_letter("srvr")
 
 
