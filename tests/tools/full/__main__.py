@@ -374,6 +374,20 @@ RUNS = {
         1,
         "runs of the tests of kazoo and tooz, from PyPI, on zkcoord.compat and a real server",
     ),
+    "hosts": Run(
+        "tests/hosts",
+        "ZKCOORD_HOST_REQUESTS",
+        20,
+        20,
+        "requests for each of three locks in each set-up of uWSGI, gunicorn, uvicorn and Celery",
+    ),
+    "lowest": Run(
+        "tests/project/lowest.py",
+        "ZKCOORD_LOWEST",
+        1,
+        1,
+        "uses of each dependency in its lowest declared version",
+    ),
     "types": Run(
         "tests/project/test_typing.py",
         "ZKCOORD_PYRIGHT",
