@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import Any, Protocol, TypeVar, cast
 
 from kazoo.client import KazooClient
@@ -60,7 +61,7 @@ class Told:
     unreadable: Callable[[str], object] | None = None
 
 
-def read_queue(client: QueueClient, path: str, *, timeout: float = 10.0) -> tuple[Member, ...]:
+def read_queue(client: QueueClient, path: str, *, timeout: float | timedelta = 10.0) -> tuple[Member, ...]:
     """Return the holders and waiters of one lock, oldest first."""
     return reading.read_queue(cast("KazooClient", client), path, timeout=timeout)
 
@@ -69,7 +70,7 @@ def find_locks(
     client: QueueClient,
     root: str = "/",
     *,
-    timeout: float = 60.0,
+    timeout: float | timedelta = 60.0,
     progress: Callable[[int, int], object] | None = None,
     unreadable: Callable[[str], object] | None = None,
 ) -> tuple[LockView, ...]:
@@ -78,7 +79,7 @@ def find_locks(
 
 
 def iter_locks(
-    client: QueueClient, root: str = "/", *, timeout: float = 60.0, told: Told | None = None
+    client: QueueClient, root: str = "/", *, timeout: float | timedelta = 60.0, told: Told | None = None
 ) -> Iterator[LockView]:
     """Yield every lock under a path while the tree is still being read."""
     for view in _walk(reading.iter_locks, client, root, timeout, told or Told()):
@@ -86,21 +87,31 @@ def iter_locks(
 
 
 def iter_queues(
-    client: QueueClient, root: str = "/", *, timeout: float = 60.0, told: Told | None = None, least: int = 1
+    client: QueueClient,
+    root: str = "/",
+    *,
+    timeout: float | timedelta = 60.0,
+    told: Told | None = None,
+    least: int = 1,
 ) -> Iterator[tuple[tuple[Member, ...], int | None]]:
     """Yield each queue that has at least `least` members: these, oldest first, and the limit of a semaphore."""
     return _walk(reading.iter_queues, client, root, timeout, told or Told(), least=least)
 
 
 def iter_contended(
-    client: QueueClient, root: str = "/", *, timeout: float = 60.0, told: Told | None = None
+    client: QueueClient, root: str = "/", *, timeout: float | timedelta = 60.0, told: Told | None = None
 ) -> Iterator[tuple[tuple[Member, ...], int | None]]:
     """Yield each queue that has more than one member, as `iter_queues` does."""
     return iter_queues(client, root, timeout=timeout, told=told, least=2)
 
 
 def _walk(
-    read: Callable[..., Iterator[T]], client: QueueClient, root: str, timeout: float, told: Told, **more: int
+    read: Callable[..., Iterator[T]],
+    client: QueueClient,
+    root: str,
+    timeout: float | timedelta,
+    told: Told,
+    **more: int,
 ) -> Iterator[T]:
     refused: list[str] = []
 

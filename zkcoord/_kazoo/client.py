@@ -233,7 +233,7 @@ def make_client(
         logger=logger,
         auth_data=[pair for pair in auth if pair[0] != "sasl"] or None,
         default_acl=acl or None,
-        use_ssl=tls,
+        use_ssl=bool(tls),
         sasl_options=sasl_options,
         **tls_options,
     )

@@ -6,6 +6,7 @@ import functools
 import inspect
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from datetime import timedelta
 from typing import Any, Literal, Never, ParamSpec, Protocol, TypedDict, TypeVar, Unpack, overload
 
 from kazoo.security import ACL
@@ -32,17 +33,17 @@ _MAX_LABEL = 200
 class LockedOptions(TypedDict, total=False):
     """The options of `locked` that are passed to the lock, and `lock`, which makes it."""
 
-    timeout: float | None
+    timeout: float | timedelta | None
     lock: Callable[..., AbstractContextManager[Any]] | Callable[..., AbstractAsyncContextManager[Any]]
     client: object
-    lease: float
+    lease: float | timedelta
     reentrant: bool
     owner: str | None
     label: str | None
     dialect: Dialect
     acl: Sequence[ACL] | None
-    max_hold: float | None
-    linger: float | None
+    max_hold: float | timedelta | None
+    linger: float | timedelta | None
     on_lost: Literal["cancel", "signal"]
 
 
@@ -178,7 +179,7 @@ def locked(
     return decorate
 
 
-def _when_busy(on_busy: object, timeout: float | None) -> Busy:
+def _when_busy(on_busy: object, timeout: float | timedelta | None) -> Busy:
     """Return what makes the result of a call that finds the lock busy; None if that call raises."""
     if isinstance(on_busy, str):
         if on_busy == "raise":

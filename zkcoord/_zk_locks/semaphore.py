@@ -6,6 +6,7 @@ from __future__ import annotations
 import copy
 from collections.abc import Sequence
 from dataclasses import replace
+from datetime import timedelta
 from typing import Never, Self
 
 from kazoo.security import ACL
@@ -57,11 +58,11 @@ class ZkSemaphore(QueueLock):
         *,
         permits: int | None,
         client: Coordinator | StockClient | None = None,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
         owner: str | None = None,
         label: str | None = None,
         acl: Sequence[ACL] | None = None,
-        max_hold: float | None = None,
+        max_hold: float | timedelta | None = None,
     ) -> None:
         spec = semaphore_spec(
             path, permits, timeout=timeout, owner=owner, label=label, acl=acl, max_hold=max_hold
@@ -69,7 +70,11 @@ class ZkSemaphore(QueueLock):
         super().__init__(spec, client)
 
     def acquire(
-        self, *given: Never, timeout: float | Default | None = DEFAULT, permits: int = 1, **named: Never
+        self,
+        *given: Never,
+        timeout: float | timedelta | Default | None = DEFAULT,
+        permits: int = 1,
+        **named: Never,
     ) -> ZkGrant:
         """
         Wait for `permits` permits, all at once, and return the grant.
@@ -84,7 +89,7 @@ class ZkSemaphore(QueueLock):
             raise TypeError(f"acquire() takes the number of permits by name: acquire(permits={given[0]})")
         return QueueLock.acquire(self._with_weight(permits), *given, timeout=timeout, **named)
 
-    def try_acquire(self, *, timeout: float = 0.0, permits: int = 1) -> ZkGrant | None:
+    def try_acquire(self, *, timeout: float | timedelta = 0.0, permits: int = 1) -> ZkGrant | None:
         """
         Return the grant, or None if too few permits are free.
 
@@ -93,7 +98,7 @@ class ZkSemaphore(QueueLock):
         """
         return QueueLock.try_acquire(self._with_weight(permits), timeout=timeout)
 
-    def available(self, *, timeout: float = 10.0) -> int:
+    def available(self, *, timeout: float | timedelta = 10.0) -> int:
         """
         Return the number of free permits. If other clients are waiting, they get them first.
 
@@ -116,7 +121,7 @@ class ZkSemaphore(QueueLock):
             raise bad_limit(self.path, self._spec.rule, None)
         return free_permits(children, limit)
 
-    def resize(self, permits: int, *, timeout: float = 10.0) -> None:
+    def resize(self, permits: int, *, timeout: float | timedelta = 10.0) -> None:
         """
         Change the limit. A larger one wakes waiters; a smaller one takes no permits away from holders.
 

@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from datetime import timedelta
 from typing import NotRequired, TypedDict, Unpack
 
 from kazoo.security import ACL
@@ -17,11 +18,11 @@ from zkcoord.errors import ConfigError
 class Options(TypedDict):
     """The arguments that all kinds have."""
 
-    timeout: float | None
+    timeout: float | timedelta | None
     owner: str | None
     label: str | None
     acl: Sequence[ACL] | None
-    max_hold: NotRequired[float | None]
+    max_hold: NotRequired[float | timedelta | None]
 
 
 def zk_spec(
@@ -30,7 +31,7 @@ def zk_spec(
     *,
     reentrant: object,
     dialect: object,
-    linger: float | None = None,
+    linger: float | timedelta | None = None,
     **options: Unpack[Options],
 ) -> Spec:
     """As `spec_of`, and check the ACL."""

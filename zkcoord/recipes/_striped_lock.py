@@ -1,5 +1,6 @@
 """`StripedLock`, on the locks of `stripe`. It records the number of stripes, which the first release insists on."""
 
+from datetime import timedelta
 from typing import Any
 
 from zkcoord import AsyncZkLock, ZkLock, znodes
@@ -13,7 +14,7 @@ from zkcoord.znodes import Client, Record
 
 class _Striped:
     def __init__(
-        self, path: str, stripes: int, *, client: Client = None, timeout: float | None = None
+        self, path: str, stripes: int, *, client: Client = None, timeout: float | timedelta | None = None
     ) -> None:
         deprecated("StripedLock", "ZkLock(stripe(path, key, stripes))")
         stripe(path, "", stripes)  # checks both
@@ -53,7 +54,7 @@ class _Striped:
 class StripedLock(_Striped):
     """Deprecated: ``StripedLock(path, 64).lock(key)`` is the same lock as ``ZkLock(stripe(path, key, 64))``."""
 
-    def lock(self, key: str, *, timeout: float | None = 10.0) -> ZkLock:
+    def lock(self, key: str, *, timeout: float | timedelta | None = 10.0) -> ZkLock:
         """
         Return the lock of a key. The first call asks the server for the number of stripes, within `timeout` seconds.
 
@@ -73,7 +74,7 @@ class StripedLock(_Striped):
 class AsyncStripedLock(_Striped):
     """Deprecated: `StripedLock` for asyncio. Use ``AsyncZkLock(stripe(path, key, 64))``."""
 
-    async def lock(self, key: str, *, timeout: float | None = 10.0) -> AsyncZkLock:
+    async def lock(self, key: str, *, timeout: float | timedelta | None = 10.0) -> AsyncZkLock:
         """Return the lock of a key, as `StripedLock.lock` does."""
         place = stripe(self.path, key, self.stripes)
         if not self._is_agreed:

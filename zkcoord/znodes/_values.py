@@ -2,6 +2,7 @@
 
 import json
 import threading
+from datetime import timedelta
 from typing import Any, NamedTuple
 
 from kazoo.protocol.states import ZnodeStat
@@ -67,18 +68,18 @@ class Deadline:
 
     __slots__ = ("at",)
 
-    def __init__(self, timeout: float | None) -> None:
+    def __init__(self, timeout: float | timedelta | None) -> None:
         self.at: float | None = None if timeout is None else clock.now() + seconds("timeout", timeout)
 
     @classmethod
-    def of(cls, timeout: "float | Deadline | None") -> "Deadline":
+    def of(cls, timeout: "float | timedelta | Deadline | None") -> "Deadline":
         """Return the deadline for a call's ``timeout=``."""
         return timeout if isinstance(timeout, Deadline) else cls(timeout)
 
     @classmethod
-    def for_try(cls, timeout: float | None, client: Client = None) -> "Deadline":
+    def for_try(cls, timeout: float | timedelta | None, client: Client = None) -> "Deadline":
         """As `Deadline`, but 0 means one try, as for a lock: it leaves time for the server's answer."""
-        return cls(Coordinator.of(client).try_s if timeout == 0 else timeout)
+        return cls(Coordinator.of(client).try_s if timeout in (0, timedelta(0)) else timeout)
 
     def remaining(self) -> float | None:
         """Return the seconds left, 0 if it has passed, None if there is no limit."""
@@ -105,7 +106,7 @@ class Deadline:
 
 
 #: The ``timeout=`` of each function: seconds, a deadline that several calls share, or None to wait forever.
-Timeout = float | Deadline | None
+Timeout = float | timedelta | Deadline | None
 
 
 class Record:
