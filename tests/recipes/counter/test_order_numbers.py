@@ -1,4 +1,4 @@
-"""`OrderNumbers` that Ctrl-C interrupts. No server."""
+"""`OrderNumbers` that are raised, or that Ctrl-C interrupts."""
 
 from __future__ import annotations
 
@@ -6,6 +6,15 @@ import signal
 
 from tests.support.waiting import PATIENCE_S, in_thread
 from zkcoord.recipes import OrderNumbers
+
+
+def test_a_series_can_be_raised_but_not_lowered(coordinator, path):
+    numbers = OrderNumbers(path, client=coordinator, block=10)
+    assert 1 == numbers.next()
+    numbers.raise_to(500)
+    assert 500 == numbers.next()
+    numbers.raise_to(5)
+    assert 510 == OrderNumbers(path, client=coordinator).next()
 
 
 def test_ctrl_c_does_not_keep_other_threads_from_numbers() -> None:
