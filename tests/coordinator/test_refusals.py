@@ -15,7 +15,7 @@ from zkcoord._engine import owned
 from zkcoord._kazoo import admission
 from zkcoord.cli.app import run
 from zkcoord.errors import LoginRefusedError, explain
-from zkcoord.recipes import Barrier, Counter, LeaderElection, RunOnce
+from zkcoord.recipes import Barrier, Counter, LeaderElection, RunOnce, WorkQueue
 from zkcoord.server import EmbeddedServer
 
 
@@ -57,6 +57,7 @@ WAITS = {
     "task": lambda client: asyncio.run(AsyncZkLock("/a", client=client).acquire()),
     "counter": lambda client: Counter("/a", client=client).add(1, timeout=None),
     "barrier": lambda client: Barrier("/a", client=client).wait(timeout=None),
+    "queue": lambda client: WorkQueue("/a", client=client).claim(),
     "job": lambda client: RunOnce("/a", client=client).run(print, slot="a"),
     "election": lambda client: LeaderElection("/a", client=client).run(print),
 }

@@ -127,7 +127,7 @@ class Admission:
             self._refusals.setdefault(self._server, Refusal(text))
             most_s = min(_MAX_PAUSE_S, timeout_s / 20) if timeout_s and not self._count else _MAX_PAUSE_S
             pause_s = min(most_s, _FIRST_PAUSE_S * 2 ** min(self._brief - _BY_CHANCE - 1, 16))
-            client._stopped.wait(pause_s * random.uniform(0.8, 1.0))
+            kazoo_private.pause(client, pause_s * random.uniform(0.8, 1.0))
 
     def connect(self, connection: Any, server: object, attempt: Callable[[], T]) -> T:
         """
@@ -140,7 +140,7 @@ class Admission:
         self._server, self._servers = server, len(client.hosts)
         is_own = isinstance(client.handler, Handler)
         if is_own and self._count and not self.was_admitted:
-            client._session_id = None  # the next server would only say that the refused session has expired
+            kazoo_private.forget_session(client)  # the next server would only say that it has expired
         try:
             result = attempt()
         except SessionExpiredError:
@@ -151,7 +151,7 @@ class Admission:
                 self._answered_at = now()
                 refusal = _of_login(error, connection.sasl_options, client)
             else:
-                refusal = _of_handshake(error, client, is_accepted=connection._socket is not None)
+                refusal = _of_handshake(error, client, is_accepted=kazoo_private.has_socket(client))
             if refusal is None:
                 self._refusals.pop(server, None)
             else:

@@ -93,6 +93,21 @@ def is_connection_thread(client: KazooClient, thread: threading.Thread) -> bool:
     return thread is client._connection._connection_routine
 
 
+def pause(client: KazooClient, seconds: float) -> None:
+    """Sleep, but not beyond the client's stop."""
+    client._stopped.wait(seconds)
+
+
+def has_socket(client: KazooClient) -> bool:
+    """Whether a server has accepted the connection of the current attempt."""
+    return client._connection._socket is not None
+
+
+def forget_session(client: KazooClient) -> None:
+    """Between two attempts to connect: make the next one ask for a new session."""
+    client._session_id = None
+
+
 def drop_connection(client: KazooClient) -> None:
     """
     Make the client reconnect, because the server does not answer any more.
