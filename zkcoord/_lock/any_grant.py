@@ -2,6 +2,7 @@
 """Lets programs annotate the grant of a ZooKeeper lock as `Grant`, which was its class in the first release."""
 
 from collections.abc import Callable
+from datetime import timedelta
 from typing import Any, Self, TypeVar, cast
 
 F = TypeVar("F", bound=Callable[..., object])
@@ -41,7 +42,7 @@ class _ZkMembers:
         raise _missing(self, "tokens")
 
     @_declared
-    def verify(self, timeout: float | None = None) -> None:
+    def verify(self, timeout: float | timedelta | None = None) -> None:
         """Only with ZooKeeper; see `ZkGrant`."""
         self.verify(timeout)
 
@@ -51,6 +52,6 @@ class _ZkMembers:
         return self.on_revoke(callback)
 
     @_declared
-    def transaction(self, timeout: float | None = None) -> Any:
+    def transaction(self, timeout: float | timedelta | None = None) -> Any:
         """Only with ZooKeeper; see `ZkGrant`."""
         return self.transaction(timeout)

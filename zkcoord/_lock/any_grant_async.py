@@ -1,6 +1,7 @@
 """Lets programs annotate the grant of a ZooKeeper lock as `AsyncGrant`, which was its class in the first release."""
 
 from collections.abc import Callable
+from datetime import timedelta
 from typing import Any, Self, TypeVar, cast
 
 F = TypeVar("F", bound=Callable[..., object])
@@ -40,7 +41,7 @@ class _AsyncZkMembers:
         raise _missing(self, "tokens")
 
     @_declared
-    async def verify(self, timeout: float | None = None) -> None:
+    async def verify(self, timeout: float | timedelta | None = None) -> None:
         """Only with ZooKeeper; see `AsyncZkGrant`."""
         await self.verify(timeout)
 
@@ -50,6 +51,6 @@ class _AsyncZkMembers:
         return self.on_revoke(callback)
 
     @_declared
-    def transaction(self, timeout: float | None = None) -> Any:
+    def transaction(self, timeout: float | timedelta | None = None) -> Any:
         """Only with ZooKeeper; see `AsyncZkGrant`."""
         return self.transaction(timeout)
