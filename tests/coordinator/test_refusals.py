@@ -15,7 +15,16 @@ from zkcoord._engine import owned
 from zkcoord._kazoo import admission
 from zkcoord.cli.app import run
 from zkcoord.errors import LoginRefusedError, explain
-from zkcoord.recipes import Barrier, Counter, LeaderElection, RunOnce, WorkQueue
+from zkcoord.recipes import (
+    Barrier,
+    Counter,
+    DoubleBarrier,
+    Group,
+    LeaderElection,
+    Partitioner,
+    RunOnce,
+    WorkQueue,
+)
 from zkcoord.server import EmbeddedServer
 
 
@@ -58,6 +67,9 @@ WAITS = {
     "counter": lambda client: Counter("/a", client=client).add(1, timeout=None),
     "barrier": lambda client: Barrier("/a", client=client).wait(timeout=None),
     "queue": lambda client: WorkQueue("/a", client=client).claim(),
+    "meeting": lambda client: DoubleBarrier("/a", 2, client=client).enter(),
+    "group": lambda client: Group("/a", client=client).join("me", timeout=None),
+    "shards": lambda client: Partitioner("/a", 2, client=client).run(print),
     "job": lambda client: RunOnce("/a", client=client).run(print, slot="a"),
     "election": lambda client: LeaderElection("/a", client=client).run(print),
 }
