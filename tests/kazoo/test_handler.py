@@ -223,7 +223,9 @@ class Tls(ssl.SSLSocket):
         pass
 
 
-def test_what_tls_has_decrypted_can_be_read_though_the_kernel_has_nothing(pair):
+@pytest.mark.parametrize("has_poll", [True, False])
+def test_what_tls_has_decrypted_can_be_read_though_the_kernel_has_nothing(pair, has_poll, monkeypatch):
+    monkeypatch.setattr("zkcoord._platform.has_poll", lambda: has_poll)
     handler = Handler(1.0)
     reader, writer = handler.create_socket_pair()
     tls = Tls.__new__(Tls)

@@ -176,19 +176,20 @@ def test_sync_answers_with_its_path(client: RawClient) -> None:
     assert "/any" == client.call(Op.SYNC, r.NullablePathRequest("/any")).record.path
 
 
-def test_every_write_takes_a_zxid_and_reads_take_none(client: RawClient, base: str) -> None:
+def test_every_write_takes_a_zxid_and_reads_take_none(client: RawClient, base: str, version) -> None:
     start = client.call(Op.PING).zxid
     zxids = [
         client.call(Op.CREATE, create(f"{base}/a")).zxid,
         client.call(Op.CREATE, create(f"{base}/a")).zxid,  # refused
         client.call(Op.EXISTS, path_watch(base)).zxid,
-        client.call(Op.CREATE, raw=b"\0").zxid,  # not even a request
+        client.call(Op.CREATE, raw=b"\0").zxid,  # not even a request; 3.9 counts none
         client.call(Op.MULTI, multi()).zxid,
         client.call(Op.SYNC, r.NullablePathRequest(base)).zxid,
         client.call(Op.DELETE, r.PathVersionRequest(f"{base}/a", -1)).zxid,
     ]
 
-    assert [1, 2, 2, 3, 4, 4, 5] == [zxid - start for zxid in zxids]
+    expected = [1, 2, 2, 3, 4, 4, 5] if version < (3, 9) else [1, 2, 2, 2, 3, 3, 4]
+    assert expected == [zxid - start for zxid in zxids]
 
 
 def test_container_goes_after_its_last_child(client: RawClient, base: str) -> None:
