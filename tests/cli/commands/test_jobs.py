@@ -47,7 +47,7 @@ def test_did_the_backup_run_where_and_how_long(zkcoord, coordinator, zk, root):
     late.make()
     with late.lock().acquire() as grant:
         late.begin(grant, slot_at("day", yesterday))
-        assert "running" == json.loads(zkcoord("jobs", f"{root}/late", "--json"))[0]["state"]
+        assert "running" == json.loads(zkcoord("jobs", f"{root}/late", "--json"))[0]["runs"][0]["state"]
     before = tree(zk, root)
 
     found = json.loads(zkcoord("jobs", root, "--json"))

@@ -36,7 +36,7 @@ def test_missing_jobs_come_first_then_those_that_failed():
     )
     jobs = [
         job("/a", done, every=None),
-        job("/b", running, is_held=True),
+        job("/b", running, every=None, is_held=True),
         job("/c", failed, every=None),
         job("/d", done),
         job("/e", failed, running, every=None),
@@ -47,7 +47,7 @@ def test_missing_jobs_come_first_then_those_that_failed():
         ("/d", "missing", "2026-12-01 01:30:00Z", "1m15s", "host-1", "2026-12-01", "1", "-", "-"),
         ("/c", "failed", "2026-12-01 01:30:00Z", "1m15s", "host-1", "v1", "1", "-", "full\\x1b disk"),
         ("/e", "died", "2026-12-01 01:30:00Z", "-", "host-1", "v1", "2", "failed", "-"),
-        ("/b", "running", "2026-12-01 01:30:00Z", "-", "host-1", "2026-12-01", "1", "-", "-"),
+        ("/b", "running", "2026-12-01 01:30:00Z", "-", "host-1", "v1", "1", "-", "-"),
         ("/a", "done", "2026-12-01 01:30:00Z", "1m15s", "host-1", "v1", "1", "-", "-"),
     ] == [row[:9] for row in rows(jobs_view(jobs, "/", tomorrow))]
     assert "done" == rows(jobs_view(jobs[3:4], "/", BEGAN + timedelta(hours=26)))[0][1]

@@ -77,6 +77,16 @@ def test_a_job_is_missing_only_after_a_run_was_due(
     assert "done" == shown(missing)["state"]
 
 
+@pytest.mark.parametrize("slot", ["30 1 * * *", "day"])
+def test_a_run_that_hangs_does_not_hide_the_missing_ones(start, shown, zkcoord, path, slot):
+    def hang():
+        return shown("09 01:31"), shown("09 09:00"), zkcoord("jobs", path)[1]
+
+    long, hung, plain = start(slot, "08 01:30", work=hang)
+    assert ("running", "missing", "running") == (long["state"], hung["state"], hung["runs"][0]["state"])
+    assert "missing" in plain
+
+
 def test_a_host_with_other_times_is_refused_and_stores_nothing(start, zk, path):
     assert start("@daily", "08 00:00", "Europe/Berlin")
     before = zk.get(path)
