@@ -87,6 +87,42 @@ def test_a_run_that_hangs_does_not_hide_the_missing_ones(start, shown, zkcoord, 
     assert "missing" in plain
 
 
+@pytest.mark.parametrize(
+    ("slot", "name", "when", "state"),
+    [
+        ("30 1 * * *", "2027-01-09T01:30Z", "09 09:00", "done"),
+        ("30 1 * * *", "2027-01-10T01:30Z", "10 09:00", "done"),
+        ("30 1 * * *", "2027-01-09T01:30Z", "10 09:00", "missing"),
+        ("30 1 * * *", "2027-01-08T01:30Z", "09 09:00", "missing"),
+        ("CRON_TZ=Asia/Tokyo 30 10 * * *", "2027-01-09T01:30Z", "09 09:00", "done"),
+        ("day", "2027-01-09", "09 10:30", "done"),
+        ("week", "2027-W02", "17 09:00", "done"),
+    ],
+)
+def test_a_run_that_is_made_up_for_by_its_name_is_not_missing(start, shown, slot, name, when, state):
+    start(slot, "08 01:30")
+    assert "missing" == shown(when)["state"]
+    start(SlotName(name), when)
+    assert state == shown(when)["state"]
+
+
+def test_starts_that_waited_out_an_outage_may_run_in_any_order(at, shown, coordinator, path):
+    at("08 07:31")
+    job = Job(path, coordinator)
+    job.make()
+    with job.lock() as grant:
+        for minute in (20, 30, 25, 10):
+            slot = slot_at("*/5 * * * *", datetime(2027, 1, 8, 7, minute, tzinfo=ZoneInfo("UTC")))
+            job.end(grant, job.begin(grant, slot), State.DONE)
+    assert ["done", "missing"] == [shown(when)["state"] for when in ("08 07:32", "08 07:40")]
+
+
+def test_a_clock_that_was_ahead_does_not_hide_missing_runs(start, shown):
+    start("30 1 * * *", "28 01:30")
+    start("30 1 * * *", "08 01:30")
+    assert "missing" == shown("09 09:00")["state"]
+
+
 def test_a_host_with_other_times_is_refused_and_stores_nothing(start, zk, path):
     assert start("@daily", "08 00:00", "Europe/Berlin")
     before = zk.get(path)
