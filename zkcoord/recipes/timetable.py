@@ -83,6 +83,8 @@ class Timetable:
 def parse(text: str) -> Timetable | None:
     """Return the schedule that a text means; None if it is a name. Raises `ConfigError` for a malformed one."""
     if zoned := re.fullmatch(r"\s*(?:CRON_)?TZ=([^\s$`]*)\s+(.*)", text, re.DOTALL):
+        if text.lstrip().startswith("TZ=") and parse(zoned[2]) is None:  # such as "TZ=UTC 2026-12-01"
+            return None
         zone = zoned[1].strip("'\"")
         zone_named(zone)
         return replace(parse(zoned[2]) or _expression(zoned[2].split()), zone=zone)
@@ -97,7 +99,9 @@ def parse(text: str) -> Timetable | None:
     words = text.split()
     if len(words) not in (4, 5) or re.search(r"['\"`$%{(:\\]", text):
         return None
-    stars, has_minute = sum(word[0] in "*?" for word in words), re.fullmatch(r"[\d*,/-]+", words[0])
+    # Names may have patterns of files and dates: "*.csv" is no wildcard of cron, and "2026-12-01" no minute.
+    stars = sum(word.partition("/")[0] in ("*", "?") for word in words)
+    has_minute = re.fullmatch(r"(?!\d{4})[\d*,/-]+", words[0])
     if stars > 1 or (stars and has_minute):
         return _expression(words)
     try:

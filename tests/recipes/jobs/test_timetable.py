@@ -133,6 +133,20 @@ def test_other_names_are_taken_in_silence(text):
     assert text == slot_at(check_slot(text, pytest.fail), datetime.now(UTC)).name
 
 
+@pytest.mark.parametrize(
+    "text",
+    [
+        "import *.csv and *.json",
+        "2026-12-25 load * eu",
+        "*** release 7 ***",
+        "TZ=UTC 2026-12-25",
+        "TZ=eu batch 7",
+    ],
+)
+def test_names_of_released_programs_are_no_malformed_schedules(text):
+    assert text == slot_at(text, datetime.now(UTC)).name
+
+
 def test_libraries_are_loaded_when_needed_and_find_a_zone_without_a_name():
     code = """if True:
         import datetime, sys
