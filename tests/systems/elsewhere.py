@@ -56,7 +56,8 @@ def test_windows():
 def test_macos():
     variables = {**os.environ, "PYTHONPATH": str(fetch.ROOT / "tests/systems/like_macos")}
 
-    assert passes([sys.executable], [EVERYDAY], variables)
+    # That folder imports zkcoord before pytest does.
+    assert passes([sys.executable], [EVERYDAY, "-Wignore::pytest.PytestAssertRewriteWarning"], variables)
     fetch.run("mypy", "--platform=darwin", "--cache-dir=.mypy_cache/darwin", cwd=fetch.ROOT)
 
 
