@@ -252,6 +252,17 @@ def test_the_path_of_a_job_shows_its_runner(zkcoord, coordinator, path, command)
     assert "the backup" in job.run(lambda _: zkcoord(command, path)[1], slot="day").value
 
 
+def test_the_runner_is_asked_and_broken_by_the_path_of_its_job(zkcoord, coordinator, path):
+    job = Job(path, coordinator)
+    job.make()
+    assert 1 == zkcoord("revoke", path)[0]
+    grant = job.lock().acquire()
+    assert "asked" in zkcoord("revoke", path)[1]
+    assert [1, 0] == [zkcoord("break", path, "--token", str(one), "-y")[0] for one in (1, grant.token)]
+    wait_until(lambda: grant.lost)
+    grant.release()
+
+
 @pytest.mark.parametrize("options", [{"label": "nightly"}, {"owner": "request-7"}, {}], ids=str)
 def test_history_gives_a_holder_one_name(zkcoord, coordinator, path, options):
     def events():
