@@ -233,6 +233,7 @@ def make_due(grants):
     def age():
         for grant in grants:
             grant._lease.ordered -= 250.0
+        grants[0]._renewer._scan_at = 0.0
 
     began = now()
     grants[0]._renewer.inbox.put((age,))
@@ -270,3 +271,11 @@ def test_row_that_a_transaction_has_locked_delays_no_other_renewal(place):
         assert blocked._lease.ordered < began
     wait_until(lambda: blocked._lease.ordered > began)
     assert all(grant.release() for grant in grants)
+
+
+@on("sqlite")
+def test_lease_with_nothing_to_do_is_not_looked_at(place, monkeypatch):
+    with place.lock(lease=600) as grant:
+        tend, look = spy(monkeypatch, grant._lease, "tend"), spy(monkeypatch, grant._renewer, "look")
+        wait_until(lambda: look.call_count > 2)
+        assert (0, set()) == (tend.call_count, grant._renewer.urgent)
