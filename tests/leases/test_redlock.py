@@ -36,9 +36,17 @@ def urls(servers):
 
 @pytest.fixture
 def lock(servers, path):
-    return lambda **options: RedisLock(
-        path, **{"client": urls(servers), "lease": 600, "timeout": PATIENCE_S, **options}
-    )
+    made = []
+
+    def make(**options):
+        made.append(
+            RedisLock(path, **{"client": urls(servers), "lease": 600, "timeout": PATIENCE_S, **options})
+        )
+        return made[-1]
+
+    yield make
+    for one in made:
+        one._renewer().leases.clear()  # or the release of a failed acquire is repeated during later tests
 
 
 @contextmanager
