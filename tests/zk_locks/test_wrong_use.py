@@ -329,7 +329,7 @@ for options in ({"hots": "zk1:2181"}, {"hosts": "zk1:port"}):
     except zkcoord.ConfigError as error:
         print(str(error)[:36])
 """)
-    assert ["configure() does not know hots", "hosts 'zk1:port' cannot be read (Por"] == printed.splitlines()
+    assert ["configure() does not know hots", "server 1 in hosts is not a host with"] == printed.splitlines()
 
 
 # --- names from users' data
