@@ -6,6 +6,7 @@ import sys
 
 import pytest
 
+from tests.recipes.test_lost_bodies import lapse
 from tests.recipes.test_throttled import USES
 from tests.support.fronts import IS_FULL
 from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
@@ -144,3 +145,30 @@ def test_the_command_of_a_slot_runs_once_through_refusals(server, client):
         done = subprocess.run([*words, "--", "echo", "ran"], capture_output=True, timeout=PATIENCE_S)
     assert (0, b"ran\n", 4, 3) == (done.returncode, done.stdout, lock.hits, late.hits)
     assert "done" == recipes.RunOnce("/it", client=client).run(lambda grant: None, slot="batch-1").outcome
+
+
+@pytest.mark.parametrize("kind", ["job", "item"])
+def test_work_that_ends_after_a_loss_is_recorded_after_a_refusal(client, monkeypatch, kind):
+    real, codes = prepare._prepare_multi, []
+
+    def refuse(tree, request, link):
+        if not codes or len(request.operations) < 2:
+            return real(tree, request, link)
+        undone = [prepare.Failed(0)] * (len(request.operations) - 1)
+        return prepare.Multi((*undone, prepare.Failed(codes.pop())))
+
+    def work(grant):
+        lapse(client)
+        codes.extend([QUOTA] * 4)
+
+    monkeypatch.setattr(prepare, "_prepare_multi", refuse)
+    if kind == "job":
+        job = recipes.RunOnce("/it", client=client)
+        assert ["ran", "done"] == [job.run(work, slot="batch-1").outcome for _ in range(2)]
+    else:
+        with recipes.WorkQueue("/it", client=client) as queue:
+            queue.put(b"work")
+            with queue.claim() as item:
+                work(item)
+            assert 0 == queue.size()
+    assert not codes

@@ -16,6 +16,7 @@ from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from functools import partial
 from itertools import count
 from typing import Any
 
@@ -38,6 +39,7 @@ from zkcoord._runtime.tasks import (
 from zkcoord.recipes import slots as rules
 from zkcoord.recipes.endings import is_interruption, is_success, summary
 from zkcoord.recipes.errors import SlotFailedError
+from zkcoord.recipes.late_async import commit_late_async
 from zkcoord.recipes.old_slots_async import (
     CONVERTED,
     convert_async,
@@ -249,7 +251,9 @@ class AsyncJob:
             writes = grant.transaction()
             for path, data in values.items():
                 writes.set_data(path, data)
-            if not (is_whole and await grant._commit_late(writes)):
+            if not (
+                is_whole and await commit_late_async(partial(grant._commit_late, writes), Deadline(timeout))
+            ):
                 raise
 
     async def interrupt(self, grant: AsyncZkGrant, turn: Turn, error: BaseException) -> None:
