@@ -11,13 +11,13 @@ import pytest
 from kazoo.protocol.serialization import Create
 
 from tests.support.faults import members
-from tests.support.waiting import PATIENCE_S, in_thread, wait_until
+from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from zkcoord import AsyncZkLock, ConfigError, Coordinator, SessionFullError, ZkLock, ZkMultiLock, znodes
 from zkcoord._engine.budget import DEFAULT_LIMIT, RECORD_BYTES
 from zkcoord.cli import app
 from zkcoord.cli.commands import doctor
 from zkcoord.cli.common.views import session_text
-from zkcoord.recipes import WorkQueue
+from zkcoord.recipes import LeaderElection, WorkQueue
 from zkcoord.testing import expire
 
 pytestmark = pytest.mark.servers("embedded")
@@ -136,12 +136,31 @@ def test_full_session_claims_no_item_and_loses_none(small, long):
             queue.put(data)
         first, second = queue.claim(timeout=PATIENCE_S), queue.claim(timeout=PATIENCE_S)
         with pytest.raises(SessionFullError):
-            queue.claim(timeout=PATIENCE_S)
+            queue.claim(timeout=ANSWER_S)
         first.ack()
         second.ack()
 
         last = queue.claim(timeout=PATIENCE_S)
         assert (b"c", 1) == (last.data, last.attempt)
+
+
+@pytest.mark.parametrize("kind", ["election", "consumer"])
+def test_loops_go_on_when_there_is_room_again(small, long, kind, caplog):
+    def elect():
+        election, terms = LeaderElection(long("it"), client=small), []
+        election.run(lambda term: terms.append(term) or election.stop())
+        return terms
+
+    def consume():
+        with WorkQueue(long("it"), client=small) as queue:
+            queue.put(b"work")
+            with queue.claim() as item:
+                return item.data
+
+    with ZkMultiLock([long(number) for number in range(3)], client=small):
+        loop = in_thread(elect if kind == "election" else consume)
+        wait_until(lambda: loop.done() or "max_ephemeral_bytes" in caplog.text)
+    assert loop.result(PATIENCE_S)
 
 
 def test_coordinators_on_one_client_share_the_count(zk, long, room):
