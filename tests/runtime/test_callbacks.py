@@ -6,7 +6,7 @@ import time
 import pytest
 
 from tests.support.waiting import wait_until
-from zkcoord._runtime.callbacks import Callbacks, wait_logged, write_later
+from zkcoord._runtime.callbacks import Callbacks, Writer, wait_logged, write_later
 
 WAIT_S = 10
 
@@ -167,7 +167,7 @@ def test_callbacks_after_close_run_on_a_thread_that_ends_at_once(monkeypatch):
 @pytest.fixture
 def records(monkeypatch):
     """The executor for log records, new for this test."""
-    records = Callbacks("records", 1)
+    records = Writer("records")
     monkeypatch.setattr("zkcoord._runtime.callbacks._records", records)
     yield records
     records.close()

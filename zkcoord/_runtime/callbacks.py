@@ -92,6 +92,29 @@ class Callbacks:
                 self._under_way -= 1
 
 
+class Writer(Callbacks):
+    """Writes records in order on one thread, for callers that must not wait. It lasts as long as the process."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__(name, 1)
+        process.in_child(partial(Callbacks.__init__, self, name, 1))  # its thread is the parent's
+
+    def write(self, write: Callable[[], object]) -> None:
+        """Queue a record, unless too many wait."""
+        if self._under_way >= _MOST_RECORDS:
+            return
+        with suppress(RuntimeError):  # the system has no thread left: the next record tries again
+            if not self.run(write):  # the process is exiting
+                write()
+
+    def wait(self, timeout_s: float) -> None:
+        """Wait until the records are written, for at most `timeout_s`."""
+        written: queue.SimpleQueue[None] = queue.SimpleQueue()
+        with suppress(queue.Empty, RuntimeError):  # RuntimeError: see `write`
+            if self.is_busy and self.run(partial(written.put, None)):
+                clock.get(written, clock.now() + timeout_s)
+
+
 def log_later(log: EventLog, event: str, level: int = logging.WARNING, **fields: object) -> None:
     """Log an event as `write_later` does."""
     if level >= log.logger.getEffectiveLevel():
@@ -100,20 +123,12 @@ def log_later(log: EventLog, event: str, level: int = logging.WARNING, **fields:
 
 def write_later(write: Callable[[], object]) -> None:
     """Write a log record on another thread, because one that keeps locks alive must not wait for a logging handler."""
-    if _records._under_way >= _MOST_RECORDS:
-        return
-    with suppress(RuntimeError):  # the system has no thread left: the next record tries again
-        if not _records.run(write):  # the process is exiting
-            write()
+    _records.write(write)
 
 
 def wait_logged(timeout_s: float) -> None:
     """Wait until the records of `write_later` are written, for at most `timeout_s`."""
-    written: queue.SimpleQueue[None] = queue.SimpleQueue()
-    with suppress(queue.Empty, RuntimeError):  # RuntimeError: see `write_later`
-        if _records.is_busy and _records.run(partial(written.put, None)):
-            clock.get(written, clock.now() + timeout_s)
+    _records.wait(timeout_s)
 
 
-_records = Callbacks("zkcoord-log", 1)
-process.in_child(partial(Callbacks.__init__, _records, "zkcoord-log", 1))  # its thread is the parent's
+_records = Writer("zkcoord-log")
