@@ -269,6 +269,20 @@ def test_lock_is_given_back_on_request_although_nobody_reads_stderr(hosts, coord
             os.close(writer)
 
 
+@pytest.mark.parametrize("command", [["run", "--", "sh", "-c", "echo up; exec sleep 60"], ["lock-hold"]])
+def test_reason_for_the_end_does_not_wait_for_the_log(hosts, coordinator, path, command):
+    patch = "import runpy, time; from zkcoord._runtime.callbacks import write_later\n"
+    patch += "write_later(lambda: time.sleep(600)); runpy.run_module('zkcoord', run_name='__main__')"
+    name, *rest = command
+    process = cli.start(hosts, name, path, *rest, program=[sys.executable, "-c", patch])
+    try:
+        assert process.stdout.readline()
+        assert ZkLock(path, client=coordinator).revoke(wait=PATIENCE_S)
+        assert f"another client asked for {path}" in cli.finish(process)[2]
+    finally:
+        process.kill()
+
+
 def test_command_is_dead_before_the_release_whatever_goes_wrong(hosts, zk, path, tmp_path):
     pid = tmp_path / "pid"
     patch = "import sys, time, zkcoord, zkcoord.cli.run.loop as loop; close = zkcoord.Coordinator.close\n"
