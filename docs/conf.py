@@ -53,6 +53,8 @@ MODULES = {
     "docs/reference/python/testing": "zkcoord.testing",
     "docs/reference/python/znodes": "zkcoord.znodes",
 }
+#: Exported only for programs written against earlier releases.
+UNLISTED = re.compile(r"zkcoord\.znodes\.(Mutex|Picklable|at_end|safe_\w+|check_\w+)")
 MEMBERS = "   :members:\n   :inherited-members: BaseException,Enum,str,tuple\n"
 INDEX = Path(__file__).with_name("README.md")
 
@@ -78,7 +80,8 @@ def directive(module: str, name: str, *, has_members: bool) -> str:
 
 def names_of(module: str) -> str:
     """Return a section for each public name. A twin for asyncio stands beside the name for threads."""
-    names = importlib.import_module(module).__all__
+    exported = importlib.import_module(module).__all__
+    names = [name for name in exported if not UNLISTED.fullmatch(f"{module}.{name}")]
     twins = {name: [twin for twin in (f"Async{name}", f"{name}_async") if twin in names] for name in names}
     parts = []
     for name in sorted(

@@ -7,9 +7,7 @@ and is repeated after a lost connection. A write is not: it may have been applie
 disk, a quota, throttling). The functions for asyncio end in ``_async``.
 
 Most programs need only `get`, `get_many`, `children`, `values`, `create`, `set`, `replace`, `delete`, `transaction` and
-`follow`. The other names are for authors of recipes: `Event` to wait, `Record` to mark a path as theirs, `Picklable`
-for use in other processes, checks of arguments, and `Mutex` and `safe_exit`, which keep a ``with`` correct when Ctrl-C
-arrives.
+`follow`. The other names are for authors of recipes: `Event` to wait, `Record` to mark a path as theirs.
 """
 
 from typing import TYPE_CHECKING
