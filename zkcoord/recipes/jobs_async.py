@@ -258,7 +258,7 @@ class AsyncJob:
 
     async def interrupt(self, grant: AsyncZkGrant, turn: Turn, error: BaseException) -> None:
         """Record that an attempt was stopped from outside, if a server answers at once. Else it counts as died."""
-        if not isinstance(error, GeneratorExit):  # a coroutine that is closed may not wait
+        if not isinstance(error, GeneratorExit):  # a caller that is being closed may not wait
             with suppress(ZkCoordError):
                 await self._commit(grant, self._ended(turn, State.FAILED, summary(error)), (), MOMENT_S)
 
