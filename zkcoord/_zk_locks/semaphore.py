@@ -36,7 +36,7 @@ class ZkSemaphore(QueueLock):
 
     The limit is stored on the server, so that all clients of a path agree on it. The queue is first come, first
     served, however many permits each client wants. An acquire gets all its permits at once. It is not reentrant: each
-    acquire takes further permits.
+    acquire takes further permits. Waiters wake each other, so one that is paused can delay those behind it by 2 s.
 
     A grant's token identifies the grant. It is not a fencing token, since there are several holders at a time.
 
