@@ -91,6 +91,16 @@ def test_a_refused_login_ends_a_wait_without_a_limit(loop, wait, code, auth, wor
     assert "quorum" not in explain(caught.value)
 
 
+def test_a_server_without_sasl_is_not_asked_for_ever(loop):
+    wanted = pytest.raises(LoginRefusedError, match="does not offer SASL")
+    with (
+        EmbeddedServer() as server,
+        Coordinator(server.hosts, auth=[("sasl", "app:example")]) as client,
+        wanted,
+    ):
+        client.connect(PATIENCE_S)
+
+
 def test_a_borrowed_client_is_told_of_a_required_login():
     with answering(-124) as hosts:
         client = KazooClient(hosts)

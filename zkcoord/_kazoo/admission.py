@@ -40,6 +40,9 @@ _BRIEF_S, _BY_CHANCE = 1.0, 3
 #: The first pause after them, and the longest, in seconds. With locks to lose, a 20th of the session timeout at most.
 _FIRST_PAUSE_S, _MAX_PAUSE_S = 0.02, 2.0
 
+#: A SASL login takes three rounds at most.
+_MOST_ROUNDS = 10
+
 _REFUSES = "the server refuses these credentials: "
 
 
@@ -170,6 +173,12 @@ class Admission:
         elif refusal.is_certain and self.was_admitted and not self._is_said:
             self._is_said = True
             log_later(log, "session.refused", reason=refusal.text, detail=refusal.detail)
+
+
+def check_round(xid: int) -> None:
+    """End a SASL login that goes nowhere: a server without SASL sends empty answers, and kazoo would ask for ever."""
+    if xid > _MOST_ROUNDS:
+        raise SASLException("the server sends no challenge")
 
 
 def _causes(error: BaseException | None) -> list[BaseException]:
