@@ -19,7 +19,7 @@ from tests.support.zookeeper import ZooKeeperServer, four_letter, free_port
 from tests.tools.bench.subjects import REDIS, SQL, SUBJECTS
 
 HERE = Path(__file__).parent
-ROOT = HERE.parents[1]
+ROOT = HERE.parents[2]
 JARS = [
     Path("/usr/share/java") / name
     for name in ("curator-recipes.jar", "curator-framework.jar", "curator-client.jar", "zookeeper.jar")
