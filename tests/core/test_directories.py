@@ -7,6 +7,8 @@ def test_only_levels_below_the_chroot_that_were_not_used_lately_are_doubted():
     known = Directories("/app")
 
     assert [("/app/a", 0), ("/app/a/b", 0)] == known.doubtful("/app/a/b", 1)
+    assert known.is_in_use("/app/a/b", 2)
+    assert not known.is_in_use("/app/a/c", 2)
     assert [] == known.doubtful("/app/a/b", 2)
     assert [("/app/a/c", 0)] == known.doubtful("/app/a/c", 3)
     assert [("/app/a/b", TRUSTED_S)] == known.doubtful("/app/a/b", 2 + TRUSTED_S)
