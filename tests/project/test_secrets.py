@@ -96,3 +96,22 @@ def test_no_setting_shows_a_secret(secret, monkeypatch, tmp_path, capsys, caplog
                     last = "--tick-time" if name == "serve" else "--timeout"
                     look(f"{name} {option.name}", run, [name, option.opts[0], secret, last, "0"])
     assert not shown, "\n".join(f"{where}: {said!r}" for where, said in shown.items())
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        ["locks", f"--keyfile-password {MARK}"],
+        ["locks", f"--auth digest:app:{MARK}=="],
+        ["holders", "/a", f"--sql postgresql://app:{MARK}@127.0.0.1/shop?sslmode=require"],
+        [f"locks --keyfile-password {MARK}"],
+        ["locks", "/", "--keyfile-password", "three", "a", MARK],
+        ["--auth=digest:app:two", MARK, "locks"],
+    ],
+    ids=range(6),
+)
+def test_arguments_that_are_split_wrongly_show_no_secret(words, capsys):
+    assert 64 == run(words)
+    said = capsys.readouterr().err
+    assert MARK not in said
+    assert "space" in said
