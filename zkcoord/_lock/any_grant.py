@@ -55,3 +55,8 @@ class _ZkMembers:
     def transaction(self, timeout: float | timedelta | None = None) -> Any:
         """Only with ZooKeeper; see `ZkGrant`."""
         return self.transaction(timeout)
+
+    @_declared
+    def note(self, text: str) -> None:
+        """Only with ZooKeeper; see `ZkGrant`."""
+        self.note(text)

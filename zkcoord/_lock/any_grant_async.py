@@ -54,3 +54,8 @@ class _AsyncZkMembers:
     def transaction(self, timeout: float | timedelta | None = None) -> Any:
         """Only with ZooKeeper; see `AsyncZkGrant`."""
         return self.transaction(timeout)
+
+    @_declared
+    def note(self, text: str) -> None:
+        """Only with ZooKeeper; see `AsyncZkGrant`."""
+        self.note(text)

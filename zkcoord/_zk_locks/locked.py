@@ -19,6 +19,7 @@ from zkcoord._runtime.checks import optional_seconds
 from zkcoord._runtime.late import importing
 from zkcoord._zk_locks.locked_generators import Busy, wrap_generator
 from zkcoord._zk_locks.locks import ZkLock
+from zkcoord._zk_locks.store import lock_for
 from zkcoord.errors import AcquireTimeoutError, ConfigError
 
 P = ParamSpec("P")
@@ -120,7 +121,8 @@ def locked(
         **options: `timeout` in seconds (None waits forever, 0 tries once), `client`, `reentrant`, `owner`, `dialect`,
             `acl`, `max_hold` and `linger` as for `ZkLock`; `on_lost` as for `AsyncZkLock`; `label`, by default the
             function's name. `lock` makes the lock: a class such as `RedisLock`, or a function that is called as
-            ``lock(path, timeout=…, label=…, …)``. Default: `ZkLock`, for coroutine functions `AsyncZkLock`.
+            ``lock(path, timeout=…, label=…, …)``. Default: `ZkLock`, for coroutine functions `AsyncZkLock`; if `client`
+            or the default hosts are the URL of Redis or a database, the lock of that store.
 
     Raises:
         ConfigError: on decoration: the template contains an unknown name, or an option is wrong.
@@ -144,19 +146,24 @@ def locked(
         shown = _without(signature_of(function), grant, name)
         path_of = path_maker(key, shown, name)
         is_async = inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
-        by_default: Callable[..., object] = ZkLock
+        by_default: Callable[..., object] = lock_for
+        example: Callable[..., object] = ZkLock
         wrap: Callable[..., Callable[..., object]] = wrap_for_threads
         if is_async:  # only then is asyncio loaded
             with importing:
                 from zkcoord._lock.lock_async import wrap_async
                 from zkcoord._zk_locks.locks_async import AsyncZkLock
-            by_default, wrap = AsyncZkLock, wrap_async
+                from zkcoord._zk_locks.store_async import lock_for_async
+            by_default, example, wrap = lock_for_async, AsyncZkLock, wrap_async
         maker = make or by_default
         make_lock = functools.partial(maker, **{**options, "label": label_})
         # Find wrong options now. A factory function may have side effects, so it is only called with the function.
-        if isinstance(maker, type | functools.partial):
+        if make is None or isinstance(maker, type | functools.partial):
+            # The default store is chosen at the call, since `configure` may come later.
+            is_open = make is None and options.get("client") is None and "lease" not in options
+            check = functools.partial(example, **make_lock.keywords) if is_open else make_lock
             try:
-                _check_lock(make_lock("/check"), is_async)
+                _check_lock(check("/check"), is_async)
             except TypeError as error:
                 raise ConfigError(f"@locked cannot make its lock: {error}") from error
 

@@ -115,6 +115,21 @@ class Cluster:
             return self.current.read_response()
         return None
 
+    def masters(self) -> Iterator[Any]:
+        """Yield a connection to each node that has slots. A proxy stands for all of them."""
+        places = {
+            (host.decode() if host else self.current.host, port)
+            for _, _, (host, port, *_), *_ in self._tell("SLOTS") or ()
+        }
+        if not places:
+            yield self.current
+        for place in places:
+            address = self._nodes.add(*place)
+            if address not in self._open:
+                self._open[address] = self._connect(address)
+            self.current = self._open[address]
+            yield self.current
+
     def by_node(self, keys: Iterable[str]) -> list[list[str]]:
         """Group keys by the node that had them last. Leaves out those of nodes that have failed lately."""
         groups: dict[Address | None, list[str]] = {}

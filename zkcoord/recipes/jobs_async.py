@@ -1,5 +1,5 @@
 """
-The znodes of a job that runs once for each slot. `recipes.slots` has the rules, without I/O.
+The records of a job that runs once for each slot. `recipes.slots` has the rules, without I/O.
 
 `recipes.run_once`, `recipes.scheduled` and ``zkcoord run --slot`` call ``ask``, wait for the lock, call ``begin``, do
 the work, and call ``end``.
@@ -18,12 +18,12 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import partial
 from itertools import count
-from typing import Any
+from typing import Any, cast
 
 from zkcoord import (
     AlreadyHeldError,
+    AsyncGrant,
     AsyncZkGrant,
-    AsyncZkLock,
     ConfigError,
     ConnectionLostError,
     GrantLostError,
@@ -32,10 +32,13 @@ from zkcoord import (
     unquote,
     znodes,
 )
+from zkcoord._lock.records import Stored
+from zkcoord._lock.store_async import AsyncStore, AsyncStoreLock
 from zkcoord._runtime.checks import check_result
 from zkcoord._runtime.tasks import (
     current,
 )
+from zkcoord._zk_locks.store_async import check_store, store_for_async
 from zkcoord.recipes import slots as rules
 from zkcoord.recipes.endings import is_interruption, is_success, summary
 from zkcoord.recipes.errors import SlotFailedError
@@ -47,7 +50,7 @@ from zkcoord.recipes.old_slots_async import (
 )
 from zkcoord.recipes.slot_names import ADVICE, warn
 from zkcoord.recipes.slots import LEAVE_S, SLOT_PREFIX, Attempt, History, Slot, State
-from zkcoord.znodes import DEFAULT_TIMEOUT_S, Client, Deadline, Record, Znode, check_client, check_path
+from zkcoord.znodes import DEFAULT_TIMEOUT_S, Client, Deadline, Record, check_path
 
 log: logging.Logger = logging.getLogger("zkcoord.recipes.jobs")
 _once_log = logging.getLogger("zkcoord.recipes.scheduled")
@@ -93,7 +96,7 @@ class AsyncJob:
 
     Args:
         path: the job's znode.
-        client: a `Coordinator` or a started `KazooClient`; None = the default coordinator.
+        client: a `Coordinator`, a started `KazooClient`, or the URL of Redis or a database; None = the default.
         attempts: give up on a slot after this many; None = never.
         is_newest_only: if several slots wait for a long run, run only the newest.
         remember: seconds until a slot is forgotten; None = never.
@@ -105,7 +108,7 @@ class AsyncJob:
     def __init__(
         self,
         path: str,
-        client: Client = None,
+        client: object = None,
         *,
         attempts: int | None = None,
         is_newest_only: bool = False,
@@ -113,23 +116,33 @@ class AsyncJob:
     ) -> None:
         self.path: str = check_path(path)
         self.lock_path: str = f"{self.path}/lock"
-        self.client: Client = check_client(client)
+        check_store(client)
+        self.client = client
         self._attempts = attempts
         self._is_newest_only = is_newest_only
         self._remember_s = remember
         self._record = Record(self.path, rules.RECIPE)
         self._is_made = False
 
-    def lock(self, slot: Slot | None = None, **options: Any) -> AsyncZkLock:
+    @property
+    def store(self) -> AsyncStore:
+        """Where its lock and its records are."""
+        return store_for_async(self.client, self.lock_path, is_job=True)
+
+    def deadline(self, timeout: float | None) -> Deadline:
+        """Return the deadline of a call. 0 means one try, and leaves time for the server's answer."""
+        return Deadline(self.store.try_s if timeout == 0 else timeout)
+
+    def lock(self, slot: Slot | None = None, **options: Any) -> AsyncStoreLock:
         """Return the job's lock, with these options. With a slot, other hosts can see which slot this one waits for."""
         owner = rules.owner_of(slot, uuid.uuid4().hex) if slot and self._is_newest_only else None
-        return AsyncZkLock(self.lock_path, client=self.client, reentrant=False, owner=owner, **options)
+        return self.store.lock(reentrant=False, owner=owner, **options)
 
     async def make(self, *, timeout: float | Deadline | None = DEFAULT_TIMEOUT_S) -> None:
         """Create the job's znode, or check it. (If the lock created it, it would also delete it.)"""
         if not self._is_made:
             own = "lock*", f"{SLOT_PREFIX}*"  # they may exist already, if somebody has deleted the job
-            await znodes.make_async(self._record, *own, client=self.client, timeout=timeout)
+            await self.store.make(self._record, own, Deadline.of(timeout))
             self._is_made = True
 
     async def ask(
@@ -165,7 +178,7 @@ class AsyncJob:
         elif (ended := rules.settled(fields, self._attempts)) is not None:
             if not again:
                 at = fields.get("at")
-                self._check_late(slot, ended, at if isinstance(at, int) else found.stat.mtime / 1000, tell)
+                self._check_late(slot, ended, at if isinstance(at, int) else found.changed_ms / 1000, tell)
             return ended
         if job and not again and not fields.get("attempt") and self._remember_s is not None:
             with suppress(ZkCoordError):
@@ -174,7 +187,7 @@ class AsyncJob:
 
     async def begin(
         self,
-        grant: AsyncZkGrant,
+        grant: AsyncGrant,
         slot: Slot,
         *,
         label: str | None = None,
@@ -203,7 +216,8 @@ class AsyncJob:
         if ended is not None and not slot.is_forced:
             return Turn(slot, ended)
         if listed(self._record, job) is not None:
-            await convert_async(self._record, grant, self.client, deadline.at_least(MOMENT_S))
+            assert isinstance(grant, AsyncZkGrant), "the first release knew no other store"
+            await convert_async(self._record, grant, cast("Client", self.client), deadline.at_least(MOMENT_S))
             return await self.begin(grant, slot, label=label, timeout=deadline.at_least(MOMENT_S))
         rules.check_schedule(self.path, slot, history)
         number, state = rules.next_attempt(fields, None if slot.is_forced else self._attempts), State.RUNNING
@@ -213,6 +227,8 @@ class AsyncJob:
             owners = [member.owner for member in await self.lock().queue(timeout=deadline.limited())]
             if rules.is_newer_waiting(slot, owners):
                 number, state = 0, State.SKIPPED
+        if self._is_newest_only and not self.store.is_zookeeper and rules.is_overtaken(slot, fields, history):
+            number, state = 0, State.SKIPPED
         if state is not State.DIED:
             host, now = socket.gethostname(), round(time.time(), 3)
             run = Attempt(slot.name, slot.due, slot.asked, number, state, host, now)
@@ -228,7 +244,7 @@ class AsyncJob:
 
     async def end(
         self,
-        grant: AsyncZkGrant,
+        grant: AsyncGrant,
         turn: Turn,
         state: State,
         error: str | None = None,
@@ -248,19 +264,15 @@ class AsyncJob:
         try:
             await self._write(grant, values, Deadline(timeout if state is State.DONE else _FAILED_S))
         except GrantLostError:
-            writes = grant.transaction()
-            for path, data in values.items():
-                writes.set_data(path, data)
-            if not (
-                is_whole and await commit_late_async(partial(grant._commit_late, writes), Deadline(timeout))
-            ):
+            late = partial(self.store.write_late, grant, values)
+            if not (is_whole and await commit_late_async(late, Deadline(timeout))):
                 raise
 
-    async def interrupt(self, grant: AsyncZkGrant, turn: Turn, error: BaseException) -> None:
+    async def interrupt(self, grant: AsyncGrant, turn: Turn, error: BaseException) -> None:
         """Record that an attempt was stopped from outside, if a server answers at once. Else it counts as died."""
         if not isinstance(error, GeneratorExit):  # a caller that is being closed may not wait
             with suppress(ZkCoordError):
-                await self._commit(grant, self._ended(turn, State.FAILED, summary(error)), (), MOMENT_S)
+                await self.store.write(grant, self._ended(turn, State.FAILED, summary(error)), (), MOMENT_S)
 
     async def leave(self, slot: Slot, seconds: float) -> None:
         """Let other hosts try a slot: wait until it has ended, at most `seconds`."""
@@ -278,25 +290,25 @@ class AsyncJob:
         while left and not deadline.is_over:
             path = next(iter(left))  # that of the slot, then the job's
             with suppress(ConnectionLostError):  # the next read shows whether it was applied
-                found = await znodes.get_async(path, client=self.client, timeout=deadline)
+                (found,) = await self.store.read([path], deadline)
                 if found is None or found.data != turn.writes[path]:
                     del left[path]
                 else:
-                    await znodes.replace_async(path, found, left[path], client=self.client, timeout=deadline)
+                    await self.store.put(path, found, left[path], deadline)
         if left:
             why = "no server answered to record that: it may run again"
             log.warning("%s: slot %s is done, but %s", self.path, turn.slot.name, why)
 
     async def read(self, deadline: Deadline) -> History:
         """Return the job's schedule and last runs. Raises `ConfigError` if there is no such job."""
-        job = await znodes.get_async(self.path, client=self.client, timeout=deadline)
+        (job,) = await self.store.read([self.path], deadline)
         fields = self._record.decode(job.data) if job else None
         if fields is None or "outcome" in fields:  # a slot has that
             raise ConfigError(f"there is no job at {self.path}: `zkcoord jobs` lists them")
         return self._history(job)
 
     async def reschedule(
-        self, grant: AsyncZkGrant, schedule: str, now: datetime, deadline: Deadline
+        self, grant: AsyncGrant, schedule: str, now: datetime, deadline: Deadline
     ) -> History:
         """Change the job's schedule. Call this while holding the lock."""
         history = await self.read(deadline)
@@ -315,26 +327,13 @@ class AsyncJob:
         async with self.lock(label="forget", timeout=0) as grant:
             for path in await self._slot_paths(Deadline(timeout)):
                 grant.check()
-                await znodes.delete_async(path, client=self.client, timeout=timeout)
+                await self.store.delete(path, None, Deadline(timeout))
             await self._write(grant, {self.path: self._record.encode()}, Deadline(timeout))
         for path in (self.lock_path, self.path):  # they stay if they have children
-            await znodes.delete_async(path, client=self.client, timeout=timeout)
-
-    async def _commit(
-        self,
-        grant: AsyncZkGrant,
-        values: dict[str, bytes],
-        old: Collection[str],
-        timeout: float | None = None,
-    ) -> None:
-        async with grant.transaction(timeout) as writes:
-            for path, data in values.items():
-                writes.set_data(path, data)
-            for path in old:
-                writes.delete(path)
+            await self.store.delete(path, None, Deadline(timeout))
 
     async def _write(
-        self, grant: AsyncZkGrant, values: dict[str, bytes], deadline: Deadline, old: Collection[str] = ()
+        self, grant: AsyncGrant, values: dict[str, bytes], deadline: Deadline, old: Collection[str] = ()
     ) -> None:
         """
         Write data by path in one transaction, while the lock is held. Only refusals count against `deadline`.
@@ -343,25 +342,25 @@ class AsyncJob:
         """
         if old:
             with suppress(ZkCoordError):
-                return await self._commit(grant, values, old)
+                return await self.store.write(grant, values, old, None)
         for tries in count(1):
             try:
-                return await self._commit(grant, values, ())
+                return await self.store.write(grant, values, (), None)
             except ZkCoordError as error:
                 if isinstance(error, ConnectionLostError) and not error.is_passing_refusal:
                     await grant.lost.wait(0.1)
                 else:
                     await znodes.wait_out_async(error, tries, timeout=deadline)
 
-    async def _read(self, slot: Slot, deadline: Deadline, *more: str) -> list[Znode | None]:
+    async def _read(self, slot: Slot, deadline: Deadline, *more: str) -> list[Stored | None]:
         """Return the znodes of the job, of a slot and at `more`. If the job's is missing, it is created afterwards."""
-        paths, client = [self.path, self._slot_path(slot.name), *more], self.client
-        job, found, *others = await znodes.get_many_async(paths, client=client, timeout=deadline)
+        paths = [self.path, self._slot_path(slot.name), *more]
+        job, found, *others = await self.store.read(paths, deadline)
         self._is_made = job is not None and self._record.decode(job.data) is not None
         if job is None:
             with suppress(ConnectionLostError):
                 empty = self._record.encode()
-                self._is_made = await znodes.create_async(self.path, empty, client=client, timeout=deadline)
+                self._is_made = await self.store.put(self.path, None, empty, deadline)
         await self.make(timeout=deadline)
         if job and slot.name in (listed(self._record, job) or ()):
             found = job._replace(data=CONVERTED)
@@ -372,7 +371,7 @@ class AsyncJob:
         asked = self._record.encode(outcome=State.ASKED, behind=rules.running(history))
         for tries in count(1):
             try:
-                await znodes.create_async(self._slot_path(name), asked, client=self.client, timeout=deadline)
+                await self.store.put(self._slot_path(name), None, asked, deadline)
                 return
             except ConnectionLostError as error:
                 await znodes.wait_out_async(error, tries, timeout=deadline)
@@ -389,12 +388,12 @@ class AsyncJob:
         tell(f"not run: slot {slot.name!r} of {self.path} is a name, and was {state} at {when}: {ADVICE}")
 
     async def _slot_paths(self, deadline: Deadline) -> list[str]:
-        names = await znodes.children_async(self.path, client=self.client, timeout=deadline) or []
+        names = await self.store.children(self.path, deadline)
         return [f"{self.path}/{name}" for name in names if name.startswith(SLOT_PREFIX)]
 
     async def _find_old(self, slot: Slot, history: History, deadline: Deadline) -> None:
         """Choose the slots that `begin` looks at. If no run begins any more, delete the old ones now."""
-        paths, client = await self._slot_paths(deadline), self.client
+        paths = await self._slot_paths(deadline)
         self._sample = sample = tuple(random.sample(paths, min(len(paths), _LOOKED_AT)))
         if slot.every and len(paths) > _CROWDED and slot.asked > (history.overdue_at() or 0.0):
             job, this, *others = await self._read(slot, deadline, *sample)
@@ -404,11 +403,11 @@ class AsyncJob:
                 else {}
             )
             for path, node in old.items():
-                await znodes.delete_async(path, version=node.stat.version, client=client, timeout=deadline)
+                await self.store.delete(path, node, deadline)
 
     def _old(
-        self, slot: Slot, history: History, this: Znode, others: dict[str, Znode | None]
-    ) -> dict[str, Znode]:
+        self, slot: Slot, history: History, this: Stored, others: dict[str, Stored | None]
+    ) -> dict[str, Stored]:
         """Return the slots that may be forgotten. `this`, the znode of `slot`, is new: it has the servers' time."""
         in_use = [run.slot for run in (*history.runs[-1:], history.plan) if run]
         old = {}
@@ -418,14 +417,14 @@ class AsyncJob:
             with suppress(ConfigError):  # zkcoord has not made this name
                 name = unquote(path.removeprefix(f"{self.path}/{SLOT_PREFIX}"))
                 kept_s = rules.remembered_s(name, slot, self._remember_s or 0.0)
-                if name not in in_use and node.stat.mtime < this.stat.mtime - kept_s * 1000:
+                if name not in in_use and node.changed_ms < this.changed_ms - kept_s * 1000:
                     old[path] = node
         return old
 
     def _slot_path(self, name: str) -> str:
         return f"{self.path}/{SLOT_PREFIX}{quote(name)}"
 
-    def _history(self, job: Znode | None) -> History:
+    def _history(self, job: Stored | None) -> History:
         return rules.history_of(self._record.decode(job.data) if job else None)
 
     def _writes(
@@ -460,7 +459,7 @@ async def call_async(
     worker = job.path, current()
     if worker in working:
         raise AlreadyHeldError(job.path, "the function calls itself, and would wait for itself to end")
-    deadline, was_asked = Deadline.for_try(timeout, job.client), False
+    deadline, was_asked = job.deadline(timeout), False
     refusals = 0
     while True:
         turn, has_returned, value, error = None, False, None, None

@@ -11,6 +11,7 @@ from itertools import count
 from kazoo.exceptions import BadVersionError, NodeExistsError, NoNodeError
 
 from zkcoord import AsyncZkGrant, ConfigError, ZkCoordError, quote, znodes
+from zkcoord._lock.records import Stored
 from zkcoord.recipes.slots import RECIPE, SLOT_PREFIX, State
 from zkcoord.znodes import Client, Deadline, Record, Znode
 
@@ -18,7 +19,7 @@ from zkcoord.znodes import Client, Deadline, Record, Znode
 CONVERTED = Record("/", RECIPE).encode(outcome=State.DONE, attempt=1, converted=True)
 
 
-def listed(record: Record, job: Znode | None) -> list[str] | None:
+def listed(record: Record, job: Znode | Stored | None) -> list[str] | None:
     """Return the finished slots that a job's znode lists; None if it is not of the old form."""
     if job is None or "slots" not in (fields := record.decode(job.data) or {}):
         return None

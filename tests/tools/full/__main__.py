@@ -312,7 +312,7 @@ RUNS = {
     "stores": Run(
         "tests/lock/test_any_store.py tests/leases/test_fence.py tests/leases/test_stores.py"
         " tests/leases/test_redis_clients.py tests/leases/test_sql_clients.py tests/leases/test_line.py"
-        " tests/leases/test_store_failover.py tests/lock/test_commit_django.py",
+        " tests/leases/test_store_failover.py tests/leases/sites tests/lock/test_commit_django.py",
         "ZKCOORD_STORES",
         1,
         1,

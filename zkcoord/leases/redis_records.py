@@ -1,0 +1,111 @@
+"""
+`RedisRecords`: records and listings on Redis.
+
+The records of the lock ``/a`` are the hash ``zkcoord:records:/a``, which does not expire. In a cluster, it has the
+lock's hash tag. A field is a path; its value is the version, the time in ms and the data, with spaces between them.
+"""
+
+import re
+from collections.abc import Collection, Iterator, Sequence
+from typing import Any
+
+from zkcoord._lock.records import Stored
+from zkcoord.leases.backend import Standing, Writer, escape, unescape
+from zkcoord.leases.redis import LINE, _evaluate, _pack
+from zkcoord.leases.redis_client import on_node
+from zkcoord.leases.redis_cluster import Cluster
+
+_RECORDS = f"""{LINE}
+local records = KEYS[6]
+local function set(path, version, data)
+  redis.call('hset', records, path, version .. ' ' .. digits(now / 1000) .. ' ' .. data)
+end
+local function version_of(path) return string.match(redis.call('hget', records, path) or '0', '^%d+') end
+"""
+_READ = "return redis.call('hmget', KEYS[6], unpack(ARGV))"
+_PATHS = "return redis.call('hkeys', KEYS[6])"
+_PUT = f"""{_RECORDS}
+local path, seen, version, data = unpack(ARGV)
+if version_of(path) == seen then set(path, version, data) end
+return version_of(path) == version and 1 or 0
+"""
+_REMOVE = f"""{_RECORDS}
+return (ARGV[2] == '0' or version_of(ARGV[1]) == ARGV[2]) and redis.call('hdel', records, ARGV[1]) or 0
+"""
+_WRITE = f"""{_RECORDS}
+if me == '' and digits(token()) ~= ARGV[2] or me ~= '' and redis.call('getrange', lock, 0, 31) ~= me then return 0 end
+local last = 4 + 2 * ARGV[4]
+for i = 5, last, 2 do set(ARGV[i], ARGV[3], ARGV[i + 1]) end
+for i = last + 1, #ARGV do redis.call('hdel', records, ARGV[i]) end
+return 1
+"""
+_QUEUE = f"""{LINE}
+local found, holder = {{}}, redis.call('get', lock)
+if holder then found[1] = {{string.sub(holder, 1, 32), string.sub(holder, 33), token(), 0}} end
+local ids = redis.call('zrange', line, 0, -1, 'withscores')
+for i = 1, #ids, 2 do
+  local expires, data = string.match(redis.call('hget', waiters, ids[i]) or '', '^(%d+) %d+ %d+ (.*)')
+  if expires and tonumber(expires) > now then found[#found + 1] = {{ids[i], data, 0, tonumber(ids[i + 1])}} end
+end
+return found
+"""
+_DISOWN = f"""{LINE}
+return redis.call('exists', lock) == 1 and digits(token()) == ARGV[2] and redis.call('setrange', lock, 0, me) or 0
+"""
+
+
+class RedisRecords:
+    """The `Records` of Redis."""
+
+    def read(self, connection: Any, name: str, paths: Sequence[str]) -> list[Stored | None]:
+        found = [one and one.decode().split(" ", 2) for one in _run(connection, _READ, name, *paths)]
+        return [Stored(unescape(one[2]), int(one[0]), int(one[1])) if one else None for one in found]
+
+    def paths(self, connection: Any, name: str) -> list[str]:
+        return [path.decode() for path in _run(connection, _PATHS, name)]
+
+    def put(self, connection: Any, name: str, path: str, seen: int, version: int, data: bytes) -> bool:
+        return bool(_run(connection, _PUT, name, path, seen, version, escape(data)))
+
+    def remove(self, connection: Any, name: str, path: str, seen: int) -> bool:
+        return bool(_run(connection, _REMOVE, name, path, seen))
+
+    def write(
+        self, connection: Any, name: str, by: Writer, values: dict[str, bytes], old: Collection[str]
+    ) -> bool:
+        pairs = [word for path, data in values.items() for word in (path, escape(data))]
+        return bool(_run(connection, _WRITE, name, *by, len(values), *pairs, *old))
+
+    def queue(self, connection: Any, name: str) -> list[Standing]:
+        return [Standing(owner.decode(), *rest) for owner, *rest in _run(connection, _QUEUE, name)]
+
+    def disown(self, connection: Any, name: str, token: int, owner: str) -> bool:
+        return bool(_run(connection, _DISOWN, name, owner, token))
+
+    def held(self, connection: Any, prefix: str) -> set[str]:
+        return set(_scan(connection, "zkcoord:", prefix))
+
+    def with_records(self, connection: Any, prefix: str) -> set[str]:
+        return set(_scan(connection, "zkcoord:records:", prefix))
+
+
+def _run(connection: Any, script: str, name: str, *values: str | int) -> Any:
+    def ask(node: Any, keys: list[str]) -> Any:
+        records = keys[0].replace(":", ":records:", 1)
+        return _evaluate(node, script, len(keys) + 1, _pack(*keys, records), values)
+
+    return on_node(connection, name, ask)
+
+
+def _scan(connection: Any, kind: str, prefix: str) -> Iterator[str]:
+    """Yield the names of the locks that have a kind of key."""
+    is_tagged = isinstance(connection, Cluster)
+    pattern = kind + "{" * is_tagged + re.sub(r"[][*?\\]", r"\\\g<0>", prefix) + "*"
+    for node in connection.masters() if is_tagged else [connection]:
+        cursor = None
+        while cursor != b"0":
+            node.send_command("SCAN", cursor or 0, "MATCH", pattern.encode(), "COUNT", 2000)
+            cursor, keys = node.read_response()
+            for key in keys:
+                name = key.decode(errors="replace").removeprefix(kind)
+                yield name[1:-1] if is_tagged else name
