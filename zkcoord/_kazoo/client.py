@@ -61,7 +61,9 @@ def check_hosts(hosts: object, name: str = "hosts") -> str:
             f"{name} has a comment with a slash, which would begin a chroot: remove the comment"
         )
     settings.exact(f"the chroot in {name}", chroot.rstrip("/"))
-    entries = [one for one in map(settings.unwrap, settings.clean(servers).split(",")) if one]
+    entries = [
+        _address_in(one, name) for one in map(settings.unwrap, settings.clean(servers).split(",")) if one
+    ]
     if not entries:
         raise ConfigError(f"{name} must be {form}, but its list of servers is empty")
     for number, entry in enumerate(entries, 1):
@@ -69,11 +71,21 @@ def check_hosts(hosts: object, name: str = "hosts") -> str:
             raise ConfigError(f"server {number} in {name} {flaw}: write {form}")
     if "," in chroot:  # as in a:1/app,b:1/app, which would lock in another tree than a:1,b:1/app
         raise ConfigError(f"{name} has a chroot before a comma: give it once, after the last server")
-    if re.search(r"(?i)[?&;]\w+=|@.*:\d", chroot):
-        raise ConfigError(f"the chroot in {name} has options or credentials, as a URL has: write {form}")
+    if re.search(r"(?i)[?&;]\w*(pass|pw|secret|token|auth|key)\w*=|@.*:\d{4}", chroot):
+        raise ConfigError(f"the chroot in {name} has credentials, as a URL has: write {form}")
     if chroot.strip("/"):
         normalize(slash + chroot, f"the path in {name}")
     return (",".join(entries) + slash + chroot).rstrip("/")
+
+
+def _address_in(server: str, name: str) -> str:
+    """Return ``host:port`` without the parts of a URL around it. kazoo ignores those, so programs run with them."""
+    found = re.fullmatch(r"(?:\S*@)?([^\s@?]+:\d+)(?:\?\S*)?", server)
+    if found is None or found[1] == server:
+        return server
+    hint = "user:password@ and ?options in an address have no effect: credentials belong in auth= or --auth"
+    settings.warn_once("settings.ignored", name, hint)
+    return found[1]
 
 
 def _flaw_of(server: str) -> str:
