@@ -260,3 +260,14 @@ def test_end_is_told_once_whichever_it_is(hold: Hold, end: Any) -> None:
     hold.on_over(lambda: told.append("late"))
 
     assert ["a", "late"] == told
+
+
+@pytest.mark.parametrize(("after_s", "reason"), [(9.7, LossReason.DELETED), (9.9, LossReason.DEADLINE)])
+def test_delete_is_the_reason_only_before_the_deadline(session, clock, after_s, reason):
+    hold = session.hold()
+    clock.now += after_s
+
+    hold.lose(LossReason.DELETED)
+    session.serve()
+
+    assert (reason, [hold]) == (hold.loss(), session.ends)
