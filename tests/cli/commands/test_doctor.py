@@ -9,7 +9,9 @@ import pytest
 from kazoo.security import make_digest_acl
 
 from tests.cli.common.test_options import tree
+from tests.support.clock import FakeClock
 from zkcoord import ZkLock
+from zkcoord.cli.commands.doctor import measure_latency
 from zkcoord.cli.common import exit_codes
 
 
@@ -89,3 +91,13 @@ def test_session_that_dies_gives_one_line(zkcoord, coordinator, root, embedded_s
 
         assert exit_codes.UNAVAILABLE == code
         assert 1 == len(err.splitlines())
+
+
+@pytest.mark.parametrize(("slow_reads", "expected_s"), [(0, 0.001), (8, 0.001), (30, 0.2)])
+def test_server_is_slow_only_if_that_lasts(slow_reads, expected_s):
+    clock, slow = FakeClock(0.0), iter([0.2] * slow_reads)
+
+    def read():
+        clock.now += next(slow, 0.001)
+
+    assert pytest.approx(expected_s) == measure_latency(read, clock)
