@@ -36,7 +36,14 @@ class Actor(Protocol):
     """A victim, wherever it works."""
 
     def start(
-        self, kind: str, root: str, hosts: str, is_borrowed: bool, is_cold: bool, session_s: float
+        self,
+        kind: str,
+        root: str,
+        hosts: str,
+        is_borrowed: bool,
+        is_cold: bool,
+        session_s: float,
+        release_s: float,
     ) -> None: ...
 
     def begin(self, call: str, *arguments: Any) -> Future[Outcome]:
@@ -78,9 +85,16 @@ class RemoteActor:
         threading.Thread(target=self._read, name="matrix-reader", daemon=True).start()
 
     def start(
-        self, kind: str, root: str, hosts: str, is_borrowed: bool, is_cold: bool, session_s: float
+        self,
+        kind: str,
+        root: str,
+        hosts: str,
+        is_borrowed: bool,
+        is_cold: bool,
+        session_s: float,
+        release_s: float,
     ) -> None:
-        self._ask("start", kind, root, hosts, is_borrowed, is_cold, session_s)
+        self._ask("start", kind, root, hosts, is_borrowed, is_cold, session_s, release_s)
 
     def begin(self, call: str, *arguments: Any) -> Future[Outcome]:
         return self._send(call, arguments, lambda fields: Outcome(**fields))

@@ -16,8 +16,8 @@ BEAT_S = 0.01
 #: Less is not worth remembering.
 MIN_LATE_S = 0.005
 
-#: Late beats that are remembered: more than there are in the longest call.
-KEPT = 2_000
+#: Late beats that are remembered: more than there are in a cell that waits in vain.
+KEPT = 5_000
 
 
 class Metronome:

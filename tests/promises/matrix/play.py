@@ -13,7 +13,15 @@ from tests.promises.matrix.line import Struck
 from tests.promises.matrix.metronome import Metronome
 from tests.promises.matrix.points import AHEAD, Stage
 from tests.promises.matrix.theatre import Theatre, delete_at_once
-from tests.promises.matrix.work import CONNECT_S, KEPT_SESSION_S, SESSION_S, Outcome, directories
+from tests.promises.matrix.work import (
+    CONNECT_S,
+    HELD_UP_SESSION_S,
+    KEPT_SESSION_S,
+    RELEASE_S,
+    SESSION_S,
+    Outcome,
+    directories,
+)
 from tests.support.faults import OVERRUN_S, members
 from tests.support.waiting import PATIENCE_S, wait_until
 
@@ -35,6 +43,11 @@ class Play:
         self._point = cell.point
         # On a borrowed client, the proofs for the first grant take longer with a longer session: time for the fault.
         self._session_s = SESSION_S if cell.is_timed and not cell.point.is_borrowed else KEPT_SESSION_S
+        if cell.point.stage is Stage.HOLD and not cell.is_timed:
+            self._session_s = HELD_UP_SESSION_S
+        # A release that is to report the fault must still be waiting when the test has got round to it.
+        is_reported = cell.point.stage is Stage.RELEASE and cell.expected != "true"
+        self._release_s = CONNECT_S if is_reported else RELEASE_S
         self._theatre = theatre
         self._line = theatre.line
         self._admin = theatre.admin
@@ -78,7 +91,13 @@ class Play:
     def _prepare(self) -> None:
         cell, point = self._cell, self._point
         self._actor.start(
-            cell.kind, self._theatre.root, self._line.hosts, point.is_borrowed, point.is_cold, self._session_s
+            cell.kind,
+            self._theatre.root,
+            self._line.hosts,
+            point.is_borrowed,
+            point.is_cold,
+            self._session_s,
+            self._release_s,
         )
         self._session = self._actor.look().session
         self._sessions = {self._session}
@@ -118,7 +137,7 @@ class Play:
     def _hold(self) -> Outcome:
         call = self._disturb(self._begin_hold)
         if self._cell.expected == "held":
-            wait_until(lambda: self._actor.look().status == "HELD")
+            wait_until(lambda: call.done() or self._actor.look().status == "HELD")
             assert not call.done(), call.result()
             assert "" == self._actor.leave()
         if self._cell.expected == "deadline":
@@ -278,7 +297,8 @@ class Play:
         if outcome.word == "granted":
             self._release_now()
         # Sooner than the session could take a member along: it was the service thread, once the connection was back.
-        wait_until(lambda: not any(map(self._theatre.own_members, self._directories)), self._session_s / 2)
+        soon_s = min(self._session_s, KEPT_SESSION_S) / 2
+        wait_until(lambda: not any(map(self._theatre.own_members, self._directories)), soon_s)
         self._clear_the_way()
         again = self._actor.begin("acquire", CONNECT_S).result(PATIENCE_S)
         assert "granted" == again.word, again

@@ -8,7 +8,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -30,6 +30,9 @@ AT_A_TIME = 8
 #: should not. It is played again then, so many times in all.
 PAUSED_S = SESSION_S / 5
 PLAYS = 3
+
+#: Most seconds that the next play waits for the standstills to end.
+CALM_S = 15.0
 
 #: Gives a cell its theatre, told how to learn the victim's session.
 Open = Callable[[Session], AbstractContextManager[Theatre]]
@@ -90,7 +93,12 @@ class Pool:
                         future.set_exception(error)
                         break
                     print(f"{cell.name}: the machine stood still for {paused_s:.2f} s; once more")
+                    self._wait_for_calm()
         self._end_remote()
+
+    def _wait_for_calm(self) -> None:
+        with suppress(AssertionError):
+            wait_until(lambda: self._metronome.late_since(time.monotonic() - SESSION_S) < PAUSED_S, CALM_S)
 
     def _play(self, cell: Cell) -> None:
         actor: Actor = self._remote() if cell.is_apart else LocalActor(self._locks)

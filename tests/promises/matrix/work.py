@@ -30,6 +30,9 @@ SESSION_S = 2.0
 
 #: Session time of a victim whose session need not run out: a busy machine may not get to prove a short session in time.
 KEPT_SESSION_S = 3 * SESSION_S
+
+#: Session time of a holder that must keep its lock while the test holds up its line, and with that all heartbeats.
+HELD_UP_SESSION_S = 10 * SESSION_S
 RELEASE_S = 1.0
 CLOSE_S = 2.0
 CONNECT_S = 15.0
@@ -118,19 +121,27 @@ class Work:
         self.is_armed = False  # whether Ctrl-C means the call
 
     def start(
-        self, kind: str, root: str, hosts: str, is_borrowed: bool, is_cold: bool, session_s: float = SESSION_S
+        self,
+        kind: str,
+        root: str,
+        hosts: str,
+        is_borrowed: bool,
+        is_cold: bool,
+        session_s: float,
+        release_s: float,
     ) -> None:
         """Make coordinator and lock; connect, unless it is to be cold."""
         self.grant = None
         self._root = root
+        self._release_s = release_s
         self._kazoo: KazooClient | None = None
         if is_borrowed:
             self._kazoo = KazooClient(hosts, timeout=session_s)
             self._kazoo.start(timeout=CONNECT_S)
             time.sleep(session_s / 3)  # until then, its connect would be proof enough
-            self._coordinator = Coordinator(kazoo=self._kazoo, release_timeout=RELEASE_S)
+            self._coordinator = Coordinator(kazoo=self._kazoo, release_timeout=release_s)
         else:
-            self._coordinator = Coordinator(hosts, session_timeout=session_s, release_timeout=RELEASE_S)
+            self._coordinator = Coordinator(hosts, session_timeout=session_s, release_timeout=release_s)
         self._lock = make_lock(kind, root, self._coordinator, self._locks)
         if not is_cold and not is_borrowed:
             ZkLock(f"{root}-warm-up", client=self._coordinator).acquire(timeout=CONNECT_S).release()
@@ -166,7 +177,7 @@ class Work:
         """Release the grant."""
         assert self.grant is not None
         grant = self.grant
-        return self._timed(lambda: str(grant.release()).lower(), RELEASE_S)
+        return self._timed(lambda: str(grant.release()).lower(), self._release_s)
 
     def cancel(self) -> None:
         self._lock.cancel()
