@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import pytest
@@ -32,25 +33,51 @@ class Use:
     """What one coordinator, its process and its server have in use."""
 
     watches: int
-    descriptors: int
-    threads: int
+    descriptors: set[tuple[str, str]]
+    threads: set[threading.Thread]
     listeners: int
     data_watchers: int
     child_watchers: int
     session: dict[str, int]
 
 
+def descriptors() -> set[tuple[str, str]]:
+    found = set()
+    for link in Path("/proc/self/fd").iterdir():
+        with suppress(FileNotFoundError):  # closed meanwhile, as the listing's own is
+            found.add((link.name, str(link.readlink())))
+    return found
+
+
 def used_by(coordinator: Coordinator, server: ZooKeeperServer) -> Use:
     client = coordinator.client
     return Use(
         watches=int(server.mntr()["zk_watch_count"]),
-        descriptors=len(list(Path("/proc/self/fd").iterdir())),
-        threads=threading.active_count(),
+        descriptors=descriptors(),
+        threads=set(threading.enumerate()),
         listeners=len(client.state_listeners),
         data_watchers=sum(map(len, client._data_watchers.values())),
         child_watchers=sum(map(len, client._child_watchers.values())),
         session=in_use(coordinator),
     )
+
+
+def wait_until_given_back(before: Use, coordinator: Coordinator, server: ZooKeeperServer) -> None:
+    """Idle threads and sockets of earlier tests may go meanwhile; they make up for no new one."""
+    seen = []
+
+    def is_as_before() -> bool:
+        use = used_by(coordinator, server)
+        seen.append(
+            replace(
+                use, threads=use.threads | before.threads, descriptors=use.descriptors | before.descriptors
+            )
+        )
+        return before == seen[-1]
+
+    with suppress(AssertionError):  # the next one says what differs
+        wait_until(is_as_before)
+    assert before == seen[-1]
 
 
 @pytest.fixture
@@ -59,6 +86,7 @@ def quiet(own_zookeeper: ZooKeeperServer, make_coordinator: MakeCoordinator) -> 
     coordinator = make_coordinator(hosts=own_zookeeper.hosts)
     with ZkLock("/warm-up", client=coordinator, timeout=10.0) as grant:
         grant.on_lost(lambda *_: None)
+    wait_until(lambda: not in_use(coordinator))
     return coordinator
 
 
@@ -73,7 +101,7 @@ def test_cycles_leave_everything_as_it_was(quiet: Coordinator, own_zookeeper: Zo
                 # Old enough for a watch on its own member.
                 wait_until(lambda: int(own_zookeeper.mntr()["zk_watch_count"]) > before.watches)
                 assert grant.remaining() > 0
-    wait_until(lambda: before == used_by(quiet, own_zookeeper))
+    wait_until_given_back(before, quiet, own_zookeeper)
 
 
 @pytest.mark.fronts("threads", "asyncio", slow=True)
@@ -88,7 +116,7 @@ def test_timed_out_waits_leave_no_watch(quiet: Coordinator, own_zookeeper: ZooKe
     for _ in range(100):
         with pytest.raises(TimeoutError):  # busy, or no answer in so short a time
             lock.acquire(timeout=0.02)
-    wait_until(lambda: before == used_by(quiet, own_zookeeper))
+    wait_until_given_back(before, quiet, own_zookeeper)
     assert 1 == len(holder.get_children("/lock"))
     holder.stop()
     holder.close()
