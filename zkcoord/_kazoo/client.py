@@ -52,8 +52,8 @@ def check_hosts(hosts: object, name: str = "hosts") -> str:
         raise ConfigError(f"{name} must be {form}, not {settings.shown(hosts)}")
     if "://" in settings.clean(hosts):  # kazoo would parse the scheme as a host
         raise ConfigError(
-            f"{name} has a scheme, as a URL has, but this needs ZooKeeper: write {form}. The URL of Redis or a database"
-            " serves only jobs, elections and plain locks; see docs/howto/redis-and-sql.md"
+            f"{name} has a scheme, as a URL has, but this needs ZooKeeper: write {form}. Only jobs, elections and"
+            " @locked take redis://, postgresql://, mysql:// or sqlite://; see docs/howto/redis-and-sql.md"
         )
     servers, slash, chroot = hosts.strip().partition("/")
     if slash and settings.without_comments(servers) != servers:
