@@ -55,18 +55,18 @@ def _is_own(hold: Hold, attempt: Attempt, is_same_client: bool) -> bool:
 
 def make_way_for_wait(places: Places, place: int, since: float) -> None:
     """Give up the holds for which an acquire, which has waited since `since`, might wait forever."""
-    session = places.session
+    session, attempt = places.session, places.attempt
 
     def found(hold: Hold, moment: float, code: int, *_: object) -> None:
         def give_up(_: float) -> None:
-            if places.attempt in session.tables.acquires:
+            if attempt in session.tables.acquires:
                 hold.give_up()
 
         if not code:  # else it is on other servers
             session.service.at(moment, give_up)
 
     for holder, hold, member in in_the_way(places.directories[place]):
-        is_own = _is_own(hold, places.attempt, holder is session)
+        is_own = _is_own(hold, attempt, holder is session)
         if is_own or hold.seen_at <= since:
             answered = partial(found, hold, since if is_own else since + HELPER_S)
             session.ask(session.inbox, [(wire.EXISTS, wire.read(member), answered, None)])
