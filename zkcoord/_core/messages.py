@@ -74,7 +74,6 @@ class ParentMissing(_Message):
     prefix: str
 
 
-@dataclass(eq=False, repr=False)
 class ParentsMade(_Message):
     """The directories of all places have been created, or existed."""
 
@@ -129,12 +128,10 @@ class Fired(_Message):
     was_held: bool = False
 
 
-@dataclass(eq=False, repr=False)
 class Changed(_Message):
     """The watch on a semaphore's children has fired."""
 
 
-@dataclass(eq=False, repr=False)
 class Reminded(_Message):
     """The time of the last Remind has come."""
 
@@ -160,7 +157,6 @@ class Stop(_Message):
     why: object
 
 
-@dataclass(eq=False, repr=False)
 class TimedOut(_Message):
     """The timeout has passed."""
 
@@ -172,12 +168,10 @@ class Cancelled(_Message):
     reason: str
 
 
-@dataclass(eq=False, repr=False)
 class ClientEnded(_Message):
     """kazoo's connection thread has died, or the user stopped the client."""
 
 
-@dataclass(eq=False, repr=False)
 class HasPairedHold(_Message):
     """The owner has acquired the write lock in the meantime: acquire the read lock again, paired with that."""
 
@@ -224,12 +218,10 @@ class Create(_Message):
     others: tuple[str, ...] = ()
 
 
-@dataclass(eq=False, repr=False)
 class MakeParents(_Message):
     """Create the missing directories. Report ParentsMade."""
 
 
-@dataclass(eq=False, repr=False)
 class CatchUp(_Message):
     """Have the next read show everything that is committed by now. Nothing to report."""
 
@@ -357,7 +349,6 @@ class Won(_Message):
     token: int | None = None
 
 
-@dataclass(eq=False, repr=False)
 class Busy(_Message):
     """A try found other members ahead."""
 
@@ -398,7 +389,6 @@ class BadLimit(_Message):
     recorded: int | None
 
 
-@dataclass(eq=False, repr=False)
 class PairedNodeGone(_Message):
     """The paired node was deleted, or its session has ended; see `contender.py`."""
 

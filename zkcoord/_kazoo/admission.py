@@ -8,8 +8,7 @@ at once, for ever.
 import random
 import ssl
 from collections.abc import Callable
-from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from kazoo.exceptions import (
     AuthFailedError,
@@ -46,8 +45,7 @@ _MOST_ROUNDS = 10
 _REFUSES = "the server refuses these credentials: "
 
 
-@dataclass(frozen=True)
-class Refusal:
+class Refusal(NamedTuple):
     """
     Why a server that is up has turned the client away.
 
