@@ -43,7 +43,7 @@ class Play:
         self._point = cell.point
         # On a borrowed client, the proofs for the first grant take longer with a longer session: time for the fault.
         self._session_s = SESSION_S if cell.is_timed and not cell.point.is_borrowed else KEPT_SESSION_S
-        if cell.point.stage is Stage.HOLD and not cell.is_timed:
+        if cell.point.stage in (Stage.HOLD, Stage.RELEASE) and not cell.is_timed:
             self._session_s = HELD_UP_SESSION_S
         # A release that is to report the fault must still be waiting when the test has got round to it.
         is_reported = cell.point.stage is Stage.RELEASE and cell.expected != "true"
