@@ -43,6 +43,7 @@ class Ended:
 
     position = 3
     blocker = "host h"
+    session = SimpleNamespace(lease=SimpleNamespace(unproven_s=0.0))
     paired_hold = SimpleNamespace(token=5, loss=lambda: None)
 
     def __init__(self, spec, is_try=False, has_waited=False):

@@ -105,7 +105,7 @@ def test_signal_that_comes_twice_at_once_does_not_kill(monkeypatch):
     assert [signal.SIGTERM, signal.SIGTERM, signal.SIGKILL] == sent
 
 
-@pytest.mark.parametrize(("wait", "longest"), [(None, 10), (0, 10), (0.1, 3), (5, 5), (60, 10)])
+@pytest.mark.parametrize(("wait", "longest"), [(None, 10), (0, 3), (0.1, 3), (5, 5), (60, 10)])
 def test_wait_limits_the_time_to_connect_too(monkeypatch, wait, longest):
     def refuse(coordinator, timeout):
         asked.append(timeout)
