@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 
-class _Message:
+class Message:
     """Compares and prints by fields. `dataclass` would compile these methods for each class, at each start."""
 
     def __eq__(self, other: object) -> bool:
@@ -19,7 +19,7 @@ class _Message:
 
 
 @dataclass(eq=False, repr=False)
-class Node(_Message):
+class Node(Message):
     """
     A member that this acquire has created.
 
@@ -45,7 +45,7 @@ class Node(_Message):
 
 
 @dataclass(eq=False, repr=False)
-class Start(_Message):
+class Start(Message):
     """Begin. `session` is None while disconnected. With `list_first`, a busy lock ends the acquire before a create."""
 
     session: int | None
@@ -53,14 +53,14 @@ class Start(_Message):
 
 
 @dataclass(eq=False, repr=False)
-class Up(_Message):
+class Up(Message):
     """Connected, or connected again. Answers to earlier requests will not come."""
 
     session: int
 
 
 @dataclass(eq=False, repr=False)
-class Created(_Message):
+class Created(Message):
     """The create of `prefix` succeeded. There is one node for each place, in their order."""
 
     prefix: str
@@ -68,18 +68,18 @@ class Created(_Message):
 
 
 @dataclass(eq=False, repr=False)
-class ParentMissing(_Message):
+class ParentMissing(Message):
     """The create of `prefix` failed because a lock's directory does not exist."""
 
     prefix: str
 
 
-class ParentsMade(_Message):
+class ParentsMade(Message):
     """The directories of all places have been created, or existed."""
 
 
 @dataclass(eq=False, repr=False)
-class Listed(_Message):
+class Listed(Message):
     """
     The children of a place. `children` is None if the directory does not exist.
 
@@ -95,7 +95,7 @@ class Listed(_Message):
 
 
 @dataclass(eq=False, repr=False)
-class Found(_Message):
+class Found(Message):
     """The stat of the acquire's own member. `node` is None if it does not exist."""
 
     place: int
@@ -104,7 +104,7 @@ class Found(_Message):
 
 
 @dataclass(eq=False, repr=False)
-class Watched(_Message):
+class Watched(Message):
     """
     The answer to Watch. If `exists` is False, the member is gone and there is no watch.
 
@@ -119,7 +119,7 @@ class Watched(_Message):
 
 
 @dataclass(eq=False, repr=False)
-class Fired(_Message):
+class Fired(Message):
     """A watch has fired. `was_held` is set if the deleted member is known to have been a holder."""
 
     place: int
@@ -128,56 +128,56 @@ class Fired(_Message):
     was_held: bool = False
 
 
-class Changed(_Message):
+class Changed(Message):
     """The watch on a semaphore's children has fired."""
 
 
-class Reminded(_Message):
+class Reminded(Message):
     """The time of the last Remind has come."""
 
 
 @dataclass(eq=False, repr=False)
-class OwnGone(_Message):
+class OwnGone(Message):
     """The acquire's own member does not exist any more."""
 
     name: str
 
 
 @dataclass(eq=False, repr=False)
-class Confirmed(_Message):
+class Confirmed(Message):
     """The session's lease has enough time left for a grant."""
 
     prefix: str
 
 
 @dataclass(eq=False, repr=False)
-class Stop(_Message):
+class Stop(Message):
     """End without a grant. The outcome has the same `why`: one of the following classes, or an `AlreadyHeldError`."""
 
     why: object
 
 
-class TimedOut(_Message):
+class TimedOut(Message):
     """The timeout has passed."""
 
 
 @dataclass(eq=False, repr=False)
-class Cancelled(_Message):
+class Cancelled(Message):
     """The caller cancelled it ("cancelled"), or the coordinator was closed ("closed")."""
 
     reason: str
 
 
-class ClientEnded(_Message):
+class ClientEnded(Message):
     """kazoo's connection thread has died, or the user stopped the client."""
 
 
-class HasPairedHold(_Message):
+class HasPairedHold(Message):
     """The owner has acquired the write lock in the meantime: acquire the read lock again, paired with that."""
 
 
 @dataclass(eq=False, repr=False)
-class Refused(_Message):
+class Refused(Message):
     """The server refused a request."""
 
     path: str
@@ -205,7 +205,7 @@ Event = (
 
 
 @dataclass(eq=False, repr=False)
-class Create(_Message):
+class Create(Message):
     """
     Create a member in each place, all at once. Report Created or ParentMissing.
 
@@ -218,16 +218,16 @@ class Create(_Message):
     others: tuple[str, ...] = ()
 
 
-class MakeParents(_Message):
+class MakeParents(Message):
     """Create the missing directories. Report ParentsMade."""
 
 
-class CatchUp(_Message):
+class CatchUp(Message):
     """Have the next read show everything that is committed by now. Nothing to report."""
 
 
 @dataclass(eq=False, repr=False)
-class List(_Message):
+class List(Message):
     """Read the children of a place. Report Listed."""
 
     prefix: str
@@ -235,7 +235,7 @@ class List(_Message):
 
 
 @dataclass(eq=False, repr=False)
-class Look(_Message):
+class Look(Message):
     """
     Read a semaphore's children again. Report Listed and, with `is_watched`, Changed at their next change.
 
@@ -247,21 +247,21 @@ class Look(_Message):
 
 
 @dataclass(eq=False, repr=False)
-class Remind(_Message):
+class Remind(Message):
     """Report Reminded after so many seconds, in place of an earlier Remind."""
 
     seconds: float
 
 
 @dataclass(eq=False, repr=False)
-class Tell(_Message):
+class Tell(Message):
     """Write the own member of a semaphore, to wake those who watch it. Nothing to report."""
 
     name: str
 
 
 @dataclass(eq=False, repr=False)
-class Find(_Message):
+class Find(Message):
     """Read the stat of the acquire's own member. Report Found."""
 
     place: int
@@ -269,7 +269,7 @@ class Find(_Message):
 
 
 @dataclass(eq=False, repr=False)
-class Watch(_Message):
+class Watch(Message):
     """
     Read a member's data and set a watch. Report Watched, and Fired when it fires.
 
@@ -281,7 +281,7 @@ class Watch(_Message):
 
 
 @dataclass(eq=False, repr=False)
-class Unwatch(_Message):
+class Unwatch(Message):
     """Remove a watch that has not fired."""
 
     place: int
@@ -289,7 +289,7 @@ class Unwatch(_Message):
 
 
 @dataclass(eq=False, repr=False)
-class RecordLimit(_Message):
+class RecordLimit(Message):
     """Record a semaphore's limit in its directory, unless it has one; then list again. Report Listed."""
 
     prefix: str
@@ -298,14 +298,14 @@ class RecordLimit(_Message):
 
 
 @dataclass(eq=False, repr=False)
-class Confirm(_Message):
+class Confirm(Message):
     """Wait until the session's lease has enough time left for a grant. Report Confirmed."""
 
     prefix: str
 
 
 @dataclass(eq=False, repr=False)
-class Abandon(_Message):
+class Abandon(Message):
     """Delete `node`. If it is None, the create's outcome is unknown: delete any member that begins with `prefix`."""
 
     place: int
@@ -314,7 +314,7 @@ class Abandon(_Message):
 
 
 @dataclass(eq=False, repr=False)
-class Finish(_Message):
+class Finish(Message):
     """The acquire has ended. This is the last command."""
 
     outcome: "Outcome"
@@ -341,7 +341,7 @@ Command = (
 
 
 @dataclass(eq=False, repr=False)
-class Won(_Message):
+class Won(Message):
     """Granted. `nodes` are in the order of the places; `first_position` is how many were ahead at first."""
 
     nodes: tuple[Node, ...]
@@ -349,12 +349,12 @@ class Won(_Message):
     token: int | None = None
 
 
-class Busy(_Message):
+class Busy(Message):
     """A try found other members ahead."""
 
 
 @dataclass(eq=False, repr=False)
-class Conflicted(_Message):
+class Conflicted(Message):
     """The directory has members of another library, or of another kind of lock."""
 
     directory: str
@@ -362,7 +362,7 @@ class Conflicted(_Message):
 
 
 @dataclass(eq=False, repr=False)
-class Exhausted(_Message):
+class Exhausted(Message):
     """The directory's sequence numbers are nearly used up."""
 
     directory: str
@@ -370,7 +370,7 @@ class Exhausted(_Message):
 
 
 @dataclass(eq=False, repr=False)
-class Stopped(_Message):
+class Stopped(Message):
     """Ended by Stop. `position` is how many members were ahead at the last list; None if there was none."""
 
     why: object
@@ -378,7 +378,7 @@ class Stopped(_Message):
 
 
 @dataclass(eq=False, repr=False)
-class BadLimit(_Message):
+class BadLimit(Message):
     """
     A semaphore's recorded limit differs from the caller's, or is too small for the permits it wants.
 
@@ -389,7 +389,7 @@ class BadLimit(_Message):
     recorded: int | None
 
 
-class PairedNodeGone(_Message):
+class PairedNodeGone(Message):
     """The paired node was deleted, or its session has ended; see `contender.py`."""
 
 

@@ -14,15 +14,14 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from itertools import accumulate
 
-from zkcoord._core.messages import BadLimit, Exhausted, Node, Outcome
+from zkcoord._core.messages import BadLimit, Exhausted, Message, Node, Outcome
 from zkcoord._core.names import DIGITS, MAX_SEQUENCE, SEQUENCE_HEADROOM, Rule, parse
 
 #: How many places a scout is ahead; see `relay.py`.
 SCOUT = 4
 
 
-@dataclass(unsafe_hash=True)
-class Granted:
+class Granted(Message):
     """No blocker is ahead."""
 
 
@@ -48,13 +47,12 @@ class Wait:
     scout: str = field(default="", compare=False)
 
 
-@dataclass(unsafe_hash=True)
-class Gone:
+class Gone(Message):
     """The acquire's own member is not among the children."""
 
 
-@dataclass(unsafe_hash=True)
-class Conflict:
+@dataclass(eq=False, repr=False)
+class Conflict(Message):
     """Children that other clients would sort differently: at least one, sorted by name."""
 
     children: tuple[str, ...]
