@@ -153,8 +153,9 @@ def test_password_reaches_no_command_and_no_message(hosts_of, path, spawn, zkcoo
     assert (64, False) == (code, "s3cret" in out + err)
 
 
-def test_server_that_is_down_is_named_without_its_password(zkcoord, tmp_path):
-    code, _, err = zkcoord("--hosts", f"unix://:s3cret@{tmp_path}/socket", "--timeout", "0.2", "jobs")
+@pytest.mark.parametrize("login", [":s3cret", "s3cret"])
+def test_server_that_is_down_is_named_without_its_password(zkcoord, tmp_path, login):
+    code, _, err = zkcoord("--hosts", f"unix://{login}@{tmp_path}/socket", "--timeout", "0.2", "jobs")
 
     assert (69, True, False) == (code, f"{tmp_path}/socket" in err, "s3cret" in err)
 
