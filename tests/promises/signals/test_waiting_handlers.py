@@ -58,6 +58,33 @@ def test_other_threads_go_on_wherever_a_handler_waits(client, door, reconnects):
     assert sorted(set(tokens.values())) == list(tokens.values())
 
 
+@pytest.mark.parametrize("is_borrowed", [False, True])
+def test_no_part_of_a_lock_keeps_other_threads_out_while_a_handler_waits(
+    client, door, make_client, is_borrowed
+):
+    client = make_client(hosts=door.hosts) if is_borrowed else client
+    use(client, "/main")
+    seen = set()
+
+    def handler(frame, event, _):
+        module = frame.f_globals["__name__"]
+        place = module, frame.f_code.co_name, frame.f_lineno
+        is_above_the_connection = module.startswith(
+            ("zkcoord._lock", "zkcoord._zk_locks", "zkcoord.coordinator")
+        )
+        if event in ("call", "c_return") and is_above_the_connection and place not in seen:
+            seen.add(place)
+            in_thread(use, client, "/worker").result()
+
+    sys.setprofile(handler)
+    try:
+        with ZkLock("/main", client=client):
+            pass
+    finally:
+        sys.setprofile(None)
+    assert {"others", "of"} <= {name for _, name, _ in seen}
+
+
 def test_heartbeats_go_on_while_a_handler_interrupts_the_wait_for_a_reply(door, monkeypatch):
     monkeypatch.setattr(reader, "READ_S", 0.9)  # so that the signal arrives within the system call
     seen = []
