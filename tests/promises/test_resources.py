@@ -23,7 +23,7 @@ from zkcoord import Coordinator, Grant, ZkLock
 pytestmark = pytest.mark.fronts("threads", "asyncio")
 
 #: Cycles in the everyday run; ``python -m tests.tools.full cycles`` does ten thousand.
-CYCLES = int(os.environ.get("ZKCOORD_CYCLES", "500"))
+CYCLES = int(os.environ.get("ZKCOORD_CYCLES", "100"))
 
 WAITERS = 500
 

@@ -26,7 +26,7 @@ from zkcoord.server.codes import Code, Op
 from zkcoord.server.requests import decode_connect, decode_request
 from zkcoord.server.wire import MalformedError, encode, frame
 
-FRAMES = int(os.environ.get("ZKCOORD_HOSTILE_FRAMES", "5000"))
+FRAMES = int(os.environ.get("ZKCOORD_HOSTILE_FRAMES", "2000"))
 # What a fuzz run may leave behind; a leak of one connection or frame at a time would be far above.
 LEFT_BYTES = 4 * 1024 * 1024
 

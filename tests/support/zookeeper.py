@@ -52,6 +52,9 @@ __all__ = [
     "wait_until_ready",
 ]
 
+#: The server does not wait for the disk. What it wrote outlives a kill all the same; no test cuts its power.
+NO_SYNC = "-Dzookeeper.forceSync=no"
+
 
 def free_port() -> int:
     """

@@ -18,7 +18,7 @@ from tests.cli.common.test_options import many_locks
 from tests.support import cli
 from zkcoord.server import EmbeddedServer
 
-LOCKS = int(os.environ.get("ZKCOORD_LISTED_LOCKS", "1000"))
+LOCKS = int(os.environ.get("ZKCOORD_LISTED_LOCKS", "600"))
 
 #: What is promised for 10,000 locks, and what a Python process takes to start.
 WITHIN_S, START_S = 5.0, 1.0

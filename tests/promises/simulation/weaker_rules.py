@@ -127,13 +127,13 @@ class NoGap(SessionDeadline):
 
 #: Each with what draws its plans, and a seed from which on one of the next plans breaks it.
 WEAKER: dict[type[SessionDeadline], tuple[Callable[[int], Plan], int]] = {
-    AReadAndAWrite: (draw_late_ping, 30),
-    NoCatchUp: (draw_late_ping, 41),
-    FromTheCreateAlone: (draw_worst, 6),
-    LessHalfATick: (draw_worst, 6),
-    LessBoth: (draw_worst, 6),
-    ReadsAreEnough: (draw_worst, 8),
-    AConnectAlone: (draw_deserted, 5),
-    TheFirstTimeGranted: (draw_shortened, 1),
-    NoGap: (draw_late_ping, 41),
+    AReadAndAWrite: (draw_late_ping, 48),
+    NoCatchUp: (draw_late_ping, 110),
+    FromTheCreateAlone: (draw_worst, 18),
+    LessHalfATick: (draw_worst, 63),
+    LessBoth: (draw_worst, 63),
+    ReadsAreEnough: (draw_worst, 15),
+    AConnectAlone: (draw_deserted, 469),
+    TheFirstTimeGranted: (draw_shortened, 3),
+    NoGap: (draw_late_ping, 65),
 }

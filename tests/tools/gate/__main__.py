@@ -13,7 +13,14 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from tests.support.zookeeper import NoZooKeeperError, ServerStartError, ZooKeeperServer, find_zookeeper
+from tests.support.zookeeper import (
+    NO_SYNC,
+    NoZooKeeperError,
+    ServerStartError,
+    ZooKeeperServer,
+    find_zookeeper,
+)
+from zkcoord.testing import installed
 
 ROOT = Path(__file__).parents[3]
 
@@ -21,6 +28,7 @@ ROOT = Path(__file__).parents[3]
 WORKERS = 7
 
 OPTIONS = (
+    *("-pno:anyio", "-pno:pytest_cov"),  # not used, but asked about each test
     *("-q", "-p", "tests.tools.gate.order", f"-n{WORKERS}", "--dist=loadgroup", "--no-loadscope-reorder"),
     "--max-worker-restart=0",  # a new worker would run the test that hung once more
 )
@@ -36,6 +44,7 @@ def one_zookeeper() -> Iterator[None]:
                 classes = f"{folder}/zookeeper.jsa"
                 ZooKeeperServer(java_options=(f"-XX:ArchiveClassesAtExit={classes}",)).start().stop()
                 os.environ["ZKCOORD_TEST_CLASSES"] = classes
+                installed.JVM_FLAGS += (f"-XX:SharedArchiveFile={classes}", NO_SYNC)
             server.start()
         except (NoZooKeeperError, ServerStartError):
             yield  # the tests say so, or are skipped

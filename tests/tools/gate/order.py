@@ -7,7 +7,7 @@ import pytest
 TESTS = Path(__file__).parents[2]
 
 #: Fixtures that start servers or Java for more than one file. All files that use one go to the same worker.
-COSTLY = ("slow_ensemble", "quick_ensemble", "java", "place")
+COSTLY = ("slow_ensemble", "quick_ensemble", "java", "place", "hosts_of")
 
 #: Files and folders that take long, so that none of them is left for the end. `--durations=50` shows candidates.
 FIRST = (
@@ -16,6 +16,9 @@ FIRST = (
     "lock/test_any_store.py",
     "zk_locks/test_every_kind.py",
     "leases/test_stores.py",
+    "leases/sites",
+    "cli/commands/test_demo.py",
+    "cli/run/test_slot.py",
     "interop",
     "promises/test_deadlines.py",
     "project/test_static.py",
@@ -23,6 +26,9 @@ FIRST = (
     "docs",
     "recipes/work_queue",
     "recipes/test_config_watch.py",
+    "recipes/test_breaks.py",
+    "recipes/partitioner",
+    "cli/commands/test_schedules.py",
     "promises",
     "project/test_typing.py",
     "recipes/service_registry",
