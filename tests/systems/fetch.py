@@ -40,9 +40,10 @@ def from_debian_13(scratch, lib):
     """With lists of its own, apt needs no root and changes nothing of the system."""
     (scratch / "lists/partial").mkdir(parents=True)
     keys = "/usr/share/keyrings/debian-archive-keyring.gpg"
-    (scratch / "sources.list").write_text(
-        f"deb [signed-by={keys}] http://deb.debian.org/debian trixie main\n"
-    )
+    asking = ["apt-get", "indextargets", "--format", "$(REPO_URI)", "Label: Debian"]
+    mirrors = subprocess.check_output(asking, text=True).split()
+    assert mirrors, "apt knows no mirror of Debian: run apt-get update"
+    (scratch / "sources.list").write_text(f"deb [signed-by={keys}] {mirrors[0]} trixie main\n")
     apt = ["apt-get", "-qq", f"-oDir::Etc::sourcelist={scratch}/sources.list", "-oDir::Etc::sourceparts=-"]
     apt += [f"-oDir::State::lists={scratch}/lists", f"-oDir::Cache={scratch}", "-oAcquire::Languages=none"]
     run(*apt, "update")
