@@ -752,7 +752,7 @@ def test_import_loads_no_driver() -> None:
         (["--redis", ""], "client is not the URL of a Redis server"),
         (["--sql", ""], "client is not a URL that SQLAlchemy can use"),
         (["--sql", "sqlite:////nowhere/typo.db"], "there is no database /nowhere/typo.db"),
-        (["--sql", "sqlite:///locks.db", "--waiting"], "only ZooKeeper knows the waiters"),
+        (["--sql", "sqlite:///locks.db", "--waiting"], "give the URL as --hosts"),
     ],
 )
 def test_command_line_does_not_answer_another_question(
