@@ -8,6 +8,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from queue import Empty, SimpleQueue
 
 import pytest
@@ -86,6 +87,44 @@ def test_main_thread_whose_handler_takes_longer(queue: SimpleQueue[str]) -> None
     finally:
         signal.signal(signal.SIGALRM, before)
     assert set() == signal.pthread_sigmask(signal.SIG_BLOCK, ())
+
+
+@NEEDS_SIGNALS
+def test_handler_that_raises_at_any_moment_leaves_no_signal_blocked(queue):
+    """Programs that are started later would inherit the mask, and only SIGKILL would end them."""
+    before = signal.signal(signal.SIGALRM, signal.default_int_handler)
+    try:
+        for number in range(2_000):
+            with suppress(KeyboardInterrupt):
+                signal.setitimer(signal.ITIMER_REAL, 1e-6 * (1 + number % 40))
+                while not signal.pthread_sigmask(signal.SIG_BLOCK, ()):
+                    with suppress(Empty):
+                        clock.get(queue, clock.now() + 1e-5)
+            assert set() == signal.pthread_sigmask(signal.SIG_SETMASK, ())
+    finally:
+        signal.signal(signal.SIGALRM, before)
+
+
+@NEEDS_SIGNALS
+def test_handler_of_a_signal_just_before_the_message_runs_with_no_signal_blocked(queue):
+    """It may start a program, or replace this one."""
+    masks = []
+
+    def strike():
+        time.sleep(SOON_S / 5)
+        signal.raise_signal(signal.SIGALRM)
+        queue.put("mail")
+
+    before = signal.signal(
+        signal.SIGALRM, lambda *_: masks.append(signal.pthread_sigmask(signal.SIG_BLOCK, ()))
+    )
+    try:
+        striking = in_thread(strike)
+        assert "mail" == clock.get(queue, None)
+        striking.result(PATIENCE_S)
+    finally:
+        signal.signal(signal.SIGALRM, before)
+    assert [set()] == masks
 
 
 @NEEDS_SIGNALS

@@ -63,13 +63,27 @@ def get(queue: SimpleQueue[T], until: float | None) -> T:
             left_s = longest_s if until is None else min(longest_s, until - now())
             if left_s <= 0:
                 raise
-        before: list[set[int]] = []
         try:
-            if not _IS_TIMELY:
-                before += map(mask_signals, (SIG_BLOCK,), (_SIGNALS,))
-            return queue.get(timeout=left_s)
+            return queue.get(timeout=left_s) if _IS_TIMELY else _get_without_signals(queue, left_s)
         except Empty:
             continue
-        finally:
-            if before:
-                mask_signals(SIG_SETMASK, before[0])
+
+
+def _get_without_signals(queue: SimpleQueue[T], timeout_s: float) -> T:
+    """
+    Wait with all signals blocked, in one step (see `mail`): a program that a handler starts would inherit the mask.
+
+    `mask_signals` runs pending handlers after it has changed the mask, and returns nothing if one raises. So a first
+    call, which blocks nothing, runs them and tells the mask.
+    """
+    masks: list[set[int]] = []
+    got: list[T] = []
+    blocking = map(mask_signals, (SIG_BLOCK, SIG_BLOCK), ((), _SIGNALS))
+    getting = map(queue.get, (True,), (timeout_s,))
+    try:
+        masks += blocking  # |
+        got += getting  # |
+    finally:
+        if masks:
+            mask_signals(SIG_SETMASK, masks[0])
+    return got[0]
