@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import importlib.util
-import os
 import re
 import shlex
-from collections.abc import Callable, Iterator
+import sys
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 from kazoo.client import KazooClient
 
+from tests.support import forks
 from tests.support.doc_pages import python_blocks, read_blocks, zkcoord_commands
-from tests.support.forks import Forks
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 PAGES = [REPOSITORY / "README.md", *sorted((REPOSITORY / "docs").rglob("*.md"))]
@@ -29,19 +29,17 @@ def page_name(page: object) -> str:
     return str(page.relative_to(REPOSITORY)) if isinstance(page, Path) else ""
 
 
-@pytest.fixture(scope="module")
-def forks() -> Iterator[Forks]:
-    with Forks("-W", "error") as started:
-        yield started
-
-
 @pytest.fixture
-def run(forks: Forks, zk: KazooClient, hosts: str, root: str, tmp_path: Path) -> Run:
+def run(zk: KazooClient, hosts: str, root: str, tmp_path: Path) -> Run:
     """``run(module, *arguments)`` in a folder and a chroot of its own; gives exit code, stdout and stderr."""
     zk.create(root)  # other suites use the same server, and their locks may be stuck on purpose
-    path = os.pathsep.join(filter(None, (str(REPOSITORY), os.environ.get("PYTHONPATH"))))
-    env = {**os.environ, "ZKCOORD_HOSTS": hosts + root, "PYTHONPATH": path}
-    return lambda *command: forks.run(*command, env=env, cwd=tmp_path)
+    env = {**forks.environment(), "ZKCOORD_HOSTS": hosts + root}
+
+    def run(*command: str) -> tuple[int, str, str]:
+        done = forks.run([sys.executable, "-W", "error", "-m", *command], env=env, cwd=tmp_path)
+        return done.returncode, done.stdout, done.stderr
+
+    return run
 
 
 def missing_packages(page: Path) -> list[str]:

@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from tests.support import forks
 from tests.support.waiting import PATIENCE_S
 
 ROOT = Path(__file__).parents[2]
@@ -36,9 +37,8 @@ def patched(**values: float) -> list[str]:
 
 def environment(hosts: str, **more: str) -> dict[str, str]:
     """The environment of a process: the hosts, this code, and nothing else that the program reads."""
-    kept = {name: value for name, value in os.environ.items() if not name.startswith("ZKCOORD_")}
-    path = os.pathsep.join(filter(None, (str(ROOT), os.environ.get("PYTHONPATH"))))
-    return {**kept, "PYTHONPATH": path, "PYTHONFAULTHANDLER": "1", "ZKCOORD_HOSTS": hosts, **more}
+    kept = {name: value for name, value in forks.environment().items() if not name.startswith("ZKCOORD_")}
+    return {**kept, "ZKCOORD_HOSTS": hosts, **more}
 
 
 def start(
@@ -47,9 +47,9 @@ def start(
     env: Mapping[str, str] | None = None,
     stdin: int | None = subprocess.DEVNULL,
     program: Sequence[str] = PROGRAM,
-) -> subprocess.Popen[str]:
+) -> forks.Popen:
     """Start ``zkcoord`` with pipes for its output."""
-    return subprocess.Popen(
+    return forks.Popen(
         [*program, *arguments],
         stdin=stdin,
         stdout=subprocess.PIPE,
@@ -64,7 +64,7 @@ def as_in_shell(code: int) -> int:
     return code if code >= 0 else 128 - code
 
 
-def finish(process: subprocess.Popen[str], stdin: str | None = None) -> tuple[int, str, str]:
+def finish(process: forks.Popen | subprocess.Popen[str], stdin: str | None = None) -> tuple[int, str, str]:
     """Wait for a process; give its exit code, stdout and stderr. If it hangs, the error shows what its threads did."""
     try:
         out, err = process.communicate(stdin, timeout=END_S)

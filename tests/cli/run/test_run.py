@@ -16,9 +16,8 @@ from pathlib import Path
 import pytest
 from kazoo.security import make_acl, make_digest_acl
 
-from tests.support import cli
+from tests.support import cli, forks
 from tests.support.faults import members
-from tests.support.forks import Forks
 from tests.support.processes import is_alive
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import ZkLock, ZkReadWriteLock, ZkSemaphore
@@ -32,18 +31,13 @@ pytestmark = [
 ]
 
 
-@pytest.fixture(scope="module")
-def forks():
-    with Forks() as started:
-        yield started
-
-
 @pytest.fixture
-def zkcoord(forks, hosts):
+def zkcoord(hosts):
     """``zkcoord(*arguments, stdin="", **environment)``: run it as a process; gives exit code, stdout, stderr."""
 
     def call(*arguments, stdin="", **env):
-        return forks.run("zkcoord", *map(str, arguments), env=cli.environment(hosts, **env), stdin=stdin)
+        done = forks.run([*cli.PROGRAM, *map(str, arguments)], env=cli.environment(hosts, **env), input=stdin)
+        return done.returncode, done.stdout, done.stderr
 
     return call
 
