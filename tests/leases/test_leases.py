@@ -28,6 +28,7 @@ import sqlalchemy
 from psycopg.errors import InsufficientPrivilege, SerializationFailure
 from redis.sentinel import Sentinel
 
+from tests.support.fixtures import ROOT
 from tests.support.stores import Apart
 from tests.support.waiting import ANSWER_S, PATIENCE_S, wait_until
 from zkcoord import (
@@ -722,18 +723,19 @@ def test_missing_module_is_named(module: str, cure: str, monkeypatch: pytest.Mon
 def test_exit_of_a_child_without_fork_hooks_leaves_the_parents_lock_alone(tmp_path: Path) -> None:
     """uWSGI forks like this. A worker that ended without having used a lock released those of its parent."""
     code = f"""
-import ctypes, functools, os, sqlite3, sys
+import functools, os, sqlite3, sys
+from tests.support.processes import fork_without_hooks
 from zkcoord import SqlLock
 client = functools.partial(sqlite3.connect, {str(tmp_path / "locks.db")!r}, check_same_thread=False)
 kept = SqlLock("/a", client=client).acquire()
-pid = ctypes.PyDLL(None).fork()
+pid = fork_without_hooks()
 if not pid:
     sys.exit()
 os.waitpid(pid, 0)
 print(SqlLock("/a", client=client, owner="another").try_acquire())
 """
     done = subprocess.run(
-        [sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True
+        [sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True, cwd=ROOT
     )
     assert "None" == done.stdout.strip()
 

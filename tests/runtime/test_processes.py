@@ -162,19 +162,15 @@ def test_child_of_a_fork_without_hooks_has_a_session_of_its_own(run_script: RunS
     printed = run_script(
         APP
         + """
-import ctypes
 from kazoo.client import KazooClient
+from tests.support.processes import fork_without_hooks
 
 os.register_at_fork(after_in_child=lambda: say("a hook of somebody else"))
 theirs = KazooClient(HOSTS)
 theirs.start()
 
 with lock as grant:
-    # If another thread asks for the GIL during such a fork, the child waits for that thread for ever.
-    sys.setswitchinterval(60.0)
-    time.sleep(0.05)
-    pid = ctypes.PyDLL(None).fork()
-    sys.setswitchinterval(0.005)
+    pid = fork_without_hooks()
     if not pid:
         try:
             grant.release()

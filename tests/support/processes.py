@@ -1,8 +1,11 @@
-"""Processes that are not our children: looking at them, and ending with one."""
+"""Processes that `subprocess` does not give: looking at others, ending with one, and forking as uWSGI does."""
 
 from __future__ import annotations
 
+import ctypes
 import os
+import signal
+import sys
 import threading
 import time
 from pathlib import Path
@@ -49,3 +52,34 @@ def end_with_parent(look_s: float = 1.0) -> None:
         os._exit(1)
 
     threading.Thread(target=watch, name="end-with-parent", daemon=True).start()
+
+
+def fork_without_hooks() -> int:
+    """
+    Fork without telling Python; return as `os.fork` does.
+
+    If another thread is waiting for the GIL just then, the child's threads soon wait for that one for ever. So a child
+    first tries some threads, and is replaced if they hang.
+    """
+    for _ in range(10):
+        has_threads, tell = os.pipe()
+        interval_s = sys.getswitchinterval()
+        sys.setswitchinterval(60.0)
+        time.sleep(0.05)
+        pid: int = ctypes.PyDLL(None).fork()
+        sys.setswitchinterval(interval_s)
+        if not pid:
+            signal.alarm(3)
+            for _ in range(20):
+                other = threading.Thread(target=sum, args=(range(100_000),))
+                other.start()
+                sum(range(100_000))
+                other.join()
+            signal.alarm(0)
+            os.write(tell, b"x")
+        os.close(tell)
+        with open(has_threads, "rb") as told:
+            if not pid or told.read():
+                return pid
+        os.waitpid(pid, 0)
+    raise AssertionError("no child could run threads")
