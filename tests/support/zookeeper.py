@@ -52,8 +52,12 @@ __all__ = [
     "wait_until_ready",
 ]
 
-#: The server does not wait for the disk. What it wrote outlives a kill all the same; no test cuts its power.
-NO_SYNC = "-Dzookeeper.forceSync=no"
+#: Options of the JVM that save processor time in a run of everything.
+THRIFTY = (
+    "-Dzookeeper.forceSync=no",  # what it wrote outlives a kill all the same; no test cuts its power
+    "-Dzookeeper.nio.numWorkerThreads=0",  # the thread that selects also reads and writes
+    "-XX:-UsePerfData",
+)
 
 
 def free_port() -> int:

@@ -52,7 +52,7 @@ def _has_another() -> bool:
     return True
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def slow_ensemble() -> Iterator[Ensemble]:
     """
     With the usual tick of 2 s, which the deadline rule has to bridge, and sessions from 4 s.
@@ -63,7 +63,7 @@ def slow_ensemble() -> Iterator[Ensemble]:
         yield ensemble
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def quick_ensemble() -> Iterator[Ensemble]:
     """With a tick of half a second: servers notice the silence of another one within 2 s."""
     with started(tick_time_ms=500, sync_limit=4) as ensemble:

@@ -37,9 +37,6 @@ from zkcoord.server import EmbeddedServer
 LARGE = [0] * 4_000_000
 STRIKE_S = 0.005
 
-#: About how long that takes.
-STEP_S = min(timeit.repeat(lambda: 1 in LARGE, number=1, repeat=3))
-
 STRIKES = int(os.environ.get("ZKCOORD_STRIKES", "10"))
 
 
@@ -127,12 +124,13 @@ def test_ctrl_c_at_any_moment_of_one_long_step(
     coordinator: Coordinator, is_free: Callable[[str], bool]
 ) -> None:
     lock, moments, struck = ZkLock("/exits/random", client=coordinator), random.Random(SEED), 0
+    step_s = min(timeit.repeat(lambda: 1 in LARGE, number=1, repeat=3))
     for _ in range(20 * STRIKES):
         if struck == STRIKES:
             break
         try:
             with lock:
-                strike_in(moments.uniform(0.0001, STEP_S))
+                strike_in(moments.uniform(0.0001, step_s))
                 1 in LARGE  # noqa: B015
             strike_no_more()
         except Struck:

@@ -14,7 +14,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from tests.support.zookeeper import (
-    NO_SYNC,
+    THRIFTY,
     NoZooKeeperError,
     ServerStartError,
     ZooKeeperServer,
@@ -29,7 +29,8 @@ WORKERS = 7
 
 OPTIONS = (
     *("-pno:anyio", "-pno:pytest_cov"),  # not used, but asked about each test
-    *("-q", "-p", "tests.tools.gate.order", f"-n{WORKERS}", "--dist=loadgroup", "--no-loadscope-reorder"),
+    *("-p", "tests.tools.gate.order", "-p", "tests.tools.gate.reports"),
+    *("-q", f"-n{WORKERS}", "--dist=loadgroup", "--no-loadscope-reorder"),
     "--max-worker-restart=0",  # a new worker would run the test that hung once more
 )
 
@@ -44,7 +45,7 @@ def one_zookeeper() -> Iterator[None]:
                 classes = f"{folder}/zookeeper.jsa"
                 ZooKeeperServer(java_options=(f"-XX:ArchiveClassesAtExit={classes}",)).start().stop()
                 os.environ["ZKCOORD_TEST_CLASSES"] = classes
-                installed.JVM_FLAGS += (f"-XX:SharedArchiveFile={classes}", NO_SYNC)
+                installed.JVM_FLAGS += (f"-XX:SharedArchiveFile={classes}", *THRIFTY)
             server.start()
         except (NoZooKeeperError, ServerStartError):
             yield  # the tests say so, or are skipped
