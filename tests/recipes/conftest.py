@@ -9,7 +9,6 @@ import pytest
 from tests.recipes.leader_election.elections import TaskElection
 from tests.recipes.service_registry.registries import TaskServiceRegistry
 from tests.support.fronts import IS_FULL, Tasks
-from tests.support.seeds import IS_WHOLE
 from zkcoord.recipes import AsyncDoubleBarrier
 from zkcoord.server import EmbeddedServer
 
@@ -24,11 +23,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 def _is_repeated(item: pytest.Item) -> bool:
     chosen = item.callspec.params if hasattr(item, "callspec") else {}
-    # Of the two cuts at each request, a run of everything leaves tasks the harder one: that which loses the answer.
-    is_easier = IS_WHOLE and "operation" in chosen and "cut_before" == chosen.get("fault")
-    return (is_easier or "real" == chosen.get("hosts")) and "asyncio" in [
-        chosen.get(front) for front in FRONTS
-    ]
+    return "real" == chosen.get("hosts") and "asyncio" in [chosen.get(front) for front in FRONTS]
 
 
 @pytest.fixture

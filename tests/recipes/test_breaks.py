@@ -151,7 +151,7 @@ def test_a_break_at_each_request_changes_no_outcome(
                 life(make, path, mine, other, fault == "expire")
             return bool(struck.hits)
 
-    step = 3 * every(2) if is_asyncio else every(2)  # threads do the same steps
+    step = 3 if is_asyncio else every(2)  # threads do the same steps
     # Several at a time: most of it is waiting for a new connection.
     with ThreadPoolExecutor(AT_ONCE) as pool:
         for first in range(0, MANY, AT_ONCE * step):
