@@ -2,7 +2,7 @@
 A plugin for pytest that keeps the garbage collector away from pytest's own objects and the loaded modules.
 
 With all tests collected, a full collection takes a third of a second and stops every thread. Each test that runs an
-event loop asks for one. What a test makes itself is collected as always.
+event loop asks for one. What a test makes itself is collected.
 """
 
 import gc
@@ -17,6 +17,7 @@ def pytest_collection():
         return (yield)
     finally:
         gc.freeze()
+        gc.set_threshold(10_000)  # instead of 700 new objects: most of those are in use until their test ends
         gc.enable()
 
 

@@ -178,7 +178,15 @@ class Lab:
         if shutil.which("javac") is None or not all(jar.exists() for jar in JARS):
             return False
         command = [
-            *("javac", "-d", str(self._classes), "-cp", os.pathsep.join(map(str, JARS))),
+            *(
+                "javac",
+                "-J-XX:TieredStopAtLevel=1",
+                "-proc:none",
+                "-d",
+                str(self._classes),
+                "-cp",
+                os.pathsep.join(map(str, JARS)),
+            ),
             str(HERE / "CuratorBench.java"),
         ]
         subprocess.run(command, check=True, capture_output=True, timeout=90)

@@ -46,6 +46,13 @@ FIRST = (
     "coordinator",
     "leases",
     "server",
+    "testing",
+    "runtime",
+    "project",
+    "kazoo",
+    "hosts",
+    "lock",
+    "compat",
 )
 
 
