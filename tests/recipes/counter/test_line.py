@@ -1,6 +1,7 @@
 """Threads and tasks of one client share their writes to a counter, and each change still counts once."""
 
 import asyncio
+import gc
 
 import pytest
 
@@ -53,6 +54,7 @@ def test_an_add_takes_at_most_one_write(client, proxy, path, form, kind):
 
     assert [*range(1, 33)] == sorted(sums)
     assert proxy.requests[Op.SET_DATA] <= 32
+    gc.collect()  # the first `set` has caught an error, whose traceback is part of a cycle
     assert not [key for key in line._lines if path in key]
 
 
