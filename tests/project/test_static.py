@@ -6,11 +6,15 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.seeds import NICE
+
 ROOT = Path(__file__).parents[2]
+
+pytestmark = pytest.mark.timeout(900)  # the programs come last on a busy machine
 
 
 def check(program, *arguments):
-    command = [Path(sysconfig.get_path("scripts"), program), *arguments]
+    command = [*NICE, Path(sysconfig.get_path("scripts"), program), *arguments]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
     if done.returncode:
         pytest.fail(done.stdout + done.stderr, pytrace=False)

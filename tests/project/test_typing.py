@@ -12,7 +12,11 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.seeds import NICE
+
 pytest.importorskip("mypy")
+
+pytestmark = pytest.mark.timeout(900)  # mypy comes last on a busy machine
 
 SOURCE = """
 from zkcoord import AsyncGrant, AsyncZkReadWriteLock, Grant, ZkReadWriteLock, locked
@@ -111,7 +115,7 @@ def check(source: str, folder: Path) -> str:
     )
     cache = root / ".mypy_cache" / "users"
     # In this process, mypy would change the garbage collector and the recursion limit for all later tests.
-    command = [sys.executable, "-m", "mypy", "--config-file", settings, "--cache-dir", cache, page]
+    command = [*NICE, sys.executable, "-m", "mypy", "--config-file", settings, "--cache-dir", cache, page]
     done = subprocess.run(command, capture_output=True, text=True)
     assert "" == done.stderr
     return done.stdout

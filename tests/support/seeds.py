@@ -5,6 +5,9 @@ import os
 #: Whether all tests are run, which has a time limit: some loops are shorter then than in a test that is run by itself.
 IS_WHOLE = "ZKCOORD_TEST_WHOLE" in os.environ
 
+#: In front of a command that only computes, for long. In a run of everything, it gets the time that the tests leave.
+NICE = ("nice",) if IS_WHOLE else ()
+
 SEED = int(os.environ.get("ZKCOORD_SEED", "0"))
 
 

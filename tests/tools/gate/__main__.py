@@ -25,7 +25,8 @@ from zkcoord.testing import installed
 ROOT = Path(__file__).parents[3]
 
 #: Most tests wait for most of their time. More workers would make each other late on two cores.
-WORKERS = 7
+#: One of them is for `order.PATIENT`.
+WORKERS = 8
 
 OPTIONS = (
     *("-pno:anyio", "-pno:pytest_cov"),  # not used, but asked about each test

@@ -9,8 +9,12 @@ TESTS = Path(__file__).parents[2]
 #: Fixtures that start servers or Java for more than one file. All files that use one go to the same worker.
 COSTLY = ("slow_ensemble", "quick_ensemble", "java", "place", "hosts_of")
 
+#: Files whose programs run under `nice`. They keep one worker from the start, and fill the gaps between other tests.
+PATIENT = ("project/test_static.py", "docs/test_site.py", "project/test_typing.py")
+
 #: Files and folders that take long, so that none of them is left for the end. `--durations=50` shows candidates.
 FIRST = (
+    *PATIENT,
     "promises/ensemble",
     "cli/run/test_run.py",
     "lock/test_any_store.py",
@@ -21,7 +25,6 @@ FIRST = (
     "cli/run/test_slot.py",
     "interop",
     "promises/test_deadlines.py",
-    "project/test_static.py",
     "zk_locks/test_operators.py",
     "docs",
     "recipes/work_queue",
@@ -30,7 +33,6 @@ FIRST = (
     "recipes/partitioner",
     "cli/commands/test_schedules.py",
     "promises",
-    "project/test_typing.py",
     "recipes/service_registry",
     "tools",
     "recipes/leader_election",
@@ -63,6 +65,7 @@ def rank(path: Path) -> int:
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     groups = {item.path: name for item in items for name in COSTLY if name in item.fixturenames}
+    groups |= {TESTS / name: "patient" for name in PATIENT}
     ranks = {path: rank(path) for path in {item.path for item in items}}
     items.sort(key=lambda item: ranks[item.path])
     for item in items:
