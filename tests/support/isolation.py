@@ -1,0 +1,29 @@
+"""A plugin for pytest that ends what would go on beside later tests, so that the order of files does not matter."""
+
+import signal
+
+import pytest
+
+from zkcoord._runtime import process
+from zkcoord.cli.common.signals import FORWARDED
+
+
+@pytest.fixture(autouse=True)
+def _same_signal_handlers():
+    """A command that runs in this process keeps its handlers, as it should. Later tests would get no Ctrl-C."""
+    before = {number: signal.getsignal(number) for number in FORWARDED}
+    yield
+    for number, handler in before.items():
+        if handler is not None and signal.getsignal(number) is not handler:
+            signal.signal(number, handler)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _nothing_held_after_a_file():
+    """Close coordinators and forget leases. They would go on asking servers that are gone, and log that."""
+    before = {one for one in list(process._open) if one.is_in_use}
+    yield
+    for one in set(process._open) - before:
+        if one.is_in_use:
+            one.close(timeout=0.2)
+            getattr(one, "leases", {}).clear()

@@ -1,0 +1,34 @@
+"""What one file of tests leaves does not reach the next."""
+
+from tests.support.fixtures import ROOT
+
+LEAVES = """
+import signal, sqlite3, sys
+from zkcoord import Coordinator, SqlLock
+
+def test_it(zk_server, tmp_path):
+    signal.signal(signal.SIGINT, lambda *_: None)
+    sys.coordinator = Coordinator(zk_server.hosts)
+    sys.coordinator.connect()
+    sys.grant = SqlLock("/a", client=lambda: sqlite3.connect(tmp_path / "db"), lease=600).acquire()
+"""
+
+FINDS = """
+import signal, sys
+
+def test_ctrl_c():
+    assert signal.default_int_handler is signal.getsignal(signal.SIGINT)
+
+def test_coordinator():
+    assert sys.coordinator.is_closed
+
+def test_lease():
+    assert sys.grant.lost
+"""
+
+
+def test_handlers_coordinators_and_leases_end_with_their_file(pytester, monkeypatch):
+    monkeypatch.setenv("PYTHONPATH", str(ROOT))
+    pytester.makepyfile(test_a=LEAVES, test_b=FINDS)
+
+    pytester.runpytest_subprocess("-ptests.support.isolation", "-pno:randomly").assert_outcomes(passed=4)
