@@ -61,6 +61,7 @@ def main() -> None:
     for name in LOADED:
         importlib.import_module(name)
     gc.freeze()  # else each program copies and searches all that is loaded
+    os.write(1, b"ready\n")
     option, target, *arguments = become_program(next_order(socket.socket(fileno=int(sys.argv[1]))))
     sys.argv[:] = [option, *arguments]
     sys.path[0] = os.getcwd()

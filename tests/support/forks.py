@@ -57,8 +57,9 @@ def _server(options: Sequence[str], env: Mapping[str, str]) -> str:
                 # Python remembers whether its streams can seek. Pipes cannot, and that suits files, too.
                 pipes = {"stdin": PIPE, "stdout": PIPE, "stderr": PIPE}
                 server = subprocess.Popen(command, env=env, cwd=ROOT, pass_fds=[listener.fileno()], **pipes)
-            for pipe in (server.stdin, server.stdout, server.stderr):
-                pipe.close()
+            with server.stdin, server.stdout, server.stderr:
+                if not server.stdout.readline():
+                    raise RuntimeError(f"no fork server with {options}: {server.communicate()[1].decode()}")
             atexit.register(lambda: (server.kill(), server.wait()))
             _servers[key] = f"{folder}/socket"
         return _servers[key]
@@ -70,9 +71,11 @@ class Popen:
     def __init__(self, args, *, stdin=DEVNULL, stdout=None, stderr=None, env=None, cwd=ROOT, text=False):
         self.args, self.returncode = args, None
         python, *words = map(os.fspath, args)
-        assert sys.executable == python
-        at = next(at for at, word in enumerate(words) if word in ("-m", "-c"))
-        env = environment() if env is None else dict(env)
+        at = next((at for at, word in enumerate(words) if word in ("-m", "-c")), None)
+        if python != sys.executable or at is None:
+            raise ValueError(f"only [sys.executable, *options, '-m' or '-c', …] can be forked, not {args}")
+        env = {name: os.fspath(value) for name, value in (environment() if env is None else env).items()}
+        order = json.dumps([words[at:], env, str(Path(cwd or ".").resolve(strict=True))]).encode()
         address = _server(words[:at], env)
         self.stdin = self.stdout = self.stderr = self._outputs = None
         self._waiting = Lock()
@@ -94,7 +97,7 @@ class Popen:
                 descriptors.append(given if isinstance(given, int) else given.fileno())
             self._reports.connect(address)
             socket.send_fds(self._reports, [b" "], descriptors)
-        self._reports.sendall(json.dumps([words[at:], env, os.fspath(cwd)]).encode())
+        self._reports.sendall(order)
         self._reports.shutdown(socket.SHUT_WR)
         self.pid = self._report()
 
@@ -105,22 +108,24 @@ class Popen:
                 if byte := self._reports.recv(1):
                     line += byte
                     continue
-            raise AssertionError("the fork server has ended: can it import what it has in LOADED?")
+            raise AssertionError("the fork server has ended")
         return int(line)
 
     def _has_ended(self, within_s: float) -> bool:
-        with self._waiting:
-            if self.returncode is None:
-                reports = select.poll()
-                reports.register(self._reports, select.POLLIN)
-                if reports.poll(1000 * within_s):
-                    self.returncode = self._report()
-                    self._reports.close()
+        if self._waiting.acquire(timeout=within_s):  # else another thread is waiting for it
+            try:
+                if self.returncode is None:
+                    reports = select.poll()
+                    reports.register(self._reports, select.POLLIN)
+                    if reports.poll(1000 * within_s):
+                        self.returncode = self._report()
+                        self._reports.close()
+            finally:
+                self._waiting.release()
         return self.returncode is not None
 
     def poll(self):
-        if not self._waiting.locked():  # else another thread is waiting for it
-            self._has_ended(0.0)
+        self._has_ended(0.0)
         return self.returncode
 
     def wait(self, timeout=None):
@@ -186,6 +191,11 @@ def run(args, *, input="", timeout=2 * PATIENCE_S, **options) -> CompletedProces
     with Popen(args, stdin=PIPE, stdout=PIPE, stderr=PIPE, text=True, **options) as process:
         try:
             out, err = process.communicate(input, timeout)
+        except TimeoutExpired as error:
+            process.send_signal(signal.SIGABRT)  # see `environment`
+            error.stdout, error.stderr = process.communicate(timeout=PATIENCE_S)
+            error.add_note(error.stderr)
+            raise
         finally:
             process.kill()
     return CompletedProcess(args, process.returncode, out, err)

@@ -9,7 +9,7 @@ from subprocess import PIPE, STDOUT
 import pytest
 
 from tests.support import forks
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import PATIENCE_S, in_thread
 
 pytestmark = pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
 
@@ -49,6 +49,7 @@ def test_program_runs_on_after_a_timeout_and_gets_signals():
     with forks.Popen([sys.executable, "-c", code], stdout=PIPE, stderr=STDOUT) as process:
         try:
             assert b"up\n" == process.stdout.readline()
+            beside = in_thread(process.wait)
             for wait in (process.wait, process.communicate):
                 with pytest.raises(subprocess.TimeoutExpired):
                     wait(timeout=0.05)
@@ -56,4 +57,26 @@ def test_program_runs_on_after_a_timeout_and_gets_signals():
         finally:
             process.terminate()
         assert (b"", None) == process.communicate(timeout=PATIENCE_S)
-    assert -signal.SIGTERM == process.returncode
+    assert -signal.SIGTERM == process.returncode == beside.result(PATIENCE_S)
+
+
+def test_folder_is_relative_to_that_of_the_test(tmp_path, monkeypatch):
+    (tmp_path / "docs").mkdir()
+    monkeypatch.chdir(tmp_path)
+
+    done = forks.run([sys.executable, "-c", "import os; print(os.getcwd())"], cwd="docs")
+
+    assert f"{tmp_path / 'docs'}\n" == done.stdout
+
+
+@pytest.mark.parametrize(
+    ("words", "folder", "error", "text"),
+    [
+        (["script.py"], ".", ValueError, "can be forked"),
+        (["-Z", "-c", ""], ".", RuntimeError, "Unknown option: -Z"),
+        (["-c", ""], "missing", FileNotFoundError, "missing"),
+    ],
+)
+def test_what_cannot_start_is_no_exit_code(words, folder, error, text):
+    with pytest.raises(error, match=text):
+        forks.run([sys.executable, *words], cwd=folder)
