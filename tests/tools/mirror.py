@@ -20,6 +20,8 @@ def mirror(name: str) -> str:
         candidates = [folder, *folder.parents][:-2]
         if folder.name in ("recipes", "project"):  # each file is a subject of its own
             candidates[:0] = folder / stem, folder / f"test_{stem}.py"
+        if not folders:
+            candidates.insert(0, Path("tests", stem))
     else:
         candidates = []
     return next((str(one) for one in candidates if _has_tests(ROOT / one)), "tests/project")
