@@ -33,7 +33,7 @@ PROGRAMS = {
 def test_each_recipe_has_a_program_that_hides_no_module():
     names = {name for name, _ in PROGRAMS.values()}
 
-    assert {name for name, _ in listing()} == PROGRAMS.keys()
+    assert {name for name, _ in listing()} == PROGRAMS.keys(), "each recipe needs a row in PROGRAMS, above"
     assert {path.stem for path in FOLDER.glob("[!_]*.py")} == names
     assert set() == names & {path.stem for path in (REPOSITORY / "zkcoord" / "recipes").iterdir()}
 
@@ -42,8 +42,8 @@ def test_manual_shows_each_program():
     shown = {block.code for page in PAGES for block in python_blocks(page)}
 
     for path in FOLDER.glob("[!_]*.py"):
-        assert path.read_text("utf-8") in shown, path.name
-        assert f"({path.name})" in (FOLDER / "README.md").read_text("utf-8")
+        assert path.read_text("utf-8") in shown, f"no page of docs/ shows {path.name} word for word"
+        assert f"({path.name})" in (FOLDER / "README.md").read_text("utf-8"), "it needs a row there"
 
 
 @pytest.mark.parametrize(("name", "prints"), PROGRAMS.values(), ids=list(PROGRAMS))
