@@ -151,7 +151,10 @@ def test_missing_path_is_an_empty_queue_and_is_not_created(zkcoord, zk, root):
     code, out, err = zkcoord("locks", f"{root}/none")
     assert (exit_codes.OK, "") == (code, out)
     assert f"no locks under {root}/none: there is no such path now\n" == err
-    assert f"nobody holds {root}/none: there is no such path now\n" == zkcoord("why", f"{root}/none")[2]
+    assert (
+        f"nobody holds {root}/none: there is no such path now\n"
+        == zkcoord("why", f"{root}/none", "--root", root)[2]
+    )
     assert (
         f"no deadlock under {root}/none: there is no such path now\n"
         == zkcoord("deadlocks", f"{root}/none")[2]
@@ -168,13 +171,15 @@ def test_path_without_locks_is_not_said_to_be_missing(zkcoord, zk, root):
 
 @pytest.mark.parametrize("command", ["holders", "why", "revoke"])
 def test_path_above_or_below_a_lock_leads_to_it(zkcoord, zk, root, command):
+    more = ["--root", root] if command == "why" else []  # other files use the same server
     name = add_member(zk, f"{root}/a job/lock")
 
     for member in (name, f"x{name}"):  # logs name members that are gone by now
         assert (
-            f": zkcoord holders '{root}/a job/lock'\n" in zkcoord(command, f"{root}/a job/lock/{member}")[2]
+            f": zkcoord holders '{root}/a job/lock'\n"
+            in zkcoord(command, f"{root}/a job/lock/{member}", *more)[2]
         )
-    assert f"zkcoord locks '{root}/a job'\n" in zkcoord(command, f"{root}/a job")[2]
+    assert f"zkcoord locks '{root}/a job'\n" in zkcoord(command, f"{root}/a job", *more)[2]
     assert f"nobody waits for {root}/a job/lock\n" == zkcoord("holders", f"{root}/a job/lock", "--waiting")[2]
 
 
