@@ -6,6 +6,7 @@ import pytest
 
 from zkcoord._runtime import process
 from zkcoord.cli.common.signals import FORWARDED
+from zkcoord.coordinator import _coordinator
 
 
 @pytest.fixture(autouse=True)
@@ -27,3 +28,11 @@ def _nothing_held_after_a_file():
         if one.is_in_use:
             one.close(timeout=0.2)
             getattr(one, "leases", {}).clear()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _unused_default_coordinator():
+    """Once it was used, `configure` refuses other options."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(_coordinator, "_default", _coordinator._Default({}))
+        yield

@@ -4,23 +4,29 @@ from tests.support.fixtures import ROOT
 
 LEAVES = """
 import signal, sqlite3, sys
-from zkcoord import Coordinator, SqlLock
+from zkcoord import Coordinator, SqlLock, ZkLock, configure
 
 def test_it(zk_server, tmp_path):
     signal.signal(signal.SIGINT, lambda *_: None)
     sys.coordinator = Coordinator(zk_server.hosts)
     sys.coordinator.connect()
+    configure(zk_server.hosts)
+    ZkLock("/a").queue()
     sys.grant = SqlLock("/a", client=lambda: sqlite3.connect(tmp_path / "db"), lease=600).acquire()
 """
 
 FINDS = """
 import signal, sys
+import zkcoord
 
 def test_ctrl_c():
     assert signal.default_int_handler is signal.getsignal(signal.SIGINT)
 
 def test_coordinator():
     assert sys.coordinator.is_closed
+
+def test_default():
+    zkcoord.configure("127.0.0.1:1")
 
 def test_lease():
     assert sys.grant.lost
@@ -31,4 +37,4 @@ def test_handlers_coordinators_and_leases_end_with_their_file(pytester, monkeypa
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
     pytester.makepyfile(test_a=LEAVES, test_b=FINDS)
 
-    pytester.runpytest_subprocess("-ptests.support.isolation", "-pno:randomly").assert_outcomes(passed=4)
+    pytester.runpytest_subprocess("-ptests.support.isolation", "-pno:randomly").assert_outcomes(passed=5)
