@@ -48,7 +48,7 @@ def start(
     stdin: int | None = subprocess.DEVNULL,
     program: Sequence[str] = PROGRAM,
 ) -> forks.Popen:
-    """Start ``zkcoord`` with pipes for its output."""
+    """Start ``zkcoord`` with pipes for its output, forked from a process that has it loaded."""
     return forks.Popen(
         [*program, *arguments],
         stdin=stdin,

@@ -2,7 +2,7 @@
 A plugin for pytest that keeps the garbage collector away from pytest's own objects and the loaded modules.
 
 With all tests collected, a full collection takes a third of a second and stops every thread. Each test that runs an
-event loop asks for one. What a test makes itself is collected.
+event loop asks for one. The objects of a test are still collected, but less often.
 """
 
 import gc
