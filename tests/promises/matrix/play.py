@@ -175,11 +175,14 @@ class Play:
         if point.after_lost_create:
             self._line.cut_after("multi" if kind == "multi" else "create2", 0)
         operation, skip = point.operation_of(kind), point.skip[kind]
+        # Heartbeats are multis too, on the member: the request that records a limit names its directory.
+        path = self._directories[0] if point.is_unrecorded else ""
+        # After a cut, the victim goes on at once. If it will replace its member, that must have been seen before.
+        is_cut_later = fault == "cut" and self._cell.expected == "anew"
         struck: Struck | None = None
         if operation is not None:
             arm = {"cut": self._line.cut_before, "lost": self._line.cut_after}.get(fault, self._line.hold)
-            # Heartbeats are multis too, on the member: the request that records a limit names its directory.
-            struck = arm(operation, skip, self._directories[0] if point.is_unrecorded else "")
+            struck = (self._line.hold if is_cut_later else arm)(operation, skip, path)
         if created is not None:
             created.release()
         if not call:
@@ -191,7 +194,13 @@ class Play:
         if self._cell.expected == "anew":  # the server may still be busy with the create that was sent before
             own = wait_until(lambda: self._theatre.own_members(self._directories[0]))
         self._first = own[0] if own else ""
-        if fault not in ("cut", "lost"):
+        if is_cut_later:
+            assert operation is not None
+            assert struck is not None
+            cut = self._line.cut_before(operation, 0, path)
+            struck.release()
+            cut.wait()
+        elif fault not in ("cut", "lost"):
             getattr(self, f"_strike_{fault}")(call[0])
             if struck is not None:
                 self._let_go(struck)
