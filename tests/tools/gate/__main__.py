@@ -37,8 +37,8 @@ OPTIONS = (
 
 
 @contextmanager
-def one_zookeeper() -> Iterator[None]:
-    """Start a real server for all workers: one for each would cost more processor time than its tests."""
+def one_zookeeper() -> Iterator[bool]:
+    """Start a real server for all workers, if possible: one for each would cost more processor time than its tests."""
     with TemporaryDirectory() as folder:
         try:
             server = find_zookeeper()
@@ -49,11 +49,11 @@ def one_zookeeper() -> Iterator[None]:
                 installed.JVM_FLAGS += (f"-XX:SharedArchiveFile={classes}", *THRIFTY)
             server.start()
         except (NoZooKeeperError, ServerStartError):
-            yield  # the tests say so, or are skipped
+            yield False  # the tests say so, or are skipped
             return
         os.environ["ZKCOORD_TEST_HOSTS"] = server.hosts
         try:
-            yield
+            yield True
         finally:
             server.stop()
 
@@ -78,10 +78,11 @@ def main(arguments: list[str]) -> int:
             stack.enter_context(pytest("--collect-only", "-qq", half, *arguments, stdout=subprocess.DEVNULL))
             for half in ("--ignore-glob=tests/[a-p]*/*", "--ignore-glob=tests/[!a-p]*/*")
         ]
-        stack.enter_context(one_zookeeper())
+        has_real = stack.enter_context(one_zookeeper())
+        fewer = ("-p", "tests.tools.gate.variants") if has_real else ()
         for process in compiling:
             process.wait()
-        return stack.enter_context(pytest(*OPTIONS, *arguments)).wait()
+        return stack.enter_context(pytest(*fewer, *OPTIONS, *arguments)).wait()
 
 
 if __name__ == "__main__":

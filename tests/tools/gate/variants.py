@@ -1,0 +1,75 @@
+"""
+A plugin for pytest that runs each case of a test once, not on every server and front end: those would take too long.
+
+A case runs on the real server if it can. It runs on threads or on asyncio, which are made from one text, and each test
+meets both. ``ZKCOORD_TEST_VARIANTS=all`` turns this off.
+"""
+
+import os
+import zlib
+from collections import defaultdict
+from pathlib import Path
+
+import pytest
+
+from tests.support.fronts import FRONTS
+
+TESTS = Path(__file__).parents[2]
+
+#: The parameters that choose a server for a test of the client. Tests of the embedded server itself have others.
+SERVERS = ("hosts", "place")
+
+#: These stay on both servers: commands ask a server about itself, and each kind has its own TLS.
+ON_BOTH = ("cli", "kazoo")
+
+
+def parameters(item: pytest.Item) -> dict[str, object]:
+    return item.callspec.params if hasattr(item, "callspec") else {}
+
+
+def front_of(item: pytest.Item) -> tuple[str, ...]:
+    return tuple(value for value in parameters(item).values() if _is_one_of(value, FRONTS))
+
+
+def server_of(item: pytest.Item) -> str | None:
+    if any(item.path.is_relative_to(TESTS / name) for name in ON_BOTH):
+        return None
+    values = map(parameters(item).get, SERVERS)
+    return next((value for value in values if _is_one_of(value, ("embedded", "real"))), None)
+
+
+def case_of(item: pytest.Item) -> tuple[int, ...]:
+    """Return what is the same for all servers and front ends. pytest gives them all the very same objects."""
+    ignored = SERVERS if server_of(item) else ()
+    chosen = parameters(item).items()
+    return tuple(id(value) for name, value in chosen if name not in ignored and not _is_one_of(value, FRONTS))
+
+
+def _is_one_of(value: object, words: tuple[str, ...]) -> bool:
+    return isinstance(value, str) and value in words
+
+
+def choose(variants: list[pytest.Item]) -> set[pytest.Item]:
+    """Return those variants of one test that are to run: the same in each run."""
+    cases = defaultdict(lambda: defaultdict(list))
+    for item in variants:
+        cases[case_of(item)][front_of(item)].append(item)
+    chosen, spare = [], {}
+    for fronts in cases.values():
+        best = [[item for item in items if server_of(item) == "real"] or items for items in fronts.values()]
+        # By lot, not in turns: with two values of the last parameter, each would always meet the same front end.
+        chosen += min(best, key=lambda items: zlib.crc32(items[0].nodeid.encode()))
+        spare |= {front_of(items[0]): items for items in best}
+    met = set(map(front_of, chosen))
+    return {*chosen, *(item for front, items in spare.items() if front not in met for item in items)}
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    if os.environ.get("ZKCOORD_TEST_VARIANTS") == "all":
+        return
+    tests = defaultdict(list)
+    for item in items:
+        tests[item.nodeid.partition("[")[0]].append(item)
+    chosen = {item for variants in tests.values() for item in choose(variants)}
+    items[:] = [item for item in items if item in chosen]

@@ -1,0 +1,70 @@
+"""A run of everything leaves out combinations of server and front end, but no test and no case."""
+
+import pytest
+
+SOURCE = """
+import pytest
+
+on_fronts = pytest.mark.parametrize("front", ["threads", "asyncio"])
+on_servers = pytest.mark.parametrize("hosts", ["embedded", "real"])
+
+def test_plain(): ...
+
+@on_fronts
+@on_servers
+def test_one_case(front, hosts): ...
+
+@on_fronts
+@on_servers
+@pytest.mark.parametrize("case", [[number] for number in range(20)])
+def test_cases(front, hosts, case): ...
+
+@pytest.mark.parametrize("place", ["embedded", "real", "redis", "postgres"])
+def test_stores(place): ...
+
+@pytest.mark.parametrize("hosts", ["embedded"])
+def test_embedded_only(hosts): ...
+
+@pytest.mark.parametrize("server", ["embedded", "real"])
+def test_of_the_server(server): ...
+"""
+
+
+@pytest.fixture
+def collect(pytester, monkeypatch):
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    monkeypatch.delenv("ZKCOORD_TEST_VARIANTS", raising=False)
+    pytester.makepyfile(SOURCE)
+
+    def run():
+        calls = pytester.inline_run("--collect-only", "-p", "tests.tools.gate.variants")
+        return calls.getcall("pytest_collection_finish").session.items
+
+    return run
+
+
+def test_each_case_runs_once_on_the_real_server_and_each_test_on_both_front_ends(collect):
+    items = collect()
+    cases = [item.callspec.params for item in items if item.originalname == "test_cases"]
+
+    assert list(range(20)) == sorted(chosen["case"][0] for chosen in cases)
+    assert {("real", "threads"), ("real", "asyncio")} == {
+        (chosen["hosts"], chosen["front"]) for chosen in cases
+    }
+    assert [
+        "test_plain",
+        "test_one_case[real-threads]",
+        "test_one_case[real-asyncio]",
+        "test_stores[real]",
+        "test_stores[redis]",
+        "test_stores[postgres]",
+        "test_embedded_only[embedded]",
+        "test_of_the_server[embedded]",
+        "test_of_the_server[real]",
+    ] == [item.name for item in items if item.originalname != "test_cases"]
+
+
+def test_all_variants_run_on_request(collect, monkeypatch):
+    monkeypatch.setenv("ZKCOORD_TEST_VARIANTS", "all")
+
+    assert 1 + 4 + 80 + 4 + 1 + 2 == len(collect())
