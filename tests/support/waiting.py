@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import gc
 import sys
 import threading
 import time
 import traceback
 from collections.abc import Callable
 from concurrent.futures import Future
+from types import FrameType
 from typing import Any, TypeVar
 
 _T = TypeVar("_T")
@@ -26,6 +28,8 @@ ANSWER_S = 1.0
 _POLL_S = 0.005
 _LONGEST_POLL_S = 0.05
 
+_looking = threading.Lock()
+
 
 def wait_until(condition: Callable[[], _T], timeout: float = PATIENCE_S) -> _T:
     """
@@ -42,6 +46,18 @@ def wait_until(condition: Callable[[], _T], timeout: float = PATIENCE_S) -> _T:
     return value
 
 
+def frame_of(thread: threading.Thread) -> FrameType | None:
+    """Return where a thread is. A garbage collection meanwhile can freeze Python 3.11 (CPython's issue 106883)."""
+    with _looking:
+        was_enabled = gc.isenabled()
+        gc.disable()
+        try:
+            return sys._current_frames().get(thread.ident or 0)
+        finally:
+            if was_enabled:
+                gc.enable()
+
+
 class Call(Future[_T]):
     """What a thread of its own is doing. If `result` waits in vain, its error shows where that thread is."""
 
@@ -51,8 +67,7 @@ class Call(Future[_T]):
         try:
             return super().result(timeout)
         except TimeoutError as error:
-            frame = sys._current_frames().get(self.thread.ident or 0)
-            if not self.done() and frame is not None:
+            if not self.done() and (frame := frame_of(self.thread)) is not None:
                 error.add_note("".join(traceback.format_stack(frame)))
             raise
 

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import signal
-import sys
 import threading
 from contextlib import suppress
 
 import pytest
 
 from tests.support.faults import end_session
-from tests.support.waiting import PATIENCE_S, in_thread, wait_until
+from tests.support.waiting import PATIENCE_S, frame_of, in_thread, wait_until
 from zkcoord import (
     AlreadyHeldError,
     ConfigError,
@@ -176,7 +175,7 @@ def test_wrong_use(make_coordinator, coordinator, path):
 
 def is_asleep():
     """Whether the main thread waits for a change: kazoo swallows what interrupts it while it sends."""
-    frame, names = sys._current_frames()[threading.main_thread().ident], []
+    frame, names = frame_of(threading.main_thread()), []
     while frame is not None:
         names.append(frame.f_code.co_name)
         frame = frame.f_back
