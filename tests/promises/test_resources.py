@@ -77,7 +77,7 @@ def wait_until_given_back(before: Use, coordinator: Coordinator, server: ZooKeep
 
     with suppress(AssertionError):  # the next one says what differs
         wait_until(is_as_before)
-    assert before == seen[-1]
+    assert before == seen[-1], seen[-1].descriptors - before.descriptors
 
 
 @pytest.fixture
@@ -105,10 +105,15 @@ def test_cycles_leave_everything_as_it_was(quiet: Coordinator, own_zookeeper: Zo
 
 
 @pytest.mark.fronts("threads", "asyncio", slow=True)
-def test_timed_out_waits_leave_no_watch(quiet: Coordinator, own_zookeeper: ZooKeeperServer) -> None:
+def test_timed_out_waits_leave_no_watch(
+    quiet: Coordinator, own_zookeeper: ZooKeeperServer, make_coordinator: MakeCoordinator
+) -> None:
     lock = ZkLock("/lock", client=quiet)
-    holder = KazooClient(own_zookeeper.hosts)
-    holder.start(timeout=20)
+    # A plain kazoo client would open and close a descriptor for each of its waits.
+    other = make_coordinator(hosts=own_zookeeper.hosts)
+    with ZkLock("/warm-up", client=other, timeout=10.0):
+        holder = other.client
+    wait_until(lambda: not in_use(other))
     holder.create(
         "/lock/_c_00000000-0000-4000-8000-000000000000-lock-", ephemeral=True, sequence=True, makepath=True
     )
@@ -118,8 +123,6 @@ def test_timed_out_waits_leave_no_watch(quiet: Coordinator, own_zookeeper: ZooKe
             lock.acquire(timeout=0.02)
     wait_until_given_back(before, quiet, own_zookeeper)
     assert 1 == len(holder.get_children("/lock"))
-    holder.stop()
-    holder.close()
 
 
 @pytest.mark.fronts("threads", "asyncio", slow=True)
