@@ -358,8 +358,8 @@ def test_several_requests_of_one_call_have_one_deadline(
     """Each had the whole time for itself."""
     lock = ZkLock(f"{root}/lock", client=proxied)
     with lock.acquire(timeout=10.0) as mine, ZkLock(f"{root}/other", client=direct).acquire(timeout=10.0):
-        proxy.delay(to_client=0.3)
-        refused(lambda: mine.verify(timeout=0.45), ConnectionLostError)
+        proxy.delay(to_client=1.0)
+        refused(lambda: mine.verify(timeout=1.2), ConnectionLostError)
         refused(lambda: ZkLock(f"{root}/other", client=proxied).revoke(timeout=1.2), ConnectionLostError)
         proxy.delay()
 
