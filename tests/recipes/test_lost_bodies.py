@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from tests.support.waiting import PATIENCE_S, in_thread, wait_until
+from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from zkcoord import (
     AsyncZkLock,
     Coordinator,
@@ -214,7 +214,7 @@ def test_another_thread_gets_the_lock_only_if_the_body_may_wait_for_it(me, path,
     lock = ZkLock(path, client=me)
     with losing(lock) as grant:
         lapse(me)
-        assert in_thread(lambda: lock.try_acquire(timeout=0.2)).result(PATIENCE_S) is None
+        assert in_thread(lambda: lock.try_acquire(timeout=ANSWER_S)).result(PATIENCE_S) is None
         assert grant.lost
         assert in_thread(lambda: lock.acquire().release()).result(PATIENCE_S)
 

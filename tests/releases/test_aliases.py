@@ -12,6 +12,7 @@ from unittest import mock
 import pytest
 
 import zkcoord
+from tests.support.waiting import ANSWER_S
 from zkcoord import _moved, queues
 from zkcoord.recipes import CountMismatchError, StripedLock, stripe
 from zkcoord.server import EmbeddedServer, Settings
@@ -116,7 +117,7 @@ def test_striped_lock_joins_stripes_in_use_and_compares_the_count(zk_default):
         right, wrong = StripedLock("/keys", 8), StripedLock("/keys", 9)
     assert __file__ == caught[0].filename
     with zkcoord.ZkLock(stripe("/keys", "a", 8), owner="other"):
-        assert right.lock("a").try_acquire(timeout=0.2) is None
+        assert right.lock("a").try_acquire(timeout=ANSWER_S) is None
     with pytest.raises(CountMismatchError):
         wrong.lock("a")
 

@@ -124,7 +124,7 @@ def test_a_try_is_none_while_blocked_and_leaves_nothing(
 ) -> None:
     lock = make(coordinator)
     held = block()
-    for timeout in (0, 0.2, 0):
+    for timeout in (0, ANSWER_S, 0):
         assert None is lock.try_acquire(timeout=timeout)
         wait_until(lambda: [held.name] == members(zk, path))
     held.release()

@@ -207,9 +207,9 @@ def test_busy_codes(zkcoord, coordinator, zk, path):
             (["--wait", "0"], exit_codes.BUSY),
             (["--wait", "0", "-E", "9"], 9),
             (["--wait", "0", "--quiet"], exit_codes.BUSY),
-            (["--wait", "500ms", "--quiet"], exit_codes.WAIT_ENDED),
+            (["--wait", "1500ms", "--quiet"], exit_codes.WAIT_ENDED),
             (["--wait", "2"], exit_codes.WAIT_ENDED),
-            (["--wait", "500ms", "--conflict-exit-code", "9"], 9),
+            (["--wait", "1500ms", "--conflict-exit-code", "9"], 9),
             (["--grace", "60"], exit_codes.USAGE),  # before the wait
         ):
             found, out, err = zkcoord("run", *arguments, path, "echo", "ran")

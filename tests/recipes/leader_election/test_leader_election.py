@@ -15,7 +15,7 @@ from kazoo.client import KazooClient
 
 from tests.support.faults import end_session, members
 from tests.support.fixtures import MakeCoordinator
-from tests.support.waiting import PATIENCE_S, in_thread, wait_until
+from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from zkcoord import (
     AcquireCancelledError,
     AcquireTimeoutError,
@@ -102,7 +102,7 @@ def test_a_candidate_that_waits_in_vain_leaves_the_queue(
 ) -> None:
     with LeaderElection(path, client=make_coordinator()).lead():
         other = LeaderElection(path, client=make_coordinator())
-        for timeout in (0, 0.1):
+        for timeout in (0, ANSWER_S):
             with pytest.raises(AcquireTimeoutError), other.lead(timeout=timeout):
                 pass
         wait_until(lambda: 1 == len(members(zk, path)))
