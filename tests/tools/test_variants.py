@@ -64,6 +64,19 @@ def test_each_case_runs_once_on_the_real_server_and_each_test_on_both_front_ends
     ] == [item.name for item in items if item.originalname != "test_cases"]
 
 
+def test_each_test_keeps_the_real_server_also_if_only_threads_have_it(collect, pytester):
+    pairs = [("threads", "embedded"), ("threads", "real"), ("asyncio", "embedded")]
+    pairs += [(front, "redis") for front in ("threads", "asyncio")]
+    mark = f"@pytest.mark.parametrize('front, place', {pairs})"
+    pytester.makepyfile(
+        "import pytest\n" + "".join(f"{mark}\ndef test_{at}(front, place): ...\n" for at in range(20))
+    )
+    names = {item.name for item in collect()}
+
+    assert {f"test_{at}[threads-real]" for at in range(20)} <= names
+    assert [] == [name for name in names if "threads-embedded" in name]
+
+
 def test_all_variants_run_on_request(collect, monkeypatch):
     monkeypatch.setenv("ZKCOORD_TEST_VARIANTS", "all")
 

@@ -1,8 +1,8 @@
 """
-A plugin for pytest that runs each case of a test once, not on every server and front end: those would take too long.
+A plugin for pytest that leaves out combinations of a test's cases with servers and front ends: all would take too long.
 
-A case runs on the real server if it can. It runs on threads or on asyncio, which are made from one text, and each test
-meets both. ``ZKCOORD_TEST_VARIANTS=all`` turns this off.
+Each case runs on one front end, since both are made from one text, and on the real server if that front end has it.
+Each test keeps all of its front ends, and the real server. ``ZKCOORD_TEST_VARIANTS=all`` turns this off.
 """
 
 import os
@@ -38,6 +38,10 @@ def server_of(item: pytest.Item) -> str | None:
     return next((value for value in values if _is_one_of(value, ("embedded", "real"))), None)
 
 
+def setting_of(item: pytest.Item) -> tuple[object, ...]:
+    return front_of(item), server_of(item)
+
+
 def case_of(item: pytest.Item) -> tuple[int, ...]:
     """Return what is the same for all servers and front ends. pytest gives them all the very same objects."""
     ignored = SERVERS if server_of(item) else ()
@@ -59,9 +63,9 @@ def choose(variants: list[pytest.Item]) -> set[pytest.Item]:
         best = [[item for item in items if server_of(item) == "real"] or items for items in fronts.values()]
         # By lot, not in turns: with two values of the last parameter, each would always meet the same front end.
         chosen += min(best, key=lambda items: zlib.crc32(items[0].nodeid.encode()))
-        spare |= {front_of(items[0]): items for items in best}
-    met = set(map(front_of, chosen))
-    return {*chosen, *(item for front, items in spare.items() if front not in met for item in items)}
+        spare |= {setting_of(items[0]): items for items in best}
+    met = set(map(setting_of, chosen))
+    return {*chosen, *(item for setting, items in spare.items() if setting not in met for item in items)}
 
 
 @pytest.hookimpl(trylast=True)
