@@ -579,12 +579,19 @@ class FaultProxy:
 
     def _advance_pipe(self, link: _Link, pipe: _Pipe) -> None:
         may_pass = self._may_pass_reply if pipe.is_reply else self._may_pass_request
-        while pipe.frames and not self._is_stuck(pipe) and pipe.frames[0][0] <= time.monotonic():
+        while (
+            link.is_open
+            and pipe.frames
+            and not self._is_stuck(pipe)
+            and pipe.frames[0][0] <= time.monotonic()
+        ):
             if not may_pass(link, pipe):
                 return  # held, or the link was closed
             pipe.outgoing += pipe.frames.popleft()[1]
             pipe.passed += 1
             pipe.is_head_counted = False
+            if pipe.is_reply and pipe.frames:
+                self._write(link, pipe)  # now: the next reply may be one that closes the link
         self._write(link, pipe)
         is_drained = not pipe.frames and not pipe.outgoing and not self._is_stuck(pipe)
         if pipe.is_ended and is_drained and (pipe.is_reply or not pipe.is_raw):

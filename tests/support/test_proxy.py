@@ -12,6 +12,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.support.proxy import FaultProxy, Op
+from tests.support.waiting import wait_until
 
 TIMEOUT_S = 5.0
 CONNECT = b"\0" * 44
@@ -289,6 +290,18 @@ def test_dropped_reply_was_applied(proxy: FaultProxy, client: Client, server: Fa
     assert first == client.reply()
     assert client.reply() is None
     assert [Op.GET_DATA, Op.CREATE] == server.seen
+
+
+def test_reply_that_comes_together_with_a_dropped_one_is_passed(proxy: FaultProxy, client: Client) -> None:
+    proxy.drop_reply(Op.CREATE)
+    with proxy.hold_reply(Op.GET_DATA) as hold:
+        first = client.send(Op.GET_DATA)
+        client.send(Op.CREATE)
+        assert hold.wait()
+        wait_until(lambda: 2 == len(proxy._links[0].down.frames))
+
+    assert first == client.reply()
+    assert client.reply() is None
 
 
 def test_drop_reply_counts_down(proxy: FaultProxy, client: Client, server: FakeServer) -> None:
