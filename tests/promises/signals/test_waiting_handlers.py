@@ -44,8 +44,12 @@ def test_other_threads_go_on_wherever_a_handler_waits(client, door, reconnects):
                 door.drop_connections()
             tokens[place] = in_thread(use, client, "/worker").result()
 
+    def is_missed():
+        """`_read` is only reached if a reply comes within milliseconds, which a busy machine makes rare."""
+        return not {"_add", "_flush", "_read_for", "_read"} <= {name for name, _ in tokens}
+
     in_vain = 0
-    while in_vain < 20:
+    while in_vain < (500 if is_missed() else 20):
         known = len(tokens)
         sys.setprofile(handler)
         try:
@@ -54,7 +58,7 @@ def test_other_threads_go_on_wherever_a_handler_waits(client, door, reconnects):
             sys.setprofile(None)
         in_vain += known == len(tokens)
 
-    assert {"_add", "_flush", "_read_for", "_read"} <= {name for name, _ in tokens}
+    assert not is_missed(), list(tokens)
     assert sorted(set(tokens.values())) == list(tokens.values())
 
 
