@@ -88,3 +88,13 @@ def test_stand_ins_are_made_of_the_locks_for_asyncio_and_signal_a_loss() -> None
         assert isinstance(lock._inner, AsyncZkLock)
         assert ("<ZkLock /a>", "/a", False) == (repr(lock), lock.path, lock._spec.cancels)
         assert tasks.face(lock._inner) is lock
+
+
+def test_a_slow_callback_is_not_among_the_log_records(caplog):
+    async def main():
+        asyncio.get_running_loop().slow_callback_duration = 0
+        await asyncio.sleep(0)
+
+    asyncio.run(main(), debug=True)
+
+    assert [] == caplog.records
