@@ -164,7 +164,8 @@ class Popen:
     def __exit__(self, *error):
         for stream in filter(None, (self.stdout, self.stderr)):
             stream.close()
-        _feed(self.stdin, None)
+        if self._outputs is None:  # else a thread of `communicate` closes it
+            _feed(self.stdin, None)
         self.wait()
 
 
