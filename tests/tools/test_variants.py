@@ -77,7 +77,8 @@ def test_each_test_keeps_the_real_server_also_if_only_threads_have_it(collect, p
     assert [] == [name for name in names if "threads-embedded" in name]
 
 
-def test_all_variants_run_on_request(collect, monkeypatch):
-    monkeypatch.setenv("ZKCOORD_TEST_VARIANTS", "all")
+@pytest.mark.parametrize("value", ["all", "ALL", "1"])
+def test_all_variants_run_on_request(collect, monkeypatch, value):
+    monkeypatch.setenv("ZKCOORD_TEST_VARIANTS", value)
 
     assert 1 + 4 + 80 + 4 + 1 + 2 == len(collect())

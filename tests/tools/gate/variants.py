@@ -2,7 +2,8 @@
 A plugin for pytest that leaves out combinations of a test's cases with servers and front ends: all would take too long.
 
 Each case runs on one front end, since both are made from one text, and on the real server if that front end has it.
-Each test keeps all of its front ends, and the real server. ``ZKCOORD_TEST_VARIANTS=all`` turns this off.
+Each test keeps all of its front ends, and the real server.
+``ZKCOORD_TEST_VARIANTS=all``, or any other value, turns this off.
 """
 
 import os
@@ -70,7 +71,7 @@ def choose(variants: list[pytest.Item]) -> set[pytest.Item]:
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    if os.environ.get("ZKCOORD_TEST_VARIANTS") == "all":
+    if os.environ.get("ZKCOORD_TEST_VARIANTS"):
         return
     tests = defaultdict(list)
     for item in items:
