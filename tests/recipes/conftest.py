@@ -8,7 +8,7 @@ import pytest
 
 from tests.recipes.leader_election.elections import TaskElection
 from tests.recipes.service_registry.registries import TaskServiceRegistry
-from tests.support.fronts import IS_FULL, Tasks
+from tests.support.fronts import IS_FULL, Tasks, parameters
 from zkcoord.recipes import AsyncDoubleBarrier
 from zkcoord.server import EmbeddedServer
 
@@ -22,7 +22,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def _is_repeated(item: pytest.Item) -> bool:
-    chosen = item.callspec.params if hasattr(item, "callspec") else {}
+    chosen = parameters(item)
     return "real" == chosen.get("hosts") and "asyncio" in [chosen.get(front) for front in FRONTS]
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.fronts import FRONTS
+from tests.support.fronts import FRONTS, parameters
 
 TESTS = Path(__file__).parents[2]
 
@@ -22,10 +22,6 @@ SERVERS = ("hosts", "place")
 
 #: These stay on both servers: commands ask a server about itself, and each kind has its own TLS.
 ON_BOTH = ("cli", "kazoo")
-
-
-def parameters(item: pytest.Item) -> dict[str, object]:
-    return item.callspec.params if hasattr(item, "callspec") else {}
 
 
 def front_of(item: pytest.Item) -> tuple[str, ...]:
