@@ -2,6 +2,8 @@
 
 import pytest
 
+from tests.tools.gate import variants
+
 SOURCE = """
 import pytest
 
@@ -37,7 +39,7 @@ def collect(pytester, monkeypatch):
     pytester.makepyfile(SOURCE)
 
     def run():
-        calls = pytester.inline_run("--collect-only", "-p", "tests.tools.gate.variants")
+        calls = pytester.inline_run("--collect-only", plugins=[variants])
         return calls.getcall("pytest_collection_finish").session.items
 
     return run
@@ -82,3 +84,11 @@ def test_all_variants_run_on_request(collect, monkeypatch, value):
     monkeypatch.setenv("ZKCOORD_TEST_VARIANTS", value)
 
     assert 1 + 4 + 80 + 4 + 1 + 2 == len(collect())
+
+
+@pytest.mark.parametrize("folder", ["cli", "kazoo"])
+def test_some_folders_stay_on_both_servers(collect, pytester, monkeypatch, folder):
+    monkeypatch.setattr(variants, "TESTS", pytester.path)
+    (pytester.mkdir(folder) / "test_both.py").write_text(SOURCE)
+
+    assert {"test_stores[embedded]", "test_stores[real]"} <= {item.name for item in collect()}
