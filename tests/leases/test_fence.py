@@ -21,8 +21,8 @@ from tests.support.stores import LEASE_S, Place
 from tests.support.waiting import PATIENCE_S, in_thread
 from zkcoord import ConfigError, GrantLostError, NotHeldError, hold_until_commit
 from zkcoord.leases.lease import Renewer
-from zkcoord.leases.sql import _spelled
-from zkcoord.leases.sql_client import kind_of
+from zkcoord.leases.sql.client import kind_of
+from zkcoord.leases.sql.locks import _spelled
 
 SQL = [kind for kind in stores.KINDS if kind not in ("embedded", "real", "redis", "redlock")]
 pytestmark = pytest.mark.parametrize("place", SQL, indirect=True)

@@ -47,8 +47,8 @@ from zkcoord.errors import explain
 from zkcoord.leases.backend import Busy
 from zkcoord.leases.lease import Lease, Renewer
 from zkcoord.leases.pool import MOST
-from zkcoord.leases.redis import RedisStore
-from zkcoord.leases.sql import SqlStore
+from zkcoord.leases.redis.locks import RedisStore
+from zkcoord.leases.sql.locks import SqlStore
 
 
 @pytest.fixture
@@ -459,7 +459,7 @@ def test_conflict_under_a_strict_isolation_level_is_no_outage(
     def conflict(*_: object) -> None:
         raise SerializationFailure("could not serialize access due to concurrent update")
 
-    monkeypatch.setattr("zkcoord.leases.sql._run", conflict)
+    monkeypatch.setattr("zkcoord.leases.sql.locks._run", conflict)
     with contextlib.closing(connect()) as connection:
         answer = SqlStore(connect).take(connection, waits=True, name="/a", owner="me", lease_s=1.0, data="{}")
     assert isinstance(answer, Busy)
@@ -659,7 +659,7 @@ def test_clients_of_one_sentinel_are_the_same() -> None:
 
 def test_server_that_hangs_while_a_lock_connects_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """Else every thread that asks would be stuck for good."""
-    monkeypatch.setattr("zkcoord.leases.redis_client._SILENT_S", 0.1)
+    monkeypatch.setattr("zkcoord.leases.redis.client._SILENT_S", 0.1)
     with socket.create_server(("127.0.0.1", 0)) as server, contextlib.ExitStack() as accepted:
         server.setblocking(False)
         lock = RedisLock("/a", client=f"redis://127.0.0.1:{server.getsockname()[1]}")

@@ -14,9 +14,10 @@ from tests.support.stores import KINDS, Place, in_file
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from tests.support.zookeeper import is_real_required
 from zkcoord._runtime.clock import now
-from zkcoord.leases import backend, sql
+from zkcoord.leases import backend
 from zkcoord.leases.backend import Busy
 from zkcoord.leases.lease import Lease
+from zkcoord.leases.sql import locks as sql
 
 STORES = [kind for kind in dict.fromkeys([*KINDS, "redlock"]) if kind not in ("embedded", "real")]
 

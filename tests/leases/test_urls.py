@@ -6,8 +6,8 @@ import traceback
 import pytest
 
 from zkcoord import ConfigError, RedisLock, SqlLock
-from zkcoord.leases.redis_settings import settings_of
-from zkcoord.leases.sql_url import engine_of
+from zkcoord.leases.redis.settings import settings_of
+from zkcoord.leases.sql.url import engine_of
 from zkcoord.leases.urls import clean, store_of
 
 MARK = "NotARealSecret"
@@ -82,6 +82,6 @@ def test_password_may_have_an_at_sign():
 
 
 def test_url_without_a_driver_gets_one_that_is_installed(monkeypatch):
-    monkeypatch.setattr("zkcoord.leases.sql_url.find_spec", {"pymysql", "asyncpg"}.__contains__)
+    monkeypatch.setattr("zkcoord.leases.sql.url.find_spec", {"pymysql", "asyncpg"}.__contains__)
     assert "pymysql" == engine_of("mysql2://127.0.0.1:1/only").driver
     assert "asyncpg" == engine_of("postgres://127.0.0.1:1/only").driver

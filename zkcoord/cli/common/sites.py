@@ -11,7 +11,7 @@ from zkcoord.cli.common.look import patience
 from zkcoord.cli.common.options import Settings
 from zkcoord.errors import ConfigError
 from zkcoord.leases.site import Site
-from zkcoord.leases.sql_url import engine_of
+from zkcoord.leases.sql.url import engine_of
 from zkcoord.leases.store import ask, queue
 from zkcoord.znodes import Deadline
 

@@ -7,7 +7,7 @@ from collections.abc import Generator, Iterator
 from typing import Any
 
 from zkcoord.leases.backend import LISTEN_S
-from zkcoord.leases.sql_client import kind_of, next_row
+from zkcoord.leases.sql.client import kind_of, next_row
 
 
 def notifications(connection: Any, channel: str) -> Generator[str, None, None]:

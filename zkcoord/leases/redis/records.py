@@ -11,9 +11,9 @@ from typing import Any
 
 from zkcoord._lock.records import Stored
 from zkcoord.leases.backend import Standing, Writer, escape, unescape
-from zkcoord.leases.redis import LINE, _evaluate, _pack
-from zkcoord.leases.redis_client import on_node
-from zkcoord.leases.redis_cluster import Cluster
+from zkcoord.leases.redis.client import on_node
+from zkcoord.leases.redis.cluster import Cluster
+from zkcoord.leases.redis.locks import LINE, _evaluate, _pack
 
 _RECORDS = f"""{LINE}
 local records = KEYS[6]

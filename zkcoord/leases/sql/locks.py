@@ -30,8 +30,8 @@ from typing import Any, NamedTuple
 from zkcoord._lock.commit import check_begun, commits_alone, default_connection
 from zkcoord.errors import ConfigError
 from zkcoord.leases.backend import CHANNEL, NEWCOMER, OLD_ID, TURN_S, Busy, Place, describe
-from zkcoord.leases.notifications import notifications
-from zkcoord.leases.sql_client import SqlClient, kind_of, next_row
+from zkcoord.leases.sql.client import SqlClient, kind_of, next_row
+from zkcoord.leases.sql.notifications import notifications
 
 #: Longest name in the table, in bytes. Longer paths are stored as a hash. So are paths that are not ASCII, which
 #: connections with different character sets would store differently.

@@ -14,9 +14,9 @@ from zkcoord._runtime.log import EventLog, get_logger
 from zkcoord.errors import ConfigError
 from zkcoord.leases.backend import describe, shut_down
 from zkcoord.leases.passwords import connecting
-from zkcoord.leases.redis_cluster import Cluster, Nodes
-from zkcoord.leases.redis_settings import Address, Settings, settings_of
-from zkcoord.leases.redis_tls import check_tls
+from zkcoord.leases.redis.cluster import Cluster, Nodes
+from zkcoord.leases.redis.settings import Address, Settings, settings_of
+from zkcoord.leases.redis.tls import check_tls
 
 T = TypeVar("T")
 

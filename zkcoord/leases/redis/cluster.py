@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 from zkcoord._runtime import clock
 from zkcoord._runtime.late import load
 from zkcoord.leases.backend import describe
-from zkcoord.leases.redis_settings import Address
+from zkcoord.leases.redis.settings import Address
 
 T = TypeVar("T")
 

@@ -5,7 +5,7 @@ import socket
 
 from zkcoord._runtime.late import load
 from zkcoord.errors import ConfigError
-from zkcoord.leases.redis_settings import Address
+from zkcoord.leases.redis.settings import Address
 
 #: Longest wait for each answer, in seconds.
 _ANSWER_S = 1.0

@@ -24,8 +24,8 @@ from typing import Any
 
 from zkcoord._lock import identity
 from zkcoord.leases.backend import CHANNEL, LISTEN_S, NEWCOMER, OLD_ID, TURN_S, Busy, Place
-from zkcoord.leases.redis_client import RedisClient, any_node, key_names, on_node
-from zkcoord.leases.redis_cluster import Cluster
+from zkcoord.leases.redis.client import RedisClient, any_node, key_names, on_node
+from zkcoord.leases.redis.cluster import Cluster
 
 #: Length of the owner's id, which precedes its data.
 _OWNER = 32

@@ -22,9 +22,9 @@ from zkcoord._runtime import clock
 from zkcoord._runtime.late import load
 from zkcoord.errors import ConfigError
 from zkcoord.leases.backend import NEWCOMER, Backend, Busy, Place
-from zkcoord.leases.majority import Caller, Servers
-from zkcoord.leases.redis import LINE, RedisStore, _run, busy
-from zkcoord.leases.redis_cluster import Cluster
+from zkcoord.leases.redis.cluster import Cluster
+from zkcoord.leases.redis.locks import LINE, RedisStore, _run, busy
+from zkcoord.leases.redis.majority import Caller, Servers
 
 #: Longest pause after a split vote, in seconds. Each rival draws its own.
 _SPLIT_S = 0.02

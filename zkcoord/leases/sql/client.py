@@ -18,7 +18,7 @@ from zkcoord.errors import ConfigError
 from zkcoord.leases import sql_django
 from zkcoord.leases.backend import describe, shut_down
 from zkcoord.leases.passwords import connecting, passwords_in
-from zkcoord.leases.sql_url import engine_of
+from zkcoord.leases.sql.url import engine_of
 
 #: The drivers that a lock can use, by the module of their connections.
 _DRIVERS = ("psycopg", "psycopg2", "pymysql", "MySQLdb", "sqlite3")
@@ -152,7 +152,7 @@ def _connect_aside(engine: Any) -> Any:
     """Return a new connection with an engine's settings, but not from its pool."""
     if engine.dialect.is_async:
         with importing:
-            from zkcoord.leases.sql_bridge import Bridge
+            from zkcoord.leases.sql.bridge import Bridge
         return Bridge(engine)
     pooled = engine.pool.recreate().connect()
     connection = pooled.dbapi_connection

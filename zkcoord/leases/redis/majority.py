@@ -10,7 +10,7 @@ from typing import Any, Generic, TypeVar
 from zkcoord._runtime import clock
 from zkcoord.leases.backend import MISTAKES, describe
 from zkcoord.leases.pool import Pool
-from zkcoord.leases.redis import RedisStore
+from zkcoord.leases.redis.locks import RedisStore
 
 T = TypeVar("T")
 

@@ -15,8 +15,8 @@ from zkcoord._lock import identity
 from zkcoord._lock.records import Stored
 from zkcoord.errors import ConfigError
 from zkcoord.leases.backend import Standing, Writer, describe, escape, unescape
-from zkcoord.leases.sql import _KINDS, _MYSQL, _POSTGRES, _stored, _waiter, check_file, spell
-from zkcoord.leases.sql_client import SqlClient, kind_of, next_row
+from zkcoord.leases.sql.client import SqlClient, kind_of, next_row
+from zkcoord.leases.sql.locks import _KINDS, _MYSQL, _POSTGRES, _stored, _waiter, check_file, spell
 
 _STATEMENTS = {
     "create": """CREATE TABLE zkcoord_records (lock_name {name} NOT NULL, name {name} NOT NULL,
