@@ -8,7 +8,7 @@ from zkcoord._engine.budget import DEFAULT_LIMIT
 from zkcoord._lock.spec import _MAX_TEXT
 from zkcoord._runtime.checks import MOST_BYTES
 from zkcoord._zk_locks.grant import _LONGEST_NOTE
-from zkcoord.recipes.slot_names import LONGEST_SLOT
+from zkcoord.recipes._jobs.slot_names import LONGEST_SLOT
 
 
 def test_limits_are_those_of_the_code():

@@ -18,7 +18,7 @@ from zkcoord.cli.commands.jobs import Job
 from zkcoord.cli.common.liveness import Note
 from zkcoord.cli.exporter.metrics import LockCollector
 from zkcoord.cli.exporter.scrape import Found
-from zkcoord.recipes.slots import Attempt, History, State
+from zkcoord.recipes._jobs.slots import Attempt, History, State
 
 HOWTO = Path(__file__).resolve().parents[2] / "docs" / "howto"
 METRIC = re.compile(r"zkcoord_[a-z_]+[a-z]")

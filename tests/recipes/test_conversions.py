@@ -15,8 +15,8 @@ from tests.support.waiting import PATIENCE_S
 from zkcoord import ConfigError, ConnectionLostError, QueueConflictError, ZkSemaphore, recipes
 from zkcoord._zk_locks.grant import Transaction
 from zkcoord.recipes import AsyncRunOnce, AsyncWorkQueue, RunOnce, WorkQueue
-from zkcoord.recipes.jobs import Job
-from zkcoord.recipes.slots import Slot
+from zkcoord.recipes._jobs.jobs import Job
+from zkcoord.recipes._jobs.slots import Slot
 from zkcoord.znodes import _calls as znodes
 
 SLOTS = ["2026-11", "Zoë / 12"]

@@ -43,7 +43,7 @@ def test_a_forked_child_that_waits_for_an_item_is_woken(run_script: RunScript) -
 import os, threading, time, warnings
 import zkcoord
 from zkcoord.recipes import WorkQueue
-from zkcoord.recipes import items
+from zkcoord.recipes._work_queue import items
 warnings.simplefilter("ignore", DeprecationWarning)  # of forks and threads
 zkcoord.configure(hosts=HOSTS)
 items.LOOK_AGAIN_S = 600.0

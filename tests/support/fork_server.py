@@ -13,7 +13,12 @@ from types import ModuleType
 #: What most programs load. More would make the end of each one slower.
 LOADED = (
     *("asyncio", "kazoo.client", "zkcoord.cli.app", "zkcoord.cli.common.look", "zkcoord.cli.common.render"),
-    *("zkcoord.cli.run.command", "zkcoord.cli.run.loop", "zkcoord.cli.run.slots", "zkcoord.recipes.jobs"),
+    *(
+        "zkcoord.cli.run.command",
+        "zkcoord.cli.run.loop",
+        "zkcoord.cli.run.slots",
+        "zkcoord.recipes._jobs.jobs",
+    ),
     *("zkcoord._zk_locks.locks", "zkcoord._zk_locks.semaphore", "zkcoord._engine.owned", "structlog"),
 )
 

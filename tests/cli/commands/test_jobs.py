@@ -12,8 +12,8 @@ import pytest
 from tests.cli.common.test_options import tree
 from zkcoord.cli.common import exit_codes
 from zkcoord.recipes import RunOnce, once
-from zkcoord.recipes.jobs import Job
-from zkcoord.recipes.slots import LONGEST_HISTORY, State, slot_at
+from zkcoord.recipes._jobs.jobs import Job
+from zkcoord.recipes._jobs.slots import LONGEST_HISTORY, State, slot_at
 
 pytestmark = pytest.mark.servers("embedded")
 

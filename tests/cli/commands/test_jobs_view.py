@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from zkcoord.cli.commands.jobs import Job, job_of, jobs_view, runs_view
-from zkcoord.recipes.slots import Attempt, History, State, slot_at
+from zkcoord.recipes._jobs.slots import Attempt, History, State, slot_at
 
 BEGAN = datetime(2026, 12, 1, 1, 30, tzinfo=UTC)
 

@@ -13,8 +13,8 @@ from tests.support.waiting import wait_until
 from zkcoord import ConfigError, ZkLock
 from zkcoord.cli.commands import change_job, jobs
 from zkcoord.recipes import RunOnce, SlotFailedError, SlotName, SlotWarning, once, scheduled
-from zkcoord.recipes.jobs import Job
-from zkcoord.recipes.slots import State, slot_at
+from zkcoord.recipes._jobs.jobs import Job
+from zkcoord.recipes._jobs.slots import State, slot_at
 
 pytestmark = pytest.mark.servers("embedded")
 
@@ -34,7 +34,8 @@ def at(monkeypatch):
         for module in (scheduled, jobs, change_job):
             monkeypatch.setattr(module, "datetime", Clock)
         monkeypatch.setattr(
-            "zkcoord.recipes.jobs.time", SimpleNamespace(time=moment.timestamp, monotonic=time.monotonic)
+            "zkcoord.recipes._jobs.jobs.time",
+            SimpleNamespace(time=moment.timestamp, monotonic=time.monotonic),
         )
 
     return set_clock
@@ -230,9 +231,9 @@ def test_forget_deletes_only_an_idle_job(zkcoord, coordinator, zk, path):
 
 @pytest.mark.parametrize("end", [State.DONE, State.FAILED, State.DIED, State.ASKED])
 def test_a_job_of_each_minute_stays_small_however_it_ends(coordinator, zk, path, monkeypatch, end):
-    monkeypatch.setattr("zkcoord.recipes.slots._KEPT", 0)
-    monkeypatch.setattr("zkcoord.recipes.slots._KEPT_S", 0)
-    monkeypatch.setattr("zkcoord.recipes.jobs._CROWDED", 5)
+    monkeypatch.setattr("zkcoord.recipes._jobs.slots._KEPT", 0)
+    monkeypatch.setattr("zkcoord.recipes._jobs.slots._KEPT_S", 0)
+    monkeypatch.setattr("zkcoord.recipes._jobs.jobs._CROWDED", 5)
     RunOnce(path, client=coordinator).run(repr, slot="kept")
     job = Job(path, coordinator)
     with job.lock() as grant:

@@ -20,8 +20,8 @@ from zkcoord import Coordinator, ZkLock
 from zkcoord.cli.app import run
 from zkcoord.cli.common import exit_codes
 from zkcoord.cli.run.output import HeldOutput
-from zkcoord.recipes.jobs import Job
-from zkcoord.recipes.slots import slot_at
+from zkcoord.recipes._jobs.jobs import Job
+from zkcoord.recipes._jobs.slots import slot_at
 
 pytestmark = [
     pytest.mark.servers("embedded"),

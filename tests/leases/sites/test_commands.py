@@ -18,7 +18,7 @@ from zkcoord import ConfigError, GrantLostError, configure
 from zkcoord.leases.site import Site
 from zkcoord.leases.urls import without_password
 from zkcoord.recipes import LeaderElection, RunOnce, SlotName
-from zkcoord.recipes.jobs import Job
+from zkcoord.recipes._jobs.jobs import Job
 
 
 def objects(result):

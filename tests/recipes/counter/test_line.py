@@ -8,7 +8,8 @@ import pytest
 from tests.support.proxy import Op
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import ConnectionLostError
-from zkcoord.recipes import AsyncCounter, Counter, NumberLimitError, WaitTimeoutError, counter, line
+from zkcoord.recipes import AsyncCounter, Counter, NumberLimitError, WaitTimeoutError, counter
+from zkcoord.recipes import _counter_line as line
 
 pytestmark = pytest.mark.servers("embedded")
 

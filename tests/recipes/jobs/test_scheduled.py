@@ -17,8 +17,8 @@ from tests.support.faults import end_session
 from tests.support.waiting import PATIENCE_S, ROOM_S, in_thread, wait_until
 from zkcoord import AcquireTimeoutError, AlreadyHeldError, ConfigError, Coordinator, ZkCoordError
 from zkcoord.recipes import once
-from zkcoord.recipes.jobs import Job
-from zkcoord.recipes.slots import slot_at
+from zkcoord.recipes._jobs.jobs import Job
+from zkcoord.recipes._jobs.slots import slot_at
 
 pytestmark = pytest.mark.servers("embedded")
 
@@ -140,7 +140,7 @@ def test_work_that_no_server_can_note_is_no_failure(proxy, monkeypatch, caplog, 
         with job.lock().acquire() as grant:
             turn = job.begin(grant, slot_at("batch-1", datetime.now(UTC)))
         proxy.black_hole()
-        monkeypatch.setattr("zkcoord.recipes.jobs.DEFAULT_TIMEOUT_S", 0.2)
+        monkeypatch.setattr("zkcoord.recipes._jobs.jobs.DEFAULT_TIMEOUT_S", 0.2)
 
         job.end_late(turn, 0)
 

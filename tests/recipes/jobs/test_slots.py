@@ -8,8 +8,8 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from zkcoord.recipes import slots as rules
-from zkcoord.recipes.slots import LONGEST_HISTORY, Attempt, History, Slot, State, slot_at
+from zkcoord.recipes._jobs import slots as rules
+from zkcoord.recipes._jobs.slots import LONGEST_HISTORY, Attempt, History, Slot, State, slot_at
 
 YEAR = [datetime(2026, 1, 1, 0, 30, tzinfo=UTC) + timedelta(hours=hour) for hour in range(366 * 24)]
 

@@ -12,8 +12,8 @@ import pytest
 
 from zkcoord import ConfigError
 from zkcoord.recipes import SlotName, SlotWarning
-from zkcoord.recipes.slot_names import check_slot
-from zkcoord.recipes.slots import slot_at
+from zkcoord.recipes._jobs.slot_names import check_slot
+from zkcoord.recipes._jobs.slots import slot_at
 
 IS_FULL = "ZKCOORD_JOB_SLOTS" in os.environ
 ZONES = "UTC Europe/Berlin Europe/London America/New_York America/Santiago Asia/Kolkata Africa/Cairo".split()
@@ -150,7 +150,7 @@ def test_names_of_released_programs_are_no_malformed_schedules(text):
 def test_libraries_are_loaded_when_needed_and_find_a_zone_without_a_name():
     code = """if True:
         import datetime, sys
-        from zkcoord.recipes.slots import slot_at
+        from zkcoord.recipes._jobs.slots import slot_at
         now = datetime.datetime(2027, 3, 28, 12).astimezone()
         slots = [slot_at(text, now) for text in ("day", "5m", "batch-1")]
         print({"cronsim", "tzlocal"} & set(sys.modules), slot_at("30 1 * * *", now).name)

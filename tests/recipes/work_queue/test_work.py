@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import Coordinator, znodes
-from zkcoord.recipes.items import LONGEST_PAUSE_S, SMALL, Listing, parse, prefix
+from zkcoord.recipes._work_queue.items import LONGEST_PAUSE_S, SMALL, Listing, parse, prefix
 from zkcoord.server import EmbeddedServer
 
 ID = "0123456789abcdef01234567"
@@ -116,7 +116,7 @@ def test_few_names_are_listed_with_each_change_and_many_at_times(own: Coordinato
 
 def test_a_listing_that_took_long_is_repeated_soon(own: Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:
     """After an outage of seconds, a waiting consumer did not see for minutes that an item was given back."""
-    monkeypatch.setattr("zkcoord.recipes.items.LISTING_SHARE", 10**9)
+    monkeypatch.setattr("zkcoord.recipes._work_queue.items.LISTING_SHARE", 10**9)
     assert listing_of(own, name(0))._again_at < time.monotonic() + LONGEST_PAUSE_S
 
 
@@ -132,7 +132,7 @@ def test_threads_that_need_a_listing_at_the_same_time_share_it(
         return children(*arguments, **more)
 
     monkeypatch.setattr(znodes, "children", slow)
-    monkeypatch.setattr("zkcoord.recipes.items.MOMENT_S", PATIENCE_S)
+    monkeypatch.setattr("zkcoord.recipes._work_queue.items.MOMENT_S", PATIENCE_S)
     readers = [in_thread(lambda: listing.read(time.monotonic(), client=own)) for _ in range(8)]
     wait_until(lambda: 7 == len(listing._reading._waiting))
     go_on.set()

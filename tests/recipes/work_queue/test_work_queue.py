@@ -38,7 +38,7 @@ from zkcoord import (
     ZkReadWriteLock,
 )
 from zkcoord.recipes import AsyncWorkQueue, Counter, WaitTimeoutError, WorkQueue
-from zkcoord.recipes.items import LOOK_AGAIN_S, SMALL, prefix
+from zkcoord.recipes._work_queue.items import LOOK_AGAIN_S, SMALL, prefix
 from zkcoord.znodes import _calls as for_threads
 
 pytestmark = pytest.mark.servers("embedded", "real")
@@ -710,7 +710,7 @@ def test_an_urgent_item_is_found_without_a_listing_of_all_that_wait(queue, other
 
 
 def test_a_waiting_consumer_seldom_lists_many_delayed_items(queue, other, monkeypatch):
-    monkeypatch.setattr("zkcoord.recipes.items.LISTING_SHARE", 1e9)
+    monkeypatch.setattr("zkcoord.recipes._work_queue.items.LISTING_SHARE", 1e9)
     for _ in range(SMALL + 1):
         other.put(b"later", delay=3600)
     waiting = when_asleep(queue)

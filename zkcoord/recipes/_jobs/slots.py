@@ -20,9 +20,9 @@ from enum import StrEnum
 from typing import Any
 
 from zkcoord import ConfigError, quote, unquote
-from zkcoord.recipes.slot_names import SlotName
-from zkcoord.recipes.timetable import PERIODS_S, parse
-from zkcoord.recipes.zones import local_zone, offsets, zone_named
+from zkcoord.recipes._jobs.slot_names import SlotName
+from zkcoord.recipes._jobs.timetable import PERIODS_S, parse
+from zkcoord.recipes._jobs.zones import local_zone, offsets, zone_named
 
 #: This recipe's name in the data of its znodes, and the first part of the names of slot znodes.
 RECIPE, SLOT_PREFIX = "run-once", "slot-"

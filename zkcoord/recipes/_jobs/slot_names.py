@@ -9,8 +9,8 @@ from collections.abc import Callable
 from itertools import takewhile
 
 from zkcoord import ConfigError
+from zkcoord.recipes._jobs.timetable import parse
 from zkcoord.recipes.errors import SlotWarning
-from zkcoord.recipes.timetable import parse
 
 #: Maximum number of characters of a slot.
 LONGEST_SLOT = 200

@@ -12,7 +12,7 @@ from kazoo.exceptions import BadVersionError, NodeExistsError, NoNodeError
 
 from zkcoord import AsyncZkGrant, ConfigError, ZkCoordError, quote, znodes
 from zkcoord._lock.records import Stored
-from zkcoord.recipes.slots import RECIPE, SLOT_PREFIX, State
+from zkcoord.recipes._jobs.slots import RECIPE, SLOT_PREFIX, State
 from zkcoord.znodes import Client, Deadline, Record, Znode
 
 #: The data of a converted slot. It is never forgotten, since its release did not forget slots by age.

@@ -7,7 +7,7 @@ from functools import lru_cache
 
 from zkcoord import ConfigError
 from zkcoord._runtime.late import importing
-from zkcoord.recipes.zones import zone_named
+from zkcoord.recipes._jobs.zones import zone_named
 
 #: These words mean the current minute, hour or day. Their slots are shared with release cdd79b4d.
 PERIODS_S = {"minute": 60.0, "hour": 3_600.0, "day": 86_400.0}

@@ -17,7 +17,7 @@ from functools import partial
 from typing import Any
 
 from zkcoord import ConnectionLostError, QueueConflictError, znodes
-from zkcoord.recipes.items_async import Entry, parse, prefix
+from zkcoord.recipes._work_queue.items_async import Entry, parse, prefix
 from zkcoord.znodes import Client, Deadline, Record
 
 #: Most items and bytes of one transaction. A larger item is moved alone.
