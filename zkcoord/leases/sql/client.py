@@ -15,9 +15,9 @@ from typing import Any
 
 from zkcoord._runtime.late import importing
 from zkcoord.errors import ConfigError
-from zkcoord.leases import sql_django
 from zkcoord.leases.backend import describe, shut_down
 from zkcoord.leases.passwords import connecting, passwords_in
+from zkcoord.leases.sql import django as sql_django
 from zkcoord.leases.sql.url import engine_of
 
 #: The drivers that a lock can use, by the module of their connections.
