@@ -6,7 +6,7 @@ import pytest
 
 from zkcoord._runtime import process
 from zkcoord.cli.common.signals import FORWARDED
-from zkcoord.coordinator import _coordinator
+from zkcoord.coordinator import _default
 
 
 @pytest.fixture(autouse=True)
@@ -33,6 +33,6 @@ def _nothing_held_after_a_file():
 @pytest.fixture(scope="module", autouse=True)
 def _unused_default_coordinator():
     """Once it was used, `configure` refuses other options."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(_coordinator, "_default", _coordinator._Default({}))
-        yield
+    _default.reset()
+    yield
+    _default.reset()

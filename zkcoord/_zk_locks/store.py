@@ -12,7 +12,7 @@ from zkcoord._runtime.late import importing
 from zkcoord._zk_locks.grant import ZkGrant
 from zkcoord._zk_locks.locks import ZkLock
 from zkcoord.coordinator import DEFAULT_SESSION_TIMEOUT_S, Coordinator
-from zkcoord.coordinator._coordinator import site_of
+from zkcoord.coordinator._default import site_of
 from zkcoord.leases.site import JOB_LEASE_S, Site
 
 
