@@ -47,8 +47,8 @@ from zkcoord.errors import explain
 from zkcoord.leases.backend import Busy
 from zkcoord.leases.lease import Lease, Renewer
 from zkcoord.leases.pool import MOST
-from zkcoord.leases.redis.locks import RedisStore
-from zkcoord.leases.sql.locks import SqlStore
+from zkcoord.leases.redis.locks import RedisBackend
+from zkcoord.leases.sql.locks import SqlBackend
 
 
 @pytest.fixture
@@ -142,10 +142,10 @@ def test_refused_password_is_not_tried_again_in_the_background() -> None:
 
 
 def test_certificate_that_is_not_trusted_is_told_of_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    def connect(_: RedisStore) -> None:
+    def connect(_: RedisBackend) -> None:
         raise redis.ConnectionError("Error 1 connecting to a:6379. [SSL: …] certificate verify failed: …")
 
-    monkeypatch.setattr(RedisStore, "connect", connect)
+    monkeypatch.setattr(RedisBackend, "connect", connect)
     with pytest.raises(ConfigError, match="rejects this client"):
         RedisLock("/a", client="rediss://a").acquire(timeout=PATIENCE_S)
 
@@ -157,7 +157,7 @@ def test_function_must_return_a_new_connection_each_time(connect: Any) -> None:
         SqlLock("/a", client=lambda: connection).acquire()  # of another thread
     connection.close()
     shared = connect(check_same_thread=False)
-    store = SqlStore(lambda: shared)
+    store = SqlBackend(lambda: shared)
     store.connect().close()
     with pytest.raises(ConfigError, match=r"^client must return a new connection"):
         store.connect()
@@ -252,7 +252,7 @@ def test_fence_takes_connections_of_mysqls_own_driver_and_of_mariadbs(
             return (1,)
 
     connection = type("Connection", (Connection,), {"__module__": module, **state})()
-    assert SqlStore(connect).fence(connection, name="/a", owner="me", token=3)
+    assert SqlBackend(connect).fence(connection, name="/a", owner="me", token=3)
     assert "name = /a AND token = 3 AND owner = me" in statements[-1]
 
 
@@ -261,14 +261,14 @@ def test_fence_says_how_to_give_it_a_connection_for_asyncio(connect: Any) -> Non
         psycopg.AsyncConnection
     )  # SQLAlchemy's have the same methods
     with pytest.raises(ConfigError, match=r"await connection\.run_sync\(grant\.fence\)"):
-        SqlStore(connect).fence(connection, name="/a", owner="me", token=3)
+        SqlBackend(connect).fence(connection, name="/a", owner="me", token=3)
 
 
 def test_connection_of_djangos_that_has_asked_nothing_has_no_transaction(connect: Any) -> None:
     """It is not one to another database."""
     unused = SimpleNamespace(cursor=None, connection=None)
     with pytest.raises(ConfigError, match="no transaction is open"):
-        SqlStore(connect).fence(unused, name="/a", owner="me", token=3)
+        SqlBackend(connect).fence(unused, name="/a", owner="me", token=3)
 
 
 def test_connections_may_make_dictionaries_of_rows(connect: Any) -> None:
@@ -301,15 +301,15 @@ def test_connections_may_make_bytes_of_text(connect: Any) -> None:
 def test_question_of_a_given_up_waiter_that_is_answered_late_leaves_nothing(
     connect: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    is_asked, has_given_up, take = threading.Event(), threading.Event(), SqlStore.take
+    is_asked, has_given_up, take = threading.Event(), threading.Event(), SqlBackend.take
 
-    def late(store: SqlStore, connection: Any, **values: Any) -> Any:
+    def late(store: SqlBackend, connection: Any, **values: Any) -> Any:
         if "another" in values["data"]:
             is_asked.set()
             assert has_given_up.wait(PATIENCE_S)
         return take(store, connection, **values)
 
-    monkeypatch.setattr(SqlStore, "take", late)
+    monkeypatch.setattr(SqlBackend, "take", late)
     with pytest.raises(ConnectionLostError):
         SqlLock("/a", client=connect, lease=3_600.0, owner="another").acquire(timeout=ANSWER_S)
     assert is_asked.wait(PATIENCE_S)
@@ -322,15 +322,15 @@ def test_question_that_arrives_after_the_release_leaves_nothing(
     connect: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A packet that was lost is sent again by the system, even when its connection was given up long ago."""
-    late, take = list[dict[str, Any]](), SqlStore.take
+    late, take = list[dict[str, Any]](), SqlBackend.take
 
-    def lose_first(store: SqlStore, connection: Any, **values: Any) -> Any:
+    def lose_first(store: SqlBackend, connection: Any, **values: Any) -> Any:
         if not late:
             late.append(values)
             raise ConnectionResetError("cut")
         return take(store, connection, **values)
 
-    monkeypatch.setattr(SqlStore, "take", lose_first)
+    monkeypatch.setattr(SqlBackend, "take", lose_first)
     grant = SqlLock("/a", client=connect, lease=3_600.0).acquire()
     assert grant.release()
     with contextlib.closing(connect()) as connection:
@@ -461,7 +461,9 @@ def test_conflict_under_a_strict_isolation_level_is_no_outage(
 
     monkeypatch.setattr("zkcoord.leases.sql.locks._run", conflict)
     with contextlib.closing(connect()) as connection:
-        answer = SqlStore(connect).take(connection, waits=True, name="/a", owner="me", lease_s=1.0, data="{}")
+        answer = SqlBackend(connect).take(
+            connection, waits=True, name="/a", owner="me", lease_s=1.0, data="{}"
+        )
     assert isinstance(answer, Busy)
 
 
@@ -555,7 +557,7 @@ def test_threads_that_are_stuck_in_a_driver_are_replaced(
 
 
 def test_what_is_held_is_renewed_while_others_wait_to_be_served(connect: Any) -> None:
-    renewer, done, gate = Renewer(SqlStore(connect)), list[str](), threading.Event()
+    renewer, done, gate = Renewer(SqlBackend(connect)), list[str](), threading.Event()
     for _ in range(MOST + 1):
         renewer.pool.start(lambda _: gate.wait(PATIENCE_S), float("inf"), done.append)
     wait_until(lambda: len(renewer.pool._running) == MOST)
@@ -591,10 +593,10 @@ def test_functions_that_read_a_global_are_told_apart_by_it() -> None:
     """Else a script's loop over databases takes all its locks in the first one."""
     values = {"path": "one"}
     connect = eval("lambda: sqlite3.connect(path)", values)
-    first = SqlStore(connect).key
-    assert first == SqlStore(connect).key
+    first = SqlBackend(connect).key
+    assert first == SqlBackend(connect).key
     values["path"] = "two"
-    assert first != SqlStore(connect).key
+    assert first != SqlBackend(connect).key
 
 
 @pytest.mark.parametrize("kind", ["lambda", "partial"])
@@ -630,7 +632,7 @@ def test_dictionaries_whose_texts_hide_their_values_are_told_apart() -> None:
             return "**********"
 
     def key(where: dict[str, Any]) -> object:
-        return SqlStore(lambda: connect_to(where)).key
+        return SqlBackend(lambda: connect_to(where)).key
 
     secret = Secret()
     assert key({"database": secret}) == key({"database": secret}) != key({"database": Secret()})
@@ -641,17 +643,17 @@ def connect_to(where: dict[str, Any]) -> sqlite3.Connection:
 
 
 def test_redis_is_the_same_by_its_url_and_by_a_client() -> None:
-    same = RedisStore("redis://127.0.0.1:6379").key
-    assert same == RedisStore(redis.Redis("127.0.0.1")).key == RedisStore("redis://127.0.0.1:6379/0").key
-    assert same != RedisStore("redis://127.0.0.1:6379/1").key
-    assert RedisStore("redis://localhost").key == RedisStore(redis.Redis()).key != same
+    same = RedisBackend("redis://127.0.0.1:6379").key
+    assert same == RedisBackend(redis.Redis("127.0.0.1")).key == RedisBackend("redis://127.0.0.1:6379/0").key
+    assert same != RedisBackend("redis://127.0.0.1:6379/1").key
+    assert RedisBackend("redis://localhost").key == RedisBackend(redis.Redis()).key != same
 
 
 def test_clients_of_one_sentinel_are_the_same() -> None:
     """Else each has connections of its own, and an owner waits for itself instead of re-entering."""
 
     def key(name: str = "shop", port: int = 1, *, make: Any = Sentinel.master_for) -> str:
-        return RedisStore(make(Sentinel([("127.0.0.1", port)]), name)).key
+        return RedisBackend(make(Sentinel([("127.0.0.1", port)]), name)).key
 
     assert key() == key()
     assert 4 == len({key(), key("other"), key(port=2), key(make=Sentinel.slave_for)})

@@ -230,7 +230,7 @@ def test_locks_import_nothing_late_and_a_fork_waits_for_what_else_is_imported(ru
         """
 import sys, threading
 import zkcoord
-from zkcoord._runtime.late import importing
+from zkcoord._runtime.late_imports import importing
 
 class Unguarded:
     def find_spec(self, name, *_):

@@ -24,7 +24,7 @@ from zkcoord._kazoo.credentials import scheme_of
 from zkcoord._kazoo.handler import Handler
 from zkcoord._kazoo.tls import make_context
 from zkcoord._runtime import settings
-from zkcoord._runtime.late import load
+from zkcoord._runtime.late_imports import load
 from zkcoord.errors import ConfigError
 
 #: The protocol sends the session timeout in milliseconds, in 31 bits.

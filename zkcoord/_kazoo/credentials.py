@@ -7,7 +7,7 @@ import re
 from typing import TYPE_CHECKING
 
 from zkcoord._runtime import settings
-from zkcoord._runtime.late import importing
+from zkcoord._runtime.late_imports import importing
 from zkcoord.errors import ConfigError
 
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ from kazoo.client import KazooClient
 from kazoo.protocol import connection
 from kazoo.version import __version__
 
-from zkcoord._runtime.late import importing, unfit_kazoo
+from zkcoord._runtime.late_imports import importing, unfit_kazoo
 
 #: Any other release must also pass `rehearsal`.
 TESTED = "2.11.0"

@@ -31,7 +31,7 @@ from zkcoord._lock import identity
 from zkcoord._lock.hold import Hold
 from zkcoord._runtime import process, settings
 from zkcoord._runtime.clock import now
-from zkcoord._runtime.late import importing, load
+from zkcoord._runtime.late_imports import importing, load
 from zkcoord._runtime.log import get_logger
 from zkcoord._runtime.mutex import Mutex
 from zkcoord.errors import ConfigError, ConnectionLostError, SessionFullError

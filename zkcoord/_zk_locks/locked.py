@@ -16,7 +16,7 @@ from zkcoord._core.template import Key
 from zkcoord._lock.keys import path_maker, signature_of
 from zkcoord._lock.lock import wrap as wrap_for_threads
 from zkcoord._runtime.checks import optional_seconds
-from zkcoord._runtime.late import importing
+from zkcoord._runtime.late_imports import importing
 from zkcoord._zk_locks.locked_generators import Busy, wrap_generator
 from zkcoord._zk_locks.locks import ZkLock
 from zkcoord._zk_locks.store import lock_for

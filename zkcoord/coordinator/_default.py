@@ -13,13 +13,13 @@ from zkcoord._kazoo import environment
 from zkcoord._lock.records import needs_zookeeper
 from zkcoord._runtime import process
 from zkcoord._runtime.checks import optional_seconds
-from zkcoord._runtime.late import importing
+from zkcoord._runtime.late_imports import importing
 from zkcoord._runtime.mutex import Mutex
 from zkcoord.coordinator._coordinator import _DEFAULTS, HOSTS_VARIABLE, Coordinator, _with_environment
 from zkcoord.errors import ConfigError
 
 if TYPE_CHECKING:
-    from zkcoord.leases.site import Site
+    from zkcoord.leases.server import LeaseServer
 
 #: Options that also apply to a test server. The others, such as credentials, belong to the production servers.
 _KEPT_IN_TESTS = frozenset({"session_timeout", "release_timeout", "max_ephemeral_bytes"})
@@ -43,21 +43,21 @@ def url_in(options: dict[str, Any]) -> str | None:
     return hosts if is_url(hosts) else None
 
 
-def _site_with(url: str, options: dict[str, Any]) -> Site:
+def _server_with(url: str, options: dict[str, Any]) -> LeaseServer:
     for name in sorted(options.keys() - {"hosts", "session_timeout"}):
         if (options[name] or None) != (_DEFAULTS[name] or None):
             raise needs_zookeeper(f"{name}=")
     with importing:
-        from zkcoord.leases.site import site_at
-    return site_at(url, optional_seconds("session_timeout", options.get("session_timeout")))
+        from zkcoord.leases.server import server_at
+    return server_at(url, optional_seconds("session_timeout", options.get("session_timeout")))
 
 
-def site_of(client: object) -> Site | None:
+def server_of(client: object) -> LeaseServer | None:
     """Return the Redis server or database that a ``client=`` leads to; None for ZooKeeper. For zkcoord itself."""
     if client is None:
-        return _current.site()
+        return _current.server()
     if is_url(client):
-        return _site_with(client, _current.options if client == url_in(_current.options) else {})
+        return _server_with(client, _current.options if client == url_in(_current.options) else {})
     return None
 
 
@@ -76,7 +76,7 @@ class _Default:
         self.coordinator: Coordinator | None = None
         self.has_used_url = False
 
-    def site(self) -> Site | None:
+    def server(self) -> LeaseServer | None:
         """Return what stands in the coordinator's place if the hosts are a URL."""
         is_open = self.coordinator is not None and not self.coordinator.is_closed
         url = None if is_open or self.test_hosts is not None else url_in(self.options)
@@ -84,8 +84,8 @@ class _Default:
             return None
         if not self.has_used_url and self.options.get("hosts") is None:
             environment.warn_ignored(_DEFAULTS | self.options, _DEFAULTS)
-        site, self.has_used_url = _site_with(url, self.options), True
-        return site
+        server, self.has_used_url = _server_with(url, self.options), True
+        return server
 
     def get(self) -> Coordinator:
         """
@@ -157,7 +157,7 @@ def configure(hosts: str | None = None, **options: Any) -> None:
         if unknown:
             raise ConfigError(f"configure() does not know {', '.join(sorted(unknown))}")
         if url := url_in(wanted):
-            _site_with(url, wanted)
+            _server_with(url, wanted)
         else:
             Coordinator(hosts, **options).close()  # checks the values without connecting
         _current.options = wanted

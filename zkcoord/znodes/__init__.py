@@ -16,7 +16,7 @@ from zkcoord._core.paths import normalize as check_path
 from zkcoord._runtime.checks import check_count, check_data, check_function, check_result
 from zkcoord._runtime.checks import seconds as check_seconds
 from zkcoord._runtime.exits import at_end, safe_contextmanager, safe_exit
-from zkcoord._runtime.late import exports
+from zkcoord._runtime.late_imports import exports
 from zkcoord._runtime.mutex import Mutex
 from zkcoord._runtime.picklable import Picklable
 from zkcoord.znodes import _values

@@ -9,7 +9,7 @@ from functools import cache, partial
 from typing import Any, TypeVar
 
 from zkcoord._runtime.callbacks import log_later
-from zkcoord._runtime.late import load
+from zkcoord._runtime.late_imports import load
 from zkcoord._runtime.log import EventLog, get_logger
 from zkcoord.errors import ConfigError
 from zkcoord.leases.backend import describe, shut_down

@@ -12,7 +12,7 @@ from contextlib import contextmanager, suppress
 from typing import Any, TypeVar
 
 from zkcoord._runtime import clock
-from zkcoord._runtime.late import load
+from zkcoord._runtime.late_imports import load
 from zkcoord.leases.backend import describe
 from zkcoord.leases.redis.settings import Address
 

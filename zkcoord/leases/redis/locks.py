@@ -1,5 +1,5 @@
 """
-`RedisStore`: locks on one Redis or Valkey server.
+`RedisBackend`: locks on one Redis or Valkey server.
 
 The lock ``/a`` uses these keys:
 
@@ -141,11 +141,11 @@ return table.concat(renewed)
 """
 
 
-class RedisStore(RedisClient):
+class RedisBackend(RedisClient):
     """The `Backend` for Redis. Each step is one script or command."""
 
     @property
-    def announcers(self) -> tuple[RedisStore]:
+    def announcers(self) -> tuple[RedisBackend]:
         return (self,)
 
     def take(

@@ -10,7 +10,7 @@ from typing import Any, Generic, TypeVar
 from zkcoord._runtime import clock
 from zkcoord.leases.backend import MISTAKES, describe
 from zkcoord.leases.pool import Pool
-from zkcoord.leases.redis.locks import RedisStore
+from zkcoord.leases.redis.locks import RedisBackend
 
 T = TypeVar("T")
 
@@ -35,7 +35,7 @@ class Caller:
 class Server:
     """One of the servers. It has one thread, so that a release does not overtake its acquire."""
 
-    def __init__(self, store: RedisStore) -> None:
+    def __init__(self, store: RedisBackend) -> None:
         self.store = store
         self.pool: Pool[Any] = Pool(store, most=1)
         self.is_late: bool = False
@@ -46,7 +46,7 @@ class Server:
 class Round(Generic[T]):
     """One step on all servers. `answers` may grow after the round has ended."""
 
-    def __init__(self, servers: Sequence[Server], step: Callable[[RedisStore, Any], T]) -> None:
+    def __init__(self, servers: Sequence[Server], step: Callable[[RedisBackend, Any], T]) -> None:
         self.answers: dict[Server, T] = {}
         self._servers, self._step = servers, step
         self._open = set(servers)
@@ -106,16 +106,16 @@ class Round(Generic[T]):
 class Servers:
     """The servers of a Redlock. Thread-safe."""
 
-    def __init__(self, stores: Sequence[RedisStore]) -> None:
+    def __init__(self, stores: Sequence[RedisBackend]) -> None:
         self._all = [Server(store) for store in stores]
         self.majority: int = len(stores) // 2 + 1
         self.spare: int = len(stores) - self.majority
 
-    def ask(self, caller: Caller, step: Callable[[RedisStore, Any], T]) -> Round[T]:
+    def ask(self, caller: Caller, step: Callable[[RedisBackend, Any], T]) -> Round[T]:
         """Run a step until a majority has answered; raise if it does not."""
         return self._run(caller, step, lambda answers: len(answers) >= self.majority)
 
-    def decide(self, caller: Caller, step: Callable[[RedisStore, Any], bool]) -> Round[bool] | None:
+    def decide(self, caller: Caller, step: Callable[[RedisBackend, Any], bool]) -> Round[bool] | None:
         """Run a step until a majority has agreed. Return None if it has refused; raise if that stays open."""
         found = self._run(
             caller, step, lambda says: sum(says) >= self.majority or says.count(False) > self.spare
@@ -129,7 +129,7 @@ class Servers:
                 raise error
 
     def _run(
-        self, caller: Caller, step: Callable[[RedisStore, Any], T], is_decided: Callable[[list[T]], bool]
+        self, caller: Caller, step: Callable[[RedisBackend, Any], T], is_decided: Callable[[list[T]], bool]
     ) -> Round[T]:
         caller.round = found = Round(self._all, step)
         has_result = found.run(is_decided)

@@ -1,5 +1,5 @@
 """
-`RedlockStore`: locks on a majority of independent Redis servers, with the keys and the line of `redis`.
+`RedlockBackend`: locks on a majority of independent Redis servers, with the keys and the line of `redis`.
 
 An acquire has two rounds. First each server votes for its oldest waiter, and proposes a token. Then the winner writes
 the largest token back, which turns its votes into the lease. A server accepts only a token above its last one, and any
@@ -19,11 +19,11 @@ from random import SystemRandom
 from typing import Any
 
 from zkcoord._runtime import clock
-from zkcoord._runtime.late import load
+from zkcoord._runtime.late_imports import load
 from zkcoord.errors import ConfigError
 from zkcoord.leases.backend import NEWCOMER, Backend, Busy, Place
 from zkcoord.leases.redis.cluster import Cluster
-from zkcoord.leases.redis.locks import LINE, RedisStore, _run, busy
+from zkcoord.leases.redis.locks import LINE, RedisBackend, _run, busy
 from zkcoord.leases.redis.majority import Caller, Servers
 
 #: Longest pause after a split vote, in seconds. Each rival draws its own.
@@ -84,7 +84,7 @@ class _Held:
     until: float
 
 
-class _Independent(RedisStore):
+class _Independent(RedisBackend):
     """A server that must not share its fate with another one of the list, as far as it tells."""
 
     def __init__(self, client: object, run_ids: dict[bytes, str]) -> None:
@@ -115,7 +115,7 @@ class _Independent(RedisStore):
         return "a replica" if b"role:slave" in state else ""
 
 
-class RedlockStore:
+class RedlockBackend:
     """The `Backend` for several independent Redis servers."""
 
     refusals: re.Pattern[str] = re.compile("(?!)")  # the pool of each server tells its own
@@ -127,7 +127,7 @@ class RedlockStore:
                 " fail. For one server, pass it without a list"
             )
         run_ids: dict[bytes, str] = {}
-        self.announcers: list[RedisStore] = [_Independent(client, run_ids) for client in clients]
+        self.announcers: list[RedisBackend] = [_Independent(client, run_ids) for client in clients]
         self.key: frozenset[str] = frozenset(store.key for store in self.announcers)
         if len(self.key) < len(clients):
             raise ConfigError("client lists one server twice: a majority needs independent Redis servers")
@@ -228,6 +228,6 @@ class RedlockStore:
                 _run(link, _COPY, held.name, owner, *held.values)
 
 
-def redis_store(client: object) -> Backend[Any]:
+def redis_backend(client: object) -> Backend[Any]:
     """Return the store of a `RedisLock`: a Redlock for a list of clients."""
-    return RedlockStore(client) if isinstance(client, list | tuple) else RedisStore(client)
+    return RedlockBackend(client) if isinstance(client, list | tuple) else RedisBackend(client)

@@ -3,7 +3,7 @@
 import re
 import socket
 
-from zkcoord._runtime.late import load
+from zkcoord._runtime.late_imports import load
 from zkcoord.errors import ConfigError
 from zkcoord.leases.redis.settings import Address
 

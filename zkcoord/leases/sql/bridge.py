@@ -13,7 +13,7 @@ from queue import Empty, SimpleQueue
 from typing import Any, TypeVar
 
 from zkcoord._runtime import process
-from zkcoord._runtime.late import importing, load
+from zkcoord._runtime.late_imports import importing, load
 from zkcoord.leases.backend import LISTEN_S
 
 T = TypeVar("T")

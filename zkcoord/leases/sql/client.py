@@ -13,7 +13,7 @@ from functools import partial
 from inspect import iscoroutine
 from typing import Any
 
-from zkcoord._runtime.late import importing
+from zkcoord._runtime.late_imports import importing
 from zkcoord.errors import ConfigError
 from zkcoord.leases.backend import describe, shut_down
 from zkcoord.leases.passwords import connecting, passwords_in

@@ -5,7 +5,7 @@ import sys
 from typing import Any
 
 from zkcoord._runtime import process
-from zkcoord._runtime.late import importing, load
+from zkcoord._runtime.late_imports import importing, load
 from zkcoord.leases.pool import close_connections
 
 #: The folder for the locks of test databases in memory, by process: each has such databases of its own.

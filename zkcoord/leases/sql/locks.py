@@ -1,5 +1,5 @@
 """
-`SqlStore`: locks in the table ``zkcoord_locks`` of PostgreSQL, MySQL, MariaDB or SQLite.
+`SqlBackend`: locks in the table ``zkcoord_locks`` of PostgreSQL, MySQL, MariaDB or SQLite.
 
 Each statement is its own transaction, so any connection pooler works.
 
@@ -175,13 +175,13 @@ class _Survey(NamedTuple):
         return self.next_owner == owner if self.reserved > 0 else not self.ahead
 
 
-class SqlStore(SqlClient):
+class SqlBackend(SqlClient):
     """The `FencingBackend` for SQL databases."""
 
     _is_postgres = False
 
     @property
-    def announcers(self) -> tuple[SqlStore, ...]:
+    def announcers(self) -> tuple[SqlBackend, ...]:
         return (self,) if self._is_postgres else ()
 
     def take(
@@ -292,7 +292,7 @@ class SqlStore(SqlClient):
 
 
 def _take_or_wait(connection: Any, values: dict[str, Any], waits: bool, place: Place) -> int | Busy:
-    """As `SqlStore.take`, in statements that all databases have. Most polls only read."""
+    """As `SqlBackend.take`, in statements that all databases have. Most polls only read."""
     owner, row = values["owner"], next_row(_run(connection, "survey", values))
     if row is None:
         _sweep(connection, values)

@@ -6,7 +6,7 @@ from functools import cache
 from importlib.util import find_spec
 from typing import Any
 
-from zkcoord._runtime.late import importing, load
+from zkcoord._runtime.late_imports import importing, load
 from zkcoord.errors import ConfigError
 from zkcoord.leases.passwords import hide, passwords_in
 from zkcoord.leases.urls import ESCAPE, clean, store_of

@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 from functools import lru_cache
 
 from zkcoord import ConfigError
-from zkcoord._runtime.late import importing
+from zkcoord._runtime.late_imports import importing
 from zkcoord.recipes._jobs.zones import zone_named
 
 #: These words mean the current minute, hour or day. Their slots are shared with release cdd79b4d.

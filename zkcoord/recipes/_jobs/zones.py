@@ -8,7 +8,7 @@ from datetime import UTC, datetime, tzinfo
 from functools import lru_cache
 
 from zkcoord import ConfigError
-from zkcoord._runtime.late import importing
+from zkcoord._runtime.late_imports import importing
 
 
 def zone_named(name: str) -> tzinfo:

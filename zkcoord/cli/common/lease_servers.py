@@ -6,11 +6,11 @@ from contextlib import contextmanager
 from functools import partial
 
 from zkcoord._lock.members import LockView, Member
-from zkcoord.cli.common.connect import make_site
+from zkcoord.cli.common.connect import make_server
 from zkcoord.cli.common.look import patience
 from zkcoord.cli.common.options import Settings
 from zkcoord.errors import ConfigError
-from zkcoord.leases.site import Site
+from zkcoord.leases.server import LeaseServer
 from zkcoord.leases.sql.url import engine_of
 from zkcoord.leases.store import ask, queue
 from zkcoord.znodes import Deadline
@@ -26,47 +26,49 @@ def check_database(url: str) -> None:
 
 
 @contextmanager
-def visiting(settings: Settings) -> Iterator[Site]:
+def visiting(settings: Settings) -> Iterator[LeaseServer]:
     """As `acting`, for a URL."""
-    site = make_site(settings)
-    if not site.is_redis:
-        check_database(site.url)
+    server = make_server(settings)
+    if not server.is_redis:
+        check_database(server.url)
     with patience(settings) as begin:
-        queue(site, "/", settings.timeout)
+        queue(server, "/", settings.timeout)
         begin()
-        yield site
+        yield server
 
 
-def locks_under(site: Site, root: str, deadline: Deadline) -> Iterator[LockView]:
+def locks_under(server: LeaseServer, root: str, deadline: Deadline) -> Iterator[LockView]:
     """Yield the locks that are held, with their waiters."""
-    names = ask(site, partial(site.records.held, prefix=root), deadline.remaining(), each_s=float("inf"))
+    names = ask(server, partial(server.records.held, prefix=root), deadline.remaining(), each_s=float("inf"))
     for path in sorted(names):
-        if _is_under(path, root) and (members := queue(site, path, deadline.remaining())):
+        if _is_under(path, root) and (members := queue(server, path, deadline.remaining())):
             yield LockView(
-                path, "redis" if site.is_redis else "sql", members, sum(not one.holds for one in members)
+                path, "redis" if server.is_redis else "sql", members, sum(not one.holds for one in members)
             )
 
 
-def jobs_under(site: Site, root: str, deadline: Deadline) -> list[str]:
+def jobs_under(server: LeaseServer, root: str, deadline: Deadline) -> list[str]:
     """Return the paths at which there may be jobs."""
     names = ask(
-        site, partial(site.records.with_records, prefix=root), deadline.remaining(), each_s=float("inf")
+        server, partial(server.records.with_records, prefix=root), deadline.remaining(), each_s=float("inf")
     )
     paths = (name.removesuffix("/lock") for name in names if name.endswith("/lock"))
     return sorted(path for path in paths if _is_under(path, root))
 
 
-def job_data(site: Site, path: str, deadline: Deadline) -> bytes:
+def job_data(server: LeaseServer, path: str, deadline: Deadline) -> bytes:
     """Return the record of a job; empty if there is none."""
-    (found,) = ask(site, partial(site.records.read, name=f"{path}/lock", paths=[path]), deadline.remaining())
+    (found,) = ask(
+        server, partial(server.records.read, name=f"{path}/lock", paths=[path]), deadline.remaining()
+    )
     return found.data if found else b""
 
 
-def lock_at(site: Site, path: str, deadline: Deadline) -> tuple[str, tuple[Member, ...]]:
+def lock_at(server: LeaseServer, path: str, deadline: Deadline) -> tuple[str, tuple[Member, ...]]:
     """As `Look.lock_at`."""
-    members = queue(site, path, deadline.remaining())
-    if not members and job_data(site, path, deadline):
-        return f"{path}/lock", queue(site, f"{path}/lock", deadline.remaining())
+    members = queue(server, path, deadline.remaining())
+    if not members and job_data(server, path, deadline):
+        return f"{path}/lock", queue(server, f"{path}/lock", deadline.remaining())
     return path, members
 
 

@@ -1,4 +1,4 @@
-"""`Site`: a Redis server or database whose URL stands where the hosts of ZooKeeper would."""
+"""`LeaseServer`: a Redis server or database whose URL stands where the hosts of ZooKeeper would."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING
 
 from zkcoord._runtime import process
-from zkcoord._runtime.late import importing
+from zkcoord._runtime.late_imports import importing
 from zkcoord.errors import ConfigError
 from zkcoord.leases.urls import clean, store_of, without_password
 
@@ -22,15 +22,15 @@ JOB_LEASE_S = 60.0
 SHORTEST_S, LONGEST_S = 0.5, 86_400
 
 
-class Site:
+class LeaseServer:
     """
     Checks the URL, but does not connect. Keeps this process's connections open while it lives.
 
     Attributes:
         hosts: the URL for messages, without password and options.
         session_timeout: the lease in seconds; None = the default of each recipe.
-        is_sparing: whether a waiter closes its connection between two looks, unless it is next in line. For processes
-            with one lock, since databases allow few connections.
+        spares_connections: whether a waiter closes its connection between two looks, unless it is next in line.
+            For processes with one lock, since databases allow few connections.
         steps: how often records and queues were asked for or written.
     """
 
@@ -50,17 +50,19 @@ class Site:
         if self.is_redis:  # redis-cli takes a single word before the @ for the password
             self.hosts = re.sub("://[^/]*@", "://", self.hosts)
         self.session_timeout = session_timeout
-        self.is_sparing: bool = has_one_lock and not (self.is_redis or self.hosts.startswith("sqlite"))
+        self.spares_connections: bool = has_one_lock and not (
+            self.is_redis or self.hosts.startswith("sqlite")
+        )
         self.steps: int = 0
 
     def renewer(self) -> Renewer:
         """Return the renewer that a lock with this URL would use now."""
         with importing:
             from zkcoord.leases.lease import renewer_for
-            from zkcoord.leases.redis.locks import RedisStore
-            from zkcoord.leases.sql.locks import SqlStore
+            from zkcoord.leases.redis.locks import RedisBackend
+            from zkcoord.leases.sql.locks import SqlBackend
         process.current_pid()  # in a forked child, this drops the parent's renewers
-        self._kept = kept = renewer_for(RedisStore(self.url) if self.is_redis else SqlStore(self.url))
+        self._kept = kept = renewer_for(RedisBackend(self.url) if self.is_redis else SqlBackend(self.url))
         return kept
 
     @property
@@ -76,6 +78,6 @@ class Site:
 
 
 @lru_cache(maxsize=16)
-def site_at(url: str, session_timeout: float | None) -> Site:
-    """Return a site that is kept, so that the next call of a job finds its connections open."""
-    return Site(url, session_timeout)
+def server_at(url: str, session_timeout: float | None) -> LeaseServer:
+    """Return a server that is kept, so that the next call of a job finds its connections open."""
+    return LeaseServer(url, session_timeout)

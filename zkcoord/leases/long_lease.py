@@ -11,15 +11,15 @@ _RENEW_S = 5.0
 _NAP_S, _SLEEP_S = 0.2, 3.0
 
 
-class SiteLease(Lease):
-    """Is renewed early."""
+class LongLease(Lease):
+    """Is renewed at least every `_RENEW_S`, however long the lease is."""
 
     def run(self) -> Steps[None]:
         self.renew_s = min(self.renew_s, _RENEW_S)
         return super().run()
 
 
-class SparingLease(SiteLease):
+class SparingLease(LongLease):
     """Keeps no connection while others wait before it, and asks less often the longer the line stands still."""
 
     def run(self) -> Steps[None]:
