@@ -10,7 +10,7 @@ from kazoo.client import KazooClient
 from zkcoord._core.paths import normalize
 from zkcoord._lock.members import Member, printable
 from zkcoord._queues import reading
-from zkcoord._queues.requests import Deadline
+from zkcoord._queues.requests import deadline_of
 
 __all__ = [
     "LockView",
@@ -122,4 +122,4 @@ def _walk(
             told.progress(listed, known)
 
     root = root if root == "/" else normalize(root, "root")
-    yield from read(client, root, Deadline.of(timeout), refused, progress=tell, **more)
+    yield from read(client, root, deadline_of(timeout), refused, progress=tell, **more)

@@ -10,7 +10,7 @@ from kazoo.handlers.threading import KazooTimeoutError
 from kazoo.protocol.serialization import GetChildren
 
 from zkcoord._queues.refresh import LockReader
-from zkcoord._queues.requests import Deadline
+from zkcoord._runtime.deadline import Deadline
 from zkcoord.cli.commands.jobs import slots_of
 from zkcoord.errors import ConnectionLostError
 

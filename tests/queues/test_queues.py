@@ -8,7 +8,7 @@ from kazoo.handlers.threading import KazooTimeoutError
 from kazoo.protocol.serialization import GetChildren
 
 from zkcoord._queues.reading import iter_locks, read_queue
-from zkcoord._queues.requests import Deadline
+from zkcoord._runtime.deadline import Deadline
 from zkcoord.errors import ConfigError, ConnectionLostError
 
 UUID = "_c_01234567-89ab-4cde-8f01-23456789abcd"

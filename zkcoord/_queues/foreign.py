@@ -15,7 +15,8 @@ from kazoo.client import KazooClient
 from zkcoord._core.names import ParsedName
 from zkcoord._lock.members import LockView, Member, member, parse_member
 from zkcoord._queues.reading import locks_in, read_queue
-from zkcoord._queues.requests import Deadline, list_children, read_each, read_members, walk_batches
+from zkcoord._queues.requests import answer_if_any, list_children, read_each, read_members, walk_batches
+from zkcoord._runtime.deadline import Deadline
 
 #: The waiters for a kazoo `Semaphore` queue for a lock at the semaphore's path plus this suffix.
 OF_SEMAPHORE = "-__lock__"
@@ -32,7 +33,7 @@ def read_any(client: KazooClient, path: str, deadline: Deadline) -> tuple[Member
     """As `read_queue`, but also for the semaphores of kazoo and Curator, and for any ephemeral znode."""
     if members := read_queue(client, path, timeout=deadline):
         return members
-    children = deadline.find(client.get_children_async(path)) or []
+    children = answer_if_any(client.get_children_async(path), deadline) or []
     if "leases" in children:
         return _curator_semaphore(client, path, deadline)
     found = (
@@ -73,9 +74,9 @@ def _kazoo_semaphores(
 ) -> Iterator[LockView]:
     leases = {path: names for path in batch if (names := [*filter(_LEASE_NAME.fullmatch, batch[path])])}
     for lock, answer in read_each(client, list_children, [path + OF_SEMAPHORE for path in leases]):
-        path, queued = lock.removesuffix(OF_SEMAPHORE), deadline.find(answer)
+        path, queued = lock.removesuffix(OF_SEMAPHORE), answer_if_any(answer, deadline)
         if queued is None:  # `zkcoord gc` may have deleted it: then the limit in the data is the only sign
-            node = deadline.find(client.get_async(path))
+            node = answer_if_any(client.get_async(path), deadline)
             if node is None or not (node[0] or b"").isdigit():
                 continue
         found = read_members(client, [(path, name) for name in leases[path]], deadline)

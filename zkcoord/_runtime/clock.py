@@ -1,14 +1,19 @@
 """
-The clock of all deadlines, and the wait for a message until a deadline.
+The client's one clock: the steady time, the time of day, sleeping, and the wait for a message until a deadline.
 
-The clock is monotonic and also counts the time for which the machine is suspended. On Linux, ``time.monotonic()`` stops
-during suspend, so after waking up a laptop would still consider its locks held.
+No other module of the client asks the system for the time, so tests can replace time here. The server keeps its own.
+
+`now` is the clock of all deadlines and durations. It is monotonic and also counts the time for which the machine is
+suspended. On Linux, ``time.monotonic()`` stops during suspend, so after waking up a laptop would still consider its
+locks held. `wall` can be stepped: it is for schedules, and for what people or other machines read.
 """
 
 import signal
 import sys
 import threading
+import time
 from collections.abc import Callable
+from datetime import UTC, datetime
 from queue import Empty, SimpleQueue
 from typing import TypeVar
 
@@ -39,6 +44,34 @@ def _follow_gevent() -> None:
 
 
 green.hooks.append(_follow_gevent)
+
+
+# These look up the functions of `time` at each call, since gevent and freezegun replace them after the import.
+
+
+def wall() -> float:
+    """Return the seconds since 1970."""
+    return time.time()
+
+
+def wall_ns() -> int:
+    """Return the nanoseconds since 1970."""
+    return time.time_ns()
+
+
+def utc() -> datetime:
+    """Return the date and time in UTC."""
+    return datetime.fromtimestamp(wall(), UTC)
+
+
+def local() -> datetime:
+    """Return the date and time in this machine's zone."""
+    return utc().astimezone()
+
+
+def sleep(seconds: float) -> None:
+    """Let the calling thread sleep."""
+    time.sleep(seconds)
 
 
 def deadline_in(limit_s: float | None) -> float:

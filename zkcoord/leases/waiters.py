@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import os
-import time
 from contextlib import closing, suppress
 from itertools import count
 from typing import Any, Protocol
@@ -83,7 +82,7 @@ class Waiters:
         for listener in listeners:
             listener.stop()
         while any(listener.thread.is_busy for listener in listeners) and clock.now() < until:
-            time.sleep(0.001)
+            clock.sleep(0.001)
 
 
 class _Listener:

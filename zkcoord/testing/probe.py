@@ -1,10 +1,11 @@
 """What all real ZooKeeper servers for tests share, and four-letter words."""
 
 import socket
-import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Self
+
+from zkcoord._runtime import clock
 
 # A JVM starts in about a second, but took ten on a busy machine with two cores.
 START_TIMEOUT_S = 60.0
@@ -97,9 +98,9 @@ def wait_until_ready(
     """
     # Not `ruok`: the server answers that before it accepts sessions.
     host, port = first_address(hosts)
-    deadline = time.monotonic() + timeout
+    deadline = clock.now() + timeout
     answer = "no answer"
-    while time.monotonic() < deadline:
+    while clock.now() < deadline:
         check()
         try:
             answer = four_letter(host, port, "srvr", timeout=2.0)
@@ -107,7 +108,7 @@ def wait_until_ready(
             answer = repr(error)
         if "\nMode: " in answer:
             return
-        time.sleep(0.05)  # polling a foreign process: there is no event to wait for
+        clock.sleep(0.05)  # polling a foreign process: there is no event to wait for
     raise ServerStartError(
         f"ZooKeeper at {host}:{port} not ready after {timeout:.0f} s, last answer: {answer}"
     )

@@ -9,15 +9,14 @@ from kazoo.protocol.states import ZnodeStat
 
 from zkcoord._kazoo import private as kazoo_private
 from zkcoord._kazoo.client import StockClient
-from zkcoord._runtime import clock, process
-from zkcoord._runtime.checks import check_size, seconds
+from zkcoord._runtime import deadline, process
+from zkcoord._runtime.checks import check_size
+from zkcoord._runtime.deadline import DEFAULT_TIMEOUT_S as DEFAULT_TIMEOUT_S
+from zkcoord._runtime.deadline import Deadline as Deadline
 from zkcoord.coordinator import Coordinator
 from zkcoord.errors import ConfigError, QueueConflictError
 
 Client = Coordinator | StockClient | None
-
-#: Default timeout in seconds.
-DEFAULT_TIMEOUT_S = 10.0
 
 
 def check_client(client: Client) -> Client:
@@ -55,55 +54,7 @@ class Znode(NamedTuple):
     stat: ZnodeStat
 
 
-class Deadline:
-    """
-    A time limit for several calls together: pass it to each of them as ``timeout=``.
-
-    Args:
-        timeout: seconds from now; None = no limit.
-
-    Raises:
-        ConfigError: `timeout` is not a number of seconds.
-    """
-
-    __slots__ = ("at",)
-
-    def __init__(self, timeout: float | timedelta | None) -> None:
-        self.at: float | None = None if timeout is None else clock.now() + seconds("timeout", timeout)
-
-    @classmethod
-    def of(cls, timeout: "float | timedelta | Deadline | None") -> "Deadline":
-        """Return the deadline for a call's ``timeout=``."""
-        return timeout if isinstance(timeout, Deadline) else cls(timeout)
-
-    @classmethod
-    def for_try(cls, timeout: float | timedelta | None, client: Client = None) -> "Deadline":
-        """As `Deadline`, but 0 means one try, as for a lock: it leaves time for the server's answer."""
-        return cls(Coordinator.of(client).try_s if timeout in (0, timedelta(0)) else timeout)
-
-    def remaining(self) -> float | None:
-        """Return the seconds left, 0 if it has passed, None if there is no limit."""
-        return None if self.at is None else max(0.0, self.at - clock.now())
-
-    def within(self, seconds: float) -> "Deadline":
-        """Return a deadline `seconds` from now, or this one if that is earlier."""
-        rest = self.remaining()
-        return Deadline(seconds if rest is None else min(rest, seconds))
-
-    def at_least(self, seconds: float) -> "Deadline":
-        """Return a deadline `seconds` from now, or this one if that is later."""
-        rest = self.remaining()
-        return Deadline(None if rest is None else max(rest, seconds))
-
-    def limited(self) -> float:
-        """Return the seconds left, but from 0.1 to 10: for calls that need a positive limit."""
-        return max(0.1, self.within(DEFAULT_TIMEOUT_S).remaining() or 0.0)
-
-    @property
-    def is_over(self) -> bool:
-        """Whether it has passed."""
-        return self.remaining() == 0.0
-
+deadline.try_s = lambda client: Coordinator.of(client).try_s
 
 #: The ``timeout=`` of each function: seconds, a deadline that several calls share, or None to wait forever.
 Timeout = float | timedelta | Deadline | None

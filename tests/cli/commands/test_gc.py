@@ -20,7 +20,7 @@ from kazoo.security import make_acl, make_digest_acl
 from tests.cli.common.test_options import add_member, tree
 from tests.support.faults import Background
 from zkcoord import Coordinator, ZkLock, ZkMultiLock, ZkReadWriteLock, ZkSemaphore
-from zkcoord._queues.requests import Deadline
+from zkcoord._runtime.deadline import Deadline
 from zkcoord.cli.commands.gc import Parent, delete_parents
 from zkcoord.cli.common import exit_codes
 

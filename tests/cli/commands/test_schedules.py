@@ -1,9 +1,7 @@
 """A job with a schedule over days: its hosts, what `zkcoord jobs` says, and what operators can do."""
 
 import json
-import time
 from datetime import datetime
-from types import SimpleNamespace
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -11,8 +9,7 @@ import pytest
 from tests.support import cli
 from tests.support.waiting import wait_until
 from zkcoord import ConfigError, ZkLock
-from zkcoord.cli.commands import change_job, jobs
-from zkcoord.recipes import RunOnce, SlotFailedError, SlotName, SlotWarning, once, scheduled
+from zkcoord.recipes import RunOnce, SlotFailedError, SlotName, SlotWarning, once
 from zkcoord.recipes._jobs.jobs import Job
 from zkcoord.recipes._jobs.slots import State, slot_at
 
@@ -24,19 +21,9 @@ def at(monkeypatch):
     """``at("08 01:30")`` sets the clock of hosts and operators to that time in January 2027. The 8th is a Friday."""
 
     def set_clock(text, zone="UTC"):
-        class Clock(datetime):
-            now = classmethod(lambda cls, tz=None: moment)
-
-            def astimezone(self, tz=None):
-                return super().astimezone(tz) if tz else self
-
-        moment = Clock.fromisoformat(f"2027-01-{text}").replace(tzinfo=ZoneInfo(zone))
-        for module in (scheduled, jobs, change_job):
-            monkeypatch.setattr(module, "datetime", Clock)
-        monkeypatch.setattr(
-            "zkcoord.recipes._jobs.jobs.time",
-            SimpleNamespace(time=moment.timestamp, monotonic=time.monotonic),
-        )
+        moment = datetime.fromisoformat(f"2027-01-{text}").replace(tzinfo=ZoneInfo(zone))
+        monkeypatch.setattr("zkcoord._runtime.clock.wall", moment.timestamp)
+        monkeypatch.setattr("zkcoord._runtime.clock.local", lambda: moment)
 
     return set_clock
 

@@ -94,7 +94,7 @@ def test_machine_without_a_process_left_is_not_taken_for_a_busy_lock(capsys, mon
 def test_signal_that_comes_twice_at_once_does_not_kill(monkeypatch):
     """``timeout`` sends it to its child, and then to the whole group."""
     now, sent = [100.0], []
-    monkeypatch.setattr("time.monotonic", lambda: now[0])
+    monkeypatch.setattr("zkcoord._runtime.clock.now", lambda: now[0])
     holding = Holding(Plan("/a"), None, None, 1.0)
     command = Command(holding, SimpleNamespace(tell=lambda **message: sent.append(message["number"])), [])
 

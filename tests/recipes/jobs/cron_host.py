@@ -14,10 +14,9 @@ import os
 import sys
 import time
 from datetime import UTC, datetime, timedelta
-from types import SimpleNamespace
 
+from zkcoord._runtime import clock
 from zkcoord.cli import app
-from zkcoord.cli.run import slots as slot_loop
 
 #: By the clock of a host that is not ahead, when `BEGAN` was.
 MIDNIGHT = datetime(2026, 12, 1, tzinfo=UTC)
@@ -54,7 +53,7 @@ def main(hosts: str, path: str, log: str, *numbers: str) -> None:
         now = MIDNIGHT + timedelta(minutes=minute)
         pid = os.fork()
         if pid == 0:
-            slot_loop.datetime = SimpleNamespace(now=lambda now=now: now)  # type: ignore[attr-defined]
+            clock.local = now.astimezone
             os._exit(app.run(command))
         children.append(pid)
     codes += [os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) for pid in children]

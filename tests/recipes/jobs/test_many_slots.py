@@ -25,7 +25,7 @@ from tests.recipes.jobs.cron_host import BEHIND, EVERY, MIDNIGHT
 from tests.support.cli import PROGRAM, environment
 from tests.support.waiting import wait_until
 from tests.support.zookeeper import four_letter, free_port
-from zkcoord.recipes import once, scheduled
+from zkcoord.recipes import once
 
 ROOT = Path(__file__).parents[3]
 IS_FULL = "ZKCOORD_JOB_SLOTS" in os.environ
@@ -166,9 +166,7 @@ def test_no_occasion_of_a_year_is_missing_or_done_twice(make_coordinator, monkey
     """Half past `at` each day, and each hour in New York. Of three processes, two die or are away now and then."""
     random, done = Random(0), []
     clock = SimpleNamespace(now=None)
-    monkeypatch.setattr(
-        scheduled, "datetime", SimpleNamespace(now=lambda: SimpleNamespace(astimezone=lambda: clock.now))
-    )
+    monkeypatch.setattr("zkcoord._runtime.clock.local", lambda: clock.now)
 
     def job(occasion, may_die):
         if may_die and random.random() < 0.2:

@@ -9,7 +9,8 @@ from kazoo.exceptions import NoAuthError, NoNodeError
 
 from zkcoord._lock.members import json_object, printable, text_of, time_of
 from zkcoord._queues.notes import state_path
-from zkcoord._queues.requests import Deadline, get_data, read_each, read_nodes
+from zkcoord._queues.requests import answer_if_any, answer_of, get_data, read_each, read_nodes
+from zkcoord._runtime.deadline import Deadline
 from zkcoord.cli.common import views
 from zkcoord.cli.common.look import reading
 from zkcoord.cli.common.options import Settings, common_options, root_argument
@@ -65,7 +66,7 @@ class BreakCounter:
     def look(self, client: KazooClient, deadline: Deadline) -> None:
         """Count the new events."""
         directory = f"{state_path()}/history"
-        names = set(deadline.find(client.get_children_async(directory)) or ())
+        names = set(answer_if_any(client.get_children_async(directory), deadline) or ())
         new = () if self._seen is None else names - self._seen
         nodes = read_nodes(client, [f"{directory}/{name}" for name in new], deadline)
         for fields in (json_object(data) or {} for data, _ in nodes.values()):
@@ -82,7 +83,7 @@ def read_events(client: KazooClient, root: str, deadline: Deadline, unreadable: 
     directory = f"{state_path()}/history"
     client.sync_async(directory)
     try:
-        names = deadline.answer(client.get_children_async(directory))
+        names = answer_of(client.get_children_async(directory), deadline)
     except NoNodeError:
         return
     except NoAuthError as error:
@@ -90,7 +91,7 @@ def read_events(client: KazooClient, root: str, deadline: Deadline, unreadable: 
     paths = [f"{directory}/{name}" for name in sorted(names, reverse=True)]
     for name, answer in read_each(client, get_data, paths):
         try:
-            data, _ = deadline.answer(answer)
+            data, _ = answer_of(answer, deadline)
         except NoNodeError:  # the oldest events are deleted when new ones arrive
             continue
         except NoAuthError:

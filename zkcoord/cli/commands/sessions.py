@@ -2,13 +2,14 @@
 
 from collections.abc import Iterable
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import datetime
 
 import click
 
 from zkcoord._kazoo.client import check_hosts
 from zkcoord._lock.members import Client, Member, printable, server_time
 from zkcoord._queues.reading import iter_queues
+from zkcoord._runtime import clock
 from zkcoord.cli.common import views
 from zkcoord.cli.common.liveness import Connection, Connections
 from zkcoord.cli.common.look import reading
@@ -44,11 +45,7 @@ def sessions(settings: Settings, root: str, holding: bool, waiting: bool) -> Non
             for session in gather(members, look.connections)
             if (session.holds or not holding) and (session.waits or not waiting)
         ]
-        if (
-            look.show(sessions_view(shown, root, datetime.now(UTC)), root)
-            and not members
-            and look.is_missing(root)
-        ):
+        if look.show(sessions_view(shown, root, clock.utc()), root) and not members and look.is_missing(root):
             click.echo(f"{path_text(root)} does not exist", err=True)
 
 

@@ -4,13 +4,13 @@ import json
 import math
 import sys
 import textwrap
-import time
 from collections.abc import Callable, Container, Iterable, Iterator
 from dataclasses import replace
 from itertools import zip_longest
 
 from rich.cells import cell_len, chop_cells
 
+from zkcoord._runtime import clock
 from zkcoord.cli.common.views import Entry, View
 
 #: Narrower terminals get fewer columns.
@@ -235,13 +235,13 @@ def fit(rows: list[list[str]], width: int) -> list[int]:
 def _chunks(entries: Iterable[Entry], *, is_quick: bool = False) -> Iterator[list[Entry]]:
     """Group entries that are printed together; with `is_quick`, the first one is not delayed."""
     chunk: list[Entry] = []
-    began = -math.inf if is_quick else time.monotonic()
+    began = -math.inf if is_quick else clock.now()
     try:
         for entry in entries:
             chunk.append(entry)
-            if len(chunk) >= _CHUNK or time.monotonic() - began > _CHUNK_S:
+            if len(chunk) >= _CHUNK or clock.now() - began > _CHUNK_S:
                 yield chunk
-                chunk, began = [], time.monotonic()
+                chunk, began = [], clock.now()
     except Exception:
         if chunk:
             yield chunk  # show what was found before the error

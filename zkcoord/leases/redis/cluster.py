@@ -5,7 +5,6 @@ redis-py's client of clusters would not do: it retries and sleeps past any deadl
 """
 
 import re
-import time
 from binascii import crc_hqx
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
@@ -73,7 +72,7 @@ class Nodes:
             while address in self.suspects and (probe := self._probes.setdefault(address, ours)) is not ours:
                 if clock.now() >= probe[0] + _PROBE_S:
                     raise ConnectionError("the node of the cluster that has the lock does not answer")
-                time.sleep(0.01)
+                clock.sleep(0.01)
             yield
             self.suspects.discard(address)
         finally:

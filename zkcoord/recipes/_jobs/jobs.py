@@ -10,7 +10,6 @@ import os
 import random
 import shlex
 import socket
-import time
 import uuid
 from collections.abc import Callable, Collection
 from contextlib import suppress
@@ -33,6 +32,7 @@ from zkcoord import (
 )
 from zkcoord._lock.records import Stored
 from zkcoord._lock.store import Store, StoreLock
+from zkcoord._runtime import clock
 from zkcoord._runtime.checks import check_result
 from zkcoord._runtime.threads import (
     current,
@@ -195,7 +195,7 @@ class Job:
         if self._is_newest_only and not self.store.is_zookeeper and rules.is_overtaken(slot, fields, history):
             number, state = 0, State.SKIPPED
         if state is not State.DIED:
-            host, now = socket.gethostname(), round(time.time(), 3)
+            host, now = socket.gethostname(), round(clock.wall(), 3)
             run = Attempt(slot.name, slot.due, slot.asked, number, state, host, now)
             history = history.add(run, slot.every, slot.plan)
         holder = {"label": label, "host": socket.gethostname(), "pid": os.getpid()}
@@ -395,13 +395,13 @@ class Job:
     ) -> dict[str, bytes]:
         return {
             self._slot_path(slot.name): self._record.encode(
-                outcome=state, attempt=number, at=int(time.time()), **more
+                outcome=state, attempt=number, at=int(clock.wall()), **more
             ),
             self.path: self._record.encode(**history.fields()),
         }
 
     def _ended(self, turn: Turn, state: State, error: str | None) -> dict[str, bytes]:
-        history = turn.history.end(state, time.monotonic() - turn.began, error)
+        history = turn.history.end(state, clock.now() - turn.began, error)
         return self._writes(turn.slot, state, turn.number, history)
 
 

@@ -10,7 +10,6 @@ import os
 import random
 import shlex
 import socket
-import time
 import uuid
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
@@ -34,6 +33,7 @@ from zkcoord import (
 )
 from zkcoord._lock.records import Stored
 from zkcoord._lock.store_async import AsyncStore, AsyncStoreLock
+from zkcoord._runtime import clock
 from zkcoord._runtime.checks import check_result
 from zkcoord._runtime.tasks import (
     current,
@@ -85,7 +85,7 @@ class Turn:
     number: int = 0  # of the attempt, from 1
     is_last: bool = False  # whether this is the last attempt, even if it fails
     history: History = field(default_factory=History)  # the job's last attempts, with this one
-    began: float = field(default_factory=time.monotonic)
+    began: float = field(default_factory=lambda: clock.now())  # noqa: PLW0108 (tests replace it)
     writes: dict[str, bytes] = field(default_factory=dict)  # the data that `begin` has written, by path
     before: object = None  # the label, host and pid of the attempt before this one, if it died
 
@@ -230,7 +230,7 @@ class AsyncJob:
         if self._is_newest_only and not self.store.is_zookeeper and rules.is_overtaken(slot, fields, history):
             number, state = 0, State.SKIPPED
         if state is not State.DIED:
-            host, now = socket.gethostname(), round(time.time(), 3)
+            host, now = socket.gethostname(), round(clock.wall(), 3)
             run = Attempt(slot.name, slot.due, slot.asked, number, state, host, now)
             history = history.add(run, slot.every, slot.plan)
         holder = {"label": label, "host": socket.gethostname(), "pid": os.getpid()}
@@ -432,13 +432,13 @@ class AsyncJob:
     ) -> dict[str, bytes]:
         return {
             self._slot_path(slot.name): self._record.encode(
-                outcome=state, attempt=number, at=int(time.time()), **more
+                outcome=state, attempt=number, at=int(clock.wall()), **more
             ),
             self.path: self._record.encode(**history.fields()),
         }
 
     def _ended(self, turn: Turn, state: State, error: str | None) -> dict[str, bytes]:
-        history = turn.history.end(state, time.monotonic() - turn.began, error)
+        history = turn.history.end(state, clock.now() - turn.began, error)
         return self._writes(turn.slot, state, turn.number, history)
 
 

@@ -8,6 +8,7 @@ from datetime import UTC, datetime, tzinfo
 from functools import lru_cache
 
 from zkcoord import ConfigError
+from zkcoord._runtime import clock
 from zkcoord._runtime.late_imports import importing
 
 
@@ -37,7 +38,7 @@ def offsets(zone: tzinfo | None, year: int) -> str:
 @lru_cache(maxsize=8)
 def _local_zone(*_settings: object) -> str:
     # A container may have the host's /etc/localtime under the image's name, and TZ may be a rule without a name.
-    days = [datetime.fromtimestamp(time.time() + day * 86_400, UTC).astimezone() for day in range(366)]
+    days = [datetime.fromtimestamp(clock.wall() + day * 86_400, UTC).astimezone() for day in range(366)]
     for name in _candidates():
         with suppress(ConfigError):
             zone = zone_named(name)

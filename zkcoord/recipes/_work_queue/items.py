@@ -7,7 +7,6 @@ Only `recipes.work_queue` uses this.
 
 import math
 import random
-import time
 import weakref
 from collections.abc import Callable
 from itertools import islice
@@ -16,6 +15,7 @@ from typing import Any
 from kazoo.exceptions import NoNodeError
 
 from zkcoord import Coordinator, znodes
+from zkcoord._runtime import clock
 from zkcoord.recipes._work_queue.items_async import LISTING_SHARE as LISTING_SHARE
 from zkcoord.recipes._work_queue.items_async import LONGEST_PAUSE_S as LONGEST_PAUSE_S
 from zkcoord.recipes._work_queue.items_async import LOOK_AGAIN_S as LOOK_AGAIN_S
@@ -67,19 +67,19 @@ class Listing:
 
     def read(self, since: float, **by: Any) -> None:
         """List the names if that is due, or if the last listing is older than `since`. `NoNodeError`: no such znode."""
-        now, patience = time.monotonic(), Deadline.of(by.get("timeout")).within(MOMENT_S)
+        now, patience = clock.now(), Deadline.of(by.get("timeout")).within(MOMENT_S)
         while self._is_due(since, now) and not (self._reading.is_set() or patience.is_over):
             self._reading.wait(patience)  # another thread lists them just now
         if not self._is_due(since, now):
             return
-        began, changes = time.monotonic(), self._changes
+        began, changes = clock.now(), self._changes
         client = Coordinator.of(by.get("client"))
         self._reading = reading = Event()
         try:
             names = znodes.children(self.path, watch=self._changed, **by)
             if names is None:
                 raise NoNodeError
-            now = time.monotonic()
+            now = clock.now()
             self._seen, self._began = changes, began
             self._again_at = now + min(LISTING_SHARE * (now - began), LONGEST_PAUSE_S)
             self.names = set(names)
@@ -102,17 +102,17 @@ class Listing:
 
     def pick(self, busy: set[str], spread: int) -> Entry | None:
         """Return one of the first `spread` entries that are due and not `busy`, at random; None if there is none."""
-        now_ms, skipped = time.time() * 1000, busy | self.done
+        now_ms, skipped = clock.wall() * 1000, busy | self.done
         free = (entry for entry in self._entries if entry.due_ms <= now_ms and entry.name not in skipped)
         return random.SystemRandom().choice(list(islice(free, spread)) or [None])
 
     def knows_next(self, busy: set[str]) -> bool:
         """Return whether a short and recent listing still has a free item. Newer items come behind that one."""
-        is_recent = time.monotonic() < self._began + LOOK_AGAIN_S
+        is_recent = clock.now() < self._began + LOOK_AGAIN_S
         return is_recent and len(self.names) <= self._small and self.pick(busy, 1) is not None
 
     def wait_s(self, looked_at: float) -> float:
         """Return the seconds until the next listing, or the first item that is due after `looked_at` (wall time)."""
         delayed = (entry.due_ms for entry in self._entries if entry.due_ms > looked_at * 1000)
-        due_s = min(delayed, default=math.inf) / 1000 - time.time()
-        return max(0.0, min(self._due_at() - time.monotonic(), due_s))
+        due_s = min(delayed, default=math.inf) / 1000 - clock.wall()
+        return max(0.0, min(self._due_at() - clock.now(), due_s))

@@ -1,0 +1,70 @@
+"""`Deadline`: one time limit for several calls. Users know it as `zkcoord.znodes.Deadline`."""
+
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any
+
+from zkcoord._runtime import clock
+from zkcoord._runtime.checks import seconds
+
+#: Default timeout in seconds.
+DEFAULT_TIMEOUT_S = 10.0
+
+
+def _a_second(client: object) -> float:
+    return 1.0
+
+
+#: How long one try waits for a client's server, in seconds. `zkcoord.znodes`, which knows the clients, replaces it.
+try_s: Callable[[Any], float] = _a_second
+
+
+class Deadline:
+    """
+    A time limit for several calls together: pass it to each of them as ``timeout=``.
+
+    Args:
+        timeout: seconds from now; None = no limit.
+
+    Raises:
+        ConfigError: `timeout` is not a number of seconds.
+    """
+
+    __slots__ = ("at", "limit_s")
+
+    def __init__(self, timeout: float | timedelta | None) -> None:
+        self.limit_s: float | None = None if timeout is None else seconds("timeout", timeout)  # for messages
+        self.at: float | None = None if self.limit_s is None else clock.now() + self.limit_s
+
+    @classmethod
+    def of(cls, timeout: "float | timedelta | Deadline | None") -> "Deadline":
+        """Return the deadline for a call's ``timeout=``."""
+        return timeout if isinstance(timeout, Deadline) else cls(timeout)
+
+    @classmethod
+    def for_try(cls, timeout: float | timedelta | None, client: object = None) -> "Deadline":
+        """As `Deadline`, but 0 means one try, as for a lock: it leaves time for the server's answer."""
+        return cls(try_s(client) if timeout in (0, timedelta(0)) else timeout)
+
+    def remaining(self) -> float | None:
+        """Return the seconds left, 0 if it has passed, None if there is no limit."""
+        return None if self.at is None else max(0.0, self.at - clock.now())
+
+    def within(self, seconds: float) -> "Deadline":
+        """Return a deadline `seconds` from now, or this one if that is earlier."""
+        rest = self.remaining()
+        return Deadline(seconds if rest is None else min(rest, seconds))
+
+    def at_least(self, seconds: float) -> "Deadline":
+        """Return a deadline `seconds` from now, or this one if that is later."""
+        rest = self.remaining()
+        return Deadline(None if rest is None else max(rest, seconds))
+
+    def limited(self) -> float:
+        """Return the seconds left, but from 0.1 to 10: for calls that need a positive limit."""
+        return max(0.1, self.within(DEFAULT_TIMEOUT_S).remaining() or 0.0)
+
+    @property
+    def is_over(self) -> bool:
+        """Whether it has passed."""
+        return self.remaining() == 0.0
