@@ -10,6 +10,7 @@ from zkcoord.cli.common.connect import make_server
 from zkcoord.cli.common.look import patience
 from zkcoord.cli.common.options import Settings
 from zkcoord.errors import ConfigError
+from zkcoord.leases.prefix import split_prefix
 from zkcoord.leases.server import LeaseServer
 from zkcoord.leases.sql.url import engine_of
 from zkcoord.leases.store import ask, queue
@@ -18,7 +19,7 @@ from zkcoord.znodes import Deadline
 
 def check_database(url: str) -> None:
     """Refuse a mistyped SQLite file: connecting would create it, and the lock would look free."""
-    parsed = engine_of(url).url
+    parsed = engine_of(split_prefix(url)[0]).url
     file = parsed.database or ":memory:"
     is_file = parsed.get_backend_name() == "sqlite" and not file.startswith((":memory:", "file:"))
     if is_file and not os.path.exists(file):

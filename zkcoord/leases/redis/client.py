@@ -57,7 +57,7 @@ class RedisClient:
                 if b"maxmemory_policy:noeviction" not in connection.read_response():
                     _warn_of_eviction()
             if _has_slots(connection):
-                return Cluster(connection, address, self._nodes, partial(_open, self._settings))
+                connection = Cluster(connection, address, self._nodes, partial(_open, self._settings))
             return connection
         except BaseException as error:
             self._nodes.failed(address)
@@ -75,15 +75,24 @@ class RedisClient:
         connection.disconnect()
 
 
-def key_names(name: str) -> list[str]:
-    return [f"zkcoord:{kind}{name}" for kind in ("", "token:", "next:", "line:", "waiters:")]
+def namespace(connection: Any) -> str:
+    """Return how the keys and channels of a connection begin: ``zkcoord:``, after the prefix if there is one."""
+    start: str = any_node(connection).zkcoord_namespace
+    return start
+
+
+def key_names(connection: Any, name: str) -> list[str]:
+    start = namespace(connection)
+    return [f"{start}{kind}{name}" for kind in ("", "token:", "next:", "line:", "waiters:")]
 
 
 def on_node(connection: Any, name: str, ask: Callable[[Any, list[str]], T]) -> T:
     """Call `ask` with a connection of redis-py to the server that has a lock, and with the lock's keys there."""
     if not isinstance(connection, Cluster):
-        return ask(connection, key_names(name))
-    keys = key_names(f"{{{name}}}")  # a hash tag. Elsewhere, earlier releases use the keys without one
+        return ask(connection, key_names(connection, name))
+    keys = key_names(
+        connection, f"{{{name}}}"
+    )  # a hash tag. Elsewhere, earlier releases use the keys without one
     return connection.on_node(keys[0], lambda node: ask(node, keys))
 
 
@@ -114,6 +123,7 @@ def _open(settings: Settings, address: Address | None) -> Any:
                 check_tls((connection.host, connection.port), hasattr(connection, "cert_reqs"), error)
             raise
     settings.has_worked = True
+    connection.zkcoord_namespace = settings.namespace
     return connection
 
 
@@ -124,7 +134,7 @@ def _has_slots(connection: Any) -> bool:
     INFO would not tell all users, and some servers only imitate a cluster. All clients must come to the same answer,
     or they would use different keys.
     """
-    connection.send_command("EVAL", "return 1", 2, "zkcoord:/", "zkcoord:token:/")
+    connection.send_command("EVAL", "return 1", 3, *key_names(connection, "/")[:3])
     try:
         connection.read_response()
     except load("redis").ResponseError as error:

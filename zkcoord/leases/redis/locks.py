@@ -24,7 +24,7 @@ from typing import Any
 
 from zkcoord._lock import identity
 from zkcoord.leases.backend import CHANNEL, LISTEN_S, NEWCOMER, OLD_ID, TURN_S, Busy, Place
-from zkcoord.leases.redis.client import RedisClient, any_node, key_names, on_node
+from zkcoord.leases.redis.client import RedisClient, any_node, key_names, namespace, on_node
 from zkcoord.leases.redis.cluster import Cluster
 
 #: Length of the owner's id, which precedes its data.
@@ -37,7 +37,7 @@ local lock, last_token, next_key, line, waiters = unpack(KEYS)
 local me, turn_ms, time = ARGV[1], {TURN_S * 1000:.0f}, redis.call('time')
 local now = time[1] * 1000000 + time[2]
 local function digits(number) return string.format('%.0f', number) end
-local function channel(id) return 'zkcoord:wake:' .. string.sub(id, 1, {CHANNEL}) end
+local function channel(id) return string.match(lock, '^.-zkcoord:') .. 'wake:' .. string.sub(id, 1, {CHANNEL}) end
 local function token() return tonumber(redis.call('get', last_token) or 0) end
 local function leave(id)
   if redis.call('zrem', line, id) == 1 then redis.call('hdel', waiters, id) end
@@ -168,7 +168,7 @@ class RedisBackend(RedisClient):
     def renew_many(self, connection: Any, names: dict[str, str], lease_s: float) -> set[str]:
         if isinstance(connection, Cluster):
             return _renew_in_cluster(connection, names, int(lease_s * 1000))
-        keys = [key for name in names.values() for key in key_names(name)[:2]]
+        keys = [key for name in names.values() for key in key_names(connection, name)[:2]]
         answer = _evaluate(connection, _RENEW, len(keys), _pack(*keys), ("".join(names), int(lease_s * 1000)))
         return {owner for owner, digit in zip(names, answer.decode(), strict=True) if digit == "1"}
 
@@ -187,7 +187,7 @@ class RedisBackend(RedisClient):
         from redis.exceptions import ResponseError
 
         connection = any_node(connection)  # a cluster passes messages on to all nodes
-        connection.send_command("SUBSCRIBE", f"zkcoord:wake:{channel}")
+        connection.send_command("SUBSCRIBE", f"{namespace(connection)}wake:{channel}")
         try:
             connection.read_response(push_request=True)
         except ResponseError:  # this user may not subscribe, or a proxy does not know the command
@@ -207,9 +207,9 @@ def _renew_in_cluster(cluster: Cluster, names: dict[str, str], lease_ms: int) ->
 
     def renew(tags: list[str], node: Any) -> None:
         first, *others = tags  # the first one loads the script, and follows a redirect
-        if _evaluate(node, _RENEW, 2, _pack(*key_names(first)[:2]), (owners[first], lease_ms)) == b"1":
+        if _evaluate(node, _RENEW, 2, _pack(*key_names(node, first)[:2]), (owners[first], lease_ms)) == b"1":
             renewed.add(owners[first])
-        scripts = [head + _pack(*key_names(tag)[:2], owners[tag]) + tail for tag in others]
+        scripts = [head + _pack(*key_names(node, tag)[:2], owners[tag]) + tail for tag in others]
         node.send_packed_command([b"".join(scripts)], check_health=False)
         for tag in others:
             with suppress(ResponseError):  # its slot has moved

@@ -11,7 +11,7 @@ from typing import Any
 
 from zkcoord._lock.records import Stored
 from zkcoord.leases.backend import Standing, Writer, escape, unescape
-from zkcoord.leases.redis.client import on_node
+from zkcoord.leases.redis.client import namespace, on_node
 from zkcoord.leases.redis.cluster import Cluster
 from zkcoord.leases.redis.locks import LINE, _evaluate, _pack
 
@@ -83,15 +83,15 @@ class RedisRecords:
         return bool(_run(connection, _DISOWN, name, owner, token))
 
     def held(self, connection: Any, prefix: str) -> set[str]:
-        return set(_scan(connection, "zkcoord:", prefix))
+        return set(_scan(connection, namespace(connection), prefix))
 
     def with_records(self, connection: Any, prefix: str) -> set[str]:
-        return set(_scan(connection, "zkcoord:records:", prefix))
+        return set(_scan(connection, f"{namespace(connection)}records:", prefix))
 
 
 def _run(connection: Any, script: str, name: str, *values: str | int) -> Any:
     def ask(node: Any, keys: list[str]) -> Any:
-        records = keys[0].replace(":", ":records:", 1)
+        records = keys[0].replace("zkcoord:", "zkcoord:records:", 1)
         return _evaluate(node, script, len(keys) + 1, _pack(*keys, records), values)
 
     return on_node(connection, name, ask)

@@ -22,6 +22,7 @@ from zkcoord._runtime import clock
 from zkcoord._runtime.late_imports import load
 from zkcoord.errors import ConfigError
 from zkcoord.leases.backend import NEWCOMER, Backend, Busy, Place
+from zkcoord.leases.prefix import Prefixed, split_prefix
 from zkcoord.leases.redis.cluster import Cluster
 from zkcoord.leases.redis.locks import LINE, RedisBackend, _run, busy
 from zkcoord.leases.redis.majority import Caller, Servers
@@ -230,4 +231,7 @@ class RedlockBackend:
 
 def redis_backend(client: object) -> Backend[Any]:
     """Return the store of a `RedisLock`: a Redlock for a list of clients."""
-    return RedlockBackend(client) if isinstance(client, list | tuple) else RedisBackend(client)
+    servers, prefix = split_prefix(client)
+    if not isinstance(servers, list | tuple):
+        return RedisBackend(client)
+    return RedlockBackend([Prefixed(one, prefix) for one in servers] if prefix else servers)

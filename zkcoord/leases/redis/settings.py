@@ -11,6 +11,7 @@ from urllib.parse import urlsplit
 
 from zkcoord._runtime.late_imports import load
 from zkcoord.errors import ConfigError
+from zkcoord.leases.prefix import OPTION, one_prefix, split_prefix
 from zkcoord.leases.urls import ESCAPE, clean, store_of
 
 Address = tuple[str, int]
@@ -23,6 +24,9 @@ _OWN = re.compile(
 #: Clients that differ only in these share their locks' connections, so that an owner can re-enter.
 _TUNING = re.compile("socket_.*|lib_.*|driver_info")
 _DEFAULTS = (("host", "localhost"), ("port", 6379), ("db", 0))
+
+#: How keys and channels begin, after the prefix if there is one.
+NAMESPACE = "zkcoord:"
 
 _NO_URL = "client is not the URL of a Redis server"
 
@@ -37,6 +41,7 @@ class Settings:
         options: its arguments.
         nodes: the nodes that a client of a cluster knows.
         remap: that client's ``address_remap``.
+        namespace: how all keys and channels begin.
         has_worked: whether a connection was made with them.
     """
 
@@ -44,6 +49,7 @@ class Settings:
     options: dict[str, Any]
     nodes: list[Address] = field(default_factory=list)
     remap: Callable[[Address], Address] | None = None
+    namespace: str = NAMESPACE
     has_worked: bool = False
 
     @property
@@ -54,7 +60,7 @@ class Settings:
         # With Sentinel, each client has its own pool, so compare what the pools lead to.
         if pool := options.get("connection_pool"):
             options["connection_pool"] = pool.sentinel_manager, pool.service_name, pool.is_master
-        return repr((self.kind, sorted(options.items()), sorted(self.nodes)))
+        return repr((self.kind, sorted(options.items()), sorted(self.nodes), self.namespace))
 
     @property
     def passwords(self) -> list[str]:
@@ -71,6 +77,21 @@ class Settings:
 
 def settings_of(client: Any) -> Settings:
     """Return the settings of a URL, or of any client of redis-py."""
+    client, prefix = split_prefix(client)
+    settings = _of_client(client)
+    # `Redis.from_url` keeps the options that it does not know.
+    given = getattr(getattr(client, "connection_pool", client), "connection_kwargs", {}).get(OPTION)
+    if prefix := one_prefix(*filter(None, (prefix, given))):
+        # No braces, which would be a hash tag; no signs of patterns; and scripts find the end of the namespace.
+        if not re.fullmatch(r"(?a)[\w.:/@-]+", prefix) or NAMESPACE in f"{prefix}:":
+            raise ConfigError(
+                f"a prefix for Redis may have letters, digits and _-.:/@, but not the word zkcoord: {prefix!r:.60}"
+            )
+        settings.namespace = f"{prefix}{':' * prefix[-1].isalnum()}{NAMESPACE}"
+    return settings
+
+
+def _of_client(client: Any) -> Settings:
     try:
         redis, for_asyncio = load("redis"), load("redis.asyncio")
     except ImportError as error:

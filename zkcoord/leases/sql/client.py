@@ -9,14 +9,16 @@ import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
+from functools import lru_cache, partial
 from inspect import iscoroutine
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from zkcoord._runtime.late_imports import importing
 from zkcoord.errors import ConfigError
 from zkcoord.leases.backend import describe, shut_down
 from zkcoord.leases.passwords import connecting, passwords_in
+from zkcoord.leases.prefix import OPTION, one_prefix, split_prefix
 from zkcoord.leases.sql import django as sql_django
 from zkcoord.leases.sql.url import engine_of
 
@@ -24,6 +26,9 @@ from zkcoord.leases.sql.url import engine_of
 _DRIVERS = ("psycopg", "psycopg2", "pymysql", "MySQLdb", "sqlite3")
 #: The same with the names of SQLAlchemy's dialects.
 _KINDS = (*_DRIVERS, "postgresql", "mysql", "mariadb", "sqlite")
+
+#: The prefix of each connection that has one. The connections of psycopg2 take no attribute.
+_prefixes: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
 
 
 class SqlClient(ABC):
@@ -50,6 +55,9 @@ class SqlClient(ABC):
     _has_stand_in = False
 
     def __init__(self, client: Any) -> None:
+        #: What stands before ``zkcoord_`` in the names of tables and channels.
+        self.prefix: str
+        client, self.prefix = _without_prefix(client)
         self._alias = sql_django.alias_of(client)
         if self._alias is not None:
             client = partial(sql_django.connect, self._alias)
@@ -81,7 +89,7 @@ class SqlClient(ABC):
         #: Kept alive, so that their ids stay unique. Copies, since a loop may change a dictionary.
         self._uses = [{**one} if isinstance(one, dict) else one for one in uses]
         #: Equal for clients with the same database and settings, also if each lock gets a new function.
-        self.key: object = tuple(map(_mark, self._uses))
+        self.key: object = (self.prefix, *map(_mark, self._uses))
 
     def connect(self) -> Any:
         """Return a new connection, not one of the user's pool."""
@@ -107,6 +115,8 @@ class SqlClient(ABC):
         self._newest = connection
         try:
             connection = _prepare(connection, self._stand_in)
+            if self.prefix:
+                _prefixes[connection] = self.prefix
             self._check_table(connection)
         except BaseException as error:
             with suppress(Exception):
@@ -146,6 +156,30 @@ class SqlClient(ABC):
     @abstractmethod
     def _check_table(self, connection: Any) -> None:
         """Raise if the table has another layout."""
+
+
+def prefix_of(connection: Any) -> str:
+    """Return the `SqlClient.prefix` of a connection that `SqlClient.connect` has returned."""
+    return _prefixes.get(connection, "") if _prefixes else ""
+
+
+@lru_cache(maxsize=512)
+def prefixed(text: str, prefix: str) -> str:
+    """Return a statement or a name with the prefix before each table, index and channel of zkcoord."""
+    return re.sub(r"\bzkcoord_", f"{prefix}zkcoord_", text)
+
+
+def _without_prefix(client: Any) -> tuple[Any, str]:
+    client, prefix = split_prefix(client)
+    in_engine = getattr(getattr(client, "url", None), "normalized_query", {}).get(OPTION, ())
+    prefix = one_prefix(*filter(None, [prefix]), *in_engine)
+    # It stands in statements without quotes. PostgreSQL cuts names at 63 bytes, and ignores their case.
+    if prefix and not re.fullmatch("[a-z_][a-z0-9_]{0,31}", prefix):
+        raise ConfigError(
+            "a prefix for tables may have up to 32 small letters, digits and _, and begins with no digit:"
+            f" {prefix!r:.60}"
+        )
+    return client, prefix and f"{prefix.removesuffix('_')}_"
 
 
 def _connect_aside(engine: Any) -> Any:

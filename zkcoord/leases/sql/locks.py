@@ -30,7 +30,7 @@ from typing import Any, NamedTuple
 from zkcoord._lock.commit import check_begun, commits_alone, default_connection
 from zkcoord.errors import ConfigError
 from zkcoord.leases.backend import CHANNEL, NEWCOMER, OLD_ID, TURN_S, Busy, Place, describe
-from zkcoord.leases.sql.client import SqlClient, kind_of, next_row
+from zkcoord.leases.sql.client import SqlClient, kind_of, next_row, prefix_of, prefixed
 from zkcoord.leases.sql.notifications import notifications
 
 #: Longest name in the table, in bytes. Longer paths are stored as a hash. So are paths that are not ASCII, which
@@ -151,7 +151,7 @@ _DRIVERS = {
 _KINDS = {**_DRIVERS, "postgresql": _POSTGRES, "mysql": _MYSQL, "mariadb": _MYSQL, "sqlite": _SQLITE}
 
 # Errors by type or number, since servers may translate the text.
-_NO_TABLE = re.compile(r"UndefinedTable|\b1146\b|no such table: zkcoord_locks")
+_NO_TABLE = re.compile(r"UndefinedTable|\b1146\b|no such table: \w*zkcoord_locks")
 #: A transaction blocks the row (MySQL) or the file (SQLite), or has just changed the row (PostgreSQL, if its default
 #: isolation level is strict).
 _LOCKED = re.compile(r"\((1205|1213),|database is locked|SerializationFailure")
@@ -231,7 +231,7 @@ class SqlBackend(SqlClient):
             raise
 
     def listen(self, connection: Any, channel: str) -> Generator[str, None, None]:
-        return notifications(connection, f"zkcoord_{channel}")
+        return notifications(connection, f"{self.prefix}zkcoord_{channel}")
 
     def drop(self, connection: Any, name: str, owner: str) -> bool:
         values = _waiter(name, owner)
@@ -246,7 +246,7 @@ class SqlBackend(SqlClient):
         return (found[1], found[2].encode()) if found and found[3] > 0 else ()
 
     def fence(self, connection: Any, name: str, owner: str, token: int) -> bool | None:
-        values = {"name": name, "owner": owner, "token": token}
+        values = {"name": name, "owner": owner, "token": token, "prefix": self.prefix}  # not our connection
         if iscoroutinefunction(getattr(connection, "commit", getattr(connection, "execute", None))):
             raise ConfigError(
                 "fence() cannot use a connection for asyncio: use one of SQLAlchemy's, and write"
@@ -280,7 +280,7 @@ class SqlBackend(SqlClient):
                 raise
 
     def _make_table(self, connection: Any) -> None:
-        statement = _spelled(kind_of(connection), "create", True)
+        statement = prefixed(_spelled(kind_of(connection), "create", True), self.prefix)
         try:
             connection.cursor().execute(statement)
         except Exception as error:
@@ -374,7 +374,8 @@ def _run(connection: Any, what: str, values: dict[str, Any], size: int = 0) -> A
     check_file(connection)
     values = {**values, "name": _stored(values["name"])}
     is_raw = not hasattr(connection, "exec_driver_sql")
-    text = _spelled(kind_of(connection), what, is_raw, size)
+    prefix = values.pop("prefix") if "prefix" in values else prefix_of(connection)
+    text = prefixed(_spelled(kind_of(connection), what, is_raw, size), prefix)
     if not is_raw:  # through SQLAlchemy, since the driver may be for asyncio
         return connection.execute(sys.modules["sqlalchemy"].text(text), values)
     cursor = connection.cursor()

@@ -15,7 +15,7 @@ from zkcoord._lock import identity
 from zkcoord._lock.records import Stored
 from zkcoord.errors import ConfigError
 from zkcoord.leases.backend import Standing, Writer, describe, escape, unescape
-from zkcoord.leases.sql.client import SqlClient, kind_of, next_row
+from zkcoord.leases.sql.client import SqlClient, kind_of, next_row, prefix_of, prefixed
 from zkcoord.leases.sql.locks import _KINDS, _MYSQL, _POSTGRES, _stored, _waiter, check_file, spell
 
 _STATEMENTS = {
@@ -51,7 +51,7 @@ _OF_MYSQL = {
     "or_replace": "ON DUPLICATE KEY UPDATE data = VALUES(data), version = :version, changed = {now}",
 }
 
-_NO_TABLE = re.compile(r"UndefinedTable|\b1146\b|no such table: zkcoord_")
+_NO_TABLE = re.compile(r"UndefinedTable|\b1146\b|no such table: \w*zkcoord_")
 
 
 class SqlRecords:
@@ -116,7 +116,7 @@ def _store(connection: Any, what: str, name: str, records: dict[str, bytes], **v
     cursor = _run(connection, what, name, records, **values)
     if cursor is not None:
         return cursor
-    statement = _spelled(kind_of(connection), "create", 0)
+    statement = prefixed(_spelled(kind_of(connection), "create", 0), prefix_of(connection))
     try:
         connection.cursor().execute(statement)
     except Exception as error:
@@ -133,8 +133,9 @@ def _run(connection: Any, what: str, name: str, paths: Collection[str] = (), **v
     check_file(connection)
     values |= {f"n{number}": _stored(path) for number, path in enumerate(paths)}
     cursor = connection.cursor()
+    text = prefixed(_spelled(kind_of(connection), what, len(paths)), prefix_of(connection))
     try:
-        cursor.execute(_spelled(kind_of(connection), what, len(paths)), {**values, "name": _stored(name)})
+        cursor.execute(text, {**values, "name": _stored(name)})
     except Exception as error:
         if _NO_TABLE.search(describe(error)):
             return None
