@@ -2,6 +2,9 @@
 
 import json
 
+from zkcoord._core.names import Rule
+from zkcoord.errors import ConfigError, LimitMismatchError, ZkCoordError
+
 #: Most permits a semaphore can have.
 MAX_PERMITS = 2**31 - 1
 
@@ -27,3 +30,19 @@ def decode_limit(data: bytes) -> int | None:
     limit = value.get("permits") if isinstance(value, dict) and value.get("v", 1) == 1 else None
     is_limit = isinstance(limit, int) and not isinstance(limit, bool) and 0 < limit <= MAX_PERMITS
     return limit if is_limit else 0
+
+
+def bad_limit(directory: str, rule: Rule, recorded: int | None) -> ZkCoordError:
+    """Return the error for a semaphore's recorded limit that does not suit the rule; see `BadLimit`."""
+    if recorded == 0:
+        return ConfigError(
+            f"{directory} has data of another recipe or library, so it cannot be a semaphore: use another path."
+            " If a newer release has written it, upgrade this client"
+        )
+    if recorded is None:
+        return ConfigError(
+            f"no limit is recorded at {directory}: give permits= to the semaphore, or --permits K/N to `zkcoord run`"
+        )
+    if rule.limit not in (None, recorded):
+        return LimitMismatchError(directory, rule.limit or 0, recorded)
+    return ConfigError(f"permits={rule.weight} can never be granted by {directory}, which has {recorded}")

@@ -11,7 +11,7 @@ from typing import Never, Self
 
 from kazoo.security import ACL
 
-from zkcoord._core.limits import decode_limit, encode_limit
+from zkcoord._core.limits import bad_limit, decode_limit, encode_limit
 from zkcoord._core.queue import find_conflicts, free_permits
 from zkcoord._kazoo.client import StockClient
 from zkcoord._lock.identity import Owner, alone
@@ -21,7 +21,6 @@ from zkcoord._zk_locks.grant import ZkGrant
 from zkcoord._zk_locks.queue_lock import QueueLock
 from zkcoord._zk_locks.specs import semaphore_spec
 from zkcoord.coordinator import Coordinator
-from zkcoord.coordinator._refusals import bad_limit
 from zkcoord.errors import ConfigError, QueueConflictError
 from zkcoord.znodes import Deadline
 from zkcoord.znodes import _calls as znodes
