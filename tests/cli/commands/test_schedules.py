@@ -261,3 +261,21 @@ def test_history_gives_a_holder_one_name(zkcoord, coordinator, path, options):
     wait_until(lambda: grant.lost and len(events()) == 2)
     grant.release()
     assert 1 == len({event["holder"] for event in events()})
+
+
+@pytest.mark.parametrize("slot", ["daily", "*-*-* 00:00:00", ["0 0 * * 5", "Sat 00:00"]])
+def test_an_on_calendar_text_and_several_schedules_repeat(start, shown, slot):
+    assert [True, None, True] == [start(slot, when) for when in ("08 00:00:01", "08 00:00:20", "09 00:00:01")]
+    assert "done" == shown("09 12:00")["state"]
+
+
+def test_a_second_schedule_is_refused_with_its_cure_and_then_added(at, start, shown, zkcoord, path):
+    noon, evening = "CRON_TZ=UTC 0 12 * * *", "CRON_TZ=UTC 30 17 * * *"
+    start(noon, "08 12:00")
+    with pytest.raises(ConfigError, match=r"give --slot twice.*a path of its own"):
+        start(evening, "08 17:30")
+    at("08 17:00")
+    assert 0 == zkcoord("reschedule", "--slot", noon, "--slot", evening, path)[0]
+    assert "2027-01-08T17:30" == shown("08 17:00")["next_at"][:16]
+    assert start([evening, noon], "08 17:30")
+    assert start([noon, evening], "09 12:00")

@@ -14,6 +14,7 @@ from zkcoord import ConfigError
 from zkcoord.recipes import SlotName, SlotWarning
 from zkcoord.recipes._jobs.slot_names import check_slot
 from zkcoord.recipes._jobs.slots import slot_at
+from zkcoord.recipes._jobs.timetable import parse, timetable_of
 
 IS_FULL = "ZKCOORD_JOB_SLOTS" in os.environ
 ZONES = "UTC Europe/Berlin Europe/London America/New_York America/Santiago Asia/Kolkata Africa/Cairo".split()
@@ -83,6 +84,20 @@ def test_each_planned_run_of_a_year_has_one_slot_on_three_hosts(seed):
         ("@daily", "01-08 19:00", "2027-01-07T23:00Z"),
         (" 0\t7 ? JAN Monday\r", "01-08 19:00", "2027-01-04T06:00Z"),
         ("0 0 29 2 *", "01-08 19:00", "2024-02-28T23:00Z"),
+        ("daily", "01-08 19:00", "2027-01-07T23:00Z"),
+        ("Weekly UTC", "01-08 19:00", "2027-01-04T00:00Z"),
+        ("*-*-* 03:00:00", "01-08 02:59:30", "2027-01-08T02:00Z"),
+        ("OnCalendar=03:00", "01-08 19:00", "2027-01-08T02:00Z"),
+        ("Mon..Fri 07:00 Asia/Tokyo", "01-09 19:00", "2027-01-07T22:00Z"),
+        ("CRON_TZ=Asia/Tokyo daily", "01-08 19:00", "2027-01-08T15:00Z"),
+        ("*:*:0/20", "01-08 19:00:21", "2027-01-08T18:00:20Z"),
+        ("*-02~01", "01-08 19:00", "2026-02-27T23:00Z"),
+        (["0 12 * * *", "30 17 * * *"], "01-08 17:00", "2027-01-08T11:00Z"),
+        (["0 12 * * *", "*-*-* 17:30"], "01-08 17:30", "2027-01-08T16:30Z"),
+        (["CRON_TZ=Asia/Tokyo 0 12 * * *", "30 17 * * *"], "01-08 17:30", "2027-01-08T16:30Z"),
+        ("CRON_TZ=Asia/Tokyo 0 12 * * *; 30 17 * * *", "01-08 17:30", "2027-01-08T08:30Z"),
+        (["day"], "01-08 19:00", "2027-01-08"),
+        (SlotName("daily"), "01-08 19:00", "daily"),
         (SlotName("day"), "01-08 19:00", "day"),
     ],
 )
@@ -104,6 +119,15 @@ def test_the_slot_of_a_start_in_berlin(text, start, name):
         ("CRON_TZ=Mars/Base 0 0 * * *", "time zone"),
         ("CRON_TZ=../x @daily", "time zone"),
         ("0m", "period"),
+        ("*-*-* 25:00", "bad hour"),
+        ("Mon *-*-* 03:00 Mars/Base", "time zone"),
+        ("*-02-30 03:00", "does not repeat"),
+        ("0 12 * * *; 60 * * * *", "minute"),
+        (["0 12 * * *", "5m"], "is a period"),
+        (["0 12 * * *", "batch-1"], "is a name"),
+        (["0 12 * * *", SlotName("daily")], "is a name"),
+        (["0 12 * * *", 5], "must be text"),
+        ([], "1 to 50 schedules"),
     ],
 )
 def test_a_malformed_schedule_names_its_field(text, field):
@@ -113,8 +137,9 @@ def test_a_malformed_schedule_names_its_field(text, field):
 
 @pytest.mark.parametrize(
     "text",
-    "nightly|Day|day\r|dialy|Monday|biweekly|every 2 days|twice a day|1h30m|PT5M|03:00|Mon..Fri 07:00|@reboot"
-    "|rate(5 minutes)|*-*-* 00,12:00:00|0 */5 * * * *|'*/5 * * * *'|\"day\"|$(date +%F)|%Y-%m-%d|{{ ds }}|backup-"
+    "nightly|Day|day\r|dialy|Monday|biweekly|every 2 days|twice a day|1h30m|PT5M|03:00|Mon..Fri|9..17:00|mon"
+    "|daily backup|@reboot"
+    "|rate(5 minutes)|2026-*-* 12:00|0 */5 * * * *|'*/5 * * * *'|\"day\"|$(date +%F)|%Y-%m-%d|{{ ds }}|backup-"
     "|0 3 a.txt b.txt a.txt b.txt".split("|"),
 )
 def test_a_name_that_was_meant_to_repeat_is_valid_with_a_warning(text):
@@ -127,7 +152,9 @@ def test_a_name_that_was_meant_to_repeat_is_valid_with_a_warning(text):
 @pytest.mark.parametrize(
     "text",
     "test|second|initial-import|v1.2|17|123456d|2026-W01|2026-12-01 03:00:00+01:00|nightly-2026-12-01|week 3|July"
-    "|2026 12 01 10 30|Fri Dec 25 11:09:34 UTC 2026|Zoë / 12".split("|"),
+    "|2026 12 01 10 30|Fri Dec 25 11:09:34 UTC 2026|Zoë / 12|Tue|2026-12-01|2026-12-01 03:00|12-01|a; b".split(
+        "|"
+    ),
 )
 def test_other_names_are_taken_in_silence(text):
     assert text == slot_at(check_slot(text, pytest.fail), datetime.now(UTC)).name
@@ -147,13 +174,40 @@ def test_names_of_released_programs_are_no_malformed_schedules(text):
     assert text == slot_at(text, datetime.now(UTC)).name
 
 
+@pytest.mark.parametrize(
+    "text", ["daily", "*:0/15", "Mon..Fri 9:30", "*-*-* 02:30", "Sun *-*-1..7 1,2:0..5:0/30", "quarterly"]
+)
+def test_an_on_calendar_text_has_the_times_of_the_library_around_clock_changes(text):
+    from oncalendar import BaseIterator
+
+    table, random = timetable_of(f"{text} Europe/Berlin"), Random(text)
+    for start in ("2027-03-27 22:00", "2027-10-30 22:00"):
+        times = BaseIterator(text, datetime.fromisoformat(start).replace(tzinfo=ZoneInfo("Europe/Berlin")))
+        for last, following in pairwise([next(times).timestamp() for _ in range(30)]):
+            for moment in (last, last + 0.5, random.uniform(last, following), following - 0.5):
+                assert (last, following) == table.around(moment)
+
+
+@pytest.mark.parametrize("zone", ["", "CRON_TZ=Asia/Tokyo "])
+def test_several_schedules_are_one_text_in_any_order(zone):
+    texts = [f"{zone}{hour} {hour} * * *" for hour in range(24)] + ["CRON_TZ=Asia/Tokyo daily"]
+    text = check_slot(texts)
+    assert text == check_slot(texts[::-1] + texts) == check_slot(text) == parse(text).written()
+    assert len(texts) == len(parse(text).parts)
+
+
+def test_the_timetable_of_day_begins_at_local_midnight():
+    noon = datetime(2027, 1, 8, 3, tzinfo=UTC).timestamp()
+    assert (noon - 43_200, noon + 43_200) == timetable_of("CRON_TZ=Asia/Tokyo day").around(noon)
+
+
 def test_libraries_are_loaded_when_needed_and_find_a_zone_without_a_name():
     code = """if True:
         import datetime, sys
         from zkcoord.recipes._jobs.slots import slot_at
         now = datetime.datetime(2027, 3, 28, 12).astimezone()
         slots = [slot_at(text, now) for text in ("day", "5m", "batch-1")]
-        print({"cronsim", "tzlocal"} & set(sys.modules), slot_at("30 1 * * *", now).name)
+        print({"cronsim", "oncalendar", "tzlocal"} & set(sys.modules), slot_at("30 1 * * *", now).name)
     """
     env = {**os.environ, "TZ": "CET-1CEST,M3.5.0,M10.5.0/3"}
     assert "set() 2027-03-28T00:30Z\n" == subprocess.check_output(

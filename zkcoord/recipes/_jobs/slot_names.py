@@ -7,12 +7,16 @@ from collections.abc import Callable
 from itertools import takewhile
 
 from zkcoord import ConfigError
+from zkcoord.recipes._jobs import on_calendar
 from zkcoord.recipes._jobs.doubts import doubt
-from zkcoord.recipes._jobs.timetable import parse
+from zkcoord.recipes._jobs.timetable import joined, parse
 from zkcoord.recipes.errors import SlotWarning
 
 #: Maximum number of characters of a slot.
 LONGEST_SLOT = 200
+
+#: Maximum number of schedules of one job.
+MOST_SCHEDULES = 50
 
 ADVICE = (
     "to repeat the job, give a schedule such as '30 1 * * *', 5m or day; if a name is meant, say so with --slot-name"
@@ -36,9 +40,34 @@ def warn(text: str) -> None:
 
 
 def check_slot(slot: object, tell: Callable[[str], None] = warn) -> str:
-    """Check a slot, and return it. `tell` gets the doubt about a name."""
-    if not isinstance(slot, str) or not 0 < len(slot) <= LONGEST_SLOT:
+    """Check a slot, and return it; several schedules become one text. `tell` gets the doubt about a name."""
+    if isinstance(slot, list | tuple):
+        if not 0 < len(slot) <= MOST_SCHEDULES:
+            raise ConfigError(f"slot must have 1 to {MOST_SCHEDULES} schedules, not {len(slot)}")
+        if len(slot) == 1:
+            return check_slot(_text(slot[0]), tell)
+        if names := [one for one in slot if isinstance(one, SlotName)]:
+            raise ConfigError(f"slot {names[0]!r} is a name, so it cannot be one of several schedules")
+        return joined([_text(one) for one in slot])
+    text = _text(slot)
+    if not isinstance(text, SlotName) and parse(text) is None:
+        if why := doubt(text):
+            tell(f"slot {text!r} {why}, so it counts as a name and runs only once: {ADVICE}")
+        elif on_calendar.is_unread(text):
+            tell(
+                f"slot {text!r} counts as a name and runs only once: write an OnCalendar text with its date, as"
+                " 'Mon..Fri *-*-* 09:00'; if a name is meant, say so with --slot-name or SlotName()"
+            )
+    return text
+
+
+def _text(slot: object) -> str:
+    if not isinstance(slot, str) or not slot or (len(slot) > LONGEST_SLOT and not _is_joined(slot)):
         raise ConfigError(f"slot must be text of 1 to {LONGEST_SLOT} characters, not {slot!r:.80}")
-    if not isinstance(slot, SlotName) and parse(slot) is None and (why := doubt(slot)):
-        tell(f"slot {slot!r} {why}, so it counts as a name and runs only once: {ADVICE}")
     return slot
+
+
+def _is_joined(text: str) -> bool:
+    if isinstance(text, SlotName) or ";" not in text or len(text) > MOST_SCHEDULES * LONGEST_SLOT:
+        return False
+    return parse(text) is not None

@@ -22,7 +22,7 @@ from typing import Any
 from zkcoord import ConfigError, quote, unquote
 from zkcoord.recipes._jobs.slot_names import SlotName
 from zkcoord.recipes._jobs.timetable import PERIODS_S, parse
-from zkcoord.recipes._jobs.zones import local_zone, offsets, zone_named
+from zkcoord.recipes._jobs.zones import offsets, zone_named
 
 #: This recipe's name in the data of its znodes, and the first part of the names of slot znodes.
 RECIPE, SLOT_PREFIX = "run-once", "slot-"
@@ -111,10 +111,9 @@ def slot_at(name: str, now: datetime) -> Slot:
         form = "%Y-%m-%dT%HZ" if table.text == "hour" else "%Y-%m-%dT%H:%MZ"
         name, zone = datetime.fromtimestamp(due, UTC).strftime(form), None
     else:
-        zone = (zone or local_zone()) if table.cron else None
-        table = replace(table, zone=zone)
+        table = replace(table, zone=zone).located()
         due, following = table.planned(asked)
-        name = table.name(due)
+        name, zone = table.name(due), table.zone
     gap_s = following - due
     next_at, late_s = asked + gap_s, max(_LATE_S, gap_s * _LATE)
     if table.is_exact:  # a missed run must show before the one after it hides it
@@ -302,6 +301,11 @@ def check_schedule(path: str, slot: Slot, history: History) -> str | None:
         f" {schedule_text(slot.every, slot.plan)}: give all hosts the same schedule and time zone, or change the job's"
         f" with `zkcoord reschedule --slot {shlex.quote(wanted)} {shlex.quote(path)}`"
     )
+    if not any(simple) and slot.every != history.every:
+        text += (
+            "; to run at the times of both, give --slot twice, on all hosts and to `reschedule`, or give each"
+            " schedule a path of its own"
+        )
     if all(simple) and (slot.every == history.every or not (history.plan and history.plan.is_fixed)):
         return text
     raise ConfigError(f"not run: {text}")

@@ -1,13 +1,15 @@
 """Reads schedules, and finds their planned times. Times are in seconds since 1970."""
 
 import re
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import lru_cache
 
 from zkcoord import ConfigError
 from zkcoord._runtime.late_imports import importing
-from zkcoord.recipes._jobs.zones import zone_named
+from zkcoord.recipes._jobs import on_calendar
+from zkcoord.recipes._jobs.zones import local_zone, zone_named
 
 #: These words mean the current minute, hour or day. Their slots are shared with release cdd79b4d.
 PERIODS_S = {"minute": 60.0, "hour": 3_600.0, "day": 86_400.0}
@@ -31,16 +33,32 @@ _PERIOD = r"([0-9]{1,3}|[0-9]{4,5}(?=[sm]))(min|[smhdw])"
 
 @dataclass(frozen=True, slots=True)
 class Timetable:
-    """A schedule: either `cron` or `period_s` gives its times."""
+    """A schedule: one of `cron`, `period_s`, `is_on_calendar` and `parts` gives its times."""
 
     text: str  # as it was written, without the zone
     zone: str | None = None
     cron: str = ""
     period_s: float = 0.0
     is_exact: bool = False  # whether runs are planned at these times, not somewhere between them
+    is_on_calendar: bool = False  # whether `text` is in systemd's form
+    parts: tuple["Timetable", ...] = ()  # several schedules; `zone` is for those that name none
+
+    def located(self) -> "Timetable":
+        """Return it with this host's zone, if it names none and needs one."""
+        needs_zone = self.cron or self.is_on_calendar or any(not part.zone for part in self.parts)
+        return replace(self, zone=(self.zone or local_zone()) if needs_zone else None)
+
+    def written(self) -> str:
+        """Return the text with its zone."""
+        return f"CRON_TZ={self.zone} {self.text}" if self.zone else self.text
 
     def around(self, moment: float) -> tuple[float, float]:
         """Return the last planned time up to a moment, and the first after it."""
+        if self.parts:
+            times = [replace(part, zone=part.zone or self.zone).around(moment) for part in self.parts]
+            return max(last for last, _ in times), min(following for _, following in times)
+        if self.is_on_calendar:
+            return on_calendar.around(self.text, zone_named(self.zone or "UTC"), moment)
         if not self.cron:
             last = moment // self.period_s * self.period_s
             return last, last + self.period_s
@@ -79,15 +97,71 @@ class Timetable:
         return True
 
 
-@lru_cache(maxsize=256)
+def timetable_of(text: str) -> Timetable | None:
+    """Return the times at which the slots of a text begin on this host; None if the text is a name."""
+    table = parse(text)
+    if table and table.text == "day":
+        table = replace(table, cron=_MACROS["@daily"], period_s=0.0)
+    return table and table.located()
+
+
+def joined(texts: Iterable[str]) -> str:
+    """Return one text for several schedules. Raises `ConfigError` unless each of them gives its times."""
+    tables = []
+    for text in texts:
+        table = parse(text)
+        if table is None or not table.is_exact:
+            raise ConfigError(
+                f"slot {text!r} is {'a period' if table else 'a name'}, but each of several schedules must give its"
+                " times, as '30 1 * * *' or '*-*-* 01:30' does"
+            )
+        tables.append(table)
+    return _union(tables).written()
+
+
+@lru_cache(maxsize=1_024)
 def parse(text: str) -> Timetable | None:
     """Return the schedule that a text means; None if it is a name. Raises `ConfigError` for a malformed one."""
+    return (_several(text) if ";" in text else None) or _single(text)
+
+
+def _several(text: str) -> Timetable | None:
+    """Read schedules with a ";" between them. As in a crontab, ``CRON_TZ=`` holds until the next one."""
+    tables, zone, error = [], None, None
+    for each in text.split(";"):
+        try:
+            table = _single(each.strip())
+        except ConfigError as malformed:
+            error = malformed
+            continue
+        if table is None or not table.is_exact:
+            return None
+        zone = table.zone if re.match(r"\s*(CRON_)?TZ=", each) else zone
+        tables.append(replace(table, zone=table.zone or zone))
+    if error and tables:
+        raise error
+    return _union(tables) if tables else None
+
+
+def _union(tables: Iterable[Timetable]) -> Timetable:
+    """The text does not depend on the order. Parts without a zone come first, so no ``CRON_TZ=`` holds for them."""
+    flat = {replace(part, zone=part.zone or one.zone) for one in tables for part in one.parts or [one]}
+    parts, zone = sorted(flat, key=lambda part: (part.zone or "", part.text)), None
+    if len(parts) == 1:
+        return parts[0]
+    if parts[0].zone == parts[-1].zone:
+        parts, zone = [replace(part, zone=None) for part in parts], parts[0].zone
+    return Timetable("; ".join(part.written() for part in parts), zone, is_exact=True, parts=tuple(parts))
+
+
+def _single(text: str) -> Timetable | None:
     if zoned := re.fullmatch(r"\s*(?:CRON_)?TZ=([^\s$`]*)\s+(.*)", text, re.DOTALL):
-        if text.lstrip().startswith("TZ=") and parse(zoned[2]) is None:  # such as "TZ=UTC 2026-12-01"
+        if text.lstrip().startswith("TZ=") and _single(zoned[2]) is None:  # such as "TZ=UTC 2026-12-01"
             return None
         zone = zoned[1].strip("'\"")
         zone_named(zone)
-        return replace(parse(zoned[2]) or _expression(zoned[2].split()), zone=zone)
+        table = _single(zoned[2]) or _expression(zoned[2].split())
+        return replace(table, zone=(table.is_on_calendar and table.zone) or zone)
     if text in PERIODS_S:
         return Timetable(text, period_s=PERIODS_S[text])
     if text in _CALENDAR:
@@ -96,6 +170,8 @@ def parse(text: str) -> Timetable | None:
         return _period(text, int(period[1]) * _UNITS_S[period[2]])
     if (macro := text.strip().lower()) in _MACROS:
         return Timetable(macro, cron=_MACROS[macro], is_exact=True)
+    if calendar := on_calendar.read(text):
+        return Timetable(*calendar, is_exact=True, is_on_calendar=True)
     words = text.split()
     if len(words) not in (4, 5) or re.search(r"['\"`$%{(:\\]", text):
         return None

@@ -12,15 +12,15 @@ from zkcoord._runtime import clock
 from zkcoord._runtime.late_imports import importing
 
 
-def zone_named(name: str) -> tzinfo:
-    """Return a zone such as "Europe/Berlin", or raise `ConfigError`."""
+def zone_named(name: str, source: str = "CRON_TZ") -> tzinfo:
+    """Return a zone such as "Europe/Berlin", or raise a `ConfigError` that names its `source`."""
     with importing:
         from zoneinfo import ZoneInfo
     try:
         return UTC if name == "UTC" else ZoneInfo(name)
     except (KeyError, ValueError, OSError):
         raise ConfigError(
-            f"CRON_TZ: the time zone {name!r} is unknown here: write it as Europe/Berlin, or install tzdata"
+            f"{source}: the time zone {name!r} is unknown here: write it as Europe/Berlin, or install tzdata"
         ) from None
 
 
