@@ -39,6 +39,16 @@ class Host:
         return json.loads(output.splitlines()[-1])
 
     @contextmanager
+    def waiting(self, store):
+        """Hold a lock; gives a function that starts a waiter with a label."""
+        with self.start(self.python, "-I", PROGRAMS, "sharing.wait_in_line") as process:
+            print(json.dumps([store]), file=process.stdin, flush=True)
+            process.stdout.readline()
+            yield lambda label: print(label, file=process.stdin, flush=True)
+            process.communicate(timeout=PATIENCE_S)
+        assert 0 == process.returncode, "the holder failed: see stderr"
+
+    @contextmanager
     def holding(self, store):
         """Hold each kind of lock; gives their names."""
         with self.start(self.python, "-I", PROGRAMS, "sharing.hold") as process:

@@ -1,11 +1,12 @@
-"""The files in ``recorded``, and how znodes get into them and back into a server."""
+"""The files in ``recorded``, and how znodes and keys of Redis get into them and back into a server."""
 
 import json
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
 from kazoo.client import KazooClient
 
+from tests.support.databases import Redis
 from tests.support.waiting import PATIENCE_S
 
 RECORDED = Path(__file__).with_name("recorded")
@@ -72,3 +73,35 @@ def restored_znodes(hosts, znodes):
                 write.delete(f"{path}/gone")
             assert not any(isinstance(result, Exception) for result in write.commit())
         yield
+
+
+@contextmanager
+def redis_servers(count):
+    """Give the store that they are for the programs, and a client of each."""
+    with ExitStack() as stack:
+        servers = [stack.enter_context(Redis()) for _ in range(count)]
+        clients = [stack.enter_context(server.client(decode_responses=True)) for server in servers]
+        yield " ".join(f"redis://127.0.0.1:{server.port}" for server in servers), clients
+
+
+def dump_keys(redis):
+    """Return each key's value and seconds to live. A hash is an object, and a sorted set a list of pairs."""
+    readers = {
+        "string": redis.get,
+        "hash": redis.hgetall,
+        "zset": lambda key: redis.zrange(key, 0, -1, withscores=True),
+    }
+    return {key: [readers[redis.type(key)](key), redis.ttl(key)] for key in redis.scan_iter()}
+
+
+def restore_keys(redis, keys):
+    """Set them again. Those that expire get an hour more."""
+    for key, (value, seconds) in keys.items():
+        if isinstance(value, dict):
+            redis.hset(key, mapping=value)
+        elif isinstance(value, list):
+            redis.zadd(key, dict(value))
+        else:
+            redis.set(key, value)
+        if seconds >= 0:
+            redis.expire(key, seconds + 3600)

@@ -19,8 +19,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory, gettempdir
 
 from tests.releases.running import PROGRAMS, REPOSITORY, fresh_host, install_release
-from tests.releases.samples import RECORDED, connected, dump_znodes
-from tests.support.databases import Redis
+from tests.releases.samples import RECORDED, connected, dump_keys, dump_znodes, redis_servers
 from tests.support.waiting import PATIENCE_S, wait_until
 
 LISTS = {
@@ -57,18 +56,50 @@ def record(python, folder):
             with closing(sqlite3.connect(host.folder / "locks.db")) as database:
                 save("held-sql", _held(host, "sqlite:///locks.db", lambda: list(database.iterdump())))
         if "zkcoord:RedisLock" in lists["names"]:
-            with Redis() as server, server.client(decode_responses=True) as redis:
-                url = f"redis://127.0.0.1:{server.port}"
-                save(
-                    "held-redis",
-                    _held(
-                        host,
-                        url,
-                        lambda: {key: [redis.get(key), redis.ttl(key)] for key in redis.scan_iter()},
-                    ),
-                )
+            with redis_servers(1) as (store, [redis]):
+                save("held-redis", _held(host, store, lambda: dump_keys(redis)))
         if "zkcoord serve --data VALUE" in lists["commands"]:
             save("serve-data", _data_folder(host, folder / "serve-data.zip"), depth=1)
+    if "zkcoord reschedule" in lists["commands"]:  # since 0.2.0, like all that follows
+        _record_records(python, save)
+        _record_lines(python, save)
+
+
+def _record_records(python, save):
+    def records(store, dump):
+        host.call("records.write", store)
+        return {"stored": dump(), "read": _without_errors(host.call("records.read", store))}
+
+    with fresh_host(python) as host:
+        save("records-zookeeper", records("zookeeper", lambda: dump_znodes(host.hosts)))
+        with closing(sqlite3.connect(host.folder / "locks.db")) as database:
+            save("records-sql", records("sqlite:///locks.db", lambda: list(database.iterdump())))
+        with redis_servers(1) as (store, [redis]):
+            save("records-redis", records(store, lambda: dump_keys(redis)))
+
+
+def _record_lines(python, save):
+    def line(store, count, dump):
+        with host.waiting(store) as add:
+            for number, label in enumerate(("first", "second"), 1):
+                add(label)
+                wait_until(lambda number=number: count() == number)
+            return {"stored": dump(), "read": host.call("sharing.line", store)}
+
+    def in_redis():
+        return min(client.zcard("zkcoord:line:/shared/line") for client in clients)
+
+    def in_table():
+        return database.execute("SELECT count(*) FROM zkcoord_locks WHERE token < 0").fetchone()[0]
+
+    with fresh_host(python) as host:
+        with closing(sqlite3.connect(host.folder / "locks.db")) as database:
+            save("line-sql", line("sqlite:///locks.db", in_table, lambda: list(database.iterdump())))
+        for name, count in (("line-redis", 1), ("line-redlock", 3)):
+            with redis_servers(count) as (store, clients):
+                save(name, line(store, in_redis, lambda: list(map(dump_keys, clients))))
+        with redis_servers(3) as (store, clients):
+            save("held-redlock", _held(host, store, lambda: list(map(dump_keys, clients))))
 
 
 def _without_errors(read):

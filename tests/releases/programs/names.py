@@ -31,6 +31,11 @@ HANDED_OUT = re.compile(
 SPECIAL = re.compile(r"__(init|call|a?enter|a?exit|a?iter|a?next|len|contains|getitem|bool)__")
 
 
+def is_compat(cls):
+    """Whether it stands in for a recipe of kazoo: programs make it, from a client that cannot be pickled."""
+    return cls.__module__ == "zkcoord.compat" and not issubclass(cls, Exception)
+
+
 def exported():
     """Return the things that are public, by ``module:name``; the shortest path to each comes first."""
     paths = sorted(
@@ -76,7 +81,7 @@ def record():
             if id(base) in first or base.__module__ == "builtins":
                 found[f"{path} < {first.get(id(base), f'builtins:{base.__name__}')}"] = ""
         for name in members(thing):
-            if name != "__init__" or not HANDED_OUT.fullmatch(thing.__name__):
+            if name != "__init__" or is_compat(thing) or not HANDED_OUT.fullmatch(thing.__name__):
                 found[f"{path}.{name}"] = describe_member(thing, name)
     return found
 

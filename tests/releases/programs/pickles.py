@@ -9,7 +9,7 @@ import pkgutil
 from datetime import UTC, datetime
 
 from common import PATIENCE_S, outcome, recipes
-from names import HANDED_OUT, describe_member, exported, members
+from names import HANDED_OUT, describe_member, exported, is_compat, members
 
 import zkcoord
 
@@ -56,6 +56,7 @@ def _samples():
         if (
             not inspect.isclass(cls)
             or cls in seen
+            or is_compat(cls)
             or HANDED_OUT.fullmatch(cls.__name__)
             or cls.__name__ in NO_VALUES
         ):
@@ -80,11 +81,23 @@ def _samples():
             yield from (
                 (f"builtins:object {name}.{side}", getattr(sample, side)) for side in ("read", "write")
             )
+    if hasattr(recipes, "SlotName"):
+        servers = [f"redis://redis-{number}.invalid" for number in (1, 2, 3)]
+        yield "zkcoord:RedisLock on a majority", zkcoord.RedisLock("/pickled/majority", client=servers)
+        for name in ("RunOnce", "AsyncRunOnce", "LeaderElection", "AsyncLeaderElection"):
+            sample = getattr(recipes, name)(f"/pickled/{name}", client="sqlite:///pickled.db")
+            yield f"zkcoord.recipes:{name} with a URL", sample
     yield "builtins:object DEFAULT", zkcoord.DEFAULT
 
 
 def _make(cls, special):
-    if issubclass(cls, Exception) and "__init__" not in vars(cls):
+    if issubclass(cls, str):
+        return cls("sample")
+    if (
+        issubclass(cls, Exception)
+        and "__init__" not in vars(cls)
+        and not issubclass(cls, zkcoord.GrantLostError)
+    ):
         return cls("sample")
     text = describe_member(cls, "__init__")
     signature = inspect.signature(eval(f"lambda {text[1:-1]}: 0") if text else cls)
@@ -127,7 +140,7 @@ def _load(name, text):
     kind = name.partition(":")[2]
     if hasattr(thing, "try_acquire") and "Redis" not in kind:
         found["use"] = _enter(thing)
-    elif use := USES.get(kind.removeprefix("Async")):
+    elif use := USES.get(kind.split()[0].removeprefix("Async")):
         result = use(thing)
         found["use"] = _state(asyncio.run(_awaited(result)) if inspect.isawaitable(result) else result)
     return found
