@@ -1,0 +1,81 @@
+"""`MemoryRecords`: records and listings in a `MemoryStore`."""
+
+from collections.abc import Collection, Sequence
+
+from zkcoord._lock.records import Stored
+from zkcoord.leases.backend import Standing, Writer
+from zkcoord.leases.memory.store import MemoryConnection
+
+
+class MemoryRecords:
+    """The `Records` of a `MemoryStore`."""
+
+    def read(
+        self, connection: MemoryConnection, name: str, paths: Sequence[str], is_fresh: bool = False
+    ) -> list[Stored | None]:
+        with connection.store.step(connection, "read"):
+            records = connection.store.entry(name).records if is_fresh else connection.store.readable(name)
+            return list(map(records.get, paths))
+
+    def paths(self, connection: MemoryConnection, name: str) -> list[str]:
+        with connection.store.step(connection, "paths"):
+            return list(connection.store.readable(name))
+
+    def put(
+        self, connection: MemoryConnection, name: str, path: str, seen: int, version: int, data: bytes
+    ) -> bool:
+        with connection.store.step(connection, "put"):
+            records = connection.store.entry(name).records
+            if _version(records, path) == seen:
+                records[path] = Stored(data, version, int(connection.store.wall() * 1000))
+            return _version(records, path) == version
+
+    def remove(self, connection: MemoryConnection, name: str, path: str, seen: int) -> bool:
+        with connection.store.step(connection, "remove"):
+            records = connection.store.entry(name).records
+            return seen in (0, _version(records, path)) and records.pop(path, None) is not None
+
+    def write(
+        self,
+        connection: MemoryConnection,
+        name: str,
+        by: Writer,
+        values: dict[str, bytes],
+        old: Collection[str],
+    ) -> bool:
+        with connection.store.step(connection, "write"):
+            entry, now_ms = connection.store.entry(name), int(connection.store.wall() * 1000)
+            if not (entry.is_held_by(by.owner) if by.owner else entry.token == by.token):
+                return False
+            entry.records.update({path: Stored(data, by.version, now_ms) for path, data in values.items()})
+            for path in old:
+                entry.records.pop(path, None)
+            return True
+
+    def queue(self, connection: MemoryConnection, name: str) -> list[Standing]:
+        with connection.store.step(connection, "queue"):
+            entry = connection.store.entry(name)
+            held = [Standing(entry.holder.owner, entry.holder.data, entry.token, 0)] if entry.holder else []
+            return held + [Standing(one.owner, one.data, 0, one.ticket) for one in entry.waiting()]
+
+    def disown(self, connection: MemoryConnection, name: str, token: int, owner: str) -> bool:
+        with connection.store.step(connection, "disown"):
+            entry = connection.store.entry(name)
+            if entry.holder is None or entry.token != token:
+                return False
+            entry.holder.owner = owner
+            return True
+
+    def held(self, connection: MemoryConnection, prefix: str) -> set[str]:
+        store = connection.store
+        with store.step(connection, "held"):
+            return {name for name in store.entries if name.startswith(prefix) and store.entry(name).holder}
+
+    def with_records(self, connection: MemoryConnection, prefix: str) -> set[str]:
+        store = connection.store
+        with store.step(connection, "with_records"):
+            return {name for name, one in store.entries.items() if name.startswith(prefix) and one.records}
+
+
+def _version(records: dict[str, Stored], path: str) -> int:
+    return records[path].version if path in records else 0
