@@ -10,7 +10,8 @@ import pytest
 
 import zkcoord
 from tests.support.databases import NoServerError
-from tests.support.stores import KINDS, Place, in_file
+from tests.support.fronts import of_threads
+from tests.support.stores import KINDS, Place, in_file, in_memory
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from tests.support.zookeeper import is_real_required
 from zkcoord._runtime.clock import now
@@ -29,6 +30,8 @@ def on(*kinds):
 @pytest.fixture(params=STORES)
 def place(request, _stores, tmp_path):
     kind = request.param
+    if kind == "memory":
+        return Place(kind, "MemoryLock", f"/{uuid.uuid4().hex}", in_memory(), of_threads())
     try:
         clients = in_file(tmp_path / "locks.db") if kind == "sqlite" else _stores(kind)
     except NoServerError as error:
@@ -99,6 +102,24 @@ def test_oldest_goes_first_and_the_holder_last(place):
         one.result(PATIENCE_S)
     assert [0, 1, 2, 3, 4] == [number for number, _ in order]
     assert sorted({token for _, token in order}) == [token for _, token in order]
+
+
+def test_store_ends_a_lease_unless_it_is_renewed(place, ask):
+    """The one test of expiry in real time. What a client makes of it is in `test_in_virtual_time.py`."""
+    store, owner = place.lock(client=place.clients())._renewer().store, "f" * 32
+    place.lock().acquire().release()  # makes the table
+    connection = store.connect()
+    token = store.take(connection, place.path, owner, 600.0, "{}", False)
+    assert isinstance(ask("a", waits=False), Busy)
+    assert not store.renew(connection, place.path, "e" * 32, 600.0)
+    began = now()
+    store.renew(connection, place.path, owner, 0.5)
+    wait_until(lambda: not store.holder(connection, place.path))
+    assert now() - began > 0.45
+    assert ask("a", waits=False) > token
+    assert not store.renew(connection, place.path, owner, 600.0)
+    assert not store.drop(connection, place.path, owner)
+    store.close(connection)
 
 
 def test_ticket_brings_a_stalled_waiter_back_to_its_place(place, ask):

@@ -44,6 +44,8 @@ def likely(mutant: Mutant) -> list[str]:
     if mutant.name in ELSEWHERE:
         file, words = ELSEWHERE[mutant.name]
         return [file, "-k", words]
+    if mutant.edits[0][0].startswith("zkcoord/leases/"):
+        return ["tests/leases/test_in_virtual_time.py"]
     files = {
         path
         for name, _, _ in mutant.edits

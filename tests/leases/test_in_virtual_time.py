@@ -1,0 +1,235 @@
+"""What leases promise over time, whatever the store: renewal, loss, outages, and hosts that pause or die."""
+
+import asyncio
+from itertools import pairwise
+
+import pytest
+
+from tests.support.faulty_store import AsyncMemoryLock, MemoryLock
+from zkcoord import AcquireTimeoutError, ConnectionLostError, GrantLostError, Status
+from zkcoord.leases.backend import TURN_S
+
+LEASE_S = 10.0
+
+# Hosts end with the test, and need not release what they hold.
+pytestmark = pytest.mark.filterwarnings("ignore:.*dropped without release:ResourceWarning")
+
+
+@pytest.fixture
+def lock(memory):
+    """Makes a lock of the calling thread's host."""
+    return lambda path="/a", **options: MemoryLock(
+        path, client=memory.url_of(), **{"lease": LEASE_S, **options}
+    )
+
+
+@pytest.fixture
+def elsewhere(virtual, lock):
+    """Starts an acquire on a new host; gives the host, and the call that returns the grant."""
+
+    def acquire(*arguments, **options):
+        host = virtual.new_host()
+        return host, host.run(lambda: lock(*arguments, **options).acquire())
+
+    return acquire
+
+
+def test_living_holder_keeps_the_lock_for_many_leases(virtual, memory, lock, elsewhere):
+    with lock() as grant:
+        _, following = elsewhere()
+        virtual.sleep(20 * LEASE_S)
+        grant.check()
+        assert not following.done()
+    assert 60 <= memory.steps["renew"] <= 75  # after each third of the lease
+    assert following.result(0.05).token > grant.token
+
+
+def test_blocked_event_loop_keeps_its_lock(virtual, memory):
+    async def main():
+        async with AsyncMemoryLock("/a", client=memory.url, lease=LEASE_S) as grant:
+            virtual.sleep(3 * LEASE_S)
+            return grant.status
+
+    assert Status.HELD is asyncio.run(main())
+
+
+@pytest.mark.parametrize("fault", ["cut", "down"])
+def test_short_outage_costs_nothing(virtual, memory, lock, fault):
+    with lock() as grant:
+        virtual.sleep(3.0)
+        (virtual.host.cut if fault == "cut" else memory.go_down)(3.0)
+        virtual.sleep(2 * LEASE_S)
+        assert Status.HELD is grant.status
+
+
+def test_release_during_an_outage_is_made_up_for(virtual, memory, lock, elsewhere):
+    grant = lock(lease=300.0).acquire()
+    memory.go_down(20.0)
+    grant.release()
+    assert elsewhere()[1].result(25.0).token > grant.token
+
+
+@pytest.mark.parametrize("latency_s", [0.001, 0.9])
+@pytest.mark.parametrize("after_s", [0.0, 6.0])
+def test_holder_that_is_cut_off_is_told_before_the_next_one_starts(
+    virtual, memory, elsewhere, latency_s, after_s
+):
+    """The lease counts from when its request was sent, not from the answer."""
+    memory.after = lambda kind: virtual.sleep(latency_s) if kind in ("take", "renew") else None
+    host, call = elsewhere()
+    grant = call.result()
+    virtual.sleep(after_s)
+    host.cut(3600.0)
+    assert grant.lost.wait(LEASE_S)
+    assert memory.entries["/a"].holder.ends - virtual.now > 0.1
+    assert ("deadline", False) == (grant.loss_reason, grant.release())
+    assert elsewhere()[1].result(LEASE_S).token > grant.token
+
+
+def test_paused_holder_finds_the_lock_lost_at_its_first_look(virtual, lock, elsewhere):
+    def work():
+        grant = lock().acquire()
+        virtual.host.pause(2 * LEASE_S)
+        with pytest.raises(GrantLostError):
+            grant.check()
+        return grant.release()
+
+    paused = virtual.new_host().run(work)
+    virtual.sleep(1.0)
+    following = elsewhere()[1].result(LEASE_S)
+    assert paused.result() is False
+    virtual.sleep(LEASE_S)
+    following.check()
+
+
+def test_dead_holder_blocks_for_one_lease(virtual, lock, elsewhere):
+    host, call = elsewhere()
+    call.result()
+    host.kill()
+    began = virtual.now
+    with lock():
+        assert LEASE_S == pytest.approx(virtual.now - began, abs=0.1)
+
+
+def test_dead_waiter_blocks_for_one_turn(virtual, lock, elsewhere):
+    with lock():
+        host, _ = elsewhere()
+        virtual.sleep(1.0)
+        _, following = elsewhere()
+        virtual.sleep(1.0)
+        host.kill()
+    assert following.result(TURN_S + 0.2).status is Status.HELD
+
+
+def test_waiters_keep_their_order_however_long_they_wait(virtual, lock):
+    order = []
+
+    def turn(number):
+        with lock():
+            order.append(number)
+
+    with lock():
+        turns = []
+        for number in range(5):
+            turns.append(virtual.new_host().run(turn, number))
+            virtual.sleep(7.0)
+    for one in turns:
+        one.result(0.1)
+    assert [0, 1, 2, 3, 4] == order
+
+
+@pytest.mark.parametrize("others", [0, 2], ids=["alone", "in a batch"])
+def test_deleted_lock_is_noticed_and_does_not_come_back(virtual, memory, lock, others):
+    """Eviction, a flushed cache, a failover that forgot it, or a clock that made it expire."""
+    grant, kept = lock().acquire(), [lock(f"/{number}").acquire() for number in range(others)]
+    del memory.entries["/a"]
+    assert grant.lost.wait(LEASE_S / 3 + 0.2)
+    assert "deleted" == grant.loss_reason
+    virtual.sleep(2 * LEASE_S)
+    assert () == lock().queue()
+    assert all(one.release() for one in kept)
+
+
+def test_grant_that_arrives_when_its_lease_is_nearly_over_is_asked_for_again(virtual, memory, lock):
+    pauses = [1.7]
+    memory.after = lambda kind: virtual.sleep(pauses.pop()) if kind == "take" and pauses else None
+    with lock(lease=2.0) as grant:
+        assert grant.remaining() > 1.0
+
+
+@pytest.mark.parametrize("step", ["take", "renew", "drop"])
+@pytest.mark.parametrize("hook", ["before", "after"], ids=["not applied", "answer lost"])
+def test_step_that_breaks_is_made_up_for(virtual, memory, lock, elsewhere, step, hook):
+    broken = []
+
+    def fail(kind):
+        if kind == step and len(broken) < 3:
+            broken.append(kind)
+            raise ConnectionResetError("cut")
+
+    setattr(memory, hook, fail)
+    with lock(lease=60.0) as grant:
+        virtual.sleep(100.0)
+        grant.check()
+    assert elsewhere()[1].result(5.0).release()
+    assert broken
+
+
+def test_given_up_acquire_whose_answer_was_lost_leaves_nothing(virtual, memory, lock, elsewhere):
+    def mute(kind):
+        if kind == "take" and virtual.host is here:
+            raise ConnectionResetError("cut")
+
+    here, memory.after = virtual.host, mute
+    with pytest.raises(ConnectionLostError) as caught:
+        lock(lease=300.0).acquire(timeout=0.1)
+    assert caught.value.maybe_applied
+    assert elsewhere()[1].result(1.0).release()
+
+
+@pytest.mark.parametrize("is_silent", [False, True])
+def test_timeout_is_kept_exactly(virtual, lock, elsewhere, is_silent):
+    elsewhere()[1].result()
+    virtual.host.cut(3600.0 * is_silent)
+    began = virtual.now
+    with pytest.raises(ConnectionLostError if is_silent else AcquireTimeoutError):
+        lock().acquire(timeout=7.0)
+    assert 7.0 == pytest.approx(virtual.now - began, abs=0.02)
+
+
+def test_longest_hold_ends_a_lease_that_could_be_renewed(virtual, lock, elsewhere):
+    grant, began = lock(max_hold=25.0).acquire(), virtual.now
+    elsewhere()[1].result(60.0)
+    assert 25.0 == pytest.approx(virtual.now - began, abs=0.2)
+    assert Status.LOST is grant.status
+
+
+def test_stepped_clock_changes_nothing(virtual, lock):
+    with lock() as grant:
+        for virtual.host.ahead_s in (86_400.0, -86_400.0):
+            virtual.sleep(2 * LEASE_S)
+            grant.check()
+
+
+@pytest.mark.parametrize("virtual", [{"seed": seed} for seed in range(3)], indirect=True, ids=str)
+def test_no_two_are_told_held_while_hosts_pause_and_lose_the_store(virtual, memory, lock):
+    draw, looks = virtual.random, []
+
+    def work():
+        while True:
+            grant = lock(lease=2.0).acquire()
+            for _ in range(draw.randrange(1, 20)):
+                if grant.status is Status.HELD:
+                    looks.append(grant.token)
+                virtual.sleep(0.2)
+            grant.release()
+
+    hosts = [virtual.new_host() for _ in range(3)]
+    calls = [host.run(work) for host in hosts]
+    for _ in range(30):
+        host = draw.choice(hosts)
+        draw.choice([host.pause, host.cut, memory.go_down])(draw.uniform(0.0, 4.0))
+        virtual.sleep(draw.uniform(0.0, 5.0))
+    assert not any(call.done() for call in calls)
+    assert all(earlier <= later for earlier, later in pairwise(looks))
+    assert len(set(looks)) > 10

@@ -1,0 +1,96 @@
+"""A store in memory with the faults of real ones, for tests in virtual time."""
+
+from __future__ import annotations
+
+from collections import Counter
+from contextlib import contextmanager
+
+from zkcoord.leases.locks import LeaseGrant, LeaseLock
+from zkcoord.leases.locks_async import AsyncLeaseGrant, AsyncLeaseLock
+from zkcoord.leases.memory.locks import MemoryBackend
+from zkcoord.leases.memory.store import MemoryStore
+
+
+class MemoryLock(LeaseLock[LeaseGrant]):
+    _grant, _store = LeaseGrant, MemoryBackend
+
+
+class AsyncMemoryLock(AsyncLeaseLock[AsyncLeaseGrant]):
+    _grant, _store = AsyncLeaseGrant, MemoryBackend
+
+
+class FaultyStore(MemoryStore):
+    """
+    Each host needs its own URL, `url_of(host)`: hosts with one URL would share threads and connections.
+
+    Attributes:
+        latency_s: of each request, and of each answer.
+        lag_s: reads that are not `is_fresh` see records as they were so long ago, as on a standby.
+        before, after: called with the kind of each step ("take", "renew", "drop", "read", "write", …) on the asking
+            thread, before and after the step is applied. They may raise, sleep, or pause or kill `time.host`.
+        steps: how many of each kind were applied.
+    """
+
+    def __init__(self, time):
+        super().__init__()
+        self.latency_s, self.lag_s = 0.001, 0.0
+        self.before = self.after = lambda kind: None
+        self.steps = Counter()
+        self._time, self._down_until = time, 0.0
+        self._past = {}  # by lock: the records after each change, and since when
+
+    def url_of(self, host=None):
+        """Return the URL for a host; by default for that of the calling thread."""
+        return f"{self.url}/{(host or self._time.host).name}"
+
+    def go_down(self, seconds):
+        """Refuse all requests for a time. The data stays, and leases run out meanwhile."""
+        self._down_until = self._time.now + seconds
+
+    def lose_records(self):
+        for entry in self.entries.values():
+            entry.records.clear()
+        self._past.clear()
+
+    def lose_all(self):
+        """As FLUSHALL, or a restart without persistence."""
+        self.entries.clear()
+        self._past.clear()
+
+    def wall(self):
+        return self._time.wall()
+
+    @contextmanager
+    def step(self, connection, kind):
+        self.before(kind)
+        self._travel(connection)
+        with super().step(connection, kind):
+            self.steps[kind] += 1
+            yield
+            if kind in ("put", "remove", "write"):
+                self._note_changes()
+        self.after(kind)
+        self._travel(connection)
+
+    def _travel(self, connection):
+        """Pass a request or an answer on. While the host is cut off, it hangs until the connection is aborted."""
+        time, host = self._time, self._time.host
+        if self.latency_s or time.now < host.cut_until:
+            time.wait(lambda: connection.is_broken, max(time.now + self.latency_s, host.cut_until))
+        if connection.is_broken or time.now < self._down_until:
+            raise ConnectionResetError("the store is out of reach")
+
+    def _note_changes(self):
+        for name, entry in self.entries.items():
+            past = self._past.setdefault(name, [(0.0, {})])
+            if past[-1][1] != entry.records:
+                past.append((self._time.now, dict(entry.records)))
+                del past[1:-50]
+
+    def readable(self, name):
+        if not self.lag_s:
+            return super().readable(name)
+        seen = [
+            records for since, records in self._past.get(name, ()) if since <= self._time.now - self.lag_s
+        ]
+        return seen[-1] if seen else {}
