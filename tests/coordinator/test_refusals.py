@@ -31,8 +31,8 @@ from zkcoord.server import EmbeddedServer
 @pytest.fixture(params=["own loop", "kazoo's loop"])
 def loop(request, monkeypatch):
     if request.param != "own loop":
-        monkeypatch.setattr(owned, "is_possible", lambda _: False)
-        monkeypatch.setattr(owned, "warn_slower", lambda _: None)
+        monkeypatch.setattr(owned, "is_possible", lambda: False)
+        monkeypatch.setattr(owned, "warn_slower", lambda: None)
 
 
 @contextmanager

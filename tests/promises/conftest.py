@@ -17,13 +17,16 @@ MakeCoordinator = Callable[..., Coordinator]
 
 
 @pytest.fixture
-def make_coordinator(hosts: str) -> Iterator[MakeCoordinator]:
-    """``make_coordinator(**arguments)``: coordinators that are closed afterwards."""
+def make_coordinator(hosts: str, request: pytest.FixtureRequest) -> Iterator[MakeCoordinator]:
+    """``make_coordinator(**arguments)``: coordinators that are closed afterwards. Behind `proxy`, also with TLS."""
     made: list[Coordinator] = []
+    behind = request.getfixturevalue("proxy").hosts if "proxy" in request.fixturenames else None
 
     def make(**arguments: Any) -> Coordinator:
         if "kazoo" not in arguments:
             arguments = {"hosts": hosts, "session_timeout": SESSION_S, **arguments}
+            if arguments["hosts"] == behind:
+                arguments |= request.getfixturevalue("transport")
         coordinator = Coordinator(**arguments)
         made.append(coordinator)
         return coordinator
@@ -31,6 +34,12 @@ def make_coordinator(hosts: str) -> Iterator[MakeCoordinator]:
     yield make
     for coordinator in made:
         coordinator.close()
+
+
+@pytest.fixture
+def proxy(proxy: FaultProxy, transport: dict[str, Any]) -> FaultProxy:
+    """The proxy, for each transport."""
+    return proxy
 
 
 @pytest.fixture

@@ -47,12 +47,12 @@ def test_the_create_extends_the_deadline_before_the_grant(server):
 
 
 def test_holders_leave_a_silent_server_in_time(server, monkeypatch):
-    """Also on kazoo's loop, as with TLS. All at once, since each takes a session timeout."""
+    """Also on kazoo's loop, as without epoll. All at once, since each takes a session timeout."""
     with ExitStack() as stack:
         holders = []
         for timeout_s, is_own in [(4, True), (6, True), (10, True), (4, False), (6, False)]:
             if not is_own:
-                monkeypatch.setattr(loop, "is_possible", lambda _: False)
+                monkeypatch.setattr(loop, "is_possible", lambda: False)
             doors = [stack.enter_context(FaultProxy("127.0.0.1", server.port)) for _ in range(3)]
             client = stack.enter_context(
                 Coordinator(",".join(door.hosts for door in doors), session_timeout=timeout_s)

@@ -8,6 +8,8 @@ Theory: one thread runs a selector loop and owns all state. Public methods hand 
 it has run, so that when ``cut()`` returns the connections *are* closed. A frame goes through three stages in each
 direction: bytes read → whole frames with the time they are due (delay) → rules and the peer's socket. Rules are looked
 at in the last stage, in order, hence a held frame holds all frames behind it, as TCP would.
+
+A client may speak TLS, which ends here; see `transports`.
 """
 
 from __future__ import annotations
@@ -24,6 +26,8 @@ from enum import IntEnum
 from types import TracebackType
 from typing import Self, TypeVar
 
+from tests.support.transports import ServerEnd
+
 _T = TypeVar("_T")
 
 CALL_TIMEOUT_S = 10.0
@@ -33,6 +37,8 @@ LENGTH = struct.Struct(">i")
 XID_OPCODE = struct.Struct(">ii")
 #: Where a reply's error stands: behind length, xid and zxid.
 ERROR_AT = 16
+#: The first byte of a TLS connection. As a length, it would mean hundreds of megabytes.
+TLS_HANDSHAKE = 0x16
 UNKNOWN_ERROR = LENGTH.pack(-999)
 
 
@@ -149,6 +155,8 @@ class _Link:
     opcodes: dict[int, int] = field(default_factory=dict)
     dropped_xids: dict[int, Rule] = field(default_factory=dict)
     is_open: bool = True
+    has_spoken: bool = False  # the client
+    tls: ServerEnd | None = None
 
 
 class FaultProxy:
@@ -545,7 +553,9 @@ class FaultProxy:
         except OSError:
             data = b""
         if data:
-            pipe.received += data
+            if not pipe.is_reply and not link.has_spoken:
+                link.has_spoken, link.tls = True, ServerEnd() if data[0] == TLS_HANDSHAKE else None
+            pipe.received += link.tls.decrypt(data) if link.tls and not pipe.is_reply else data
             self._split_frames(pipe)
             if link.down is not None:
                 link.down.is_raw = link.up.is_raw
@@ -587,7 +597,10 @@ class FaultProxy:
         ):
             if not may_pass(link, pipe):
                 return  # held, or the link was closed
-            pipe.outgoing += pipe.frames.popleft()[1]
+            if link.tls and pipe.is_reply:
+                link.tls.write(pipe.frames.popleft()[1])
+            else:
+                pipe.outgoing += pipe.frames.popleft()[1]
             pipe.passed += 1
             pipe.is_head_counted = False
             if pipe.is_reply and pipe.frames:
@@ -599,6 +612,8 @@ class FaultProxy:
 
     def _write(self, link: _Link, pipe: _Pipe) -> None:
         target = link.client if pipe.is_reply else link.server
+        if link.tls and pipe.is_reply:
+            pipe.outgoing += link.tls.outgoing.read()
         if not pipe.outgoing or target is None or self._is_black_holed(pipe) or not link.is_open:
             return
         try:

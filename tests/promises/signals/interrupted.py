@@ -19,6 +19,7 @@ from types import FrameType
 from kazoo.client import KazooClient
 
 from tests.promises.signals.unguarded import is_finalizing, is_unguarded
+from tests.support.transports import inherited_options
 from zkcoord import Coordinator, ZkLock, _platform, hold_until_commit, locked
 
 interrupts = 0
@@ -70,7 +71,7 @@ def acquire(hosts: str, path: str, is_borrowed: bool) -> None:
         client.start(timeout=20)
         coordinator = Coordinator(kazoo=client)
     else:
-        coordinator = Coordinator(hosts, session_timeout=6.0)
+        coordinator = Coordinator(hosts, session_timeout=6.0, **inherited_options())
     lock = ZkLock(path, client=coordinator)
     say("interrupted" if survive(lambda: begin(lock.acquire)) is None else "acquired")
     for _ in sys.stdin:
@@ -80,7 +81,7 @@ def acquire(hosts: str, path: str, is_borrowed: bool) -> None:
 
 
 def release(hosts: str, path: str) -> None:
-    coordinator = Coordinator(hosts, session_timeout=6.0, release_timeout=20.0)
+    coordinator = Coordinator(hosts, session_timeout=6.0, release_timeout=20.0, **inherited_options())
     lock = ZkLock(path, client=coordinator)
     grant = lock.acquire(timeout=10.0)
     say("interrupted" if survive(lambda: begin(grant.release)) is None else "released")
@@ -93,7 +94,7 @@ def release(hosts: str, path: str) -> None:
 
 def storm(hosts: str, path: str, way: str) -> None:
     """Acquire and release for as long as input comes, interrupted at any moment."""
-    coordinator = Coordinator(hosts, session_timeout=6.0)
+    coordinator = Coordinator(hosts, session_timeout=6.0, **inherited_options())
     lock = ZkLock(path, client=coordinator)
     connection = sqlite3.connect(":memory:")
 

@@ -26,6 +26,7 @@ from kazoo.client import KazooClient
 from kazoo.exceptions import ConnectionClosedError, NoNodeError
 
 from tests.promises.signals.unguarded import is_finalizing, is_unguarded, is_within
+from tests.support.transports import inherited_options
 from zkcoord import AsyncZkLock, Coordinator, ZkLock
 
 #: How many signals strike in a row, and the most seconds between two of them: less than it takes to deal with one.
@@ -83,7 +84,7 @@ class Striker:
 
 
 def main(hosts: str, root: str, signals: int, seed: int) -> None:
-    coordinator = Coordinator(hosts, session_timeout=SESSION_S)
+    coordinator = Coordinator(hosts, session_timeout=SESSION_S, **inherited_options())
     coordinator.connect(STUCK_S)
     session = coordinator.session_id
     states: list[str] = []

@@ -14,7 +14,7 @@ import sys
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from inspect import CO_GENERATOR
 from pathlib import Path
 from types import CodeType, FrameType
@@ -27,6 +27,7 @@ from kazoo.handlers.threading import KazooTimeoutError
 
 from tests.promises.signals.unguarded import is_finalizing, is_unguarded
 from tests.support.faults import Background
+from tests.support.proxy import FaultProxy
 from tests.support.seeds import every
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import Coordinator, ZkLock, ZkMultiLock, ZkReadWriteLock, hold_until_commit, locked
@@ -47,9 +48,12 @@ def server() -> Iterator[EmbeddedServer]:
         yield server
 
 
-@pytest.fixture(scope="module")
-def coordinator(server: EmbeddedServer) -> Iterator[Coordinator]:
-    with Coordinator(server.hosts, session_timeout=1.0, tick_time=0.25) as coordinator:
+@pytest.fixture
+def coordinator(transport: dict[str, Any], server: EmbeddedServer) -> Iterator[Coordinator]:
+    with (
+        FaultProxy("127.0.0.1", server.port) if transport else nullcontext(server) as door,
+        Coordinator(door.hosts, session_timeout=1.0, tick_time=0.25, **transport) as coordinator,
+    ):
         coordinator.connect()
         yield coordinator
 
@@ -292,7 +296,7 @@ def test_ctrl_c_at_each_moment_leaves_nothing(
     # Told of what struck a callback of `weakref`. In pytest's own one, the second interrupt could strike.
     monkeypatch.setattr(sys, "unraisablehook", deque(maxlen=0).append)
     lock_on, body = CASES[name]
-    root = f"/interrupts/{name}-{often}"
+    root = f"/interrupts/{coordinator.session_id}"
     ends = ("/a", "/b") if name == "multi" else ("",)
     struck: dict[str, Strike | Storm] = {}
     # All others do mostly the same as a plain `with`.

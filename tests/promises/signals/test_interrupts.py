@@ -249,12 +249,14 @@ def test_ctrl_c_while_releasing(
 
 
 @pytest.mark.parametrize("way", ["with", "locked", "commit"])
-def test_ctrl_c_at_any_moment_of_many_acquires(hosts: str, zk: KazooClient, root: str, way: str) -> None:
+def test_ctrl_c_at_any_moment_of_many_acquires(
+    hosts: str, zk: KazooClient, root: str, way: str, proxy: FaultProxy, transport: dict[str, object]
+) -> None:
     """Interrupts that hit any instruction: no member is left, and no acquire of the same thread ever hangs."""
     path = f"{root}/lock"
     chance = random.Random(20)
     pause = threading.Event()
-    with child("storm", hosts, path, way) as process:
+    with child("storm", proxy.hosts if transport else hosts, path, way) as process:
         assert "begin" == read(process)
         for _ in range(300):
             pause.wait(chance.uniform(0.0005, 0.012))

@@ -20,7 +20,8 @@ EACH_S = 0.2
 MOST_S = 1.0 if "ZKCOORD_SIGNALS" in os.environ else inf
 
 
-def test_signals_at_random_moments_leave_nothing_behind(hosts: str, root: str) -> None:
+def test_signals_at_random_moments_leave_nothing_behind(hosts: str, root: str, proxy, transport) -> None:
+    hosts = proxy.hosts if transport else hosts
     command = [sys.executable, "-m", "tests.promises.signals.struck", hosts, root, str(SIGNALS), str(SEED)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         try:

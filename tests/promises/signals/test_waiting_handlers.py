@@ -9,7 +9,7 @@ import pytest
 from tests.support.proxy import FaultProxy, Op
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import Coordinator, ZkLock
-from zkcoord._engine import reader
+from zkcoord._engine import encrypted, reader
 from zkcoord.server import EmbeddedServer
 
 
@@ -20,8 +20,8 @@ def door():
 
 
 @pytest.fixture
-def client(door):
-    with Coordinator(door.hosts, session_timeout=4.0, tick_time=0.25) as client:
+def client(door, transport):
+    with Coordinator(door.hosts, session_timeout=4.0, tick_time=0.25, **transport) as client:
         use(client, "/main")
         yield client
 
@@ -32,13 +32,13 @@ def use(client, path):
 
 
 @pytest.mark.parametrize("reconnects", [False, True])
-def test_other_threads_go_on_wherever_a_handler_waits(client, door, reconnects):
+def test_other_threads_go_on_wherever_a_handler_waits(client, door, reconnects, transport):
     """A profile function runs where a signal handler can: when a function begins, and when C code has returned."""
     tokens = {}
 
     def handler(frame, event, _):
         place = frame.f_code.co_name, frame.f_lasti
-        is_new = frame.f_code.co_filename == reader.__file__ and place not in tokens
+        is_new = frame.f_code.co_filename in (reader.__file__, encrypted.__file__) and place not in tokens
         if event in ("call", "c_return") and is_new and len(tokens) == known:
             if reconnects:
                 door.drop_connections()
@@ -46,7 +46,9 @@ def test_other_threads_go_on_wherever_a_handler_waits(client, door, reconnects):
 
     def is_missed():
         """`_read` is only reached if a reply comes within milliseconds, which a busy machine makes rare."""
-        return not {"_add", "_flush", "_read_for", "_read"} <= {name for name, _ in tokens}
+        return not {"_add", "_flush", "_read_for", *(() if transport else ["_read"])} <= {
+            name for name, _ in tokens
+        }
 
     in_vain = 0
     while in_vain < (500 if is_missed() else 20):
@@ -89,7 +91,7 @@ def test_no_part_of_a_lock_keeps_other_threads_out_while_a_handler_waits(
     assert {"others", "of" if is_borrowed else "__exit__"} <= {name for _, name, _ in seen}
 
 
-def test_heartbeats_go_on_while_a_handler_interrupts_the_wait_for_a_reply(door, monkeypatch):
+def test_heartbeats_go_on_while_a_handler_interrupts_the_wait_for_a_reply(door, monkeypatch, transport):
     monkeypatch.setattr(reader, "READ_S", 0.9)  # so that the signal arrives within the system call
     seen = []
 
@@ -105,7 +107,7 @@ def test_heartbeats_go_on_while_a_handler_interrupts_the_wait_for_a_reply(door, 
 
     before = signal.signal(signal.SIGUSR1, handler)
     try:
-        client = Coordinator(door.hosts, session_timeout=5.0, tick_time=0.25)
+        client = Coordinator(door.hosts, session_timeout=5.0, tick_time=0.25, **transport)
         with client, ZkLock("/held", client=client) as held:
             reply = door.hold_reply(Op.CREATE2)
             sending = in_thread(send)

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 
 from tests.tools.bench.processes import CURATOR, ROOT, Lab, Worker
-from tests.tools.bench.subjects import REDIS, SQL
+from tests.tools.bench.subjects import REDIS, SQL, TLS
 
 #: Median, lower and upper quartile, and how many samples.
 Figure = dict[str, float]
@@ -218,6 +218,22 @@ def held(lab: Lab, subjects: tuple[str, ...], size: Size) -> Figures:
     return found
 
 
+def busy(lab: Lab, subjects: tuple[str, ...], size: Size) -> Figures:
+    """Hold locks through back-to-back calls that keep the GIL. The holders need no processor, so all run at once."""
+    found: Figures = {subject: {} for subject in subjects}
+    with ExitStack() as stack:
+        workers = {
+            (subject, call_s): stack.enter_context(lab.workers(subject))[0]
+            for subject in subjects
+            for call_s in (0.3, 0.4, 0.5, 0.6, 0.7)
+        }
+        for (_, call_s), worker in workers.items():
+            worker.send("busy", call_s, 15 * size.contended_s)
+        for (subject, call_s), worker in workers.items():
+            found[subject][f"least s left, calls of {call_s} s"] = figure([worker.answer()])
+    return found
+
+
 def joining(lab: Lab, subjects: tuple[str, ...], size: Size) -> Figures:
     """Have many threads or tasks of one process take one lock, all at once."""
     found: Figures = {}
@@ -297,6 +313,10 @@ CASES = {
     "contended-2": Case("2 processes want one lock", LOCKS, contended(2)),
     "contended-8": Case("8 processes want one lock", LOCKS, contended(8)),
     "contended-32": Case("32 processes want one lock", LOCKS, contended(32)),
+    "tls-cycle": Case("a free lock over TLS", tuple(TLS), cycles),
+    "tls-2": Case("2 processes want one lock over TLS", tuple(TLS), contended(2)),
+    "tls-8": Case("8 processes want one lock over TLS", tuple(TLS), contended(8)),
+    "busy": Case("a holder whose calls keep the GIL; 0 = lost", ("zkcoord", "zkcoord, TLS"), busy),
     "waiters-10": Case("10 waiters, each hand-over", ("kazoo", "zkcoord on kazoo", "zkcoord"), waiting(10)),
     "waiters-500": Case(
         "500 waiters, each hand-over", ("kazoo", "zkcoord on kazoo", "zkcoord"), waiting(500)

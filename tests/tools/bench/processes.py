@@ -15,8 +15,9 @@ from pathlib import Path
 from typing import Any
 
 from tests.support.databases import Postgres
+from tests.support.transports import pem_file
 from tests.support.zookeeper import ZooKeeperServer, four_letter, free_port
-from tests.tools.bench.subjects import REDIS, SQL, SUBJECTS
+from tests.tools.bench.subjects import REDIS, SQL, SUBJECTS, TLS
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[2]
@@ -129,6 +130,22 @@ class Lab:
         """Where a PostgreSQL server listens, started for those who ask."""
         return f"127.0.0.1:{self._more.enter_context(Postgres()).port}"
 
+    @cached_property
+    def secure(self) -> str:
+        """Where a ZooKeeper listens that wants TLS and client certificates, started for those who ask."""
+        port = free_port()
+        config = {
+            "serverCnxnFactory": "org.apache.zookeeper.server.NettyServerCnxnFactory",
+            "secureClientPort": str(port),
+            "secureClientPortAddress": "127.0.0.1",
+        }
+        for store in ("ssl.keyStore", "ssl.trustStore"):
+            config |= {f"{store}.type": "PEM", f"{store}.location": pem_file()}
+        server = ZooKeeperServer(config=config, java_options=JAVA_OPTIONS)
+        server.start()
+        self._more.callback(server.stop)
+        return f"127.0.0.1:{port}"
+
     def has(self, subject: str) -> bool:
         """Whether it can be measured here."""
         return subject in SUBJECTS or (subject == CURATOR and self._has_curator)
@@ -169,7 +186,7 @@ class Lab:
             jars = os.pathsep.join([str(self._classes), *map(str, JARS)])
             return ["java", "-Xmx256m", "-cp", jars, "CuratorBench", self.server.hosts, path]
         server = self.redis if self.redis is not None and subject in REDIS else self.server
-        hosts = self.postgres if subject in SQL else server.hosts
+        hosts = self.postgres if subject in SQL else self.secure if subject in TLS else server.hosts
         return [sys.executable, "-m", "tests.tools.bench.worker", subject, hosts, path]
 
     @cached_property

@@ -28,6 +28,7 @@ from kazoo.security import OPEN_ACL_UNSAFE
 import zkcoord
 from tests.promises.many_tasks import Watchdog
 from tests.support.databases import find_program
+from tests.support.transports import pem_file
 from zkcoord._engine import wire
 
 
@@ -154,6 +155,27 @@ class Own(Subject):
 
     def close(self) -> None:
         self.coordinator.close()
+
+
+class KazooTls(Kazoo):
+    """kazoo's Lock over TLS."""
+
+    def start(self) -> None:
+        self.client = KazooClient(self.hosts, use_ssl=True, **tls_files())
+        self.client.start(30)
+
+
+class OwnTls(Own):
+    """`ZkLock` over TLS."""
+
+    def start(self) -> None:
+        self.coordinator = zkcoord.Coordinator(self.hosts, tls=True, check_hostname=False, **tls_files())
+        self.client = self.coordinator.connect(30.0)
+
+
+def tls_files() -> dict[str, Any]:
+    """Return the files of a client with a certificate."""
+    return dict.fromkeys(("ca", "certfile", "keyfile"), pem_file())
 
 
 class Lingering(Own):
@@ -511,6 +533,9 @@ REDIS: dict[str, Callable[[str, str], Subject]] = (
     else {}
 )
 
+#: Those on a ZooKeeper that wants TLS and client certificates.
+TLS: dict[str, Callable[[str, str], Subject]] = {"kazoo, TLS": KazooTls, "zkcoord, TLS": OwnTls}
+
 #: Those on PostgreSQL.
 SQL: dict[str, Callable[[str, str], Subject]] = (
     {"two statements": Statements, "SqlLock": OwnSql, "advisory lock": Advisory}
@@ -534,6 +559,7 @@ SUBJECTS: dict[str, Callable[[str, str], Subject]] = {
     "bare asyncio": BareAsync,
     "zkcoord asyncio": OwnAsync,
     **({"aiozk": AioZk} if _is_installed("aiozk") else {}),
+    **TLS,
     **REDIS,
     **SQL,
 }

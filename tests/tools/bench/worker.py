@@ -12,6 +12,8 @@ answer and the CPU seconds that it took.
                        bytes sent and received
     held N S           hold N locks for S seconds; answers CPU and bytes sent a second, and how old the proof
                        of life was
+    busy C S           hold the lock through calls of C seconds that keep the GIL, for S seconds; answers the least
+                       time that the grant had left
     waits S H          [asked, taken] of each hold of H seconds within S seconds
     keep N, let_go     take N locks; release one of them, and answer when that began
     want N, granted    have a thread wait for each of those; answer when the next one has got its lock
@@ -20,6 +22,7 @@ answer and the CPU seconds that it took.
 
 from __future__ import annotations
 
+import ctypes
 import json
 import os
 import resource
@@ -118,6 +121,16 @@ class Worker:
                 given = time.monotonic_ns()
             found.append([taken, given])
         return found
+
+    def busy(self, call_s: str, seconds: str) -> float:
+        lock: Any = self._subject.lock
+        grant, end = lock.acquire(), time.monotonic() + float(seconds)
+        least_s: float = grant.remaining()
+        while least_s and time.monotonic() < end:
+            ctypes.PyDLL(None).usleep(int(float(call_s) * 1e6))  # keeps the GIL, and needs no processor
+            least_s = min(least_s, grant.remaining())
+        grant.release()
+        return least_s
 
     def waits(self, seconds: str, hold_s: str) -> Any:
         found, end = [], time.monotonic() + float(seconds)

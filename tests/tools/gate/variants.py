@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.fronts import FRONTS, parameters
+from tests.support.transports import TRANSPORTS
 
 TESTS = Path(__file__).parents[2]
 
@@ -25,7 +26,7 @@ ON_BOTH = ("cli", "kazoo")
 
 
 def front_of(item: pytest.Item) -> tuple[str, ...]:
-    return tuple(value for value in parameters(item).values() if _is_one_of(value, FRONTS))
+    return tuple(value for name, value in parameters(item).items() if _is_front(name, value))
 
 
 def server_of(item: pytest.Item) -> str | None:
@@ -43,7 +44,12 @@ def case_of(item: pytest.Item) -> tuple[int, ...]:
     """Return what is the same for all servers and front ends. pytest gives them all the very same objects."""
     ignored = SERVERS if server_of(item) else ()
     chosen = parameters(item).items()
-    return tuple(id(value) for name, value in chosen if name not in ignored and not _is_one_of(value, FRONTS))
+    return tuple(id(value) for name, value in chosen if name not in ignored and not _is_front(name, value))
+
+
+def _is_front(name: str, value: object) -> bool:
+    """With and without TLS count as front ends, too."""
+    return _is_one_of(value, TRANSPORTS if name == "transport" else FRONTS)
 
 
 def _is_one_of(value: object, words: tuple[str, ...]) -> bool:

@@ -1,0 +1,106 @@
+"""TLS on zkcoord's own loop: who uses the socket, and what happens to bytes in doubt."""
+
+import asyncio
+import ssl
+import sys
+import threading
+from queue import SimpleQueue
+
+import pytest
+
+from tests.support.proxy import Op
+from tests.support.transports import options_for
+from tests.support.waiting import PATIENCE_S, in_thread, wait_until
+from zkcoord import AsyncZkLock, ZkLock
+from zkcoord._engine import encrypted, reader, wire
+
+pytestmark = pytest.mark.servers("embedded")
+
+
+@pytest.fixture
+def client(make_coordinator, proxy, monkeypatch):
+    monkeypatch.setattr(reader, "READ_S", 0.2)  # so that callers read their replies on a busy machine, too
+    coordinator = make_coordinator(proxy.hosts, **options_for("tls"))
+    coordinator.connect(PATIENCE_S)
+    return coordinator
+
+
+def use(client, path):
+    with ZkLock(path, client=client, timeout=PATIENCE_S) as grant:
+        return grant.token
+
+
+def after_each(monkeypatch, client, name, then):
+    """Call `then` whenever OpenSSL has done its part of a read or write."""
+    method = getattr(ssl.SSLSocket, name)
+
+    def call(*arguments):
+        result = method(*arguments)
+        then()
+        return result
+
+    monkeypatch.setattr(type(client.session()._socket), name, call)
+
+
+@pytest.mark.parametrize("name", ["send", "recv"])
+def test_all_threads_but_the_main_one_use_the_socket(client, path, monkeypatch, name):
+    users = set()
+    after_each(monkeypatch, client, name, lambda: users.add(threading.current_thread()))
+
+    async def in_task():
+        async with AsyncZkLock(path, client=client):
+            pass
+
+    use(client, path)
+    asyncio.run(in_task())
+    worker = in_thread(lambda: [use(client, path) for _ in range(20)])
+    worker.result(PATIENCE_S)
+
+    assert worker.thread in users
+    assert threading.main_thread() not in users
+
+
+@pytest.mark.parametrize("name", ["send", "recv"])
+def test_an_exception_that_may_have_lost_bytes_ends_the_connection(client, proxy, path, monkeypatch, name):
+    """As one that `PyThreadState_SetAsyncExc` throws, for the time limit of a task."""
+    held, session = ZkLock(f"{path}-held", client=client).acquire(), client.session_id
+
+    def strike():
+        if threading.current_thread().name == "struck":
+            raise SystemExit
+
+    def work():
+        while True:
+            use(client, path)
+
+    after_each(monkeypatch, client, name, strike)
+    with pytest.raises(SystemExit):
+        in_thread(work, name="struck").result(PATIENCE_S)
+
+    wait_until(lambda: proxy.accepted == 2)
+    assert use(client, path) > held.token
+    assert session == client.session_id
+    assert held.release()
+
+
+def test_a_finalizer_may_send_anywhere_within_a_send_or_read(client, proxy, path):
+    session, mailbox, places = client.session(), SimpleQueue(), set()
+
+    def finalizer(frame, event, _):
+        place = frame.f_code, frame.f_lasti
+        if frame.f_code.co_filename in (encrypted.__file__, ssl.__file__) and place not in places:
+            places.add(place)
+            session.ask(mailbox, [(Op.GET_ACL, wire.text("/"), wire.ignored, None)])
+
+    def work():
+        use(client, path)
+        proxy.reset_counts()
+        sys.setprofile(finalizer)
+        for _ in range(20):
+            use(client, path)
+
+    in_thread(work).result(PATIENCE_S)
+
+    assert {0} == {mailbox.get(timeout=PATIENCE_S)[1] for _ in places}
+    assert {"_encrypt", "_decrypt"} <= {code.co_name for code, _ in places}
+    assert (len(places), 20, 0) == (proxy.requests[Op.GET_ACL], proxy.requests[Op.DELETE], proxy.accepted)

@@ -1,0 +1,116 @@
+"""
+A `Reader` on a TLS connection.
+
+Even the C methods of `ssl` run signal handlers, after OpenSSL has taken the bytes and before they return them, so
+Ctrl-C would lose those bytes. The main thread therefore never uses the socket: it leaves its requests and replies to
+the connection's thread. All other threads send and read by themselves.
+"""
+
+from __future__ import annotations
+
+import select
+import socket
+import ssl
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from queue import SimpleQueue
+from typing import TYPE_CHECKING, Any
+
+from zkcoord._engine import reader
+from zkcoord._runtime.mail import Mail
+
+if TYPE_CHECKING:
+    from asyncio import AbstractEventLoop
+
+_MUST_WAIT = (ssl.SSLWantReadError, ssl.SSLWantWriteError)
+
+
+class EncryptedReader(reader.Reader):
+    """
+    Methods without a docstring: see `Reader`.
+
+    OpenSSL cannot read and write at once, so both need `_writing`. It reads one record at a time, and each read has
+    room for the largest: the system thus knows of all unread data, and epoll can wait for them.
+    """
+
+    _socket: socket.socket
+    _readable: Any
+    _is_broken = False
+    _user: int | None = None  # the thread that is sending or receiving
+
+    def _may_use_socket(self) -> bool:
+        """Whether this is neither the main thread, nor a finalizer that has interrupted a use of the socket."""
+        ident = threading.get_ident()
+        return ident != self._user and ident != threading.main_thread().ident
+
+    def _flush(self) -> None:
+        if self._unsent and self._may_use_socket():
+            with self._writing:
+                try:
+                    self._user = threading.get_ident()
+                    super()._flush()
+                finally:
+                    self._user = None
+
+    def _read_for(self, mailbox: SimpleQueue[Mail], until: float | None, count: int) -> None:
+        if self._may_use_socket():
+            super()._read_for(mailbox, until, count)
+
+    def read_on(self, loop: AbstractEventLoop) -> None:
+        if self._may_use_socket():
+            super().read_on(loop)
+        else:
+            self._listen()
+
+    def _attach(self, sock: socket.socket) -> tuple[Callable[..., int], Callable[[int, int], bytes]]:
+        sock.setblocking(False)
+        self._socket, self._is_broken, self._readable = sock, False, select.poll()
+        self._readable.register(sock, select.POLLIN)
+        return self._encrypt, self._decrypt
+
+    def _encrypt(self, data: bytes, _flags: int) -> int:
+        """Send what the socket accepts. OpenSSL needs the next call to begin with the rest, as `_unsent` does."""
+        sent = 0
+        try:
+            self._check_whole()
+            while sent < len(data):  # each call sends one record
+                sent += self._socket.send(memoryview(data)[sent:] if sent else data)
+            return sent
+        except _MUST_WAIT:
+            if sent:
+                return sent
+            raise BlockingIOError from None
+        except BaseException:
+            self._is_broken = True
+            self._hang_up()
+            raise
+
+    def _decrypt(self, size: int, flags: int) -> bytes:
+        """Receive one record. Without `flags`, wait for it for at most `READ_S`."""
+        if not flags and not self._readable.poll(reader.READ_S * 1000):
+            raise BlockingIOError
+        try:
+            with self._writing:
+                try:
+                    self._user = threading.get_ident()
+                    self._check_whole()
+                    return self._socket.recv(size)
+                finally:
+                    self._user = None
+        except _MUST_WAIT:
+            raise BlockingIOError from None
+        except BaseException:
+            self._is_broken = True
+            self._hang_up()
+            raise
+
+    def _check_whole(self) -> None:
+        """Refuse to go on after any exception: one that another thread throws into this one can lose bytes."""
+        if self._is_broken:
+            raise ConnectionAbortedError("bytes of this connection may have been lost")
+
+    def _hang_up(self) -> None:
+        """End the connection, which wakes its thread. The session goes on with the next one."""
+        with suppress(OSError):
+            socket.socket.shutdown(self._socket, socket.SHUT_RDWR)
