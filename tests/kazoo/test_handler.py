@@ -185,6 +185,7 @@ def test_a_connect_goes_to_the_hosts_current_address(now, expected, monkeypatch)
         return [(socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", (one, port)) for one in now]
 
     monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
+    monkeypatch.setattr("zkcoord._kazoo.addresses.AT_ONCE_S", PATIENCE_S)
     _, asked = Probe(PATIENCE_S).create_connection(address=("10.0.0.1", 2181), hostname="zk1")
     assert (expected, 2181) == asked["address"]
 

@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 from kazoo.client import KazooClient
 from kazoo.exceptions import BadVersionError, NoAuthError, NoNodeError
-from kazoo.protocol.connection import ConnectionHandler
 from kazoo.protocol.states import KazooState
 from kazoo.security import make_digest_acl
 
@@ -157,14 +156,3 @@ def test_an_idle_client_keeps_its_session_and_a_stopped_one_ends(
     assert [] == states
     coordinator.close()
     assert KazooState.LOST in states
-
-
-@pytest.mark.servers("embedded")
-def test_server_that_has_moved_is_found(
-    hosts: str, make_coordinator: MakeCoordinator, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    port = int(hosts.rpartition(":")[2])
-    monkeypatch.setattr(
-        ConnectionHandler, "_expand_client_hosts", lambda _: [("localhost", "127.0.0.2", port)]
-    )
-    assert make_coordinator(f"localhost:{port}").connect(PATIENCE_S).exists("/")

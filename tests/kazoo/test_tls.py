@@ -9,13 +9,13 @@ from typing import Any
 
 import pytest
 from kazoo.client import KazooClient
-from kazoo.protocol.connection import ConnectionHandler
 
 from tests.support.fixtures import MakeCoordinator
 from tests.support.tls import CERTIFICATE, KEY
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from tests.support.zookeeper import NoZooKeeperError, ZooKeeperServer, free_port, is_real_required
 from zkcoord import AsyncZkLock, ConnectionLostError, Coordinator, ZkLock
+from zkcoord._kazoo.addresses import AddressBook
 from zkcoord.cli.app import run
 from zkcoord.cli.commands.serve import server_tls
 from zkcoord.cli.common import exit_codes
@@ -139,7 +139,7 @@ def test_a_test_can_expire_the_session(make: Make) -> None:
 
 def test_server_that_has_moved_is_found(secure: str, make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     host, _, port = secure.partition(":")
-    monkeypatch.setattr(ConnectionHandler, "_expand_client_hosts", lambda _: [(host, "127.0.0.2", int(port))])
+    monkeypatch.setattr(AddressBook, "all_of", lambda *_: [(host, "127.0.0.2", int(port))])
     assert make(session_timeout=SESSION_S).connect(PATIENCE_S).exists("/")
 
 
