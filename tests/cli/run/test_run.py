@@ -463,10 +463,27 @@ def test_nested_run_may_share_the_lock_if_its_wait_is_limited(zkcoord, path):
 def test_what_is_left_of_the_group_is_ended_before_the_release(zkcoord, path, tmp_path):
     script = "(trap '' TERM; echo $$ > /dev/null; while :; do sleep 0.05; done) & echo $!"
 
-    code, out, _err = zkcoord("run", "--grace", "0.2", path, "--", "sh", "-c", f"{script}; exit 3")
+    code, out, err = zkcoord("run", "--grace", "0.2", path, "--", "sh", "-c", f"{script}; exit 3")
 
     assert 3 == code
     assert not is_alive(int(out))
+    assert "but left sh" in err
+    assert "setsid" in err
+
+
+@pytest.mark.system
+def test_errors_of_the_command_name_the_password_that_run_withholds(zkcoord, zk, path):
+    zk.create(f"{path}/inner", acl=[make_digest_acl("app", "s3cret", all=True)], makepath=True)
+    inner = f'test -z "$ZKCOORD_AUTH" && exec "$@" run {path}/inner -- true'
+    words = "run", f"{path}-outer", "--", "sh", "-c", inner, "sh", *cli.PROGRAM
+
+    code, _, err = zkcoord(*words, ZKCOORD_AUTH="digest:app:s3cret")
+    zk.add_auth("digest", "app:s3cret")
+
+    assert exit_codes.USAGE == code
+    assert "warning: `run` withholds ZKCOORD_AUTH" in err
+    assert "around this process withholds ZKCOORD_AUTH" in err
+    assert "s3cret" not in err
 
 
 def test_shells_never_overlap(start, path, tmp_path):
