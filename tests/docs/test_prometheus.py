@@ -36,7 +36,7 @@ class Scraper:
         run = Attempt("v1", 0.0, 0.0, 1, State.DONE, "host-1", 0.0, 1.0)
         # Two readers of one lock.
         notes = tuple(Note("/a", "copying", now - timedelta(seconds=ago), None) for ago in (3, 60, 5))
-        jobs = (Job("/b", History((run,))),)
+        jobs = (Job("/b", History((run,), failures=1, failed_at=0.0)),)
         return Found(None, 0.1, 3, 0.01, 0.0, 2, 0, now, (row,), (1, 1), 0, jobs, notes)
 
 

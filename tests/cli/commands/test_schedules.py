@@ -279,3 +279,48 @@ def test_a_second_schedule_is_refused_with_its_cure_and_then_added(at, start, sh
     assert "2027-01-08T17:30" == shown("08 17:00")["next_at"][:16]
     assert start([evening, noon], "08 17:30")
     assert start([noon, evening], "09 12:00")
+
+
+def fail():
+    raise RuntimeError("disk full")
+
+
+def test_trials_change_no_state(start, shown):
+    with pytest.raises(RuntimeError):
+        start("30 1 * * *", "08 01:30", work=fail)
+    for number in range(12):
+        start(SlotName(f"test-{number}"), f"08 09:{number:02}")
+    assert ("failed", 10) == (shown("08 10:00")["state"], len(shown("08 10:00")["runs"]))
+    start(SlotName("2027-01-07T01:30Z"), "08 10:00")  # the night before
+    assert "failed" == shown("08 10:00")["state"]
+    start("30 1 * * *", "09 01:30")
+    with pytest.raises(RuntimeError):
+        start(SlotName("test"), "09 09:00", work=fail)
+    assert ("done", False) == (shown("09 10:00")["state"], shown("09 10:00")["failing"])
+
+
+def test_check_fails_from_a_failure_until_a_success_and_while_missing(at, start, zkcoord, path):
+    def check():
+        return zkcoord("jobs", "--check", path)
+
+    assert 1 == check()[0]  # a mistyped path, or an emptied store
+    start("30 1 * * *", "08 01:30")
+    assert (0, "", "") == check()
+    with pytest.raises(RuntimeError):
+        start("30 1 * * *", "09 01:30", work=fail)
+    assert (1, True) == (check()[0], "failed" in check()[1])
+    assert 1 == start("30 1 * * *", "10 01:30", work=check)[0]
+    assert 0 == check()[0]
+    at("11 09:00")
+    assert (1, True) == (check()[0], "no host has started it" in check()[2])
+    assert 0 == zkcoord("jobs", path)[0]
+
+
+@pytest.mark.parametrize("command", ["jobs", "why"])
+def test_commands_say_how_a_job_has_failed(start, zkcoord, path, command):
+    with pytest.raises(RuntimeError):
+        start("30 1 * * *", "08 01:30", work=fail)
+    err = zkcoord(command, path)[2]
+    assert f"{path} has failed: attempt 1 at 2027-01-08T01:30Z" in err
+    assert "ended with RuntimeError" in err
+    assert "keep_output=True" in err

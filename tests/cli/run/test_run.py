@@ -473,7 +473,8 @@ def test_what_is_left_of_the_group_is_ended_before_the_release(zkcoord, path, tm
 
 @pytest.mark.system
 def test_errors_of_the_command_name_the_password_that_run_withholds(zkcoord, zk, path):
-    zk.create(f"{path}/inner", acl=[make_digest_acl("app", "s3cret", all=True)], makepath=True)
+    zk.ensure_path(path)
+    zk.create(f"{path}/inner", acl=[make_digest_acl("app", "s3cret", all=True)])
     inner = f'test -z "$ZKCOORD_AUTH" && exec "$@" run {path}/inner -- true'
     words = "run", f"{path}-outer", "--", "sh", "-c", inner, "sh", *cli.PROGRAM
 

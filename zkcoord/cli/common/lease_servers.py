@@ -65,6 +65,12 @@ def job_data(server: LeaseServer, path: str, deadline: Deadline) -> bytes:
     return found.data if found else b""
 
 
+def job_records(server: LeaseServer, path: str, below: str, deadline: Deadline) -> list[bytes]:
+    """Return the record of a job and one below it, as `job_data`."""
+    read = partial(server.records.read, name=f"{path}/lock", paths=[path, f"{path}/{below}"])
+    return [found.data if found else b"" for found in ask(server, read, deadline.remaining())]
+
+
 def lock_at(server: LeaseServer, path: str, deadline: Deadline) -> tuple[str, tuple[Member, ...]]:
     """As `Look.lock_at`."""
     members = queue(server, path, deadline.remaining())

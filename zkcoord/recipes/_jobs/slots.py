@@ -49,6 +49,9 @@ _LATEST = 250_000_000_000
 #: many seconds, since clocks differ. If its planned time is known, the last number is the limit.
 _LATE, _LATE_S, _LATE_EXACT_S = 1 / 8, 120.0, 3 * 3_600.0
 
+#: The forms of the names that schedules give to their slots.
+_SLOT_FORMS = frozenset(("0000-00", "0000-W00", "0000-00-00", "0000-00-00T00Z", "0000-00-00T00:00Z"))
+
 
 class State(StrEnum):
     """The state of a slot, or of one attempt at it."""
@@ -85,6 +88,7 @@ class Slot:
     gap_s: float = 0.0  # until the next one is due
     plan: Plan | None = None
     is_forced: bool = False  # make one attempt, even if it is settled
+    is_exact: bool = False  # whether its schedule plans the start for `due`, not for any time until the next
 
 
 def slot_at(name: str, now: datetime) -> Slot:
@@ -119,7 +123,8 @@ def slot_at(name: str, now: datetime) -> Slot:
     if table.is_exact:  # a missed run must show before the one after it hides it
         room_s = max(_LATE_S, (table.around(following)[1] - following) / 2)
         next_at, late_s = following, min(late_s, _LATE_EXACT_S, room_s)
-    return Slot(name, due, asked, table.text, gap_s, Plan(name, due, asked, next_at, next_at + late_s, zone))
+    plan = Plan(name, due, asked, next_at, next_at + late_s, zone)
+    return Slot(name, due, asked, table.text, gap_s, plan, is_exact=table.is_exact)
 
 
 def remembered_s(name: str, slot: Slot, longest_s: float) -> float:
@@ -175,11 +180,37 @@ class History:
     runs: tuple[Attempt, ...] = ()
     every: str | None = None  # as `Slot.every` of the newest regular slot
     plan: Plan | None = None  # release cdd79b4d writes none
+    failures: int = (
+        0  # attempts that have failed or died, without trials. A run of an earlier release resets it
+    )
+    failed_at: float | None = None  # the end of the last of them; if it has died, its beginning
 
     def closed(self) -> History:
         """Return it with unfinished attempts marked as died: the caller has the lock, so none of them still runs."""
         runs = (replace(run, state=State.DIED) if run.state is State.RUNNING else run for run in self.runs)
-        return replace(self, runs=tuple(runs))
+        died = [run for run in self.runs if run.state is State.RUNNING]
+        return replace(self, runs=tuple(runs))._counted(died)
+
+    def is_trial(self, run: Attempt) -> bool:
+        """Return whether a job with a schedule has run under a name that is none of its planned slots."""
+        if self.every is None:
+            return False
+        return _form(run.slot) not in ({_form(self.plan.slot)} if self.plan else _SLOT_FORMS)
+
+    def counting(self) -> list[Attempt]:
+        """
+        Return the attempts that make the job's state, the decisive one last.
+
+        Trials do not count. Nor does the repetition of an earlier slot hide how the newest has ended.
+        """
+        planned = [run for run in self.runs if not self.is_trial(run)]
+        if not planned and self.every:  # the schedule has changed, and with it the names of the slots
+            planned = [run for run in self.runs if _form(run.slot) in _SLOT_FORMS]
+        return sorted(planned, key=lambda run: self.plan is not None and run.slot == self.plan.slot)
+
+    def _counted(self, failed: Iterable[Attempt]) -> History:
+        ends = [run.began + (run.took or 0.0) for run in failed if not self.is_trial(run)]
+        return replace(self, failures=self.failures + len(ends), failed_at=max(ends)) if ends else self
 
     def add(self, attempt: Attempt, every: str | None, plan: Plan | None = None) -> History:
         """Add an attempt that starts now. A run of a name or of an earlier slot, as by hand, keeps the schedule."""
@@ -190,7 +221,12 @@ class History:
             is_credible = self.plan.due <= plan.next_at or self.plan.asked <= attempt.began + _LATE_S
             is_behind = every == self.every and plan.due <= self.plan.due and is_credible
             plan = self.plan if is_behind else replace(plan, is_fixed=self.plan.is_fixed)
-        return History((*self.closed().runs, attempt)[-LONGEST_HISTORY:], every, plan)
+        closed = self.closed()
+        added = replace(closed, runs=(*closed.runs, attempt), every=every, plan=plan)
+        runs = added.runs[-LONGEST_HISTORY:]
+        if (counting := added.counting()) and counting[-1] not in runs:  # trials must not push it out
+            runs = (counting[-1], *runs[1:])
+        return replace(added, runs=runs)
 
     def _plan_after(self, named: Attempt) -> Plan | None:
         """Return the plan after a run by name. It moves on if that is the name of the current or the expected slot."""
@@ -209,7 +245,7 @@ class History:
         """Note how the newest attempt has ended."""
         text = error and error[-LONGEST_ERROR:]
         ended = replace(self.runs[-1], state=state, took=round(took, 3), error=text)
-        return replace(self, runs=(*self.runs[:-1], ended))
+        return replace(self, runs=(*self.runs[:-1], ended))._counted([ended] if state is State.FAILED else [])
 
     def next_at(self) -> float | None:
         """Return when the next run is expected, in seconds since 1970; None if that is unknown."""
@@ -227,7 +263,10 @@ class History:
     def fields(self) -> dict[str, Any]:
         """Return the fields to store as JSON."""
         runs = [{name: it for name, it in asdict(run).items() if it is not None} for run in self.runs]
-        return {"every": self.every, "runs": runs} | ({"plan": asdict(self.plan)} if self.plan else {})
+        failures = {"failures": self.failures, "failed_at": self.failed_at} if self.failures else {}
+        return {"every": self.every, "runs": runs, **failures} | (
+            {"plan": asdict(self.plan)} if self.plan else {}
+        )
 
 
 def history_of(fields: dict[str, Any] | None) -> History:
@@ -243,9 +282,17 @@ def history_of(fields: dict[str, Any] | None) -> History:
             continue
         if run.state is not State.ASKED and _is_readable(run):
             runs.append(run)
+    history, failures, failed_at = History(tuple(runs)), found.get("failures"), found.get("failed_at")
+    if isinstance(failures, int) and isinstance(failed_at, int | float) and 0 <= min(failures, failed_at):
+        history = replace(history, failures=min(failures, 2**53), failed_at=min(failed_at, _LATEST))
     if not isinstance(every, str):
-        return History(tuple(runs))
-    return History(tuple(runs), every, _plan_of(found.get("plan", ())))
+        return history
+    return replace(history, every=every, plan=_plan_of(found.get("plan", ())))
+
+
+def _form(name: str) -> str:
+    """Return the form of a slot's name, as in `_SLOT_FORMS`."""
+    return re.sub(r"\d", "0", name).replace(":00:00Z", ":00Z")
 
 
 def _plan_of(stored: Any) -> Plan | None:

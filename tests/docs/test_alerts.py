@@ -1,0 +1,142 @@
+"""Each shipped alert fires when it should and is quiet otherwise, as Prometheus' own `promtool` evaluates it."""
+
+import json
+import re
+import shutil
+import subprocess
+from collections import defaultdict
+from dataclasses import replace
+from datetime import UTC, datetime
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from zkcoord.cli.commands.jobs import Job
+from zkcoord.cli.exporter.metrics import LockCollector
+from zkcoord.cli.exporter.scrape import Found
+from zkcoord.recipes._jobs.pauses import Pause, Pauses
+from zkcoord.recipes._jobs.slots import Attempt, History, State, slot_at
+
+pytestmark = [pytest.mark.system, pytest.mark.skipif(not shutil.which("promtool"), reason="needs promtool")]
+
+ALERTS = Path(__file__).resolve().parents[2] / "docs" / "howto" / "prometheus" / "alerts.yaml"
+START = datetime(2027, 1, 8, tzinfo=UTC).timestamp()
+NIGHTLY, FREQUENT = ("0 0 * * *", 1_440), ("*/5 * * * *", 5)
+
+
+@pytest.fixture
+def fires(tmp_path):
+    """``fires(series, {minute: names})`` asserts which alerts fire at some minutes. Series have a value a minute."""
+
+    def check(series, expected):
+        questions = [
+            {
+                "expr": 'count by (alertname) (ALERTS{alertstate="firing"}) > bool 0',
+                "eval_time": f"{minute}m",
+                "exp_samples": [{"labels": f'{{alertname="{name}"}}', "value": 1} for name in names.split()],
+            }
+            for minute, names in expected.items()
+        ]
+        series = {'up{job="zkcoord"}': f"1x{max(expected)}", **series}
+        inputs = [{"series": name, "values": values} for name, values in series.items()]
+        test = {"interval": "1m", "input_series": inputs, "promql_expr_test": questions}
+        file = tmp_path / "test.json"
+        file.write_text(
+            json.dumps({"rule_files": [str(ALERTS)], "evaluation_interval": "1m", "tests": [test]})
+        )
+        done = subprocess.run(["promtool", "test", "rules", file], capture_output=True, text=True)
+        assert 0 == done.returncode, done.stdout + done.stderr
+
+    return check
+
+
+def scraped(schedule, period, runs, minutes, pauses=()):
+    """
+    Return the exporter's series for a job. Each run has a letter for each attempt, and these take two minutes in all.
+
+    "d" is done, "f" has failed, and the host of "k" is killed. "t" is a trial that succeeds.
+    """
+    events = defaultdict(list)
+    for index, attempts in enumerate(runs):
+        slot = slot_at(f"CRON_TZ=UTC {schedule}", datetime.fromtimestamp(START + index * period * 60, UTC))
+        for number, letter in enumerate(attempts):
+            events[index * period + 2 * number // len(attempts)].append((slot, number + 1, None))
+            events[index * period + 2 * (number + 1) // len(attempts)].append((slot, number + 1, letter))
+    job, series = Job("/backup", History(), pauses=Pauses(pauses)), defaultdict(dict)
+    for minute in range(minutes + 1):
+        now = START + minute * 60
+        for slot, number, letter in events[minute]:
+            history = job.history
+            if letter is None:
+                is_trial = runs[minute // period][number - 1] == "t"
+                slot = slot_at("test", datetime.fromtimestamp(now, UTC)) if is_trial else slot
+                run = Attempt(slot.name, slot.due, slot.asked, number, State.RUNNING, "host", now)
+                history = history.add(run, slot.every, slot.plan)
+            elif letter != "k":
+                history = history.end(State.FAILED if letter == "f" else State.DONE, 60.0)
+            job = replace(job, history=history, is_held=letter is None)
+        found = Found(None, 0.1, 3, 0.01, 0.0, 0, 0, datetime.fromtimestamp(now, UTC), jobs=(job,))
+        for family in LockCollector(SimpleNamespace(scrape=lambda found=found: found), "/", None).collect():
+            for sample in family.samples:
+                labels = ",".join(f'{name}="{value}"' for name, value in sample.labels.items())
+                series[f"{sample.name}{{{labels}}}"][minute] = float(sample.value)
+    return {
+        name: " ".join(str(values.get(minute, "stale")) for minute in range(minutes + 1))
+        for name, values in series.items()
+    }
+
+
+@pytest.mark.parametrize("job", [NIGHTLY, FREQUENT], ids=["nightly", "five minutes"])
+class TestJobs:
+    @pytest.mark.parametrize("failure", ["fff", "k", "ft"], ids=["fails", "dies", "trial afterwards"])
+    def test_a_failure_fires_through_the_next_run_until_one_succeeds(self, fires, job, failure):
+        period = job[1]
+        series = scraped(*job, [failure, failure, "d"], 2 * period + 3)
+        firing = dict.fromkeys((4, period, period + 1, 2 * period + 1), "JobFailed")
+        fires(series, {1: "", **firing, 2 * period + 3: ""})
+
+    def test_an_attempt_that_the_next_one_mends_is_quiet(self, fires, job):
+        fires(scraped(*job, ["fd", "kd"], job[1] + 4), dict.fromkeys((2, 3, 4, job[1] + 3, job[1] + 4), ""))
+
+    def test_a_run_that_is_left_out_fires_until_the_next(self, fires, job):
+        period, late = job[1], 181 if job is NIGHTLY else 3
+        series = scraped(*job, ["d", "", "d"], 2 * period + 1)
+        fires(series, {period + 1: "", period + late: "JobDidNotRun", 2 * period + 1: ""})
+
+    def test_a_pause_is_quiet_until_a_run_after_it_is_left_out(self, fires, job):
+        period, late = job[1], 181 if job is NIGHTLY else 3
+        series = scraped(*job, ["d"], 2 * period + late, (Pause(START + 180, START + period * 90),))
+        fires(series, {period + late: "", 2 * period: "", 2 * period + late: "JobDidNotRun"})
+
+
+#: Series that are fine for ten minutes and then go wrong, and the minute from which the alert fires.
+OTHERS = {
+    "ZooKeeperDoesNotAnswer": ({"zkcoord_heartbeat_age_seconds": "0x9 60+60x30"}, 11),
+    "LocksAreNotWatched": ({'up{job="zkcoord"}': "1x9 0x30"}, 15),
+    "LockDeadlock": ({'zkcoord_deadlocks{certain="yes"}': "0x9 1x30"}, 11),
+    "LockDeadlockPossible": ({'zkcoord_deadlocks{certain="no"}': "0x9 1x30"}, 25),
+    "LockWasBroken": ({"zkcoord_breaks_total": "0x9 1x30"}, 10),
+    "LockWaitIsLong": ({'zkcoord_lock_wait_age_seconds{path="/a"}': "0x9 60+60x30"}, 25),
+    "LockIsHeldLong": (
+        {
+            'zkcoord_lock_hold_age_seconds{path="/a"}': "90000x40",
+            'zkcoord_lock_wait_age_seconds{path="/a"}': "_x10 5x30",
+        },
+        10,
+    ),
+    "LockQueueIsLong": ({'zkcoord_lock_waiters{path="/a"}': "100x9 101x30"}, 20),
+    "LockSequencesEnd": ({"zkcoord_sequences_left": "300000000x9 100000000x30"}, 10),
+}
+
+
+@pytest.mark.parametrize("name", OTHERS)
+def test_other_alerts_fire_on_time(fires, name):
+    series, minute = OTHERS[name]
+    fires(series, {minute - 1: "", minute: name})
+
+
+def test_no_alert_is_without_a_test():
+    assert {*OTHERS, "JobFailed", "JobDidNotRun"} == set(
+        re.findall(r"- alert: (\w+)", ALERTS.read_text("utf-8"))
+    )
