@@ -59,8 +59,13 @@ class Store(Protocol):
     def changes(self) -> Changes:
         """Follow the lock, and the record at its path."""
 
-    def read(self, paths: Sequence[str], limit: Limit) -> list[Stored | None]:
-        """Return records in the order of `paths`; None for a missing one."""
+    def read(self, paths: Sequence[str], limit: Limit, *, is_fresh: bool = False) -> list[Stored | None]:
+        """
+        Return records in the order of `paths`; None for a missing one.
+
+        With `is_fresh`, the holder of the lock sees all that earlier holders have written, even if a proxy sends reads
+        to a standby. That may need the right to write, so listings do without it.
+        """
 
     def children(self, path: str, limit: Limit) -> list[str]:
         """Return the last segments of the paths right below a record."""

@@ -60,7 +60,8 @@ class ZkStore:
     def changes(self) -> Changes:
         return znodes.follow(self._path, "tree", client=self._client)
 
-    def read(self, paths: Sequence[str], limit: Limit) -> list[Stored | None]:
+    def read(self, paths: Sequence[str], limit: Limit, *, is_fresh: bool = False) -> list[Stored | None]:
+        # Always fresh for a holder: its server has applied the lock's znode, and so all that came before.
         found = znodes.get_many(paths, client=self._client, timeout=limit.remaining())
         return [None if one is None else Stored(one.data, one.stat.version, one.stat.mtime) for one in found]
 

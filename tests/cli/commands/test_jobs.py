@@ -13,7 +13,7 @@ from tests.cli.common.test_options import tree
 from zkcoord.cli.common import exit_codes
 from zkcoord.recipes import RunOnce, once
 from zkcoord.recipes._jobs.jobs import Job
-from zkcoord.recipes._jobs.slots import LONGEST_HISTORY, State, slot_at
+from zkcoord.recipes._jobs.slots import LONGEST_HISTORY, slot_at
 
 pytestmark = pytest.mark.servers("embedded")
 
@@ -69,7 +69,7 @@ def test_many_jobs_are_read_in_time(zkcoord, coordinator, zk, root):
     with job.lock().acquire() as grant:
         for number in range(LONGEST_HISTORY):
             turn = job.begin(grant, slot_at(str(number), datetime.now(UTC)))
-            job.end(grant, turn, State.DONE)
+            job.finish(grant, turn)
     data = zk.get(job.path)[0]
     made = [
         zk.create_async(f"{root}/{number:04}{below}", data)

@@ -101,7 +101,7 @@ def test_starts_that_waited_out_an_outage_may_run_in_any_order(at, shown, coordi
     with job.lock() as grant:
         for minute in (20, 30, 25, 10):
             slot = slot_at("*/5 * * * *", datetime(2027, 1, 8, 7, minute, tzinfo=ZoneInfo("UTC")))
-            job.end(grant, job.begin(grant, slot), State.DONE)
+            job.finish(grant, job.begin(grant, slot))
     assert ["done", "missing"] == [shown(when)["state"] for when in ("08 07:32", "08 07:40")]
 
 
@@ -229,7 +229,7 @@ def test_a_job_of_each_minute_stays_small_however_it_ends(coordinator, zk, path,
             job.ask(slot)
             turn = None if end is State.ASKED else job.begin(grant, slot)
             if end in (State.DONE, State.FAILED):
-                job.end(grant, turn, end)
+                (job.finish if end is State.DONE else job.fail)(grant, turn)
     assert len(zk.get_children(path)) < 15
     assert zk.exists(f"{path}/slot-kept")
 

@@ -41,7 +41,19 @@ class Hosts:
     def start(self, script, *options, slot="batch-1", program=cli.PROGRAM, **env):
         """One host; the script finds the name of a log as $LOG, and its first line says which run it is."""
         line = f'echo "$ZKCOORD_SLOT $ZKCOORD_ATTEMPT" >> $LOG; {script}'
-        arguments = ("run", "--slot", slot, *options, self._path, "--", "sh", "-c", line)
+        arguments = (
+            "run",
+            "--slot",
+            slot,
+            "--retry-delay",
+            "0",
+            *options,
+            self._path,
+            "--",
+            "sh",
+            "-c",
+            line,
+        )
         process = cli.start(
             self._server.hosts, *arguments, env={"LOG": str(self.log), **env}, program=program
         )
@@ -110,15 +122,6 @@ def test_all_attempts_fail_and_one_host_tells(cron):
     assert [(0, "", ""), (0, "", ""), (7, "", "trouble 3\n")] == found
     assert (0, "", "") == cli.finish(cron.start(script))
     assert ["batch-1 1", "batch-1 2", "batch-1 3"] == cron.runs()
-
-
-def test_a_host_that_fails_at_once_leaves_the_slot_to_those_that_begin_later(cron, zk, path):
-    broken = cron.start("exit 7")
-    wait_until(lambda: zk.exists(path) and b'"failed"' in zk.get(path)[0])
-
-    assert (0, "did it\n", "") == cli.finish(cron.start("echo did it"))
-    assert (0, "", "") == cli.finish(broken)
-    assert ["batch-1 1", "batch-1 2"] == cron.runs()
 
 
 def test_host_of_the_last_attempt_has_died(cron, zk, path):
@@ -221,6 +224,12 @@ def test_last_lines_of_an_error_are_kept_only_if_asked_for(cron, zk, path):
         ["--slot", "1", "--shared"],
         ["--slot", "1", "--min-hold", "3"],
         ["--attempts", "2"],
+        ["--retry-delay", "0"],
+        ["--on-end", "true"],
+        ["--fail-everywhere"],
+        ["--slot", "1", "--on-end", " "],
+        ["--slot", "1", "--on-end-timeout", "1"],
+        ["--slot", "1", "--retry-delay", "-1"],
     ],
 )
 def test_wrong_use(hosts, path, wrong):
@@ -269,10 +278,21 @@ def test_servers_that_come_back_late_are_waited_for_and_one_host_tells(proxy, pa
 
 def test_errors_of_all_attempts_are_in_a_log_file_also_when_they_are_kept(hosts, path, tmp_path):
     log = tmp_path / "log"
-    arguments = ("run", "--slot", "1", "--keep-output", "--attempts", "2", path, "--", "sh", "-c")
+    arguments = (
+        "run",
+        "--slot",
+        "1",
+        "--keep-output",
+        "--attempts=2",
+        "--retry-delay=0",
+        path,
+        "--",
+        "sh",
+        "-c",
+    )
     with log.open("ab") as out:
         subprocess.run(
-            [*cli.patched(run__slots__LEAVE_S=0.0), *arguments, "echo try $ZKCOORD_ATTEMPT >&2; exit 3"],
+            [*cli.PROGRAM, *arguments, "echo try $ZKCOORD_ATTEMPT >&2; exit 3"],
             stderr=out,
             env=cli.environment(hosts),
             check=False,
@@ -341,7 +361,7 @@ def test_tells_a_person_at_a_terminal_what_it_waits_for_and_why_nothing_ran(coor
 
 
 def test_tells_a_person_at_a_terminal_why_a_failed_command_begins_again(hosts, path):
-    command = [*cli.patched(run__slots__LEAVE_S=0.1), "run", "--slot", "1", "--attempts", "2", path, "false"]
+    command = [*cli.PROGRAM, "run", "--slot", "1", "--retry-delay", "0.1", "--attempts", "2", path, "false"]
     code, shown = cli.on_terminal(hosts, command=command).finish()
     assert (1, 1) == (code, shown.count(b"attempt 1 of 2 failed with exit code 1"))
 

@@ -114,10 +114,10 @@ def test_a_run_that_fails_or_is_lost_leaves_its_slot_undone(make_coordinator, ho
 
     def lose(grant):
         end_session(coordinator.client, hosts)
+        grant.lost.wait(PATIENCE_S)
 
     def lose_and_release(grant):
         lose(grant)
-        grant.lost.wait(PATIENCE_S)
         grant.release()
 
     def commit(grant):
@@ -151,6 +151,7 @@ def test_work_is_done_once_as_the_page_recommends_though_its_host_dies_before_th
         names["bill"](grant)
         if len(tokens) == 1:
             end_session(coordinator.client, hosts)
+            grant.lost.wait(PATIENCE_S)
 
     with pytest.raises(GrantLostError):
         RunOnce(path, client=coordinator).run(work, slot="2026-12")

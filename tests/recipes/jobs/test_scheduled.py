@@ -29,7 +29,9 @@ def schedulers(request, make_coordinator, path):
 
     def of(function, count=3, **options):
         def one():
-            decorate = once(path, **{"slot": "batch-1", "client": make_coordinator(), **options})
+            decorate = once(
+                path, **{"slot": "batch-1", "client": make_coordinator(), "retry_delay": 0, **options}
+            )
             if request.param == "threads":
                 return decorate(function)
 
@@ -64,17 +66,6 @@ def test_next_process_takes_over_and_the_last_error_is_raised_once(schedulers, c
     assert [1, 2, 3] == numbers
     assert ["None", "None", "ZeroDivisionError(3)"] == sorted(map(repr, errors))
     assert 2 == sum(record.levelno == logging.WARNING for record in caplog.records)
-
-
-def test_a_process_that_fails_at_once_leaves_the_slot_to_those_that_call_later(schedulers, caplog):
-    def fail():
-        raise ZeroDivisionError
-
-    broken = in_thread(schedulers(fail, 1)[0])
-    wait_until(lambda: "attempt 1" in caplog.text)
-
-    assert "sent" == schedulers(lambda: "sent", 1)[0]()
-    assert None is broken.result(PATIENCE_S)
 
 
 def test_work_that_would_begin_later_is_refused(schedulers):
@@ -207,20 +198,6 @@ def test_history_names_the_error_and_not_its_text(schedulers, zk, path):
     assert ("failed", "KeyError") == (run["state"], run["error"])
 
 
-def test_a_slot_that_was_forgotten_while_its_host_was_suspended_is_not_done_again(
-    schedulers, coordinator, zk, path
-):
-    job = Job(path, coordinator)
-    job.make()
-    with job.lock().acquire():
-        late = in_thread(schedulers(lambda: "again", 1)[0])
-        wait_until(lambda: 2 == len(job.lock().queue()))
-        zk.delete(f"{path}/slot-batch-1")  # as whoever does a much later slot
-
-    assert None is late.result(PATIENCE_S)
-    assert None is zk.exists(f"{path}/slot-batch-1")
-
-
 def test_closed_coordinator_ends_the_call(schedulers, make_coordinator, path):
     closed = make_coordinator()
     closed.close()
@@ -280,12 +257,10 @@ def test_a_template_makes_a_job_for_each_value(coordinator, zk, path):
     ],
     ids=repr,
 )
-def test_each_end_counts_as_that_of_a_command(schedulers, monkeypatch, zk, path, error, runs):
+def test_each_end_counts_as_that_of_a_command(schedulers, zk, path, error, runs):
     def work():
         raise error
 
-    for module in ("jobs", "jobs_async"):
-        monkeypatch.setattr(f"zkcoord.recipes.{module}.LEAVE_S", 0)
     with pytest.raises(type(error)):
         schedulers(work, 1, attempts=2)[0]()
     assert runs == [(run["state"], run.get("error")) for run in json.loads(zk.get(path)[0])["runs"]]

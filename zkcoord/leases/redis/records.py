@@ -57,7 +57,9 @@ return redis.call('exists', lock) == 1 and digits(token()) == ARGV[2] and redis.
 class RedisRecords:
     """The `Records` of Redis."""
 
-    def read(self, connection: Any, name: str, paths: Sequence[str]) -> list[Stored | None]:
+    def read(
+        self, connection: Any, name: str, paths: Sequence[str], is_fresh: bool = False
+    ) -> list[Stored | None]:
         found = [one and one.decode().split(" ", 2) for one in _run(connection, _READ, name, *paths)]
         return [Stored(unescape(one[2]), int(one[0]), int(one[1])) if one else None for one in found]
 

@@ -25,6 +25,9 @@ _STATEMENTS = {
     "text": "TEXT",
     "these": "WHERE lock_name = :name AND name IN ({names})",
     "read": "SELECT name, data, version, changed FROM zkcoord_records {these}",
+    # Proxies such as Pgpool-II send a plain SELECT to a standby, and one that locks rows to the primary.
+    "fresh": "{read} {on_primary}",
+    "on_primary": "",
     "paths": "SELECT path FROM zkcoord_records WHERE lock_name = :name",
     "add": "INSERT INTO zkcoord_records VALUES (:name, :n0, :lock_path, :p0, :d0, :version, {now}) {or_keep}",
     "or_keep": "ON CONFLICT DO NOTHING",
@@ -43,10 +46,11 @@ _STATEMENTS = {
     "held": "SELECT name, data FROM zkcoord_locks WHERE token > 0 AND until > {now}",
     "with_records": "SELECT DISTINCT lock_name, lock_path FROM zkcoord_records",
 }
-_OF_POSTGRES = {"shared": "FOR KEY SHARE"}
+_OF_POSTGRES = {"shared": "FOR KEY SHARE", "on_primary": "FOR KEY SHARE"}
 _OF_MYSQL = {
     "text": "MEDIUMTEXT",
     "or_keep": "ON DUPLICATE KEY UPDATE version = version",
+    "on_primary": "FOR UPDATE",
     "shared": "LOCK IN SHARE MODE",
     "or_replace": "ON DUPLICATE KEY UPDATE data = VALUES(data), version = :version, changed = {now}",
 }
@@ -57,8 +61,10 @@ _NO_TABLE = re.compile(r"UndefinedTable|\b1146\b|no such table: \w*zkcoord_")
 class SqlRecords:
     """The `Records` of a database. Only a write creates their table."""
 
-    def read(self, connection: Any, name: str, paths: Sequence[str]) -> list[Stored | None]:
-        rows = _rows(_run(connection, "read", name, paths))
+    def read(
+        self, connection: Any, name: str, paths: Sequence[str], is_fresh: bool = False
+    ) -> list[Stored | None]:
+        rows = _rows(_run(connection, "fresh" if is_fresh else "read", name, paths))
         found = {
             key: Stored(unescape(data), version, changed // 1000) for key, data, version, changed in rows
         }
@@ -69,7 +75,7 @@ class SqlRecords:
 
     def put(self, connection: Any, name: str, path: str, seen: int, version: int, data: bytes) -> bool:
         _store(connection, "set" if seen else "add", name, {path: data}, seen=seen, version=version)
-        (found,) = self.read(connection, name, [path])
+        (found,) = self.read(connection, name, [path], is_fresh=True)
         return found is not None and found.version == version
 
     def remove(self, connection: Any, name: str, path: str, seen: int) -> bool:
@@ -111,6 +117,8 @@ def _store(connection: Any, what: str, name: str, records: dict[str, bytes], **v
     """As `_run`, for a statement that writes these records."""
     # Not `name` again: PostgreSQL would deduce two types for one parameter.
     values["key"], values["lock_path"] = _stored(name), escape(name.encode())
+    # In the order of the key, in which a fresh read locks the rows: MySQL would otherwise find deadlocks.
+    records = {path: records[path] for path in sorted(records, key=_stored)}
     for number, (path, data) in enumerate(records.items()):
         values[f"p{number}"], values[f"d{number}"] = escape(path.encode()), escape(data)
     cursor = _run(connection, what, name, records, **values)

@@ -1,6 +1,9 @@
 """
 What `once`, `RunOnce` and ``zkcoord run --slot`` share.
 
-`jobs` reads and writes a job's records, and `slots` has their rules, without I/O. `timetable`, `zones` and `slot_names`
-say which slot a moment belongs to. `old_slots` converts the records of the first release.
+- `loop` is the one loop of all three, and `calls` adds what a function needs.
+- `endings` says how an attempt has ended, and `hooks` tells ``on_end=``.
+- `jobs` reads and writes a job's records. `slots` and `progress` have their rules, without I/O.
+- `timetable`, `zones` and `slot_names` say which slot a moment belongs to.
+- `old_slots` converts the records of the first release.
 """

@@ -1,8 +1,8 @@
 """
 The records of a job that runs once for each slot. `recipes._jobs.slots` has the rules, without I/O.
 
-`recipes.run_once`, `recipes.scheduled` and ``zkcoord run --slot`` call ``ask``, wait for the lock, call ``begin``, do
-the work, and call ``end``.
+The loop in `recipes._jobs.loop` calls ``ask``, waits for the lock, calls ``begin``, and then ``finish`` or ``fail``.
+Each read is fresh: a standby that lags would hide a run.
 """
 
 import logging
@@ -11,7 +11,7 @@ import random
 import shlex
 import socket
 import uuid
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -20,12 +20,12 @@ from itertools import count
 from typing import Any, cast
 
 from zkcoord import (
-    AlreadyHeldError,
     AsyncGrant,
     AsyncZkGrant,
     ConfigError,
     ConnectionLostError,
     GrantLostError,
+    NotHeldError,
     ZkCoordError,
     quote,
     unquote,
@@ -34,26 +34,21 @@ from zkcoord import (
 from zkcoord._lock.records import Stored
 from zkcoord._lock.store_async import AsyncStore, AsyncStoreLock
 from zkcoord._runtime import clock
-from zkcoord._runtime.checks import check_result
-from zkcoord._runtime.tasks import (
-    current,
-)
 from zkcoord._zk_locks.store_async import check_store, store_for_async
 from zkcoord.recipes._jobs import slots as rules
-from zkcoord.recipes._jobs.endings import is_interruption, is_success, summary
 from zkcoord.recipes._jobs.old_slots_async import (
     CONVERTED,
     convert_async,
     listed,
 )
+from zkcoord.recipes._jobs.progress import Progress, is_replaced, needs_delay, progress_of, recalled
 from zkcoord.recipes._jobs.slot_names import ADVICE, warn
-from zkcoord.recipes._jobs.slots import LEAVE_S, SLOT_PREFIX, Attempt, History, Slot, State
+from zkcoord.recipes._jobs.slots import SLOT_PREFIX, Attempt, History, Slot, State
 from zkcoord.recipes._record_after_loss_async import commit_late_async
 from zkcoord.recipes.errors import SlotFailedError
 from zkcoord.znodes import DEFAULT_TIMEOUT_S, Client, Deadline, Record, check_path
 
 log: logging.Logger = logging.getLogger("zkcoord.recipes.jobs")
-_once_log = logging.getLogger("zkcoord.recipes.scheduled")
 
 #: Seconds until a slot is forgotten, unless the caller says otherwise.
 REMEMBER_S = 30 * 86_400.0
@@ -79,14 +74,13 @@ class Turn:
     """The next step for a slot, once the lock is held."""
 
     slot: Slot
-    state: (
-        State  # RUNNING = do the work now, then call `end`. Else how the slot ended: there is nothing to do
-    )
+    state: State  # RUNNING = do the work now; ASKED = wait, and ask again; else how the slot has ended
     number: int = 0  # of the attempt, from 1
     is_last: bool = False  # whether this is the last attempt, even if it fails
     history: History = field(default_factory=History)  # the job's last attempts, with this one
     began: float = field(default_factory=lambda: clock.now())  # noqa: PLW0108 (tests replace it)
     writes: dict[str, bytes] = field(default_factory=dict)  # the data that `begin` has written, by path
+    by: str | None = None  # the id of the call, which its records carry
     before: object = None  # the label, host and pid of the attempt before this one, if it died
 
 
@@ -129,6 +123,11 @@ class AsyncJob:
         """Where its lock and its records are."""
         return store_for_async(self.client, self.lock_path, is_job=True)
 
+    @property
+    def attempts(self) -> int | None:
+        """After how many attempts a slot is given up; None = never."""
+        return self._attempts
+
     def deadline(self, timeout: float | None) -> Deadline:
         """Return the deadline of a call. 0 means one try, and leaves time for the server's answer."""
         return Deadline(self.store.try_s if timeout == 0 else timeout)
@@ -152,12 +151,12 @@ class AsyncJob:
         again: bool = False,
         tell: Callable[[str], None] = warn,
         timeout: float | Deadline | None = DEFAULT_TIMEOUT_S,
-    ) -> State | None:
+    ) -> Progress:
         """
-        Record that a slot is due, and return how it ended. None = it has not: wait for the lock, then call `begin`.
+        Record that a slot is due, and return how far it is. If it has not ended, wait for the lock and call `begin`.
 
-        `again` says that this host has asked before. If the slot's znode is gone now, it was forgotten while this host
-        was suspended. The slot may be done, so it is skipped. `tell` gets warnings.
+        `again` says that this host has asked before, so that a missing record has been lost or deleted since. `tell`
+        gets warnings.
 
         Raises:
             ConfigError: the job has another schedule.
@@ -170,20 +169,22 @@ class AsyncJob:
             tell(doubt)
         fields = (self._record.decode(found.data) if found else None) or {}
         if slot.is_forced:
-            return None
-        if found is None:
-            if again:
-                return State.SKIPPED
+            return Progress()
+        changed = found.changed_ms / 1000 if found else 0.0
+        if found is None and again:
+            fields = await self._restore(slot, history, deadline)
+        elif found is None:
             await self._create(slot.name, history, deadline)
-        elif (ended := rules.settled(fields, self._attempts)) is not None:
+        progress = progress_of(slot, fields, changed, history, self._attempts)
+        if progress.ended is not None:
             if not again:
                 at = fields.get("at")
-                self._check_late(slot, ended, at if isinstance(at, int) else found.changed_ms / 1000, tell)
-            return ended
+                self._check_late(slot, progress.ended, at if isinstance(at, int) else changed, tell)
+            return progress
         if job and not again and not fields.get("attempt") and self._remember_s is not None:
             with suppress(ZkCoordError):
                 await self._find_old(slot, history, deadline.within(_FORGET_S))
-        return None
+        return progress
 
     async def begin(
         self,
@@ -191,10 +192,15 @@ class AsyncJob:
         slot: Slot,
         *,
         label: str | None = None,
+        by: str | None = None,
+        delayed: int | None = None,
         timeout: float | Deadline | None = DEFAULT_TIMEOUT_S,
     ) -> Turn:
         """
         Begin an attempt at a slot, if it still needs one. Call this while holding the lock.
+
+        `by` identifies the call. `delayed` is the last failed attempt whose delay the caller has waited for: after
+        another one, nothing is begun. None = the caller does not wait.
 
         After a `GrantLostError`, this may count as an attempt. After a `ConnectionLostError`, none was begun: `timeout`
         is for the reads, and writes are repeated as long as the lock is held.
@@ -206,19 +212,21 @@ class AsyncJob:
         except ConfigError:  # an old slot that may not be read must not stop the job
             job, found, *others = await self._read(slot, deadline)
         history = self._history(job)
+        anew = partial(self.begin, grant, slot, label=label, by=by, delayed=delayed)
         if found is None:
-            if self._is_newest_only:
+            if (await self._restore(slot, history, deadline))["outcome"] is State.SKIPPED:
                 return Turn(slot, State.SKIPPED)
-            await self._create(slot.name, history, deadline)
-            return await self.begin(grant, slot, label=label, timeout=deadline.at_least(MOMENT_S))
+            return await anew(timeout=deadline.at_least(MOMENT_S))
         fields = self._record.decode(found.data) or {}
-        ended = rules.settled(fields, self._attempts)
+        ended, (before, tried) = rules.settled(fields, self._attempts), rules.state_of(fields)
         if ended is not None and not slot.is_forced:
-            return Turn(slot, ended)
+            return Turn(slot, ended, tried, history=history)
+        if needs_delay(fields) and delayed not in (None, tried) and not slot.is_forced:
+            return Turn(slot, State.ASKED)
         if listed(self._record, job) is not None:
             assert isinstance(grant, AsyncZkGrant), "the first release knew no other store"
             await convert_async(self._record, grant, cast("Client", self.client), deadline.at_least(MOMENT_S))
-            return await self.begin(grant, slot, label=label, timeout=deadline.at_least(MOMENT_S))
+            return await anew(timeout=deadline.at_least(MOMENT_S))
         rules.check_schedule(self.path, slot, history)
         number, state = rules.next_attempt(fields, None if slot.is_forced else self._attempts), State.RUNNING
         if number is None:
@@ -229,79 +237,87 @@ class AsyncJob:
                 number, state = 0, State.SKIPPED
         if self._is_newest_only and not self.store.is_zookeeper and rules.is_overtaken(slot, fields, history):
             number, state = 0, State.SKIPPED
+        if before is State.RUNNING and not await self._take_over(slot, found, fields, by, deadline):
+            return await anew(timeout=deadline.at_least(MOMENT_S))
         if state is not State.DIED:
             host, now = socket.gethostname(), round(clock.wall(), 3)
             run = Attempt(slot.name, slot.due, slot.asked, number, state, host, now)
             history = history.add(run, slot.every, slot.plan)
         holder = {"label": label, "host": socket.gethostname(), "pid": os.getpid()}
         writes = self._writes(
-            slot, State.FAILED if state is State.DIED else state, number, history, holder=holder
+            slot, State.FAILED if state is State.DIED else state, number, history, by=by, holder=holder
         )
         old = self._old(slot, history, found, dict(zip(sample, others, strict=False)))
         await self._write(grant, writes, deadline, old)
         is_last = slot.is_forced or number == self._attempts
-        return Turn(slot, state, number, is_last, history, writes=writes, before=fields.get("holder"))
+        return Turn(slot, state, number, is_last, history, writes=writes, by=by, before=fields.get("holder"))
 
-    async def end(
-        self,
-        grant: AsyncGrant,
-        turn: Turn,
-        state: State,
-        error: str | None = None,
-        *,
-        timeout: float | None = None,
+    async def finish(
+        self, grant: AsyncGrant, turn: Turn, *, is_whole: bool = True, timeout: float | None = None
     ) -> None:
         """
-        Write how an attempt ended, before leaving the lock. `GrantLostError`: it may count as died.
+        Record that an attempt is done, before leaving the lock. `GrantLostError`: try `end_late`.
 
-        Finished work is also recorded after a loss, if nobody else has had the lock. Not so if the work has seen the
-        loss, since it may have returned early.
-
-        While the server refuses for now, finished work waits for `timeout`, None = as long as the lock is held.
-        A failure waits only briefly. Then `ConnectionLostError` is raised.
+        This also works after a loss if nobody else has had the lock, and the work `is_whole`: it has not seen the loss.
+        While the server refuses for now, this waits for `timeout`, None = as long as the lock is held. Then it raises
+        `ConnectionLostError`.
         """
-        values, is_whole = self._ended(turn, state, error), state is State.DONE and grant._end_work()
+        values = self._ended(turn, State.DONE, None)
         try:
-            await self._write(grant, values, Deadline(timeout if state is State.DONE else _FAILED_S))
+            await self._write(grant, values, Deadline(timeout))
         except GrantLostError:
             late = partial(self.store.write_late, grant, values)
             if not (is_whole and await commit_late_async(late, Deadline(timeout))):
                 raise
 
-    async def interrupt(self, grant: AsyncGrant, turn: Turn, error: BaseException) -> None:
-        """Record that an attempt was stopped from outside, if a server answers at once. Else it counts as died."""
-        if not isinstance(error, GeneratorExit):  # a caller that is being closed may not wait
-            with suppress(ZkCoordError):
-                await self.store.write(grant, self._ended(turn, State.FAILED, summary(error)), (), MOMENT_S)
+    async def fail(
+        self,
+        grant: AsyncGrant,
+        turn: Turn,
+        error: str | None = None,
+        *,
+        is_urgent: bool = False,
+        is_brief: bool = False,
+    ) -> None:
+        """
+        Record that an attempt has failed, as `finish` does, but wait only briefly for a server that refuses.
 
-    async def leave(self, slot: Slot, seconds: float) -> None:
-        """Let other hosts try a slot: wait until it has ended, at most `seconds`."""
-        deadline, tries = Deadline(seconds), 0
-        with suppress(ConnectionLostError):
-            while not deadline.is_over and await self.ask(slot, again=True, timeout=deadline) is None:
-                tries += 1
-                await znodes.backoff_async(tries, timeout=deadline)
+        `is_urgent`: the next attempt needs no delay. `is_brief`: do not wait for a server that is silent either.
+        """
+        values = self._ended(turn, State.FAILED, error, urgent=is_urgent or None)
+        try:
+            if is_brief:
+                await self.store.write(grant, values, (), MOMENT_S)
+            else:
+                await self._write(grant, values, Deadline(_FAILED_S))
+        except GrantLostError:
+            if not await self.store.write_late(grant, values, MOMENT_S):
+                raise
 
-    async def end_late(self, turn: Turn, timeout: float | None) -> None:
-        """Mark a slot as done after the lock was lost, unless another attempt has begun since."""
-        # Wait a while even if `timeout` is short: the work is done, and should not be repeated.
-        deadline = Deadline(None if timeout is None else max(timeout, DEFAULT_TIMEOUT_S))
-        left = self._ended(turn, State.DONE, None)
-        while left and not deadline.is_over:
-            path = next(iter(left))  # that of the slot, then the job's
-            with suppress(ConnectionLostError):  # the next read shows whether it was applied
-                (found,) = await self.store.read([path], deadline)
-                if found is None or found.data != turn.writes[path]:
-                    del left[path]
-                else:
-                    await self.store.put(path, found, left[path], deadline)
-        if left:
-            why = "no server answered to record that: it may run again"
-            log.warning("%s: slot %s is done, but %s", self.path, turn.slot.name, why)
+    async def end_late(
+        self, turn: Turn, timeout: float | None, state: State = State.DONE, error: str | None = None
+    ) -> bool:
+        """Record an ending without the lock, unless another host has taken over. Return whether it is recorded."""
+        if state is State.DONE:  # wait a while even if `timeout` is short: the work should not be repeated
+            deadline = Deadline(None if timeout is None else max(timeout, DEFAULT_TIMEOUT_S))
+        else:
+            deadline = Deadline(_FAILED_S)
+        values, path, is_recorded = self._ended(turn, state, error), self._slot_path(turn.slot.name), False
+        try:
+            found = await self._end_late(path, turn, values, deadline)
+            fields = self._record.decode(found.data) or {}
+            if is_recorded := (fields.get("outcome"), fields.get("by")) == (state, turn.by):
+                await self._end_late(self.path, turn, values, deadline)
+        except ZkCoordError as trouble:
+            if not is_recorded:
+                why = "no server answered" if isinstance(trouble, ConnectionLostError) else trouble
+                text = "%s: slot %s is %s, but that is not recorded (%s): it may run again"
+                log.warning(text, self.path, turn.slot.name, state, why)
+        return is_recorded
 
     async def read(self, deadline: Deadline) -> History:
         """Return the job's schedule and last runs. Raises `ConfigError` if there is no such job."""
-        (job,) = await self.store.read([self.path], deadline)
+        (job,) = await self.store.read([self.path], deadline, is_fresh=True)
         fields = self._record.decode(job.data) if job else None
         if fields is None or "outcome" in fields:  # a slot has that
             raise ConfigError(f"there is no job at {self.path}: `zkcoord jobs` lists them")
@@ -349,13 +365,58 @@ class AsyncJob:
             except ZkCoordError as error:
                 if isinstance(error, ConnectionLostError) and not error.is_passing_refusal:
                     await grant.lost.wait(0.1)
-                else:
+                elif isinstance(error, GrantLostError | NotHeldError):
+                    raise
+                elif error.is_passing_refusal or not await self._make_again(values, deadline):
                     await znodes.wait_out_async(error, tries, timeout=deadline)
+
+    async def _make_again(self, paths: Collection[str], deadline: Deadline) -> bool:
+        """Create those of the records that are gone, which ZooKeeper's writes do not. Return whether there were any."""
+        limit = deadline.at_least(MOMENT_S).within(DEFAULT_TIMEOUT_S)
+        found = await self.store.read(ordered := sorted(paths), limit, is_fresh=True)
+        missing = [path for path, one in zip(ordered, found, strict=True) if one is None]
+        for path in missing:
+            fields = {} if path == self.path else {"outcome": State.ASKED}
+            await self.store.put(path, None, self._record.encode(**fields), limit)
+        return bool(missing)
+
+    async def _take_over(
+        self, slot: Slot, found: Stored, fields: dict[str, Any], by: str | None, deadline: Deadline
+    ) -> bool:
+        """Keep the host of an unfinished attempt from recording its end. False if it has just done that."""
+        kept = {name: fields[name] for name in ("outcome", "attempt", "at", "holder") if name in fields}
+        data = self._record.encode(**kept, by=by)
+        return await self.store.put(self._slot_path(slot.name), found, data, deadline.at_least(MOMENT_S))
+
+    async def _end_late(self, path: str, turn: Turn, values: dict[str, bytes], deadline: Deadline) -> Stored:
+        """Write one record if it is gone, or still as `begin` has left it. Return it as it is afterwards."""
+        tries = 0
+        while True:
+            try:
+                (found,) = await self.store.read([path], deadline, is_fresh=True)
+                if found is not None and found.data != turn.writes[path]:
+                    return found
+                if found is None and path != self.path:
+                    await self._end_late(self.path, turn, values, deadline)  # the parent comes first
+                if await self.store.put(path, found, values[path], deadline):
+                    return Stored(values[path], 0, 0)
+            except ZkCoordError as error:  # the next read shows whether the write was applied
+                tries += 1
+                await znodes.wait_out_async(error, tries, timeout=deadline)
+
+    async def _restore(self, slot: Slot, history: History, deadline: Deadline) -> dict[str, Any]:
+        """Create the record of a slot that this host has asked for before, and return its fields."""
+        fields = recalled(slot, history) or {"outcome": State.ASKED}
+        is_open = rules.settled(fields, self._attempts) is None
+        if is_open and self._is_newest_only and is_replaced(slot, history, self._remember_s, clock.wall()):
+            return {"outcome": State.SKIPPED}
+        await self._create(slot.name, history, deadline, **fields)
+        return fields
 
     async def _read(self, slot: Slot, deadline: Deadline, *more: str) -> list[Stored | None]:
         """Return the znodes of the job, of a slot and at `more`. If the job's is missing, it is created afterwards."""
         paths = [self.path, self._slot_path(slot.name), *more]
-        job, found, *others = await self.store.read(paths, deadline)
+        job, found, *others = await self.store.read(paths, deadline, is_fresh=True)
         self._is_made = job is not None and self._record.decode(job.data) is not None
         if job is None:
             with suppress(ConnectionLostError):
@@ -366,9 +427,9 @@ class AsyncJob:
             found = job._replace(data=CONVERTED)
         return [job, found, *others]
 
-    async def _create(self, name: str, history: History, deadline: Deadline) -> None:
+    async def _create(self, name: str, history: History, deadline: Deadline, **fields: object) -> None:
         """Create a slot's znode, unless it exists."""
-        asked = self._record.encode(outcome=State.ASKED, behind=rules.running(history))
+        asked = self._record.encode(**{"outcome": State.ASKED, "behind": rules.running(history), **fields})
         for tries in count(1):
             try:
                 await self.store.put(self._slot_path(name), None, asked, deadline)
@@ -430,84 +491,14 @@ class AsyncJob:
     def _writes(
         self, slot: Slot, state: State, number: int, history: History, **more: object
     ) -> dict[str, bytes]:
+        given = {name: one for name, one in more.items() if one is not None}
         return {
             self._slot_path(slot.name): self._record.encode(
-                outcome=state, attempt=number, at=int(clock.wall()), **more
+                outcome=state, attempt=number, at=int(clock.wall()), **given
             ),
             self.path: self._record.encode(**history.fields()),
         }
 
-    def _ended(self, turn: Turn, state: State, error: str | None) -> dict[str, bytes]:
+    def _ended(self, turn: Turn, state: State, error: str | None, **more: object) -> dict[str, bytes]:
         history = turn.history.end(state, clock.now() - turn.began, error)
-        return self._writes(turn.slot, state, turn.number, history)
-
-
-async def call_async(
-    job: AsyncJob,
-    slot: Slot,
-    function: Callable[..., Awaitable[Any]],
-    label: str | None,
-    attempt: str | None,
-    timeout: float | None,
-    working: set[tuple[str, object]],
-) -> Any:
-    """
-    Call a function of `once` if it is this process's turn. Return when the slot has ended.
-
-    `working` has the path and the task of each call that is in the function now.
-    """
-    worker = job.path, current()
-    if worker in working:
-        raise AlreadyHeldError(job.path, "the function calls itself, and would wait for itself to end")
-    deadline, was_asked = job.deadline(timeout), False
-    refusals = 0
-    while True:
-        turn, has_returned, value, error = None, False, None, None
-        try:
-            if await job.ask(slot, again=was_asked, timeout=deadline) is not None:
-                return None
-            was_asked = True
-            patience_s = timeout and deadline.remaining()  # 0 = one try
-            async with job.lock(slot, label=label, timeout=patience_s) as grant:
-                turn = await job.begin(grant, slot, label=label, timeout=deadline.at_least(MOMENT_S))
-                if turn.state is State.RUNNING:
-                    working.add(worker)
-                    try:
-                        value = check_result(
-                            function, await function(**{attempt: turn.number} if attempt else {})
-                        )
-                        has_returned = True
-                    except BaseException as failure:
-                        if is_interruption(failure):
-                            await job.interrupt(grant, turn, failure)
-                            raise
-                        error, has_returned = failure, is_success(failure)
-                    finally:
-                        working.discard(worker)
-                    if error is None or has_returned:
-                        await job.end(grant, turn, State.DONE)
-                    else:
-                        await job.end(grant, turn, State.FAILED, summary(error))
-        except (GrantLostError, ConnectionLostError):  # not the function's: `error` has that
-            if has_returned and turn:
-                await job.end_late(turn, timeout)
-            elif deadline.is_over and error is None:
-                raise
-        except ZkCoordError as refusal:
-            refusals += 1
-            await znodes.wait_out_async(refusal, refusals, timeout=deadline)
-        if turn is None:
-            continue
-        if turn.state is State.DIED:
-            why = f"the process that made the last of {turn.number} attempts at slot {slot.name} has died"
-            raise SlotFailedError(why, job.path)
-        if has_returned and error is not None:  # sys.exit(0)
-            raise error
-        if has_returned or turn.state is not State.RUNNING:
-            return value
-        if error is not None:
-            if turn.is_last or deadline.is_over:
-                raise error
-            _once_log.warning("%s: attempt %d at %s failed", job.path, turn.number, slot.name, exc_info=error)
-            rest = deadline.remaining()  # keep half of it for another attempt here
-            await job.leave(slot, LEAVE_S if rest is None else min(LEAVE_S, rest / 2))
+        return self._writes(turn.slot, state, turn.number, history, by=turn.by, **more)

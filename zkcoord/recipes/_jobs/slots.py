@@ -36,9 +36,6 @@ _KEPT, _KEPT_S = 120, 600.0
 #: A start this many seconds after a name was done, or a slot has failed, is no longer that of another host.
 _AFTER_DONE_S, _AFTER_FAILED_S = 1_800.0, 600.0
 
-#: Seconds that a host waits after a failure before it tries again. Other hosts may start later: clocks differ.
-LEAVE_S = 10.0
-
 #: Maximum number of runs in a job's history, and of characters kept of an error; its end is kept.
 LONGEST_HISTORY, LONGEST_ERROR = 10, 1_000
 
@@ -396,7 +393,7 @@ def is_long_after(slot: Slot, state: State, ended: float) -> bool:
 
 def settled(fields: dict[str, Any] | None, attempts: int | None) -> State | None:
     """Return how a slot ended, from its znode; None if it still has to run. It is given up after `attempts`."""
-    state, number = _progress(fields)
+    state, number = state_of(fields)
     if state in (State.DONE, State.SKIPPED) or (state is State.FAILED and number >= (attempts or number + 1)):
         return state
     return None
@@ -417,7 +414,7 @@ def is_blocked(slot: Slot, fields: dict[str, Any] | None, history: History) -> b
     slots of a period cannot both wait for a run that is shorter than the time between them.
     """
     last = _last(history)
-    if last is None or last.took is None or last.due >= slot.due or _progress(fields)[0] is not State.ASKED:
+    if last is None or last.took is None or last.due >= slot.due or state_of(fields)[0] is not State.ASKED:
         return False
     is_long = last.took >= slot.gap_s / 2
     return is_long and (fields or {}).get("behind") == [last.slot, last.number]
@@ -429,7 +426,7 @@ def is_overtaken(slot: Slot, fields: dict[str, Any], history: History) -> bool:
 
     That happens where a slow waiter can be passed. The long run may have left the history by then.
     """
-    if _progress(fields)[0] is not State.ASKED or not fields.get("behind"):
+    if state_of(fields)[0] is not State.ASKED or not fields.get("behind"):
         return False
     awaited = tuple(run for run in history.runs if [run.slot, run.number] == fields["behind"])
     is_passed = any(run.due > slot.due and run.slot != slot.name for run in history.runs)
@@ -442,11 +439,11 @@ def _last(history: History) -> Attempt | None:
 
 def next_attempt(fields: dict[str, Any] | None, attempts: int | None) -> int | None:
     """Return the number of the next attempt; None if there were `attempts` already, and the last one's host died."""
-    number = _progress(fields)[1] + 1
+    number = state_of(fields)[1] + 1
     return None if attempts is not None and number > attempts else number
 
 
-def _progress(fields: dict[str, Any] | None) -> tuple[State, int]:
+def state_of(fields: dict[str, Any] | None) -> tuple[State, int]:
     """Return a slot's state, and the number of attempts so far."""
     found = fields or {}
     try:

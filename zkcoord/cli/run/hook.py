@@ -1,0 +1,41 @@
+"""The command of ``--on-end``. It runs after the lock is released, and cannot change the job's result."""
+
+import os
+import signal
+import subprocess
+from contextlib import suppress
+
+from zkcoord._runtime import clock
+from zkcoord.cli.common.signals import ENDING, Mailbox
+from zkcoord.cli.common.stderr import say
+from zkcoord.cli.run.loop import inherited_environment
+
+#: Seconds from TERM to KILL, and between two looks at the process.
+_GRACE_S, _LOOK_S = 2.0, 0.02
+
+
+def run_hook(line: str, variables: dict[str, str], limit_s: float, mailbox: Mailbox) -> None:
+    """Run a shell command line, and end it after `limit_s` or a signal. Its failure gets a line on stderr."""
+    env = inherited_environment() | variables
+    try:
+        hook = subprocess.Popen(
+            ["/bin/sh", "-c", line], stdin=subprocess.DEVNULL, env=env, start_new_session=True
+        )
+    except (OSError, ValueError) as error:
+        say(f"--on-end could not be started: {error}")
+        return
+    until, why = clock.deadline_in(limit_s), None
+    while why is None and hook.poll() is None:
+        if ENDING.intersection(mailbox.wait(_LOOK_S)[0]):
+            why = "zkcoord got a signal"
+        elif clock.now() >= until:
+            why = f"--on-end-timeout allows {limit_s:g} s"
+    if why is not None:
+        for number in (signal.SIGTERM, signal.SIGKILL):
+            with suppress(ProcessLookupError, PermissionError):
+                os.killpg(hook.pid, number)
+            with suppress(subprocess.TimeoutExpired):
+                hook.wait(_GRACE_S)
+        say(f"--on-end was ended: {why}")
+    elif code := hook.returncode:
+        say(f"--on-end failed with exit code {code if code > 0 else 128 - code}")

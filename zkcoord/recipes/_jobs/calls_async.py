@@ -1,0 +1,193 @@
+"""The loop for a function: what `once` and `RunOnce` share, and the rest of `once`."""
+
+import asyncio
+import inspect
+import logging
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager
+from dataclasses import dataclass, replace
+from datetime import timedelta
+from typing import Any, cast
+
+from zkcoord._lock.grant import Grant
+from zkcoord._lock.grant_async import AsyncGrant
+from zkcoord._runtime.checks import check_result, optional_seconds, seconds
+from zkcoord._runtime.tasks import ASYNC, current
+from zkcoord.errors import AlreadyHeldError, ConfigError, GrantLostError, NotHeldError
+from zkcoord.recipes._jobs.endings import Ending, Result, ending_of
+from zkcoord.recipes._jobs.hooks_async import ON_END_S, SlotEnd, call_hook_async
+from zkcoord.recipes._jobs.jobs_async import AsyncJob, Turn
+from zkcoord.recipes._jobs.loop_async import AsyncLoop
+from zkcoord.recipes._jobs.progress import RETRY_DELAY_S
+from zkcoord.recipes._jobs.slots import Slot, State
+from zkcoord.recipes.errors import SlotFailedError
+
+_log = logging.getLogger("zkcoord.recipes.scheduled")
+
+
+@dataclass(frozen=True, slots=True)
+class Options:
+    """The arguments of `once` and `RunOnce` that concern each call; times in seconds."""
+
+    label: str | None = None
+    timeout: float | None = None
+    retry_delay: float = RETRY_DELAY_S
+    max_hold: float | None = None
+    keep_output: bool = False
+    on_end: Callable[[SlotEnd], object] | None = None
+    on_end_timeout: float = ON_END_S
+    fail_everywhere: bool = False
+    # The names of the keyword arguments that receive these three.
+    attempt: str | None = None
+    grant: str | None = None
+    slot_arg: str | None = None
+
+    @property
+    def supplied(self) -> list[str]:
+        """The function's arguments that zkcoord gives."""
+        return [name for name in (self.attempt, self.grant, self.slot_arg) if name]
+
+
+def options_of(
+    *,
+    timeout: float | timedelta | None,
+    retry_delay: float | timedelta,
+    max_hold: float | timedelta | None,
+    on_end: Callable[[SlotEnd], object] | None,
+    on_end_timeout: float | timedelta,
+    **others: Any,
+) -> Options:
+    """Check the arguments. Raises `ConfigError`."""
+    is_lazy = inspect.isgeneratorfunction(on_end) or inspect.isasyncgenfunction(on_end)
+    if on_end is not None and (is_lazy or not callable(on_end)):
+        raise ConfigError(f"on_end must be a function that takes a SlotEnd, not {on_end!r:.80}")
+    if on_end is not None:
+        check_takes("on_end must take one argument, a SlotEnd", on_end, None)
+    return Options(
+        timeout=optional_seconds("timeout", timeout),
+        retry_delay=seconds("retry_delay", retry_delay),
+        max_hold=optional_seconds("max_hold", max_hold, is_positive=True),
+        on_end=on_end,
+        on_end_timeout=seconds("on_end_timeout", on_end_timeout, is_positive=True),
+        **others,
+    )
+
+
+def check_takes(rule: str, function: Callable[..., object], *arguments: object, **keywords: object) -> None:
+    """Raise `ConfigError` now if a call with these arguments, or with `keywords` among others, would fail later."""
+    try:
+        signature = inspect.signature(function, follow_wrapped=False)
+    except (TypeError, ValueError):  # some built-in functions have none
+        return
+    try:
+        (signature.bind_partial if keywords else signature.bind)(*arguments, **keywords)
+    except TypeError as error:
+        raise ConfigError(f"{rule}: {error}") from None
+
+
+def check_keyword(option: str, name: object, function: Callable[..., object]) -> None:
+    """Check an option that names a keyword argument of a function."""
+    if name is None:
+        return
+    if not isinstance(name, str) or not name.isidentifier():
+        raise ConfigError(f"{option} must be the name of an argument of the function, not {name!r:.80}")
+    check_takes(f"{option}={name!r} must name a keyword argument of the function", function, **{name: None})
+
+
+def stopped_by(error: BaseException, grant: Grant | AsyncGrant, options: Options, is_whole: bool) -> Ending:
+    """Return the ending of a function that has raised. A cancellation after a loss is stored as that loss."""
+    if isinstance(error, asyncio.CancelledError) and (reason := grant.loss_reason):
+        return replace(ending_of(GrantLostError(grant.path, grant.token, reason)), error=error, is_stop=True)
+    return ending_of(error, is_kept=options.keep_output, is_whole=is_whole)
+
+
+class AsyncCall(AsyncLoop):
+    """One call of a function for one slot."""
+
+    def __init__(self, job: AsyncJob, slot: Slot, function: Callable[..., Any], options: Options) -> None:
+        super().__init__(job, slot, options.label, options.timeout, options.retry_delay)
+        self.function = function
+        self.options = options
+
+    async def invoke(self, grant: AsyncGrant, keywords: dict[str, object]) -> Any:
+        """Call the function, and return its result."""
+        raise NotImplementedError
+
+    async def work(self, grant: AsyncGrant, turn: Turn) -> Ending:
+        options = self.options
+        given = (options.attempt, turn.number), (options.grant, grant), (options.slot_arg, self.slot.name)
+        try:
+            value = await self.invoke(grant, {name: one for name, one in given if name})
+        except BaseException as error:
+            ending = stopped_by(error, grant, options, grant._end_work())
+        else:
+            ending = Ending(0, value=value, is_whole=grant._end_work())
+        if ending.state is State.DONE and grant.is_released and not grant.lost:
+            why = (
+                "the function has released its grant, as hold_until_commit() does, so the slot is still open"
+            )
+            mistake = NotHeldError(self.job.path, f"{why}: end the transaction without it")
+            return replace(ending_of(mistake), is_stop=True)
+        return ending
+
+    async def on_end(self, result: Result) -> None:
+        if self.options.on_end is not None:
+            error = result.ending.error if result.ending and result.code else None
+            outcome = cast("Any", result.state.value)
+            end = SlotEnd(self.job.path, self.slot.name, outcome, result.code, result.number, error)
+            await call_hook_async(self.options.on_end, end, self.options.on_end_timeout)
+
+
+class AsyncOnceCall(AsyncCall):
+    """One call under `once`. `working` has the path and the task of each call that is in the function now."""
+
+    def __init__(
+        self,
+        job: AsyncJob,
+        slot: Slot,
+        function: Callable[..., Any],
+        options: Options,
+        working: set[tuple[str, object]],
+    ) -> None:
+        super().__init__(job, slot, function, options)
+        self._working = working
+
+    async def call(self) -> Any:
+        """Return the function's result if it has run here, else None; raise as `once` documents."""
+        if (self.job.path, current()) in self._working:
+            raise AlreadyHeldError(
+                self.job.path, "the function calls itself, and would wait for itself to end"
+            )
+        result = await self.run()
+        if result.ending is None:
+            if result.code and (result.is_settled_here or self.options.fail_everywhere):
+                raise SlotFailedError(result.failure(self.slot.name), self.job.path)
+            return None
+        error = result.ending.error
+        if error is None:
+            return result.ending.value
+        if error is result.loss and result.number == self.job.attempts:
+            why = f"the last of {result.number} attempts at slot {self.slot.name} has lost its lock"
+            raise SlotFailedError(why, self.job.path) from error
+        raise error
+
+    async def lock(self) -> AbstractAsyncContextManager[AsyncGrant]:
+        patience_s = self.timeout and self.deadline.remaining()  # 0 = one try
+        return self.job.lock(self.slot, label=self.label, timeout=patience_s, max_hold=self.options.max_hold)
+
+    async def invoke(self, grant: AsyncGrant, keywords: dict[str, object]) -> Any:
+        if ASYNC or self.options.grant:  # else nothing can tell the function, and `revoke` says so
+            grant._end_on_revoke()
+        worker = self.job.path, current()
+        self._working.add(worker)
+        try:
+            return check_result(self.function, await self.function(**keywords))
+        finally:
+            self._working.discard(worker)
+
+    def tries_again(self, turn: Turn, ending: Ending) -> bool:
+        if self.deadline.is_over:
+            return False
+        text = "%s: attempt %d at %s failed"
+        _log.warning(text, self.job.path, turn.number, self.slot.name, exc_info=ending.error)
+        return True

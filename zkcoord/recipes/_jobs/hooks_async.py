@@ -1,0 +1,76 @@
+"""Calls ``on_end=`` with a time limit. Whatever the hook does, the job's result stays."""
+
+import asyncio
+import inspect
+import logging
+from collections.abc import Callable
+from contextvars import copy_context
+from dataclasses import dataclass
+from typing import Any, Literal
+
+from zkcoord._runtime import clock, threads
+from zkcoord._runtime.tasks import ASYNC, OneShotEvent
+
+log: logging.Logger = logging.getLogger("zkcoord.recipes.jobs")
+
+#: Seconds that a hook may take, unless the caller says otherwise.
+ON_END_S = 30.0
+
+
+@dataclass(frozen=True, slots=True)
+class SlotEnd:
+    """
+    How a slot has ended, for ``on_end=``.
+
+    Attributes:
+        path: the job's path.
+        slot: the slot's name, such as "2026-12-01T01:30Z".
+        outcome: "done"; "failed" if the last attempt has failed; "died" if its process has.
+        exit_code: 0 if it is done; the code of ``sys.exit``; 75 if the attempt died or lost its lock; else 1.
+        attempt: the number of the last attempt, from 1.
+        error: what the last attempt raised; None if it is done or has died.
+    """
+
+    path: str
+    slot: str
+    outcome: Literal["done", "failed", "died"]
+    exit_code: int
+    attempt: int
+    error: BaseException | None = None
+
+
+async def call_hook_async(hook: Callable[[SlotEnd], object], end: SlotEnd, limit_s: float) -> None:
+    """Call a hook and log its failure. A plain function gets a thread, which is left behind after `limit_s`."""
+    until, is_over = clock.deadline_in(limit_s), OneShotEvent()
+    results: list[Any] = []
+
+    def call() -> None:
+        try:
+            results.append(hook(end))
+            if not ASYNC:
+                run_to_end(results[0], limit_s)
+        except BaseException as error:  # also `sys.exit`, which would only end this thread
+            log_failure(end, error)
+        is_over.set()
+
+    try:
+        if ASYNC and inspect.iscoroutinefunction(hook):
+            call()
+        else:
+            threads.spawn(copy_context().run, call)
+        if not await is_over.wait_until(until):
+            raise TimeoutError(f"it still runs after on_end_timeout={limit_s:g}")
+        if ASYNC and results and inspect.isawaitable(results[0]):
+            await asyncio.wait_for(results[0], until - clock.now())
+    except (Exception, SystemExit) as error:
+        log_failure(end, error)
+
+
+def run_to_end(result: object, limit_s: float) -> None:
+    """Run the coroutine of a hook whose job has no event loop."""
+    if inspect.iscoroutine(result):
+        asyncio.run(asyncio.wait_for(result, limit_s))
+
+
+def log_failure(end: SlotEnd, error: BaseException) -> None:
+    log.error("%s: on_end failed for slot %s (%s)", end.path, end.slot, end.outcome, exc_info=error)

@@ -1,0 +1,230 @@
+"""
+The one loop of a job, under `once`, `RunOnce` and ``zkcoord run --slot``: ask, wait, lock, begin, work, record.
+
+A caller is a subclass. It gives the work and the way to wait for the lock, and turns the `Result` into a return value,
+an error or an exit code. What an ending means for the slot is decided here, and is the same for all of them.
+"""
+
+import uuid
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import TypeVar
+
+from zkcoord import znodes
+from zkcoord._lock.grant_async import AsyncGrant
+from zkcoord._runtime import clock
+from zkcoord._runtime.deadline import Deadline
+from zkcoord.errors import ConnectionLostError, GrantLostError, ZkCoordError
+from zkcoord.recipes._jobs.endings import Ending, Result, ending_of, result_of
+from zkcoord.recipes._jobs.jobs_async import MOMENT_S, AsyncJob, Turn
+from zkcoord.recipes._jobs.progress import Progress, delay_s, last_of
+from zkcoord.recipes._jobs.slots import Slot, State
+
+T = TypeVar("T")
+
+#: After these losses, the attempt counts as one that has failed by itself. Others are like the death of its host.
+_INTENDED = None, "revoked", "max_hold"
+
+
+@dataclass(slots=True)
+class _Round:
+    """What has happened in one round of the loop, up to the error that may have ended it."""
+
+    is_held: bool = False
+    turn: Turn | None = None
+    ending: Ending | None = None
+    is_recorded: bool = False
+    loss: ZkCoordError | None = None
+
+
+class AsyncLoop:
+    """
+    One call for one slot. `run` returns when the slot has ended, or this host makes no more attempts.
+
+    Args:
+        job: the records.
+        slot: any slot, also one that was planned for an earlier time.
+        label: shown to operators.
+        timeout: seconds to wait for other hosts and for servers; None = no limit, 0 = one try.
+        retry_delay: seconds from a failed attempt, on any host, to the next one here.
+    """
+
+    #: Seconds that finished work waits under the lock for a server that refuses its record; None = while it is held.
+    record_s: float | None = None
+
+    def __init__(
+        self, job: AsyncJob, slot: Slot, label: str | None, timeout: float | None, retry_delay: float
+    ) -> None:
+        self.job = job
+        self.slot = slot
+        self.label = label
+        self.timeout = timeout
+        self.deadline: Deadline = job.deadline(timeout)
+        self._retry_delay_s = retry_delay
+        self._id = uuid.uuid4().hex[:12]
+        self._troubles = 0
+        self._was_asked = False
+        self._delayed = 0  # the number of the last failed attempt that this call knows of
+        self._resume_at = 0.0  # when the delay after that attempt is over
+
+    # --- what a caller gives
+
+    async def work(self, grant: AsyncGrant, turn: Turn) -> Ending:
+        """Do the work of one attempt. An error of the work is returned; one that is raised means that none began."""
+        raise NotImplementedError
+
+    async def lock(self) -> AbstractAsyncContextManager[AsyncGrant]:
+        """Return what holds the job's lock during a block."""
+        raise NotImplementedError
+
+    def tries_again(self, turn: Turn, ending: Ending) -> bool:
+        """Return whether this call goes on after its own failure, which was not the last attempt."""
+        raise NotImplementedError
+
+    async def on_end(self, result: Result) -> None:
+        """React to the end of the slot, which this call has settled. The lock is released."""
+
+    # --- what a caller may change
+
+    async def ask(self, again: bool) -> Progress:
+        """Read the slot; see `Job.ask`."""
+        return await self.job.ask(self.slot, again=again, timeout=self.deadline)
+
+    async def begin(self, grant: AsyncGrant, delayed: int | None) -> Turn:
+        """Begin an attempt; see `Job.begin`."""
+        limit = self.deadline.at_least(MOMENT_S)
+        begin = partial(self.job.begin, grant, self.slot, label=self.label, by=self._id, delayed=delayed)
+        return await self.waiting(partial(begin, timeout=limit))
+
+    async def linger(self, grant: AsyncGrant, ending: Ending) -> None:
+        """Keep the lock for longer after an attempt."""
+
+    async def waiting(self, step: Callable[[], Awaitable[T]]) -> T:
+        """Run a step that may wait for long."""
+        return await step()
+
+    async def wait_out(self, error: ZkCoordError, *, is_held: bool) -> None:
+        """Sleep after an error that came before any work, or raise it. `is_held`: the lock had been acquired."""
+        self._troubles += 1
+        if not isinstance(error, GrantLostError):
+            await znodes.wait_out_async(error, self._troubles, timeout=self.deadline)
+        elif self.deadline.is_over:
+            raise error
+
+    def patience_s(self, *, is_own: bool) -> float | None:
+        """Return for how long this call may still wait, after its own failure or another host's; None = no limit."""
+        return 0.0 if self.timeout == 0 and not is_own else self.deadline.remaining()
+
+    # --- the loop
+
+    def delay_s(self, *, is_own: bool) -> float:
+        """Return the seconds from a failure to the next attempt here."""
+        patience_s = self.patience_s(is_own=is_own)
+        return delay_s(self.slot, self._retry_delay_s, patience_s, clock.wall(), is_own=is_own)
+
+    async def run(self) -> Result:
+        """Take part in the slot. Raises what `wait_out` raises, and an error that has stopped the work from outside."""
+        while True:
+            now = _Round()
+            try:
+                result = await self._round(now)
+            except BaseException as error:
+                if now.turn and now.ending and now.is_recorded and not isinstance(error, GeneratorExit):
+                    await self._report(self._result(now, now.turn, now.ending))
+                raise
+            if result is not None:
+                await self._report(result)
+                return result
+
+    async def _report(self, result: Result) -> None:
+        if result.is_settled_here:
+            await self.on_end(result)
+
+    async def _round(self, now: _Round) -> Result | None:
+        """Wait for this host's turn, and make at most one attempt. None = the call goes on."""
+        try:
+            if ended := await self._wait_until_due():
+                return ended
+            async with await self.lock() as grant:
+                now.is_held = True
+                await self._attempt(grant, now)
+        except ZkCoordError as error:
+            if now.ending or (now.turn and now.turn.state is not State.RUNNING):
+                if not isinstance(error, GrantLostError | ConnectionLostError):
+                    raise
+                now.loss = error
+            else:
+                await self.wait_out(error, is_held=now.is_held)
+                return None
+        turn, ending = now.turn, now.ending
+        if turn is None or turn.state is State.ASKED:
+            return None
+        if ending is None:
+            found = Progress(turn.state, turn.number, last=last_of(self.slot, turn.history))
+            return result_of(found, is_here=turn.state is State.DIED)
+        if ending.is_stop and ending.error is not None:  # the lock has cancelled the work, not the caller
+            assert now.loss is not None
+            now.ending = ending = replace(ending, error=now.loss, is_stop=False)
+        if not now.is_recorded and (ending.state is State.DONE or turn.is_last):
+            late = partial(self.job.end_late, turn, self.timeout, ending.state, ending.text)
+            now.is_recorded = await self.waiting(late)
+        if ending.state is State.DONE or turn.is_last or ending.is_stop or not self.tries_again(turn, ending):
+            return self._result(now, turn, ending)
+        return None
+
+    async def _wait_until_due(self) -> Result | None:
+        """Return how the slot has ended, or None once it is open and the delay after a failure is over."""
+        looks = 0
+        while True:
+            is_first = not self._was_asked
+            found = await self.ask(again=not is_first)
+            self._was_asked, is_own = True, found.by == self._id
+            if found.ended is not None:  # by this call, if the answer to its write was lost
+                return result_of(found, is_here=is_own and found.ended is State.FAILED)
+            if found.failed_at is None:
+                return None
+            if found.number != self._delayed:
+                # Clocks of hosts differ. So the time of the failure only counts for one from before this call.
+                age_s = max(0.0, clock.wall() - found.failed_at) if is_first else 0.0
+                self._delayed = found.number
+                self._resume_at = clock.now() + self.delay_s(is_own=is_own) - age_s
+            if (left_s := self._resume_at - clock.now()) <= 0:
+                return None
+            looks += 1
+            await self.waiting(partial(znodes.backoff_async, looks, timeout=Deadline(left_s)))
+
+    async def _attempt(self, grant: AsyncGrant, now: _Round) -> None:
+        now.turn = turn = await self.begin(grant, self._delayed if self.delay_s(is_own=False) else None)
+        self._troubles = 0
+        if turn.state is not State.RUNNING:
+            return
+        now.ending = ending = await self.work(grant, turn)
+        if not isinstance(ending.error, GeneratorExit):  # a caller that is being closed may not wait
+            await self._record(grant, now, turn, ending)
+        if ending.is_stop and ending.error is not None:
+            raise ending.error
+        await self.linger(grant, now.ending)
+
+    async def _record(self, grant: AsyncGrant, now: _Round, turn: Turn, ending: Ending) -> None:
+        """Record an ending before the lock is released. Without a record, the attempt counts as died."""
+        if ending.state is State.FAILED:
+            reason = grant.loss_reason
+            is_urgent = reason not in _INTENDED or (ending.is_stop and reason is None)
+            with suppress(ZkCoordError):
+                await self.job.fail(grant, turn, ending.text, is_urgent=is_urgent, is_brief=ending.is_stop)
+                now.is_recorded = True
+            return
+        try:
+            await self.job.finish(grant, turn, is_whole=ending.is_whole, timeout=self.record_s)
+            now.is_recorded = True
+        except (GrantLostError, ConnectionLostError) as loss:
+            now.loss = loss
+            if not ending.is_whole:
+                now.ending = ending_of(loss)
+                await self._record(grant, now, turn, now.ending)
+
+    def _result(self, now: _Round, turn: Turn, ending: Ending) -> Result:
+        is_settled = now.is_recorded and (ending.state is State.DONE or turn.is_last)
+        return Result(ending.state, turn.number, is_settled, ending, loss=now.loss)

@@ -1,0 +1,87 @@
+"""How far a slot has come, what to believe if its record is gone, and how long to wait after a failure. No I/O."""
+
+from dataclasses import dataclass
+from typing import Any
+
+from zkcoord.recipes._jobs import slots as rules
+from zkcoord.recipes._jobs.slots import Attempt, History, Slot, State
+
+#: Seconds from a failed attempt to the next, unless the caller says otherwise.
+RETRY_DELAY_S = 10.0
+
+#: The host that has failed waits longer than the others by this part of the delay, and at most these seconds.
+_HANDICAP, _HANDICAP_S = 1 / 4, 1.0
+
+
+@dataclass(frozen=True, slots=True)
+class Progress:
+    """A slot, as one read has found it."""
+
+    ended: State | None = None  # DONE, FAILED or SKIPPED; None = it is open
+    number: int = 0  # of attempts so far
+    failed_at: float | None = None  # by the server's clock, if the next attempt is to wait for a delay
+    by: object = None  # the id of the call that wrote the record
+    last: Attempt | None = None  # its last attempt, while that is in the job's history
+
+
+def progress_of(
+    slot: Slot, fields: dict[str, Any], changed: float, history: History, attempts: int | None
+) -> Progress:
+    """Return the progress from the fields of a slot's record, which was written at `changed`."""
+    return Progress(
+        rules.settled(fields, attempts),
+        rules.state_of(fields)[1],
+        changed if needs_delay(fields) else None,
+        fields.get("by"),
+        last_of(slot, history),
+    )
+
+
+def last_of(slot: Slot, history: History) -> Attempt | None:
+    """Return the newest attempt at a slot that the job's history has."""
+    return next((run for run in reversed(history.runs) if run.slot == slot.name), None)
+
+
+def needs_delay(fields: dict[str, Any]) -> bool:
+    """Return whether the last attempt has failed by itself: not because its host was stopped or cut off."""
+    return rules.state_of(fields)[0] is State.FAILED and not fields.get("urgent")
+
+
+def delay_s(slot: Slot, wanted_s: float, patience_s: float | None, now: float, *, is_own: bool) -> float:
+    """
+    Return the seconds from a failed attempt to the next one on this host.
+
+    A delay takes only about half of the time until the next run, and of the caller's `patience_s`, so that the attempt
+    fits in. After its own failure, a host lets the others go first: the fault may be its own.
+    """
+    limits = [wanted_s] if patience_s is None else [wanted_s, patience_s / 2]
+    if slot.plan:
+        # The `due` of a day is its date in UTC, which only orders the slots.
+        following = slot.plan.next_at if slot.every == "day" else slot.due + slot.gap_s
+        limits.append((min(following, slot.plan.next_at) - now) / 2)
+    shared_s = max(0.0, min(limits))
+    return shared_s + min(_HANDICAP_S, shared_s * _HANDICAP) if is_own else shared_s
+
+
+def recalled(slot: Slot, history: History) -> dict[str, Any] | None:
+    """Return the fields of a slot's lost record, as far as the job's history knows them."""
+    last = last_of(slot, history)
+    if last is None:
+        return None
+    return {"outcome": State.RUNNING if last.state is State.DIED else last.state, "attempt": last.number}
+
+
+def is_replaced(slot: Slot, history: History, remember_s: float | None, now: float) -> bool:
+    """
+    Return whether a slot whose record is gone needs no run, although nothing shows that it is done.
+
+    That is so if a later run of its schedule has begun, or if this host was suspended for so long that later runs have
+    deleted the record for its age. Otherwise the store has lost the record, and the work is still owed.
+    """
+    later = {run.slot for run in history.runs if run.due > slot.due and run.state is not State.SKIPPED}
+    later.discard(slot.name)
+    if slot.every and history.every and (history.plan.slot in later if history.plan else later):
+        return True
+    if not later or remember_s is None:
+        return False
+    return now - slot.asked >= rules.remembered_s(slot.name, slot, remember_s)
