@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from kazoo.client import KazooClient
 
-from tests.support import forks
+from tests.support import programs
 from tests.support.doc_pages import python_blocks, read_blocks, zkcoord_commands
 
 REPOSITORY = Path(__file__).resolve().parents[2]
@@ -33,10 +33,10 @@ def page_name(page: object) -> str:
 def run(zk: KazooClient, hosts: str, root: str, tmp_path: Path) -> Run:
     """``run(module, *arguments)`` in a folder and a chroot of its own; gives exit code, stdout and stderr."""
     zk.create(root)  # other suites use the same server, and their locks may be stuck on purpose
-    env = {**forks.environment(), "ZKCOORD_HOSTS": hosts + root}
+    env = {**programs.environment(), "ZKCOORD_HOSTS": hosts + root}
 
     def run(*command: str) -> tuple[int, str, str]:
-        done = forks.run([sys.executable, "-W", "error", "-m", *command], env=env, cwd=tmp_path)
+        done = programs.run([sys.executable, "-W", "error", "-m", *command], env=env, cwd=tmp_path)
         return done.returncode, done.stdout, done.stderr
 
     return run

@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tests.support import forks
+from tests.support import programs
 from tests.support.waiting import PATIENCE_S
 
 ROOT = Path(__file__).parents[2]
@@ -37,7 +37,7 @@ def patched(**values: float) -> list[str]:
 
 def environment(hosts: str, **more: str) -> dict[str, str]:
     """The environment of a process: the hosts, this code, and nothing else that the program reads."""
-    kept = {name: value for name, value in forks.environment().items() if not name.startswith("ZKCOORD_")}
+    kept = {name: value for name, value in programs.environment().items() if not name.startswith("ZKCOORD_")}
     return {**kept, "ZKCOORD_HOSTS": hosts, **more}
 
 
@@ -47,9 +47,9 @@ def start(
     env: Mapping[str, str] | None = None,
     stdin: int | None = subprocess.DEVNULL,
     program: Sequence[str] = PROGRAM,
-) -> forks.Popen:
-    """Start ``zkcoord`` with pipes for its output, forked from a process that has it loaded."""
-    return forks.Popen(
+) -> subprocess.Popen[str]:
+    """Start ``zkcoord`` with pipes for its output."""
+    return programs.start(
         [*program, *arguments],
         stdin=stdin,
         stdout=subprocess.PIPE,
@@ -64,7 +64,7 @@ def as_in_shell(code: int) -> int:
     return code if code >= 0 else 128 - code
 
 
-def finish(process: forks.Popen | subprocess.Popen[str], stdin: str | None = None) -> tuple[int, str, str]:
+def finish(process: subprocess.Popen[str], stdin: str | None = None) -> tuple[int, str, str]:
     """Wait for a process; give its exit code, stdout and stderr. If it hangs, the error shows what its threads did."""
     try:
         out, err = process.communicate(stdin, timeout=END_S)

@@ -16,7 +16,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
-from tests.support import forks
+from tests.support import programs
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import Coordinator, ZkCoordError, ZkLock
 from zkcoord.testing.history import Event, History, Kind, stdout_history
@@ -66,7 +66,7 @@ class Contention:
     def __init__(self, hosts: str, path: str, session_s: float) -> None:
         self.history = History()
         self._processes = [
-            forks.Popen(
+            programs.start(
                 [sys.executable, "-m", "tests.support.contention", hosts, path, str(session_s), name],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,

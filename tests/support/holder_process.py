@@ -17,7 +17,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
-from tests.support import forks
+from tests.support import programs
 from tests.support.faults import is_verified
 from tests.support.waiting import wait_until
 from zkcoord import Coordinator, Grant, GrantLostError, ZkLock
@@ -74,7 +74,7 @@ class HolderProcess:
 
     def __init__(self, hosts: str, path: str, session_s: float, client: str) -> None:
         self.history = History()
-        self._process = forks.Popen(
+        self._process = programs.start(
             [sys.executable, "-m", "tests.support.holder_process", hosts, path, str(session_s), client],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,

@@ -2,7 +2,7 @@
 
 import sys
 
-from tests.support import forks
+from tests.support import programs
 
 # A finalizer that lets other threads run, in a collection that the look starts, while those threads come and go.
 LOOKS = """
@@ -36,6 +36,6 @@ for threshold in range(1, 60):
 
 
 def test_a_look_at_a_thread_survives_a_garbage_collection():
-    done = forks.run([sys.executable, "-c", LOOKS], timeout=20)
+    done = programs.run([sys.executable, "-c", LOOKS], timeout=20)
 
     assert (0, "") == (done.returncode, done.stderr)

@@ -9,7 +9,7 @@ import sys
 import pytest
 from kazoo.client import KazooClient
 
-from tests.support import forks
+from tests.support import programs
 from tests.support.faults import members
 from tests.support.fixtures import ROOT
 
@@ -32,7 +32,7 @@ def test_no_increment_is_lost_and_tokens_grow_in_the_order_of_grants(
         str(INCREMENTS),
     ]
     workers = [
-        forks.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
+        programs.start(command, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
         for _ in range(PROCESSES)
     ]
     written: list[tuple[int, int]] = []

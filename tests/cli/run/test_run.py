@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 from kazoo.security import make_acl, make_digest_acl
 
-from tests.support import cli, forks
+from tests.support import cli, programs
 from tests.support.faults import members
 from tests.support.processes import is_alive
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
@@ -36,7 +36,9 @@ def zkcoord(hosts):
     """``zkcoord(*arguments, stdin="", **environment)``: run it as a process; gives exit code, stdout, stderr."""
 
     def call(*arguments, stdin="", **env):
-        done = forks.run([*cli.PROGRAM, *map(str, arguments)], env=cli.environment(hosts, **env), input=stdin)
+        done = programs.run(
+            [*cli.PROGRAM, *map(str, arguments)], env=cli.environment(hosts, **env), input=stdin
+        )
         return done.returncode, done.stdout, done.stderr
 
     return call

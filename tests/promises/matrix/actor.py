@@ -23,7 +23,7 @@ from types import FrameType
 from typing import Any, Protocol, TypeVar
 
 from tests.promises.matrix.work import CONNECT_S, Look, Outcome, Work
-from tests.support import forks
+from tests.support import programs
 from tests.support.waiting import PATIENCE_S, in_thread
 from zkcoord import Coordinator, ForeignProcessError, ZkLock
 
@@ -75,7 +75,7 @@ class RemoteActor:
     """In a process of its own, for any number of victims one after the other; `end` it."""
 
     def __init__(self) -> None:
-        self._process = forks.Popen(
+        self._process = programs.start(
             [sys.executable, "-m", "tests.promises.matrix.actor"],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,

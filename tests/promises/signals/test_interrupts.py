@@ -17,7 +17,7 @@ from kazoo.client import KazooClient
 
 from tests.conftest import MakeClient
 from tests.promises.conftest import SESSION_S, MakeCoordinator
-from tests.support import forks
+from tests.support import programs
 from tests.support.faults import Background, add_member, members
 from tests.support.proxy import FaultProxy, Hold, Op
 from tests.support.waiting import PATIENCE_S, ROOM_S, wait_until
@@ -162,16 +162,16 @@ def _borrowed_clients_wait_for_a_proof(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @contextmanager
-def child(mode: str, hosts: str, path: str, *more: str) -> Iterator[forks.Popen]:
+def child(mode: str, hosts: str, path: str, *more: str) -> Iterator[subprocess.Popen[str]]:
     command = [sys.executable, "-m", "tests.promises.signals.interrupted", mode, hosts, path, *more]
-    with forks.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+    with programs.start(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         try:
             yield process
         finally:
             process.kill()
 
 
-def read(process: forks.Popen) -> str:
+def read(process: subprocess.Popen[str]) -> str:
     assert process.stdout is not None
     line = Background(process.stdout.readline)
     try:
@@ -182,7 +182,7 @@ def read(process: forks.Popen) -> str:
         raise
 
 
-def ask(process: forks.Popen) -> str:
+def ask(process: subprocess.Popen[str]) -> str:
     assert process.stdin is not None
     process.stdin.write("\n")
     process.stdin.flush()

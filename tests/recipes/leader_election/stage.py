@@ -24,7 +24,7 @@ from kazoo.client import KazooClient
 from kazoo.exceptions import NoNodeError
 
 from tests.recipes.leader_election.candidate import worker
-from tests.support import forks
+from tests.support import programs
 from tests.support.waiting import PATIENCE_S, ROOM_S, in_thread, wait_until
 from zkcoord import Coordinator, Member
 from zkcoord.recipes import LeaderElection
@@ -118,7 +118,7 @@ class Stage:
         self.ended: dict[int, float] = {}
         self.coordinators: dict[str, Coordinator] = {}
         self.elections: dict[str, LeaderElection] = {}
-        self.processes: dict[str, forks.Popen] = {}
+        self.processes: dict[str, subprocess.Popen[str]] = {}
         self.readers: list[threading.Thread] = []
         self.timers: list[threading.Timer] = []
         self.allowed_creates = 0
@@ -145,7 +145,7 @@ class Stage:
 
     def add_process(self, name: str) -> None:
         self.allowed_creates += 1
-        process = self.processes[name] = forks.Popen(
+        process = self.processes[name] = programs.start(
             [
                 *(sys.executable, "-m", "tests.recipes.leader_election.candidate"),
                 *(self.place.hosts, PATH, name, str(self.place.session_s)),

@@ -19,7 +19,7 @@ from kazoo.client import KazooClient
 from kazoo.exceptions import NoNodeError
 
 from tests.recipes.partitioner.test_partitioner import Notes
-from tests.support import forks
+from tests.support import programs
 from tests.support.seeds import SEED
 from tests.support.waiting import PATIENCE_S, ROOM_S, wait_until
 from zkcoord.recipes.partitioner import assign
@@ -41,7 +41,7 @@ class Processes:
     def __init__(self, hosts: str, path: str, count: int) -> None:
         self._hosts, self._path, self._names = hosts, path, 0
         self.notes = Notes()
-        self.processes: dict[str, forks.Popen] = {}
+        self.processes: dict[str, subprocess.Popen[str]] = {}
         self._readers: list[threading.Thread] = []
         for _ in range(count):
             self.add()
@@ -50,7 +50,7 @@ class Processes:
         name, front = f"p{self._names}", "asyncio" if self._names % 2 else "threads"
         self._names += 1
         arguments = [self._hosts, self._path, str(SHARDS), name, str(SESSION_S), front]
-        process = self.processes[name] = forks.Popen(
+        process = self.processes[name] = programs.start(
             [sys.executable, "-m", "tests.recipes.partitioner.member", *arguments],
             stdout=subprocess.PIPE,
             text=True,

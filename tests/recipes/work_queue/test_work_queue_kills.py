@@ -19,7 +19,7 @@ from typing import IO
 
 import pytest
 
-from tests.support import forks
+from tests.support import programs
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import Coordinator
 from zkcoord.recipes import AsyncWorkQueue, WorkQueue
@@ -42,7 +42,7 @@ class Consumer:
         self.lost: list[tuple[str, int, int]] = []
         self.hangs = hang_at
         self.is_ready = threading.Event()
-        self.process = forks.Popen(
+        self.process = programs.start(
             [
                 *(sys.executable, "-m", "tests.recipes.work_queue.queue_worker"),
                 *(hosts, path, str(SESSION_S), str(hang_at), front),
