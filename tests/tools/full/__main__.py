@@ -408,11 +408,17 @@ RUNS = {
 def main(arguments: list[str]) -> int:
     about = "; ".join(f"{name}: {run.about} ({run.count:,})" for name, run in RUNS.items())
     parser = argparse.ArgumentParser(prog="python -m tests.tools.full", description=about)
-    parser.add_argument("name", choices=sorted(RUNS))
+    parser.add_argument("name", nargs="?", choices=sorted(RUNS))
+    parser.add_argument("--list", action="store_true", help="print the names of all runs as JSON")
     parser.add_argument("--count", type=int, help="how much in all")
     parser.add_argument("--again", action="store_true", help="from the beginning")
     parser.add_argument("--seed", type=int, help="that of the first batch; implies --again")
     options = parser.parse_args(arguments)
+    if options.list:
+        print(json.dumps(sorted(RUNS)))
+        return 0
+    if options.name is None:
+        parser.error("name a run")
     run = RUNS[options.name]
     count = options.count or run.count
     state = json.loads(STATE.read_text()) if STATE.exists() else {}

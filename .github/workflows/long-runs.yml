@@ -1,0 +1,90 @@
+name: long runs
+
+on:
+  workflow_dispatch:
+  schedule:
+    - cron: "41 2 * * 6"
+
+permissions:
+  contents: read
+
+env:
+  PIP_DISABLE_PIP_VERSION_CHECK: "1"
+  ZKCOORD_REQUIRE_REAL: "1"
+
+jobs:
+  # The names come from the code, so a new long run is scheduled as soon as it exists.
+  names:
+    runs-on: ubuntu-latest
+    timeout-minutes: 10
+    outputs:
+      names: ${{ steps.list.outputs.names }}
+    steps:
+      - uses: actions/checkout@v6
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.13"
+      - run: python -m pip install --editable '.[dev]'
+      - id: list
+        run: |
+          names="$(python -m tests.tools.full --list)"
+          echo "names=$names" >>"$GITHUB_OUTPUT"
+
+  # Each has a machine of its own, since many of them measure time. The log has the seed that repeats a failure.
+  run:
+    needs: names
+    runs-on: ubuntu-latest
+    timeout-minutes: 300
+    strategy:
+      fail-fast: false
+      max-parallel: 8
+      matrix:
+        name: ${{ fromJSON(needs.names.outputs.names) }}
+        exclude:
+          - name: zookeepers
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          fetch-depth: 0 # the run `releases` installs earlier commits
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.13"
+      - run: python -m venv .venv && echo "$PWD/.venv/bin" >>"$GITHUB_PATH"
+      - run: scripts/test --version # sets everything up
+      - run: sudo apt-get update && sudo apt-get install -y --no-install-recommends mariadb-server pgbouncer
+      - if: matrix.name == 'uvloop'
+        run: python -m pip install uvloop
+      - if: matrix.name == 'refusals'
+        run: |
+          sudo DEBIAN_FRONTEND=noninteractive apt-get install -y krb5-kdc krb5-admin-server krb5-user libkrb5-dev
+          python -m pip install pykerberos
+      - if: matrix.name == 'windows'
+        run: sudo apt-get install -y --no-install-recommends wine wine64
+      - if: matrix.name == 'windows'
+        uses: mamba-org/setup-micromamba@v2
+      - run: python -m tests.tools.full "$NAME"
+        env:
+          NAME: ${{ matrix.name }}
+
+  # It takes a newer ZooKeeper from Debian's mirror, which Ubuntu does not know.
+  zookeepers:
+    runs-on: ubuntu-latest
+    container: python:3.13-bookworm
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v6
+      - run: python -m venv .venv
+      - run: scripts/test --version # sets everything up
+      - run: .venv/bin/python -m tests.tools.full zookeepers
+
+  mutants:
+    runs-on: ubuntu-latest
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v6
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.13"
+      - run: python -m venv .venv
+      - run: scripts/test --version # sets everything up
+      - run: .venv/bin/python -m tests.tools.mutants
