@@ -4,7 +4,6 @@ import pytest
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
-from tests.support.seeds import examples
 from zkcoord._core.paths import normalize, parent, quote, unquote
 from zkcoord.errors import ConfigError
 
@@ -16,19 +15,19 @@ texts = st.one_of(
 )
 
 
-@settings(max_examples=examples(500), deadline=None)
+@settings(max_examples=500, deadline=None)
 @given(texts)
 def test_quote_is_undone_by_unquote(text):
     assert text == unquote(quote(text))
 
 
-@settings(max_examples=examples(500), deadline=None)
+@settings(max_examples=500, deadline=None)
 @given(texts, texts)
 def test_different_texts_have_different_segments(first, second):
     assert (first == second) == (quote(first) == quote(second))
 
 
-@settings(max_examples=examples(500), deadline=None)
+@settings(max_examples=500, deadline=None)
 @given(texts)
 def test_a_quoted_text_is_one_segment_of_a_path(text):
     path = f"/locks/{quote(text)}"
@@ -37,7 +36,7 @@ def test_a_quoted_text_is_one_segment_of_a_path(text):
     assert "/locks" == parent(path)
 
 
-@settings(max_examples=examples(500), deadline=None)
+@settings(max_examples=500, deadline=None)
 @given(texts)
 def test_unquote_accepts_only_what_quote_makes(segment):
     try:
@@ -48,7 +47,7 @@ def test_unquote_accepts_only_what_quote_makes(segment):
     assert segment == quote(text)
 
 
-@settings(max_examples=examples(500), deadline=None)
+@settings(max_examples=500, deadline=None)
 @given(st.lists(st.one_of(st.sampled_from(["", "a", "b c", "ä", "..."]), texts), max_size=5), st.booleans())
 def test_normalize_is_idempotent_and_refuses_or_accepts_every_spelling_alike(segments, is_absolute):
     path = "/" * is_absolute + "/".join(segments)
@@ -64,7 +63,7 @@ def test_normalize_is_idempotent_and_refuses_or_accepts_every_spelling_alike(seg
     assert [segment for segment in path.split("/") if segment] == normal.split("/")[1:]
 
 
-@settings(max_examples=examples(200), deadline=None)
+@settings(max_examples=200, deadline=None)
 @given(st.text(st.characters(max_codepoint=0x10FFFF), min_size=1, max_size=4))
 def test_only_characters_of_the_basic_plane_outside_zookeepers_ranges_pass(text):
     assume("/" not in text and text not in (".", ".."))

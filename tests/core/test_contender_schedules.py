@@ -14,7 +14,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.support.schedules import World
-from tests.support.seeds import examples
 from zkcoord._core.messages import Busy, Stopped, Won
 from zkcoord._core.names import EXCLUSIVE, READ, WRITE, permits
 
@@ -51,7 +50,7 @@ def plan(random, kind, limit):
     )
 
 
-@settings(max_examples=examples(3000), deadline=None)
+@settings(max_examples=3000, deadline=None)
 @given(st.integers(0, 2**64 - 1))
 def test_whatever_happens_acquires_end_once_keep_others_out_and_leave_nothing(seed):
     random = Random(seed)
@@ -77,7 +76,7 @@ def test_whatever_happens_acquires_end_once_keep_others_out_and_leave_nothing(se
     assert [] == [name for members in world.server.directories.values() for name in members]
 
 
-@settings(max_examples=examples(150), deadline=None)
+@settings(max_examples=150, deadline=None)
 @given(st.integers(0, 2**64 - 1))
 def test_in_a_long_queue_for_permits_nobody_waits_in_vain(seed):
     random = Random(seed)

@@ -5,7 +5,6 @@ import re
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.support.seeds import examples
 from zkcoord._core.names import EXCLUSIVE
 from zkcoord._core.queue import Conflict, Gone, Granted, Wait, decide
 
@@ -54,7 +53,7 @@ def queues(draw):
     return dialect, members, draw(st.permutations(members + others))
 
 
-@settings(max_examples=examples(500), deadline=None)
+@settings(max_examples=500, deadline=None)
 @given(queues())
 def test_every_member_decides_as_curator_would(queue):
     dialect, members, children = queue
@@ -74,7 +73,7 @@ def test_every_member_decides_as_curator_would(queue):
         assert expected == decide(children, me, rule)
 
 
-@settings(max_examples=examples(200), deadline=None)
+@settings(max_examples=200, deadline=None)
 @given(queues())
 def test_at_most_one_member_is_granted(queue):
     dialect, members, children = queue
@@ -85,7 +84,7 @@ def test_at_most_one_member_is_granted(queue):
     assert granted in ([], [min(members, key=lambda name: name[-10:])])
 
 
-@settings(max_examples=examples(200), deadline=None)
+@settings(max_examples=200, deadline=None)
 @given(queues(), st.randoms(use_true_random=False))
 def test_the_order_of_the_list_does_not_matter(queue, random):
     dialect, members, children = queue
@@ -96,7 +95,7 @@ def test_the_order_of_the_list_does_not_matter(queue, random):
         assert decide(children, me, EXCLUSIVE[dialect]) == decide(shuffled, me, EXCLUSIVE[dialect])
 
 
-@settings(max_examples=examples(200), deadline=None)
+@settings(max_examples=200, deadline=None)
 @given(queues())
 def test_a_member_that_is_missing_is_never_granted(queue):
     dialect, members, children = queue
@@ -106,7 +105,7 @@ def test_a_member_that_is_missing_is_never_granted(queue):
         assert isinstance(decide(without, me, EXCLUSIVE[dialect]), Gone | Conflict)
 
 
-@settings(max_examples=examples(200), deadline=None)
+@settings(max_examples=200, deadline=None)
 @given(st.lists(numbers, min_size=2, max_size=7, unique=True), st.randoms(use_true_random=False))
 def test_kazoos_members_stand_in_one_order_whatever_their_kind(order, random):
     members = [
@@ -119,7 +118,7 @@ def test_kazoos_members_stand_in_one_order_whatever_their_kind(order, random):
         assert expected == decide(members, me, EXCLUSIVE["kazoo"])
 
 
-@settings(max_examples=examples(100), deadline=None)
+@settings(max_examples=100, deadline=None)
 @given(st.lists(numbers, min_size=1, max_size=7, unique=True))
 def test_one_departure_wakes_at_most_one_waiter(order):
     members = [f"x-lock-{number:010}" for number in order]

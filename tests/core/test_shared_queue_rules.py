@@ -3,7 +3,6 @@
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.support.seeds import examples
 from zkcoord._core.names import READ, WRITE, parse, permits
 from zkcoord._core.queue import Conflict, Granted, Wait, decide, decide_permits, free_permits
 
@@ -47,7 +46,7 @@ def rule_of(me):
     return (READ if "__READ__" in me else WRITE)["curator"]
 
 
-@settings(max_examples=examples(1000), deadline=None)
+@settings(max_examples=1000, deadline=None)
 @given(queues())
 def test_whoever_is_granted_would_be_granted_by_curator_and_the_reverse(queue):
     members, children = queue
@@ -57,7 +56,7 @@ def test_whoever_is_granted_would_be_granted_by_curator_and_the_reverse(queue):
             assert curator_grants(children, me) == (decision == Granted())
 
 
-@settings(max_examples=examples(500), deadline=None)
+@settings(max_examples=500, deadline=None)
 @given(queues())
 def test_holders_are_readers_only_or_one_writer_and_waiters_watch_who_blocks_them(queue):
     members, _ = queue
@@ -98,7 +97,7 @@ def decided(children, me, limit):
     return decide_permits(children, me, permits(parse(me).weight, limit), limit)
 
 
-@settings(max_examples=examples(500), deadline=None)
+@settings(max_examples=500, deadline=None)
 @given(pools(), st.randoms(use_true_random=False))
 def test_whatever_order_they_leave_in_the_limit_holds_and_nobody_misses_a_wake_up(pool, random):
     limit, members = pool
@@ -127,7 +126,7 @@ def test_whatever_order_they_leave_in_the_limit_holds_and_nobody_misses_a_wake_u
             look(me)
 
 
-@settings(max_examples=examples(300), deadline=None)
+@settings(max_examples=300, deadline=None)
 @given(pools())
 def test_holders_and_what_is_free_make_up_the_limit(pool):
     limit, members = pool
@@ -137,7 +136,7 @@ def test_holders_and_what_is_free_make_up_the_limit(pool):
     assert limit - sum(parse(me).weight for me in holders) == free_permits(members, limit)
 
 
-@settings(max_examples=examples(50), deadline=None)
+@settings(max_examples=50, deadline=None)
 @given(st.integers(1, 8), st.integers(10, 60), st.randoms(use_true_random=False))
 def test_a_release_wakes_at_most_as_many_as_there_are_permits_and_half_of_that_on_average(
     limit, count, random

@@ -13,13 +13,12 @@ from urllib.parse import unquote, urlsplit
 import click
 import pytest
 
-from tests.support.seeds import NICE
 from zkcoord.cli.app import cli
 
 pytest.importorskip("sphinx", reason="the extra `docs` is not installed")
 
 REPOSITORY = Path(__file__).resolve().parents[2]
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]  # to build it is much work for a busy machine
+pytestmark = [pytest.mark.system, pytest.mark.timeout(900)]  # to build it is much work for a busy machine
 
 
 class Page(HTMLParser):
@@ -43,7 +42,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
     out = tmp_path_factory.mktemp("site")
     # Its trees live to the end: the garbage collector would go through them again and again.
     program = "import gc; gc.set_threshold(500_000); import sphinx.__main__"
-    sphinx = [*NICE, sys.executable, "-c", program, "--fail-on-warning", "--keep-going", "--quiet"]
+    sphinx = [sys.executable, "-c", program, "--fail-on-warning", "--keep-going", "--quiet"]
     sphinx += ["-D", "smartquotes=0"]
     # Ours takes a third of the time for the menu, which it writes into each page.
     sphinx += ["-D", "html_theme=basic"]

@@ -24,7 +24,7 @@ from zkcoord.leases.lease import Renewer
 from zkcoord.leases.sql.client import kind_of
 from zkcoord.leases.sql.locks import _spelled
 
-SQL = [kind for kind in stores.KINDS if kind not in ("embedded", "real", "redis", "redlock", "memory")]
+SQL = [kind for kind in stores.KINDS if kind not in (*stores.ZOOKEEPERS, "redis", "redlock", "memory")]
 pytestmark = pytest.mark.parametrize("place", SQL, indirect=True)
 
 #: Of SQLAlchemy, where it is not that of PostgreSQL.

@@ -11,7 +11,7 @@ import pytest
 import zkcoord
 from tests.support.databases import NoServerError
 from tests.support.fronts import of_threads
-from tests.support.stores import KINDS, Place, in_file, in_memory
+from tests.support.stores import KINDS, ZOOKEEPERS, Place, in_file, in_memory
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from tests.support.zookeeper import is_real_required
 from zkcoord._runtime.clock import now
@@ -20,7 +20,7 @@ from zkcoord.leases.backend import Busy
 from zkcoord.leases.lease import Lease
 from zkcoord.leases.sql import locks as sql
 
-STORES = [kind for kind in dict.fromkeys([*KINDS, "redlock"]) if kind not in ("embedded", "real")]
+STORES = [kind for kind in dict.fromkeys([*KINDS, "redlock"]) if kind not in ZOOKEEPERS]
 
 
 def on(*kinds):

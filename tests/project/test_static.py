@@ -6,15 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.seeds import NICE
-
 ROOT = Path(__file__).parents[2]
 
-pytestmark = pytest.mark.timeout(900)  # the programs come last on a busy machine
+pytestmark = [pytest.mark.system, pytest.mark.timeout(900)]
 
 
 def check(program, *arguments):
-    command = [*NICE, Path(sysconfig.get_path("scripts"), program), *arguments]
+    command = [Path(sysconfig.get_path("scripts"), program), *arguments]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
     if done.returncode:
         pytest.fail(done.stdout + done.stderr, pytrace=False)
@@ -23,10 +21,10 @@ def check(program, *arguments):
 @pytest.mark.parametrize(
     "command",
     [
-        pytest.param("mypy", marks=pytest.mark.slow),
-        "ruff check .",
-        "ruff format --check .",
-        "lint-imports --no-cache",
+        "mypy",
+        pytest.param("ruff check .", marks=pytest.mark.smoke),
+        pytest.param("ruff format --check .", marks=pytest.mark.smoke),
+        pytest.param("lint-imports --no-cache", marks=pytest.mark.smoke),
     ],
 )
 def test_check_finds_nothing(command):

@@ -12,11 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.seeds import NICE
-
 pytest.importorskip("mypy")
 
-pytestmark = pytest.mark.timeout(900)  # mypy comes last on a busy machine
+pytestmark = [pytest.mark.system, pytest.mark.timeout(900)]  # mypy is much work for a busy machine
 
 SOURCE = """
 from zkcoord import AsyncGrant, AsyncZkReadWriteLock, Grant, ZkReadWriteLock, locked
@@ -115,7 +113,7 @@ def check(source: str, folder: Path) -> str:
     )
     cache = root / ".mypy_cache" / "users"
     # In this process, mypy would change the garbage collector and the recursion limit for all later tests.
-    command = [*NICE, sys.executable, "-m", "mypy", "--config-file", settings, "--cache-dir", cache, page]
+    command = [sys.executable, "-m", "mypy", "--config-file", settings, "--cache-dir", cache, page]
     done = subprocess.run(command, capture_output=True, text=True)
     assert "" == done.stderr
     return done.stdout

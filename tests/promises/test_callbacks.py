@@ -18,7 +18,7 @@ from zkcoord import ConfigError, ConnectionLostError, Coordinator, Grant, ZkLock
 pytestmark = pytest.mark.fronts("threads", "asyncio")
 
 
-@pytest.mark.fronts("threads", "asyncio", slow=True)
+@pytest.mark.fronts("threads", "asyncio")
 def test_callbacks_that_block_delay_no_loss(
     proxied: Coordinator, proxy: FaultProxy, zk: KazooClient, root: str
 ) -> None:
@@ -92,7 +92,7 @@ def test_callbacks_that_end_the_process_in_vain_break_nothing(
     assert told.wait(PATIENCE_S)
 
 
-@pytest.mark.fronts("threads", "asyncio", slow=True)
+@pytest.mark.fronts("threads", "asyncio")
 def test_callbacks_that_wait_for_other_locks_delay_no_loss(
     proxied: Coordinator, proxy: FaultProxy, direct: Coordinator, zk: KazooClient, root: str
 ) -> None:
@@ -271,7 +271,7 @@ def kill_connection_thread(client: KazooClient, proxy: FaultProxy) -> None:
     assert not thread.is_alive()
 
 
-@pytest.mark.fronts("threads", "asyncio", slow=True)
+@pytest.mark.fronts("threads", "asyncio")
 @pytest.mark.parametrize(
     "opcode", [Op.CREATE2, Op.GET_CHILDREN, Op.GET_DATA, Op.MULTI, Op.DELETE], ids=lambda opcode: opcode.name
 )
@@ -295,7 +295,7 @@ def test_unknown_error_code_in_answer_to_any_request_is_got_over(
     assert session == proxied.session_id
 
 
-@pytest.mark.fronts("threads", "asyncio", slow=True)
+@pytest.mark.fronts("threads", "asyncio")
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")  # it is kazoo's to die of
 def test_death_of_a_borrowed_clients_thread_is_a_typed_error_until_its_user_starts_it(
     make_client: MakeClient, make_coordinator: MakeCoordinator, proxy: FaultProxy, zk: KazooClient, root: str

@@ -123,7 +123,7 @@ def test_a_waiter_without_a_server_at_its_deadline_is_not_told_that_somebody_is_
     proxy.restore()
 
 
-@pytest.mark.fronts("threads", "asyncio", slow=True)
+@pytest.mark.fronts("threads", "asyncio")
 @pytest.mark.parametrize("is_silent", [False, True], ids=["refused port", "silent port"])
 def test_acquire_keeps_its_deadline_before_any_server_was_up(
     make_coordinator: MakeCoordinator, proxy: FaultProxy, is_silent: bool
@@ -256,7 +256,7 @@ def test_verify_keeps_its_deadline(
         wait_until(lambda: is_verified(grant))
 
 
-@pytest.mark.fronts("threads", "asyncio", slow=True)
+@pytest.mark.fronts("threads", "asyncio")
 def test_verify_without_a_limit_ends_with_the_connection_or_the_grant(
     proxied: Coordinator, proxy: FaultProxy, root: str
 ) -> None:

@@ -90,7 +90,7 @@ def quiet(own_zookeeper: ZooKeeperServer, make_coordinator: MakeCoordinator) -> 
     return coordinator
 
 
-@pytest.mark.fronts("threads", "asyncio", slow=True)
+@pytest.mark.fronts("threads", "asyncio")
 @pytest.mark.timeout(300)
 def test_cycles_leave_everything_as_it_was(quiet: Coordinator, own_zookeeper: ZooKeeperServer) -> None:
     lock = ZkLock("/lock", client=quiet, timeout=10.0)
@@ -104,7 +104,7 @@ def test_cycles_leave_everything_as_it_was(quiet: Coordinator, own_zookeeper: Zo
     wait_until_given_back(before, quiet, own_zookeeper)
 
 
-@pytest.mark.fronts("threads", "asyncio", slow=True)
+@pytest.mark.fronts("threads", "asyncio")
 def test_timed_out_waits_leave_no_watch(
     quiet: Coordinator, own_zookeeper: ZooKeeperServer, make_coordinator: MakeCoordinator
 ) -> None:
@@ -125,7 +125,7 @@ def test_timed_out_waits_leave_no_watch(
     assert 1 == len(holder.get_children("/lock"))
 
 
-@pytest.mark.fronts("threads", "asyncio", slow=True)
+@pytest.mark.fronts("threads", "asyncio")
 @pytest.mark.timeout(240)
 def test_five_hundred_waiters_are_woken_one_by_one_by_a_fixed_number_of_threads(
     make_coordinator: MakeCoordinator, proxy: FaultProxy, zk: KazooClient, root: str

@@ -92,6 +92,7 @@ def test_short_trouble_does_not_disturb_the_command(
     assert (4, "", "") == cli.finish(process)
 
 
+@pytest.mark.smoke
 def test_expired_session_kills_at_once(server: EmbeddedServer, tmp_path: Path) -> None:
     pids = tmp_path / "pids"
     process = cli.start(server.hosts, "run", "/l", "--", sys.executable, "-c", FAMILY, str(pids))

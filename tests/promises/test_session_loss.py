@@ -167,7 +167,7 @@ def idle(seconds: float) -> None:
     threading.Event().wait(seconds)
 
 
-@pytest.mark.fronts("threads", "asyncio", slow=True)
+@pytest.mark.fronts("threads", "asyncio")
 def test_holder_sees_its_loss_before_the_second_grant(
     zookeeper: Server, make_coordinator: MakeCoordinator, make_client: MakeClient, root: str
 ) -> None:
@@ -353,7 +353,7 @@ def test_a_holder_is_kept_alive_while_the_silence_of_the_servers_is_logged(
     assert waiting.result().release()
 
 
-@pytest.mark.fronts("threads", "asyncio", slow=True)
+@pytest.mark.fronts("threads", "asyncio")
 def test_many_breaks_in_a_row_are_no_loss(
     proxied: Coordinator, proxy: FaultProxy, zk: KazooClient, root: str
 ) -> None:
@@ -366,7 +366,7 @@ def test_many_breaks_in_a_row_are_no_loss(
         assert [grant.name] == members(zk, grant.path)
 
 
-@pytest.mark.fronts("threads", "asyncio", slow=True)
+@pytest.mark.fronts("threads", "asyncio")
 def test_works_again_after_a_restart_of_the_server(
     own_zookeeper: ZooKeeperServer, make_coordinator: MakeCoordinator
 ) -> None:

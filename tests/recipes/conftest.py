@@ -8,22 +8,9 @@ import pytest
 
 from tests.recipes.leader_election.elections import TaskElection
 from tests.recipes.service_registry.registries import TaskServiceRegistry
-from tests.support.fronts import IS_FULL, Tasks, parameters
+from tests.support.fronts import Tasks
 from zkcoord.recipes import AsyncDoubleBarrier
 from zkcoord.server import EmbeddedServer
-
-#: Fixtures that choose a front end.
-FRONTS = ("election_front", "barrier_front", "registry_front")
-
-
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Run tasks on the embedded server only: what is for threads is made from the same text, and runs on both."""
-    items[:] = [item for item in items if IS_FULL or not _is_repeated(item)]
-
-
-def _is_repeated(item: pytest.Item) -> bool:
-    chosen = parameters(item)
-    return "real" == chosen.get("hosts") and "asyncio" in [chosen.get(front) for front in FRONTS]
 
 
 @pytest.fixture

@@ -17,7 +17,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.support.fronts import Tasks
-from tests.support.seeds import every, examples
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import AsyncGrant, Coordinator, GrantLostError, recipes
 from zkcoord.recipes import BarrierBrokenError, Outcome
@@ -139,9 +138,7 @@ def test_a_break_at_each_request_changes_no_outcome(
     make: Make,
     life: Callable[..., None],
     fault: str,
-    request: pytest.FixtureRequest,
 ) -> None:
-    is_asyncio = "asyncio" in request.node.callspec.params.values()
     paths = (f"/{fault}-{next(_numbers)}" for _ in itertools.count())
 
     def strike(skip: int, path: str) -> bool:
@@ -151,11 +148,10 @@ def test_a_break_at_each_request_changes_no_outcome(
                 life(make, path, mine, other, fault == "expire")
             return bool(struck.hits)
 
-    step = 3 if is_asyncio else every(2)  # threads do the same steps
     # Several at a time: most of it is waiting for a new connection.
     with ThreadPoolExecutor(AT_ONCE) as pool:
-        for first in range(0, MANY, AT_ONCE * step):
-            have_hit = list(pool.map(strike, range(first, first + AT_ONCE * step, step), paths))
+        for first in range(0, MANY, AT_ONCE):
+            have_hit = list(pool.map(strike, range(first, first + AT_ONCE), paths))
             if not all(have_hit):
                 return
     raise AssertionError(f"more than {MANY} requests")
@@ -167,7 +163,7 @@ BREAKS = st.lists(
 )
 
 
-@settings(deadline=None, max_examples=examples(15))
+@settings(deadline=None, max_examples=15)
 @given(breaks=BREAKS, slots=st.lists(st.sampled_from("abc"), min_size=3, max_size=6))
 def test_whatever_breaks_while_many_share_something_each_thing_happens_once(
     server: EmbeddedServer, hosts: list[Coordinator], breaks: list[tuple[int, str, int]], slots: list[str]

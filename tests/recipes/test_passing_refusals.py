@@ -8,7 +8,6 @@ import pytest
 
 from tests.recipes.test_lost_bodies import lapse
 from tests.recipes.test_throttled import USES
-from tests.support.fronts import IS_FULL
 from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from zkcoord import ConfigError, ConnectionLostError, Coordinator, ZkCoordError, ZkLock, recipes, znodes
 from zkcoord.server import engine, prepare
@@ -60,7 +59,7 @@ LOOPS = {**USES, "LeaderElection": elect, "tasks": elect_task, "Partitioner": pa
 
 @pytest.mark.parametrize("name", LOOPS)
 def test_a_recipe_goes_on_whichever_request_is_refused(server, client, name):
-    for skip in range(0, 100, 1 if IS_FULL else 3):
+    for skip in range(100):
         path = f"/it-{skip:02d}"
         with server.faults.fail((FULL, QUOTA)[skip % 2], path=f"{path}*", skip=skip, count=2) as refused:
             in_thread(LOOPS[name], path, client).result(PATIENCE_S)

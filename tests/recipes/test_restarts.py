@@ -23,7 +23,6 @@ from tests.recipes.test_optimistic import plus
 from tests.support.faults import delete_all
 from tests.support.fixtures import MakeCoordinator
 from tests.support.fronts import Tasks
-from tests.support.seeds import examples
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from tests.support.zookeeper import ZooKeeperServer
 from zkcoord import Coordinator
@@ -138,7 +137,7 @@ def own_server() -> Iterator[EmbeddedServer]:
         yield server
 
 
-@settings(deadline=None, max_examples=examples(15))
+@settings(deadline=None, max_examples=15)
 @example(
     steps=[(0, "join"), *[(0, "delete"), (0, "say")] * 6]
 )  # it comes back by itself while it says something else

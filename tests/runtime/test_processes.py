@@ -47,6 +47,7 @@ def say(*words):
 # --- forked workers
 
 
+@pytest.mark.smoke
 def test_module_level_lock_works_in_forked_workers_after_the_parent_used_it(run_script: RunScript) -> None:
     printed = run_script(
         APP
@@ -503,6 +504,7 @@ if __name__ == "__main__":
     ["", "sys.exit(0)", "raise SystemExit", "coordinator.close(); coordinator.close()"],
     ids=["end", "exit", "raise", "closed"],
 )
+@pytest.mark.smoke
 def test_exit_gives_held_locks_back(run_script: RunScript, zk: KazooClient, root: str, ending: str) -> None:
     began = time.monotonic()
     run_script(
@@ -709,6 +711,7 @@ sys.stdin.readline()
     assert took_s < 4 * 2.0  # the promise is 2 s for all together, not for each
 
 
+@pytest.mark.smoke
 def test_killed_process_frees_its_lock_when_its_session_ends(hosts: str, root: str, zk: KazooClient) -> None:
     script = f"""
 import sys

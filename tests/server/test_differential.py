@@ -15,7 +15,6 @@ from hypothesis import strategies as st
 
 from tests.support import versions
 from tests.support.differential import CLIENTS, OPEN, Step, compare, first_difference
-from tests.support.seeds import examples
 from tests.support.zk_raw import digest_auth, multi
 from tests.support.zookeeper import NoZooKeeperError, ZooKeeperServer, is_real_required
 from zkcoord.server import EmbeddedServer
@@ -25,7 +24,7 @@ from zkcoord.server.codes import Op
 from zkcoord.server.requests import Record
 
 # 20 ms each, and the same ones in each ordinary run; `python -m tests.tools.full differential` draws others.
-EXAMPLES = int(os.environ.get("ZKCOORD_DIFFERENTIAL_EXAMPLES", examples(200)))
+EXAMPLES = int(os.environ.get("ZKCOORD_DIFFERENTIAL_EXAMPLES", "200"))
 
 pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(max(120, EXAMPLES))]
 

@@ -18,7 +18,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from tests.support.seeds import SEED, examples
+from tests.support.seeds import SEED
 from tests.support.zk_raw import ClosedError, RawClient, create, path_watch
 from zkcoord.server import EmbeddedServer
 from zkcoord.server import records as r
@@ -76,7 +76,7 @@ CHUNKS = st.one_of(
 
 
 @settings(
-    max_examples=examples(300),
+    max_examples=300,
     deadline=None,
     suppress_health_check=[HealthCheck.too_slow, HealthCheck.function_scoped_fixture],
 )

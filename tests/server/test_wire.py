@@ -10,7 +10,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.support.seeds import examples
 from zkcoord.server import records as r
 from zkcoord.server.acl import OPEN_ACL, digest_id, fix_acl, may
 from zkcoord.server.codes import OP_NAMES, Code, Op, OperationError
@@ -48,7 +47,7 @@ def record_of(kind: Any) -> st.SearchStrategy[Any]:
 
 
 @pytest.mark.parametrize("kind", RECORDS, ids=lambda kind: kind.__name__)
-@settings(max_examples=examples(30))
+@settings(max_examples=30)
 @given(draw=st.data())
 def test_every_record_comes_back_as_it_was(kind: Any, draw: st.DataObject) -> None:
     record = draw.draw(record_of(kind))

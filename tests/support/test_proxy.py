@@ -12,9 +12,8 @@ from collections.abc import Iterator
 import pytest
 
 from tests.support.proxy import FaultProxy, Op
-from tests.support.waiting import wait_until
+from tests.support.waiting import PATIENCE_S, wait_until
 
-TIMEOUT_S = 5.0
 CONNECT = b"\0" * 44
 
 
@@ -39,11 +38,11 @@ class FakeServer:
 
     def wait_seen(self, count: int) -> bool:
         with self._changed:
-            return self._changed.wait_for(lambda: len(self._seen) >= count, TIMEOUT_S)
+            return self._changed.wait_for(lambda: len(self._seen) >= count, PATIENCE_S)
 
     def wait_ended(self, count: int) -> bool:
         with self._changed:
-            return self._changed.wait_for(lambda: self._ended >= count, TIMEOUT_S)
+            return self._changed.wait_for(lambda: self._ended >= count, PATIENCE_S)
 
     def notify(self) -> None:
         """Send a watch event on the newest connection."""
@@ -57,7 +56,7 @@ class FakeServer:
                 pass
             end.close()
         for thread in self._threads:
-            thread.join(TIMEOUT_S)
+            thread.join(PATIENCE_S)
 
     def _accept(self) -> None:
         while True:
@@ -91,7 +90,7 @@ class Client:
     """A client that sends frames and reads replies."""
 
     def __init__(self, port: int) -> None:
-        self.socket = socket.create_connection(("127.0.0.1", port), TIMEOUT_S)
+        self.socket = socket.create_connection(("127.0.0.1", port), PATIENCE_S)
         self._xid = 0
 
     def connect(self) -> bytes | None:
@@ -119,7 +118,7 @@ class Client:
         except TimeoutError:
             return True
         finally:
-            self.socket.settimeout(TIMEOUT_S)
+            self.socket.settimeout(PATIENCE_S)
         return False
 
     def close(self) -> None:

@@ -52,7 +52,7 @@ __all__ = [
     "wait_until_ready",
 ]
 
-#: Options of the JVM that save processor time in a run of everything.
+#: Options of the JVM that save processor time where many tests start servers.
 THRIFTY = (
     "-Dzookeeper.forceSync=no",  # what it wrote outlives a kill all the same; no test cuts its power
     "-Dzookeeper.nio.numWorkerThreads=0",  # the thread that selects also reads and writes

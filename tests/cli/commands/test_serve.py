@@ -110,6 +110,7 @@ for _ in range(100):
     assert 100 == done.stderr.count("last")
 
 
+@pytest.mark.smoke
 def test_it_keeps_its_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
     command = [*COMMAND, "--port", "0", "--data=~"]  # as no shell expands it

@@ -78,6 +78,7 @@ def test_server_that_is_gone_at_the_deadline_is_not_called_busy(proxy, coordinat
 # --- a run that goes well
 
 
+@pytest.mark.smoke
 def test_command_runs_with_stdin_environment_and_its_exit_code(zkcoord, zk, path):
     script = "cat; printenv ZKCOORD_LOCK_PATH ZKCOORD_LOCK_TOKEN ZKCOORD_LOCK_MODE; exit 7"
 
@@ -117,6 +118,7 @@ def test_znodes_are_open_to_all_unless_told_otherwise(zkcoord, zk, path):
     assert [make_acl("world", "anyone", all=True)] == zk.get_acls(path)[0]
 
 
+@pytest.mark.smoke
 def test_lock_is_held_and_labelled_while_the_command_runs(start, coordinator, path, tmp_path):
     ready = tmp_path / "ready"
     process = start("run", path, "--", "sh", "-c", trap(ready, "TERM", "exit 0"))
@@ -462,6 +464,7 @@ def test_nested_run_may_share_the_lock_if_its_wait_is_limited(zkcoord, path):
     assert (0, "in\n", "") == zkcoord(*shared, *cli.PROGRAM, "run", "--wait", "30", *shared[1:], "echo", "in")
 
 
+@pytest.mark.smoke
 def test_what_is_left_of_the_group_is_ended_before_the_release(zkcoord, path, tmp_path):
     script = "(trap '' TERM; echo $$ > /dev/null; while :; do sleep 0.05; done) & echo $!"
 
@@ -489,6 +492,7 @@ def test_errors_of_the_command_name_the_password_that_run_withholds(zkcoord, zk,
     assert "s3cret" not in err
 
 
+@pytest.mark.smoke
 def test_shells_never_overlap(start, path, tmp_path):
     place, log = tmp_path / "place", tmp_path / "log"
     script = f"mkdir {place} || echo overlap >> {log}; echo $ZKCOORD_LOCK_TOKEN >> {log}; sleep 0.02; rmdir {place}"
@@ -508,6 +512,7 @@ def trap(path: Path, number: str, then: str) -> str:
 
 
 @pytest.mark.parametrize("name", ["INT", "TERM", "HUP", "QUIT", "USR1", "USR2"])
+@pytest.mark.smoke
 def test_signals_are_passed_on_to_the_command(start, path, tmp_path, name):
     ready = tmp_path / "ready"
     process = start("run", path, "--", "sh", "-c", trap(ready, name, "exit 42"))
@@ -543,6 +548,7 @@ def test_signal_ends_the_wait_and_leaves_nothing(start, coordinator, zk, path, n
         wait_for_members(zk, path, 1)
 
 
+@pytest.mark.smoke
 def test_kill_of_run_takes_the_command_and_its_children_along(start, path, tmp_path):
     pids = tmp_path / "pids"
     child = f"trap '' TERM; echo $$ >> {pids}; while :; do sleep 0.05; done"
@@ -572,6 +578,7 @@ def test_request_to_give_the_lock_back_is_term_to_the_command(start, coordinator
     assert f"another client asked for {path}" in err
 
 
+@pytest.mark.smoke
 def test_broken_lock_kills_the_command(start, coordinator, path, tmp_path):
     ready = tmp_path / "ready"
     process = start("run", path, "--", "sh", "-c", trap(ready, "TERM", "true"))

@@ -88,6 +88,7 @@ def wait_for_waiters(zk, path, count):
     wait_until(lambda: zk.exists(f"{path}/lock") and count == len(members(zk, f"{path}/lock")))
 
 
+@pytest.mark.smoke
 def test_one_host_does_it_and_late_hosts_say_nothing(cron):
     together = [cron.start("echo out; echo err >&2") for _ in range(2)]
     found = sorted(cli.finish(process) for process in together)
@@ -98,6 +99,7 @@ def test_one_host_does_it_and_late_hosts_say_nothing(cron):
     assert ["batch-1 1"] == cron.runs()
 
 
+@pytest.mark.smoke
 def test_next_host_takes_over_from_one_that_fails_or_dies_and_nobody_is_mailed(cron, zk, path, hosts, capsys):
     script = 'echo "try $ZKCOORD_ATTEMPT"; case $ZKCOORD_ATTEMPT in 1) sleep 99;; 2) exit 5;; esac'
     first = cron.start(script)

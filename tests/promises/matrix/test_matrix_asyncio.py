@@ -9,14 +9,13 @@ import pytest
 from tests.promises.matrix.expected import CELLS, Cell
 from tests.promises.matrix.pool import Played, play_selected
 from tests.promises.matrix.theatre import embedded
-from tests.support.fronts import IS_FULL, Tasks, stand_ins
+from tests.support.fronts import Tasks, stand_ins
 
 #: Most seconds until a cell's turn has come and it is over; all of them take less than a minute.
 TURN_S = 110.0
 
-#: A process of its own knows of no front end, and Ctrl-C is a matter of threads. Every fifth cell meets every point and
-#: every fault; `python -m tests.tools.full asyncio` plays them all.
-CAN_BE = [cell for cell in CELLS if not cell.is_apart][:: 1 if IS_FULL else 5]
+#: A process of its own knows of no front end, and Ctrl-C is a matter of threads.
+CAN_BE = [cell for cell in CELLS if not cell.is_apart]
 
 
 @pytest.fixture(scope="module")

@@ -28,7 +28,6 @@ from kazoo.handlers.threading import KazooTimeoutError
 from tests.promises.signals.unguarded import is_finalizing, is_unguarded
 from tests.support.faults import Background
 from tests.support.proxy import FaultProxy
-from tests.support.seeds import every
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import Coordinator, ZkLock, ZkMultiLock, ZkReadWriteLock, hold_until_commit, locked
 from zkcoord._kazoo.handler import Handler
@@ -275,14 +274,14 @@ def left_behind(
     }
 
 
-def strikes(often: str, step: int) -> Iterator[Strike | Storm]:
+def strikes(often: str) -> Iterator[Strike | Storm]:
     if often == "storm":
-        yield from (Storm(first) for first in range(1, MANY, 7 * step))
+        yield from (Storm(first) for first in range(1, MANY, 7))
     elif often == "once":
-        yield from (Strike(first) for first in range(1, MANY, step))
+        yield from (Strike(first) for first in range(1, MANY))
     else:
         # Every third first moment, and after each one of the calls that undo it; over all of them, each is struck.
-        yield from (Strike(first, first % 23 + 1) for first in range(1, MANY, 3 * step))
+        yield from (Strike(first, first % 23 + 1) for first in range(1, MANY, 3))
 
 
 # A grant that is thrown away while the guard has yet to give it back says so.
@@ -299,9 +298,7 @@ def test_ctrl_c_at_each_moment_leaves_nothing(
     root = f"/interrupts/{coordinator.session_id}"
     ends = ("/a", "/b") if name == "multi" else ("",)
     struck: dict[str, Strike | Storm] = {}
-    # All others do mostly the same as a plain `with`.
-    step = 1 if name == "with" else every(3)
-    for number, strike in enumerate(strikes(often, step)):
+    for number, strike in enumerate(strikes(often)):
         if number % 100 == 0:  # making directories is not the matter here
             make(zk, [f"{root}/{one}{end}" for one in range(number, number + 100) for end in ends])
         lock = lock_on(coordinator, f"{root}/{number}")
@@ -309,7 +306,7 @@ def test_ctrl_c_at_each_moment_leaves_nothing(
         if not strike.run(lambda lock=lock: body(lock)):
             break
     print(f"{name}: {number} moments, {sum(len(strike.struck) for strike in struck.values())} interrupts")
-    assert number * step > (30 if often == "once" else 5)
+    assert number > (30 if often == "once" else 5)
     with suppress(AssertionError):
         wait_until(lambda: not left_behind(coordinator, zk, struck), timeout=5.0)
     assert {} == left_behind(coordinator, zk, struck)

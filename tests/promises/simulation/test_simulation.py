@@ -20,12 +20,12 @@ from tests.promises.simulation.simulated.tolerated import draw_silent_follower, 
 from tests.promises.simulation.simulated.world import play
 from tests.promises.simulation.wasteful_rules import WASTEFUL
 from tests.promises.simulation.weaker_rules import WEAKER, FromTheCreateAlone
-from tests.support.seeds import SEED, examples
+from tests.support.seeds import SEED
 from zkcoord._core.deadline import SessionDeadline
 from zkcoord._engine import session
 
 #: The same ones in each ordinary run, so that a red run is the fault of the change; mutants get more.
-COUNT = int(os.environ.get("ZKCOORD_SIMULATION_SEEDS", examples(1000)))
+COUNT = int(os.environ.get("ZKCOORD_SIMULATION_SEEDS", "1000"))
 
 
 @pytest.fixture(autouse=True)

@@ -9,7 +9,6 @@ import pytest
 from kazoo.client import KazooClient
 
 from tests.support.faults import add_member, members
-from tests.support.seeds import every
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import ConnectionLostError, Coordinator
 from zkcoord.recipes import Leader, LeaderElection, Term
@@ -126,7 +125,7 @@ def test_an_observer_sees_the_latest_leader_whichever_of_its_requests_breaks(
         assert next(leader for leader in leaders if leader is not None and leader.token == token)
 
     with Coordinator(server.hosts) as leading:
-        for skip in range(0, 100, every(2)):
+        for skip in range(100):
             with Coordinator(server.hosts, session_timeout=SESSION_S) as looking:
                 looking.connect(PATIENCE_S)
                 with getattr(server.faults, fault)(session=looking.session_id, skip=skip) as struck:

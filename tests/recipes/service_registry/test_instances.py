@@ -9,7 +9,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.support.seeds import examples
 from zkcoord import ConfigError, quote
 from zkcoord.recipes import ServiceInstance, ServiceType
 from zkcoord.recipes.service_registry import check_segment, choose, decode, encode
@@ -67,7 +66,7 @@ instances = st.builds(
 )
 
 
-@settings(max_examples=examples(300), deadline=None)
+@settings(max_examples=300, deadline=None)
 @given(instances)
 def test_an_instance_is_the_same_when_it_was_written_and_read(instance: ServiceInstance) -> None:
     data = encode(instance)
@@ -102,13 +101,13 @@ def test_what_curator_wrote_means_this() -> None:
     assert least == ServiceInstance("n", id="i", registered_ms=0)
 
 
-@settings(max_examples=examples(300), deadline=None)
+@settings(max_examples=300, deadline=None)
 @given(st.binary(max_size=40) | json_values.map(lambda value: json.dumps(value).encode()))
 def test_foreign_data_is_no_instance_and_no_error(data: bytes) -> None:
     assert decode(data) is None
 
 
-@settings(max_examples=examples(300), deadline=None)
+@settings(max_examples=300, deadline=None)
 @given(instances, st.sampled_from(sorted(json.loads(CURATORS[0]))), json_values)
 def test_a_field_of_anything_is_no_error(instance: ServiceInstance, field: str, value: object) -> None:
     fields = {**json.loads(encode(instance)), "uriSpec": {"parts": [value]}, field: value}
@@ -184,7 +183,7 @@ def of(names: list[str]) -> list[ServiceInstance]:
     return [ServiceInstance("orders", id=name) for name in names]
 
 
-@settings(max_examples=examples(300), deadline=None)
+@settings(max_examples=300, deadline=None)
 @given(st.lists(ids, min_size=1, max_size=30))
 def test_round_robin_comes_back_only_after_all_who_stayed(history: list[list[str]]) -> None:
     pick = Picker("round robin")
@@ -200,7 +199,7 @@ def test_round_robin_comes_back_only_after_all_who_stayed(history: list[list[str
         assert stayed <= set(picked[last:]), (history, picked)
 
 
-@settings(max_examples=examples(300), deadline=None)
+@settings(max_examples=300, deadline=None)
 @given(st.lists(ids, min_size=1, max_size=30))
 def test_sticky_changes_only_when_its_choice_has_gone(history: list[list[str]]) -> None:
     pick = Picker("sticky")
@@ -222,7 +221,7 @@ def test_sticky_gives_its_choice_as_it_is_now() -> None:
     assert changed is pick([ServiceInstance("orders", id="0"), changed])
 
 
-@settings(max_examples=examples(100), deadline=None)
+@settings(max_examples=100, deadline=None)
 @given(ids, st.sampled_from(["round robin", "random", "sticky"]))
 def test_whatever_is_picked_is_there(names: list[str], strategy: str) -> None:
     pick = Picker(strategy)

@@ -17,7 +17,9 @@ from zkcoord.server.codes import Code, Op
 CONTAINER_CHECK_S = 0.5
 
 
-@pytest.fixture(scope="session", params=["embedded", pytest.param("real", marks=pytest.mark.real)])
+@pytest.fixture(
+    scope="session", params=["embedded", pytest.param("real", marks=[pytest.mark.real, pytest.mark.system])]
+)
 def server(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
     if request.param == "embedded":
         with EmbeddedServer(

@@ -1,5 +1,5 @@
 """
-Finds races, in tests and in zkcoord: ``python -m tests.tools.full.jitter [PYTEST ARGUMENTS]``; all tests by default.
+Finds races, in tests and in zkcoord: ``python -m tests.tools.full.jitter [PYTEST ARGUMENTS]``; else the quick run.
 
 Each Python thread pauses at random for up to 0.4 s; see ``jitter.c``. A run cannot be repeated, because the operating
 system schedules the threads. Needs Linux and a C compiler.

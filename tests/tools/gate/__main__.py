@@ -1,7 +1,7 @@
 """
-The static checks and all tests: ``python -m tests.tools.gate [PYTEST ARGUMENTS]``, which scripts/test runs.
+The three runs: ``python -m tests.tools.gate [quick | timing | system | all] [PYTEST ARGUMENTS]``; by default the first.
 
-It is one run of pytest-xdist, whose workers share a real server.
+Each is one run of pytest-xdist, whose workers share a real server. `tests.support.runs` says which tests it has.
 """
 
 import os
@@ -9,10 +9,13 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+import pytest
+
+from tests.support.runs import RUNS
 from tests.support.zookeeper import (
     THRIFTY,
     NoZooKeeperError,
@@ -24,20 +27,18 @@ from zkcoord.testing import installed
 
 ROOT = Path(__file__).parents[3]
 
-#: Most tests wait for most of their time. More workers would make each other late on two cores.
-#: One of them is for `order.PATIENT`.
-WORKERS = 8
+#: Tests wait for much of their time. Those of timing must leave two cores mostly idle all the same.
+WORKERS = {"quick": 4, "timing": 3, "system": 3}
 
 OPTIONS = (
     *("-pno:anyio", "-pno:pytest_cov"),  # not used, but asked about each test
-    *("-p", "tests.tools.gate.order", "-p", "tests.tools.gate.reports"),
-    *("-q", f"-n{WORKERS}", "--dist=loadgroup", "--no-loadscope-reorder"),
+    *("-q", "--dist=loadfile"),
     "--max-worker-restart=0",  # a new worker would run the test that hung once more
 )
 
 
 @contextmanager
-def one_zookeeper() -> Iterator[bool]:
+def one_zookeeper() -> Iterator[None]:
     """Start a real server for all workers, if possible: one for each would cost more processor time than its tests."""
     with TemporaryDirectory() as folder:
         try:
@@ -49,40 +50,37 @@ def one_zookeeper() -> Iterator[bool]:
                 installed.JVM_FLAGS += (f"-XX:SharedArchiveFile={classes}", *THRIFTY)
             server.start()
         except (NoZooKeeperError, ServerStartError):
-            yield False  # the tests say so, or are skipped
+            yield  # the tests say so, or are skipped
             return
         os.environ["ZKCOORD_TEST_HOSTS"] = server.hosts
         try:
-            yield True
+            yield
         finally:
             server.stop()
 
 
-@contextmanager
-def pytest(*arguments: str, **options) -> Iterator[subprocess.Popen[bytes]]:
-    """Start pytest; it does not outlive the block."""
-    with subprocess.Popen([sys.executable, "-m", "pytest", *arguments], cwd=ROOT, **options) as process:
+def run(name: str, arguments: list[str]) -> int:
+    print(f"zkcoord: the {name} run", flush=True)
+    command = [sys.executable, "-m", "pytest", *OPTIONS, f"-n{WORKERS[name]}", f"--run={name}", *arguments]
+    with subprocess.Popen(command, cwd=ROOT) as process:
         try:
-            yield process
+            return process.wait()
         finally:
             process.terminate()
 
 
+def outcome(codes: list[int]) -> int:
+    """Return the first failure. Arguments may leave a run without tests, but not all of them."""
+    of_tests = [code for code in codes if code != pytest.ExitCode.NO_TESTS_COLLECTED]
+    return next(filter(None, of_tests or codes), 0)
+
+
 def main(arguments: list[str]) -> int:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
-    os.environ["ZKCOORD_TEST_WHOLE"] = "1"  # see tests/support/seeds.py
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
-    with ExitStack() as stack:
-        # Compile the tests and what they import once, while Java starts; else each worker would do it.
-        compiling = [
-            stack.enter_context(pytest("--collect-only", "-qq", half, *arguments, stdout=subprocess.DEVNULL))
-            for half in ("--ignore-glob=tests/[a-p]*/*", "--ignore-glob=tests/[!a-p]*/*")
-        ]
-        has_real = stack.enter_context(one_zookeeper())
-        fewer = ("-p", "tests.tools.gate.variants") if has_real else ()
-        for process in compiling:
-            process.wait()
-        return stack.enter_context(pytest(*fewer, *OPTIONS, *arguments)).wait()
+    chosen = arguments.pop(0) if arguments and arguments[0] in (*RUNS, "all") else "quick"
+    with one_zookeeper():
+        return outcome([run(name, arguments) for name in RUNS if chosen in (name, "all")])
 
 
 if __name__ == "__main__":

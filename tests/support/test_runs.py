@@ -1,0 +1,126 @@
+"""The division into three runs, on small suites of its own."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+from tests.support.runs import RUNS
+from tests.tools.gate.__main__ import outcome
+
+pytestmark = pytest.mark.system
+
+MARKED = """
+import pytest
+from pytest import mark
+
+@pytest.fixture
+def run_script(): pass
+
+def test_plain(): pass
+@mark.slow
+def test_slow(): pass
+@mark.system
+def test_system(): pass
+def test_fixture(run_script): pass
+@mark.smoke
+def test_smoke(run_script): pass
+@mark.timing
+def test_timing(): pass
+@mark.timing
+@mark.smoke
+@mark.system
+def test_all(): pass
+"""
+
+STARTING = """
+import multiprocessing, os, subprocess, threading
+import pytest
+from tests.support.runs import shared_server
+
+def start(): subprocess.run(["true"])
+
+@pytest.fixture
+def before(): start()
+@pytest.fixture
+def after(): yield; start()
+
+def test_subprocess(): start()
+def test_shell(): os.system("true")
+def test_fork(): os.waitpid(os.fork() or os._exit(0), 0)
+def test_thread(): (thread := threading.Thread(target=start)).start(); thread.join()
+def test_spawn():
+    for _ in range(2):
+        (process := multiprocessing.get_context("spawn").Process(target=int)).start(); process.join()
+def test_before(before): pass
+def test_after(after): pass
+@pytest.mark.slow
+def test_slow(): start()
+
+def test_nothing(): pass
+def test_shared():
+    with shared_server(): start()
+MARKS = pytest.mark.system, pytest.mark.timing, pytest.mark.smoke
+@pytest.mark.parametrize("_", [pytest.param(0, marks=mark) for mark in MARKS])
+def test_marked(_): start()
+"""
+
+SLOW = """
+import time
+import pytest
+from tests.support import runs
+
+runs.SLOW_PROCESSOR_S, runs.SLOW_S = 0.2, 1000
+
+def compute():
+    end = time.process_time() + 0.3
+    while time.process_time() < end: pass
+
+def test_unmarked(): compute()
+@pytest.mark.slow
+def test_marked(): compute()
+def test_fast(): pass
+"""
+
+
+@pytest.fixture
+def run_suite(pytester, monkeypatch):
+    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[2]))
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+
+    def run(text, *arguments):
+        pytester.makepyfile(test_it=text)
+        options = "-p", "tests.support.runs", "-q", "-Wignore", "-rfE"
+        return pytester.runpytest_subprocess(*options, *arguments).stdout.str()
+
+    return run
+
+
+def test_each_test_is_in_exactly_one_run(run_suite):
+    found = {run: re.findall(r"::test_(\w+)", run_suite(MARKED, "--co", f"--run={run}")) for run in RUNS}
+
+    assert {
+        "quick": ["plain", "slow", "smoke"],
+        "timing": ["timing", "all"],
+        "system": ["system", "fixture"],
+    } == found
+
+
+def test_an_unmarked_test_that_starts_a_program_fails(run_suite):
+    said = run_suite(STARTING)
+
+    failed = set(re.findall(r"^(?:FAILED|ERROR) test_it.py::test_(\w+)", said, re.MULTILINE))
+    assert {"subprocess", "shell", "fork", "thread", "spawn", "before", "after", "slow"} == failed
+    assert "needs @pytest.mark.system: subprocess.Popen ['true']" in said
+
+
+@pytest.mark.parametrize("workers", [(), ("-p", "xdist", "-n1")], ids=["alone", "on a worker"])
+def test_the_summary_lists_unmarked_slow_tests(run_suite, workers):
+    assert ["unmarked"] == re.findall(r"s in all: test_it.py::test_(\w+)", run_suite(SLOW, *workers))
+
+
+@pytest.mark.parametrize(
+    ("codes", "expected"), [([0, 0, 0], 0), ([5, 1, 0], 1), ([0, 5, 5], 0), ([5, 5, 5], 5)]
+)
+def test_all_runs_together_fail_if_one_does_or_none_has_tests(codes, expected):
+    assert expected == outcome(codes)
