@@ -11,7 +11,7 @@ from zkcoord import ConfigError, Coordinator, ZkLock
 from zkcoord._engine import wire
 from zkcoord._kazoo import private as kazoo_private
 
-pytestmark = pytest.mark.servers("embedded")
+pytestmark = [pytest.mark.timing, pytest.mark.servers("embedded")]
 
 METHODS = "_expand_client_hosts", "_connect", "_send_request", "_read_header", "_read_watch_event"
 

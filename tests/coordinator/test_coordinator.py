@@ -69,6 +69,7 @@ def test_close_gives_everything_back(coordinator: Coordinator, zk: KazooClient, 
     wait_until(lambda: [] == coordinator_threads())
 
 
+@pytest.mark.timing
 def test_pending_acquires_end_at_once(
     coordinator: Coordinator, make_coordinator: MakeCoordinator, zk: KazooClient, path: str
 ) -> None:
@@ -89,6 +90,7 @@ def test_pending_acquires_end_at_once(
     holder.release()
 
 
+@pytest.mark.timing
 def test_acquire_that_waits_for_a_server_ends_at_once_too(
     make_coordinator: MakeCoordinator, proxy: FaultProxy
 ) -> None:
@@ -107,6 +109,7 @@ def test_acquire_that_waits_for_a_server_ends_at_once_too(
     assert time.monotonic() - began < 5.0 + ROOM_S
 
 
+@pytest.mark.timing
 def test_close_waits_for_the_last_records(coordinator: Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:
     """They were lost if the process ended right after."""
     monkeypatch.setattr("zkcoord.coordinator._coordinator._FLUSH_S", PATIENCE_S)
@@ -132,6 +135,7 @@ def test_close_waits_for_the_last_records(coordinator: Coordinator, monkeypatch:
         logger.setLevel(logging.NOTSET)
 
 
+@pytest.mark.timing
 def test_close_is_bounded_while_the_server_says_nothing(proxy: FaultProxy, hosts: str, path: str) -> None:
     coordinator = Coordinator(proxy.hosts, session_timeout=4.0)
     lock = ZkLock(path, client=coordinator)
@@ -198,6 +202,7 @@ def test_close_from_an_on_lost_callback(coordinator: Coordinator, zk: KazooClien
     wait_until(lambda: [] == coordinator_threads())
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("kind", ["listener", "watch"])
 def test_close_from_a_kazoo_callback_of_a_borrowed_client(
     make_client: MakeClient, make_coordinator: MakeCoordinator, zk: KazooClient, path: str, kind: str
@@ -228,6 +233,7 @@ def test_close_from_a_kazoo_callback_of_a_borrowed_client(
     wait_until(lambda: [] == coordinator_threads())
 
 
+@pytest.mark.timing
 def test_close_of_a_borrowed_client_without_a_connection_cleans_up_when_it_is_back(
     make_client: MakeClient, zk: KazooClient, proxy: FaultProxy, path: str
 ) -> None:
@@ -257,6 +263,7 @@ def test_close_of_a_borrowed_client_without_a_connection_cleans_up_when_it_is_ba
     Coordinator.of(user).close()
 
 
+@pytest.mark.timing
 def test_close_of_a_borrowed_client_never_breaks_its_connection_loop(
     make_client: MakeClient, root: str
 ) -> None:
@@ -316,6 +323,7 @@ def test_context_manager_closes(hosts: str, zk: KazooClient, path: str) -> None:
         ZkLock(path, client=coordinator).acquire()
 
 
+@pytest.mark.timing
 def test_close_races_with_acquires(make_coordinator: MakeCoordinator, zk: KazooClient, path: str) -> None:
     """An acquire in between is granted or cancelled, and leaves nothing behind."""
     for _ in range(10):
@@ -451,6 +459,7 @@ def test_many_threads_may_be_the_first(make_coordinator: MakeCoordinator, root: 
     assert [True] * 8 == [result.result(PATIENCE_S) for result in results]
 
 
+@pytest.mark.timing
 def test_coordinator_that_is_dropped_warns_and_ends_its_session_and_threads(
     hosts: str, root: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

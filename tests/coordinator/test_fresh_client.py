@@ -23,6 +23,7 @@ def test_start_of_a_thread_is_never_late():
         assert before - 0.02 <= started <= running
 
 
+@pytest.mark.timing
 @on_linux
 def test_connect_is_the_proof_and_the_deadline_counts_from_before_it(make_client, make_coordinator, path):
     client = make_client(timeout=10.0)
@@ -31,6 +32,7 @@ def test_connect_is_the_proof_and_the_deadline_counts_from_before_it(make_client
         assert now() + grant.remaining() <= connected + 9.8
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("age_s", [None, 4.0, -60.0], ids=["another system", "older", "another clock"])
 def test_otherwise_the_error_says_why(make_client, make_coordinator, path, monkeypatch, age_s):
     monkeypatch.setattr(_platform, "thread_started", lambda: age_s and now() - age_s)

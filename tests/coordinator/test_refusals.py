@@ -113,6 +113,7 @@ def test_a_borrowed_client_is_told_of_a_required_login():
             client.close()
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("auth", ["", "--auth app:example"])
 @pytest.mark.parametrize(
     "command",
@@ -125,6 +126,7 @@ def test_a_refused_login_ends_a_command(command, auth, capsys):
     assert "credentials" in "".join(capsys.readouterr())
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("words", ["--wait 0", "--wait 0.1"])
 def test_wait_bounds_the_wait_for_a_server(words, monkeypatch):
     monkeypatch.setattr("zkcoord.cli.run.loop._CONNECT_S", 0.1)

@@ -34,6 +34,7 @@ from zkcoord.server import EmbeddedServer
 # --- chroot
 
 
+@pytest.mark.timing
 def test_missing_chroot_is_made_and_all_names_are_below_it(
     make_coordinator: MakeCoordinator, zk: KazooClient, hosts: str, root: str
 ) -> None:
@@ -64,6 +65,7 @@ def test_loss_is_noticed_below_a_chroot(
         grant.verify()
 
 
+@pytest.mark.timing
 def test_waiter_below_a_chroot_is_woken_and_leaves_no_watch(
     make_coordinator: MakeCoordinator, zk: KazooClient, hosts: str, root: str
 ) -> None:
@@ -133,6 +135,7 @@ def test_credentials_of_another_form_are_refused(auth: Any) -> None:
     assert "secret" not in str(caught.value)
 
 
+@pytest.mark.timing
 def test_credentials_that_the_server_refuses_are_not_told_as_an_outage() -> None:
     with (
         EmbeddedServer() as server,
@@ -253,6 +256,7 @@ def refused_hosts() -> Iterator[str]:
         yield f"127.0.0.1:{taken.getsockname()[1]}"
 
 
+@pytest.mark.timing
 def test_refused_port_is_a_timeout_in_time_that_names_it(
     refused_hosts: str, make_coordinator: MakeCoordinator
 ) -> None:
@@ -269,6 +273,7 @@ def test_refused_port_is_a_timeout_in_time_that_names_it(
     assert refused_hosts not in str(caught.value)
 
 
+@pytest.mark.timing
 def test_unknown_host_is_a_timeout_in_time_that_names_it(make_coordinator: MakeCoordinator) -> None:
     lock = ZkLock("/locks/orders", client=make_coordinator("no-such-host.invalid:2181"))
     began = time.monotonic()
@@ -279,6 +284,7 @@ def test_unknown_host_is_a_timeout_in_time_that_names_it(make_coordinator: MakeC
     assert time.monotonic() - began < 1.0 + ROOM_S
 
 
+@pytest.mark.timing
 def test_try_without_a_server_says_that_it_does_not_know(
     refused_hosts: str, make_coordinator: MakeCoordinator
 ) -> None:
@@ -290,6 +296,7 @@ def test_try_without_a_server_says_that_it_does_not_know(
         assert time.monotonic() - began < 1.0 + ROOM_S
 
 
+@pytest.mark.timing
 def test_try_with_a_timeout_without_a_server_is_no_none(
     refused_hosts: str, make_coordinator: MakeCoordinator
 ) -> None:
@@ -298,12 +305,14 @@ def test_try_with_a_timeout_without_a_server_is_no_none(
         lock.try_acquire(timeout=0.3)
 
 
+@pytest.mark.timing
 def test_queue_without_a_server_says_so(refused_hosts: str, make_coordinator: MakeCoordinator) -> None:
     lock = ZkLock("/locks/orders", client=make_coordinator(refused_hosts))
     with pytest.raises(ConnectionLostError, match=refused_hosts):
         lock.queue(timeout=0.3)
 
 
+@pytest.mark.timing
 def test_client_that_has_seen_newer_data_is_told_what_to_do(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -323,6 +332,7 @@ def test_client_that_has_seen_newer_data_is_told_what_to_do(
         assert "restart this program" in said  # also for those that wait without a limit
 
 
+@pytest.mark.timing
 def test_one_dead_host_of_two_does_not_matter(
     refused_hosts: str, make_coordinator: MakeCoordinator, hosts: str, path: str
 ) -> None:
@@ -343,6 +353,7 @@ def test_first_try_passes_a_server_that_is_frozen(
 # --- the default coordinator and its options
 
 
+@pytest.mark.timing
 def test_configure_names_the_default_coordinators_hosts(run_script: RunScript) -> None:
     printed = run_script("""
 import zkcoord

@@ -49,6 +49,7 @@ def missing_packages(page: Path) -> list[str]:
     return sorted(name for name in names if importlib.util.find_spec(name) is None)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("page", [page for page in PAGES if python_blocks(page)], ids=page_name)
 def test_python_of_page_runs(page: Path, run: Run) -> None:
     if missing := missing_packages(page):
@@ -62,6 +63,7 @@ def test_python_of_page_runs(page: Path, run: Run) -> None:
             assert block.code in out, f"{page_name(page)}:{block.line} shows what its code does not print"
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(
     ("page", "line", "command"),
     [(page, line, command) for page in PAGES for line, command in zkcoord_commands(page)],
@@ -121,6 +123,7 @@ with start_worker(app, pool="solo", perform_ping_check=False):
 }
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("name", CALLS)
 def test_program_of_page_works_in_its_framework(name: str, run: Run, tmp_path: Path) -> None:
     text = (REPOSITORY / "docs" / "howto" / f"{name}.md").read_text("utf-8")
@@ -180,10 +183,12 @@ def write(tmp_path: Path, text: str) -> Path:
     return page
 
 
+@pytest.mark.system
 def test_blocks_of_a_page_share_a_namespace_in_order(run: Run, tmp_path: Path) -> None:
     assert (0, "done 2\n", "") == run(PAGES_PYTHON, str(write(tmp_path, PAGE)))
 
 
+@pytest.mark.system
 def test_failing_block_is_reported_with_its_line(run: Run, tmp_path: Path) -> None:
     page = write(tmp_path, "# Title\n\n```python\nx = 1\nassert x == 2\n```\n")
 

@@ -9,12 +9,15 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.support.doc_pages import read_blocks
 from zkcoord.cli.run.command import run
 
 ROOT = Path(__file__).resolve().parents[2]
 
 
+@pytest.mark.system
 def test_the_first_block_is_a_crontab_that_runs_once_on_two_hosts(hosts, root, tmp_path):
     first = next(iter(read_blocks(ROOT / "docs/howto/run-a-job-once.md")))
     setting, line = first.code.splitlines()

@@ -46,6 +46,7 @@ def test_manual_shows_each_program():
         assert f"({path.name})" in (FOLDER / "README.md").read_text("utf-8"), "it needs a row there"
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(("name", "prints"), PROGRAMS.values(), ids=list(PROGRAMS))
 def test_program_runs(name, prints, hosts, root):
     env = {**os.environ, "ZKCOORD_HOSTS": hosts + root, "PYTHONPATH": str(REPOSITORY)}

@@ -23,6 +23,8 @@ from tests.support.doc_pages import read_blocks
 from tests.support.zookeeper import find_classpath, find_java, free_port
 from zkcoord.testing.find import is_real_required
 
+pytestmark = pytest.mark.system
+
 SECURE = REPOSITORY / "docs" / "howto" / "secure-zookeeper.md"
 TIMEOUT_S = 180
 

@@ -167,6 +167,7 @@ def test_watch_is_taken_off_while_others_wait_for_something_else(
     assert [0, NO_WATCHER] == [mailbox.get(timeout=PATIENCE_S)[1] for _ in range(2)]
 
 
+@pytest.mark.timing
 def test_watch_that_the_user_sets_while_ours_is_removed_stays(
     served: tuple[KazooClient, Reader], zk: KazooClient, root: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -90,6 +90,7 @@ def test_a_server_that_closes_the_connection_at_a_newer_create(proxy, client, zk
     assert all(0 < rule.struck <= 2 * CLOSINGS for rule in rules)
 
 
+@pytest.mark.timing
 @pytest.mark.servers("embedded")
 @pytest.mark.fronts("threads")
 def test_a_server_that_closes_the_connection_at_the_removal_of_a_watch(proxy, client, coordinator, path):

@@ -130,6 +130,7 @@ def test_server_settles_foreign_deletes_and_interrupted_writes(small, long, room
     assert 2 == room(small)
 
 
+@pytest.mark.timing
 def test_full_session_claims_no_item_and_loses_none(small, long):
     with WorkQueue(long("queue"), client=small) as queue:
         for data in b"a", b"b", b"c":

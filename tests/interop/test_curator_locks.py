@@ -56,6 +56,7 @@ def queued(zk: KazooClient, path: str, count: int) -> None:
     wait_until(lambda: len(members(zk, path)) == count)
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize(
     ("theirs", "mine", "share"),
     [
@@ -178,6 +179,7 @@ def javas_downgrade_keeps_our_waiting_writer_out(
     return is_kept_out
 
 
+@pytest.mark.timing
 @pytest.mark.skipif(bool(OTHER_JARS), reason="ZKCOORD_CURATOR_JARS names other jars than Debian's 5.4")
 @pytest.mark.xfail(
     reason="Curator 5.4 gives a downgraded reader a later number than the waiting writer (CURATOR-621)",
@@ -189,6 +191,7 @@ def test_downgrade_of_curator_5_4_keeps_our_waiting_writer_out(
     assert javas_downgrade_keeps_our_waiting_writer_out(peer, ours("write", path, coordinator), zk, path)
 
 
+@pytest.mark.timing
 @pytest.mark.skipif(not OTHER_JARS, reason=NEWER)
 def test_downgrade_of_a_newer_curator_keeps_our_waiting_writer_out(
     peer: Peer, coordinator: Coordinator, zk: KazooClient, path: str

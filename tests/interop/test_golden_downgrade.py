@@ -44,6 +44,7 @@ def javas_read(zk: KazooClient, path: str) -> str:
     return created
 
 
+@pytest.mark.timing
 def test_our_writer_waits_behind_javas_downgraded_reader(
     rw: ZkReadWriteLock, zk: KazooClient, path: str
 ) -> None:
@@ -60,6 +61,7 @@ def test_our_writer_waits_behind_javas_downgraded_reader(
     writing.result(PATIENCE_S).release()
 
 
+@pytest.mark.timing
 def test_our_reader_shares_with_javas_downgraded_one_but_not_before(
     rw: ZkReadWriteLock, zk: KazooClient, path: str
 ) -> None:

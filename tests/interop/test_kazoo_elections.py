@@ -56,6 +56,7 @@ def test_candidate_for_asyncio(zk, coordinator, path):
     assert ["new"] == asyncio.run(lead())
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("option", ["--identifier", "--label"])
 def test_elect(hosts, zk, coordinator, path, option):
     command = "elect", "--dialect", "kazoo", option, "new", path, "--", "sh", "-c", "echo leads; read line"

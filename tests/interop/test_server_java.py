@@ -13,7 +13,7 @@ import pytest
 from tests.support.zookeeper import is_real_required
 from zkcoord.server import EmbeddedServer
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(120)]
 
 HERE = Path(__file__).parent
 JAVA = Path("/usr/share/java")

@@ -141,6 +141,7 @@ def test_transactions_and_credentials_pass(make_own: MakeClient, path: str) -> N
     client.delete(path, recursive=True)
 
 
+@pytest.mark.timing
 def test_an_idle_client_keeps_its_session_and_a_stopped_one_ends(
     make_coordinator: MakeCoordinator, path: str
 ) -> None:

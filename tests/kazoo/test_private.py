@@ -77,6 +77,7 @@ def test_servers_error_comes_as_an_exception(zk: KazooClient, root: str) -> None
     assert isinstance(sink.error, NoNodeError)
 
 
+@pytest.mark.timing
 def test_one_wake_up_of_several_bytes_sends_several_requests(zk: KazooClient) -> None:
     sinks = [Sink() for _ in range(3)]
     for sink in sinks:
@@ -86,6 +87,7 @@ def test_one_wake_up_of_several_bytes_sends_several_requests(zk: KazooClient) ->
         assert sink.answered.wait(1.0 + ROOM_S)
 
 
+@pytest.mark.timing
 def test_wake_makes_the_connection_thread_look_at_the_queue(zk: KazooClient) -> None:
     sink = Sink()
     zk._queue.append((Exists("/", None), sink))
@@ -252,6 +254,7 @@ def test_sessions_of_one_client_come_and_go_in_any_order(make_client: MakeClient
     wait_until(lambda: before == state())
 
 
+@pytest.mark.timing
 def test_session_can_begin_while_the_one_before_gives_the_client_back(make_client: MakeClient) -> None:
     """The new one was not told of any later connect, so its locks waited for ever."""
     client: Any = make_client(start=False)
@@ -324,6 +327,7 @@ def test_handler_of_another_class_stays_as_it_is(make_client: MakeClient) -> Non
     assert Theirs is type(client.handler)
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize(("asked", "given"), [(100.0, 10.0), (4.0, 4.0), (0.1, 1.0)])
 def test_negotiated_timeout_of_a_connected_client_is_read(
     make_client: MakeClient, asked: float, given: float

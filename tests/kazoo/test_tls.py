@@ -22,7 +22,7 @@ from zkcoord.cli.common import exit_codes
 from zkcoord.server import EmbeddedServer
 from zkcoord.testing import expire
 
-pytestmark = [pytest.mark.servers("real"), pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.system, pytest.mark.servers("real"), pytest.mark.timeout(180)]
 
 #: A busy machine may take longer than the default over megabytes; requests of a lost connection fail.
 SESSION_S = 60.0
@@ -169,6 +169,7 @@ def test_asyncio(make: Make, path: str) -> None:
     assert 20 == asyncio.run(main())
 
 
+@pytest.mark.timing
 @leaves_sockets
 def test_without_a_certificate_nobody_gets_in(make: Make, path: str) -> None:
     lock = ZkLock(path, client=make(certfile=None, keyfile=None))

@@ -96,6 +96,7 @@ def refusal(hosts, **options):
     return str(caught.value)
 
 
+@pytest.mark.timing
 def test_only_the_given_authority_is_trusted(files, monkeypatch):
     monkeypatch.setenv("SSL_CERT_FILE", "cert.pem")  # the system's authorities
     Path("other.pem").write_text(ELSEWHERE)
@@ -112,6 +113,7 @@ def test_only_the_given_authority_is_trusted(files, monkeypatch):
         )
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize(
     ("certificate", "wants_one", "words"),
     [
@@ -138,6 +140,7 @@ def test_what_failed_is_said(files, capsys, certificate, wants_one, words):
             assert words in capsys.readouterr().err
 
 
+@pytest.mark.timing
 def test_a_client_without_tls_is_told_that_the_server_may_need_it(files):
     wanted = pytest.raises(ConnectionLostError)
     with serve(CERTIFICATE) as server, Coordinator(server.hosts) as coordinator, wanted as caught:
@@ -145,6 +148,7 @@ def test_a_client_without_tls_is_told_that_the_server_may_need_it(files):
     assert "if it requires TLS, use tls=True or --tls" in explain(caught.value)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("what", ["send", "recv", "handshake"])
 def test_a_broken_connection_does_not_end_a_program_that_lets_sigpipe_do_that(files, what):
     """OpenSSL 3.6 also sends an alert when a read or a handshake finds the connection closed."""

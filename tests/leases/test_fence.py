@@ -60,6 +60,7 @@ def stop_renewing(grant: Any) -> None:
     renewer.leases.clear()
 
 
+@pytest.mark.timing
 def test_nobody_gets_the_lock_before_the_fenced_transaction_has_ended(place: Place, data: Any) -> None:
     grant = place.lock(lease=LEASE_S).acquire()
     with closing(place.client()) as mine:
@@ -105,6 +106,7 @@ def test_old_locks_are_found_without_reading_all(place: Place) -> None:
     assert re.search(r"\(token\s?<", str(plan))
 
 
+@pytest.mark.timing
 def test_late_writer_is_refused_by_the_database(place: Place, data: Any) -> None:
     late = place.lock(lease=LEASE_S).acquire()
     stop_renewing(late)
@@ -119,6 +121,7 @@ def test_late_writer_is_refused_by_the_database(place: Place, data: Any) -> None
     late.release()
 
 
+@pytest.mark.timing
 def test_fence_that_is_called_by_hand_lets_a_reader_write(place: Place, data: Any) -> None:
     """Where the docs say. On SQLite a renewal between reading and writing would make the writing fail."""
     is_first = place.kind != "mariadb"

@@ -66,6 +66,7 @@ def test_lease_is_a_sensible_number_of_seconds(connect: Any, lease: Any) -> None
         SqlLock("/a", client=connect, lease=lease)
 
 
+@pytest.mark.timing
 def test_processes_that_were_restored_from_one_snapshot_exclude_each_other(
     connect: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -271,6 +272,7 @@ def test_connection_of_djangos_that_has_asked_nothing_has_no_transaction(connect
         SqlBackend(connect).fence(unused, name="/a", owner="me", token=3)
 
 
+@pytest.mark.timing
 def test_connections_may_make_dictionaries_of_rows(connect: Any) -> None:
     def connect_for_dictionaries() -> sqlite3.Connection:
         connection: sqlite3.Connection = connect()
@@ -298,6 +300,7 @@ def test_connections_may_make_bytes_of_text(connect: Any) -> None:
         assert [grant.token] == [member.token for member in lock.queue()]
 
 
+@pytest.mark.timing
 def test_question_of_a_given_up_waiter_that_is_answered_late_leaves_nothing(
     connect: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -407,6 +410,7 @@ def test_locks_that_were_not_used_for_a_day_are_deleted_by_new_ones(connect: Any
     assert [("/new",), ("/young",)] == names
 
 
+@pytest.mark.timing
 def test_a_table_that_is_deleted_takes_the_lock_along(connect: Any) -> None:
     grant = SqlLock("/a", client=connect, lease=1.0).acquire()
     with contextlib.closing(connect(timeout=PATIENCE_S)) as connection:
@@ -415,6 +419,7 @@ def test_a_table_that_is_deleted_takes_the_lock_along(connect: Any) -> None:
     assert "deleted" == grant.loss_reason
 
 
+@pytest.mark.timing
 def test_a_file_that_is_replaced_takes_the_lock_along(connect: Any, tmp_path: Path) -> None:
     """In WAL mode SQLite writes on into the old file, and the next client was granted the lock in the new one."""
     with contextlib.closing(connect()) as first:
@@ -451,6 +456,7 @@ def test_sqlite_connections_may_be_made_without_autocommit(connect: Any) -> None
         assert SqlLock("/a", client=connect).try_acquire() is None
 
 
+@pytest.mark.timing
 def test_conflict_under_a_strict_isolation_level_is_no_outage(
     connect: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -467,6 +473,7 @@ def test_conflict_under_a_strict_isolation_level_is_no_outage(
     assert isinstance(answer, Busy)
 
 
+@pytest.mark.timing
 def test_open_transaction_that_keeps_a_lock_is_named(connect: Any) -> None:
     """It may well be the caller's own."""
     SqlLock("/a", client=connect).acquire(timeout=PATIENCE_S).release()
@@ -535,6 +542,7 @@ def test_lock_works_again_once_there_are_threads(connect: Any, monkeypatch: pyte
     assert lock.acquire(timeout=PATIENCE_S).release()
 
 
+@pytest.mark.timing
 def test_threads_that_are_stuck_in_a_driver_are_replaced(
     connect: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -599,6 +607,7 @@ def test_functions_that_read_a_global_are_told_apart_by_it() -> None:
     assert first != SqlBackend(connect).key
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("kind", ["lambda", "partial"])
 def test_functions_that_are_made_with_equal_text_are_the_same(kind: str, tmp_path: Path) -> None:
     """Else a function that makes a lock, its client included, makes one that its owner cannot re-enter."""
@@ -659,6 +668,7 @@ def test_clients_of_one_sentinel_are_the_same() -> None:
     assert 4 == len({key(), key("other"), key(port=2), key(make=Sentinel.slave_for)})
 
 
+@pytest.mark.timing
 def test_server_that_hangs_while_a_lock_connects_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """Else every thread that asks would be stuck for good."""
     monkeypatch.setattr("zkcoord.leases.redis.client._SILENT_S", 0.1)
@@ -678,6 +688,7 @@ def test_server_that_hangs_while_a_lock_connects_is_given_up(monkeypatch: pytest
         wait_until(is_asked_by_more_than_all_threads)
 
 
+@pytest.mark.timing
 def test_unreachable_server_ends_with_the_timeout() -> None:
     with pytest.raises(ConnectionLostError) as caught:
         RedisLock("/a", client="redis://127.0.0.1:1").acquire(timeout=1.0)
@@ -722,6 +733,7 @@ def test_missing_module_is_named(module: str, cure: str, monkeypatch: pytest.Mon
         SqlLock("/a", client="mysql+mysqldb://localhost/shop")
 
 
+@pytest.mark.system
 def test_exit_of_a_child_without_fork_hooks_leaves_the_parents_lock_alone(tmp_path: Path) -> None:
     """uWSGI forks like this. A worker that ended without having used a lock released those of its parent."""
     code = f"""
@@ -742,6 +754,7 @@ print(SqlLock("/a", client=client, owner="another").try_acquire())
     assert "None" == done.stdout.strip()
 
 
+@pytest.mark.system
 def test_import_loads_no_driver() -> None:
     code = "import sys, zkcoord; zkcoord.ZkLock, zkcoord.SqlLock; print({'redis', 'sqlalchemy'} & set(sys.modules))"
     done = subprocess.run(

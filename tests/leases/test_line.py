@@ -262,6 +262,7 @@ def make_due(grants):
     return began
 
 
+@pytest.mark.timing
 def test_leases_are_renewed_together_and_a_lost_one_is_told(place, monkeypatch):
     monkeypatch.setattr("zkcoord.leases.lease._BATCH", 7)
     names = [*range(18), "Größe", "x" * 300, "a\"b'c,{d}%s:e\\"]

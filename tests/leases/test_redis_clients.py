@@ -40,6 +40,7 @@ def named(server, name):
         return [one for one in client.client_list() if one["name"] == name]
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("module", [redis, redis.asyncio])
 def test_settings_are_taken_over(server, module):
     options = {"ssl": True, "ssl_cert_reqs": None, "protocol": 2, "decode_responses": True}
@@ -49,6 +50,7 @@ def test_settings_are_taken_over(server, module):
         assert {"2"} == {one["resp"] for one in named(server, module.__name__)}
 
 
+@pytest.mark.system
 def test_function_for_new_connections_is_called(server):
     sizes = []
 
@@ -60,6 +62,7 @@ def test_function_for_new_connections_is_called(server):
         assert {17} == set(sizes)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(
     "url",
     [
@@ -79,6 +82,7 @@ def test_wrong_setting_is_no_outage(server, url):
         lock_of(url.format(tls=server.tls_port, plain=server.port, file=__file__)).acquire()
 
 
+@pytest.mark.system
 def test_password_that_the_server_echoes_is_hidden(started, caplog):
     old = started(Redis, "--rename-command", "AUTH", "")
     with pytest.raises(ConfigError) as caught:
@@ -87,6 +91,7 @@ def test_password_that_the_server_echoes_is_hidden(started, caplog):
     assert MARK not in "".join(traceback.format_exception(caught.value)) + caplog.text
 
 
+@pytest.mark.system
 def test_connections_can_be_closed_and_locks_go_on(server):
     lock = lock_of(server.client(client_name="closed"), lease=300)
     with lock as grant:
@@ -96,6 +101,7 @@ def test_connections_can_be_closed_and_locks_go_on(server):
         assert [grant.token] == [member.token for member in lock.queue()]
 
 
+@pytest.mark.timing
 def test_timeout_holds_where_a_step_cannot_be_aborted(server, monkeypatch):
     """As on Windows."""
     monkeypatch.setattr("zkcoord._platform.IS_WINDOWS", True)
@@ -119,6 +125,7 @@ class Sentinel(Redis):
         return [self.program, "conf", "--sentinel", "--bind", "127.0.0.1", "--port", str(self.port)]
 
 
+@pytest.mark.system
 def test_sentinel_for_asyncio(server, started):
     port = started(Sentinel, str(server.port)).port
     with lock_of(redis.asyncio.Sentinel([("127.0.0.1", port)]).master_for("shop")), server.client() as client:
@@ -156,6 +163,7 @@ def until_renewed(grants):
     wait_until(lambda: all(grant._lease.ordered > one for grant, one in zip(grants, sent, strict=True)))
 
 
+@pytest.mark.timing
 def test_all_clients_of_a_cluster_exclude_each_other(cluster):
     for node in cluster:
         node.client().execute_command(*"ACL SETUSER few on nopass ~zkcoord:* +@all -@dangerous".split())
@@ -181,6 +189,7 @@ def test_all_clients_of_a_cluster_exclude_each_other(cluster):
         lock_of(f"redis://127.0.0.1:{cluster[0].port}/1").acquire()
 
 
+@pytest.mark.system
 def test_batch_of_renewals_takes_two_round_trips_for_each_shard(cluster, monkeypatch):
     client, sent = cluster[0].client(), []
     grants = [lock_of(client, f"/batch/{number}", lease=600).acquire() for number in range(30)]
@@ -197,6 +206,7 @@ def test_batch_of_renewals_takes_two_round_trips_for_each_shard(cluster, monkeyp
     assert all(grant.release() for grant in grants)
 
 
+@pytest.mark.timing
 def test_lock_follows_its_slot_to_another_shard(cluster):
     slot = tell(cluster[0], "KEYSLOT", "/moved")
     old, new = cluster[slot // 5462], cluster[slot // 5462 - 1]

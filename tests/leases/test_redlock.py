@@ -18,6 +18,8 @@ from zkcoord import AsyncRedisLock, ConfigError, ConnectionLostError, RedisLock
 from zkcoord.errors import explain
 from zkcoord.leases.redis import redlock
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture(scope="module")
 def servers(started):
@@ -142,6 +144,7 @@ def test_token_rises_without_the_server_whose_clock_is_ahead(servers, lock, path
         assert second.token > first.token
 
 
+@pytest.mark.timing
 def test_without_a_majority_nobody_gets_it(servers, lock):
     with killed(servers[0]), killed(servers[2]), pytest.raises(ConnectionLostError) as caught:
         lock().queue()
@@ -151,6 +154,7 @@ def test_without_a_majority_nobody_gets_it(servers, lock):
     assert lock().acquire().release()
 
 
+@pytest.mark.timing
 def test_holder_that_reaches_a_minority_is_told_before_the_next_one_starts(servers, lock):
     with Link(servers[0].port) as one, Link(servers[1].port) as two:
         grant = lock(client=urls([one, two, servers[2]]), lease=LEASE_S).acquire()

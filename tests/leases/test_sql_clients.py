@@ -27,6 +27,8 @@ from zkcoord import (
 )
 from zkcoord._core.status import LossReason
 
+pytestmark = pytest.mark.system
+
 MARK = "NotARealSecret"
 full = pytest.mark.skipif(not IS_FULL, reason="part of the long run `stores`")
 
@@ -55,6 +57,7 @@ def ask(server, statement):
         return cursor.description and cursor.fetchone()[0]
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize(
     "scheme", ["postgres", "jdbc:postgresql", "postgres+asyncpg", "postgis+psycopg_async"]
 )
@@ -162,10 +165,12 @@ def check_timeout(server, url):
         link.close()
 
 
+@pytest.mark.timing
 def test_timeout_on_a_silent_network_with_asyncpg(postgres):
     check_timeout(postgres, url_of(postgres))
 
 
+@pytest.mark.timing
 @full
 @pytest.mark.parametrize("module", ["MySQLdb", "pymysql", "aiomysql"])
 def test_timeout_on_a_silent_network_with_mysql(mariadb, module):

@@ -44,6 +44,8 @@ from zkcoord._runtime.clock import now
 from zkcoord.leases.lease import ASK_S
 from zkcoord.leases.pool import MOST, MOST_RENEWING
 
+pytestmark = pytest.mark.system
+
 ROOT = Path(__file__).parents[2]
 MAKE = """
 from zkcoord import RedisLock, SqlLock
@@ -214,6 +216,7 @@ def test_renewal_and_release_during_an_outage_are_made_up_for(store: Store, faul
     assert store.beside("/freed", timeout=PATIENCE_S).acquire().release()
 
 
+@pytest.mark.timing
 def test_silent_server_keeps_nobody_waiting_beyond_a_timeout(store: Store) -> None:
     grant = store.lock(lease=20.0).acquire()
     store.server.signal(signal.SIGSTOP) if isinstance(store.server, Redis) else store.link.black_hole()
@@ -232,6 +235,7 @@ def test_silent_server_keeps_nobody_waiting_beyond_a_timeout(store: Store) -> No
     assert grant.release()
 
 
+@pytest.mark.timing
 def test_silent_server_delays_no_renewal_on_another(store: Store, tmp_path: Path) -> None:
     import sqlite3
 
@@ -275,6 +279,7 @@ def test_step_that_breaks_once_is_made_up_for(
     assert store.beside(timeout=10.0).acquire().release()
 
 
+@pytest.mark.timing
 def test_given_up_acquire_whose_answer_was_lost_leaves_nothing(
     store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -292,6 +297,7 @@ def test_given_up_acquire_whose_answer_was_lost_leaves_nothing(
     assert store.beside(timeout=10.0).acquire().release()
 
 
+@pytest.mark.timing
 def test_killed_holder_frees_the_lock_within_a_lease_and_a_paused_one_is_told(store: Store) -> None:
     source = "grant = make(1.0).acquire(); print(grant.token, flush=True); input(); print(grant.status, flush=True)"
     for number in (signal.SIGSTOP, signal.SIGKILL):
@@ -380,6 +386,7 @@ def test_cancelled_acquires_and_releases_leave_nothing_behind(store: Store) -> N
     assert store.beside(timeout=10.0).acquire().release()
 
 
+@pytest.mark.timing
 def test_fork_leaves_the_parents_hold_and_connections_alone(store: Store) -> None:
     lock = store.beside()
     with lock as grant:

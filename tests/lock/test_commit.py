@@ -260,6 +260,7 @@ def test_open_transaction_of_mysqlclient_is_refused(lock: ZkLock) -> None:
     connection.begin.assert_not_called()
 
 
+@pytest.mark.timing
 def test_busy_lock_leaves_the_connection_alone(lock: ZkLock, connection: Any, zk: KazooClient) -> None:
     busy = ZkLock(lock.path, client=lock._client, timeout=ANSWER_S)
     spy = Spy(zk, lock.path)

@@ -142,6 +142,7 @@ def test_it_works_in_test_cases_of_django(lock: ZkLock) -> None:
     assert [] == in_stock()
 
 
+@pytest.mark.timing
 def test_a_lock_in_the_same_database_can_be_taken_twice_in_a_test_case(tmp_path: Path) -> None:
     """The transaction of the first use never ends there, so it must not keep the lock."""
     from django.test import TestCase

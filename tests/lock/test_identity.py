@@ -83,6 +83,7 @@ def test_a_name_cannot_pose_as_a_threads_key():
     assert key != current_thread_owner(key).key
 
 
+@pytest.mark.system
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
 def test_a_forked_child_is_another_owner():
     code = """

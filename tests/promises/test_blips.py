@@ -22,6 +22,8 @@ from tests.support.waiting import wait_until
 from tests.support.zookeeper import ZooKeeperServer
 from zkcoord import ZkLock
 
+pytestmark = pytest.mark.timing
+
 SESSIONS_S = (6.0, 15.0)
 
 #: Breaks for each session time, of all kinds together.

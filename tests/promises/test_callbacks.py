@@ -15,7 +15,7 @@ from tests.support.proxy import FaultProxy, Op
 from tests.support.waiting import PATIENCE_S, ROOM_S, wait_until
 from zkcoord import ConfigError, ConnectionLostError, Coordinator, Grant, ZkLock
 
-pytestmark = pytest.mark.fronts("threads", "asyncio")
+pytestmark = [pytest.mark.timing, pytest.mark.fronts("threads", "asyncio")]
 
 
 @pytest.mark.fronts("threads", "asyncio")

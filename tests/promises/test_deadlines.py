@@ -24,7 +24,7 @@ from zkcoord import (
     ZkLock,
 )
 
-pytestmark = pytest.mark.fronts("threads", "asyncio")
+pytestmark = [pytest.mark.timing, pytest.mark.fronts("threads", "asyncio")]
 
 #: How long one try may wait for a silent server.
 TRY_S = min(SESSION_S / 3, 1.0)

@@ -10,6 +10,8 @@ import sys
 import pytest
 from kazoo.client import KazooClient
 
+pytestmark = pytest.mark.timing
+
 #: In the everyday run; ``python -m tests.tools.full tasks`` has ten thousand.
 TASKS = int(os.environ.get("ZKCOORD_TASKS", "1000"))
 

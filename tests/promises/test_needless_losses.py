@@ -21,6 +21,7 @@ def server():
         yield server
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("idle_s", [0.1, 3.0, 4.1, 9.9, 60.0, 60.4, 3600.7])
 def test_few_idle_heartbeats_and_one_write_leave_enough_time(idle_s):
     lease = SessionDeadline(10.0)
@@ -46,6 +47,7 @@ def test_the_create_extends_the_deadline_before_the_grant(server):
             assert lease.deadline > deadline
 
 
+@pytest.mark.timing
 def test_holders_leave_a_silent_server_in_time(server, monkeypatch):
     """Also on kazoo's loop, as without epoll. All at once, since each takes a session timeout."""
     with ExitStack() as stack:

@@ -90,6 +90,7 @@ def quiet(own_zookeeper: ZooKeeperServer, make_coordinator: MakeCoordinator) -> 
     return coordinator
 
 
+@pytest.mark.timing
 @pytest.mark.fronts("threads", "asyncio")
 @pytest.mark.timeout(300)
 def test_cycles_leave_everything_as_it_was(quiet: Coordinator, own_zookeeper: ZooKeeperServer) -> None:
@@ -104,6 +105,7 @@ def test_cycles_leave_everything_as_it_was(quiet: Coordinator, own_zookeeper: Zo
     wait_until_given_back(before, quiet, own_zookeeper)
 
 
+@pytest.mark.timing
 @pytest.mark.fronts("threads", "asyncio")
 def test_timed_out_waits_leave_no_watch(
     quiet: Coordinator, own_zookeeper: ZooKeeperServer, make_coordinator: MakeCoordinator
@@ -159,6 +161,7 @@ def test_five_hundred_waiters_are_woken_one_by_one_by_a_fixed_number_of_threads(
     assert [] == members(zk, path)
 
 
+@pytest.mark.timing
 def test_watches_are_given_back_after_reconnects_too(
     proxied: Coordinator, proxy: FaultProxy, direct: Coordinator, zk: KazooClient, root: str
 ) -> None:

@@ -12,6 +12,8 @@ from tests.support.waiting import PATIENCE_S, wait_until
 from tests.support.zookeeper import ZooKeeperServer
 from zkcoord import Coordinator, ZkLock
 
+pytestmark = pytest.mark.timing
+
 PATH = "/locks/orders"
 
 

@@ -40,6 +40,7 @@ def link(server: EmbeddedServer) -> Iterator[FaultProxy]:
         yield proxy
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("how", ["black hole", "paused"])
 def test_all_processes_are_dead_before_the_next_holder_starts(
     server: EmbeddedServer, link: FaultProxy, tmp_path: Path, how: str
@@ -77,6 +78,7 @@ def test_all_processes_are_dead_before_the_next_holder_starts(
     assert "Traceback" not in err
 
 
+@pytest.mark.system
 def test_short_trouble_does_not_disturb_the_command(
     server: EmbeddedServer, link: FaultProxy, tmp_path: Path
 ) -> None:

@@ -28,7 +28,7 @@ from tests.support.zookeeper import Server, ZooKeeperServer, first_address
 from zkcoord import Coordinator, Grant, GrantLostError, ZkLock
 from zkcoord._engine import service
 
-pytestmark = pytest.mark.fronts("threads", "asyncio")
+pytestmark = [pytest.mark.timing, pytest.mark.fronts("threads", "asyncio")]
 
 #: The server looks for expired sessions once a tick, so another client is granted at most this much later than T.
 GRANT_WITHIN_S = SESSION_S + 3.0

@@ -11,6 +11,8 @@ from tests.promises.soak import COORDINATORS, Soak, descriptors, threads
 from tests.support.seeds import SEED
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.timing
+
 #: Seconds of work, besides the warm-up; ``python -m tests.tools.full soak`` works for minutes.
 SECONDS = int(os.environ.get("ZKCOORD_SOAK_S", "8"))
 

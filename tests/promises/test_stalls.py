@@ -26,11 +26,13 @@ with {lock}:
 """
 
 
+@pytest.mark.system
 def test_a_lease_survives_calls_that_hold_the_gil(store):  # noqa: F811
     ended = subprocess.run(store.script(BUSY), capture_output=True, text=True, timeout=60, check=False)
     assert 0 == ended.returncode, ended.stderr
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize(
     ("lock", "setting"),
     [

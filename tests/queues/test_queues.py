@@ -164,6 +164,7 @@ def test_timeout_must_be_a_positive_number(timeout):
         read_queue(Tree({}), "/a", timeout=timeout)
 
 
+@pytest.mark.timing
 def test_all_answers_share_one_deadline():
     client = Tree(lock_tree("/a", 20))
 

@@ -22,6 +22,8 @@ from zkcoord import AsyncGrant, Coordinator, GrantLostError, recipes
 from zkcoord.recipes import BarrierBrokenError, Outcome
 from zkcoord.server import EmbeddedServer
 
+pytestmark = pytest.mark.timing
+
 #: Makes a recipe's object, for threads or for tasks, by the name of that for threads.
 Make = Callable[..., Any]
 

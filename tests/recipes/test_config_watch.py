@@ -78,6 +78,7 @@ def has(value: Any) -> Callable[[Config], bool]:
     return lambda config: config.value == value
 
 
+@pytest.mark.timing
 def test_it_follows_a_value_through_its_making_changes_and_end(
     coordinator: Coordinator, zk: KazooClient, path: str, make_watch: MakeWatch
 ) -> None:
@@ -152,6 +153,7 @@ def test_it_follows_all_that_is_below_a_znode(
     watch.wait_for(has({"": ""}), timeout=PATIENCE_S)
 
 
+@pytest.mark.timing
 @pytest.mark.timeout(300)
 def test_many_children(make_coordinator: MakeCoordinator, zk: KazooClient, path: str) -> None:
     """``python -m tests.tools.full children`` takes 100,000, and compares the time with that of a plain listing."""
@@ -182,6 +184,7 @@ def test_many_children(make_coordinator: MakeCoordinator, zk: KazooClient, path:
     each(lambda number: zk.delete_async(f"{path}/child-{number:06}"))  # the fixture would, one by one
 
 
+@pytest.mark.timing
 def test_what_cannot_be_parsed_is_told_and_the_last_good_value_stays(
     coordinator: Coordinator,
     zk: KazooClient,
@@ -309,6 +312,7 @@ def test_it_survives_the_end_of_its_session(
         watch.wait_for(has(number), timeout=PATIENCE_S)
 
 
+@pytest.mark.timing
 @pytest.mark.servers("embedded")
 @pytest.mark.parametrize("children", [False, True])
 @pytest.mark.parametrize("operation", ["sync", "getData", "exists", "getChildren"])
@@ -405,6 +409,7 @@ def test_kazoo_keeps_nothing_of_a_closed_watch(coordinator: Coordinator, zk: Kaz
     wait_until(is_gone)
 
 
+@pytest.mark.timing
 @pytest.mark.servers("embedded")
 def test_closing_waits_for_no_server_and_ends_all_callbacks(
     server: EmbeddedServer, make_watch: MakeWatch
@@ -440,6 +445,7 @@ def test_wrong_use(coordinator: Coordinator, path: str) -> None:
         ConfigWatch(path, client=coordinator).get(timeout=-1)
 
 
+@pytest.mark.timing
 @pytest.mark.servers("embedded")
 def test_no_server(make_watch: MakeWatch) -> None:
     with Coordinator("127.0.0.1:1") as coordinator:

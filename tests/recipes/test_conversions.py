@@ -203,6 +203,7 @@ def test_a_newer_record_is_refused_as_such_and_untouched(coordinator, zk, path, 
     assert (0, []) == (zk.exists(path).version, zk.get_children(path))
 
 
+@pytest.mark.system
 @pytest.mark.servers("embedded")
 @pytest.mark.parametrize("words", [["jobs"], ["run", "--slot", "a", "--", "echo", "ran"]], ids=str)
 def test_commands_refuse_a_newer_job(hosts, zk, path, words):

@@ -8,7 +8,7 @@ import pytest
 from tests.tools.bench.scenes import SCENES
 from tests.tools.bench.trips import memory, traffic
 
-pytestmark = pytest.mark.servers("embedded")
+pytestmark = [pytest.mark.timing, pytest.mark.servers("embedded")]
 
 #: For each scene: the module, its words, and the most round trips of each step by them.
 COSTS = {

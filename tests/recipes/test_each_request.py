@@ -31,6 +31,8 @@ from zkcoord.recipes import (
 )
 from zkcoord.server import EmbeddedServer
 
+pytestmark = pytest.mark.timing
+
 #: So many requests are struck, beginning with the first; 0: some of them.
 STRUCK = int(os.environ.get("ZKCOORD_STRUCK_REQUESTS", "0"))
 

@@ -81,6 +81,7 @@ KINDS: dict[str, tuple[Callable[[str, Coordinator], AbstractContextManager[Any]]
 }
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_signal_in_the_last_step_of_the_body_leaves_nothing(kind: str, coordinator: Coordinator) -> None:
     make, where = KINDS[kind]
@@ -101,6 +102,7 @@ def test_a_signal_in_the_last_step_of_the_body_leaves_nothing(kind: str, coordin
     assert caught.type is Struck  # with all its frames until now, as a notebook has it
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize(
     "use",
     [

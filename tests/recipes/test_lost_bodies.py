@@ -209,6 +209,7 @@ def test_a_task_acquires_for_the_body(me, path, monkeypatch):
         asyncio.run(main())
 
 
+@pytest.mark.timing
 def test_another_thread_gets_the_lock_only_if_the_body_may_wait_for_it(me, path, monkeypatch):
     monkeypatch.setattr(staying, "HELPER_S", 0.0)
     lock = ZkLock(path, client=me)

@@ -90,6 +90,7 @@ def test_who_is_overtaken_needs_no_rights_above_the_parent(
     assert b"mine" == one(front, f"{path}/app/plan", change, client=coordinator)
 
 
+@pytest.mark.timing
 def test_who_is_overtaken_for_ever_gives_up_in_time(
     coordinator: Coordinator, zk: KazooClient, path: str, front: str
 ) -> None:
@@ -257,6 +258,7 @@ def test_wrong_use(coordinator: Coordinator, root: str, front: str) -> None:
         one(front, path, plus(1), client=coordinator, timeout=-1)
 
 
+@pytest.mark.timing
 @pytest.mark.servers("embedded")
 @pytest.mark.parametrize("operation", ["sync", "getData", "create", "setData", "multi"])
 @pytest.mark.parametrize("fault", ["cut_before", "cut_after", "expire"])
@@ -286,6 +288,7 @@ def test_a_break_at_each_request_is_got_over_or_told(
             assert value in (2, 3)
 
 
+@pytest.mark.timing
 @pytest.mark.servers("embedded")
 def test_sessions_that_end_and_parents_that_go_are_got_over(server: EmbeddedServer, front: str) -> None:
     with Coordinator(server.hosts, session_timeout=2.0) as coordinator, Coordinator(server.hosts) as other:
@@ -306,6 +309,7 @@ def test_sessions_that_end_and_parents_that_go_are_got_over(server: EmbeddedServ
         assert b"x" == zk.get("/deep/below")[0]
 
 
+@pytest.mark.timing
 @pytest.mark.servers("embedded")
 def test_no_server(front: str) -> None:
     with Coordinator("127.0.0.1:1") as coordinator, pytest.raises(ConnectionLostError):

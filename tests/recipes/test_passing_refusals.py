@@ -98,6 +98,7 @@ def test_a_lock_says_at_once_that_the_refusal_may_pass(server, client):
     assert caught.value.is_passing_refusal
 
 
+@pytest.mark.timing
 def test_waits_end_in_time_and_name_the_cause(server, client, monkeypatch):
     by, within = {"client": client}, {"timeout": ANSWER_S}
     queue, job = recipes.WorkQueue("/queue", **by), recipes.RunOnce("/job", **by, **within)
@@ -134,6 +135,7 @@ def test_a_finished_job_is_recorded_after_a_refusal_that_is_logged(server, clien
     assert "done" == job.run(refuse, slot="batch-1").outcome
 
 
+@pytest.mark.system
 def test_the_command_of_a_slot_runs_once_through_refusals(server, client):
     words = [sys.executable, "-m", "zkcoord", "run", "--hosts", server.hosts, "--slot", "batch-1", "/it"]
     with (

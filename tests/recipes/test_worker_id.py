@@ -41,6 +41,7 @@ def test_each_gets_the_lowest_free_number(make_coordinator, path):
     workers[3].release()
 
 
+@pytest.mark.timing
 def test_all_taken_is_waited_for_in_order(make_coordinator, path):
     one = WorkerId(path, count=1, client=make_coordinator()).acquire()
     late = WorkerId(path, count=1, client=make_coordinator(), timeout=ROOM_S)
@@ -150,6 +151,7 @@ def test_asynchronous_generators_do_so_too(coordinator, path):
     asyncio.run(main())
 
 
+@pytest.mark.timing
 def test_number_that_somebody_took_without_a_place_is_waited_for(make_coordinator, path):
     late = WorkerId(path, count=1, client=make_coordinator(), timeout=ROOM_S)
     taken = ZkLock(f"{path}/0", client=make_coordinator()).acquire()

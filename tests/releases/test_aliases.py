@@ -42,6 +42,7 @@ def installed(folder, code):
     return subprocess.check_output(words, cwd=folder, text=True, timeout=60).split()
 
 
+@pytest.mark.system
 def test_recipes_and_their_modules_are_the_same_when_installed(tmp_path):
     code = (
         "from recipes.hash_ring import HashRing\nimport recipes.barrier, zkcoord.recipes.barrier as new\n"
@@ -50,6 +51,7 @@ def test_recipes_and_their_modules_are_the_same_when_installed(tmp_path):
     assert ["True", "True", "zkcoord.recipes.barrier"] == installed(tmp_path, code)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("place", [".", "site", "later"])
 @pytest.mark.parametrize("files", [["soup.py"], ["soup.py", "__init__.py"]], ids=["namespace", "regular"])
 def test_recipes_of_an_application_win(tmp_path, place, files):
@@ -68,6 +70,7 @@ def test_each_moved_module_leads_to_its_successors(old):
         assert all(hasattr(module, name) for name in vars(home))
 
 
+@pytest.mark.system
 def test_a_split_module_of_a_package_that_is_gone_needs_one_row(tmp_path):
     code = (
         "from zkcoord._moved import MOVED\nMOVED['zkcoord._gone.both'] = 'zkcoord._version zkcoord._entered'\n"
@@ -112,6 +115,7 @@ def test_lock_of_the_first_release_still_lingers(zk_default):
         assert first.token == second.token
 
 
+@pytest.mark.timing
 def test_striped_lock_joins_stripes_in_use_and_compares_the_count(zk_default):
     with pytest.warns(DeprecationWarning, match="stripe") as caught:
         right, wrong = StripedLock("/keys", 8), StripedLock("/keys", 9)

@@ -154,6 +154,7 @@ def test_other_thread_that_goes_on_late(queue: SimpleQueue[str]) -> None:
         signal.signal(signal.SIGALRM, before)
 
 
+@pytest.mark.system
 @NEEDS_SIGNALS
 def test_another_queue_than_pythons_blocks_no_signals() -> None:
     """As with gevent, whose threads share one signal mask: it stayed blocked for ever."""

@@ -55,6 +55,7 @@ def test_exceptions_come_with_their_trace(caplog):
     assert caplog.messages[0].startswith("callback.failed\nTraceback")
 
 
+@pytest.mark.system
 def test_an_applications_own_structlog_set_up_does_not_matter():
     code = """
 import structlog
@@ -67,6 +68,7 @@ get_logger("x").warning("event", a=1)
     assert (0, "", "event a=1\n") == (run.returncode, run.stdout, run.stderr)
 
 
+@pytest.mark.system
 def test_an_application_that_configured_nothing_sees_warnings_on_stderr_and_nothing_on_stdout():
     code = """
 from zkcoord._runtime.log import get_logger

@@ -39,6 +39,7 @@ def test_an_error_off_the_loop_comes_out():
         asyncio.run(off_loop(fail))
 
 
+@pytest.mark.timing
 def test_a_cancelled_caller_does_not_wait_for_the_thread():
     leave = threading.Event()
 

@@ -73,6 +73,7 @@ with lock as grant:
     assert sorted(set(tokens)) == tokens
 
 
+@pytest.mark.timing
 def test_the_users_own_fork_hook_does_not_use_the_parents_session(run_script: RunScript) -> None:
     printed = run_script(
         """
@@ -158,6 +159,7 @@ client.stop()
     assert ["True", "True"] == printed.splitlines()
 
 
+@pytest.mark.timing
 def test_child_of_a_fork_without_hooks_has_a_session_of_its_own(run_script: RunScript) -> None:
     """uWSGI forks like this. The child then took the parent's grant for its own, and shared its connection."""
     printed = run_script(
@@ -225,6 +227,7 @@ for thread in threads:
     assert ["held"] * 8 == printed.splitlines()
 
 
+@pytest.mark.timing
 def test_locks_import_nothing_late_and_a_fork_waits_for_what_else_is_imported(run_script: RunScript) -> None:
     """A module half imported by another thread at the fork would hang the child when it needs it."""
     printed = run_script(
@@ -343,6 +346,7 @@ say("unharmed")
     assert "unharmed\n" == printed
 
 
+@pytest.mark.timing
 def test_coordinator_that_the_parent_has_not_used_works_in_its_children(run_script: RunScript) -> None:
     printed = run_script(
         APP
@@ -459,6 +463,7 @@ if __name__ == "__main__":
     assert ["held 0", "held 1", "held 2"] == sorted(done.stdout.splitlines())
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("method", ["spawn", "forkserver"])
 def test_coordinator_of_the_childs_own_main_module_gives_back_at_its_exit(
     tmp_path: Path, hosts: str, root: str, zk: KazooClient, method: str
@@ -663,6 +668,7 @@ held.wait()
     assert [] == members(zk, f"{root}/lock")
 
 
+@pytest.mark.timing
 def test_lock_used_while_the_interpreter_ends_is_refused_instead_of_hanging(run_script: RunScript) -> None:
     said = run_script("""
 from zkcoord import AcquireCancelledError, ConfigError, Coordinator, ZkLock
@@ -685,6 +691,7 @@ used.lock.acquire().release()
     assert 3 <= said.count("the interpreter is shutting down")
 
 
+@pytest.mark.timing
 def test_exit_is_bounded_while_the_server_says_nothing(proxy: FaultProxy, root: str) -> None:
     script = f"""
 import sys

@@ -13,6 +13,8 @@ import pytest
 import structlog
 from kazoo.client import KazooClient
 
+pytestmark = pytest.mark.system
+
 ROOT = Path(__file__).parents[2]
 
 #: Ends while it holds a lock and while somebody waits, as scripts and workers do.

@@ -345,6 +345,7 @@ def test_the_snapshots_own_folder_is_refused(tmp_path: Path) -> None:
         EmbeddedServer(data=tmp_path / "version-2").start()
 
 
+@pytest.mark.system
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_a_forked_child_does_not_hold_the_folder(tmp_path: Path) -> None:
     ours, childs = socket.socketpair()
@@ -363,6 +364,7 @@ def test_a_forked_child_does_not_hold_the_folder(tmp_path: Path) -> None:
     os.waitpid(child, 0)
 
 
+@pytest.mark.system
 def test_a_copy_that_is_made_while_it_runs_is_a_backup(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -26,7 +26,7 @@ from zkcoord.server.requests import Record
 # 20 ms each, and the same ones in each ordinary run; `python -m tests.tools.full differential` draws others.
 EXAMPLES = int(os.environ.get("ZKCOORD_DIFFERENTIAL_EXAMPLES", "200"))
 
-pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(max(120, EXAMPLES))]
+pytestmark = [pytest.mark.system, pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(max(120, EXAMPLES))]
 
 # No container or TTL node may go while a sequence runs: it would take a zxid.
 NEVER_S = 86_400

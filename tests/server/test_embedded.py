@@ -188,6 +188,7 @@ def test_five_hundred_idle_sessions() -> None:
             client.close()
 
 
+@pytest.mark.system
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_forked_child_holds_no_connection_open() -> None:
     with EmbeddedServer() as server, RawClient(server.hosts) as client:

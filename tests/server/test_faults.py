@@ -181,6 +181,7 @@ def test_stalled_request_is_applied_when_the_stall_ends(server: EmbeddedServer, 
     assert Code.OK == client.receive(Op.CREATE).error
 
 
+@pytest.mark.timing
 def test_requests_that_arrive_together_are_delayed_together(
     server: EmbeddedServer, client: RawClient
 ) -> None:

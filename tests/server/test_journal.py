@@ -236,6 +236,7 @@ def test_a_good_snapshot_outlives_any_number_of_damaged_ones(tmp_path: Path) -> 
         assert set(range(1, 10)) == reopened(tmp_path)
 
 
+@pytest.mark.system
 def test_snapshots_are_written_by_another_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "gzip.py").write_text("raise ImportError('not that of Python')")
     monkeypatch.chdir(tmp_path)  # a server may be started anywhere

@@ -30,7 +30,7 @@ SESSION_S = 40.0
 #: Every so manieth life of the server has no room for more.
 FULL_EVERY = 5
 
-pytestmark = pytest.mark.timeout(120 + 10 * KILLS)
+pytestmark = [pytest.mark.system, pytest.mark.timeout(120 + 10 * KILLS)]
 
 # Small steps, so that logs change and disks fill within a second.
 SERVE = """

@@ -17,6 +17,8 @@ from tests.support.waiting import PATIENCE_S
 from tests.support.zk_raw import RawClient, create
 from zkcoord.server.codes import Code, Op
 
+pytestmark = pytest.mark.timing
+
 SYNC_S = 0.2
 SLOW = """
 #define _GNU_SOURCE

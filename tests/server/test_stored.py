@@ -83,6 +83,7 @@ def test_folder_holds_the_live_state(tmp_path: Path, monkeypatch: pytest.MonkeyP
         play(server.hosts, EXAMPLES, check)
 
 
+@pytest.mark.system
 @pytest.mark.real
 def test_folders_change_hands(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     ours, theirs = tmp_path / "ours", tmp_path / "theirs"

@@ -25,11 +25,13 @@ def start() -> None:
         raise AssertionError("nothing can have started")
 
 
+@pytest.mark.timing
 def test_nothing_installed_is_a_skip_that_says_so(nothing_installed: pytest.MonkeyPatch) -> None:
     with pytest.raises(pytest.skip.Exception, match="needs an installed ZooKeeper"):
         start()
 
 
+@pytest.mark.timing
 def test_nothing_installed_is_a_failure_where_a_real_one_is_required(
     nothing_installed: pytest.MonkeyPatch,
 ) -> None:
@@ -38,6 +40,7 @@ def test_nothing_installed_is_a_failure_where_a_real_one_is_required(
         start()
 
 
+@pytest.mark.timing
 def test_servers_of_somebody_else_are_real_but_not_ours_to_kill(
     nothing_installed: pytest.MonkeyPatch,
 ) -> None:

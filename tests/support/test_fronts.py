@@ -78,6 +78,7 @@ def test_an_exception_that_nobody_retrieves_fails_the_test() -> None:
         tasks.call(forget)
 
 
+@pytest.mark.timing
 def test_stand_ins_are_made_of_the_locks_for_asyncio_and_signal_a_loss() -> None:
     with Tasks() as tasks:
         makers = stand_ins(tasks)

@@ -1,6 +1,10 @@
 """What one file of tests leaves does not reach the next."""
 
+import pytest
+
 from tests.support.fixtures import ROOT
+
+pytestmark = pytest.mark.system
 
 LEAVES = """
 import signal, sqlite3, sys

@@ -7,8 +7,12 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.support.processes import is_alive
 from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.system
 
 ROOT = Path(__file__).parents[2]
 

@@ -70,6 +70,7 @@ def test_killed_server_is_gone_and_comes_back_with_its_port_and_data(own_zookeep
         client.close()
 
 
+@pytest.mark.timing
 def test_paused_server_answers_only_after_it_is_resumed(own_zookeeper: ZooKeeperServer) -> None:
     with own_zookeeper.paused(), pytest.raises(TimeoutError):
         own_zookeeper.four_letter("ruok", timeout=0.3)
@@ -86,6 +87,7 @@ def test_stopped_server_leaves_no_files(own_zookeeper: ZooKeeperServer) -> None:
     assert not directory.exists()
 
 
+@pytest.mark.system
 def test_containers_are_supported_and_checked_soon() -> None:
     with ZooKeeperServer(container_check_ms=100) as server:
         assert "standalone" in server.four_letter("srvr")
@@ -174,6 +176,7 @@ def test_held_reply_is_applied_and_unanswered_until_release(
     assert root == result.get(timeout=10)
 
 
+@pytest.mark.timing
 def test_black_hole_expires_the_session_on_the_server(
     make_client: MakeClient, proxy: FaultProxy, zk: KazooClient, root: str
 ) -> None:

@@ -34,6 +34,7 @@ def test_a_seed_repeats_its_order():
     assert order(1) == order(1) != order(2)
 
 
+@pytest.mark.timing
 def test_dead_host_does_nothing_more_and_the_real_time_comes_back():
     ticks, before = [], threading.active_count()
 

@@ -2,7 +2,11 @@
 
 import sys
 
+import pytest
+
 from tests.support import programs
+
+pytestmark = pytest.mark.system
 
 # A finalizer that lets other threads run, in a collection that the look starts, while those threads come and go.
 LOOKS = """

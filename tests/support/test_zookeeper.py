@@ -232,6 +232,7 @@ def test_restart_on_a_taken_port_fails_with_the_log(own_zookeeper: ZooKeeperServ
     server.stop()
 
 
+@pytest.mark.system
 def test_bad_configuration_fails_with_the_log() -> None:
     server = ZooKeeperServer(config={"tickTime": "soon"})
 
@@ -251,6 +252,7 @@ def test_refusing_tcp_engine_means_no_docker() -> None:
     assert not ping_docker({"DOCKER_HOST": f"tcp://127.0.0.1:{free_port()}"})
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize(
     ("answer", "expected"),
     [
@@ -269,6 +271,7 @@ def test_an_engine_must_answer(monkeypatch: pytest.MonkeyPatch, answer: bytes, e
         engine.close()
 
 
+@pytest.mark.timing
 def test_engine_that_only_the_docker_context_names_is_found(monkeypatch, tmp_path) -> None:
     docker = pytest.importorskip("docker")
     monkeypatch.delenv("DOCKER_HOST", raising=False)
@@ -284,6 +287,7 @@ def test_engine_that_only_the_docker_context_names_is_found(monkeypatch, tmp_pat
         engine.close()
 
 
+@pytest.mark.timing
 def test_container_is_started_with_what_tests_need(answering: FakeServer) -> None:
     events: list[str] = []
     made: list[FakeContainer] = []

@@ -46,6 +46,7 @@ def test_only_one_module_asks_about_the_system():
     assert ["_platform.py"] == [path.name for path in sources if QUESTION.search(path.read_text("utf-8"))]
 
 
+@pytest.mark.system
 @pytest.mark.skipif(sys.platform != "linux", reason="takes away what Linux has")
 def test_without_posix_every_module_loads_and_a_lock_is_listed():
     done = subprocess.run([sys.executable, "-c", LIKE_WINDOWS], capture_output=True, text=True, cwd=cli.ROOT)
@@ -61,6 +62,7 @@ def test_a_mutex_need_not_know_of_forks_until_there_is_one():
         unlock()
 
 
+@pytest.mark.system
 @pytest.mark.skipif(sys.platform != "linux", reason="takes away what Linux has")
 def test_without_epoll_a_command_says_nothing_of_it(zk_hosts):
     like_macos = {"PYTHONPATH": str(cli.ROOT / "tests/systems/like_macos")}

@@ -49,6 +49,7 @@ def test_the_embedded_server_checks_the_acl_of_exists_only_if_asked(tmp_path):
             stranger.client.exists("/")
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(
     "words",
     [
@@ -68,6 +69,7 @@ def test_command_works(words, protected, team, capsys):
     assert "cannot be reached" not in said
 
 
+@pytest.mark.system
 def test_a_lock_is_broken_and_the_history_shows_it(protected, team, capsys):
     grant = ZkLock("/team/b", client=team).acquire(timeout=PATIENCE_S)
 
@@ -81,6 +83,7 @@ def test_a_lock_is_broken_and_the_history_shows_it(protected, team, capsys):
     assert "stuck" in capsys.readouterr().out
 
 
+@pytest.mark.system
 def test_what_an_interrupted_call_has_left_is_deleted(team):
     znodes.create("/team/left", b"mine", client=team)
 

@@ -13,6 +13,8 @@ from tests.support.doc_pages import read_blocks
 from tests.support.waiting import PATIENCE_S
 from zkcoord.server import EmbeddedServer
 
+pytestmark = pytest.mark.system
+
 ROOT = Path(__file__).parents[2]
 
 USER_TESTS = """

@@ -14,6 +14,8 @@ import pytest
 from tests.support.zookeeper import Server
 from tests.tools.run_with_zookeeper import EXIT_UNAVAILABLE, EXIT_USAGE
 
+pytestmark = pytest.mark.system
+
 REPOSITORY = Path(__file__).resolve().parents[2]
 WRAPPER = [sys.executable, "-m", "tests.tools.run_with_zookeeper"]
 SHOW_HOSTS = "import os, sys; print(os.environ['ZKCOORD_HOSTS'], flush=True)"

@@ -319,6 +319,7 @@ def test_locked_coroutines(run: Run, coordinator: Coordinator, path: str) -> Non
 # --- loops that are closed
 
 
+@pytest.mark.timing
 def test_lost_grant_that_is_dropped_leaves_nothing_in_memory(
     run: Run, coordinator: Coordinator, path: str
 ) -> None:
@@ -332,6 +333,7 @@ def test_lost_grant_that_is_dropped_leaves_nothing_in_memory(
     run(main())
 
 
+@pytest.mark.timing
 def test_a_closed_loops_grants_and_waits_end_within_a_heartbeat(
     make_coordinator: Callable[..., Coordinator], zk: KazooClient, path: str
 ) -> None:
@@ -413,6 +415,7 @@ def test_fixtures_leave_their_blocks_in_other_tasks(run: Run, coordinator: Coord
     run(main())
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("user", ["thread", "task"])
 def test_what_lingers_from_a_closed_loop_is_not_taken_from_its_next_user(
     run: Run, make_coordinator: Callable[..., Coordinator], zk: KazooClient, path: str, user: str

@@ -232,6 +232,7 @@ def test_the_bodys_own_error_comes_out_with_a_note(
     run(main())
 
 
+@pytest.mark.timing
 def test_a_loss_after_a_failed_task_group_comes_out_too(
     run: Run, coordinator: Coordinator, path: str
 ) -> None:
@@ -327,6 +328,7 @@ def test_a_cancellation_from_elsewhere_comes_out_as_it_is(
     run(main())
 
 
+@pytest.mark.timing
 def test_max_hold_cancels_the_body(run: Run, coordinator: Coordinator, path: str) -> None:
     async def main() -> None:
         with pytest.raises(GrantLostError, match="max_hold"):

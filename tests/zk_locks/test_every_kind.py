@@ -119,6 +119,7 @@ def test_queue_shows_holder_and_waiter(
     waiting.result(PATIENCE_S).release()
 
 
+@pytest.mark.timing
 def test_a_try_is_none_while_blocked_and_leaves_nothing(
     make: Make, block: Callable[[], Grant], coordinator: Coordinator, zk: KazooClient, path: str
 ) -> None:
@@ -134,6 +135,7 @@ def test_a_try_is_none_while_blocked_and_leaves_nothing(
     assert is_clean(zk, path)
 
 
+@pytest.mark.timing
 def test_a_timeout_says_who_is_in_the_way_and_leaves_nothing(
     make: Make, block: Callable[[], Grant], coordinator: Coordinator, zk: KazooClient, path: str
 ) -> None:
@@ -146,6 +148,7 @@ def test_a_timeout_says_who_is_in_the_way_and_leaves_nothing(
     held.release()
 
 
+@pytest.mark.timing
 @pytest.mark.servers("embedded")
 @pytest.mark.parametrize("kind", ["exclusive", "write", "semaphore", "multi"])
 def test_a_timeout_without_a_server_is_not_called_busy(

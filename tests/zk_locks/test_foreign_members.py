@@ -50,6 +50,7 @@ def test_all_kinds_are_here() -> None:
     assert set(KINDS) == set(PEERS)
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("kind", PEERS)
 def test_a_member_of_another_kind_is_an_error_and_one_of_its_own_kind_is_none(
     front: Front, kind: str, coordinator: Coordinator, zk: KazooClient, root: str

@@ -244,6 +244,7 @@ def test_a_broken_connection_ends_it(
         assert grant.token > token
 
 
+@pytest.mark.timing
 def test_a_release_without_a_server_waits_once_and_not_at_all_after_the_loss(
     make_coordinator: MakeCoordinator, proxy: FaultProxy, root: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -114,6 +114,7 @@ def test_a_waiter_is_woken_by_a_named_owner_of_the_same_session(coordinator: Coo
     assert waiting.result(PATIENCE_S).release()
 
 
+@pytest.mark.timing
 def test_second_object_on_the_path_re_enters_in_one_thread(
     coordinator: Coordinator, zk: KazooClient, path: str
 ) -> None:
@@ -187,6 +188,7 @@ def test_two_threads_of_one_owner_queue_once_and_are_both_granted(
     assert is_free(zk, path)
 
 
+@pytest.mark.timing
 def test_second_thread_of_one_owner_has_its_own_deadline(
     coordinator: Coordinator, zk: KazooClient, path: str
 ) -> None:
@@ -221,6 +223,7 @@ def test_try_never_overtakes_a_waiter(coordinator: Coordinator, zk: KazooClient,
     second.release()
 
 
+@pytest.mark.timing
 def test_try_with_a_timeout_waits_and_then_returns_none(
     coordinator: Coordinator, zk: KazooClient, path: str
 ) -> None:
@@ -240,6 +243,7 @@ def test_try_with_a_timeout_waits_and_then_returns_none(
     second.release()
 
 
+@pytest.mark.timing
 def test_timeout_error_tells_path_time_place_and_holder(
     make_coordinator: MakeCoordinator, zk: KazooClient, path: str
 ) -> None:
@@ -516,6 +520,7 @@ def test_queue_shows_holder_and_waiters_in_order(
     waiter.result(PATIENCE_S).release()
 
 
+@pytest.mark.timing
 @pytest.mark.servers("real")
 def test_hold_that_waited_long_is_stamped_with_its_beginning(
     make_coordinator: MakeCoordinator, zk: KazooClient, path: str

@@ -71,6 +71,7 @@ def test_increments_under_the_decorator_are_all_there(coordinator: Coordinator, 
     assert 40 == count["value"]
 
 
+@pytest.mark.timing
 def test_sub_second_timeout_is_kept(coordinator: Coordinator, path: str) -> None:
     @locked(path, client=coordinator, timeout=0.9)
     def run() -> None:
@@ -84,6 +85,7 @@ def test_sub_second_timeout_is_kept(coordinator: Coordinator, path: str) -> None
     assert 1 == caught.value.position
 
 
+@pytest.mark.timing
 def test_body_that_times_out_on_another_lock_is_not_taken_for_busy(
     coordinator: Coordinator, root: str
 ) -> None:
@@ -101,6 +103,7 @@ def test_body_that_times_out_on_another_lock_is_not_taken_for_busy(
         pass  # and the outer one was given back
 
 
+@pytest.mark.timing
 def test_recursion_re_enters(coordinator: Coordinator, path: str) -> None:
     @locked(path, client=coordinator, timeout=1, grant="grant")
     def down(depth: int, *, grant: Grant) -> list[int]:

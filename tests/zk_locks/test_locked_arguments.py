@@ -136,6 +136,7 @@ def test_callable_key_that_returns_no_path_is_refused(lock: type[RecordedLock]) 
         run()
 
 
+@pytest.mark.timing
 def test_options_and_a_label_reach_the_lock(lock: type[RecordedLock]) -> None:
     @locked("/locks/a", lock=lock, timeout=0.25, max_hold=0.5, owner="job", dialect="kazoo")
     def run() -> None: ...
@@ -170,6 +171,7 @@ def test_signature_name_and_docs_stay(lock: type[RecordedLock]) -> None:
     assert not inspect.isgeneratorfunction(decorated)
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize(
     "error",
     [ValueError("own"), BUSY, GrantLostError("/locks/b", 1, "expired"), KeyboardInterrupt()],
@@ -219,6 +221,7 @@ def test_busy_call_raises_by_default(lock: type[RecordedLock]) -> None:
     assert BUSY is caught.value
 
 
+@pytest.mark.timing
 def test_silent_server_is_not_busy(lock: type[RecordedLock]) -> None:
     @locked("/locks/a", lock=lock, timeout=1, on_busy="skip")
     def run() -> None: ...

@@ -98,6 +98,7 @@ def test_one_busy_path_keeps_all_waiting_in_their_place(
     assert is_clean(zk, paths)
 
 
+@pytest.mark.timing
 def test_the_timeout_is_for_all_paths_together(
     coordinator: Coordinator, zk: KazooClient, paths: list[str]
 ) -> None:
@@ -307,6 +308,7 @@ def test_fifty_clients_with_overlapping_sets_in_any_order_never_deadlock(
 # --- faults
 
 
+@pytest.mark.timing
 def test_lost_replies_are_found_again_or_leave_nothing(
     make_coordinator: MakeCoordinator, proxy: FaultProxy, zk: KazooClient, paths: list[str]
 ) -> None:
@@ -340,6 +342,7 @@ def test_a_lost_create_keeps_its_place_on_all_paths(
     zk.delete(behind)
 
 
+@pytest.mark.timing
 def test_a_lost_create_that_times_out_leaves_nothing(
     make_coordinator: MakeCoordinator, proxy: FaultProxy, zk: KazooClient, paths: list[str]
 ) -> None:

@@ -36,6 +36,7 @@ __all__ = ["KINDS", "kind", "make"]
 # --- max_hold
 
 
+@pytest.mark.timing
 @pytest.mark.servers("embedded")
 @pytest.mark.fronts("threads")
 def test_a_lost_lock_is_free_before_its_loss_is_logged(
@@ -74,6 +75,7 @@ def test_a_holder_is_kept_alive_while_a_request_is_logged(
     grant.release()
 
 
+@pytest.mark.timing
 def test_a_hold_ends_with_its_longest_time(
     make: Make, coordinator: Coordinator, zk: KazooClient, path: str
 ) -> None:
@@ -95,6 +97,7 @@ def test_a_hold_ends_with_its_longest_time(
     assert again.token > grant.token
 
 
+@pytest.mark.timing
 def test_a_loss_is_told_also_when_the_grant_is_released_right_after_it(
     coordinator: Coordinator, path: str
 ) -> None:
@@ -114,6 +117,7 @@ def test_a_hold_released_in_time_is_none_of_its_business(
     assert is_clean(zk, path)
 
 
+@pytest.mark.timing
 def test_the_longest_time_counts_from_the_first_grant_and_from_the_grant_not_the_asking(
     make_coordinator: MakeCoordinator, coordinator: Coordinator, zk: KazooClient, path: str
 ) -> None:
@@ -133,6 +137,7 @@ def test_the_longest_time_counts_from_the_first_grant_and_from_the_grant_not_the
             assert outer.remaining() >= inner.remaining()
 
 
+@pytest.mark.timing
 def test_the_member_of_a_hold_that_ended_while_disconnected_is_deleted_afterwards(
     make_coordinator: MakeCoordinator, proxy: FaultProxy, zk: KazooClient, path: str
 ) -> None:

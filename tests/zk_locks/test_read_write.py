@@ -413,6 +413,7 @@ def test_a_reader_behind_a_writer_that_waits_for_it_is_told(
 # --- beside kazoo's
 
 
+@pytest.mark.timing
 def test_kazoos_locks_and_ours_keep_each_other_out(
     make_client: MakeClient, coordinator: Coordinator, zk: KazooClient, path: str
 ) -> None:

@@ -98,6 +98,7 @@ def test_the_limit_is_recorded_in_a_persistent_parent(
     assert 0 == stat.ephemeralOwner
 
 
+@pytest.mark.system
 def test_the_limit_outlives_the_reaping_of_empty_containers(reaping_hosts: str) -> None:
     with Coordinator(reaping_hosts) as coordinator:
         pool = ZkSemaphore("/pools/gpu", permits=4, client=coordinator)

@@ -13,7 +13,7 @@ from tests.support import programs
 from tests.support.faults import members
 from tests.support.fixtures import ROOT
 
-pytestmark = pytest.mark.servers("embedded", "real")
+pytestmark = [pytest.mark.system, pytest.mark.servers("embedded", "real")]
 
 PROCESSES, THREADS, INCREMENTS = 4, 8, 6
 

@@ -55,6 +55,7 @@ def test_a_multi_lock_whose_member_was_deleted_while_it_waited_elsewhere_is_not_
 # --- semaphore
 
 
+@pytest.mark.timing
 def test_a_shrink_while_an_acquire_looks_lets_nobody_in_by_the_old_limit(
     make_coordinator: MakeCoordinator, proxy: FaultProxy, zk: KazooClient, path: str
 ) -> None:
@@ -102,6 +103,7 @@ def test_a_directory_deleted_under_a_waiter_is_made_again_without_a_storm_of_req
     assert held.lost.wait(PATIENCE_S)
 
 
+@pytest.mark.system
 def test_the_limit_stays_also_where_a_lock_had_made_the_directory(reaping_hosts: str) -> None:
     with Coordinator(reaping_hosts) as coordinator:
         zk = coordinator.client

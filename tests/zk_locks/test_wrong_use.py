@@ -291,6 +291,7 @@ def test_process_with_too_many_open_files_is_told(
         grant.check()
 
 
+@pytest.mark.timing
 @pytest.mark.servers("embedded")
 def test_loss_is_a_truth_value(coordinator: Coordinator, path: str) -> None:
     """``while not grant.lost:`` is what people write."""

@@ -100,6 +100,7 @@ def test_a_successor_may_delete_first_and_create_then(
     wait_until(lambda: "replaced" == kept.ended)
 
 
+@pytest.mark.timing
 @pytest.mark.servers("embedded")
 def test_the_first_one_has_the_path_or_the_last_one(
     make: Make, make_coordinator: Callable[[], Coordinator], zk: KazooClient, path: str
@@ -121,6 +122,7 @@ def test_the_first_one_has_the_path_or_the_last_one(
     second.delete()
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("chroot", ["", "/open"])
 def test_it_need_not_be_allowed_to_create_a_parent_that_exists(
     make: Make, monkeypatch: pytest.MonkeyPatch, chroot: str
@@ -156,6 +158,7 @@ def test_who_waits_for_what_is_no_longer_wanted_goes_on(coordinator: Coordinator
     assert "deleted" == kept.ended
 
 
+@pytest.mark.timing
 @pytest.mark.servers("embedded")
 def test_one_that_is_not_ephemeral_is_made_once(
     make: Make, coordinator: Coordinator, zk: KazooClient, path: str
@@ -170,6 +173,7 @@ def test_one_that_is_not_ephemeral_is_made_once(
     assert kept.delete()
 
 
+@pytest.mark.timing
 def test_what_is_deleted_without_an_answer_is_deleted_later(make: Make, server: EmbeddedServer) -> None:
     with Coordinator(server.hosts, session_timeout=60.0) as coordinator, Coordinator(server.hosts) as other:
         kept, late = (make(f"/it/{name}", client=coordinator) for name in ("kept", "late"))
@@ -184,6 +188,7 @@ def test_what_is_deleted_without_an_answer_is_deleted_later(make: Make, server: 
         wait_until(lambda: "deleted" == kept.ended == late.ended)
 
 
+@pytest.mark.timing
 @pytest.mark.servers("embedded")
 def test_a_late_delete_spares_whoever_has_the_path_by_now(
     coordinator: Coordinator,

@@ -249,6 +249,7 @@ FOLLOWED = [
 ]
 
 
+@pytest.mark.timing
 @pytest.mark.servers("embedded", "real")
 @pytest.mark.parametrize(("what", "states"), FOLLOWED, ids=[what for what, _ in FOLLOWED])
 def test_the_newest_state_arrives_over_lost_sessions_deletion_and_re_creation(
@@ -402,6 +403,7 @@ def test_a_follower_tells_that_it_could_not_connect(do: Front, monkeypatch: pyte
             next(do("follow", "/it", client=coordinator))
 
 
+@pytest.mark.timing
 def test_a_client_that_cannot_connect_is_not_asked_all_the_time(
     do: Front, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -443,6 +445,7 @@ def test_paths_that_nobody_follows_any_more_are_forgotten(do: Front, server: Emb
         wait_until(lambda: gc.collect() >= 0 and not any(one._followers for one in watchers if one))
 
 
+@pytest.mark.timing
 def test_following_ends_with_its_time_and_with_its_coordinator(do: Front, server: EmbeddedServer) -> None:
     with Coordinator(server.hosts) as coordinator:
         assert [None] == list(do("follow", "/a", client=coordinator, timeout=0))  # one look

@@ -13,6 +13,8 @@ from zkcoord.cli.commands.demo import remove_tree
 from zkcoord.cli.common import exit_codes
 from zkcoord.server.codes import Op
 
+pytestmark = pytest.mark.system
+
 # Bound on one run: the defaults finish within 20 s on two cores, and a test machine may be busy.
 RUN_S = 60.0
 
@@ -103,6 +105,7 @@ def test_without_the_lock_there_are_duplicates_and_it_says_so(demo):
     assert "as expected without the lock" in ended.stdout
 
 
+@pytest.mark.timing
 def test_unreachable_hosts_are_reported(demo):
     ended = demo("--hosts", "127.0.0.1:1", "--timeout", "1")
 

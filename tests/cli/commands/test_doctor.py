@@ -66,6 +66,7 @@ def test_mistyped_path_is_told(zkcoord, root):
     assert "server" in out
 
 
+@pytest.mark.timing
 @pytest.mark.servers("embedded")
 def test_servers_that_do_not_answer(zkcoord, hosts):
     nobody = "127.0.0.1:1"

@@ -91,6 +91,7 @@ def test_why_tells_the_holder_while_a_server_that_is_down_is_waited_for(ask, ser
     assert down.startswith("127.0.0.1:1 cannot be reached")
 
 
+@pytest.mark.timing
 def test_when_the_time_is_up_the_rest_is_shown_as_partial(ask, server):
     with server.faults.stall(operation="multiRead", path=f"{incident.ROOT}/orders/*"):
         code, links, err = ask("why", incident.CROWDED, "--timeout", "2")
@@ -101,6 +102,7 @@ def test_when_the_time_is_up_the_rest_is_shown_as_partial(ask, server):
         assert partial.startswith("partial: not all locks could be read within 2 s")
 
 
+@pytest.mark.timing
 def test_deadlock_is_shown_although_the_time_is_up(ask, server):
     client = KazooClient(server.hosts)
     client.start()

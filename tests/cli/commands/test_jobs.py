@@ -63,6 +63,7 @@ def test_did_the_backup_run_where_and_how_long(zkcoord, coordinator, zk, root):
     assert ["STATE", "done", "failed"] == [line.split("\t")[1] for line in lines]
 
 
+@pytest.mark.timing
 def test_many_jobs_are_read_in_time(zkcoord, coordinator, zk, root):
     job = Job(f"{root}/one", coordinator)
     job.make()

@@ -213,6 +213,7 @@ def test_unreadable_directories_are_told(zkcoord, zk, root):
     zk.delete(f"{root}/secret")
 
 
+@pytest.mark.timing
 def test_a_queue_of_a_thousand_is_read_quickly(zkcoord, zk, root):
     zk.ensure_path(f"{root}/l")
     made = [
@@ -240,6 +241,7 @@ def address_of(listener):
     return f"127.0.0.1:{listener.getsockname()[1]}"
 
 
+@pytest.mark.timing
 def test_unreachable_hosts_are_named_within_the_timeout(zkcoord, silent_server):
     for unreachable in ("127.0.0.1:1", address_of(silent_server), "host.invalid:2181"):
         began = time.monotonic()
@@ -291,6 +293,7 @@ def test_bad_paths_are_refused(zkcoord):
         assert "path" in err
 
 
+@pytest.mark.system
 @pytest.mark.skipif(os.name != "posix", reason="sends a POSIX signal")
 @pytest.mark.parametrize("command", ["locks", "doctor"])
 def test_ctrl_c_ends_quietly_with_130(silent_server, command):

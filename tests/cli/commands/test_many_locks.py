@@ -18,6 +18,8 @@ from tests.cli.common.test_options import many_locks
 from tests.support import cli
 from zkcoord.server import EmbeddedServer
 
+pytestmark = pytest.mark.system
+
 LOCKS = int(os.environ.get("ZKCOORD_LISTED_LOCKS", "600"))
 
 #: What is promised for 10,000 locks, and what a Python process takes to start.

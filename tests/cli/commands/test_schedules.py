@@ -180,6 +180,7 @@ def test_a_late_call_is_told_of_a_failure_or_a_used_name(start):
     assert not start(SlotName("backup"), "08 11:00")
 
 
+@pytest.mark.system
 def test_the_command_says_so_without_a_terminal_and_runs_again(hosts, coordinator, zk, path):
     def run(*options):
         return cli.finish(cli.start(hosts, "run", *options, path, "--", "printenv", "ZKCOORD_ATTEMPT"))

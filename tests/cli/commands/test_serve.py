@@ -27,6 +27,7 @@ from zkcoord.server.codes import Code, Op
 COMMAND = [sys.executable, "-m", "zkcoord", "serve"]
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("how", [signal.SIGINT, signal.SIGTERM])
 def test_it_serves_until_it_is_told_to_end(how: signal.Signals) -> None:
     command = [*COMMAND, "--port", "0", "--tick-time", "0.1"]
@@ -45,6 +46,7 @@ def test_it_serves_until_it_is_told_to_end(how: signal.Signals) -> None:
             process.kill()
 
 
+@pytest.mark.system
 def test_it_ends_though_a_second_signal_strikes_while_the_first_is_noted() -> None:
     """As with Ctrl-C in a terminal, which a program around it passes on as well."""
     script = """
@@ -66,6 +68,7 @@ def test_a_service_in_kubernetes_is_no_port(monkeypatch: pytest.MonkeyPatch) -> 
     assert 2181 == serve.make_context("serve", [], auto_envvar_prefix="ZKCOORD_SERVE").params["port"]
 
 
+@pytest.mark.system
 def test_it_serves_on_while_nobody_reads_its_log() -> None:
     """As after Ctrl-S in its terminal. All its clients lost their locks."""
     reader, writer = os.pipe()
@@ -92,6 +95,7 @@ def test_it_serves_on_while_nobody_reads_its_log() -> None:
             os.close(writer)
 
 
+@pytest.mark.system
 def test_its_last_log_records_are_written() -> None:
     """Such as that the data could not be written. Here they are written only once the process exits."""
     script = """

@@ -73,6 +73,7 @@ def test_break_takes_no_waiter_for_a_holder(zkcoord, lock, make_coordinator, zk,
     assert waiting.exception(PATIENCE_S) is not None
 
 
+@pytest.mark.system
 def test_without_a_terminal_and_yes_nothing_is_done(hosts, lock, zk, path):
     with lock.acquire() as grant:
         for command in (
@@ -86,6 +87,7 @@ def test_without_a_terminal_and_yes_nothing_is_done(hosts, lock, zk, path):
         grant.verify()
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("answer", ["y", "n"])
 def test_on_a_terminal_it_asks_and_names_the_holder(hosts, lock, path, answer):
     grant = lock.acquire()

@@ -54,6 +54,7 @@ def test_long_answers_are_read_to_the_end() -> None:
         assert LONG == ask(Settings(), "127.0.0.1", port, b"cons")
 
 
+@pytest.mark.timing
 def test_refusal_and_silence_are_no_answers() -> None:
     with answering("cons is not executed because it is not in the whitelist.\n") as port:
         assert ask(Settings(), "127.0.0.1", port, b"cons") is None

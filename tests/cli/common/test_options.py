@@ -85,6 +85,7 @@ def test_rows_come_in_order_of_path_segment_by_segment(zkcoord, zk, root):
     ]
 
 
+@pytest.mark.system
 def test_first_row_comes_before_the_walk_ends(hosts, zk, root, embedded_server):
     add_member(zk, f"{root}/a")
     for number in range(300):
@@ -231,6 +232,7 @@ def test_tls_options_are_checked(zkcoord, tmp_path):
         assert 1 == len(err.splitlines())
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("command", [("locks",), ("break", "/a", "--token", "1")])
 def test_credentials_that_the_server_refuses_are_said_to_be_wrong(zkcoord, command):
     code, _out, err = zkcoord(*command, "--auth", "digset:user:password", "--timeout", "3")
@@ -282,6 +284,7 @@ def test_acls_are_read_as_zookeepers_own_command_line_writes_them():
     ) == settings.acl
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("output", ["plain", "table", "json"])
 def test_closed_pipe_is_no_traceback(hosts, zk, root, output):
     many_locks(zk, root, 250)  # more than a pipe's writer keeps back
@@ -294,6 +297,7 @@ def test_closed_pipe_is_no_traceback(hosts, zk, root, output):
     assert (exit_codes.PIPE_CLOSED, "") == (code, err)
 
 
+@pytest.mark.system
 @pytest.mark.skipif(not os.path.exists("/dev/full"), reason="needs a full disk")
 def test_full_disk_is_one_line_and_no_traceback(hosts):
     with open("/dev/full", "w") as full:
@@ -304,6 +308,7 @@ def test_full_disk_is_one_line_and_no_traceback(hosts):
     assert os.strerror(errno.ENOSPC) in done.stderr
 
 
+@pytest.mark.system
 @pytest.mark.skipif(os.name != "posix", reason="needs a pseudo-terminal")
 def test_colours_are_for_terminals_that_want_them(hosts, zk, root):
     add_member(zk, f"{root}/a", data=b"\x1b[2J")
@@ -330,6 +335,7 @@ def test_session_that_dies_under_a_command_gives_one_line_and_69(zkcoord, zk, ro
     assert err.startswith("zkcoord: ")
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
 def test_completion(hosts, shell):
     script = subprocess.run(

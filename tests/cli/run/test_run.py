@@ -26,6 +26,7 @@ from zkcoord.cli.common import exit_codes
 from zkcoord.cli.run.loop import NAMES_VARIABLE
 
 pytestmark = [
+    pytest.mark.system,
     pytest.mark.servers("embedded"),
     pytest.mark.skipif(os.name != "posix", reason="the command needs POSIX"),
 ]
@@ -136,6 +137,7 @@ def test_death_by_a_signal_is_128_and_its_number(zkcoord, path, number):
     assert 128 + number == zkcoord("run", path, "--", "sh", "-c", f"kill -{int(number)} $$")[0]
 
 
+@pytest.mark.timing
 def test_command_that_cannot_run_is_never_a_success(zkcoord, zk, path, tmp_path):
     plain = tmp_path / "plain"
     plain.write_text("no script\n")
@@ -427,6 +429,7 @@ def test_signal_to_the_command_ends_the_shortest_time_too(start, path, tmp_path)
     assert 5 == cli.finish(process)[0]
 
 
+@pytest.mark.timing
 def test_longest_time_ends_the_command_and_the_hold(zkcoord, zk, path):
     began = time.monotonic()
 

@@ -24,6 +24,7 @@ from zkcoord.recipes._jobs.jobs import Job
 from zkcoord.recipes._jobs.slots import slot_at
 
 pytestmark = [
+    pytest.mark.system,
     pytest.mark.servers("embedded"),
     pytest.mark.skipif(os.name != "posix", reason="the command needs POSIX"),
 ]

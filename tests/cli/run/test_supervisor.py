@@ -51,6 +51,7 @@ def test_command_that_refuses_to_die_is_looked_for_less_often():
     assert one._sleep_s() > soon
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("name", ["run", "elect"])
 def test_as_process_1_it_reaps_children_that_it_has_not_started(name, zk_hosts):
     box = ["unshare", *["-r"] * bool(os.getuid()), "-pf", "--mount-proc", "--kill-child"]

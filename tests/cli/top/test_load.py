@@ -29,6 +29,8 @@ from tests.support.faults import Background
 from zkcoord.server import EmbeddedServer
 from zkcoord.testing.installed import ZooKeeperServer
 
+pytestmark = pytest.mark.timing
+
 IS_FULL = "ZKCOORD_TOP_S" in os.environ
 SECONDS = float(os.environ.get("ZKCOORD_TOP_S", "2"))
 LOCKS, CHANGES_A_SECOND, INTERVAL = (10_000, 100, "1") if IS_FULL else (200, 20, "0.1")

@@ -13,7 +13,7 @@ from tests.support.proxy import FaultProxy, Op
 from tests.support.waiting import wait_until
 from zkcoord import ConnectionLostError, Coordinator, ZkLock
 
-pytestmark = pytest.mark.fronts("threads", "asyncio")
+pytestmark = [pytest.mark.timing, pytest.mark.fronts("threads", "asyncio")]
 
 #: Sooner than the session could take the nodes along: it was the service thread.
 BY_JANITOR_S = SESSION_S / 2

@@ -15,6 +15,8 @@ from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import AsyncZkLock, Coordinator, ZkLock
 from zkcoord._engine.turnstile import MOST_JOINING
 
+pytestmark = pytest.mark.timing
+
 COUNT = 20
 
 

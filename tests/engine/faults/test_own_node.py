@@ -14,7 +14,7 @@ from tests.support.proxy import FaultProxy, Op
 from tests.support.waiting import PATIENCE_S, ROOM_S, wait_until
 from zkcoord import Coordinator, GrantLostError, ZkLock
 
-pytestmark = pytest.mark.fronts("threads", "asyncio")
+pytestmark = [pytest.mark.timing, pytest.mark.fronts("threads", "asyncio")]
 
 #: A hold that is older than this has a watch on its own node.
 SETTLED_S = 0.05

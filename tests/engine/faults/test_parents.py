@@ -14,7 +14,7 @@ from tests.support.proxy import FaultProxy, Op
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import Coordinator, ZkLock
 
-pytestmark = pytest.mark.fronts("threads", "asyncio")
+pytestmark = [pytest.mark.timing, pytest.mark.fronts("threads", "asyncio")]
 
 STEPS = [
     pytest.param(Op.CREATE2, False, id="before the create"),

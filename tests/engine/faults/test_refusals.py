@@ -29,7 +29,7 @@ from zkcoord._engine import ahead
 from zkcoord._lock.identity import current_thread_owner, encode, new_uuid
 from zkcoord.server import EmbeddedServer
 
-pytestmark = pytest.mark.fronts("threads", "asyncio")
+pytestmark = [pytest.mark.timing, pytest.mark.fronts("threads", "asyncio")]
 
 THROTTLED, NOT_ALLOWED, NO_NODE, QUOTA, SYSTEM_ERROR, NONSENSE = -127, -102, -101, -125, -1, -999
 

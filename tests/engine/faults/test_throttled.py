@@ -17,6 +17,8 @@ from tests.support.waiting import wait_until
 from zkcoord import Coordinator, ZkLock
 from zkcoord.testing.installed import ZooKeeperServer
 
+pytestmark = pytest.mark.timing
+
 CLIENTS = 20
 SECONDS = float(os.environ.get("ZKCOORD_THROTTLED_S", "0"))
 

@@ -27,6 +27,7 @@ def objects(result):
     return json.loads(out)
 
 
+@pytest.mark.timing
 def test_slot_of_a_killed_runner_is_taken_over(anywhere, path, spawn, zkcoord, tmp_path):
     log = tmp_path / "log"
     script = f"echo $ZKCOORD_ATTEMPT >> {log}; [ $ZKCOORD_ATTEMPT = 2 ] || exec sleep 100"
@@ -87,6 +88,7 @@ def test_broken_holder_cannot_write_and_nobody_follows_before_its_lease_ends(url
         pass
 
 
+@pytest.mark.timing
 def test_paused_leader_is_replaced_and_stands_again(hosts_of, path, spawn):
     url, script = hosts_of("redis"), "echo $ZKCOORD_LOCK_TOKEN; exec sleep 100"
     process = spawn(url, "--session-timeout", "2", "elect", "--shell", path, script)
@@ -153,6 +155,7 @@ def test_password_reaches_no_command_and_no_message(hosts_of, path, spawn, zkcoo
     assert (64, False) == (code, "s3cret" in out + err)
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("login", [":s3cret", "s3cret"])
 def test_server_that_is_down_is_named_without_its_password(zkcoord, tmp_path, login):
     code, _, err = zkcoord("--hosts", f"unix://{login}@{tmp_path}/socket", "--timeout", "0.2", "jobs")

@@ -26,6 +26,7 @@ def documented() -> dict[str, str]:
     return {name: value for name, _, value in lines if not PLACES.fullmatch(name)}
 
 
+@pytest.mark.timing
 @pytest.mark.timeout(240)
 def test_doctor_finds_nothing_to_mend(capsys: Any) -> None:
     settings = documented()

@@ -20,6 +20,8 @@ from tests.support.faults import end_session
 from tests.support.seeds import SEED
 from zkcoord import Coordinator, Member
 
+pytestmark = pytest.mark.timing
+
 ROUNDS = int(os.environ.get("ZKCOORD_ELECTION_ROUNDS_REAL", "5"))
 
 

@@ -24,6 +24,8 @@ from zkcoord import Coordinator, ZkLock
 from zkcoord.testing.checks import assert_sound, completion
 from zkcoord.testing.history import History
 
+pytestmark = pytest.mark.timing
+
 SESSIONS_S = (4.0, 6.0, 15.0)
 
 #: Cuts; each serves all session times.

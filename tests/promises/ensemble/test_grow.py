@@ -13,6 +13,8 @@ from tests.support.waiting import PATIENCE_S
 from zkcoord import Coordinator, ZkLock
 from zkcoord.server import EmbeddedServer
 
+pytestmark = pytest.mark.timing
+
 # Far longer than any start of three JVMs: this is about what moves, not about how fast.
 SESSION_S = 200.0
 

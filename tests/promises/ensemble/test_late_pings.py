@@ -26,6 +26,8 @@ from zkcoord import Coordinator, Status, ZkCoordError, ZkLock
 from zkcoord._core.deadline import SessionDeadline
 from zkcoord._engine import session
 
+pytestmark = pytest.mark.timing
+
 SESSIONS_S = (4.0, 6.0, 10.0, 15.0)
 
 #: Holders of each session time under one attack, and attacks.

@@ -23,6 +23,8 @@ from zkcoord import Coordinator, ZkLock
 from zkcoord.testing.checks import assert_sound
 from zkcoord.testing.history import History, Kind
 
+pytestmark = pytest.mark.timing
+
 SESSIONS_S = (4.0, 6.0, 10.0, 15.0)
 
 #: Leaders to be deserted; each has a holder of every session time that is left alone, and one that reconnects.

@@ -12,6 +12,8 @@ from tests.support.ensemble import Ensemble, Member
 from tests.support.waiting import PATIENCE_S
 from zkcoord import Coordinator, ZkLock
 
+pytestmark = pytest.mark.timing
+
 EPOCHS = ("acceptedEpoch", "currentEpoch")
 
 

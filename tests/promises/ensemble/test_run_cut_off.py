@@ -14,6 +14,8 @@ from tests.support.waiting import wait_until
 from zkcoord import Coordinator, ZkLock
 from zkcoord.cli.common import exit_codes
 
+pytestmark = pytest.mark.timing
+
 SESSION_S = 6.0
 
 #: What the leader takes beyond the session time to let somebody else in.

@@ -24,7 +24,7 @@ from zkcoord import Coordinator, ZkLock
 from zkcoord.testing.checks import assert_sound, completion, progress
 from zkcoord.testing.history import Event, History, Kind
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.timing, pytest.mark.slow, pytest.mark.timeout(180)]
 
 SESSION_S = 4.0
 

@@ -20,6 +20,7 @@ def played(request: pytest.FixtureRequest) -> Iterator[Played]:
     yield from play_selected(request, embedded)
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("cell", CELLS, ids=[cell.name for cell in CELLS])
 def test_cell(cell: Cell, played: Played) -> None:
     played[cell.name].result(TURN_S)

@@ -11,6 +11,8 @@ from tests.promises.matrix.pool import Played, play_selected
 from tests.promises.matrix.theatre import embedded
 from tests.support.fronts import Tasks, stand_ins
 
+pytestmark = pytest.mark.timing
+
 #: Most seconds until a cell's turn has come and it is over; all of them take less than a minute.
 TURN_S = 110.0
 

@@ -14,6 +14,8 @@ from tests.promises.matrix.pool import Played, play_selected
 from tests.promises.matrix.theatre import proxied
 from tests.support.zookeeper import Server
 
+pytestmark = pytest.mark.timing
+
 #: Most seconds until a cell's turn has come and it is over.
 TURN_S = 110.0
 

@@ -12,6 +12,8 @@ import pytest
 
 from tests.promises.model.rules import CASES, READ_WRITE, Case
 
+pytestmark = pytest.mark.system
+
 SOURCE = Path(__file__).with_name("search.cpp")
 
 #: Set by ``python -m tests.tools.full lease-model``: the long searches too, which need up to 6 GB.

@@ -103,6 +103,7 @@ def _handler() -> Iterator[None]:
     signal.signal(signal.SIGALRM, before)
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("make", KINDS.values(), ids=KINDS)
 def test_a_signal_in_the_last_step_of_the_body_leaves_nothing(
     make: Callable[[str, Coordinator], AbstractContextManager[Any, Any]],
@@ -120,6 +121,7 @@ def test_a_signal_in_the_last_step_of_the_body_leaves_nothing(
     wait_until(lambda: is_free(path), timeout=5.0)
 
 
+@pytest.mark.timing
 def test_ctrl_c_at_any_moment_of_one_long_step(
     coordinator: Coordinator, is_free: Callable[[str], bool]
 ) -> None:
@@ -197,6 +199,7 @@ def test_nothing_else_ends_a_with(coordinator: Coordinator) -> None:
     type(lock).__exit__(lock, None, None, None)
 
 
+@pytest.mark.timing
 def test_what_ctrl_c_left_held_is_no_hindrance(coordinator: Coordinator) -> None:
     """The service thread gives it back; here it has something else to do first."""
     lock = ZkLock("/exits/left", client=coordinator, reentrant=False)

@@ -34,6 +34,8 @@ from zkcoord._kazoo.handler import Handler
 from zkcoord._lock.lock import Lock
 from zkcoord.server import EmbeddedServer
 
+pytestmark = pytest.mark.timing
+
 #: More moments than any of the bodies has; reaching it means that something loops.
 MANY = 5_000
 

@@ -28,6 +28,8 @@ from zkcoord._engine.session import Session
 from zkcoord._zk_locks import queue_lock
 from zkcoord.coordinator._waiting import session_of
 
+pytestmark = pytest.mark.timing
+
 #: Sooner than the session could take the nodes along: it was the service thread.
 BY_JANITOR_S = SESSION_S / 2
 

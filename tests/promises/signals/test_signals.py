@@ -9,7 +9,11 @@ import subprocess
 import sys
 from math import inf
 
+import pytest
+
 from tests.support.seeds import SEED
+
+pytestmark = pytest.mark.timing
 
 SIGNALS = int(os.environ.get("ZKCOORD_SIGNALS", "150"))
 

@@ -12,6 +12,8 @@ from zkcoord import Coordinator, ZkLock
 from zkcoord._engine import encrypted, reader
 from zkcoord.server import EmbeddedServer
 
+pytestmark = pytest.mark.timing
+
 
 @pytest.fixture
 def door():

@@ -22,6 +22,7 @@ from zkcoord.recipes import AsyncBarrier, Barrier, Counter, WaitTimeoutError
 pytestmark = pytest.mark.servers("embedded", "real")
 
 
+@pytest.mark.timing
 def test_waiters_go_on_when_it_is_opened(make_coordinator, path):
     barrier = Barrier(path, client=make_coordinator())
     barrier.wait(timeout=5.0)  # nobody has shut it
@@ -112,6 +113,7 @@ def test_barrier_for_tasks(hosts, path):
     assert not asyncio.run(work())
 
 
+@pytest.mark.timing
 @pytest.mark.servers("embedded")
 def test_no_server(path):
     began = time.monotonic()

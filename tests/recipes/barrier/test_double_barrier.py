@@ -55,6 +55,7 @@ def test_members_enter_and_leave_together_round_after_round(make_coordinator, zk
         members[0].leave()
 
 
+@pytest.mark.timing
 def test_one_object_is_one_member(make_coordinator, zk, path):
     shared, other = (DoubleBarrier(path, 2, client=make_coordinator()) for _ in range(2))
     entering = in_thread(shared.enter)
@@ -72,6 +73,7 @@ def test_one_object_is_one_member(make_coordinator, zk, path):
         shared.enter(timeout=0.1)
 
 
+@pytest.mark.timing
 @pytest.mark.servers("embedded")  # where it takes its time
 def test_who_waits_in_vain_leaves_nothing_and_the_others_go_on_without(make_coordinator, zk, path):
     with pytest.raises(WaitTimeoutError, match="not all 2 members came within"):
@@ -124,6 +126,7 @@ def test_a_new_round_begins_though_all_members_of_the_last_one_have_died(make_co
             each.result(PATIENCE_S)
 
 
+@pytest.mark.timing
 @pytest.mark.servers("embedded")
 def test_who_raises_or_gives_up_breaks_the_round_for_all_others(make_coordinator, zk, path):
     def fail():
@@ -257,6 +260,7 @@ def test_a_cancelled_task_leaves_nothing_and_breaks_the_round_that_it_is_in(
     asyncio.run(work())
 
 
+@pytest.mark.timing
 def test_what_is_done_in_the_background_ends_with_its_coordinator(server):
     with Coordinator(server.hosts, session_timeout=4.0) as coordinator:
         coordinator.connect(PATIENCE_S)
@@ -267,6 +271,7 @@ def test_what_is_done_in_the_background_ends_with_its_coordinator(server):
     wait_until(lambda: "zkcoord-delete" not in {thread.name for thread in threading.enumerate()})
 
 
+@pytest.mark.timing
 @pytest.mark.servers("embedded")
 def test_what_cannot_be_deleted_keeps_no_thread_after_the_end_of_the_coordinator(path):
     with EmbeddedServer() as server, Coordinator(server.hosts) as coordinator:
@@ -280,6 +285,7 @@ def test_what_cannot_be_deleted_keeps_no_thread_after_the_end_of_the_coordinator
     wait_until(lambda: "zkcoord-delete" not in {thread.name for thread in threading.enumerate()})
 
 
+@pytest.mark.timing
 def test_no_server(path):
     with Coordinator("127.0.0.1:1") as coordinator, pytest.raises(ConnectionLostError):
         DoubleBarrier(path, 2, client=coordinator).enter(timeout=0.2)

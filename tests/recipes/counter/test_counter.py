@@ -124,6 +124,7 @@ def test_counter_for_tasks(hosts, path):
     assert (list(range(1, 11)), 3.5) == asyncio.run(work())
 
 
+@pytest.mark.timing
 @pytest.mark.servers("embedded")
 def test_a_bare_form_says_that_it_cannot_know(server: EmbeddedServer):
     with Coordinator(server.hosts, session_timeout=2.0) as coordinator:
@@ -138,6 +139,7 @@ def test_a_bare_form_says_that_it_cannot_know(server: EmbeddedServer):
         assert 2 == counter.get()
 
 
+@pytest.mark.timing
 @pytest.mark.servers("embedded")
 def test_no_server(path):
     with Coordinator("127.0.0.1:1") as coordinator:
@@ -192,6 +194,7 @@ def test_a_loop_ends_when_its_tasks_are_cancelled_though_no_server_answers(path)
         in_thread(asyncio.run, work(coordinator)).result(PATIENCE_S)
 
 
+@pytest.mark.timing
 @pytest.mark.servers("embedded")
 def test_who_waits_for_a_block_that_another_call_fetches_keeps_to_its_own_time(path):
     with Coordinator("127.0.0.1:1") as coordinator:
@@ -214,6 +217,7 @@ def test_who_waits_for_a_block_that_another_call_fetches_keeps_to_its_own_time(p
     assert isinstance(fetching.exception(PATIENCE_S), AcquireCancelledError)
 
 
+@pytest.mark.system
 @pytest.mark.servers("embedded")
 def test_a_forked_child_takes_no_number_of_its_parent(hosts, zk, path):
     with Coordinator(hosts) as coordinator:

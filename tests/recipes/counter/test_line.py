@@ -77,6 +77,7 @@ def test_an_error_is_only_that_of_its_call(count, proxy):
     assert (1, 2, 2) == (first.result(PATIENCE_S), last.result(PATIENCE_S), count.get())
 
 
+@pytest.mark.timing
 def test_a_call_that_gives_up_says_whether_it_may_count(count, proxy):
     with proxy.hold(Op.SET_DATA):
         with proxy.hold(Op.GET_DATA):

@@ -98,6 +98,7 @@ def data_of(group: Any) -> dict[str, str]:
     return {member.id: member.data for member in group.members().values()}
 
 
+@pytest.mark.timing
 def test_members_join_say_something_else_and_leave(
     make_coordinator: MakeCoordinator, path: str, make_group: MakeGroup
 ) -> None:
@@ -117,6 +118,7 @@ def test_members_join_say_something_else_and_leave(
     assert one.members()["one"].token > token
 
 
+@pytest.mark.timing
 def test_followers_see_each_newest_state(
     make_coordinator: MakeCoordinator, path: str, make_group: MakeGroup
 ) -> None:
@@ -134,6 +136,7 @@ def test_followers_see_each_newest_state(
     follower.end(watch)
 
 
+@pytest.mark.timing
 def test_an_id_is_one_members(make_coordinator: MakeCoordinator, path: str, make_group: MakeGroup) -> None:
     first = make_group(path, "id", client=make_coordinator())
     first.join("first")
@@ -155,6 +158,7 @@ def test_a_with_that_is_refused_ends_no_membership(coordinator: Coordinator, pat
     other.leave()
 
 
+@pytest.mark.timing
 def test_a_member_comes_back_once_after_its_session_has_ended_or_somebody_has_deleted_it(
     make_coordinator: MakeCoordinator, hosts: str, zk: KazooClient, path: str, make_group: MakeGroup
 ) -> None:
@@ -174,6 +178,7 @@ def test_a_member_comes_back_once_after_its_session_has_ended_or_somebody_has_de
     assert {} == other.members()
 
 
+@pytest.mark.timing
 @pytest.mark.servers("real")
 def test_who_is_killed_is_gone_after_its_session_time(
     coordinator: Coordinator, hosts: str, path: str, make_group: MakeGroup
@@ -199,6 +204,7 @@ def test_who_is_killed_is_gone_after_its_session_time(
     wait_until(lambda: {} == group.members())
 
 
+@pytest.mark.timing
 def test_wrong_use(coordinator: Coordinator, zk: KazooClient, root: str, make_group: MakeGroup) -> None:
     for id in ("", "x" * 201, 5):
         with pytest.raises(ConfigError, match="id must be"):
@@ -216,6 +222,7 @@ def test_wrong_use(coordinator: Coordinator, zk: KazooClient, root: str, make_gr
         make_group(f"{root}/other", client=coordinator).members()
 
 
+@pytest.mark.timing
 def test_what_is_no_member_is_told_of_and_harms_nobody(
     make_coordinator: MakeCoordinator, zk: KazooClient, path: str, make_group: MakeGroup
 ) -> None:
@@ -237,6 +244,7 @@ def test_what_is_no_member_is_told_of_and_harms_nobody(
     group.end(watch)
 
 
+@pytest.mark.timing
 @pytest.mark.servers("embedded")
 @pytest.mark.parametrize("operation", ["create", "getData", "delete", "exists", "sync", "getChildren"])
 @pytest.mark.parametrize("fault", ["cut_before", "cut_after", "expire"])
@@ -257,6 +265,7 @@ def test_a_break_at_each_request_is_got_over(
         assert {} == member.members(timeout=PATIENCE_S)
 
 
+@pytest.mark.timing
 @pytest.mark.servers("embedded")
 def test_a_member_whose_session_ends_as_soon_as_it_is_there_comes_back(
     server: EmbeddedServer, make_group: MakeGroup
@@ -297,6 +306,7 @@ def test_a_cancelled_join_leaves_nothing(server: EmbeddedServer) -> None:
     asyncio.run(work())
 
 
+@pytest.mark.timing
 @pytest.mark.servers("embedded")
 def test_who_joins_or_leaves_without_an_answer_is_gone_when_there_is_one(
     server: EmbeddedServer, make_group: MakeGroup
@@ -342,6 +352,7 @@ def test_the_error_of_a_body_comes_out_though_no_server_answers(server: Embedded
         wait_until(lambda: [] == zk.get_children("/group"))
 
 
+@pytest.mark.timing
 @pytest.mark.servers("embedded")
 def test_what_may_not_be_written_is_told(
     coordinator: Coordinator, zk: KazooClient, root: str, make_group: MakeGroup
@@ -353,6 +364,7 @@ def test_what_may_not_be_written_is_told(
     assert root not in str(caught.value)  # which may reach a web page
 
 
+@pytest.mark.timing
 @pytest.mark.servers("embedded")
 def test_no_server(make_group: MakeGroup) -> None:
     with Coordinator("127.0.0.1:1") as coordinator, pytest.raises(ConnectionLostError):

@@ -17,6 +17,7 @@ KEYS = [f"key-{number}" for number in range(2_000)]
 NAMES = st.sets(st.text(max_size=8), max_size=8)
 
 
+@pytest.mark.system
 def test_owners_are_those_of_every_other_process_and_version() -> None:
     ring = HashRing(["a", "b", "c"])
     assert ["c", "b", "b", "c", "c"] == [ring.owner(key) for key in ("", "x", b"x", "orders/17", "é")]

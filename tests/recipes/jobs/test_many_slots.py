@@ -80,6 +80,7 @@ class Server:
             return False
 
 
+@pytest.mark.system
 def test_every_slot_is_done_once_whatever_dies(tmp_path):
     """Twice only where a host died behind its work, and then the second run was told."""
     server, log, errors = Server(tmp_path / "data"), tmp_path / "log", tmp_path / "errors"

@@ -61,6 +61,7 @@ def test_each_slot_is_done_once_on_all_hosts(make_coordinator, path, job):
     assert hosts[2].run(job).ran  # without a slot each call is a new one
 
 
+@pytest.mark.timing
 def test_busy_is_skipped_or_waited_for_or_taken_over(make_coordinator, path, job):
     job.go_on.clear()
     first = in_thread(lambda: RunOnce(path, client=make_coordinator()).run(job))

@@ -151,6 +151,7 @@ def test_the_process_of_the_last_attempt_has_died(schedulers, make_coordinator, 
     assert None is schedulers(lambda: "again", 1, attempts=1)[0]()
 
 
+@pytest.mark.timing
 def test_a_call_waits_no_longer_than_told(schedulers, make_coordinator, path):
     go_on, began = threading.Event(), threading.Event()
     first = in_thread(
@@ -165,6 +166,7 @@ def test_a_call_waits_no_longer_than_told(schedulers, make_coordinator, path):
     assert "x" == first.result(PATIENCE_S)
 
 
+@pytest.mark.timing
 def test_a_function_that_calls_itself_does_not_wait_for_itself(coordinator, path):
     options = {"client": coordinator, "attempts": 1, "timeout": ROOM_S}
 
@@ -181,6 +183,7 @@ def test_a_function_that_calls_itself_does_not_wait_for_itself(coordinator, path
             call()
 
 
+@pytest.mark.timing
 def test_function_that_fails_after_the_timeout_raises_its_own_error(schedulers):
     def fail():
         time.sleep(ROOM_S)

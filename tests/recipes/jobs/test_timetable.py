@@ -201,6 +201,7 @@ def test_the_timetable_of_day_begins_at_local_midnight():
     assert (noon - 43_200, noon + 43_200) == timetable_of("CRON_TZ=Asia/Tokyo day").around(noon)
 
 
+@pytest.mark.system
 def test_libraries_are_loaded_when_needed_and_find_a_zone_without_a_name():
     code = """if True:
         import datetime, sys

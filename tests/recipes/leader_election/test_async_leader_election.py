@@ -126,6 +126,7 @@ def test_stop_cancels_a_waiting_and_a_leading_candidate(
     play(work)
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("state", ["waiting", "leading"])
 def test_cancelling_the_campaign_gives_everything_up(
     make_coordinator: MakeCoordinator, zk: KazooClient, path: str, state: str

@@ -14,7 +14,7 @@ from zkcoord import ConnectionLostError, Coordinator
 from zkcoord.recipes import Leader, LeaderElection, Term
 from zkcoord.server import EmbeddedServer
 
-pytestmark = pytest.mark.usefixtures("election_front")
+pytestmark = [pytest.mark.timing, pytest.mark.usefixtures("election_front")]
 
 PATH = "/election"
 SESSION_S = 2.0

@@ -14,6 +14,8 @@ from tests.recipes.leader_election.stage import EmbeddedPlace, Stage, play
 from tests.support.seeds import SEED
 from zkcoord.server import EmbeddedServer
 
+pytestmark = pytest.mark.timing
+
 ROUNDS = int(os.environ.get("ZKCOORD_ELECTION_ROUNDS", "16"))
 
 

@@ -38,6 +38,7 @@ def until_lost(term: Term) -> None:
     term.lost.wait(PATIENCE_S)
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("dialect", DIALECTS)
 def test_candidates_lead_one_after_the_other_with_growing_tokens(
     make_coordinator: MakeCoordinator, path: str, dialect: str
@@ -97,6 +98,7 @@ def test_the_next_one_leads_although_the_error_of_the_first_is_still_being_logge
     running.result(PATIENCE_S)
 
 
+@pytest.mark.timing
 def test_a_candidate_that_waits_in_vain_leaves_the_queue(
     make_coordinator: MakeCoordinator, zk: KazooClient, path: str
 ) -> None:
@@ -108,6 +110,7 @@ def test_a_candidate_that_waits_in_vain_leaves_the_queue(
         wait_until(lambda: 1 == len(members(zk, path)))
 
 
+@pytest.mark.timing
 def test_resignation_sets_lost_first_and_lets_the_next_one_lead(
     make_coordinator: MakeCoordinator, path: str
 ) -> None:
@@ -367,6 +370,7 @@ def test_a_campaign_waits_for_ever_whatever_was_tried_before(
     campaign.result(PATIENCE_S)
 
 
+@pytest.mark.timing
 def test_one_object_is_one_candidate(coordinator: Coordinator, path: str) -> None:
     election = LeaderElection(path, client=coordinator)
     with election.lead():
@@ -390,6 +394,7 @@ def test_leaving_a_lost_term_says_so(coordinator: Coordinator, hosts: str, path:
         lead()
 
 
+@pytest.mark.timing
 @pytest.mark.servers("embedded")
 def test_a_candidate_goes_on_when_its_borrowed_client_is_restarted(
     make_client: Callable[..., KazooClient], path: str

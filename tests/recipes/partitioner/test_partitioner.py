@@ -173,6 +173,7 @@ def test_a_function_is_given_the_time_to_let_go(make_coordinator: MakeCoordinato
         each.result(PATIENCE_S)
 
 
+@pytest.mark.timing
 def test_wrong_use(make_coordinator: MakeCoordinator, zk: KazooClient, root: str, threads: Threads) -> None:
     client = make_coordinator()
     path = f"{root}/shards"
@@ -403,6 +404,7 @@ def test_it_stops_before_any_server_has_answered(front: str) -> None:
         assert running.result(PATIENCE_S) is None
 
 
+@pytest.mark.timing
 @pytest.mark.servers("embedded")
 @pytest.mark.parametrize("front", ["threads", "asyncio"])
 def test_it_stops_while_another_member_has_its_id(coordinator: Coordinator, path: str, front: str) -> None:
@@ -453,6 +455,7 @@ def test_what_may_not_be_written_is_told(
         take_part(kind, f"{root}/theirs/shards", coordinator, set())
 
 
+@pytest.mark.timing
 @pytest.mark.servers("embedded")
 @pytest.mark.parametrize(
     "operation", ["create", "create2", "getData", "getChildren", "exists", "sync", "delete"]
@@ -476,12 +479,14 @@ def test_a_break_at_each_request_is_got_over(
         notes.check(lambda shard, token: 0.5 if fault == "expire" else 0.0)
 
 
+@pytest.mark.timing
 @pytest.mark.servers("embedded")
 def test_no_server() -> None:
     with Coordinator("127.0.0.1:1") as coordinator, pytest.raises(ConnectionLostError):
         Partitioner("/shards", 3, client=coordinator).run(print, timeout=0.2)
 
 
+@pytest.mark.timing
 @pytest.mark.servers("embedded")
 @pytest.mark.parametrize("front", ["threads", "asyncio"])
 def test_it_stops_before_there_was_a_server(front: str) -> None:

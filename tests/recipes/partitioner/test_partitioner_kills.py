@@ -24,6 +24,8 @@ from tests.support.seeds import SEED
 from tests.support.waiting import PATIENCE_S, ROOM_S, wait_until
 from zkcoord.recipes.partitioner import assign
 
+pytestmark = pytest.mark.timing
+
 ROOT = Path(__file__).parents[3]
 STRIKES = int(os.environ.get("ZKCOORD_PARTITION_STRIKES", "3"))
 MEMBERS = 5 if STRIKES < 10 else 20

@@ -317,6 +317,7 @@ def test_many_instances_of_a_service(make_registry, zk, path):
     watching.close()
 
 
+@pytest.mark.timing
 @pytest.mark.servers("embedded")
 def test_no_server(path):
     with Coordinator("127.0.0.1:1") as coordinator, ServiceRegistry(path, client=coordinator) as registry:
@@ -333,6 +334,7 @@ def test_no_server(path):
         assert time.monotonic() - began < PATIENCE_S / 2
 
 
+@pytest.mark.timing
 @pytest.mark.servers("embedded")
 def test_a_pick_that_waits_ends_with_its_registry(path):
     with Coordinator("127.0.0.1:1") as coordinator:

@@ -17,7 +17,7 @@ from zkcoord.recipes.service_registry import encode
 from zkcoord.server import EmbeddedServer
 from zkcoord.znodes import _upkeep as _keeping
 
-pytestmark = pytest.mark.usefixtures("registry_front")
+pytestmark = [pytest.mark.timing, pytest.mark.usefixtures("registry_front")]
 
 BASE = "/services"
 SERVICE = f"{BASE}/orders"

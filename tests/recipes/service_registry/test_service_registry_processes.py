@@ -13,6 +13,7 @@ from zkcoord.recipes import AsyncServiceRegistry, ServiceInstance, ServiceRegist
 from zkcoord.server import EmbeddedServer
 
 
+@pytest.mark.system
 def test_a_forked_child_leaves_what_its_parent_registered(server: EmbeddedServer) -> None:
     with Coordinator(server.hosts) as coordinator, ServiceRegistry("/s", client=coordinator) as registry:
         registration = registry.register(ServiceInstance("orders", id="it"))

@@ -75,6 +75,7 @@ def test_the_first_that_is_due_and_free_is_picked(own: Coordinator) -> None:
     assert [1, 3, None] == [pick(listing, busy) for _ in range(3)]
 
 
+@pytest.mark.timing
 def test_a_delayed_item_is_picked_once_it_is_due(own: Coordinator) -> None:
     looked_at = time.time()
     soon_ms = int(looked_at * 1000) + 200

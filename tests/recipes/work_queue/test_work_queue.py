@@ -161,6 +161,7 @@ def test_by_default_an_item_is_not_tried_for_ever(queue):
     assert [(item_id, 20)] == [(dead.id, dead.attempts) for dead in queue.dead()]
 
 
+@pytest.mark.timing
 def test_who_waits_is_woken_by_a_put_and_by_the_time(queue, other):
     waiting = in_thread(lambda: queue.claim(timeout=PATIENCE_S))
     other.put(b"now")
@@ -169,6 +170,7 @@ def test_who_waits_is_woken_by_a_put_and_by_the_time(queue, other):
         other.claim(timeout=0.3)
 
 
+@pytest.mark.timing
 def test_an_alarm_of_the_program_ends_a_claim(queue, monkeypatch):
     """Its signal handler raised a `TimeoutError`, which was taken for that of a request."""
 
@@ -623,6 +625,7 @@ def delete_tree(zk, path):
     wait_until(is_gone)
 
 
+@pytest.mark.timing
 @pytest.mark.servers("embedded")
 def test_no_server(path):
     with Coordinator("127.0.0.1:1") as coordinator:
@@ -678,6 +681,7 @@ def test_a_session_keeps_nothing_of_a_queue_whose_calls_were_interrupted(queue, 
     wait_until(lambda: [] == zk.get_children(f"{path}/claims"))
 
 
+@pytest.mark.timing
 def test_an_urgent_item_is_found_without_a_listing_of_all_that_wait(queue, other, zk, path):
     """``python -m tests.tools.full urgent`` takes 100,000, and compares the time with that of a plain listing."""
     queue.put(b"waits")

@@ -24,6 +24,8 @@ from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import Coordinator
 from zkcoord.recipes import AsyncWorkQueue, WorkQueue
 
+pytestmark = pytest.mark.system
+
 ROOT = Path(__file__).parents[3]
 ITEMS = int(os.environ.get("ZKCOORD_QUEUE_ITEMS", "300"))
 CONSUMERS, VICTIMS = 8, 3

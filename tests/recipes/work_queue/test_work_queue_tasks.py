@@ -50,6 +50,7 @@ def test_tasks_of_one_consumer_get_the_oldest_items(coordinator, path):
     assert list(range(10)) == asyncio.run(work())
 
 
+@pytest.mark.timing
 def test_tasks_give_back_bury_and_revive(hosts, path):
     async def work():
         async with (
@@ -205,6 +206,7 @@ def test_a_task_that_is_cancelled_leaves_no_claim(hosts, zk, path):
     assert [] == zk.get_children(f"{path}/claims")
 
 
+@pytest.mark.timing
 def test_an_item_is_not_lost_with_the_event_loop_of_an_earlier_one(make_coordinator, path):
     """As in a program that calls `asyncio.run` several times. The second item was done again, without a warning."""
     coordinator = make_coordinator(session_timeout=4.0)
@@ -235,6 +237,7 @@ def zk(hosts):
     client.close()
 
 
+@pytest.mark.timing
 def test_a_loop_ends_though_no_server_has_answered() -> None:
     async def work(coordinator: Coordinator) -> None:
         with pytest.raises(TimeoutError):

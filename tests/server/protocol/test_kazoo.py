@@ -47,6 +47,7 @@ def path(zk: KazooClient) -> str:
     return f"/kazoo-{uuid.uuid4().hex[:8]}"
 
 
+@pytest.mark.timing
 def test_lock_passes_on(zk: KazooClient, make_kazoo: Make, path: str) -> None:
     first, second = zk.Lock(path, "one"), make_kazoo().Lock(path, "two")
     first.acquire()
@@ -60,6 +61,7 @@ def test_lock_passes_on(zk: KazooClient, make_kazoo: Make, path: str) -> None:
     second.release()
 
 
+@pytest.mark.timing
 def test_read_locks_share_and_keep_writers_out(zk: KazooClient, make_kazoo: Make, path: str) -> None:
     readers = [zk.ReadLock(path), make_kazoo().ReadLock(path)]
     for reader in readers:

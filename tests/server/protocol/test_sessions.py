@@ -80,6 +80,7 @@ def test_close_deletes_ephemerals_and_closes(client: RawClient, connect: Connect
     assert 0 == gone.response.session_id
 
 
+@pytest.mark.timing
 def test_silent_session_expires_by_time(client: RawClient, connect: Connect, base: str) -> None:
     owner = connect(timeout_ms=int(2 * TICK_S * 1000))
     owner.call(Op.CREATE, create(f"{base}/e", b"", 1))

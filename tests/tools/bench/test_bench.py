@@ -18,6 +18,7 @@ CASES = ("cycle", "waiters-10", "held")
 SUBJECTS = ("kazoo", "zkcoord", "zkcoord on kazoo")
 
 
+@pytest.mark.system
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.skipif(not (find_java() and find_classpath()), reason="it starts an installed ZooKeeper")
@@ -41,6 +42,7 @@ def test_a_moment_of_it_gives_figures_for_everybody(tmp_path: Path) -> None:
     assert all(f"| {case} | " in again.output for case in CASES)
 
 
+@pytest.mark.system
 def test_an_unknown_revision_is_refused() -> None:
     done = CliRunner().invoke(main, ["--against", "no-such-revision"])
 
