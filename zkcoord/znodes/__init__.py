@@ -10,25 +10,23 @@ Most programs need only `get`, `get_many`, `children`, `values`, `create`, `set`
 `follow`. The other names are for authors of recipes: `Event` to wait, `Record` to mark a path as theirs.
 """
 
-from typing import TYPE_CHECKING
+import sys
+from typing import TYPE_CHECKING, Any
 
 from zkcoord._core.paths import normalize as check_path
+from zkcoord._runtime import deadline
 from zkcoord._runtime.checks import check_count, check_data, check_function, check_result
 from zkcoord._runtime.checks import seconds as check_seconds
 from zkcoord._runtime.exits import at_end, safe_contextmanager, safe_exit
-from zkcoord._runtime.late_imports import exports
+from zkcoord._runtime.late_imports import exports, importing
 from zkcoord._runtime.mutex import Mutex
 from zkcoord._runtime.picklable import Picklable
-from zkcoord.znodes import _values
-from zkcoord.znodes._clean_up import delete_later, unwatch
 from zkcoord.znodes._values import DEFAULT_TIMEOUT_S as DEFAULT_TIMEOUT_S
-from zkcoord.znodes._values import Deadline, Record, Znode, check_client, has_ended
+from zkcoord.znodes._values import Deadline, Record, Znode
 from zkcoord.znodes._values import Timeout as Timeout
 
 if TYPE_CHECKING:
     from zkcoord.znodes._calls import (
-        Event,
-        backoff,
         children,
         create,
         delete,
@@ -39,11 +37,8 @@ if TYPE_CHECKING:
         set,
         transaction,
         values,
-        wait_out,
     )
     from zkcoord.znodes._calls_async import (
-        AsyncEvent,
-        backoff_async,
         children_async,
         create_async,
         delete_async,
@@ -54,13 +49,16 @@ if TYPE_CHECKING:
         set_async,
         transaction_async,
         values_async,
-        wait_out_async,
     )
+    from zkcoord.znodes._clean_up import delete_later, unwatch
+    from zkcoord.znodes._clients import Client, check_client, has_ended
     from zkcoord.znodes._follow import Follower, follow
     from zkcoord.znodes._follow_async import AsyncFollower, follow_async
     from zkcoord.znodes._kept import Kept
     from zkcoord.znodes._kept_async import AsyncKept
     from zkcoord.znodes._upkeep import in_background
+    from zkcoord.znodes._waits import Event, backoff, wait_out
+    from zkcoord.znodes._waits_async import AsyncEvent, backoff_async, wait_out_async
 
 __all__ = [
     "AsyncEvent",
@@ -117,33 +115,46 @@ __all__ = [
     "wait_out_async",
 ]
 
-#: The ``client=`` of every recipe and lock.
-Client = _values.Client
+
+_FOR_FINALIZERS = ("delete_later", "has_ended", "unwatch")
+
+
+def _try_s(client: Any) -> float:
+    with importing:
+        from zkcoord.coordinator import Coordinator
+    return Coordinator.of(client).try_s
+
+
+deadline.try_s = _try_s
 
 if not TYPE_CHECKING:  # with `__getattr__`, a type checker would accept misspelt names
-    __getattr__, __dir__ = exports(
+    _load, __dir__ = exports(
         __name__,
         {
-            "AsyncEvent": "zkcoord.znodes._calls_async",
+            "AsyncEvent": "zkcoord.znodes._waits_async",
             "AsyncFollower": "zkcoord.znodes._follow_async",
             "AsyncKept": "zkcoord.znodes._kept_async",
-            "Event": "zkcoord.znodes._calls",
+            "Client": "zkcoord.znodes._clients",
+            "Event": "zkcoord.znodes._waits",
             "Follower": "zkcoord.znodes._follow",
             "Kept": "zkcoord.znodes._kept",
-            "backoff": "zkcoord.znodes._calls",
-            "backoff_async": "zkcoord.znodes._calls_async",
+            "backoff": "zkcoord.znodes._waits",
+            "backoff_async": "zkcoord.znodes._waits_async",
+            "check_client": "zkcoord.znodes._clients",
             "children": "zkcoord.znodes._calls",
             "children_async": "zkcoord.znodes._calls_async",
             "create": "zkcoord.znodes._calls",
             "create_async": "zkcoord.znodes._calls_async",
             "delete": "zkcoord.znodes._calls",
             "delete_async": "zkcoord.znodes._calls_async",
+            "delete_later": "zkcoord.znodes._clean_up",
             "follow": "zkcoord.znodes._follow",
             "follow_async": "zkcoord.znodes._follow_async",
             "get": "zkcoord.znodes._calls",
             "get_async": "zkcoord.znodes._calls_async",
             "get_many": "zkcoord.znodes._calls",
             "get_many_async": "zkcoord.znodes._calls_async",
+            "has_ended": "zkcoord.znodes._clients",
             "in_background": "zkcoord.znodes._upkeep",
             "make": "zkcoord.znodes._calls",
             "make_async": "zkcoord.znodes._calls_async",
@@ -153,9 +164,18 @@ if not TYPE_CHECKING:  # with `__getattr__`, a type checker would accept misspel
             "set_async": "zkcoord.znodes._calls_async",
             "transaction": "zkcoord.znodes._calls",
             "transaction_async": "zkcoord.znodes._calls_async",
+            "unwatch": "zkcoord.znodes._clean_up",
             "values": "zkcoord.znodes._calls",
             "values_async": "zkcoord.znodes._calls_async",
-            "wait_out": "zkcoord.znodes._calls",
-            "wait_out_async": "zkcoord.znodes._calls_async",
+            "wait_out": "zkcoord.znodes._waits",
+            "wait_out_async": "zkcoord.znodes._waits_async",
         },
     )
+
+    def __getattr__(name: str) -> object:
+        found = _load(name)
+        # Finalizers call these, and can import nothing. A program that stays away from ZooKeeper needs none of them.
+        if "zkcoord.znodes._clients" in sys.modules and name not in _FOR_FINALIZERS:
+            for other in _FOR_FINALIZERS:
+                _load(other)
+        return found

@@ -1,4 +1,4 @@
-"""Removes watches and znodes in the background. Finalizers call this, so it is loaded with the package."""
+"""Removes watches and znodes in the background. Finalizers call this, so it is loaded with the first call."""
 
 import sys
 import threading
@@ -10,7 +10,8 @@ from zkcoord._engine.watches import Watch, remove_later
 from zkcoord._runtime import process
 from zkcoord.coordinator import Coordinator
 from zkcoord.errors import ConfigError, ForeignProcessError, ZkCoordError
-from zkcoord.znodes._values import Client, is_over
+from zkcoord.znodes._clients import Client, is_over
+from zkcoord.znodes._waits import backoff
 
 
 def unwatch(path: str, watch: Callable[[], object], *, client: Client = None) -> None:
@@ -54,7 +55,7 @@ def delete_later(path: str, data: bytes, *, client: Client = None) -> None:
                 if znodes.delete(path, session=session, client=coordinator):
                     return
             tries += 1
-            znodes.backoff(tries)
+            backoff(tries)
         # If the coordinator borrowed its client, the session may live on.
         if coordinator.is_closed and coordinator.is_borrowed and not process.is_exiting():
             with suppress(ConfigError):

@@ -1,44 +1,19 @@
-"""What the calls take and return: clients, deadlines, znodes and the records of recipes."""
+"""What the calls take and return: deadlines, znodes and the records of recipes. Loads no kazoo."""
 
 import json
-import threading
 from datetime import timedelta
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from kazoo.protocol.states import ZnodeStat
-
-from zkcoord._kazoo import private as kazoo_private
-from zkcoord._kazoo.client import StockClient
-from zkcoord._runtime import deadline, process
 from zkcoord._runtime.checks import check_size
 from zkcoord._runtime.deadline import DEFAULT_TIMEOUT_S as DEFAULT_TIMEOUT_S
 from zkcoord._runtime.deadline import Deadline as Deadline
-from zkcoord.coordinator import Coordinator
-from zkcoord.errors import ConfigError, QueueConflictError
+from zkcoord.errors import QueueConflictError
 
-Client = Coordinator | StockClient | None
+if TYPE_CHECKING:
+    from kazoo.protocol.states import ZnodeStat
 
-
-def check_client(client: Client) -> Client:
-    """Return `client`. Raises `ConfigError` if it cannot be used as one."""
-    if client is not None:
-        Coordinator.of(client)
-    return client
-
-
-def has_ended(client: Client) -> bool:
-    """Return whether `client` is closed or stopped for good, or the process exits."""
-    if process.is_exiting() and threading.current_thread().daemon:
-        return True  # coordinators are being closed, and a background thread must not open new ones
-    try:
-        return is_over(Coordinator.of(client))
-    except ConfigError:
-        return True
-
-
-def is_over(coordinator: Coordinator) -> bool:
-    is_stopped = coordinator.is_borrowed and kazoo_private.is_stopped(coordinator.client)
-    return coordinator.is_closed or is_stopped
+#: The ``timeout=`` of each function: seconds, a deadline that several calls share, or None to wait forever.
+Timeout = float | timedelta | Deadline | None
 
 
 class Znode(NamedTuple):
@@ -51,13 +26,7 @@ class Znode(NamedTuple):
     """
 
     data: bytes
-    stat: ZnodeStat
-
-
-deadline.try_s = lambda client: Coordinator.of(client).try_s
-
-#: The ``timeout=`` of each function: seconds, a deadline that several calls share, or None to wait forever.
-Timeout = float | timedelta | Deadline | None
+    stat: "ZnodeStat"
 
 
 class Record:

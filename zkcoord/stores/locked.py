@@ -17,10 +17,10 @@ from zkcoord._lock.keys import path_maker, signature_of
 from zkcoord._lock.lock import wrap as wrap_for_threads
 from zkcoord._runtime.checks import optional_seconds
 from zkcoord._runtime.late_imports import importing
-from zkcoord._zk_locks.locked_generators import Busy, wrap_generator
 from zkcoord._zk_locks.locks import ZkLock
 from zkcoord._zk_locks.store import lock_for
 from zkcoord.errors import AcquireTimeoutError, ConfigError
+from zkcoord.stores.locked_generators import Busy, wrap_generator
 
 P = ParamSpec("P")
 R = TypeVar("R")
