@@ -81,7 +81,7 @@ def test_processes_that_were_restored_from_one_snapshot_exclude_each_other(
 def test_connection_of_the_users_is_refused(connect: Any) -> None:
     """What is locked inside an open transaction is seen by others only when that commits."""
     connection = connect()
-    for client in (connection, None, 5, [], {}, redis.Redis(), "nonsense", "foo://bar"):
+    for client in (connection, 5, [], {}, redis.Redis(), "nonsense", "foo://bar"):
         with pytest.raises(ConfigError, match=r"^client"):
             SqlLock("/a", client=client)
     connection.close()

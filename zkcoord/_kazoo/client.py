@@ -19,6 +19,7 @@ from kazoo.protocol.serialization import Create
 from kazoo.security import ACL
 
 from zkcoord._core.paths import normalize
+from zkcoord._core.refusals import ELSEWHERE
 from zkcoord._kazoo import private as kazoo_private
 from zkcoord._kazoo.credentials import scheme_of
 from zkcoord._kazoo.handler import Handler
@@ -52,8 +53,8 @@ def check_hosts(hosts: object, name: str = "hosts") -> str:
         raise ConfigError(f"{name} must be {form}, not {settings.shown(hosts)}")
     if "://" in settings.clean(hosts):  # kazoo would parse the scheme as a host
         raise ConfigError(
-            f"{name} has a scheme, as a URL has, but this needs ZooKeeper: write {form}. Only jobs, elections and"
-            " @locked take redis://, postgresql://, mysql:// or sqlite://; see docs/howto/redis-and-sql.md"
+            f"{name} has a scheme, as a URL has, but this needs ZooKeeper: write {form}. {ELSEWHERE};"
+            " see docs/howto/redis-and-sql.md"
         )
     servers, slash, chroot = hosts.strip().partition("/")
     if slash and settings.without_comments(servers) != servers:

@@ -2,13 +2,14 @@
 """
 `Store`: all that jobs and elections ask of a server, which is one lock and a few small records.
 
-`_zk_locks` implements it for ZooKeeper, and `leases` for Redis and SQL.
+`_zk_locks` implements it for ZooKeeper, and `leases` for Redis and SQL; `stores` chooses.
 """
 
 from collections.abc import Collection, Iterator, Sequence
 from datetime import timedelta
 from typing import Any, Protocol
 
+from zkcoord._lock.driver import Driver
 from zkcoord._lock.grant import Grant
 from zkcoord._lock.members import Member
 from zkcoord._lock.records import Format, Limit, Stored
@@ -42,8 +43,9 @@ class Store(Protocol):
     Without an answer in time, a method raises `ConnectionLostError`; a write may have been applied then.
     """
 
-    #: Only ZooKeeper can ask a holder for its lock, and never lets one waiter pass another.
-    is_zookeeper: bool
+    @property
+    def driver(self) -> Driver:
+        """What this kind of store can do."""
 
     @property
     def try_s(self) -> float:

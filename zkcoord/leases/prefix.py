@@ -37,8 +37,13 @@ class Prefixed:
     prefix: str
 
     def __post_init__(self) -> None:
-        if not isinstance(self.prefix, str) or not self.prefix:
+        if not (self.prefix and isinstance(self.prefix, str)):
             raise ConfigError(f"prefix must be a text such as 'shop', not {self.prefix!r:.40}")
+
+
+def unwrapped(client: object) -> object:
+    """Return the client inside a `Prefixed`, or else the client itself."""
+    return unwrapped(client.client) if isinstance(client, Prefixed) else client
 
 
 def split_prefix(client: Any) -> tuple[Any, str]:

@@ -1,15 +1,16 @@
-"""`LeaseServer`: a Redis server or database whose URL stands where the hosts of ZooKeeper would."""
+"""`LeaseServer`: the Redis server or database that a ``client=`` leads to, for jobs, elections and commands."""
 
 from __future__ import annotations
 
-import re
+from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import TYPE_CHECKING
 
-from zkcoord._runtime import process
+from zkcoord._runtime import configured, process
 from zkcoord._runtime.late_imports import importing
 from zkcoord.errors import ConfigError
-from zkcoord.leases.urls import clean, store_of, without_password
+from zkcoord.leases.driver import LeaseDriver
+from zkcoord.leases.prefix import OPTION, split_prefix
 
 if TYPE_CHECKING:
     from zkcoord.leases.backend import Records
@@ -18,66 +19,99 @@ if TYPE_CHECKING:
 #: The default lease of a job, in seconds. It outlasts the failover of a database.
 JOB_LEASE_S = 60.0
 
+#: The default lease of a leader and of `zkcoord.locked`, in seconds.
+LEASE_S = 10.0
+
 #: Shortest and longest lease, in seconds. A failed renewal needs time for a retry; stores keep a token for a day.
 SHORTEST_S, LONGEST_S = 0.5, 86_400
 
 
 class LeaseServer:
     """
-    Checks the URL, but does not connect. Keeps this process's connections open while it lives.
+    Checks the client, but does not connect. Keeps this process's connections open while it lives.
 
     Attributes:
-        hosts: the URL for messages, without password and options.
-        session_timeout: the lease in seconds; None = the default of each recipe.
+        hosts: the server for messages, with its prefix, but without password and other options.
+        lease_s: None = the default of each recipe.
         spares_connections: whether a waiter closes its connection between two looks, unless it is next in line.
             For processes with one lock, since databases allow few connections.
         steps: how often records and queues were asked for or written.
     """
 
-    session_id: None = None
-
-    def __init__(self, url: str, session_timeout: float | None = None, *, has_one_lock: bool = False) -> None:
-        if session_timeout is not None and not SHORTEST_S <= session_timeout <= LONGEST_S:
+    def __init__(
+        self, driver: LeaseDriver, client: object, lease_s: float | None = None, *, has_one_lock: bool = False
+    ) -> None:
+        if lease_s is not None and not SHORTEST_S <= lease_s <= LONGEST_S:
             raise ConfigError(
-                f"with a URL, the session timeout is the lease: give {SHORTEST_S} to {LONGEST_S} seconds"
+                f"on Redis and SQL, the session timeout is the lease: give {SHORTEST_S} to {LONGEST_S} seconds"
             )
-        if re.match(r"[^#?]*://[^#?]*[,;\s][\w+]+://", url):
-            raise ConfigError("give one URL, not several: only a RedisLock takes a list of servers")
-        self.url = url
-        self.is_redis: bool = store_of(url) == "redis"
+        self.driver = driver
+        self.client = client
         self.renewer()
-        self.hosts: str = without_password(clean(url)).partition("?")[0]
-        if self.is_redis:  # redis-cli takes a single word before the @ for the password
-            self.hosts = re.sub("://[^/]*@", "://", self.hosts)
-        self.session_timeout = session_timeout
-        self.spares_connections: bool = has_one_lock and not (
-            self.is_redis or self.hosts.startswith("sqlite")
-        )
+        prefix = split_prefix(client)[1]
+        self.hosts: str = driver.address(client) + (prefix and f"?{OPTION}={prefix}")
+        self.lease_s = lease_s
+        self.spares_connections: bool = has_one_lock and driver.has_few_connections(client)
         self.steps: int = 0
 
     def renewer(self) -> Renewer:
-        """Return the renewer that a lock with this URL would use now."""
+        """Return the renewer that a lock with this client would use now."""
         with importing:
             from zkcoord.leases.lease import renewer_for
-            from zkcoord.leases.redis.locks import RedisBackend
-            from zkcoord.leases.sql.locks import SqlBackend
         process.current_pid()  # in a forked child, this drops the parent's renewers
-        self._kept = kept = renewer_for(RedisBackend(self.url) if self.is_redis else SqlBackend(self.url))
+        self._kept = kept = renewer_for(self.driver.backend(self.client))
         return kept
+
+    def current_renewer(self) -> Renewer:
+        """As `renewer`, but reads the client's settings only once in each process, as a lock object does."""
+        return self._kept if process.is_ours(self._kept) else self.renewer()
 
     @property
     def records(self) -> Records:
-        with importing:
-            from zkcoord.leases.redis.records import RedisRecords
-            from zkcoord.leases.sql.records import SqlRecords
-        return RedisRecords() if self.is_redis else SqlRecords()
+        return self.driver.records(self.client)
 
     def close(self, timeout: float) -> None:
         """Release all locks that this process holds or wants there."""
         self._kept.close(timeout)
 
 
-@lru_cache(maxsize=16)
-def server_at(url: str, session_timeout: float | None) -> LeaseServer:
+def server_at(driver: LeaseDriver, client: object, lease_s: float | None) -> LeaseServer:
     """Return a server that is kept, so that the next call of a job finds its connections open."""
-    return LeaseServer(url, session_timeout)
+    return _kept(driver, _Key(client if isinstance(client, str) else id(client), client), lease_s)
+
+
+def default_server(driver: LeaseDriver, lock: str) -> LeaseServer:
+    """
+    Return the configured store for the class named `lock`, which has no ``client=``.
+
+    Raises:
+        ConfigError: that store is not of the class's kind.
+    """
+    default = configured.current
+    default.check_thread()
+    client = default.client
+    if not driver.takes(client):
+        raise ConfigError(
+            f"{lock} has no client=, and the default store is of another kind: give it a client such as"
+            f" {driver.example!r}, or set that by configure() or {configured.HOSTS_VARIABLE}. @locked takes any store"
+        )
+    server, default.is_used = server_at(driver, client, None), True
+    return server
+
+
+def forget_servers() -> None:
+    """Drop the servers that `server_at` keeps."""
+    _kept.cache_clear()
+
+
+@dataclass(frozen=True)
+class _Key:
+    """Stands for a client in the cache: lists and Django's connection have no hash."""
+
+    mark: str | int
+    client: object = field(compare=False, repr=False)
+
+
+@lru_cache(maxsize=16)
+def _kept(driver: LeaseDriver, key: _Key, lease_s: float | None) -> LeaseServer:
+    return LeaseServer(driver, key.client, lease_s)

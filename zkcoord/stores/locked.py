@@ -7,9 +7,18 @@ import inspect
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from datetime import timedelta
-from typing import Any, Literal, Never, ParamSpec, Protocol, TypedDict, TypeVar, Unpack, overload
-
-from kazoo.security import ACL
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Literal,
+    Never,
+    ParamSpec,
+    Protocol,
+    TypedDict,
+    TypeVar,
+    Unpack,
+    overload,
+)
 
 from zkcoord._core.names import Dialect
 from zkcoord._core.template import Key
@@ -17,10 +26,12 @@ from zkcoord._lock.keys import path_maker, signature_of
 from zkcoord._lock.lock import wrap as wrap_for_threads
 from zkcoord._runtime.checks import optional_seconds
 from zkcoord._runtime.late_imports import importing
-from zkcoord._zk_locks.locks import ZkLock
-from zkcoord._zk_locks.store import lock_for
 from zkcoord.errors import AcquireTimeoutError, ConfigError
+from zkcoord.stores.choose import check_lock, lock_for
 from zkcoord.stores.locked_generators import Busy, wrap_generator
+
+if TYPE_CHECKING:
+    from kazoo.security import ACL
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -122,7 +133,7 @@ def locked(
             `acl`, `max_hold` and `linger` as for `ZkLock`; `on_lost` as for `AsyncZkLock`; `label`, by default the
             function's name. `lock` makes the lock: a class such as `RedisLock`, or a function that is called as
             ``lock(path, timeout=…, label=…, …)``. Default: `ZkLock`, for coroutine functions `AsyncZkLock`; if `client`
-            or the default hosts are the URL of Redis or a database, the lock of that store.
+            or the default store is Redis or a database, the lock of that store.
 
     Raises:
         ConfigError: on decoration: the template contains an unknown name, or an option is wrong.
@@ -147,25 +158,23 @@ def locked(
         path_of = path_maker(key, shown, name)
         is_async = inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
         by_default: Callable[..., object] = lock_for
-        example: Callable[..., object] = ZkLock
+        check: Callable[..., object] = check_lock
         wrap: Callable[..., Callable[..., object]] = wrap_for_threads
         if is_async:  # only then is asyncio loaded
             with importing:
                 from zkcoord._lock.lock_async import wrap_async
-                from zkcoord._zk_locks.locks_async import AsyncZkLock
-                from zkcoord._zk_locks.store_async import lock_for_async
-            by_default, example, wrap = lock_for_async, AsyncZkLock, wrap_async
+                from zkcoord.stores.choose_async import check_lock_async, lock_for_async
+            by_default, check, wrap = lock_for_async, check_lock_async, wrap_async
         maker = make or by_default
         make_lock = functools.partial(maker, **{**options, "label": label_})
         # Find wrong options now. A factory function may have side effects, so it is only called with the function.
-        if make is None or isinstance(maker, type | functools.partial):
-            # The default store is chosen at the call, since `configure` may come later.
-            is_open = make is None and options.get("client") is None and "lease" not in options
-            check = functools.partial(example, **make_lock.keywords) if is_open else make_lock
-            try:
-                _check_lock(check("/check"), is_async)
-            except TypeError as error:
-                raise ConfigError(f"@locked cannot make its lock: {error}") from error
+        try:
+            if make is None:
+                check("/check", **make_lock.keywords)
+            elif isinstance(make, type | functools.partial):
+                _check_lock(make_lock("/check"), is_async)
+        except TypeError as error:
+            raise ConfigError(f"@locked cannot make its lock: {error}") from error
 
         def lock_of(arguments: tuple[object, ...], keywords: dict[str, object]) -> Any:
             """Return a new lock for each call, because the lock object keeps the state of its `with`."""

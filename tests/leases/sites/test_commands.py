@@ -15,6 +15,7 @@ from tests.support.databases import Postgres, Redis
 from tests.support.stores import IS_FULL
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import ConfigError, GrantLostError, configure
+from zkcoord.leases import sql
 from zkcoord.leases.server import LeaseServer
 from zkcoord.leases.urls import without_password
 from zkcoord.recipes import LeaderElection, RunOnce, SlotName
@@ -117,7 +118,9 @@ def test_only_the_next_in_line_keeps_connections(hosts_of, path):
     lock, waiters = Job(path, url).lock(), []
     with lock, psycopg.connect(url, autocommit=True) as connection:
         for number in range(4):
-            other = Job(path, LeaseServer(f"{url}?application_name=w{number}", has_one_lock=True)).lock()
+            other = Job(
+                path, LeaseServer(sql.DRIVER, f"{url}?application_name=w{number}", has_one_lock=True)
+            ).lock()
             waiters.append(in_thread(lambda other=other: other.acquire().release()))
             wait_until(lambda: len(lock.queue()) == 1 + len(waiters))
         names = "SELECT DISTINCT application_name FROM pg_stat_activity WHERE application_name LIKE 'w_'"

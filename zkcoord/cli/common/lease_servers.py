@@ -1,6 +1,5 @@
 """What commands read if their hosts are the URL of Redis or a database."""
 
-import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -9,29 +8,16 @@ from zkcoord._lock.members import LockView, Member
 from zkcoord.cli.common.connect import make_server
 from zkcoord.cli.common.look import patience
 from zkcoord.cli.common.options import Settings
-from zkcoord.errors import ConfigError
-from zkcoord.leases.prefix import split_prefix
 from zkcoord.leases.server import LeaseServer
-from zkcoord.leases.sql.url import engine_of
 from zkcoord.leases.store import ask, queue
 from zkcoord.znodes import Deadline
-
-
-def check_database(url: str) -> None:
-    """Refuse a mistyped SQLite file: connecting would create it, and the lock would look free."""
-    parsed = engine_of(split_prefix(url)[0]).url
-    file = parsed.database or ":memory:"
-    is_file = parsed.get_backend_name() == "sqlite" and not file.startswith((":memory:", "file:"))
-    if is_file and not os.path.exists(file):
-        raise ConfigError(f"there is no database {file}")
 
 
 @contextmanager
 def visiting(settings: Settings) -> Iterator[LeaseServer]:
     """As `acting`, for a URL."""
     server = make_server(settings)
-    if not server.is_redis:
-        check_database(server.url)
+    server.driver.check_exists(server.client)
     with patience(settings) as begin:
         queue(server, "/", settings.timeout)
         begin()
@@ -43,9 +29,7 @@ def locks_under(server: LeaseServer, root: str, deadline: Deadline) -> Iterator[
     names = ask(server, partial(server.records.held, prefix=root), deadline.remaining(), each_s=float("inf"))
     for path in sorted(names):
         if _is_under(path, root) and (members := queue(server, path, deadline.remaining())):
-            yield LockView(
-                path, "redis" if server.is_redis else "sql", members, sum(not one.holds for one in members)
-            )
+            yield LockView(path, server.driver.name, members, sum(not one.holds for one in members))
 
 
 def jobs_under(server: LeaseServer, root: str, deadline: Deadline) -> list[str]:

@@ -4,3 +4,59 @@ Leases on Redis.
 `locks` and `records` have the steps, as Lua scripts. `client` makes the connections, with `settings`, `tls` and
 `cluster`. `redlock` runs the same steps on a `majority` of several servers.
 """
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Any
+
+from zkcoord._lock.driver import comes_from
+from zkcoord._runtime.late_imports import importing
+from zkcoord.errors import ConfigError
+from zkcoord.leases.driver import LeaseDriver
+from zkcoord.leases.prefix import split_prefix, unwrapped
+from zkcoord.leases.urls import shown, store_of
+
+if TYPE_CHECKING:
+    from zkcoord.leases.backend import Backend, Records
+
+
+class RedisDriver(LeaseDriver):
+    """One server, a master behind Sentinel, a cluster, or a list of independent servers."""
+
+    name = "redis"
+    example = "redis://localhost"
+
+    def takes(self, client: object) -> bool:
+        client = unwrapped(client)
+        if isinstance(client, list | tuple):
+            return any(map(self.takes, client))
+        return store_of(client) == "redis" if isinstance(client, str) else comes_from(client, "redis")
+
+    def backend(self, client: object) -> Backend[Any]:
+        with importing:
+            from zkcoord.leases.redis.redlock import redis_backend
+        return redis_backend(client)
+
+    def records(self, client: object) -> Records:
+        if isinstance(unwrapped(client), list | tuple):
+            raise ConfigError(
+                "a list of Redis servers (Redlock) keeps no records, so it serves only RedisLock and @locked: for jobs"
+                " and elections, give one URL or client: of a server, of Sentinel or of a cluster"
+            )
+        with importing:
+            from zkcoord.leases.redis.records import RedisRecords
+        return RedisRecords()
+
+    def address(self, client: object) -> str:
+        client = split_prefix(client)[0]
+        if isinstance(client, list | tuple):
+            return ", ".join(map(self.address, client))
+        if isinstance(client, str):  # redis-cli takes a single word before the @ for the password
+            return re.sub("://[^/]*@", "://", shown(client))
+        with importing:
+            from zkcoord.leases.redis.settings import settings_of
+        return settings_of(client).address
+
+
+DRIVER = RedisDriver()

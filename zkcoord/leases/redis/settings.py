@@ -63,6 +63,17 @@ class Settings:
         return repr((self.kind, sorted(options.items()), sorted(self.nodes), self.namespace))
 
     @property
+    def address(self) -> str:
+        """What messages call the server."""
+        options: dict[str, Any] = dict(_DEFAULTS) | self.options
+        if pool := options.get("connection_pool"):
+            return f"the master {pool.service_name} of Sentinel"
+        if "path" in options:
+            return f"unix://{options['path']}"
+        nodes = sorted(self.nodes) or [(options["host"], options["port"])]
+        return f"redis://{','.join(f'{host}:{port}' for host, port in nodes)}/{options['db']}"
+
+    @property
     def passwords(self) -> list[str]:
         """What no error may show."""
         found = map(self.options.get, ("password", "ssl_password"))

@@ -4,3 +4,90 @@ Leases in PostgreSQL, MySQL and SQLite.
 `locks` and `records` have the steps, as statements. `client` makes the connections: from a `url`, from `django`, or
 through the `bridge` to a driver for asyncio. `notifications` hears PostgreSQL's calls to the next in line.
 """
+
+from __future__ import annotations
+
+import os
+from typing import TYPE_CHECKING, Any
+
+from zkcoord._lock.driver import comes_from
+from zkcoord._runtime.late_imports import importing
+from zkcoord.errors import ConfigError
+from zkcoord.leases.driver import LeaseDriver
+from zkcoord.leases.prefix import split_prefix, unwrapped
+from zkcoord.leases.urls import shown, store_of
+
+if TYPE_CHECKING:
+    from zkcoord.leases.backend import Backend, Records
+
+
+class SqlDriver(LeaseDriver):
+    """PostgreSQL, MySQL, MariaDB and SQLite."""
+
+    name = "sql"
+    example = "postgresql://localhost/shop"
+    can_fence = True
+
+    def takes(self, client: object) -> bool:
+        client = unwrapped(client)
+        if isinstance(client, str):
+            return store_of(client) == "sql"
+        # Also open connections and sessions: the backend says why they do not serve, and what does.
+        is_known = (
+            comes_from(client, "sqlalchemy") or hasattr(client, "cursor") or hasattr(client, "raw_connection")
+        )
+        return is_known or (callable(client) and not isinstance(client, type))
+
+    def backend(self, client: object) -> Backend[Any]:
+        with importing:
+            from zkcoord.leases.sql.locks import SqlBackend
+        return SqlBackend(client)
+
+    def records(self, client: object) -> Records:
+        with importing:
+            from zkcoord.leases.sql.records import SqlRecords
+        return SqlRecords()
+
+    def address(self, client: object) -> str:
+        given = split_prefix(client)[0]
+        url = getattr(given, "url", given)
+        if isinstance(url, str):
+            return shown(url)
+        if hasattr(url, "render_as_string"):
+            return shown(url.render_as_string(hide_password=True))
+        if hasattr(given, "settings_dict"):
+            return f"Django's database {given.alias!r}"
+        function = getattr(given, "func", given)  # the text of a `partial` has its arguments
+        return f"the database of {getattr(function, '__name__', type(function).__name__)}()"
+
+    def has_few_connections(self, client: object) -> bool:
+        return not self.address(client).startswith("sqlite")
+
+    def check_exists(self, client: object) -> None:
+        with importing:
+            from zkcoord.leases.sql.url import engine_of
+        parsed = engine_of(split_prefix(client)[0]).url
+        file = parsed.database or ":memory:"
+        is_file = parsed.get_backend_name() == "sqlite" and not file.startswith((":memory:", "file:"))
+        if is_file and not os.path.exists(file):
+            raise ConfigError(f"there is no database {file}")
+
+    def doubt(self, client: object) -> str:
+        with importing:
+            from sqlalchemy import inspect
+
+            from zkcoord.leases.sql.locks import SqlBackend
+            from zkcoord.leases.sql.url import engine_of
+        engine = engine_of(split_prefix(client)[0])
+        is_used = engine.dialect.is_async or inspect(engine).has_table(
+            f"{SqlBackend(client).prefix}zkcoord_locks"
+        )
+        engine.dispose()
+        return (
+            ""
+            if is_used
+            else "no SqlLock was ever used there: is it the right database, and the right schema?"
+        )
+
+
+DRIVER = SqlDriver()

@@ -16,7 +16,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
 from itertools import count
-from typing import Any, cast
+from typing import Any
 
 from zkcoord import (
     ConfigError,
@@ -25,7 +25,6 @@ from zkcoord import (
     GrantLostError,
     NotHeldError,
     ZkCoordError,
-    ZkGrant,
     quote,
     unquote,
     znodes,
@@ -33,7 +32,6 @@ from zkcoord import (
 from zkcoord._lock.records import Stored
 from zkcoord._lock.store import Store, StoreLock
 from zkcoord._runtime import clock
-from zkcoord._zk_locks.store import check_store, store_for
 from zkcoord.recipes._jobs import slots as rules
 from zkcoord.recipes._jobs.jobs_async import _CROWDED, _FAILED_S, _FORGET_S, _LOOKED_AT
 from zkcoord.recipes._jobs.jobs_async import MOMENT_S as MOMENT_S
@@ -47,7 +45,8 @@ from zkcoord.recipes._jobs.slot_names import ADVICE, warn
 from zkcoord.recipes._jobs.slots import SLOT_PREFIX, Attempt, History, Slot, State
 from zkcoord.recipes._record_after_loss import commit_late
 from zkcoord.recipes.errors import SlotFailedError as SlotFailedError
-from zkcoord.znodes import DEFAULT_TIMEOUT_S, Client, Deadline, Record, check_path
+from zkcoord.stores.choose import check_store, store_for
+from zkcoord.znodes import DEFAULT_TIMEOUT_S, Deadline, Record, check_path
 
 
 class Job:
@@ -56,7 +55,7 @@ class Job:
 
     Args:
         path: the job's znode.
-        client: a `Coordinator`, a started `KazooClient`, or the URL of Redis or a database; None = the default.
+        client: a `Coordinator`, a started `KazooClient`, or what `RedisLock` or `SqlLock` takes; None = the default.
         attempts: give up on a slot after this many; None = never.
         is_newest_only: if several slots wait for a long run, run only the newest.
         remember: seconds until a slot is forgotten; None = never.
@@ -190,8 +189,7 @@ class Job:
         if needs_delay(fields) and delayed not in (None, tried) and not slot.is_forced:
             return Turn(slot, State.ASKED)
         if listed(self._record, job) is not None:
-            assert isinstance(grant, ZkGrant), "the first release knew no other store"
-            convert(self._record, grant, cast("Client", self.client), deadline.at_least(MOMENT_S))
+            convert(self._record, grant, self.client, deadline.at_least(MOMENT_S))
             return anew(timeout=deadline.at_least(MOMENT_S))
         rules.check_schedule(self.path, slot, history)
         number, state = rules.next_attempt(fields, None if slot.is_forced else self._attempts), State.RUNNING
@@ -201,7 +199,11 @@ class Job:
             owners = [member.owner for member in self.lock().queue(timeout=deadline.limited())]
             if rules.is_newer_waiting(slot, owners):
                 number, state = 0, State.SKIPPED
-        if self._is_newest_only and not self.store.is_zookeeper and rules.is_overtaken(slot, fields, history):
+        if (
+            self._is_newest_only
+            and not self.store.driver.is_fair
+            and rules.is_overtaken(slot, fields, history)
+        ):
             number, state = 0, State.SKIPPED
         if before is State.RUNNING and not self._take_over(slot, found, fields, by, deadline):
             return anew(timeout=deadline.at_least(MOMENT_S))

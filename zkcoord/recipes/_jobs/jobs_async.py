@@ -17,11 +17,10 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import partial
 from itertools import count
-from typing import Any, cast
+from typing import Any
 
 from zkcoord import (
     AsyncGrant,
-    AsyncZkGrant,
     ConfigError,
     ConnectionLostError,
     GrantLostError,
@@ -34,7 +33,6 @@ from zkcoord import (
 from zkcoord._lock.records import Stored
 from zkcoord._lock.store_async import AsyncStore, AsyncStoreLock
 from zkcoord._runtime import clock
-from zkcoord._zk_locks.store_async import check_store, store_for_async
 from zkcoord.recipes._jobs import slots as rules
 from zkcoord.recipes._jobs.old_slots_async import (
     CONVERTED,
@@ -46,7 +44,8 @@ from zkcoord.recipes._jobs.slot_names import ADVICE, warn
 from zkcoord.recipes._jobs.slots import SLOT_PREFIX, Attempt, History, Slot, State
 from zkcoord.recipes._record_after_loss_async import commit_late_async
 from zkcoord.recipes.errors import SlotFailedError
-from zkcoord.znodes import DEFAULT_TIMEOUT_S, Client, Deadline, Record, check_path
+from zkcoord.stores.choose_async import check_store, store_for_async
+from zkcoord.znodes import DEFAULT_TIMEOUT_S, Deadline, Record, check_path
 
 log: logging.Logger = logging.getLogger("zkcoord.recipes.jobs")
 
@@ -90,7 +89,7 @@ class AsyncJob:
 
     Args:
         path: the job's znode.
-        client: a `Coordinator`, a started `KazooClient`, or the URL of Redis or a database; None = the default.
+        client: a `Coordinator`, a started `KazooClient`, or what `RedisLock` or `SqlLock` takes; None = the default.
         attempts: give up on a slot after this many; None = never.
         is_newest_only: if several slots wait for a long run, run only the newest.
         remember: seconds until a slot is forgotten; None = never.
@@ -224,8 +223,7 @@ class AsyncJob:
         if needs_delay(fields) and delayed not in (None, tried) and not slot.is_forced:
             return Turn(slot, State.ASKED)
         if listed(self._record, job) is not None:
-            assert isinstance(grant, AsyncZkGrant), "the first release knew no other store"
-            await convert_async(self._record, grant, cast("Client", self.client), deadline.at_least(MOMENT_S))
+            await convert_async(self._record, grant, self.client, deadline.at_least(MOMENT_S))
             return await anew(timeout=deadline.at_least(MOMENT_S))
         rules.check_schedule(self.path, slot, history)
         number, state = rules.next_attempt(fields, None if slot.is_forced else self._attempts), State.RUNNING
@@ -235,7 +233,11 @@ class AsyncJob:
             owners = [member.owner for member in await self.lock().queue(timeout=deadline.limited())]
             if rules.is_newer_waiting(slot, owners):
                 number, state = 0, State.SKIPPED
-        if self._is_newest_only and not self.store.is_zookeeper and rules.is_overtaken(slot, fields, history):
+        if (
+            self._is_newest_only
+            and not self.store.driver.is_fair
+            and rules.is_overtaken(slot, fields, history)
+        ):
             number, state = 0, State.SKIPPED
         if before is State.RUNNING and not await self._take_over(slot, found, fields, by, deadline):
             return await anew(timeout=deadline.at_least(MOMENT_S))

@@ -7,13 +7,13 @@ under that lock replaces the list by a znode for each slot. Both forms have vers
 
 from contextlib import suppress
 from itertools import count
+from typing import Any
 
-from kazoo.exceptions import BadVersionError, NodeExistsError, NoNodeError
-
-from zkcoord import AsyncZkGrant, ConfigError, ZkCoordError, quote, znodes
+from zkcoord import AsyncGrant, ConfigError, ZkCoordError, quote, znodes
 from zkcoord._lock.records import Stored
+from zkcoord._runtime.late_imports import importing
 from zkcoord.recipes._jobs.slots import RECIPE, SLOT_PREFIX, State
-from zkcoord.znodes import Client, Deadline, Record, Znode
+from zkcoord.znodes import Deadline, Record, Znode
 
 #: The data of a converted slot. It is never forgotten, since its release did not forget slots by age.
 CONVERTED = Record("/", RECIPE).encode(outcome=State.DONE, attempt=1, converted=True)
@@ -27,8 +27,13 @@ def listed(record: Record, job: Znode | Stored | None) -> list[str] | None:
     return list(fields["slots"])
 
 
-async def convert_async(record: Record, grant: AsyncZkGrant, client: Client, deadline: Deadline) -> None:
+async def convert_async(record: Record, grant: AsyncGrant, client: Any, deadline: Deadline) -> None:
     """Convert a job, unless that is done. `grant` is of its lock."""
+    with importing:  # jobs on other stores load nothing of ZooKeeper
+        from kazoo.exceptions import BadVersionError, NodeExistsError, NoNodeError
+
+        from zkcoord import AsyncZkGrant
+    assert isinstance(grant, AsyncZkGrant), "the first release knew no other store"
     for tries in count(1):
         job = await znodes.get_async(record.path, client=client, timeout=deadline)
         names = listed(record, job)

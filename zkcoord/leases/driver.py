@@ -1,0 +1,34 @@
+"""`LeaseDriver`: all that the rest of zkcoord knows of a store that keeps leases."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from typing import TYPE_CHECKING, Any
+
+from zkcoord._lock.driver import Driver
+
+if TYPE_CHECKING:
+    from zkcoord.leases.backend import Backend, Records
+
+
+class LeaseDriver(Driver):
+    """The folder of each store has one, as ``DRIVER``. A `client` is a ``client=`` as the user gave it."""
+
+    #: For messages: a URL that it takes.
+    example: str
+
+    @abstractmethod
+    def backend(self, client: object) -> Backend[Any]:
+        """Return the steps of locks, without connecting. Raises `ConfigError` if the client is unusable."""
+
+    @abstractmethod
+    def records(self, client: object) -> Records:
+        """Return the steps of records and listings. Raises `ConfigError` if this client has only locks."""
+
+    @abstractmethod
+    def address(self, client: object) -> str:
+        """Return what messages call the client's server. It shows no password."""
+
+    def has_few_connections(self, client: object) -> bool:
+        """Return whether the server allows so few connections that a waiting command should keep none."""
+        return False
