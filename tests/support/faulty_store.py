@@ -5,18 +5,18 @@ from __future__ import annotations
 from collections import Counter
 from contextlib import contextmanager
 
+from zkcoord.leases import memory
 from zkcoord.leases.locks import LeaseGrant, LeaseLock
 from zkcoord.leases.locks_async import AsyncLeaseGrant, AsyncLeaseLock
-from zkcoord.leases.memory.locks import MemoryBackend
 from zkcoord.leases.memory.store import MemoryStore
 
 
 class MemoryLock(LeaseLock[LeaseGrant]):
-    _grant, _store = LeaseGrant, MemoryBackend
+    _grant, _driver = LeaseGrant, memory.DRIVER
 
 
 class AsyncMemoryLock(AsyncLeaseLock[AsyncLeaseGrant]):
-    _grant, _store = AsyncLeaseGrant, MemoryBackend
+    _grant, _driver = AsyncLeaseGrant, memory.DRIVER
 
 
 class FaultyStore(MemoryStore):

@@ -1,7 +1,7 @@
 """The table of all kinds of store."""
 
 from zkcoord._lock.driver import Driver, comes_from
-from zkcoord.leases import redis, sql
+from zkcoord.leases import memory, redis, sql
 
 
 class ZooKeeperDriver(Driver):
@@ -23,6 +23,7 @@ ZOOKEEPER = ZooKeeperDriver()
 DRIVERS: tuple[Driver, ...] = (
     ZOOKEEPER,
     redis.DRIVER,
+    memory.DRIVER,
     sql.DRIVER,
 )
 

@@ -1,1 +1,37 @@
 """A store in this process's memory, for tests: `store` has the data, `locks` and `records` the steps on it."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from zkcoord._runtime.late_imports import importing
+from zkcoord.leases.driver import LeaseDriver
+
+if TYPE_CHECKING:
+    from zkcoord.leases.backend import Backend, Records
+
+
+class MemoryDriver(LeaseDriver):
+    """A `MemoryStore`, by its URL."""
+
+    name = "memory"
+    example = "memory://…"
+
+    def takes(self, client: object) -> bool:
+        return isinstance(client, str) and client.startswith("memory://")
+
+    def backend(self, client: object) -> Backend[Any]:
+        with importing:
+            from zkcoord.leases.memory.locks import MemoryBackend
+        return MemoryBackend(client)
+
+    def records(self, client: object) -> Records:
+        with importing:
+            from zkcoord.leases.memory.records import MemoryRecords
+        return MemoryRecords()
+
+    def address(self, client: object) -> str:
+        return str(client)
+
+
+DRIVER = MemoryDriver()
