@@ -34,6 +34,7 @@ class Call(Loop):
         super().__init__(job, slot, options.label, options.timeout, options.retry_delay)
         self.function = function
         self.options = options
+        self.late_s = options.late
 
     def invoke(self, grant: Grant, keywords: dict[str, object]) -> Any:
         """Call the function, and return its result."""

@@ -37,6 +37,7 @@ class Options:
     on_end: Callable[[SlotEnd], object] | None = None
     on_end_timeout: float = ON_END_S
     fail_everywhere: bool = False
+    late: float = 0.0
     # The names of the keyword arguments that receive these three.
     attempt: str | None = None
     grant: str | None = None
@@ -55,6 +56,7 @@ def options_of(
     max_hold: float | timedelta | None,
     on_end: Callable[[SlotEnd], object] | None,
     on_end_timeout: float | timedelta,
+    late: float | timedelta,
     **others: Any,
 ) -> Options:
     """Check the arguments. Raises `ConfigError`."""
@@ -67,6 +69,7 @@ def options_of(
         timeout=optional_seconds("timeout", timeout),
         retry_delay=seconds("retry_delay", retry_delay),
         max_hold=optional_seconds("max_hold", max_hold, is_positive=True),
+        late=seconds("late", late),
         on_end=on_end,
         on_end_timeout=seconds("on_end_timeout", on_end_timeout, is_positive=True),
         **others,
@@ -108,6 +111,7 @@ class AsyncCall(AsyncLoop):
         super().__init__(job, slot, options.label, options.timeout, options.retry_delay)
         self.function = function
         self.options = options
+        self.late_s = options.late
 
     async def invoke(self, grant: AsyncGrant, keywords: dict[str, object]) -> Any:
         """Call the function, and return its result."""

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from zkcoord.errors import GrantLostError, ZkCoordError
+from zkcoord.recipes._jobs.pauses import Pause
 from zkcoord.recipes._jobs.progress import Progress
 from zkcoord.recipes._jobs.slots import LONGEST_ERROR, Attempt, State
 
@@ -40,6 +41,9 @@ class Result:
     ending: Ending | None = None  # of the last attempt, if it was made here
     last: Attempt | None = None  # else that attempt, while it is in the job's history
     loss: ZkCoordError | None = None  # the lock was lost during or after the attempt here
+    pause: Pause | None = (
+        None  # has kept it from running. The state is SKIPPED, or FAILED after an attempt here
+    )
 
     @property
     def code(self) -> int:

@@ -13,7 +13,7 @@ import socket
 import uuid
 from collections.abc import Callable, Collection
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import partial
 from itertools import count
@@ -33,12 +33,14 @@ from zkcoord import (
 from zkcoord._lock.records import Stored
 from zkcoord._lock.store_async import AsyncStore, AsyncStoreLock
 from zkcoord._runtime import clock
+from zkcoord.recipes._jobs import pauses
 from zkcoord.recipes._jobs import slots as rules
 from zkcoord.recipes._jobs.old_slots_async import (
     CONVERTED,
     convert_async,
     listed,
 )
+from zkcoord.recipes._jobs.pauses import Pause, pauses_of
 from zkcoord.recipes._jobs.progress import Progress, is_replaced, needs_delay, progress_of, recalled
 from zkcoord.recipes._jobs.slot_names import ADVICE, warn
 from zkcoord.recipes._jobs.slots import SLOT_PREFIX, Attempt, History, Slot, State
@@ -162,11 +164,14 @@ class AsyncJob:
             SlotFailedError: the slot had failed for good long before this start.
         """
         deadline = Deadline.of(timeout)
-        job, found = await self._read(slot, deadline)
+        job, found, paused = await self._read(slot, deadline, self._pauses_path)
         history = self._history(job)
         if not again and (doubt := rules.check_schedule(self.path, slot, history)):
             tell(doubt)
         fields = (self._record.decode(found.data) if found else None) or {}
+        is_open = slot.is_forced or rules.settled(fields, self._attempts) is None
+        if is_open and (pause := self._pause(paused, slot)):
+            return Progress(pause=pause)
         if slot.is_forced:
             return Progress()
         changed = found.changed_ms / 1000 if found else 0.0
@@ -206,10 +211,12 @@ class AsyncJob:
         """
         deadline = Deadline.of(timeout)
         sample, self._sample = self._sample, ()
+        names = [self._slot_path(name) for name in slot.former]
         try:
-            job, found, *others = await self._read(slot, deadline, *sample)
+            job, found, paused, *others = await self._read(slot, deadline, self._pauses_path, *names, *sample)
         except ConfigError:  # an old slot that may not be read must not stop the job
-            job, found, *others = await self._read(slot, deadline)
+            job, found, paused, *others = await self._read(slot, deadline, self._pauses_path, *names)
+        former, others = dict(zip(names, others, strict=False)), others[len(names) :]
         history = self._history(job)
         anew = partial(self.begin, grant, slot, label=label, by=by, delayed=delayed)
         if found is None:
@@ -220,12 +227,24 @@ class AsyncJob:
         ended, (before, tried) = rules.settled(fields, self._attempts), rules.state_of(fields)
         if ended is not None and not slot.is_forced:
             return Turn(slot, ended, tried, history=history)
+        if self._pause(paused, slot):
+            return Turn(slot, State.ASKED)
         if needs_delay(fields) and delayed not in (None, tried) and not slot.is_forced:
             return Turn(slot, State.ASKED)
         if listed(self._record, job) is not None:
             await convert_async(self._record, grant, self.client, deadline.at_least(MOMENT_S))
             return await anew(timeout=deadline.at_least(MOMENT_S))
         rules.check_schedule(self.path, slot, history)
+        # Hosts of release ba0aef4c run these names. They must find them done, and what they have done counts.
+        for path, node in former.items():
+            if not (node and node.data == CONVERTED) and not await self.store.put(
+                path, node, CONVERTED, deadline
+            ):
+                return await anew(timeout=deadline.at_least(MOMENT_S))
+        if not slot.is_forced and (done := rules.done_by_name(slot, history)):
+            history = history.add(replace(done, slot=slot.name, due=slot.due), slot.every, slot.plan)
+            await self._write(grant, self._writes(slot, State.DONE, done.number, history), deadline)
+            return Turn(slot, State.DONE, done.number, history=history)
         number, state = rules.next_attempt(fields, None if slot.is_forced else self._attempts), State.RUNNING
         if number is None:
             number, state, history = self._attempts or 0, State.DIED, history.closed()
@@ -325,12 +344,44 @@ class AsyncJob:
             raise ConfigError(f"there is no job at {self.path}: `zkcoord jobs` lists them")
         return self._history(job)
 
+    async def announce(
+        self,
+        slot: Slot,
+        *,
+        tell: Callable[[str], None] = warn,
+        timeout: float | Deadline | None = DEFAULT_TIMEOUT_S,
+    ) -> History:
+        """
+        Make the job and its schedule known without a run, and return its history, which has a plan.
+
+        A job without a plan gets that of `slot`, the last planned time, so the run after it is the first that can be
+        missing. Raises `ConfigError` if the job has another schedule.
+        """
+        deadline = Deadline.of(timeout)
+        while True:
+            job, _ = await self._read(slot, deadline)
+            history = self._history(job)
+            if doubt := rules.check_schedule(self.path, slot, history):
+                tell(doubt)
+            if history.plan:
+                return history
+            known = replace(history, every=history.every or slot.every, plan=slot.plan)
+            # The holder of the lock has a copy of the record, and those of the first releases have their own form.
+            if history.every or rules.running(history) or listed(self._record, job) is not None:
+                return known
+            if job and await self.store.put(self.path, job, self._record.encode(**known.fields()), deadline):
+                return known
+
+    async def current_pause(self, deadline: Deadline) -> Pause | None:
+        """Return the pause that is under way, for a run without a slot."""
+        return self._pause((await self.store.read([self._pauses_path], deadline, is_fresh=True))[0], None)
+
     async def reschedule(
         self, grant: AsyncGrant, schedule: str, now: datetime, deadline: Deadline
     ) -> History:
         """Change the job's schedule. Call this while holding the lock."""
         history = await self.read(deadline)
-        if not history.runs:
+        if not (history.runs or history.plan):
             raise ConfigError(f"{self.path} has no schedule yet: its first run sets it")
         history, done = rules.rescheduled(history, schedule, now)
         writes = {self.path: self._record.encode(**history.fields())}
@@ -483,6 +534,13 @@ class AsyncJob:
                 if name not in in_use and node.changed_ms < this.changed_ms - kept_s * 1000:
                     old[path] = node
         return old
+
+    @property
+    def _pauses_path(self) -> str:
+        return f"{self.path}/{pauses.NAME}"
+
+    def _pause(self, paused: Stored | None, slot: Slot | None) -> Pause | None:
+        return pauses_of(self._record.decode(paused.data) if paused else None).stopping(slot, clock.wall())
 
     def _slot_path(self, name: str) -> str:
         return f"{self.path}/{SLOT_PREFIX}{quote(name)}"

@@ -14,11 +14,13 @@ from functools import partial
 
 from zkcoord import znodes
 from zkcoord._lock.grant import Grant
+from zkcoord._lock.members import printable
 from zkcoord._runtime import clock
 from zkcoord._runtime.deadline import Deadline
 from zkcoord.errors import ConnectionLostError, GrantLostError, ZkCoordError
 from zkcoord.recipes._jobs.endings import Ending, Result, ending_of, result_of
-from zkcoord.recipes._jobs.jobs import MOMENT_S, Job, Turn
+from zkcoord.recipes._jobs.jobs import MOMENT_S, Job, Turn, log
+from zkcoord.recipes._jobs.late_starts import unexplained
 from zkcoord.recipes._jobs.loop_async import _INTENDED, _Round
 from zkcoord.recipes._jobs.loop_async import AsyncLoop as AsyncLoop
 from zkcoord.recipes._jobs.loop_async import T as T
@@ -41,6 +43,9 @@ class Loop:
     #: Seconds that finished work waits under the lock for a server that refuses its record; None = while it is held.
     record_s: float | None = None
 
+    #: Seconds by which starts are late on purpose.
+    late_s: float = 0.0
+
     def __init__(
         self, job: Job, slot: Slot, label: str | None, timeout: float | None, retry_delay: float
     ) -> None:
@@ -55,6 +60,7 @@ class Loop:
         self._was_asked = False
         self._delayed = 0  # the number of the last failed attempt that this call knows of
         self._resume_at = 0.0  # when the delay after that attempt is over
+        self._failure: Result | None = None  # of this call's last attempt
 
     # --- what a caller gives
 
@@ -87,6 +93,10 @@ class Loop:
 
     def linger(self, grant: Grant, ending: Ending) -> None:
         """Keep the lock for longer after an attempt."""
+
+    def tell(self, text: str, result: Result) -> None:
+        """Say why this start has not run."""
+        log.warning("%s", text)
 
     def waiting(self, step: Callable[[], T]) -> T:
         """Run a step that may wait for long."""
@@ -128,6 +138,14 @@ class Loop:
     def _report(self, result: Result) -> None:
         if result.is_settled_here:
             self.on_end(result)
+        elif result.pause:
+            what = "no further attempt" if result.ending else "not run"
+            verb = "is" if clock.wall() < result.pause.until else "was"
+            self.tell(f"{what}: {self.job.path} {verb} paused {printable(result.pause.text(), 400)}", result)
+        elif not (result.ending or self._failure) and (
+            text := unexplained(self.job.path, self.slot, self.late_s)
+        ):
+            self.tell(text, result)
 
     def _round(self, now: _Round) -> Result | None:
         """Wait for this host's turn, and make at most one attempt. None = the call goes on."""
@@ -159,6 +177,7 @@ class Loop:
             now.is_recorded = self.waiting(late)
         if ending.state is State.DONE or turn.is_last or ending.is_stop or not self.tries_again(turn, ending):
             return self._result(now, turn, ending)
+        self._failure = self._result(now, turn, ending)
         return None
 
     def _wait_until_due(self) -> Result | None:
@@ -168,6 +187,8 @@ class Loop:
             is_first = not self._was_asked
             found = self.ask(again=not is_first)
             self._was_asked, is_own = True, found.by == self._id
+            if found.pause:  # it does not hide a failure here
+                return replace(self._failure or Result(State.SKIPPED), pause=found.pause)
             if found.ended is not None:  # by this call, if the answer to its write was lost
                 return result_of(found, is_here=is_own and found.ended is State.FAILED)
             if found.failed_at is None:

@@ -14,11 +14,13 @@ from typing import TypeVar
 
 from zkcoord import znodes
 from zkcoord._lock.grant_async import AsyncGrant
+from zkcoord._lock.members import printable
 from zkcoord._runtime import clock
 from zkcoord._runtime.deadline import Deadline
 from zkcoord.errors import ConnectionLostError, GrantLostError, ZkCoordError
 from zkcoord.recipes._jobs.endings import Ending, Result, ending_of, result_of
-from zkcoord.recipes._jobs.jobs_async import MOMENT_S, AsyncJob, Turn
+from zkcoord.recipes._jobs.jobs_async import MOMENT_S, AsyncJob, Turn, log
+from zkcoord.recipes._jobs.late_starts import unexplained
 from zkcoord.recipes._jobs.progress import Progress, delay_s, last_of
 from zkcoord.recipes._jobs.slots import Slot, State
 
@@ -54,6 +56,9 @@ class AsyncLoop:
     #: Seconds that finished work waits under the lock for a server that refuses its record; None = while it is held.
     record_s: float | None = None
 
+    #: Seconds by which starts are late on purpose.
+    late_s: float = 0.0
+
     def __init__(
         self, job: AsyncJob, slot: Slot, label: str | None, timeout: float | None, retry_delay: float
     ) -> None:
@@ -68,6 +73,7 @@ class AsyncLoop:
         self._was_asked = False
         self._delayed = 0  # the number of the last failed attempt that this call knows of
         self._resume_at = 0.0  # when the delay after that attempt is over
+        self._failure: Result | None = None  # of this call's last attempt
 
     # --- what a caller gives
 
@@ -100,6 +106,10 @@ class AsyncLoop:
 
     async def linger(self, grant: AsyncGrant, ending: Ending) -> None:
         """Keep the lock for longer after an attempt."""
+
+    def tell(self, text: str, result: Result) -> None:
+        """Say why this start has not run."""
+        log.warning("%s", text)
 
     async def waiting(self, step: Callable[[], Awaitable[T]]) -> T:
         """Run a step that may wait for long."""
@@ -141,6 +151,14 @@ class AsyncLoop:
     async def _report(self, result: Result) -> None:
         if result.is_settled_here:
             await self.on_end(result)
+        elif result.pause:
+            what = "no further attempt" if result.ending else "not run"
+            verb = "is" if clock.wall() < result.pause.until else "was"
+            self.tell(f"{what}: {self.job.path} {verb} paused {printable(result.pause.text(), 400)}", result)
+        elif not (result.ending or self._failure) and (
+            text := unexplained(self.job.path, self.slot, self.late_s)
+        ):
+            self.tell(text, result)
 
     async def _round(self, now: _Round) -> Result | None:
         """Wait for this host's turn, and make at most one attempt. None = the call goes on."""
@@ -172,6 +190,7 @@ class AsyncLoop:
             now.is_recorded = await self.waiting(late)
         if ending.state is State.DONE or turn.is_last or ending.is_stop or not self.tries_again(turn, ending):
             return self._result(now, turn, ending)
+        self._failure = self._result(now, turn, ending)
         return None
 
     async def _wait_until_due(self) -> Result | None:
@@ -181,6 +200,8 @@ class AsyncLoop:
             is_first = not self._was_asked
             found = await self.ask(again=not is_first)
             self._was_asked, is_own = True, found.by == self._id
+            if found.pause:  # it does not hide a failure here
+                return replace(self._failure or Result(State.SKIPPED), pause=found.pause)
             if found.ended is not None:  # by this call, if the answer to its write was lost
                 return result_of(found, is_here=is_own and found.ended is State.FAILED)
             if found.failed_at is None:

@@ -4,6 +4,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from zkcoord.recipes._jobs import slots as rules
+from zkcoord.recipes._jobs.pauses import Pause
 from zkcoord.recipes._jobs.slots import Attempt, History, Slot, State
 
 #: Seconds from a failed attempt to the next, unless the caller says otherwise.
@@ -22,6 +23,7 @@ class Progress:
     failed_at: float | None = None  # by the server's clock, if the next attempt is to wait for a delay
     by: object = None  # the id of the call that wrote the record
     last: Attempt | None = None  # its last attempt, while that is in the job's history
+    pause: Pause | None = None  # keeps it from running
 
 
 def progress_of(

@@ -20,7 +20,7 @@ from enum import StrEnum
 from typing import Any
 
 from zkcoord import ConfigError, quote, unquote
-from zkcoord.recipes._jobs.slot_names import SlotName
+from zkcoord.recipes._jobs.slot_names import LONGEST_SLOT, SlotName
 from zkcoord.recipes._jobs.timetable import PERIODS_S, parse
 from zkcoord.recipes._jobs.zones import offsets, zone_named
 
@@ -86,6 +86,7 @@ class Slot:
     plan: Plan | None = None
     is_forced: bool = False  # make one attempt, even if it is settled
     is_exact: bool = False  # whether its schedule plans the start for `due`, not for any time until the next
+    former: tuple[str, ...] = ()  # the names that release ba0aef4c takes the text of its schedule for
 
 
 def slot_at(name: str, now: datetime) -> Slot:
@@ -100,6 +101,12 @@ def slot_at(name: str, now: datetime) -> Slot:
     asked, table = now.timestamp(), None if isinstance(name, SlotName) else parse(name)
     if table is None:
         return Slot(name, asked, asked)
+    texts = (
+        [name, *(part.text for part in table.parts if part.is_on_calendar)]
+        if table.parts or table.is_on_calendar
+        else []
+    )
+    former = tuple(text for text in texts if len(text) <= LONGEST_SLOT and not text.startswith("CRON_TZ="))
     zone = table.zone or getattr(now.tzinfo, "key", None)
     if table.text == "day":
         named = zone_named(zone) if zone else None
@@ -121,7 +128,14 @@ def slot_at(name: str, now: datetime) -> Slot:
         room_s = max(_LATE_S, (table.around(following)[1] - following) / 2)
         next_at, late_s = following, min(late_s, _LATE_EXACT_S, room_s)
     plan = Plan(name, due, asked, next_at, next_at + late_s, zone)
-    return Slot(name, due, asked, table.text, gap_s, plan, is_exact=table.is_exact)
+    return Slot(name, due, asked, table.text, gap_s, plan, is_exact=table.is_exact, former=former)
+
+
+def done_by_name(slot: Slot, history: History) -> Attempt | None:
+    """Return the attempt by which a host of release ba0aef4c has done a slot, under one of its `former` names."""
+    early_s = min(60.0, slot.gap_s / 6)
+    done = (run for run in history.runs if run.slot in slot.former and run.state is State.DONE)
+    return next((run for run in done if 0 <= run.asked + early_s - slot.due < slot.gap_s), None)
 
 
 def remembered_s(name: str, slot: Slot, longest_s: float) -> float:
@@ -376,7 +390,7 @@ def rescheduled(history: History, schedule: str, now: datetime) -> tuple[History
             plan = replace(plan, next_at=ahead.next_at, overdue_at=ahead.overdue_at)
     runs = [run for run in history.runs if run.slot == last.slot] or history.runs
     changed = replace(history.closed(), every=table.text, plan=replace(plan, asked=last.asked, is_fixed=True))
-    return changed, plan.slot if runs[-1].state is State.DONE else None
+    return changed, plan.slot if runs and runs[-1].state is State.DONE else None
 
 
 # --- may it run?

@@ -1,0 +1,28 @@
+"""Recognizes a start that its schedule does not explain: the timer has other times than the slot."""
+
+import os
+from datetime import UTC, datetime
+
+from zkcoord.recipes._jobs.slots import Slot, schedule_text
+
+#: Timers start within this many seconds of the planned time, by the clock of their own host.
+_PUNCTUAL_S = 120.0
+
+#: For a frequent job the limit is shorter, since a cron with another schedule is off by whole minutes.
+_UNDER_A_MINUTE_S = 50.0
+
+
+def unexplained(path: str, slot: Slot, allowed_s: float) -> str | None:
+    """Return the warning for a start that has not run; None if it came in time, or at most `allowed_s` later."""
+    punctual_s = min(_PUNCTUAL_S, max(slot.gap_s / 6, min(slot.gap_s / 2, _UNDER_A_MINUTE_S)))
+    if not slot.is_exact or slot.asked - slot.due <= allowed_s + punctual_s:
+        return None
+    schedule, zone = schedule_text(slot.every, slot.plan), os.environ.get("CRON_TZ")
+    doubt = "Has the timer other times, another time zone, or other numbers for weekdays (here, 1 is Monday)?"
+    if zone and slot.plan and zone != slot.plan.zone:
+        doubt = f"If the timer follows the variable CRON_TZ, begin the slot with CRON_TZ={zone}."
+    return (
+        f"not run: {path} was started at {datetime.fromtimestamp(slot.asked, UTC):%a %Y-%m-%d %H:%M:%SZ}, but the last"
+        f" time of its schedule {schedule} was {slot.name}, and that run needs no other. {doubt} If starts are late on"
+        " purpose, say by how much with --late or late="
+    )
