@@ -1,8 +1,8 @@
 """
 Leases on Redis.
 
-`locks` and `records` have the steps, as Lua scripts. `client` makes the connections, with `settings`, `tls` and
-`cluster`. `redlock` runs the same steps on a `majority` of several servers.
+`locks` and `records` have the steps, as Lua scripts. `client` makes the connections, with `settings`, `tls`,
+`sentinel` and `cluster`. `redlock` runs the same steps on a `majority` of several servers.
 """
 
 from __future__ import annotations
@@ -15,7 +15,8 @@ from zkcoord._runtime.late_imports import importing
 from zkcoord.errors import ConfigError
 from zkcoord.leases.driver import LeaseDriver
 from zkcoord.leases.prefix import split_prefix, unwrapped
-from zkcoord.leases.urls import shown, store_of
+from zkcoord.leases.redis.sentinel import is_sentinel
+from zkcoord.leases.urls import clean, shown, store_of
 
 if TYPE_CHECKING:
     from zkcoord.leases.backend import Backend, Records
@@ -52,7 +53,8 @@ class RedisDriver(LeaseDriver):
         client = split_prefix(client)[0]
         if isinstance(client, list | tuple):
             return ", ".join(map(self.address, client))
-        if isinstance(client, str):  # redis-cli takes a single word before the @ for the password
+        if isinstance(client, str) and not is_sentinel(clean(client)):
+            # redis-cli takes a single word before the @ for the password.
             return re.sub("://[^/]*@", "://", shown(client))
         with importing:
             from zkcoord.leases.redis.settings import settings_of

@@ -5,13 +5,14 @@ import os
 import re
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from functools import cache
+from functools import cache, lru_cache
 from typing import Any
 from urllib.parse import urlsplit
 
 from zkcoord._runtime.late_imports import load
 from zkcoord.errors import ConfigError
 from zkcoord.leases.prefix import OPTION, one_prefix, split_prefix
+from zkcoord.leases.redis import sentinel
 from zkcoord.leases.urls import ESCAPE, clean, store_of
 
 Address = tuple[str, int]
@@ -27,6 +28,9 @@ _DEFAULTS = (("host", "localhost"), ("port", 6379), ("db", 0))
 
 #: How keys and channels begin, after the prefix if there is one.
 NAMESPACE = "zkcoord:"
+
+#: Seconds after which the next sentinel of a URL is asked.
+_SENTINEL_S = 1.0
 
 _NO_URL = "client is not the URL of a Redis server"
 
@@ -59,7 +63,7 @@ class Settings:
         options.pop("protocol", None)
         # With Sentinel, each client has its own pool, so compare what the pools lead to.
         if pool := options.get("connection_pool"):
-            options["connection_pool"] = pool.sentinel_manager, pool.service_name, pool.is_master
+            options["connection_pool"] = _places_of(pool), pool.service_name, pool.is_master
         return repr((self.kind, sorted(options.items()), sorted(self.nodes), self.namespace))
 
     @property
@@ -67,7 +71,7 @@ class Settings:
         """What messages call the server."""
         options: dict[str, Any] = dict(_DEFAULTS) | self.options
         if pool := options.get("connection_pool"):
-            return f"the master {pool.service_name} of Sentinel"
+            return f"redis+sentinel://{_places_of(pool)}/{pool.service_name}/{options['db']}"
         if "path" in options:
             return f"unix://{options['path']}"
         nodes = sorted(self.nodes) or [(options["host"], options["port"])]
@@ -76,7 +80,9 @@ class Settings:
     @property
     def passwords(self) -> list[str]:
         """What no error may show."""
-        found = map(self.options.get, ("password", "ssl_password"))
+        pool = self.options.get("connection_pool")
+        servers = [self.options, *(_sentinels_of(pool) if pool else ())]
+        found = [one.get(name) for one in servers for name in ("password", "ssl_password")]
         return [one.decode(errors="replace") if isinstance(one, bytes) else str(one) for one in found if one]
 
     def check_files(self) -> None:
@@ -114,6 +120,8 @@ def _of_client(client: Any) -> Settings:
     pool = client.connection_pool if isinstance(client, redis.Redis | for_asyncio.Redis) else client
     if not isinstance(pool, redis.ConnectionPool | for_asyncio.ConnectionPool):
         expected = "a client or pool of redis-py, or a URL such as redis://localhost:6379"
+        if hasattr(client, "master_for"):
+            expected = "what Sentinel's master_for(name) returns"
         raise ConfigError(f"client must be {expected}, not {type(client).__name__}")
     settings = _copy(pool.connection_class, pool.connection_kwargs)
     if isinstance(pool, for_asyncio.SentinelConnectionPool):
@@ -125,8 +133,10 @@ def _of_url(text: str) -> Settings:
     if store_of(text) == "sql":
         raise ConfigError(f"{_NO_URL}, but of a database: use a SqlLock")
     if store_of(text) is None:
-        raise ConfigError(f"{_NO_URL}: it must begin with redis://, rediss:// or unix://")
+        raise ConfigError(f"{_NO_URL}: it must begin with redis://, rediss://, unix:// or redis+sentinel://")
     url, redis = clean(text), load("redis")
+    if sentinel.is_sentinel(url):
+        return _of_client(_pool_behind_sentinel(url))
     try:
         parts, options = urlsplit(url), redis.connection.parse_url(url)
     except ValueError:  # its text may have a part of the password
@@ -150,6 +160,34 @@ def _of_url(text: str) -> Settings:
     )
 
 
+@lru_cache(maxsize=16)
+def _pool_behind_sentinel(url: str) -> Any:
+    """Return redis-py's pool for the master of a URL. It is kept, since it remembers which sentinel answers."""
+    redis, parts = load("redis"), sentinel.parse(url)
+    master, asked = _of_url(parts.of_master), _of_url(parts.of_sentinels)
+    once = load("redis.retry").Retry(load("redis.backoff").NoBackoff(), 0)
+    sentinels = redis.Sentinel([])
+    for host, port in parts.sentinels:
+        options = {"host": host, "port": port, "socket_timeout": _SENTINEL_S, "retry": once}
+        pool = redis.ConnectionPool(asked.kind, **asked.options | options)
+        sentinels.sentinels.append(redis.Redis(connection_pool=pool))
+    is_tls = master.kind is redis.SSLConnection
+    kind = redis.SentinelManagedSSLConnection if is_tls else redis.SentinelManagedConnection
+    return redis.SentinelConnectionPool(parts.master, sentinels, connection_class=kind, **master.options)
+
+
+def _sentinels_of(pool: Any) -> list[dict[str, Any]]:
+    """Return the settings of each sentinel that a pool asks."""
+    return [
+        dict(_DEFAULTS) | one.connection_pool.connection_kwargs for one in [*pool.sentinel_manager.sentinels]
+    ]
+
+
+def _places_of(pool: Any) -> str:
+    """Return the addresses of a pool's sentinels. Sorted, since redis-py moves the one that answers to the front."""
+    return ",".join(sorted(one.get("path") or f"{one['host']}:{one['port']}" for one in _sentinels_of(pool)))
+
+
 def _of_cluster(client: Any) -> Settings:
     redis, manager = load("redis"), client.nodes_manager
     options = {**manager.connection_kwargs, "host": None, "port": None}
@@ -167,9 +205,9 @@ def _sentinels_for_threads(pool: Any) -> Any:
     redis, theirs = load("redis"), pool.sentinel_manager
     ip = getattr(theirs, "_force_master_ip", None)
     ours = redis.Sentinel([], theirs.min_other_sentinels, **({"force_master_ip": ip} if ip else {}))
-    for sentinel in theirs.sentinels:
-        settings = settings_of(sentinel)
-        timeout_s = sentinel.connection_pool.connection_kwargs.get("socket_timeout")
+    for one in theirs.sentinels:
+        settings = settings_of(one)
+        timeout_s = one.connection_pool.connection_kwargs.get("socket_timeout")
         options = {**dict(_DEFAULTS), **settings.options, "socket_timeout": timeout_s}
         ours.sentinels.append(redis.Redis(connection_pool=redis.ConnectionPool(settings.kind, **options)))
     return redis.SentinelConnectionPool(pool.service_name, ours, is_master=pool.is_master)
