@@ -11,7 +11,7 @@ import redis
 from tests.support.databases import Redis
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from tests.support.zookeeper import free_port
-from zkcoord import ConfigError, RedisLock
+from zkcoord import ConfigError, ConnectionLostError, RedisLock
 from zkcoord.leases.redis.settings import settings_of
 from zkcoord.leases.urls import without_password
 from zkcoord.recipes import once
@@ -47,6 +47,7 @@ def guarded(hosts_of):
         "redis-sentinel://default:{password}@{alive}?db=3&sentinelMasterId=shop&{login}",
     ],
 )
+@pytest.mark.system
 def test_each_spelling_leads_to_the_master(guarded, form, path, use, zkcoord):
     master, sentinel = guarded
     dead, alive = f"127.0.0.1:{free_port()}", f"127.0.0.1:{sentinel.port}"
@@ -74,6 +75,7 @@ def test_each_spelling_leads_to_the_master(guarded, form, path, use, zkcoord):
         ("s3cret", ""),
     ],
 )
+@pytest.mark.system
 def test_a_wrong_password_is_no_outage(guarded, password, options):
     url = f"redis+sentinel://:{password}@127.0.0.1:{guarded[1].port}/shop{options}"
     with pytest.raises(ConfigError) as raised:
@@ -107,6 +109,15 @@ def test_tls_is_for_the_sentinels_too():
         (pool.connection_class, pool.connection_kwargs["ssl_ca_certs"]) for pool in pools
     }
     assert "redis+sentinel://::1:26379,b:1/shop/0" == settings.address
+
+
+@pytest.mark.system
+@pytest.mark.timing
+def test_a_misspelt_master_is_named_with_those_there_are(guarded):
+    url = f"redis+sentinel://127.0.0.1:{guarded[1].port}/shpo?sentinel_password=of-sentinel"
+    with pytest.raises(ConnectionLostError) as raised:
+        RedisLock("/a", client=url).acquire(timeout=2.0)
+    assert "watches only shop" in " ".join(raised.value.__notes__)
 
 
 def test_the_sentinels_themselves_are_no_client():
@@ -147,7 +158,7 @@ def test_running_jobs_survive_a_failover(hosts_of, spawn, zkcoord, use, tmp_path
             ran.append("task")
             return await asyncio.to_thread(may_end.wait)
 
-        words = "--hosts", url, "run", "--slot-name", "batch-1", "/command", "--", "sh", "-c"
+        words = url, "run", "--slot-name", "batch-1", "/command", "--", "sh", "-c"
         words += (f"echo ran >> {tmp_path}/log; until [ -e {tmp_path}/end ]; do sleep 0.05; done",)
         command, calls = spawn(*words), [in_thread(in_a_thread), in_thread(lambda: asyncio.run(in_a_task()))]
         wait_until(lambda: len(ran) == 2 and (tmp_path / "log").exists())

@@ -15,6 +15,7 @@ from zkcoord.errors import ConfigError
 from zkcoord.leases.backend import describe, shut_down
 from zkcoord.leases.passwords import connecting
 from zkcoord.leases.redis.cluster import Cluster, Nodes
+from zkcoord.leases.redis.sentinel import no_master
 from zkcoord.leases.redis.settings import Address, Settings, settings_of
 from zkcoord.leases.redis.tls import check_tls
 
@@ -90,9 +91,8 @@ def on_node(connection: Any, name: str, ask: Callable[[Any, list[str]], T]) -> T
     """Call `ask` with a connection of redis-py to the server that has a lock, and with the lock's keys there."""
     if not isinstance(connection, Cluster):
         return ask(connection, key_names(connection, name))
-    keys = key_names(
-        connection, f"{{{name}}}"
-    )  # a hash tag. Elsewhere, earlier releases use the keys without one
+    # A hash tag. Elsewhere, earlier releases use the keys without one.
+    keys = key_names(connection, f"{{{name}}}")
     return connection.on_node(keys[0], lambda node: ask(node, keys))
 
 
@@ -118,6 +118,8 @@ def _open(settings: Settings, address: Address | None) -> Any:
             raise ConfigError(f"redis-py cannot use the client's settings: {error}{cure}") from error
         try:
             connection.connect()
+        except load("redis.sentinel").MasterNotFoundError:
+            raise no_master(connection.connection_pool) from None
         except (load("redis").ConnectionError, load("redis").TimeoutError) as error:
             if not settings.has_worked and settings.options.keys().isdisjoint(("path", "connection_pool")):
                 check_tls((connection.host, connection.port), hasattr(connection, "cert_reqs"), error)

@@ -9,9 +9,10 @@ In each, the password is the master's. Options that begin with ``sentinel_`` are
 """
 
 import re
-from typing import NamedTuple
+from typing import Any, NamedTuple
 from urllib.parse import parse_qsl, unquote, urlencode
 
+from zkcoord._runtime.late_imports import load
 from zkcoord.errors import ConfigError
 from zkcoord.leases.urls import ESCAPE, NEXT_SENTINEL
 
@@ -85,6 +86,35 @@ def parse(url: str) -> SentinelUrl:
         f"{scheme}://{login}localhost/{''.join(databases)}?{urlencode(options)}",
         f"{scheme}://localhost?{urlencode(shared | own)}",
     )
+
+
+def no_master(pool: Any) -> Exception:
+    """
+    Ask each sentinel of redis-py's pool why it has named no master, and return the error to raise.
+
+    redis-py's own is a page long, and the same for a wrong password as for a failover.
+    """
+    redis, answers, errors = load("redis"), list[str](), list[Exception]()
+    for one in [*pool.sentinel_manager.sentinels]:
+        options = one.connection_pool.connection_kwargs
+        try:
+            known = one.sentinel_masters()
+        except redis.RedisError as error:
+            errors.append(error)
+            answer = str(error)
+        else:
+            watched = ", ".join(known) or "nothing"
+            answer = "finds it down" if pool.service_name in known else f"watches only {watched}"
+        answers.append(f"{options.get('host')}:{options.get('port')}: {answer}")
+    if len(errors) == len(answers) and any(isinstance(one, redis.AuthenticationError) for one in errors):
+        return ConfigError(
+            "the sentinels reject this client. Their login is not the master's: give it as sentinel_password= and"
+            " sentinel_username= in the URL, or as sentinel_kwargs= of redis-py's Sentinel"
+        )
+    outage: Exception = redis.ConnectionError(
+        f"no sentinel names the master {pool.service_name!r} ({'; '.join(answers)})"
+    )
+    return outage
 
 
 def _address(text: str) -> tuple[str, int]:
