@@ -9,6 +9,8 @@ from zkcoord.leases import memory
 from zkcoord.leases.locks import LeaseGrant, LeaseLock
 from zkcoord.leases.locks_async import AsyncLeaseGrant, AsyncLeaseLock
 from zkcoord.leases.memory.store import MemoryStore
+from zkcoord.leases.shared import locks as shared
+from zkcoord.leases.shared import locks_async as shared_async
 
 
 class MemoryLock(LeaseLock[LeaseGrant]):
@@ -17,6 +19,24 @@ class MemoryLock(LeaseLock[LeaseGrant]):
 
 class AsyncMemoryLock(AsyncLeaseLock[AsyncLeaseGrant]):
     _grant, _driver = AsyncLeaseGrant, memory.DRIVER
+
+
+class MemorySemaphore(shared.LeaseSemaphore):
+    _driver = memory.DRIVER
+
+
+class MemoryReadWriteLock(shared.LeaseReadWriteLock):
+    class _side(shared.RosterLock):
+        _driver = memory.DRIVER
+
+
+class AsyncMemorySemaphore(shared_async.AsyncLeaseSemaphore):
+    _driver = memory.DRIVER
+
+
+class AsyncMemoryReadWriteLock(shared_async.AsyncLeaseReadWriteLock):
+    class _side(shared_async.AsyncRosterLock):
+        _driver = memory.DRIVER
 
 
 class FaultyStore(MemoryStore):

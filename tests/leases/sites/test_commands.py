@@ -193,9 +193,7 @@ def test_password_is_taken_out(given, left):
 @pytest.mark.parametrize(
     "command",
     "revoke /a,history,top,why /a,deadlocks,tree,sessions,elections,gc /a,doctor,demo,lock-hold /a,jobs --tls,"
-    "run --note-output /a true,run -s /a true,run --permits 1/2 /a true,elect --dialect kazoo /a true".split(
-        ","
-    ),
+    "run --note-output /a true,elect --dialect kazoo /a true".split(","),
 )
 def test_all_else_needs_zookeeper(hosts_of, zkcoord, command):
     code, out, err = zkcoord("--hosts", hosts_of("redis").replace("//", "//:s3cret@"), *command.split())

@@ -40,6 +40,7 @@ class Entry:
     turn: Claim | None = None
     line: dict[str, Claim] = field(default_factory=dict)
     records: dict[str, Stored] = field(default_factory=dict)
+    descriptions: dict[str, bytes] = field(default_factory=dict)  # of the members of a roster
 
     def is_held_by(self, owner: str) -> bool:
         return self.holder is not None and self.holder.owner == owner

@@ -1,0 +1,85 @@
+"""`MemoryRosters`: semaphores and read/write locks in a `MemoryStore`."""
+
+from collections.abc import Collection, Mapping, Sequence
+
+from zkcoord._runtime import clock
+from zkcoord.leases.backend import CHANNEL, SHARED
+from zkcoord.leases.memory.store import Claim, MemoryConnection, MemoryStore
+from zkcoord.leases.rosters import END, EXPIRY, NEW_TOKEN, Edit, Sheet
+
+
+class MemoryRosters:
+    """The `Rosters` of a `MemoryStore`. The roster is the data of the lock's holder."""
+
+    def join(
+        self, connection: MemoryConnection, name: str, entry: Edit, span_us: int, *, match: str, head: str
+    ) -> Sheet:
+        with connection.store.step(connection, "join"):
+            found = _sheet(connection.store, name)
+            if not found.owner and head:
+                connection.store.entry(name).descriptions.clear()
+            elif found.owner == SHARED and match in found.text and entry.owner not in found.text:
+                head = found.text.removesuffix(END)
+            else:
+                return found
+            return _save(
+                connection.store, name, head + _made(connection.store, name, entry, span_us) + END, span_us
+            )
+
+    def swap(self, connection: MemoryConnection, name: str, edits: Sequence[Edit], span_us: int) -> Sheet:
+        with connection.store.step(connection, "swap"):
+            found = _sheet(connection.store, name)
+            text = found.text
+            for edit in edits:
+                if found.owner == SHARED and edit.old in text:
+                    text = text.replace(edit.old, _made(connection.store, name, edit, span_us))
+            return found if text == found.text else _save(connection.store, name, text, span_us)
+
+    def look(self, connection: MemoryConnection, name: str) -> Sheet:
+        with connection.store.step(connection, "look"):
+            return _sheet(connection.store, name)
+
+    def close(self, connection: MemoryConnection, name: str, text: str, owners: Collection[str]) -> bool:
+        with connection.store.step(connection, "close"):
+            is_same = _sheet(connection.store, name)[:2] == (SHARED, text)
+            if is_same:
+                entry = connection.store.entry(name)
+                entry.holder, entry.descriptions = None, {}
+            return is_same
+
+    def descriptions(
+        self, connection: MemoryConnection, name: str, owners: Sequence[str]
+    ) -> Mapping[str, bytes]:
+        with connection.store.step(connection, "descriptions"):
+            return {**connection.store.entry(name).descriptions}
+
+    def call(self, connection: MemoryConnection, name: str, tokens: Mapping[str, int]) -> None:
+        with connection.store.step(connection, "call"):
+            for owner, token in tokens.items():
+                if listener := connection.store.listeners.get(owner[:CHANNEL]):
+                    listener.calls.put(f"{owner} {token}")
+
+
+def _sheet(store: MemoryStore, name: str) -> Sheet:
+    holder = store.entry(name).holder
+    return Sheet(holder.owner, holder.data.decode(), int(store.wall() * 1e6)) if holder else Sheet()
+
+
+def _made(store: MemoryStore, name: str, edit: Edit, span_us: int) -> str:
+    """Change the description as an edit says; return its new text without placeholders."""
+    entry = store.entry(name)
+    if edit.data:
+        entry.descriptions[edit.owner] = edit.data.encode()
+    elif not edit.new:
+        entry.descriptions.pop(edit.owner, None)
+    if NEW_TOKEN in edit.new:
+        entry.token = store.stamp_us()
+    return edit.new.replace(NEW_TOKEN, str(entry.token)).replace(
+        EXPIRY, str(int(store.wall() * 1e6) + span_us)
+    )
+
+
+def _save(store: MemoryStore, name: str, text: str, span_us: int) -> Sheet:
+    entry, ends = store.entry(name), clock.now() + span_us / 1e6
+    entry.holder = Claim(SHARED, text.encode(), max(ends, entry.holder.ends if entry.holder else ends))
+    return _sheet(store, name)._replace(is_changed=True)

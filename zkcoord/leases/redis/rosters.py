@@ -1,0 +1,125 @@
+"""
+`RedisRosters`: the steps of semaphores and read/write locks on Redis. Each is one script.
+
+The roster of ``/a`` stands in ``zkcoord:/a``, after the owner `SHARED`; its last token is ``zkcoord:token:/a``. The
+hash ``zkcoord:members:/a`` has the descriptions of its members, by id. All three expire with the last lease.
+"""
+
+from collections.abc import Collection, Mapping, Sequence
+from functools import lru_cache
+from typing import Any
+
+from zkcoord.leases.backend import CHANNEL, SHARED
+from zkcoord.leases.redis.client import namespace, on_node
+from zkcoord.leases.redis.locks import _evaluate, _pack
+from zkcoord.leases.rosters import END, EXPIRY, NEW_TOKEN, Edit, Sheet
+
+# The answer is one string, which a client reads much faster than a list: whether the roster was written, the
+# server's clock, a space, and the value of the lock's key.
+_READ = """
+local lock, last_token, members = unpack(KEYS)
+local time = redis.call('time')
+local now, held = time[1] * 1000000 + time[2], redis.call('get', lock)
+local function digits(number) return string.format('%.0f', number) end
+local function answer(is_changed) return is_changed .. digits(now) .. ' ' .. (held or '') end
+"""
+# ARGV[1] is the span. `fill` replaces the placeholders in a new entry. `save` never shortens the time of the keys.
+_WRITE = f"""{_READ}
+local is_roster, token = held and string.sub(held, 1, 32) == '{SHARED}', nil
+local function fill(text)
+  if string.find(text, '{NEW_TOKEN}', 1, true) then
+    token = digits(math.max(tonumber(redis.call('get', last_token) or 0) + 1, now))
+    text = string.gsub(text, '{NEW_TOKEN}', token)
+  end
+  return (string.gsub(text, '{EXPIRY}', digits(now + ARGV[1])))
+end
+local function save()
+  local ms = digits(math.max(math.ceil(ARGV[1] / 1000), is_roster and redis.call('pttl', lock) or 0) + 1)
+  redis.call('set', lock, held, 'px', ms)
+  if token then redis.call('set', last_token, token, 'px', ms) else redis.call('pexpire', last_token, ms) end
+  redis.call('pexpire', members, ms)
+  return answer('1')
+end
+"""
+_JOIN = f"""{_WRITE}
+local _, me, entry, data, match, head = unpack(ARGV)
+if not held and head ~= '' then
+  held = '{SHARED}' .. head .. fill(entry) .. '{END}'
+elseif is_roster and string.find(held, match, 1, true) and not string.find(held, me, 1, true) then
+  held = string.sub(held, 1, -{len(END) + 1}) .. fill(entry) .. '{END}'
+else
+  return answer('0')
+end
+if data ~= '' then redis.call('hset', members, me, data) end
+return save()
+"""
+# After the span, ARGV has the four fields of each `Edit`.
+_SWAP = f"""{_WRITE}
+local is_changed = false
+for i = 2, is_roster and #ARGV or 0, 4 do
+  local id, old, new, data = unpack(ARGV, i, i + 3)
+  local first, last = string.find(held, old, 1, true)
+  if first then
+    held, is_changed = string.sub(held, 1, first - 1) .. fill(new) .. string.sub(held, last + 1), true
+    if new == '' then redis.call('hdel', members, id) elseif data ~= '' then redis.call('hset', members, id, data) end
+  end
+end
+return is_changed and save() or answer('0')
+"""
+_LOOK = f"{_READ} return answer('0')"
+# The next token will be the clock. A token that is ahead of the clock is kept, as long as a plain lock would.
+_CLOSE = f"""{_READ}
+if held ~= ARGV[1] then return 0 end
+if tonumber(redis.call('get', last_token) or 0) < now then
+  redis.call('del', lock, members, last_token)
+else
+  redis.call('del', lock, members)
+  redis.call('expire', last_token, 86400)
+end
+return 1
+"""
+_DESCRIPTIONS = """
+local found = {}
+for i = 1, #ARGV do found[i] = redis.call('hget', KEYS[3], ARGV[i]) or '' end
+return found
+"""
+# ARGV has channels and messages. A user may lack the right to publish, hence `pcall`.
+_CALL = "for i = 1, #ARGV, 2 do redis.pcall('publish', ARGV[i], ARGV[i + 1]) end"
+
+
+class RedisRosters:
+    """The `Rosters` of Redis."""
+
+    def join(self, connection: Any, name: str, entry: Edit, span_us: int, *, match: str, head: str) -> Sheet:
+        return _sheet(_run(connection, _JOIN, name, span_us, entry.owner, entry.new, entry.data, match, head))
+
+    def swap(self, connection: Any, name: str, edits: Sequence[Edit], span_us: int) -> Sheet:
+        return _sheet(_run(connection, _SWAP, name, span_us, *[word for edit in edits for word in edit]))
+
+    def look(self, connection: Any, name: str) -> Sheet:
+        return _sheet(_run(connection, _LOOK, name))
+
+    def close(self, connection: Any, name: str, text: str, owners: Collection[str]) -> bool:
+        return bool(_run(connection, _CLOSE, name, SHARED + text))
+
+    def descriptions(self, connection: Any, name: str, owners: Sequence[str]) -> Mapping[str, bytes]:
+        return dict(zip(owners, _run(connection, _DESCRIPTIONS, name, *owners), strict=True))
+
+    def call(self, connection: Any, name: str, tokens: Mapping[str, int]) -> None:
+        start = f"{namespace(connection)}wake:"
+        calls = [(start + owner[:CHANNEL], f"{owner} {token}") for owner, token in tokens.items()]
+        _run(connection, _CALL, name, *[word for call in calls for word in call])
+
+
+def _sheet(answer: bytes) -> Sheet:
+    start, _, held = answer.decode(errors="replace").partition(" ")
+    return Sheet(held[: len(SHARED)], held[len(SHARED) :], int(start[1:]), start[0] == "1")
+
+
+def _run(connection: Any, script: str, name: str, *values: str | int) -> Any:
+    return on_node(connection, name, lambda node, keys: _evaluate(node, script, 3, _keys(*keys[:2]), values))
+
+
+@lru_cache(maxsize=1024)
+def _keys(lock: str, last_token: str) -> bytes:
+    return _pack(lock, last_token, lock.replace("zkcoord:", "zkcoord:members:", 1))

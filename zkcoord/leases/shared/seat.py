@@ -1,0 +1,240 @@
+"""`Seat`: one member of a semaphore or read/write lock, from joining the queue to leaving it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import count
+
+from zkcoord._core.names import Rule
+from zkcoord._runtime import clock
+from zkcoord.errors import ZkCoordError
+from zkcoord.leases.backend import NEWCOMER, Busy, Place
+from zkcoord.leases.rosters import EXPIRY, NEW_TOKEN, BlockedError, Edit
+from zkcoord.leases.shared.roster import HOLDS, JOINED, Entry, Roster, head_of, rule_of, want_of
+from zkcoord.leases.shared.steps import RosterSteps
+
+#: A waiter extends its place after so many seconds. In between, it only reads.
+REFRESH_S = 1.0
+
+#: Seconds until the next attempt if the store cannot take the member just now.
+_SOON_S = 0.05
+
+#: Most requests in one `take` whose answers decide nothing. Usually there are none.
+_ROUNDS = 6
+
+
+@dataclass(unsafe_hash=True)
+class Behind(Busy):
+    """The member has to wait. `owner` is the oldest holder."""
+
+    holders: tuple[str, ...] = ()  # all that are ahead
+
+
+@dataclass(unsafe_hash=True)
+class Refused(Busy):
+    """Waiting would not help. An answer, not an exception, since the connection is sound."""
+
+    error: ZkCoordError | None = None  # None: the member with which this one is paired is gone
+
+
+class Seat:
+    """
+    The `Holding` of one member.
+
+    Each write replaces the member's entry as it was last seen, and gives it a new serial number. So a write that
+    arrives late does nothing, and the member knows from which write its lease counts. A step that has timed out may
+    still run beside the next one; it ends before it writes again.
+
+    Attributes:
+        paired: the id of the same owner's member on the other side of a read/write lock; empty without one.
+        called: the token with which another client has called this member; 0 if none has.
+        wants_holder: whether a `Behind` needs the holder's description, which takes a request.
+    """
+
+    paired = ""
+    called = 0
+    wants_holder = False
+    _seen: Roster | None = None
+    _token = 0  # of the grant
+    _data = ""
+    _written_at = float("-inf")
+    _holder = "", b""
+    _step: object = None  # identifies the `take` that may write
+
+    def __init__(self, steps: RosterSteps, rule: Rule, owner: str) -> None:
+        self._steps, self._rule, self._owner = steps, rule, owner
+        self._want = want_of(rule)
+        self._serials = count(1)
+
+    def take(
+        self,
+        connection: object,
+        name: str,
+        owner: str,
+        lease_s: float,
+        data: str,
+        waits: bool,
+        place: Place = NEWCOMER,
+    ) -> int | Busy:
+        self._step, self._data = object(), data
+        try:
+            if self.paired and self._want == "r":
+                return self._read_under_writer(connection, lease_s)
+            return self._take(connection, lease_s, place.keep_s if waits else 0.0)
+        except BlockedError:
+            return Busy(_SOON_S)
+
+    def _take(self, connection: object, lease_s: float, keep_s: float) -> int | Busy:
+        """Without `keep_s`, do not stay in the queue."""
+        step, called, self.called = self._step, self.called, 0
+        me = self._seen and self._seen.find(self._owner)
+        leased = 0  # the serial number of a write in this step that has asked for a whole lease
+        if not me:
+            roster, leased = self._join(connection, lease_s)
+        elif called == me.token and not me.is_broken:  # a call only saves a look: the rules are checked below
+            roster, leased = self._write(connection, me, HOLDS, lease_s)
+        elif keep_s and me.state == JOINED and clock.now() >= self._written_at + REFRESH_S:
+            roster, _ = self._write(connection, me, JOINED, keep_s)
+        else:
+            roster = self._steps.look(connection)
+        for _ in range(_ROUNDS):
+            roster = self._note(step, self._steps.tidy(connection, roster, but=self._owner))
+            me, error = roster.find(self._owner), roster.refusal(self._rule)
+            if error or (self.paired and not _is_held(roster.find(self.paired))):
+                self._leave(connection)
+                return Refused(0.0, error=error)
+            if me is None:  # it has expired, or the roster was just being replaced, or is full
+                roster, leased = self._join(connection, lease_s)
+            elif me.is_broken:  # before it knew of its grant
+                roster = self._steps.remove(connection, roster, [me])
+            elif roster.may_hold(me, beside=self.paired):
+                # A writer takes its token only now. One from before, while the path was free, may be older than that
+                # of a writer that has come and gone meanwhile.
+                if me.serial == leased and (me.state == HOLDS or self._want != "w"):
+                    self._token = int(me.token)
+                    return self._token
+                roster, leased = self._write(connection, me, HOLDS, lease_s)
+            elif not keep_s:
+                answer = self._behind(connection, roster, me, waits=False)
+                self._leave(connection)
+                return answer
+            elif me.state == JOINED and keep_s - 2 * REFRESH_S < roster.left_s(me) < keep_s + REFRESH_S:
+                return self._behind(connection, roster, me, waits=True)
+            else:  # a place is kept only briefly, so that a dead waiter does not hold up others for a lease
+                roster, _ = self._write(connection, me, JOINED, keep_s)
+        return Busy(_SOON_S)
+
+    def _read_under_writer(self, connection: object, lease_s: float) -> int | Busy:
+        """Stand right behind the owner's write member, with its token, so that no other writer gets in between."""
+        step, roster, leased = self._step, self._steps.look(connection), 0
+        for _ in range(_ROUNDS):
+            me, writer = self._note(step, roster).find(self._owner), roster.find(self.paired)
+            if writer is None or writer.is_broken:
+                self._leave(connection)
+                return Refused(0.0)
+            if me and me.serial == leased:
+                self._token = int(me.token)
+                return self._token
+            if me:  # it has waited before its owner became the writer, or an answer was lost
+                roster = self._steps.remove(connection, roster, [me])
+                continue
+            leased = next(self._serials)
+            # The writer's entry changes, too. Otherwise this edit could be made twice.
+            both = writer._replace(until=int(writer.until) + 1).text
+            both += Entry(self._owner, "r", HOLDS, leased, writer.token, EXPIRY).text
+            roster = self._steps.swap(
+                connection, [Edit(self._owner, writer.text, both, self._data)], _us(lease_s)
+            )
+        return Busy(_SOON_S)
+
+    def _note(self, step: object, roster: Roster) -> Roster:
+        if step is not self._step:
+            raise TimeoutError("a later step has taken over")
+        self._seen = roster
+        return roster
+
+    def _join(self, connection: object, lease_s: float) -> tuple[Roster, int]:
+        serial, self._written_at = next(self._serials), clock.now()
+        text = Entry(self._owner, self._want, JOINED, serial, NEW_TOKEN, EXPIRY).text
+        entry = Edit(self._owner, "", text, self._data)
+        return self._steps.join(connection, entry, _us(lease_s), self._rule, head_of(self._rule)), serial
+
+    def _write(self, connection: object, me: Entry, state: str, span_s: float) -> tuple[Roster, int]:
+        # Tokens of readers and writers rise in the order of their grants.
+        token = NEW_TOKEN if state == HOLDS and not self._rule.weight else me.token
+        edit, serial = self._edit(me._replace(state=state, token=token), me)
+        self._written_at = clock.now()
+        return self._steps.swap(connection, [edit], _us(span_s)), serial
+
+    def _edit(self, new: Entry, old: Entry) -> tuple[Edit, int]:
+        serial = next(self._serials)
+        return Edit(self._owner, old.text, new._replace(serial=serial, until=EXPIRY).text, self._data), serial
+
+    def _behind(self, connection: object, roster: Roster, me: Entry, *, waits: bool) -> Behind:
+        before = [one for one in roster.members[: roster.members.index(me)] if one.owner != self.paired]
+        holding, blockers = roster.holders(), self._rule.blockers
+        holders = tuple(one.owner for one in before if one.owner in holding)
+        ahead = sum(one.owner not in holding and rule_of(one.want).marker in blockers for one in before)
+        holder = before[0].owner
+        if self.wants_holder and self._holder[0] != holder:
+            found = self._steps.rosters.descriptions(connection, roster.path, [holder])
+            self._holder = holder, found.get(holder, b"")
+        # Only the next in line watches the leases. It calls the others if a holder has died.
+        left_s = float("inf") if ahead else min(map(roster.left_s, before))
+        ticket = int(me.token) if waits else 0
+        return Behind(
+            max(left_s, 0.001), holder, self._holder[1], waits and not ahead, ahead, ticket, holders=holders
+        )
+
+    def renew(self, connection: object, name: str, owner: str, lease_s: float) -> bool:
+        return bool(renew_seats(connection, [self], lease_s))
+
+    def drop(self, connection: object, name: str, owner: str) -> bool:
+        self._step = None
+        return self._leave(connection)
+
+    def _leave(self, connection: object) -> bool:
+        """Return whether it was there. A broken member stays until its lease ends, as the holder of a plain lock."""
+        roster = self._seen
+        if roster is None or roster.find(self._owner) is None:
+            roster = self._steps.look(connection)
+        while (me := roster.find(self._owner)) and not me.is_broken:
+            roster = self._steps.remove(connection, roster, [me])
+            if roster.sheet.is_changed:
+                self._seen = None
+                self._steps.tidy(connection, roster)
+                return True
+        return False
+
+
+def renew_seats(connection: object, seats: Sequence[Seat], lease_s: float) -> set[str]:
+    """Extend the leases of holders of one path. Return the ids of those that still hold it."""
+    steps, renewed = seats[0]._steps, set[str]()
+    roster = seats[0]._seen if len(seats) == 1 else None
+    serials: dict[Seat, int] = {}
+    while True:
+        roster = roster or steps.look(connection)
+        entries, edits = {one.owner: one for one in roster.members}, []
+        for seat in seats:
+            me = entries.get(seat._owner)
+            # With another token, it is a `join` that has arrived late, after the holder was removed.
+            if me is None or me.is_broken or me.token != seat._token:
+                continue
+            seat._seen = roster
+            if me.serial >= serials.get(seat, me.serial + 1):  # this write, or that of a later renewal
+                renewed.add(me.owner)
+            else:
+                edit, serials[seat] = seat._edit(me._replace(state=HOLDS), me)
+                edits.append(edit)
+        if not edits:
+            return renewed
+        roster = steps.swap(connection, edits, _us(lease_s))
+
+
+def _is_held(member: Entry | None) -> bool:
+    return member is not None and not member.is_broken
+
+
+def _us(seconds: float) -> int:
+    return int(seconds * 1_000_000)

@@ -1,0 +1,149 @@
+"""`RosterSteps`: the changes to one path's roster. Each is made of requests to `Rosters`, and may be repeated."""
+
+import os
+from collections.abc import Sequence
+from itertools import takewhile
+
+from zkcoord._core.names import Rule, permits
+from zkcoord.errors import ZkCoordError
+from zkcoord.leases.backend import Standing, broken_owner
+from zkcoord.leases.lease import Renewer
+from zkcoord.leases.rosters import Edit, Rosters, Sheet
+from zkcoord.leases.shared.roster import (
+    BROKEN,
+    HOLDS,
+    JOINED,
+    Entry,
+    Roster,
+    granted,
+    head_of,
+    limit_text,
+    match_of,
+)
+from zkcoord.leases.shared.stores import rosters_of
+from zkcoord.leases.waiters import Waiters
+
+#: A limit that `resize` has set is kept for so long after the last use: longer than a yearly job pauses.
+KEPT_US = 400 * 86_400 * 1_000_000
+
+#: Most edits in one request. In SQL, each is a nested function call.
+_EDITS = 16
+
+
+class RosterSteps:
+    """Has no state. `waiters` are those of this process, which are woken without a request."""
+
+    def __init__(self, rosters: Rosters, waiters: Waiters, path: str) -> None:
+        self.rosters, self._waiters, self.path = rosters, waiters, path
+
+    def look(self, connection: object) -> Roster:
+        return Roster(self.path, self.rosters.look(connection, self.path))
+
+    def join(self, connection: object, entry: Edit, span_us: int, rule: Rule, head: str) -> Roster:
+        sheet = self.rosters.join(connection, self.path, entry, span_us, match=match_of(rule), head=head)
+        return Roster(self.path, sheet)
+
+    def swap(self, connection: object, edits: Sequence[Edit], span_us: int) -> Roster:
+        """Make at least one edit, in their order. Return the roster after the last one."""
+        for start in range(0, len(edits), _EDITS):
+            sheet = self.rosters.swap(connection, self.path, edits[start : start + _EDITS], span_us)
+        return Roster(self.path, sheet)
+
+    def remove(self, connection: object, seen: Roster, gone: Sequence[Entry]) -> Roster:
+        """
+        Remove members that are still as they were seen, and call the waiters for which that makes room.
+
+        An expired member that has been renewed meanwhile stays, and one that is removed cannot be renewed. So nobody
+        is granted in the place of a member that believes to hold the lock. The last member takes the roster along.
+        """
+        owners, free = [one.owner for one in gone], Sheet(is_changed=True)
+        is_last = len(gone) == len(seen.members) and not seen.is_kept
+        if is_last and self.rosters.close(connection, self.path, seen.sheet.text, owners):
+            return Roster(self.path, free)
+        if not gone:
+            return self.look(connection)
+        after = self.swap(connection, [Edit(one.owner, one.text) for one in gone], KEPT_US * seen.is_kept)
+        if after.is_unused and self.rosters.close(connection, self.path, after.sheet.text, ()):
+            return Roster(self.path, free._replace(is_changed=after.sheet.is_changed))
+        if after.members and after.sheet.is_changed:
+            # Not those that were ahead, and not those that had room before: they have been called, or never waited.
+            spared = {*takewhile(lambda owner: owner not in owners, (one.owner for one in seen.members))}
+            spared |= {one.owner for one in granted([*gone, *after.members], after.limit)}
+            self._call(connection, after, spared)
+        return after
+
+    def tidy(self, connection: object, roster: Roster, but: str = "") -> Roster:
+        """Remove dead members, and a roster without members."""
+        while (dead := roster.dead(but)) or roster.is_unused:
+            roster = self.remove(connection, roster, dead)
+        return roster
+
+    def _call(self, connection: object, roster: Roster, spared: set[str]) -> None:
+        elsewhere = {}
+        for one in granted(roster.members, roster.limit):
+            if one.state == JOINED and one.owner not in spared:
+                if here := self._waiters.all.get(one.owner):
+                    here[1].wake(int(one.token))
+                else:
+                    elsewhere[one.owner] = int(one.token)
+        if elsewhere:
+            self.rosters.call(connection, self.path, elsewhere)
+
+    # --- for operators
+
+    def resize(self, connection: object, limit: int) -> ZkCoordError | None:
+        """Set a semaphore's limit, and keep it. Return the error if the path has another kind of lock."""
+        rule, wanted = permits(1, None), limit_text(limit, True)
+        roster = self.look(connection)
+        while True:
+            roster = self.tidy(connection, roster)
+            if error := roster.conflict(rule):
+                return error
+            if roster.limit is None:
+                nobody, head = Edit(os.urandom(16).hex(), ""), head_of(permits(1, limit), is_kept=True)
+                roster = self.join(connection, nobody, KEPT_US, rule, head)
+            elif (found := limit_text(roster.limit, roster.is_kept)) == wanted:
+                self._call(connection, roster, set())
+                return None
+            else:
+                # Without their state, holders above a smaller limit would be listed as waiters.
+                above = [*granted(roster.members, roster.limit)][len([*granted(roster.members, limit)]) :]
+                edits = [_with_state(one, HOLDS) for one in above if one.state == JOINED]
+                roster = self.swap(connection, [*edits, Edit("", found, wanted)], KEPT_US)
+
+    def standings(self, connection: object, roster: Roster) -> list[Standing]:
+        """Return the living members, oldest first, as `Records.queue` does for a plain lock."""
+        living, holders = [one for one in roster.members if roster.left_s(one) > 0], roster.holders()
+        data = (
+            self.rosters.descriptions(connection, self.path, [one.owner for one in living]) if living else {}
+        )
+        return [
+            Standing(
+                broken_owner(int(one.state.removeprefix(BROKEN))) if one.is_broken else one.owner,
+                data.get(one.owner, b""),
+                token=int(one.token) if one.owner in holders else 0,
+                ticket=0 if one.owner in holders else int(one.token),
+                kind=one.kind,
+            )
+            for one in living
+        ]
+
+    def disown(self, connection: object, token: int, at_ms: int) -> bool:
+        """As `Records.disown`. A writer that also reads has two members with this token."""
+        roster = self.look(connection)
+        while True:
+            holders = roster.holders()
+            found = [one for one in roster.members if one.token == token and one.owner in holders]
+            found = [one for one in found if roster.left_s(one) > 0]
+            if all(one.is_broken for one in found):
+                return bool(found)
+            roster = self.swap(connection, [_with_state(one, f"{BROKEN}{at_ms}") for one in found], 0)
+
+
+def steps_for(renewer: Renewer, path: str) -> RosterSteps:
+    """Return the steps for a path. Raises `ConfigError` if the store has no rosters."""
+    return RosterSteps(rosters_of(renewer.store), renewer.waiters, path)
+
+
+def _with_state(one: Entry, state: str) -> Edit:
+    return Edit(one.owner, one.text, one._replace(state=state).text)

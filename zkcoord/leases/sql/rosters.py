@@ -1,0 +1,229 @@
+"""
+`SqlRosters`: the steps of semaphores and read/write locks, in the table ``zkcoord_locks``.
+
+The roster is the `data` of the lock's row, whose `owner` is `SHARED`. One statement changes it, so the database puts
+all changes in order, and no client is ever inside a transaction.
+
+A member's description is a row of its own: its `name` is ``~`` and its id, and its `token` is 0, so that it is neither
+a holder nor a waiter of a plain lock. It decides nothing. Once it has expired, it is deleted with other old rows.
+"""
+
+import json
+from collections.abc import Collection, Mapping, Sequence
+from functools import cache, partial
+from typing import Any
+
+from zkcoord._runtime import clock
+from zkcoord.leases.backend import CHANNEL, SHARED, describe
+from zkcoord.leases.rosters import END, EXPIRY, NEW_TOKEN, BlockedError, Edit, Sheet
+from zkcoord.leases.sql import locks
+from zkcoord.leases.sql.client import kind_of, next_row, prefix_of, prefixed
+
+#: A statement that collides with another one is repeated for so many seconds.
+_COLLIDE_S = 0.15
+
+#: The grain of SQLite's clock, in seconds.
+_TICK_S = 0.001
+
+#: Most descriptions in one statement.
+_ROWS = 64
+
+# MySQL assigns from left to right, so `data` stands before the `token` from which it is made.
+_STATEMENTS = {
+    "ours": f"name = :name AND owner = '{SHARED}'",
+    "state": "owner, data, until, {now} AS clock",
+    "look": "SELECT {state} FROM zkcoord_locks WHERE name = :name",
+    "new_token": "{greatest}(token + 1, {began})",
+    "expiry": "{began} + :span",
+    "began": "{now}",  # the same throughout a statement
+    "greatest": "greatest",
+    "back": "",
+    "has_room": "",
+    "make": f"""INSERT {{or_ignore}} INTO zkcoord_locks SELECT :name, {{began}}, '{SHARED}', {{expiry}},
+ {{first_roster}}, '', 0 {{if_missing}} {{back}}""",
+    "or_ignore": "OR IGNORE",
+    "if_missing": "",
+    "reuse": f"""UPDATE zkcoord_locks SET data = {{next_roster}}, token = {{new_token}}, owner = '{SHARED}',
+ until = {{expiry}} WHERE name = :name AND until <= {{now}} {{back}}""",
+    "append": """UPDATE zkcoord_locks SET data = {longer_roster}, token = {new_token},
+ until = {greatest}(until, {expiry}) WHERE {ours} AND until > {now}
+ AND replace(data, :match, '') <> data AND replace(data, :owner, '') = data {has_room} {back}""",
+    "swap": """UPDATE zkcoord_locks SET data = {edited}, token = CASE WHEN :bumps = 1 THEN {new_token} ELSE token END,
+ until = {greatest}(until, {expiry}) WHERE {ours} AND until > {now} AND {edited} <> data {back}""",
+    # The next token will be the clock. While the last one is not behind it, the row is kept as a released plain lock's.
+    "close": "DELETE FROM zkcoord_locks WHERE {ours} AND data = :text AND token < {now}",
+    "vacate": "UPDATE zkcoord_locks SET owner = '', until = 0, data = '' WHERE {ours} AND data = :text",
+    "tell": "INSERT INTO zkcoord_locks {rows} {or_replace}",
+    "or_replace": "ON CONFLICT (name) DO UPDATE SET until = excluded.until, data = excluded.data",
+    "untell": "DELETE FROM zkcoord_locks WHERE name IN ({names})",
+    "told": "SELECT name, data FROM zkcoord_locks WHERE name IN ({names})",
+}
+_OF_POSTGRES = {
+    "began": "CAST(extract(epoch FROM statement_timestamp()) * 1000000 AS BIGINT)",
+    "back": "RETURNING {state}",
+    "or_ignore": "",
+    "if_missing": "WHERE :head <> '' AND NOT EXISTS (SELECT 1 FROM zkcoord_locks WHERE name = :name)"
+    " ON CONFLICT DO NOTHING",
+    # The same statements, several in one round trip.
+    "join": """WITH added AS ({append}), made AS ({make}), done AS (SELECT * FROM added UNION ALL SELECT * FROM made),
+ told AS (INSERT INTO zkcoord_locks SELECT :n0, 0, '', {expiry}, :d0, '', 0 FROM done WHERE :d0 <> '' {or_replace})
+ SELECT * FROM done""",
+    "swap_and_tell": "WITH told AS ({tell}) {swap}",
+    "swap_and_untell": "WITH told AS ({untell}) {swap}",
+    "close_and_untell": "WITH told AS ({untell} AND EXISTS (SELECT 1 FROM zkcoord_locks WHERE {ours} AND data = :text))"
+    " {close}",
+    "call": f"""SELECT pg_notify('zkcoord_' || left(message, {CHANNEL}), message)
+ FROM unnest(string_to_array(:calls, ',')) AS message""",
+}
+_OF_MYSQL = {
+    "or_ignore": "IGNORE",
+    "or_replace": "ON DUPLICATE KEY UPDATE until = VALUES(until), data = VALUES(data)",
+    "has_room": "AND length(data) < 60000",  # TEXT has 64 KB, and a server that is not strict would cut it
+}
+_OF_SQLITE = {"greatest": "max"}
+
+
+class SqlRosters:
+    """The `Rosters` of a database."""
+
+    def __init__(self, backend: locks.SqlBackend) -> None:
+        self._backend = backend
+
+    def join(self, connection: Any, name: str, entry: Edit, span_us: int, *, match: str, head: str) -> Sheet:
+        self._backend._is_postgres = _is_postgres(connection)  # for its `announcers`
+        if head and locks._stored(name) != name and len(path := json.dumps(name)) <= locks._MAX_LISTED:
+            head = head.replace("{", f'{{"path":{path},', 1)  # a listing could not undo the hash
+        values = {"owner": entry.owner, "entry": entry.new, "span": span_us, "match": match, "head": head}
+        values |= {"end": END, "n0": f"~{entry.owner}", "d0": entry.data}
+        ways = ["join"] if _is_postgres(connection) else ["append", "make"] if head else ["append"]
+        for what in [*ways, "reuse"] if head else ways:
+            cursor = _run(connection, what, name, values)
+            if cursor is None and head:
+                self._backend._make_table(connection)
+                break
+            if sheet := self._written(connection, name, cursor):
+                if what != "join" and entry.data:
+                    _run(connection, "tell", name, values, 1)
+                locks._sweep(connection, {"name": name, "owner": entry.owner})
+                return sheet
+        return self.look(connection, name)
+
+    def swap(self, connection: Any, name: str, edits: Sequence[Edit], span_us: int) -> Sheet:
+        values: dict[str, Any] = {"span": span_us, "bumps": int(any(NEW_TOKEN in one.new for one in edits))}
+        for at, one in enumerate(edits):
+            values |= {
+                f"n{at}": f"~{one.owner}",
+                f"d{at}": one.data,
+                f"old{at}": one.old,
+                f"new{at}": one.new,
+            }
+        # The edits of one request are alike.
+        also = "tell" if edits[0].data else "" if edits[0].new else "untell"
+        is_one = also and _is_postgres(connection)
+        cursor = _run(connection, f"swap_and_{also}" if is_one else "swap", name, values, len(edits))
+        sheet = self._written(connection, name, cursor)
+        if also and not is_one and (sheet or also == "untell"):
+            _run(connection, also, name, values, len(edits))
+        return sheet or self.look(connection, name)
+
+    def look(self, connection: Any, name: str) -> Sheet:
+        cursor = _run(connection, "look", name, {})
+        return _sheet(cursor and next_row(cursor), False)
+
+    def close(self, connection: Any, name: str, text: str, owners: Collection[str]) -> bool:
+        if len(owners) > _ROWS:
+            return False  # they are removed in several steps
+        values = {"text": text, **_names(owners)}
+        is_one = owners and _is_postgres(connection)
+        is_closed = _has_changed(
+            _run(connection, "close_and_untell" if is_one else "close", name, values, len(owners))
+        )
+        if not is_closed and not owners:
+            clock.sleep(_TICK_S)
+            return any(_has_changed(_run(connection, what, name, values)) for what in ("close", "vacate"))
+        if is_closed and owners and not is_one:
+            _run(connection, "untell", name, values, len(owners))
+        return is_closed
+
+    def descriptions(self, connection: Any, name: str, owners: Sequence[str]) -> Mapping[str, bytes]:
+        found: dict[str, bytes] = {}
+        for start in range(0, len(owners), _ROWS):
+            some = owners[start : start + _ROWS]
+            if cursor := _run(connection, "told", name, _names(some), len(some)):
+                found |= {key[1:]: data.encode() for key, data in iter(partial(next_row, cursor), None)}
+        return found
+
+    def call(self, connection: Any, name: str, tokens: Mapping[str, int]) -> None:
+        if _is_postgres(connection):
+            _run(connection, "call", name, {"calls": ",".join(f"{one} {tokens[one]}" for one in tokens)})
+
+    def _written(self, connection: Any, name: str, cursor: Any) -> Sheet | None:
+        """Return the path after a statement that has changed it. Any later state will do as well."""
+        if cursor is not None and _is_postgres(connection):
+            row = next_row(cursor)
+            return _sheet(row, True) if row else None
+        return self.look(connection, name)._replace(is_changed=True) if _has_changed(cursor) else None
+
+
+def _sheet(row: Any, is_changed: bool) -> Sheet:
+    if not row or row[2] <= row[3]:
+        return Sheet(is_changed=is_changed)
+    return Sheet(row[0], row[1], int(row[3]), is_changed)
+
+
+def _names(owners: Collection[str]) -> dict[str, str]:
+    return {f"n{at}": f"~{owner}" for at, owner in enumerate(owners)}
+
+
+def _is_postgres(connection: Any) -> bool:
+    return locks._KINDS[kind_of(connection)] is locks._POSTGRES
+
+
+def _has_changed(cursor: Any) -> bool:
+    return cursor is not None and cursor.rowcount > 0
+
+
+def _run(connection: Any, what: str, name: str, values: dict[str, Any], size: int = 0) -> Any:
+    """Run a statement about a lock and `size` members; return the cursor, or None if the table is missing."""
+    locks.check_file(connection)
+    text = prefixed(_spelled(kind_of(connection), what, size), prefix_of(connection))
+    values, until = {**values, "name": locks._stored(name)}, clock.now() + _COLLIDE_S
+    while True:
+        cursor = connection.cursor()
+        try:
+            cursor.execute(text, values)
+            return cursor
+        except Exception as error:
+            if locks._NO_TABLE.search(describe(error)):
+                return None
+            if not locks._LOCKED.search(describe(error)):
+                raise
+            if clock.now() >= until:
+                raise BlockedError(describe(error)) from error
+
+
+@cache
+def _spelled(kind: str, what: str, size: int) -> str:
+    dialect = locks._KINDS[kind]
+    own = _OF_POSTGRES if dialect is locks._POSTGRES else _OF_MYSQL if dialect is locks._MYSQL else _OF_SQLITE
+
+    def joined(*parts: str) -> str:
+        return f"concat({', '.join(parts)})" if own is _OF_MYSQL else f"({' || '.join(parts)})"
+
+    def filled(text: str, token: str = "{new_token}") -> str:
+        """Return the expression for a text whose placeholders are replaced."""
+        for mark, number in ((NEW_TOKEN, token), (EXPIRY, "{expiry}")):
+            text = f"replace({text}, '{mark}', {number if own is _OF_MYSQL else f'CAST({number} AS TEXT)'})"
+        return text
+
+    edited = "data"
+    for at in range(size):
+        edited = f"replace({edited}, :old{at}, {filled(f':new{at}')})"
+    made = {
+        "first_roster": joined(":head", filled(":entry", "{began}"), ":end"),
+        "next_roster": joined(":head", filled(":entry"), ":end"),
+        "longer_roster": joined(f"substr(data, 1, length(data) - {len(END)})", filled(":entry"), ":end"),
+        "edited": edited,
+        "rows": "VALUES " + ", ".join(f"(:n{at}, 0, '', {{expiry}}, :d{at}, '', 0)" for at in range(size)),
+    }
+    return locks.spell({**dialect, **_STATEMENTS, **own, **made}, kind, what, True, size)
