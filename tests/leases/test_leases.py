@@ -44,7 +44,7 @@ from zkcoord._runtime.clock import now
 from zkcoord._runtime.mail import Steps
 from zkcoord.cli.app import run
 from zkcoord.errors import explain
-from zkcoord.leases.backend import Busy
+from zkcoord.leases.backend import Busy, Lane
 from zkcoord.leases.lease import Lease, Renewer
 from zkcoord.leases.pool import MOST
 from zkcoord.leases.redis.locks import RedisBackend
@@ -157,12 +157,6 @@ def test_function_must_return_a_new_connection_each_time(connect: Any) -> None:
     with pytest.raises(ConfigError, match=r"^client must return a new connection"):
         SqlLock("/a", client=lambda: connection).acquire()  # of another thread
     connection.close()
-    shared = connect(check_same_thread=False)
-    store = SqlBackend(lambda: shared)
-    store.connect().close()
-    with pytest.raises(ConfigError, match=r"^client must return a new connection"):
-        store.connect()
-    shared.close()
 
 
 def test_server_with_too_few_connections_does_not_fill_the_log(
@@ -182,11 +176,17 @@ def test_server_with_too_few_connections_does_not_fill_the_log(
 
 
 def test_refused_connection_is_closed() -> None:
-    connection = sqlite3.connect(":memory:", check_same_thread=False)
+    made = list[sqlite3.Connection]()
+
+    def connect() -> sqlite3.Connection:
+        made.append(sqlite3.connect(":memory:", check_same_thread=False))
+        return made[-1]
+
     with pytest.raises(ConfigError, match="in-memory"):
-        SqlLock("/a", client=lambda: connection).acquire()
-    with pytest.raises(sqlite3.ProgrammingError, match="closed"):
-        connection.execute("SELECT 1")
+        SqlLock("/a", client=connect).acquire()
+    for connection in made:
+        with pytest.raises(sqlite3.ProgrammingError, match="closed"):
+            connection.execute("SELECT 1")
 
 
 def test_url_may_be_an_object_of_sqlalchemys(tmp_path: Path) -> None:
@@ -205,9 +205,9 @@ def test_method_of_an_engine_is_refused(connect: Any, name: str) -> None:
 
 def test_engine_with_a_driver_that_keeps_no_lock_is_told_which_do() -> None:
     connection = type("Connection", (), {"__module__": "pg8000.dbapi", "commit": lambda _: None})
-    pool = Mock()
-    pool.recreate().connect().dbapi_connection = connection()
-    engine = SimpleNamespace(pool=pool, raw_connection=None, dialect=SimpleNamespace(is_async=False))
+    engine = sqlalchemy.create_engine(
+        "postgresql+psycopg2://", module=Mock(__version__="2.9"), creator=connection, _initialize=False
+    )
     with pytest.raises(ConfigError, match=r"not of pg8000; choose one of them in the URL"):
         SqlLock("/a", client=engine).acquire(timeout=PATIENCE_S)
 
@@ -569,7 +569,7 @@ def test_what_is_held_is_renewed_while_others_wait_to_be_served(connect: Any) ->
     for _ in range(MOST + 1):
         renewer.pool.start(lambda _: gate.wait(PATIENCE_S), float("inf"), done.append)
     wait_until(lambda: len(renewer.pool._running) == MOST)
-    renewer.pool.start(lambda _: done.append("renewal"), float("inf"))
+    renewer.pool.start(lambda _: done.append("renewal"), float("inf"), lane=Lane.RENEWALS)
     wait_until(lambda: ["renewal"] == done)
     gate.set()
     wait_until(lambda: len(done) == MOST + 2)

@@ -42,7 +42,7 @@ from zkcoord import (
 )
 from zkcoord._runtime.clock import now
 from zkcoord.leases.lease import ASK_S
-from zkcoord.leases.pool import MOST, MOST_RENEWING
+from zkcoord.leases.pool import MOST_CONNECTIONS
 
 pytestmark = pytest.mark.system
 
@@ -334,7 +334,7 @@ def test_many_holds_and_waiters_need_few_threads_and_connections(store: Store) -
     wait_until(lambda: all(one._waiting for one in waiting))
 
     assert threading.active_count() - before <= len(threads) + 20  # other tests' threads come and go
-    assert store.link.connections <= MOST + MOST_RENEWING + 2  # a caller and the listener
+    assert store.link.connections <= MOST_CONNECTIONS + 1  # and the listener
     proven = [grant._lease.ordered for grant in grants]
     wait_until(lambda: all(grant._lease.ordered > sent for grant, sent in zip(grants, proven, strict=True)))
     assert all(Status.LOST is not grant.status for grant in grants)

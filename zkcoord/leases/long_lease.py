@@ -12,10 +12,15 @@ _NAP_S, _SLEEP_S = 0.2, 3.0
 
 
 class LongLease(Lease):
-    """Is renewed at least every `_RENEW_S`, however long the lease is."""
+    """
+    Is renewed after a sixth of the lease, and at least every `_RENEW_S`.
+
+    A command gets TERM a third of the lease before its end. So an outage of a third of the lease ends none, with time
+    to spare for the retry: 5 s for `elect`.
+    """
 
     def run(self) -> Steps[None]:
-        self.renew_s = min(self.renew_s, _RENEW_S)
+        self.renew_s = min(self.lease_s / 6, _RENEW_S)
         return super().run()
 
 

@@ -129,18 +129,14 @@ def test_only_the_next_in_line_keeps_connections(hosts_of, path):
     assert all(one.result(PATIENCE_S) for one in waiters)
 
 
-def test_user_who_may_not_create_the_table_gets_the_statement(hosts_of, path):
+def test_user_who_may_not_create_the_tables_gets_all_statements_at_once(hosts_of, path):
     url = hosts_of("postgres")
     with psycopg.connect(url, autocommit=True) as admin:
-        admin.execute(
-            "CREATE ROLE few LOGIN; CREATE SCHEMA few; GRANT USAGE ON SCHEMA few TO few; SET search_path = few"
-        )
+        admin.execute("CREATE ROLE few LOGIN; CREATE SCHEMA few")
         job = RunOnce(path, client=url.replace("postgres@", "few@") + "?schema=few")
-        for table in ("zkcoord_records", "zkcoord_locks"):
-            with pytest.raises(ConfigError, match=f"CREATE TABLE {table}") as caught:
-                job.run(id)
-            admin.execute(str(caught.value).partition("to run: ")[2])
-            admin.execute(f"GRANT SELECT, INSERT, UPDATE, DELETE ON {table} TO few")
+        with pytest.raises(ConfigError, match="ask the administrator") as caught:
+            job.run(id)
+        admin.execute(str(caught.value).partition("to run: ")[2])
 
     assert job.run(id, slot="day").ran
 

@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Generator
 from queue import Empty
 
 from zkcoord._runtime import clock
 from zkcoord.leases.backend import CHANNEL, LISTEN_S, NEWCOMER, TURN_S, Busy, Place
 from zkcoord.leases.memory.store import Claim, Entry, MemoryConnection, store_at
+from zkcoord.leases.refusals import Verdict
 
 
 class MemoryBackend:
     """The `Backend` for a `MemoryStore`, given by its URL."""
-
-    refusals: re.Pattern[str] = re.compile("(?!)")  # it refuses nobody
 
     def __init__(self, url: object) -> None:
         self.key: object = url
@@ -28,6 +26,12 @@ class MemoryBackend:
         connection = MemoryConnection(self._store, self._client)
         with self._store.step(connection, "connect"):
             return connection
+
+    def classify(self, error: Exception) -> Verdict:
+        return Verdict.OUTAGE  # it refuses nobody
+
+    def advice(self, verdict: Verdict, connection: object) -> str:
+        return ""
 
     def abort(self, connection: MemoryConnection) -> None:
         connection.is_broken = True

@@ -14,10 +14,12 @@ from zkcoord._runtime.log import EventLog, get_logger
 from zkcoord.errors import ConfigError
 from zkcoord.leases.backend import describe, shut_down
 from zkcoord.leases.passwords import connecting
+from zkcoord.leases.redis import errors
 from zkcoord.leases.redis.cluster import Cluster, Nodes
 from zkcoord.leases.redis.sentinel import no_master
 from zkcoord.leases.redis.settings import Address, Settings, settings_of
 from zkcoord.leases.redis.tls import check_tls
+from zkcoord.leases.refusals import Verdict
 
 T = TypeVar("T")
 
@@ -33,14 +35,6 @@ _SILENT_S = 5.0
 
 class RedisClient:
     """The half of the `Backend` for Redis that connects."""
-
-    refusals: re.Pattern[str] = re.compile(
-        "^(Authentication|NoPermission|ClusterCrossSlot)|DB index is out of range|without any password configured"
-        "|certificate verify failed|Client names cannot|executing the script can't|ACL failure in script"
-        "|unknown command|SELECT is not allowed|in protected mode|^InvalidResponse|NOPROTO|CROSSSLOT|NOAUTH|WRONGPASS"
-        "|WRONG_VERSION_NUMBER|ALERT_(CERTIFICATE|UNKNOWN_CA|BAD_CERT|PROTOCOL)|PEM lib|KEY_VALUES|NO_CERTIFICATE"
-        "|No cipher can be selected"
-    )
 
     def __init__(self, client: object) -> None:
         self._settings = settings_of(client)
@@ -67,6 +61,13 @@ class RedisClient:
             if not isinstance(error, load("redis").RedisError) or self._nodes.best() in self._nodes.suspects:
                 raise
         return self.connect()  # to another node of the cluster
+
+    def classify(self, error: Exception) -> Verdict:
+        return errors.classify(error)
+
+    def advice(self, verdict: Verdict, connection: Any) -> str:
+        user = self._settings.options.get("username") or "default"
+        return errors.missing_rights(user, self._settings.namespace) if verdict is Verdict.NO_RIGHT else ""
 
     def abort(self, connection: Any) -> None:
         shut_down(any_node(connection)._sock.fileno())
@@ -110,7 +111,7 @@ def _open(settings: Settings, address: Address | None) -> Any:
     if address is not None:
         own["host"], own["port"] = address
     settings.check_files()
-    with connecting(settings.passwords, RedisClient.refusals):
+    with connecting(settings.passwords, errors.classify):
         try:
             connection = settings.kind(**settings.options | own)
         except Exception as error:

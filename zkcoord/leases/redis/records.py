@@ -30,10 +30,13 @@ if version_of(path) == seen then set(path, version, data) end
 return version_of(path) == version and 1 or 0
 """
 _REMOVE = f"""{_RECORDS}
-return (ARGV[2] == '0' or version_of(ARGV[1]) == ARGV[2]) and redis.call('hdel', records, ARGV[1]) or 0
+if ARGV[2] == '0' or version_of(ARGV[1]) == ARGV[2] then redis.call('hdel', records, ARGV[1]) end
+return version_of(ARGV[1]) == '0' and 1 or 0
 """
 _WRITE = f"""{_RECORDS}
-if me == '' and digits(token()) ~= ARGV[2] or me ~= '' and redis.call('getrange', lock, 0, 31) ~= me then return 0 end
+if me == '' and digits(token()) ~= ARGV[2] or me ~= '' and redis.call('getrange', lock, 0, 31) ~= me then
+  return version_of(ARGV[5] or '') == ARGV[3] and 1 or 0
+end
 local last = 4 + 2 * ARGV[4]
 for i = 5, last, 2 do set(ARGV[i], ARGV[3], ARGV[i + 1]) end
 for i = last + 1, #ARGV do redis.call('hdel', records, ARGV[i]) end

@@ -25,7 +25,8 @@ from zkcoord.leases.backend import NEWCOMER, Backend, Busy, Place
 from zkcoord.leases.prefix import Prefixed, split_prefix
 from zkcoord.leases.redis.cluster import Cluster
 from zkcoord.leases.redis.locks import LINE, RedisBackend, _run, busy
-from zkcoord.leases.redis.majority import Caller, Servers
+from zkcoord.leases.redis.majority import Caller, NoMajorityError, Servers
+from zkcoord.leases.refusals import Verdict
 
 #: Longest pause after a split vote, in seconds. Each rival draws its own.
 _SPLIT_S = 0.02
@@ -119,8 +120,6 @@ class _Independent(RedisBackend):
 class RedlockBackend:
     """The `Backend` for several independent Redis servers."""
 
-    refusals: re.Pattern[str] = re.compile("(?!)")  # the pool of each server tells its own
-
     def __init__(self, clients: Sequence[object]) -> None:
         if len(clients) < 3:
             raise ConfigError(
@@ -133,6 +132,7 @@ class RedlockBackend:
         if len(self.key) < len(clients):
             raise ConfigError("client lists one server twice: a majority needs independent Redis servers")
         self._servers = Servers(self.announcers)
+        self.pools: Sequence[object] = self._servers.pools  # for `Pool`; see `Relay`
         self._held: dict[str, _Held] = {}  # by owner
 
     def connect(self) -> Caller:
@@ -149,8 +149,12 @@ class RedlockBackend:
         place: Place = NEWCOMER,
     ) -> int | Busy:
         servers, line = self._servers, (int(waits), place.ticket, int(place.keep_s * 1000))
-        votes = servers.ask(connection, lambda _, link: _run(link, _VOTE, name, owner, *line))
-        servers.check_settings()
+        votes = servers.ask(connection, lambda _, link: _run(link, _VOTE, name, owner, *line), owner)
+        try:
+            servers.check_settings()
+        except Exception:
+            votes.then(lambda _: True, lambda link, _: _run(link, _DROP, name, owner))
+            raise
         answers = votes.values()
         tokens: list[int] = [answer[0] for answer in answers if answer[0]]
         if len(tokens) < servers.majority:
@@ -158,7 +162,7 @@ class RedlockBackend:
             return self._refusal(answers)
         values = data, int(lease_s * 1000), max(tokens)
         confirmed = servers.decide(
-            connection, lambda _, link: bool(_run(link, _CONFIRM, name, owner, *values))
+            connection, lambda _, link: bool(_run(link, _CONFIRM, name, owner, *values)), owner
         )
         if confirmed is None:
             return Busy(0.0)  # the votes have expired: try again
@@ -171,14 +175,18 @@ class RedlockBackend:
         return max(tokens)
 
     def renew(self, connection: Caller, name: str, owner: str, lease_s: float) -> bool:
-        found = self._servers.decide(connection, lambda store, link: store.renew(link, name, owner, lease_s))
+        found = self._servers.decide(
+            connection, lambda store, link: store.renew(link, name, owner, lease_s), None
+        )
         if found is not None:
             self._extend([owner], lease_s)
             found.then(lambda has_it: not has_it, lambda link, _: self._copy(link, [owner]))
         return found is not None
 
     def renew_many(self, connection: Caller, names: dict[str, str], lease_s: float) -> set[str]:
-        found = self._servers.ask(connection, lambda store, link: store.renew_many(link, names, lease_s))
+        found = self._servers.ask(
+            connection, lambda store, link: store.renew_many(link, names, lease_s), None
+        )
         counts = Counter(owner for owners in found.values() for owner in owners)
         renewed = {owner for owner, count in counts.items() if count >= self._servers.majority}
         self._extend(renewed, lease_s)
@@ -187,16 +195,28 @@ class RedlockBackend:
 
     def drop(self, connection: Caller, name: str, owner: str) -> bool:
         self._held.pop(owner, None)  # first, so that no copy follows the release
-        freed = self._servers.ask(connection, lambda _, link: _run(link, _DROP, name, owner))
-        return freed.values().count(0) <= self._servers.spare
+        asked = set[RedisBackend]()
+
+        def free(store: RedisBackend, link: Any) -> bool:
+            is_repeated = store in asked  # then the first try may have worked, and only its answer was lost
+            asked.add(store)
+            return bool(_run(link, _DROP, name, owner)) or is_repeated
+
+        return self._servers.ask(connection, free, owner).values().count(False) <= self._servers.spare
 
     def holder(self, connection: Caller, name: str) -> tuple[int, bytes] | tuple[()]:
-        answers = self._servers.ask(connection, lambda store, link: store.holder(link, name)).values()
+        answers = self._servers.ask(connection, lambda store, link: store.holder(link, name), None).values()
         leases = [answer for answer in answers if answer and answer[1]]
         # What too many servers contradict is left over on one that has missed the release.
         return max(
             (one for one in leases if len(answers) - leases.count(one) <= self._servers.spare), default=()
         )
+
+    def classify(self, error: Exception) -> Verdict:
+        return error.verdict if isinstance(error, NoMajorityError) else Verdict.OUTAGE
+
+    def advice(self, verdict: Verdict, connection: Caller | None) -> str:
+        return ""  # the pool of each server gives its own
 
     def abort(self, connection: Caller) -> None:
         if (running := connection.round) is not None:
@@ -227,6 +247,8 @@ class RedlockBackend:
         for owner in owners:
             if (held := self._held.get(owner)) is not None:
                 _run(link, _COPY, held.name, owner, *held.values)
+                if owner not in self._held:  # its release may have overtaken the copy
+                    _run(link, _DROP, held.name, owner)
 
 
 def redis_backend(client: object) -> Backend[Any]:

@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 from zkcoord._runtime import process
 from zkcoord._runtime.late_imports import importing, load
 from zkcoord.leases.backend import LISTEN_S
+from zkcoord.leases.sql.sources import from_engine
 
 T = TypeVar("T")
 
@@ -91,15 +92,10 @@ class Bridge:
             raise TimeoutError("no answer in time") from None
 
     def _connect(self, engine: Any) -> Any:
-        pooled = engine.pool.recreate().connect()
-        adapted = pooled.dbapi_connection
-        pooled.detach()
-        adapted.commit()  # an event listener of the engine may have begun a transaction
+        adapted = from_engine(engine)
         engine.dialect.set_isolation_level(adapted, "AUTOCOMMIT")
         if self._driver == "psycopg":
             adapted.driver_connection.prepare_threshold = None
-        elif self.bridged_dialect != "postgresql":
-            adapted.cursor().execute("SET SESSION innodb_lock_wait_timeout = 1")
         return adapted
 
     def _run(self, text: str, values: Mapping[str, object]) -> tuple[int, list[Any]]:

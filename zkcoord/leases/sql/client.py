@@ -6,50 +6,34 @@ import json
 import os
 import re
 import sys
-from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from functools import lru_cache, partial
+from functools import partial
 from inspect import iscoroutine
 from typing import Any
 from weakref import WeakKeyDictionary
 
 from zkcoord._runtime.late_imports import importing
 from zkcoord.errors import ConfigError
-from zkcoord.leases.backend import describe, shut_down
+from zkcoord.leases.backend import describe
 from zkcoord.leases.passwords import connecting, passwords_in
 from zkcoord.leases.prefix import OPTION, one_prefix, split_prefix
+from zkcoord.leases.refusals import Verdict, rejected
 from zkcoord.leases.sql import django as sql_django
+from zkcoord.leases.sql import errors, sources
+from zkcoord.leases.sql.session import DRIVERS, Session, why_blocked
+from zkcoord.leases.sql.session import kind_of as kind_of
+from zkcoord.leases.sql.session import next_row as next_row
+from zkcoord.leases.sql.tables import missing_rights, rights_at_login
+from zkcoord.leases.sql.tables import prefixed as prefixed
 from zkcoord.leases.sql.url import engine_of
 
-#: The drivers that a lock can use, by the module of their connections.
-_DRIVERS = ("psycopg", "psycopg2", "pymysql", "MySQLdb", "sqlite3")
-#: The same with the names of SQLAlchemy's dialects.
-_KINDS = (*_DRIVERS, "postgresql", "mysql", "mariadb", "sqlite")
-
-#: The prefix of each connection that has one. The connections of psycopg2 take no attribute.
+#: The prefix of each connection that has one.
 _prefixes: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
 
 
-class SqlClient(ABC):
+class SqlClient:
     """The half of the `Backend` for SQL databases that connects."""
-
-    # PyMySQL needs the module cryptography to send a password. The last line is for a table that an older version or
-    # another program has created.
-    refusals: re.Pattern[str] = re.compile(
-        "authentication failed|no password supplied|pg_hba.conf|not permitted to log in|permission denied"
-        "|InsufficientPrivilege|'cryptography' package is required"
-        "|invalid (connection option|\\w+ value)|connection info string"
-        "|(database|role) .* does not exist|no such (database|user)|\\((1044|1045|1046|1049|1130|1142|1698),"
-        "|certificate (verify failed|file|for)|does not support SSL"
-        "|readonly database|unable to open database|not a database|no schema has been selected"
-        "|Invalid(Password|Authorization|CatalogName)|ClientConfiguration|ImproperlyConfigured|different (event )?loop"
-        "|unsupported startup parameter|unrecognized configuration parameter|invalid value for parameter"
-        "|invalid (port number|URI query|percent-encoded|dsn)|unexpected spaces|Tenant or user not found"
-        "|invalid response to \\w+ negotiation|rejected SSL upgrade|SSL (is )?required|channel binding (is )?required"
-        "|bad value for connect_timeout|private key file|\\((1115|1251|1820|1862|2019|2059|3118|3159|4151),"
-        "|UndefinedColumn|\\(1054,|no such column|has no column"
-    )
 
     #: Whether the locks are in a file that stands in for a test database of Django.
     _has_stand_in = False
@@ -74,18 +58,10 @@ class SqlClient(ABC):
                 f" connection, not {type(client).__name__}: other clients would see the lock only after your"
                 " transaction commits"
             )
-        self._client = partial(_connect_aside, client) if is_engine else client
+        (sources.check_engine if is_engine else sources.check_function)(client)
+        self._client, self._is_engine = client, is_engine
         self._newest: object = None  # the last connection that `client` returned
-        function, uses = client, list[Any]()
-        if client.__class__ is partial:
-            function, uses = client.func, [*client.args, *client.keywords, *client.keywords.values()]
-        if hasattr(function, "__code__"):
-            uses += [function.__code__, getattr(function, "__self__", None), *(function.__defaults__ or ())]
-            uses += (function.__kwdefaults__ or {}).values()
-            uses += [cell.cell_contents for cell in function.__closure__ or ()]
-            uses += map(function.__globals__.get, function.__code__.co_names)
-        else:
-            uses.append(function)
+        uses = sources.uses_of(client)
         #: Kept alive, so that their ids stay unique. Copies, since a loop may change a dictionary.
         self._uses = [{**one} if isinstance(one, dict) else one for one in uses]
         #: Equal for clients with the same database and settings, also if each lock gets a new function.
@@ -94,9 +70,9 @@ class SqlClient(ABC):
     def connect(self) -> Any:
         """Return a new connection, not one of the user's pool."""
         sql_django.make_way_for_tests()
-        with connecting(self._passwords(), self.refusals):
+        with connecting(self._passwords(), errors.classify):
             try:
-                connection = self._client()
+                connection = self._open()
             except (FileNotFoundError, PermissionError) as error:
                 # MySQL's drivers wrap the errors of sockets, so this is not a server that is down.
                 if self._url is None or self._url.get_backend_name() not in ("mysql", "mariadb"):
@@ -110,14 +86,17 @@ class SqlClient(ABC):
                 raise ConfigError(
                     f"the driver cannot use the client's settings: {describe(error)}"
                 ) from error
+            except Exception as error:
+                if rights := rights_at_login(error, self.prefix):
+                    raise rejected(error, rights) from error
+                raise
         if connection is self._newest:
-            raise ConfigError("client must return a new connection at each call, not the same one again")
+            raise ConfigError(sources.SHARED)
         self._newest = connection
         try:
             connection = _prepare(connection, self._stand_in)
             if self.prefix:
                 _prefixes[connection] = self.prefix
-            self._check_table(connection)
         except BaseException as error:
             with suppress(Exception):
                 connection.close()
@@ -126,6 +105,15 @@ class SqlClient(ABC):
                 raise ConfigError(f"{why}: {error}") from error
             raise
         return connection
+
+    def _open(self) -> Any:
+        if not self._is_engine:
+            return sources.from_function(self._client, self.key)
+        if not self._client.dialect.is_async:
+            return sources.from_engine(self._client)
+        with importing:
+            from zkcoord.leases.sql.bridge import Bridge
+        return Bridge(self._client)
 
     def _passwords(self) -> list[str]:
         texts = [one for one in self._uses if isinstance(one, str)]
@@ -141,32 +129,32 @@ class SqlClient(ABC):
         self._has_stand_in = True
         return path
 
+    def classify(self, error: Exception) -> Verdict:
+        return errors.classify(error)
+
+    def advice(self, verdict: Verdict, connection: Any) -> str:
+        if verdict is Verdict.BLOCKED:
+            return why_blocked(connection)
+        is_known = verdict is Verdict.NO_RIGHT and isinstance(connection, Session)
+        return missing_rights(connection, self.prefix) if is_known else ""
+
     def abort(self, connection: Any) -> None:
-        if hasattr(connection, "bridged_dialect"):
+        if isinstance(connection, Session):  # SQLite's statements have a timeout
             connection.abort()
-        elif kind_of(connection) == "MySQLdb":
-            shut_down(connection.zkcoord_socket)
-        elif kind_of(connection) != "sqlite3":  # whose statements have a timeout
-            shut_down(getattr(connection, "_sock", connection).fileno())  # PyMySQL has no `fileno`
+
+    def end_statements(self, connection: Any, aborted: Sequence[Any]) -> Sequence[str | None]:
+        return (
+            connection.end_statements(aborted) if isinstance(connection, Session) else [None] * len(aborted)
+        )
 
     @staticmethod
     def close(connection: Any) -> None:
         connection.close()
 
-    @abstractmethod
-    def _check_table(self, connection: Any) -> None:
-        """Raise if the table has another layout."""
-
 
 def prefix_of(connection: Any) -> str:
     """Return the `SqlClient.prefix` of a connection that `SqlClient.connect` has returned."""
     return _prefixes.get(connection, "") if _prefixes else ""
-
-
-@lru_cache(maxsize=512)
-def prefixed(text: str, prefix: str) -> str:
-    """Return a statement or a name with the prefix before each table, index and channel of zkcoord."""
-    return re.sub(r"\bzkcoord_", f"{prefix}zkcoord_", text)
 
 
 def _without_prefix(client: Any) -> tuple[Any, str]:
@@ -182,32 +170,19 @@ def _without_prefix(client: Any) -> tuple[Any, str]:
     return client, prefix and f"{prefix.removesuffix('_')}_"
 
 
-def _connect_aside(engine: Any) -> Any:
-    """Return a new connection with an engine's settings, but not from its pool."""
-    if engine.dialect.is_async:
-        with importing:
-            from zkcoord.leases.sql.bridge import Bridge
-        return Bridge(engine)
-    pooled = engine.pool.recreate().connect()
-    connection = pooled.dbapi_connection
-    pooled.detach()
-    connection.commit()  # an event listener of the engine may have begun a transaction
-    return connection
-
-
 def _prepare(connection: Any, stand_in: Callable[[], str]) -> Any:
     """Return the connection, or one in its place, that any thread can use and that commits each statement."""
     if hasattr(connection, "bridged_dialect"):
-        return connection
+        return Session(connection)
     if iscoroutine(connection):
         raise ConfigError(
             "client must return a connection, not a coroutine: the lock connects in its own threads, even an"
             " AsyncSqlLock, so use a URL, an AsyncEngine or the driver's function for threads"
         )
     driver = kind_of(connection)
-    if driver not in _DRIVERS:
+    if driver not in DRIVERS:
         raise ConfigError(
-            f"client must return a connection of {', '.join(_DRIVERS)}, not of {driver}; choose one of them in the URL,"
+            f"client must return a connection of {', '.join(DRIVERS)}, not of {driver}; choose one of them in the URL,"
             " as in postgresql+psycopg:// or mysql+pymysql://, and with SQLAlchemy, pass the Engine itself"
         )
     if driver == "sqlite3":
@@ -219,17 +194,9 @@ def _prepare(connection: Any, stand_in: Callable[[], str]) -> Any:
         return sqlite3.connect(path, factory=kind, **options)
     if callable(connection.autocommit):
         connection.autocommit(True)
-        connection.cursor().execute("SET SESSION innodb_lock_wait_timeout = 1")
     else:
         connection.autocommit = True
-    if driver == "MySQLdb":
-        connection.zkcoord_socket = connection.fileno()  # which mysqlclient 2.3 refuses during a statement
-    elif driver == "psycopg" and connection.prepare_threshold is not None:
-        # A pooler makes up the number. Behind one, the next statement may not find what this one has prepared.
-        (pid,) = next_row(connection.execute("SELECT pg_backend_pid()", prepare=False))
-        if pid != connection.info.backend_pid:
-            connection.prepare_threshold = None
-    return connection
+    return Session(connection)
 
 
 def _mark(one: object) -> str | int:
@@ -237,21 +204,3 @@ def _mark(one: object) -> str | int:
     if isinstance(one, dict):
         return json.dumps(one, default=_mark, skipkeys=True)
     return str(one) if isinstance(one, str | int | os.PathLike) else id(one)
-
-
-def next_row(cursor: Any) -> Any:
-    """Return the next row as a list, or None. Users' connections may return dictionaries, or bytes instead of text."""
-    row = cursor.fetchone()
-    values = row.values() if isinstance(row, dict) else row
-    return row and [value.decode() if isinstance(value, bytes) else value for value in values]
-
-
-def kind_of(connection: Any) -> str:
-    """Return the module of a connection's driver, or the name of its SQLAlchemy dialect."""
-    if hasattr(connection, "exec_driver_sql"):
-        return str(connection.dialect.name)
-    if hasattr(connection, "bridged_dialect"):
-        return str(connection.bridged_dialect)
-    # `__class__` sees through tracing proxies, and the MRO through subclasses.
-    modules: list[str] = [kind.__module__.partition(".")[0] for kind in connection.__class__.__mro__]
-    return next((module for module in modules if module in _KINDS), modules[0])

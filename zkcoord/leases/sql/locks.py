@@ -29,13 +29,13 @@ from typing import Any, NamedTuple
 
 from zkcoord._lock.commit import check_begun, commits_alone, default_connection
 from zkcoord.errors import ConfigError
-from zkcoord.leases.backend import CHANNEL, NEWCOMER, OLD_ID, TURN_S, Busy, Place, describe
+from zkcoord.leases.backend import CHANNEL, NEWCOMER, OLD_ID, TURN_S, Busy, Place
+from zkcoord.leases.refusals import Verdict
 from zkcoord.leases.sql.client import SqlClient, kind_of, next_row, prefix_of, prefixed
+from zkcoord.leases.sql.errors import classify, is_locked, is_missing_table
 from zkcoord.leases.sql.notifications import notifications
-
-#: Longest name in the table, in bytes. Longer paths are stored as a hash. So are paths that are not ASCII, which
-#: connections with different character sets would store differently.
-_MAX_NAME = 250
+from zkcoord.leases.sql.session import why_blocked
+from zkcoord.leases.sql.tables import MAX_NAME, make_table
 
 #: Longest path in a holder's data, which can have 64 KB in MySQL.
 _MAX_LISTED = 16_000
@@ -49,9 +49,6 @@ _LAST = 2.0**62
 # Times are the server's clock in µs. So is the token, but it is at least the last token + 1. For clients without the
 # line, the first waiter also becomes `next_owner` for 3 s. A released lock is reserved for that one for 250 ms.
 _STATEMENTS = {
-    "create": """CREATE TABLE zkcoord_locks (name {name} PRIMARY KEY, token BIGINT NOT NULL,
- owner VARCHAR(32) NOT NULL, until DOUBLE PRECISION NOT NULL, data TEXT NOT NULL,
- next_owner VARCHAR(32) NOT NULL, next_until DOUBLE PRECISION NOT NULL, UNIQUE (token, name))""",
     "make": "INSERT INTO zkcoord_locks VALUES (:name, 0, '', 0, '', '', 0) ON CONFLICT DO NOTHING",
     "old": "SELECT name FROM zkcoord_locks WHERE until <= {now} AND token < {now} - 86400000000 LIMIT 1000",
     "forget": "DELETE FROM zkcoord_locks WHERE name IN ({old})",
@@ -85,7 +82,6 @@ _STATEMENTS = {
     "held": "SELECT 1 FROM zkcoord_locks WHERE name = :name AND token = :token AND owner = :owner",
 }
 _POSTGRES = {
-    "name": f"VARCHAR({_MAX_NAME})",
     "now": "CAST(extract(epoch FROM clock_timestamp()) * 1000000 AS BIGINT)",
     # Skip a row that is locked by a fence instead of waiting for it.
     "free": f"name = (SELECT name FROM zkcoord_locks WHERE {_STATEMENTS['free']} FOR UPDATE SKIP LOCKED)",
@@ -116,7 +112,6 @@ _POSTGRES = {
  RETURNING owner""",
 }
 _MYSQL = {
-    "name": f"VARBINARY({_MAX_NAME})",  # text comparisons would ignore case
     "now": "timestampdiff(MICROSECOND, '1970-01-01', utc_timestamp(6))",  # independent of the session's time zone
     "make": "INSERT IGNORE INTO zkcoord_locks VALUES (:name, 0, '', 0, '', '', 0)",
     # A plain DELETE would wait for every row that it reads, including those locked by a fence.
@@ -133,7 +128,6 @@ _MYSQL = {
     "fence": "/*M!110602 SET STATEMENT innodb_snapshot_isolation = OFF FOR */ {held} LOCK IN SHARE MODE",
 }
 _SQLITE = {
-    "name": "TEXT",
     "now": "CAST((julianday('now') - 2440587.5) * 86400000000 AS INTEGER)",
     # An UPDATE, because only a write blocks other writers until the transaction ends.
     "fence": "UPDATE zkcoord_locks SET until = until WHERE name = :name AND token = :token AND owner = :owner"
@@ -149,12 +143,6 @@ _DRIVERS = {
 }
 #: The same with the names of SQLAlchemy's dialects. "mysql" and "mariadb" are also modules of other drivers.
 _KINDS = {**_DRIVERS, "postgresql": _POSTGRES, "mysql": _MYSQL, "mariadb": _MYSQL, "sqlite": _SQLITE}
-
-# Errors by type or number, since servers may translate the text.
-_NO_TABLE = re.compile(r"UndefinedTable|\b1146\b|no such table: \w*zkcoord_locks")
-#: A transaction blocks the row (MySQL) or the file (SQLite), or has just changed the row (PostgreSQL, if its default
-#: isolation level is strict).
-_LOCKED = re.compile(r"\((1205|1213),|database is locked|SerializationFailure")
 
 
 class _Survey(NamedTuple):
@@ -209,12 +197,14 @@ class SqlBackend(SqlClient):
                     return int(token)
             return _take_or_wait(connection, values, waits, place)
         except Exception as error:
-            if _NO_TABLE.search(describe(error)):
-                self._make_table(connection)
+            if is_missing_table(error):
+                make_table(connection, "zkcoord_locks", self.prefix)
                 return Busy(0.0)  # try again
-            if not _LOCKED.search(describe(error)):
+            if not is_locked(error):
                 raise
-            return Busy(_SOON / 1e6)
+            # SQLite's file is locked for a moment by any write.
+            is_blocked = classify(error) is Verdict.BLOCKED and kind_of(connection) != "sqlite3"
+            return Busy(_SOON / 1e6, blocked=why_blocked(connection) if is_blocked else "")
 
     def renew(self, connection: Any, name: str, owner: str, lease_s: float) -> bool:
         values = {"name": name, "owner": owner, "lease_s": lease_s}
@@ -224,9 +214,8 @@ class SqlBackend(SqlClient):
         try:
             return _renew_many(connection, {owner: _stored(name) for owner, name in names.items()}, lease_s)
         except Exception as error:
-            text = describe(error)
             # In SQLite, a transaction blocks all rows, so renewing one by one would not help.
-            if _NO_TABLE.search(text) or (_LOCKED.search(text) and kind_of(connection) != "sqlite3"):
+            if is_missing_table(error) or (is_locked(error) and kind_of(connection) != "sqlite3"):
                 return set()
             raise
 
@@ -267,28 +256,9 @@ class SqlBackend(SqlClient):
             has_table = next_row(_run(connection, "find", values))[0] is not None
             return next_row(_run(connection, "fence", values)) is not None if has_table else None
         except Exception as error:
-            if not _NO_TABLE.search(describe(error)):
+            if not is_missing_table(error):
                 raise
             return None
-
-    def _check_table(self, connection: Any) -> None:
-        """Raise if the table has another layout."""
-        try:
-            self.holder(connection, "")
-        except Exception as error:
-            if not _LOCKED.search(describe(error)):  # not an outage: the next step will say that it is busy
-                raise
-
-    def _make_table(self, connection: Any) -> None:
-        statement = prefixed(_spelled(kind_of(connection), "create", True), self.prefix)
-        try:
-            connection.cursor().execute(statement)
-        except Exception as error:
-            if self.refusals.search(describe(error)):
-                why = "this user may not create the table of locks, and needs SELECT, INSERT, UPDATE and DELETE on it"
-                raise ConfigError(f"{why}: ask the administrator to run: {statement}") from error
-            if not re.search("already exists|duplicate", str(error)):  # another client was faster
-                raise
 
 
 def _take_or_wait(connection: Any, values: dict[str, Any], waits: bool, place: Place) -> int | Busy:
@@ -316,7 +286,7 @@ def _take_or_wait(connection: Any, values: dict[str, Any], waits: bool, place: P
             first = {"place": f"~{found.first}", "until": found.now + TURN_S * 1e6}
             _run(connection, "hurry", {**values, **first})
     ticket = int(place.ticket or found.now) if waits else 0
-    if waits and (found.kept or 0) < (place.keep_s - 1) * 1e6:
+    if waits and (found.kept is None or found.kept < (place.keep_s - 1) * 1e6):
         _run(connection, "join", {**values, "ticket": float(ticket), "until": found.now + place.keep_s * 1e6})
         if not place.ticket:
             _sweep(connection, values)
@@ -358,7 +328,7 @@ def _waiter(name: str, owner: str) -> dict[str, Any]:
 
 def _stored(name: str) -> str:
     """Return a path as it stands in the table. `#` cannot collide: paths begin with a slash."""
-    is_plain = len(name) <= _MAX_NAME and name.isascii()
+    is_plain = len(name) <= MAX_NAME and name.isascii()
     return name if is_plain else f"#{hashlib.sha256(name.encode()).hexdigest()}"
 
 
@@ -388,7 +358,7 @@ def _run_if_made(connection: Any, what: str, values: dict[str, Any]) -> Any:
     try:
         return _run(connection, what, values)
     except Exception as error:
-        if _NO_TABLE.search(describe(error)):
+        if is_missing_table(error):
             return SimpleNamespace(rowcount=0, fetchone=lambda: None)
         raise
 

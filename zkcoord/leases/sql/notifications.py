@@ -7,21 +7,17 @@ from collections.abc import Generator, Iterator
 from typing import Any
 
 from zkcoord.leases.backend import LISTEN_S
-from zkcoord.leases.sql.client import kind_of, next_row
+from zkcoord.leases.sql.session import Session, kind_of
 
 
-def notifications(connection: Any, channel: str) -> Generator[str, None, None]:
+def notifications(session: Session, channel: str) -> Generator[str, None, None]:
     """As `Announcer.listen`."""
-    cursor = connection.cursor()
-    cursor.execute("SELECT pg_backend_pid()")
-    bridge, connection = connection, getattr(connection, "driver_connection", connection)
-    is_asyncpg = kind_of(connection) == "asyncpg"
-    # A pooler makes up the process id of its greeting. LISTEN would stay on a connection that it lends to others.
-    if next_row(cursor)[0] != (connection.get_server_pid() if is_asyncpg else connection.info.backend_pid):
+    if session.is_pooled:  # LISTEN would stay on a session that the pooler lends to others
         return
-    if is_asyncpg:
-        yield from bridge.listen(channel)
-    cursor.execute(f"LISTEN {channel}")
+    connection = getattr(session.raw, "driver_connection", session.raw)
+    if kind_of(connection) == "asyncpg":
+        yield from session.raw.listen(channel)
+    session.rows(f"LISTEN {channel}")
     received = _of_psycopg if kind_of(connection) == "psycopg" else _of_psycopg2
     with selectors.DefaultSelector() as selector:
         selector.register(connection.fileno(), selectors.EVENT_READ)

@@ -5,7 +5,6 @@ The key is `lock_name` and `name`, which are hashes if a path is long or not ASC
 listings. Each write is one statement: a client that is paused inside a transaction would block every takeover.
 """
 
-import re
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from functools import cache, partial
@@ -13,16 +12,13 @@ from typing import Any
 
 from zkcoord._lock import identity
 from zkcoord._lock.records import Stored
-from zkcoord.errors import ConfigError
-from zkcoord.leases.backend import Standing, Writer, describe, escape, unescape
-from zkcoord.leases.sql.client import SqlClient, kind_of, next_row, prefix_of, prefixed
+from zkcoord.leases.backend import Standing, Writer, escape, unescape
+from zkcoord.leases.sql.client import kind_of, next_row, prefix_of, prefixed
+from zkcoord.leases.sql.errors import is_missing_table
 from zkcoord.leases.sql.locks import _KINDS, _MYSQL, _POSTGRES, _stored, _waiter, check_file, spell
+from zkcoord.leases.sql.tables import make_table
 
 _STATEMENTS = {
-    "create": """CREATE TABLE zkcoord_records (lock_name {name} NOT NULL, name {name} NOT NULL,
- lock_path {text} NOT NULL, path {text} NOT NULL, data {text} NOT NULL, version BIGINT NOT NULL,
- changed BIGINT NOT NULL, PRIMARY KEY (lock_name, name))""",
-    "text": "TEXT",
     "these": "WHERE lock_name = :name AND name IN ({names})",
     "read": "SELECT name, data, version, changed FROM zkcoord_records {these}",
     # Proxies such as Pgpool-II send a plain SELECT to a standby, and one that locks rows to the primary.
@@ -43,19 +39,17 @@ _STATEMENTS = {
     "queue": """SELECT owner, data, token, next_until FROM zkcoord_locks
  WHERE (name = :name OR token = :line) AND until > {now} ORDER BY token DESC, next_until, owner""",
     "disown": "UPDATE zkcoord_locks SET owner = :owner WHERE name = :name AND token = :token AND until > {now}",
+    "disowned": "SELECT 1 FROM zkcoord_locks WHERE name = :name AND token = :token AND owner = :owner",
     "held": "SELECT name, data FROM zkcoord_locks WHERE token > 0 AND until > {now}",
     "with_records": "SELECT DISTINCT lock_name, lock_path FROM zkcoord_records",
 }
 _OF_POSTGRES = {"shared": "FOR KEY SHARE", "on_primary": "FOR KEY SHARE"}
 _OF_MYSQL = {
-    "text": "MEDIUMTEXT",
     "or_keep": "ON DUPLICATE KEY UPDATE version = version",
     "on_primary": "FOR UPDATE",
     "shared": "LOCK IN SHARE MODE",
     "or_replace": "ON DUPLICATE KEY UPDATE data = VALUES(data), version = :version, changed = {now}",
 }
-
-_NO_TABLE = re.compile(r"UndefinedTable|\b1146\b|no such table: \w*zkcoord_")
 
 
 class SqlRecords:
@@ -79,13 +73,17 @@ class SqlRecords:
         return found is not None and found.version == version
 
     def remove(self, connection: Any, name: str, path: str, seen: int) -> bool:
-        return _has_changed(_run(connection, "remove", name, [path], seen=seen))
+        is_removed = _has_changed(_run(connection, "remove", name, [path], seen=seen))
+        return is_removed or self.read(connection, name, [path]) == [None]
 
     def write(
         self, connection: Any, name: str, by: Writer, values: dict[str, bytes], old: Collection[str]
     ) -> bool:
         is_held = _has_changed(_store(connection, "write", name, values, **by._asdict()))
-        if is_held and old:
+        if not is_held:  # but it may have been when this step was first sent
+            (found,) = self.read(connection, name, [next(iter(values))])
+            return found is not None and found.version == by.version
+        if old:
             with suppress(Exception):  # a later run will do it
                 _run(connection, "remove", name, old, seen=0)
         return is_held
@@ -101,7 +99,12 @@ class SqlRecords:
         return list(found.values())
 
     def disown(self, connection: Any, name: str, token: int, owner: str) -> bool:
-        return _has_changed(_run(connection, "disown", name, token=token, owner=owner))
+        values: dict[str, Any] = {"token": token, "owner": owner}
+        if _has_changed(_run(connection, "disown", name, **values)):
+            return True
+        return bool(
+            _rows(_run(connection, "disowned", name, **values))
+        )  # by this step, when it was first sent
 
     def held(self, connection: Any, prefix: str) -> set[str]:
         rows = _rows(_run(connection, "held", ""))
@@ -124,15 +127,7 @@ def _store(connection: Any, what: str, name: str, records: dict[str, bytes], **v
     cursor = _run(connection, what, name, records, **values)
     if cursor is not None:
         return cursor
-    statement = prefixed(_spelled(kind_of(connection), "create", 0), prefix_of(connection))
-    try:
-        connection.cursor().execute(statement)
-    except Exception as error:
-        if SqlClient.refusals.search(describe(error)):
-            why = "this user may not create the table of records, and needs SELECT, INSERT, UPDATE and DELETE on it"
-            raise ConfigError(f"{why}: ask the administrator to run: {statement}") from error
-        if not re.search("already exists|duplicate", str(error)):  # another client was faster
-            raise
+    make_table(connection, "zkcoord_records", prefix_of(connection))
     return _run(connection, what, name, records, **values)
 
 
@@ -145,7 +140,7 @@ def _run(connection: Any, what: str, name: str, paths: Collection[str] = (), **v
     try:
         cursor.execute(text, {**values, "name": _stored(name)})
     except Exception as error:
-        if _NO_TABLE.search(describe(error)):
+        if is_missing_table(error):
             return None
         raise
     return cursor

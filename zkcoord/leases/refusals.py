@@ -1,0 +1,80 @@
+"""
+Tells a server that refuses this client from one that is down: only the second is worth waiting for.
+
+Each store classifies its driver's errors as a `Verdict`. What follows from a verdict is the same on all stores.
+"""
+
+import re
+from enum import Enum, auto
+
+from zkcoord._runtime import clock
+from zkcoord.errors import ConfigError
+
+#: An `UNKNOWN` error counts as a refusal once it has come so often, over so many seconds.
+_TIMES, _LASTS_S = 3, 3.0
+
+#: Most different errors that are counted at a time.
+_MOST_COUNTED = 16
+
+_REJECTS = (
+    "the server rejects this client: check the user, password, TLS settings, database, tables and permissions that"
+    " client= leads to"
+)
+
+
+class Verdict(Enum):
+    """What an error of a driver means."""
+
+    OUTAGE = auto()  # no server has answered, or its error is known to pass
+    STARTING = auto()  # the server is about to serve
+    BLOCKED = auto()  # another session has locked the table or row
+    REFUSED = auto()  # a setting is wrong
+    NO_RIGHT = auto()  # the user lacks a right
+    UNKNOWN = auto()  # any other error of a running server
+
+
+class BlockedError(Exception):
+    """The server is up, but makes zkcoord's statements wait. The text has the cause and the remedy."""
+
+
+def describe(error: BaseException) -> str:
+    """Return an error's type and text. The repr of redis-py's errors lacks the text."""
+    return f"{type(error).__name__}: {error}"
+
+
+def rejected(error: Exception, rights: str = "") -> ConfigError:
+    """Return the error for a refusal. The driver's text is only a note, since the message may reach a web page."""
+    refused = ConfigError(f"{_REJECTS}. {rights}" if rights else _REJECTS, describe(error))
+    refused.__cause__ = error
+    return refused
+
+
+class Probation:
+    """
+    Counts `Verdict.UNKNOWN` errors until the first success.
+
+    No list has all refusals of all servers, proxies and languages. But if nothing has worked yet, and a running server
+    gives the same error again and again, the settings are the likely cause. After a success they are not.
+
+    Attributes:
+        is_over: set at the first success.
+    """
+
+    def __init__(self) -> None:
+        self.is_over: bool = False
+        self._seen: dict[str, tuple[float, int]] = {}  # since when and how often, by text
+
+    def judge(self, error: Exception) -> Exception:
+        """Return the error, or a `ConfigError` that quotes it if it keeps coming."""
+        if self.is_over:
+            return error
+        if len(self._seen) > _MOST_COUNTED:
+            self._seen = {}
+        text, now = re.sub(r"[\da-f-]*\d[\da-f-]*", "", describe(error)), clock.now()  # without ids and ports
+        since, times = self._seen.get(text, (now, 0))
+        self._seen[text] = since, times + 1
+        if times + 1 < _TIMES or now < since + _LASTS_S:
+            return error
+        refused = ConfigError(f"the server rejects this client again and again: {describe(error)}")
+        refused.__cause__ = error
+        return refused

@@ -1,0 +1,179 @@
+"""
+`Session`: zkcoord's own connection to PostgreSQL or MySQL, whose statements can be found and ended on the server.
+
+Neither server notices a closed socket while a statement waits for a table or a standby. If zkcoord only closed the
+socket, each attempt would leave one more session behind, until the server has no connections left for anybody.
+
+So a statement waits for a lock for a second at most. Where that does not help, another connection ends it. That one
+finds it by a comment with which each statement begins. The id of the session would not do: a pooler makes it up, and
+after a failover it belongs to somebody else. The socket is always shut first, because PostgreSQL reports success for
+a commit whose wait for the standby is cancelled.
+"""
+
+import os
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from zkcoord.leases.backend import shut_down
+from zkcoord.leases.refusals import Verdict
+from zkcoord.leases.sql.errors import classify
+
+#: The drivers that a lock can use, by the module of their connections.
+DRIVERS = ("psycopg", "psycopg2", "pymysql", "MySQLdb", "sqlite3")
+#: The same with the names of SQLAlchemy's dialects.
+_KINDS = (*DRIVERS, "postgresql", "mysql", "mariadb", "sqlite")
+
+_OF_POSTGRES = (
+    "the table of locks or a row of it is locked: an open transaction blocks it, after LOCK TABLE, VACUUM FULL or a"
+    " migration, for example; pg_locks shows the session to end"
+)
+_OF_MYSQL = (
+    "the table of locks or a row of it is locked: an open transaction blocks it, or LOCK TABLES as mysqldump sends it;"
+    " give mysqldump --single-transaction, or keep the locks in a database of their own"
+)
+_OF_SQLITE = (
+    "an open transaction blocks the SQLite file: keep it short, or put the locks into a file of their own"
+)
+_OF_STANDBY = "commits wait for a synchronous standby that does not answer: start it, or do without it"
+
+
+class Session:
+    """
+    Wraps a driver's connection or a `Bridge` that commits each statement.
+
+    Attributes:
+        raw: what it wraps.
+        kind: as `kind_of`.
+        tag: the comment before its statements.
+        server_id: the id of the session, as the server's greeting has told it.
+        is_pooled: whether a pooler lends the server's session to other clients, too. Known only for PostgreSQL.
+    """
+
+    def __init__(self, raw: Any) -> None:
+        self.raw = raw
+        self.kind: str = kind_of(raw)
+        self.is_postgres: bool = self.kind in ("psycopg", "psycopg2", "postgresql")
+        self.tag: str = f"/* zkcoord {os.urandom(6).hex()} */ "
+        self.is_pooled: bool = False
+        driver = getattr(raw, "driver_connection", raw)
+        # mysqlclient 2.3 refuses to tell it during a statement.
+        self._descriptor: int | None = raw.fileno() if self.kind == "MySQLdb" else None
+        if not self.is_postgres:
+            self.server_id: int = driver.thread_id()
+            self.rows("SET SESSION innodb_lock_wait_timeout = 1, lock_wait_timeout = 1")
+            return
+        self.server_id = driver.get_server_pid() if kind_of(driver) == "asyncpg" else driver.info.backend_pid
+        # Behind a pooler, a setting or a prepared statement would stay on a session that others get next.
+        threshold = getattr(driver, "prepare_threshold", None)
+        if threshold is not None:
+            driver.prepare_threshold = None
+        limit = "set_config('lock_timeout', '1s', false)"
+        ((is_set,),) = self.rows(f"SELECT CASE WHEN pg_backend_pid() = {self.server_id} THEN {limit} END")
+        self.is_pooled = is_set is None
+        if threshold is not None and not self.is_pooled:
+            driver.prepare_threshold = threshold
+
+    def cursor(self) -> "_Cursor":
+        """Return a cursor, as in DB-API."""
+        return _Cursor(self.raw.cursor(), self.tag)
+
+    def rows(self, text: str) -> list[Any]:
+        """Run a statement without values, and return its result."""
+        cursor = self.cursor()
+        cursor.execute(text)
+        return list(iter(partial(next_row, cursor), None)) if text.startswith(("SELECT", "SHOW")) else []
+
+    def abort(self) -> None:
+        """Make the statement fail that another thread waits for."""
+        if hasattr(self.raw, "bridged_dialect"):
+            self.raw.abort()
+        else:  # PyMySQL has no `fileno`
+            shut_down(self._descriptor or getattr(self.raw, "_sock", self.raw).fileno())
+
+    def close(self) -> None:
+        self.raw.close()
+
+    def end_statements(self, others: Sequence["Session"]) -> list[str | None]:
+        """As `BlockingBackend.end_statements`."""
+        try:
+            found = self._cancel(others) if self.is_postgres else self._kill(others)
+        except Exception as error:
+            if classify(error) is Verdict.OUTAGE:
+                raise
+            found = {}  # this server does not show its sessions, or lets nobody end them
+        return [found.get(other.tag) for other in others]
+
+    def _cancel(self, others: Sequence["Session"]) -> dict[str, str]:
+        tag, tags = f"left(query, {len(self.tag)})", ", ".join(f"'{other.tag}'" for other in others)
+        # A role that was set after the login may neither see nor cancel the sessions of that login.
+        self.rows("BEGIN")
+        try:
+            self.rows("SET LOCAL ROLE NONE")
+            rows = self.rows(
+                f"SELECT {tag} AS tag, wait_event_type, wait_event, pg_cancel_backend(pid) FROM pg_stat_activity"
+                f" WHERE state = 'active' AND {tag} IN ({tags})"
+            )
+        finally:
+            self.rows("ROLLBACK")
+        return {
+            tag: _OF_POSTGRES if kind == "Lock" else _OF_STANDBY if event == "SyncRep" else ""
+            for tag, kind, event, _ in rows
+        }
+
+    def _kill(self, others: Sequence["Session"]) -> dict[str, str]:
+        found, tags = {}, {other.server_id: other.tag for other in others}
+        for number, _, _, _, _, _, state, text, *_ in self.rows("SHOW PROCESSLIST"):
+            # Both must match: a proxy such as ProxySQL takes the number for one of its own sessions.
+            if number in tags and (text or "").startswith(tags[number]):
+                state = (state or "").lower()
+                found[tags[number]] = (
+                    _OF_MYSQL if "lock" in state else _OF_STANDBY if "semi-sync" in state else ""
+                )
+                with suppress(Exception):  # it has just ended
+                    self.rows(f"KILL {number}")
+        return found
+
+
+class _Cursor:
+    """As much of a DB-API cursor as the store uses."""
+
+    def __init__(self, raw: Any, tag: str) -> None:
+        self._raw, self._tag = raw, tag
+        self.fetchone, self.fetchall = raw.fetchone, raw.fetchall
+
+    def execute(self, text: str, values: Mapping[str, object] | None = None) -> None:
+        self._raw.execute(self._tag + text, values)
+
+    @property
+    def rowcount(self) -> int:
+        count: int = self._raw.rowcount
+        return count
+
+
+def why_blocked(connection: Any) -> str:
+    """Return cause and remedy for a statement that has waited too long for a lock."""
+    if not isinstance(connection, Session):
+        return _OF_SQLITE
+    return _OF_POSTGRES if connection.is_postgres else _OF_MYSQL
+
+
+def next_row(cursor: Any) -> Any:
+    """Return the next row as a list, or None. Users' connections may return dictionaries, or bytes instead of text."""
+    row = cursor.fetchone()
+    values = row.values() if isinstance(row, dict) else row
+    return row and [value.decode() if isinstance(value, bytes) else value for value in values]
+
+
+def kind_of(connection: Any) -> str:
+    """Return the module of a connection's driver, or the name of its SQLAlchemy dialect."""
+    if isinstance(connection, Session):
+        return connection.kind
+    if hasattr(connection, "exec_driver_sql"):
+        return str(connection.dialect.name)
+    if hasattr(connection, "bridged_dialect"):
+        return str(connection.bridged_dialect)
+    # `__class__` sees through tracing proxies, and the MRO through subclasses.
+    modules: list[str] = [kind.__module__.partition(".")[0] for kind in connection.__class__.__mro__]
+    return next((module for module in modules if module in _KINDS), modules[0])
