@@ -34,7 +34,16 @@ class Verdict(Enum):
 
 
 class BlockedError(Exception):
-    """The server is up, but makes zkcoord's statements wait. The text has the cause and the remedy."""
+    """
+    The server is up, but makes zkcoord's statements wait.
+
+    Attributes:
+        obstacle: cause and remedy; empty if the statement has only collided with another one.
+    """
+
+    def __init__(self, obstacle: str) -> None:
+        super().__init__(obstacle or "another transaction blocks the statement")
+        self.obstacle = obstacle
 
 
 def describe(error: BaseException) -> str:

@@ -41,10 +41,6 @@ class Edit(NamedTuple):
     data: str = ""
 
 
-class BlockedError(Exception):
-    """A transaction blocks the path for now. Nothing was changed."""
-
-
 class Rosters(Protocol):
     """
     More steps on the connections of a `Backend`. Each one changes the roster atomically, and may arrive late or twice.

@@ -24,7 +24,7 @@ from zkcoord.leases import redis, sql
 from zkcoord.leases.lease import Lease
 from zkcoord.leases.listing import members_of
 from zkcoord.leases.locks import LeaseGrant, LeaseLock
-from zkcoord.leases.rosters import BlockedError
+from zkcoord.leases.refusals import BlockedError
 from zkcoord.leases.shared.lease import SharedLease, UpgradeLease
 from zkcoord.leases.shared.steps import RosterSteps, steps_for
 

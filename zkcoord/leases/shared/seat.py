@@ -10,7 +10,8 @@ from zkcoord._core.names import Rule
 from zkcoord._runtime import clock
 from zkcoord.errors import ZkCoordError
 from zkcoord.leases.backend import NEWCOMER, Busy, Place
-from zkcoord.leases.rosters import EXPIRY, NEW_TOKEN, BlockedError, Edit
+from zkcoord.leases.refusals import BlockedError
+from zkcoord.leases.rosters import EXPIRY, NEW_TOKEN, Edit
 from zkcoord.leases.shared.roster import HOLDS, JOINED, Entry, Roster, head_of, rule_of, want_of
 from zkcoord.leases.shared.steps import RosterSteps
 
@@ -82,8 +83,8 @@ class Seat:
             if self.paired and self._want == "r":
                 return self._read_under_writer(connection, lease_s)
             return self._take(connection, lease_s, place.keep_s if waits else 0.0)
-        except BlockedError:
-            return Busy(_SOON_S)
+        except BlockedError as error:
+            return Busy(_SOON_S, blocked=error.obstacle)
 
     def _take(self, connection: object, lease_s: float, keep_s: float) -> int | Busy:
         """Without `keep_s`, do not stay in the queue."""

@@ -30,11 +30,10 @@ from typing import Any, NamedTuple
 from zkcoord._lock.commit import check_begun, commits_alone, default_connection
 from zkcoord.errors import ConfigError
 from zkcoord.leases.backend import CHANNEL, NEWCOMER, OLD_ID, TURN_S, Busy, Place
-from zkcoord.leases.refusals import Verdict
 from zkcoord.leases.sql.client import SqlClient, kind_of, next_row, prefix_of, prefixed
-from zkcoord.leases.sql.errors import classify, is_locked, is_missing_table
+from zkcoord.leases.sql.errors import is_locked, is_missing_table
 from zkcoord.leases.sql.notifications import notifications
-from zkcoord.leases.sql.session import why_blocked
+from zkcoord.leases.sql.session import obstacle_of
 from zkcoord.leases.sql.tables import MAX_NAME, make_table
 
 #: Longest path in a holder's data, which can have 64 KB in MySQL.
@@ -202,9 +201,7 @@ class SqlBackend(SqlClient):
                 return Busy(0.0)  # try again
             if not is_locked(error):
                 raise
-            # SQLite's file is locked for a moment by any write.
-            is_blocked = classify(error) is Verdict.BLOCKED and kind_of(connection) != "sqlite3"
-            return Busy(_SOON / 1e6, blocked=why_blocked(connection) if is_blocked else "")
+            return Busy(_SOON / 1e6, blocked=obstacle_of(error, connection))
 
     def renew(self, connection: Any, name: str, owner: str, lease_s: float) -> bool:
         values = {"name": name, "owner": owner, "lease_s": lease_s}

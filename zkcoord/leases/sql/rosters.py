@@ -14,10 +14,14 @@ from functools import cache, partial
 from typing import Any
 
 from zkcoord._runtime import clock
-from zkcoord.leases.backend import CHANNEL, SHARED, describe
-from zkcoord.leases.rosters import END, EXPIRY, NEW_TOKEN, BlockedError, Edit, Sheet
+from zkcoord.leases.backend import CHANNEL, SHARED
+from zkcoord.leases.refusals import BlockedError
+from zkcoord.leases.rosters import END, EXPIRY, NEW_TOKEN, Edit, Sheet
 from zkcoord.leases.sql import locks
 from zkcoord.leases.sql.client import kind_of, next_row, prefix_of, prefixed
+from zkcoord.leases.sql.errors import is_locked, is_missing_table
+from zkcoord.leases.sql.session import obstacle_of
+from zkcoord.leases.sql.tables import make_table
 
 #: A statement that collides with another one is repeated for so many seconds.
 _COLLIDE_S = 0.15
@@ -99,7 +103,7 @@ class SqlRosters:
         for what in [*ways, "reuse"] if head else ways:
             cursor = _run(connection, what, name, values)
             if cursor is None and head:
-                self._backend._make_table(connection)
+                make_table(connection, "zkcoord_locks", prefix_of(connection))
                 break
             if sheet := self._written(connection, name, cursor):
                 if what != "join" and entry.data:
@@ -194,12 +198,12 @@ def _run(connection: Any, what: str, name: str, values: dict[str, Any], size: in
             cursor.execute(text, values)
             return cursor
         except Exception as error:
-            if locks._NO_TABLE.search(describe(error)):
+            if is_missing_table(error):
                 return None
-            if not locks._LOCKED.search(describe(error)):
+            if not is_locked(error):
                 raise
             if clock.now() >= until:
-                raise BlockedError(describe(error)) from error
+                raise BlockedError(obstacle_of(error, connection)) from error
 
 
 @cache

@@ -159,6 +159,12 @@ def why_blocked(connection: Any) -> str:
     return _OF_POSTGRES if connection.is_postgres else _OF_MYSQL
 
 
+def obstacle_of(error: Exception, connection: Any) -> str:
+    """As `why_blocked`, but empty for a mere collision. In SQLite, any two writes can collide."""
+    has_waited = isinstance(connection, Session) and classify(error) is Verdict.BLOCKED
+    return why_blocked(connection) if has_waited else ""
+
+
 def next_row(cursor: Any) -> Any:
     """Return the next row as a list, or None. Users' connections may return dictionaries, or bytes instead of text."""
     row = cursor.fetchone()
