@@ -44,6 +44,7 @@ from zkcoord._runtime.clock import now
 from zkcoord._runtime.mail import Steps
 from zkcoord.cli.app import run
 from zkcoord.errors import explain
+from zkcoord.leases import sql
 from zkcoord.leases.backend import Busy, Lane
 from zkcoord.leases.lease import Lease, Renewer
 from zkcoord.leases.pool import MOST
@@ -565,7 +566,7 @@ def test_threads_that_are_stuck_in_a_driver_are_replaced(
 
 
 def test_what_is_held_is_renewed_while_others_wait_to_be_served(connect: Any) -> None:
-    renewer, done, gate = Renewer(SqlBackend(connect)), list[str](), threading.Event()
+    renewer, done, gate = Renewer(sql.DRIVER, SqlBackend(connect)), list[str](), threading.Event()
     for _ in range(MOST + 1):
         renewer.pool.start(lambda _: gate.wait(PATIENCE_S), float("inf"), done.append)
     wait_until(lambda: len(renewer.pool._running) == MOST)

@@ -9,6 +9,7 @@ from zkcoord._lock.driver import Driver
 
 if TYPE_CHECKING:
     from zkcoord.leases.backend import Backend, Records
+    from zkcoord.leases.rosters import Rosters
 
 
 class LeaseDriver(Driver):
@@ -24,6 +25,10 @@ class LeaseDriver(Driver):
     @abstractmethod
     def records(self, client: object) -> Records:
         """Return the steps of records and listings. Raises `ConfigError` if this client has only locks."""
+
+    @abstractmethod
+    def rosters(self, backend: Any) -> Rosters:
+        """Return the steps of semaphores and read/write locks on a `backend`. Raises `ConfigError` if it has none."""
 
     @abstractmethod
     def address(self, client: object) -> str:

@@ -59,7 +59,7 @@ class LeaseServer:
         with importing:
             from zkcoord.leases.lease import renewer_for
         process.current_pid()  # in a forked child, this drops the parent's renewers
-        self._kept = kept = renewer_for(self.driver.backend(self.client))
+        self._kept = kept = renewer_for(self.driver, self.client)
         return kept
 
     def current_renewer(self) -> Renewer:

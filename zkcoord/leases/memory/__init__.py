@@ -9,6 +9,7 @@ from zkcoord.leases.driver import LeaseDriver
 
 if TYPE_CHECKING:
     from zkcoord.leases.backend import Backend, Records
+    from zkcoord.leases.rosters import Rosters
 
 
 class MemoryDriver(LeaseDriver):
@@ -29,6 +30,11 @@ class MemoryDriver(LeaseDriver):
         with importing:
             from zkcoord.leases.memory.records import MemoryRecords
         return MemoryRecords()
+
+    def rosters(self, backend: Any) -> Rosters:
+        with importing:
+            from zkcoord.leases.memory.rosters import MemoryRosters
+        return MemoryRosters()
 
     def address(self, client: object) -> str:
         return str(client)

@@ -20,6 +20,7 @@ from zkcoord.leases.urls import clean, shown, store_of
 
 if TYPE_CHECKING:
     from zkcoord.leases.backend import Backend, Records
+    from zkcoord.leases.rosters import Rosters
 
 
 class RedisDriver(LeaseDriver):
@@ -48,6 +49,17 @@ class RedisDriver(LeaseDriver):
         with importing:
             from zkcoord.leases.redis.records import RedisRecords
         return RedisRecords()
+
+    def rosters(self, backend: Any) -> Rosters:
+        with importing:
+            from zkcoord.leases.redis.redlock import RedlockBackend
+            from zkcoord.leases.redis.rosters import RedisRosters
+        if isinstance(backend, RedlockBackend):
+            raise ConfigError(
+                "semaphores and read/write locks need one server, not a list (Redlock): the servers could see their"
+                " members in different orders. Give one server, or use a RedisLock"
+            )
+        return RedisRosters()
 
     def address(self, client: object) -> str:
         client = split_prefix(client)[0]

@@ -20,7 +20,6 @@ from zkcoord.leases.shared.roster import (
     limit_text,
     match_of,
 )
-from zkcoord.leases.shared.stores import rosters_of
 from zkcoord.leases.waiters import Waiters
 
 #: A limit that `resize` has set is kept for so long after the last use: longer than a yearly job pauses.
@@ -142,7 +141,7 @@ class RosterSteps:
 
 def steps_for(renewer: Renewer, path: str) -> RosterSteps:
     """Return the steps for a path. Raises `ConfigError` if the store has no rosters."""
-    return RosterSteps(rosters_of(renewer.store), renewer.waiters, path)
+    return RosterSteps(renewer.rosters, renewer.waiters, path)
 
 
 def _with_state(one: Entry, state: str) -> Edit:

@@ -20,6 +20,7 @@ from zkcoord.leases.urls import shown, store_of
 
 if TYPE_CHECKING:
     from zkcoord.leases.backend import Backend, Records
+    from zkcoord.leases.rosters import Rosters
 
 
 class SqlDriver(LeaseDriver):
@@ -48,6 +49,11 @@ class SqlDriver(LeaseDriver):
         with importing:
             from zkcoord.leases.sql.records import SqlRecords
         return SqlRecords()
+
+    def rosters(self, backend: Any) -> Rosters:
+        with importing:
+            from zkcoord.leases.sql.rosters import SqlRosters
+        return SqlRosters(backend)
 
     def address(self, client: object) -> str:
         given = split_prefix(client)[0]
