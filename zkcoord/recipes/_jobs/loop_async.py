@@ -14,7 +14,6 @@ from typing import TypeVar
 
 from zkcoord import znodes
 from zkcoord._lock.grant_async import AsyncGrant
-from zkcoord._lock.members import printable
 from zkcoord._runtime import clock
 from zkcoord._runtime.deadline import Deadline
 from zkcoord.errors import ConnectionLostError, GrantLostError, ZkCoordError
@@ -154,7 +153,7 @@ class AsyncLoop:
         elif result.pause:
             what = "no further attempt" if result.ending else "not run"
             verb = "is" if clock.wall() < result.pause.until else "was"
-            self.tell(f"{what}: {self.job.path} {verb} paused {printable(result.pause.text(), 400)}", result)
+            self.tell(f"{what}: {self.job.path} {verb} paused {result.pause.text()}", result)
         elif not (result.ending or self._failure) and (
             text := unexplained(self.job.path, self.slot, self.late_s)
         ):

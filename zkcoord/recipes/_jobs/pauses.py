@@ -22,8 +22,8 @@ NAME = f"{SLOT_PREFIX}%pauses"
 #: Longest pause in seconds: one that nobody remembers must end.
 LONGEST_PAUSE_S = 366 * 86_400.0
 
-#: How many pauses are kept.
-_KEPT = 20
+#: How many pauses are kept, and how many characters are shown of one.
+_KEPT, _LONGEST_TEXT = 20, 400
 
 #: A job with a period starts up to this many seconds before or after the time at which it is expected.
 _JITTER_S = 60.0
@@ -41,7 +41,8 @@ class Pause:
     def text(self) -> str:
         """Return it for people, as in "the job is paused …"."""
         until = f"until {datetime.fromtimestamp(self.until, UTC):%Y-%m-%d %H:%M:%SZ}"
-        return until + (f" by {self.by}" if self.by else "") + (f" ({self.reason})" if self.reason else "")
+        text = until + (f" by {self.by}" if self.by else "") + (f" ({self.reason})" if self.reason else "")
+        return "".join(one if one.isprintable() else "?" for one in text[:_LONGEST_TEXT])
 
 
 @dataclass(frozen=True, slots=True)
