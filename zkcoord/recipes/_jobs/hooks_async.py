@@ -61,7 +61,8 @@ async def call_hook_async(hook: Callable[[SlotEnd], object], end: SlotEnd, limit
         if not await is_over.wait_until(until):
             raise TimeoutError(f"it still runs after on_end_timeout={limit_s:g}")
         if ASYNC and results and inspect.isawaitable(results[0]):
-            await asyncio.wait_for(results[0], until - clock.now())
+            async with asyncio.timeout(until - clock.now()):
+                await results[0]
     except (Exception, SystemExit) as error:
         log_failure(end, error)
 

@@ -171,7 +171,7 @@ class AsyncLoop:
             if now.ending or (now.turn and now.turn.state is not State.RUNNING):
                 if not isinstance(error, GrantLostError | ConnectionLostError):
                     raise
-                now.loss = error
+                now.loss = now.loss or error
             else:
                 await self.wait_out(error, is_held=now.is_held)
                 return None
@@ -220,6 +220,7 @@ class AsyncLoop:
         self._troubles = 0
         if turn.state is not State.RUNNING:
             return
+        grant.check()  # after a pause, another host may have done the slot since
         now.ending = ending = await self.work(grant, turn)
         if not isinstance(ending.error, GeneratorExit):  # a caller that is being closed may not wait
             await self._record(grant, now, turn, ending)
