@@ -262,9 +262,9 @@ class VirtualTime:
         with self._undo:
             self._undo.callback(logging.disable, logging.root.manager.disable)
             logging.disable()
-            for host in self._hosts:
-                host.paused_until = host.cut_until = -math.inf
             for _ in range(20):
+                for host in self._hosts:
+                    host.paused_until = host.cut_until = -math.inf
                 for one in set(process._open) - self._open_before:
                     _forget_leases(one)
                 if len(self._actors) == 1:

@@ -1,0 +1,57 @@
+"""Jobs behind Pgpool-II, which sends each plain SELECT to a standby that lags."""
+
+from contextlib import ExitStack
+
+import pytest
+
+from tests.support.databases import LaggingStandby, NoServerError, Pgpool, Postgres
+from tests.support.waiting import PATIENCE_S, in_thread
+from tests.support.zookeeper import is_real_required
+from zkcoord.recipes import RunOnce, SlotName, once
+
+pytestmark = pytest.mark.system
+
+URL = "postgresql://{}@127.0.0.1:{}/postgres"
+
+
+@pytest.fixture(scope="module")
+def servers():
+    """The primary, a standby that has zkcoord's tables and gets no more, and Pgpool-II."""
+    with ExitStack() as stack:
+        try:
+            primary = stack.enter_context(Postgres())
+            RunOnce("/first", client=URL.format("postgres", primary.port)).run(id, slot=SlotName("a"))
+            standby = stack.enter_context(LaggingStandby(primary))
+            yield primary, stack.enter_context(Pgpool(primary, standby))
+        except NoServerError as error:
+            if is_real_required():
+                raise
+            pytest.skip(str(error))
+
+
+def test_each_job_runs_once(servers, use, path):
+    pool, runs = servers[1], []
+    use(URL.format("postgres", pool.port))
+
+    @once(path + "/{number}", slot=SlotName("a"), timeout=PATIENCE_S)
+    def job(number):
+        runs.append(number)
+
+    for host in [in_thread(lambda: [job(number) for number in range(5)]) for _ in range(3)]:
+        host.result(PATIENCE_S)
+
+    assert [0, 1, 2, 3, 4] == runs
+    with pool.connect(autocommit=True) as connection:  # so a plain read would have found nothing
+        assert [("/first/lock",)] == connection.execute(
+            "SELECT DISTINCT lock_path FROM zkcoord_records"
+        ).fetchall()
+
+
+def test_listing_needs_only_select(servers, zkcoord):
+    primary = servers[0]
+    with primary.connect(autocommit=True) as connection:
+        connection.execute("CREATE USER viewer; GRANT SELECT ON ALL TABLES IN SCHEMA public TO viewer")
+
+    for words in (["jobs"], ["jobs", "/first"]):
+        code, out, _ = zkcoord("--hosts", URL.format("viewer", primary.port), *words)
+        assert (0, True) == (code, "done" in out)

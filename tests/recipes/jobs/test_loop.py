@@ -1,0 +1,316 @@
+"""The one loop in virtual time, under each caller: delays between attempts, lost records, and who hears of an end."""
+
+from itertools import pairwise
+
+import pytest
+
+from tests.recipes.jobs.virtual_hosts import CALLERS, LEASE_S, NAME, RETRYING, Fleet, prepare
+from zkcoord.recipes import SlotName
+
+pytestmark = pytest.mark.filterwarnings("ignore::ResourceWarning")  # hosts die with their grants
+
+each_caller = pytest.mark.parametrize("caller", CALLERS)
+each_retrying = pytest.mark.parametrize("caller", RETRYING)
+
+
+@pytest.fixture
+def fleet(virtual, memory, monkeypatch):
+    prepare(monkeypatch)
+    return Fleet(virtual, memory)
+
+
+def going(**how):
+    return lambda work: vars(work).update(how)
+
+
+def codes(calls):
+    return sorted(call.result(10_000) for call in calls)
+
+
+def gaps(fleet):
+    return [pytest.approx(then.began - one.ended, abs=0.4) for one, then in pairwise(fleet.works)]
+
+
+def once_at(memory, when, kind, act, count=1):
+    """Act before or after a step of the store, the `count`-th of its kind from now."""
+    left = [count]
+
+    def step(seen):
+        left[0] -= seen == kind
+        if not left[0]:
+            setattr(memory, when, lambda _: None)
+            act()
+
+    setattr(memory, when, step)
+
+
+# --- attempts are spread in time
+
+
+@each_caller
+@pytest.mark.parametrize(("options", "gap_s"), [({}, 10), ({"retry_delay": 4}, 4), ({"retry_delay": 0}, 0)])
+def test_attempts_on_different_hosts_are_apart(fleet, virtual, caller, options, gap_s):
+    fleet.script = going(code=3)
+    hosts = [virtual.new_host() for _ in range(3)]
+    for host, ahead_s in zip(hosts, (0, 100, -100), strict=True):
+        host.ahead_s = ahead_s
+
+    assert 3 in codes([fleet.start(caller, host=host, **options) for host in hosts])
+
+    assert [gap_s, gap_s] == gaps(fleet)
+    assert all(one.host is not then.host for one, then in pairwise(fleet.works))
+
+
+@each_retrying
+def test_lone_host_tries_again(fleet, caller):
+    fleet.script = going(code=3)
+    assert [3] == codes([fleet.start(caller)])
+    assert [11, 11] == gaps(fleet)
+
+
+@each_caller
+def test_host_that_starts_later_waits_for_the_rest_and_goes_before_the_one_that_failed(
+    fleet, virtual, caller
+):
+    broken = virtual.new_host()
+    fleet.script = lambda work: vars(work).update(code=3 * (work.host is broken))
+    first = fleet.start("once", host=broken)
+    virtual.sleep(7)
+
+    assert [0, 0] == codes([first, fleet.start(caller)])
+    assert [10] == gaps(fleet)
+
+
+@each_retrying
+@pytest.mark.parametrize("slot", ["10s", "* * * * *", "minute"])
+def test_all_attempts_come_before_the_next_run(fleet, virtual, caller, slot):
+    fleet.script = going(code=3, takes_s=0.1)
+    began, period_s = virtual.now, 10 if slot == "10s" else 60
+
+    assert 3 in codes([fleet.start(caller, slot, retry_delay=100_000) for _ in range(2)])
+
+    assert 3 == len(fleet.works)
+    assert began + period_s / 2 < fleet.works[-1].began < began + period_s
+
+
+@each_caller
+@pytest.mark.parametrize("timeout", [0, 6])
+def test_delay_ends_within_the_timeout(fleet, virtual, caller, timeout):
+    fleet.script = going(code=3, takes_s=0)
+    codes([fleet.start("RunOnce")])
+    fleet.script = going()
+
+    assert [0] == codes([fleet.start(caller, timeout=timeout)])
+    assert [timeout / 2] == gaps(fleet)
+
+
+@each_caller
+def test_next_host_takes_over_at_once_after_a_death(fleet, virtual, caller):
+    fleet.script = going(takes_s=3)
+    calls = {
+        host: fleet.start(caller, host=host, retry_delay=500)
+        for host in (virtual.new_host() for _ in range(2))
+    }
+    virtual.sleep(1)
+    fleet.works[0].host.kill()
+    del calls[fleet.works[0].host]
+
+    assert [0] == codes(calls.values())
+    assert fleet.works[1].began - fleet.works[0].began == pytest.approx(LEASE_S, abs=1)
+
+
+@each_caller
+def test_next_host_takes_over_at_once_from_one_that_is_stopped(fleet, virtual, caller):
+    def interrupt(work):
+        fleet.script = going()
+        virtual.sleep(2)
+        work.ended = virtual.now
+        raise KeyboardInterrupt
+
+    fleet.script = interrupt
+    stopped = fleet.start("once")
+    virtual.sleep(1)
+
+    assert [0] == codes([fleet.start(caller)])
+    assert isinstance(stopped.exception(), KeyboardInterrupt)
+    assert [0] == gaps(fleet)
+
+
+def test_delay_of_a_daily_job_does_not_depend_on_the_date_in_utc(fleet, virtual):
+    virtual.sleep_until("2027-01-05T02:00:00Z")
+    fleet.script = going(code=3)
+    codes([fleet.start("once", "CRON_TZ=America/Los_Angeles day")])
+    assert [11, 11] == gaps(fleet)
+
+
+# --- a missing record is no success
+
+
+@each_caller
+@pytest.mark.parametrize("loss", ["lose_all", "lose_records", "lose_slots"])
+@pytest.mark.parametrize("count", [1, 2])
+def test_running_job_that_the_store_forgets_is_finished_or_fails(fleet, virtual, memory, caller, loss, count):
+    fleet.script = going(takes_s=5)
+    calls = [fleet.start(caller) for _ in range(count)]
+    virtual.sleep(3)
+    getattr(fleet if loss == "lose_slots" else memory, loss)()
+
+    found = codes(calls)
+
+    if (caller, loss, count) == ("AsyncRunOnce", "lose_all", 1):  # it is cancelled, and makes one attempt
+        assert 0 not in found
+    else:
+        assert 0 in found
+        assert any(work.is_finished for work in fleet.works)
+        assert "done" == fleet.records()[NAME]["outcome"]
+    assert loss == "lose_all" or 1 == len(fleet.works)
+
+
+@each_caller
+@pytest.mark.parametrize("slot", [NAME, "hour"])
+def test_slot_that_is_forgotten_while_it_waits_runs(fleet, virtual, memory, caller, slot):
+    """A later run by name, which has come first, does not replace it."""
+    fleet.script = going(takes_s=5)
+    calls = [fleet.start("once", SlotName("earlier"))]
+    virtual.sleep(1)
+    calls.append(fleet.start(caller, slot, late := virtual.new_host()))
+    virtual.sleep(1)
+    late.pause(20)
+    virtual.sleep(5)
+    memory.lose_all()
+    calls.append(fleet.start("once", SlotName("later")))
+
+    assert [0, 0, 0] == codes(calls)
+    assert late is fleet.works[2].host
+
+
+@each_caller
+def test_waiter_learns_from_the_history_that_a_lost_slot_is_done(fleet, virtual, caller):
+    fleet.script = going(takes_s=5)
+    first = fleet.start(caller)
+    virtual.sleep(1)
+    second = fleet.start(caller, host=(late := virtual.new_host()))
+    virtual.sleep(1)
+    late.pause(20)
+    codes([first])
+    fleet.lose_slots()
+
+    assert ([0], 1) == (codes([second]), len(fleet.works))
+
+
+@each_retrying
+@pytest.mark.parametrize(("slot", "days"), [("minute", 1), (NAME, 31)])
+def test_suspended_host_does_not_repeat_a_slot_that_was_deleted_for_its_age(
+    fleet, virtual, caller, slot, days
+):
+    first = fleet.start("once", slot)
+    virtual.sleep(0.3)
+    second = fleet.start(caller, slot, late := virtual.new_host())
+    virtual.sleep(0.3)
+    late.pause(days * 86_400 + 5_000)
+    codes([first])
+    virtual.sleep_until(virtual.wall() // 60 * 60 + days * 86_400)
+    for number in range(11):  # more than the history has
+        fleet.start("once", SlotName(f"n{number}") if slot is NAME else slot).result()
+        virtual.sleep(59)
+    assert 11 == len(fleet.records())
+
+    assert ([0], 12) == (codes([second]), len(fleet.works))
+
+
+@each_caller
+@pytest.mark.parametrize("lag_s", [0.02, 30])
+def test_reads_that_lag_change_nothing(fleet, memory, caller, lag_s):
+    memory.lag_s = lag_s
+    assert ([0, 0, 0], 1) == (codes([fleet.start(caller) for _ in range(3)]), len(fleet.works))
+
+
+# --- a recorded slot does not run again
+
+
+@each_caller
+def test_host_that_is_paused_right_after_its_beginning_does_no_work(fleet, virtual, memory, caller):
+    once_at(memory, "after", "write", lambda: virtual.host.pause(200))
+    assert ([0, 0], 1) == (codes([fleet.start(caller) for _ in range(2)]), len(fleet.works))
+
+
+def test_end_that_is_recorded_late_is_not_overwritten_by_the_next_host(fleet, virtual, memory):
+    first = fleet.start("once")
+    virtual.sleep(0.5)
+    second = fleet.start("once")
+    virtual.sleep(0.2)
+    fleet.works[0].host.pause(LEASE_S + 1)
+    once_at(memory, "after", "read", lambda: virtual.host.pause(3))  # it has read "running", under the lock
+
+    assert ([0, 0], 1) == (codes([first, second]), len(fleet.works))
+    assert [(NAME, "done", 0)] == fleet.ends
+
+
+# --- somebody hears of the end
+
+
+@each_caller
+@pytest.mark.parametrize(("code", "outcome"), [(0, "done"), (3, "failed")])
+def test_hook_runs_once_for_a_slot(fleet, caller, code, outcome):
+    fleet.script = going(code=code)
+    codes([fleet.start(caller, attempts=2) for _ in range(3)])
+    codes([fleet.start(caller, attempts=2)])
+
+    assert [(NAME, outcome, code)] == fleet.ends
+
+
+@each_caller
+@pytest.mark.parametrize("is_answer_lost", [False, True])
+def test_host_that_finds_the_last_attempt_dead_tells(fleet, virtual, memory, caller, is_answer_lost):
+    fleet.start(caller, attempts=1)
+    virtual.sleep(0.5)
+    fleet.works[0].host.kill()
+    if is_answer_lost:
+        once_at(memory, "after", "write", lambda: virtual.host.cut(2 * LEASE_S))
+
+    assert 0 not in codes([fleet.start(caller, attempts=1)])
+    assert [(NAME, "died", 75)] == fleet.ends
+
+
+@pytest.mark.parametrize("caller", ["async once", "AsyncRunOnce", "command"])
+def test_lone_host_whose_last_attempt_is_ended_tells(fleet, caller):
+    fleet.script = going(takes_s=20)
+    assert 0 not in codes([fleet.start(caller, attempts=1, max_hold=12)])
+    assert [(NAME, "failed", 75)] == fleet.ends
+
+
+@each_caller
+def test_attempt_that_hangs_is_taken_over_after_max_hold(fleet, caller):
+    fleet.script = lambda work: vars(work).update(takes_s=20 if len(fleet.works) == 1 else 1)
+    assert 0 in codes([fleet.start(caller, max_hold=12, retry_delay=0) for _ in range(2)])
+    assert fleet.works[1].began - fleet.works[0].began == pytest.approx(12, abs=1)
+    assert [(NAME, "done", 0)] == fleet.ends
+
+
+@each_retrying
+@pytest.mark.parametrize("is_asked_for", [False, True])
+def test_failure_everywhere_is_a_choice(fleet, caller, is_asked_for):
+    fleet.script = going(code=3)
+    elsewhere = is_asked_for * (3 if caller == "command" else 1)
+    calls = [fleet.start(caller, fail_everywhere=is_asked_for) for _ in range(3)]
+
+    assert [elsewhere, elsewhere, 3] == codes(calls)
+
+
+def test_start_long_after_a_failure_has_its_code_only_with_fail_everywhere(fleet, virtual):
+    fleet.script = going(code=3)
+    codes([fleet.start("command")])
+    virtual.sleep(3_600)
+
+    assert [1, 3] == codes([fleet.start("command", fail_everywhere=one) for one in (False, True)])
+
+
+@each_caller
+def test_run_takes_at_most_eight_requests_and_a_done_slot_one(fleet, memory, caller):
+    """A command also checks its connection, with one more."""
+    counts = []
+    for name in "abb":
+        memory.steps.clear()
+        codes([fleet.start(caller, SlotName(name))])
+        counts.append(memory.steps.total() - (caller == "command"))
+    assert (True, 1) == (max(counts) <= 8, counts[-1])
