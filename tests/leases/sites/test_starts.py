@@ -184,7 +184,7 @@ def test_an_announced_job_is_new_and_then_missing(anywhere, at, start, shown, zk
 @pytest.mark.parametrize("caller", CALLERS)
 def test_a_start_that_the_schedule_does_not_explain_is_reported(sqlite, start, caller, monkeypatch):
     assert [(True, ""), (False, "")] == [start("once", "08 01:45"), start(caller, "08 01:31:30")]
-    assert (False, "") == start(caller, "08 02:00", late=1800)
+    assert (False, "") == start(caller, "08 02:00", late=1800) == start(caller, "08 01:46")
     monkeypatch.setenv("CRON_TZ", "America/New_York")
     ran, said = start(caller, "08 06:30")
     assert (False, True) == (ran, "begin the slot with CRON_TZ=America/New_York" in said)

@@ -3,7 +3,7 @@
 import os
 from datetime import UTC, datetime
 
-from zkcoord.recipes._jobs.slots import Slot, schedule_text
+from zkcoord.recipes._jobs.slots import Attempt, Slot, schedule_text
 
 #: Timers start within this many seconds of the planned time, by the clock of their own host.
 _PUNCTUAL_S = 120.0
@@ -12,10 +12,16 @@ _PUNCTUAL_S = 120.0
 _UNDER_A_MINUTE_S = 50.0
 
 
-def unexplained(path: str, slot: Slot, allowed_s: float) -> str | None:
-    """Return the warning for a start that has not run; None if it came in time, or at most `allowed_s` later."""
+def unexplained(path: str, slot: Slot, allowed_s: float, last: Attempt | None) -> str | None:
+    """
+    Return the warning for a start that has not run; None if it came in time, or at most `allowed_s` later.
+
+    No run is lost either if the start came together with the one that has made the slot's `last` attempt.
+    """
     punctual_s = min(_PUNCTUAL_S, max(slot.gap_s / 6, min(slot.gap_s / 2, _UNDER_A_MINUTE_S)))
     if not slot.is_exact or slot.asked - slot.due <= allowed_s + punctual_s:
+        return None
+    if last and abs(slot.asked - last.asked) <= punctual_s:
         return None
     schedule, zone = schedule_text(slot.every, slot.plan), os.environ.get("CRON_TZ")
     doubt = "Has the timer other times, another time zone, or other numbers for weekdays (here, 1 is Monday)?"

@@ -142,7 +142,7 @@ class Loop:
             verb = "is" if clock.wall() < result.pause.until else "was"
             self.tell(f"{what}: {self.job.path} {verb} paused {result.pause.text()}", result)
         elif not (result.ending or self._failure) and (
-            text := unexplained(self.job.path, self.slot, self.late_s)
+            text := unexplained(self.job.path, self.slot, self.late_s, result.last)
         ):
             self.tell(text, result)
 
