@@ -79,6 +79,7 @@ def test_command_of_page_runs(page: Path, line: int, command: str, run: Run) -> 
 CHECKED_ELSEWHERE = {
     "cron": None,
     "yaml": None,
+    "systemd": None,
     "ini": {"one-server", "run-an-ensemble"},
     "sh": {"secure-zookeeper"},
 }

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import shlex
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -46,7 +47,7 @@ def test_commands_in_crontabs_and_manifests_parse():
     found = []
     for page in [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]:
         for block in read_blocks(page):
-            if block.language in ("cron", "yaml"):
+            if block.language in ("cron", "systemd", "yaml"):
                 found += [shlex.split(line) for line in re.findall(r"zkcoord (run .*)", block.code)]
                 listed = re.findall(r'command: (\["zkcoord".*\])', block.code)
                 found += [json.loads(command)[1:] for command in listed]
@@ -55,3 +56,19 @@ def test_commands_in_crontabs_and_manifests_parse():
     for name, *arguments in found:
         assert "run" == name
         assert run.make_context(name, arguments).params["command"]
+
+
+@pytest.mark.system
+@pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="needs systemd")
+def test_systemd_accepts_the_units_and_the_slot_repeats_the_timer(tmp_path):
+    units = [
+        one.code for one in read_blocks(ROOT / "docs/howto/run-a-job-once.md") if one.language == "systemd"
+    ]
+    for code in units:
+        name = code.partition("\n")[0].rpartition("/")[2]
+        (tmp_path / name).write_text(code.replace("/opt/zkcoord/bin/zkcoord", sys.executable))
+
+    done = subprocess.run(["systemd-analyze", "verify", *tmp_path.iterdir()], capture_output=True, text=True)
+
+    assert (0, False) == (done.returncode, "backup" in done.stderr), done.stderr
+    assert f"--slot '{re.search('OnCalendar=(.*)', units[0])[1]}'" in units[1]
