@@ -10,6 +10,7 @@ everything is let run to its end, which must come: whoever is still waiting then
 from dataclasses import dataclass
 from random import Random
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -50,6 +51,7 @@ def plan(random, kind, limit):
     )
 
 
+@pytest.mark.slow
 @settings(max_examples=3000, deadline=None)
 @given(st.integers(0, 2**64 - 1))
 def test_whatever_happens_acquires_end_once_keep_others_out_and_leave_nothing(seed):
@@ -76,6 +78,7 @@ def test_whatever_happens_acquires_end_once_keep_others_out_and_leave_nothing(se
     assert [] == [name for members in world.server.directories.values() for name in members]
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(st.integers(0, 2**64 - 1))
 def test_in_a_long_queue_for_permits_nobody_waits_in_vain(seed):

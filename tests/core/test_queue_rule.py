@@ -2,6 +2,7 @@
 
 import re
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -53,6 +54,7 @@ def queues(draw):
     return dialect, members, draw(st.permutations(members + others))
 
 
+@pytest.mark.slow
 @settings(max_examples=500, deadline=None)
 @given(queues())
 def test_every_member_decides_as_curator_would(queue):

@@ -1,5 +1,6 @@
 """Readers and writers against Curator's sort and predicates; permits against a model that looks at everything."""
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -46,6 +47,7 @@ def rule_of(me):
     return (READ if "__READ__" in me else WRITE)["curator"]
 
 
+@pytest.mark.slow
 @settings(max_examples=1000, deadline=None)
 @given(queues())
 def test_whoever_is_granted_would_be_granted_by_curator_and_the_reverse(queue):
@@ -56,6 +58,7 @@ def test_whoever_is_granted_would_be_granted_by_curator_and_the_reverse(queue):
             assert curator_grants(children, me) == (decision == Granted())
 
 
+@pytest.mark.slow
 @settings(max_examples=500, deadline=None)
 @given(queues())
 def test_holders_are_readers_only_or_one_writer_and_waiters_watch_who_blocks_them(queue):
@@ -97,6 +100,7 @@ def decided(children, me, limit):
     return decide_permits(children, me, permits(parse(me).weight, limit), limit)
 
 
+@pytest.mark.slow
 @settings(max_examples=500, deadline=None)
 @given(pools(), st.randoms(use_true_random=False))
 def test_whatever_order_they_leave_in_the_limit_holds_and_nobody_misses_a_wake_up(pool, random):
@@ -136,6 +140,7 @@ def test_holders_and_what_is_free_make_up_the_limit(pool):
     assert limit - sum(parse(me).weight for me in holders) == free_permits(members, limit)
 
 
+@pytest.mark.slow
 @settings(max_examples=50, deadline=None)
 @given(st.integers(1, 8), st.integers(10, 60), st.randoms(use_true_random=False))
 def test_a_release_wakes_at_most_as_many_as_there_are_permits_and_half_of_that_on_average(

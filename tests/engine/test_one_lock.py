@@ -34,6 +34,7 @@ def test_thread_that_reads_its_own_replies_leaves_the_listening_of_others_as_it_
     assert 0 == min(changes)  # some, if a reply came late or a heartbeat was due
 
 
+@pytest.mark.slow
 def test_short_holds_do_not_wake_the_service_thread(lock: ZkLock, monkeypatch: pytest.MonkeyPatch) -> None:
     """It looks for new holds by itself. Woken for every fourth to eleventh, it took 7 % of a lock's processor time."""
     cycles, looks, look = 1000, list[float](), Service.look

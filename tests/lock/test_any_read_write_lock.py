@@ -101,6 +101,7 @@ def test_writers_exclude_each_other_and_their_tokens_rise(place):
     assert (15, sorted(set(tokens))) == (len(tokens), tokens)
 
 
+@pytest.mark.timing
 def test_timeout_tells_who_holds_and_leaves_nothing(place, other):
     other.read.queue()  # connects
     with place.read_write(label="nightly export").write:

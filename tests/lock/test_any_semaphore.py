@@ -219,6 +219,7 @@ def test_threads_with_mixed_weights_never_exceed_the_limit_and_all_get_their_tur
 # --- loss, and others
 
 
+@pytest.mark.timing
 def test_permits_come_back_when_their_holder_has_lost_them(place):
     grant = place.semaphore(2, max_hold=0.1).acquire(permits=2)
     assert place.semaphore(2, client=place.clients()).acquire(timeout=PATIENCE_S).release()

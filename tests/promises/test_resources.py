@@ -127,6 +127,7 @@ def test_timed_out_waits_leave_no_watch(
     assert 1 == len(holder.get_children("/lock"))
 
 
+@pytest.mark.slow
 @pytest.mark.fronts("threads", "asyncio")
 @pytest.mark.timeout(240)
 def test_five_hundred_waiters_are_woken_one_by_one_by_a_fixed_number_of_threads(

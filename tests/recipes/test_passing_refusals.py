@@ -57,6 +57,7 @@ def schedule(path, client):
 LOOPS = {**USES, "LeaderElection": elect, "tasks": elect_task, "Partitioner": partition, "once": schedule}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", LOOPS)
 def test_a_recipe_goes_on_whichever_request_is_refused(server, client, name):
     for skip in range(100):

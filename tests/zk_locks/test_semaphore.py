@@ -302,6 +302,7 @@ def test_who_wants_all_is_not_starved_by_a_stream_of_those_who_want_one(
 # --- many
 
 
+@pytest.mark.slow
 def test_threads_with_mixed_weights_never_exceed_the_limit_and_all_get_their_turn(
     make_coordinator: MakeCoordinator, zk: KazooClient, path: str
 ) -> None:

@@ -158,6 +158,7 @@ def test_session_that_dies_gives_one_line(zkcoord, zk, root, embedded_server):
     assert "while deleting" in err
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(120 + 2 * ROUNDS)
 def test_clients_that_lock_meanwhile_see_no_error(zkcoord, hosts, zk, root):
     zk.ensure_path(root)

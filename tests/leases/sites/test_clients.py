@@ -206,6 +206,7 @@ def test_configure_takes_one_client(use):
         Coordinator.of()
 
 
+@pytest.mark.timing
 def test_an_outage_names_the_server_but_no_password():
     host, port = "127.0.0.1", free_port()
     refused_hosts = f"{host}:{port}"

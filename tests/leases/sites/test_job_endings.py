@@ -132,6 +132,7 @@ def outcome(attempt, path):
     return code, run.state, attempt.heard.read_text(), run.error
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize(
     ("ending", "caller"),
     [

@@ -159,6 +159,7 @@ class Died(BaseException):
     """The process has ended in the middle of the job."""
 
 
+@pytest.mark.slow
 @pytest.mark.servers("embedded")
 @pytest.mark.parametrize(
     ("zone", "at"), [("Europe/London", 0), ("Europe/Berlin", 1), ("America/New_York", 19)]

@@ -162,6 +162,7 @@ def test_work_is_done_once_as_the_page_recommends_though_its_host_dies_before_th
     names["store"].close()
 
 
+@pytest.mark.slow
 def test_slots_survive_everybody_and_are_not_forgotten(make_coordinator, zk, path, job):
     first = make_coordinator()
     assert RunOnce(path, client=first).run(job, slot="0").ran

@@ -66,6 +66,7 @@ instances = st.builds(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(instances)
 def test_an_instance_is_the_same_when_it_was_written_and_read(instance: ServiceInstance) -> None:
@@ -107,6 +108,7 @@ def test_foreign_data_is_no_instance_and_no_error(data: bytes) -> None:
     assert decode(data) is None
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(instances, st.sampled_from(sorted(json.loads(CURATORS[0]))), json_values)
 def test_a_field_of_anything_is_no_error(instance: ServiceInstance, field: str, value: object) -> None:
@@ -199,6 +201,7 @@ def test_round_robin_comes_back_only_after_all_who_stayed(history: list[list[str
         assert stayed <= set(picked[last:]), (history, picked)
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(st.lists(ids, min_size=1, max_size=30))
 def test_sticky_changes_only_when_its_choice_has_gone(history: list[list[str]]) -> None:

@@ -25,8 +25,8 @@ _SIMULATION = ("tests/promises/simulation/test_simulation.py", "-k", "no_schedul
 SUITES: dict[str, tuple[str, ...]] = {
     "likely": (),  # depends on the mutant
     "simulation": _SIMULATION,
-    "parts": ("tests/engine", "tests/core", "tests/runtime", "-m", "not real and not slow"),
-    "locks": ("tests/zk_locks", "tests/coordinator", "tests/lock", "-m", "not real and not slow"),
+    "parts": ("tests/engine", "tests/core", "tests/runtime", "-m", "not real"),
+    "locks": ("tests/zk_locks", "tests/coordinator", "tests/lock", "-m", "not real"),
     "faults": ("tests/engine/faults", "-m", "real"),
     "long-simulation": _SIMULATION,
 }
