@@ -7,7 +7,6 @@ At least one test for each function of ``kazoo_private``: a release that changes
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
 from queue import SimpleQueue
 from typing import Any
 
@@ -347,25 +346,3 @@ def test_dropped_connection_comes_back_in_the_same_session(zk: KazooClient) -> N
 
     wait_until(lambda: [KazooState.SUSPENDED, KazooState.CONNECTED] == states)
     assert session == zk._session_id
-
-
-def test_forgotten_exit_hook_is_not_called(run_script: Callable[[str], str]) -> None:
-    printed = run_script("""
-from kazoo.client import KazooClient
-from kazoo.handlers.threading import SequentialThreadingHandler
-from zkcoord._kazoo import private as kazoo_private
-
-class Telling(SequentialThreadingHandler):
-    def stop(self):
-        if self.running:  # kazoo stops a handler before it starts it as well
-            print(self.told, flush=True)
-        super().stop()
-
-for told in ("kept", "forgotten"):
-    client = KazooClient(HOSTS, handler=Telling())
-    client.handler.told = told
-    client.start()
-    if told == "forgotten":
-        kazoo_private.forget_exit_hook(client)
-""")
-    assert "kept\n" == printed

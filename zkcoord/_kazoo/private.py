@@ -7,7 +7,6 @@ They are needed because kazoo's public methods can block forever while disconnec
 that also runs users' callbacks.
 """
 
-import atexit
 import socket
 import threading
 from typing import Any
@@ -121,8 +120,3 @@ def drop_connection(client: KazooClient) -> None:
             socket.socket.shutdown(connection, socket.SHUT_RDWR)
         except (OSError, ValueError):
             return
-
-
-def forget_exit_hook(client: KazooClient) -> None:
-    """In a forked child: remove the exit hook of kazoo's handler, which would wait for threads of the parent."""
-    atexit.unregister(client.handler.stop)

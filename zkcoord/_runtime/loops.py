@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, TypeVar, TypeVarTuple, Unpack
 
 if TYPE_CHECKING:
@@ -11,6 +12,23 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
+
+#: Has an entry for each `from_outside` that is open.
+outsiders: list[None] = []
+
+
+@contextmanager
+def from_outside() -> Iterator[None]:
+    """
+    Within the block, wake tasks only by `tell`, as another thread does. For calls that a signal handler may make.
+
+    A handler runs in the loop's thread, but it may have interrupted the loop's own code, or its sleep, which goes on.
+    """
+    try:
+        outsiders.append(None)
+        yield
+    finally:
+        del outsiders[-1:]
 
 
 def tell(loop: asyncio.AbstractEventLoop, callback: Callable[[Unpack[Ts]], object], *arguments: *Ts) -> bool:

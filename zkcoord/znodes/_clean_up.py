@@ -39,8 +39,14 @@ def delete_later(path: str, data: bytes, *, client: Client = None) -> None:
         data: unique data, which another znode that is created at this path later does not have.
         client: a `Coordinator` or a started `KazooClient`; None = the default coordinator.
     """
+    touch_and_delete_later(path, data, client)
+
+
+def touch_and_delete_later(path: str, data: bytes, client: Client, touched: str = "") -> None:
+    """As `delete_later`. If the znode is there, first try once to raise the version of the znode `touched`."""
 
     def work(coordinator: Coordinator) -> None:
+        nonlocal touched
         from zkcoord.znodes import _calls as znodes  # not at exit, when nothing can be imported
 
         tries = 0
@@ -51,6 +57,9 @@ def delete_later(path: str, data: bytes, *, client: Client = None) -> None:
                 found = znodes.get(path, client=coordinator)
                 if found is None or found.data != data:
                     return
+                other, touched = touched, ""
+                if other and (node := znodes.get(other, client=coordinator)):
+                    znodes.replace(other, node, node.data, client=coordinator)
                 session = found.stat.ephemeralOwner or -1  # if that ends, another client may create this path
                 if znodes.delete(path, session=session, client=coordinator):
                     return
