@@ -5,7 +5,7 @@ import pytest
 from zkcoord._core import messages as m
 from zkcoord._core.contender import Contender
 from zkcoord._core.names import permits
-from zkcoord._core.relay import NEAR_S, must_tell
+from zkcoord._core.relay import must_tell, survey
 
 PREFIX = "_c_u-permit-"
 
@@ -28,11 +28,10 @@ def waiter(ahead, limit=3):
 def test_the_way_from_the_back_to_the_grant():
     it, commands = waiter(13)
 
-    assert [m.Watch(0, name(16)), m.Watch(0, name(19)), m.Watch(0, ""), m.Remind(20)] == commands
+    assert [m.Watch(0, name(19)), m.Watch(0, ""), m.Remind(name(20), 3)] == commands
     assert [] == it.handle(m.Changed())
-    assert [m.Remind(NEAR_S)] == it.handle(m.Fired(0, name(16), False))
     assert [m.Look(PREFIX, False)] == it.handle(m.Reminded())
-    assert [m.Remind(NEAR_S)] == it.handle(listed(5))
+    assert [m.Remind(name(20), 3)] == it.handle(listed(5))
     assert [m.Look(PREFIX, True)] == it.handle(m.Fired(0, name(19), False))
     assert [] == it.handle(listed(3, is_watched=True))
     assert [] == it.handle(m.Reminded())
@@ -71,3 +70,18 @@ def test_after_a_shrink_no_holder_is_expected_to_tell():
 )
 def test_only_a_member_that_may_be_watched_tells(me, limit, has_waited, tells):
     assert tells == must_tell([name(0), name(1), name(2)], name(me), limit, has_waited)
+
+
+@pytest.mark.parametrize(
+    ("mine", "granted", "needed"), [([9], [], 7), ([3, 9], [], 1), ([1, 2, 9], [1, 2], 0), ([10], [], 0)]
+)
+def test_a_lookout_waits_for_as_many_deletes_as_its_first_waiter_needs(mine, granted, needed):
+    children = [name(number) for number in reversed(range(10))]
+
+    assert ([*map(name, granted)], needed) == survey(children, {*map(name, mine)}, 3)
+
+
+def test_a_lookout_expects_the_heaviest_members_to_go():
+    children = ["_c_u-permit5-0000000000", name(1), name(2), name(3), name(4)]
+
+    assert ([], 1) == survey(children, {name(4)}, 5)

@@ -228,10 +228,22 @@ def test_a_wrong_size_is_refused(coordinator: Coordinator, path: str, permits: o
         ZkSemaphore(path, permits=1, client=coordinator).resize(permits)  # type: ignore[arg-type]
 
 
-def test_what_does_not_exist_cannot_be_resized(coordinator: Coordinator, zk: KazooClient, path: str) -> None:
-    with pytest.raises(ConfigError, match="does not exist yet"):
-        ZkSemaphore(path, permits=1, client=coordinator).resize(2)
-    assert None is zk.exists(path)
+@pytest.mark.parametrize("is_prepared", [False, True])
+def test_the_first_deployments_resize_side_by_side(make_coordinator, zk, path, is_prepared):
+    if is_prepared:
+        zk.ensure_path(path)
+    pools = [ZkSemaphore(path, permits=None, client=make_coordinator()) for _ in range(3)]
+    for call in [in_thread(lambda pool=pool: pool.resize(2, timeout=PATIENCE_S)) for pool in pools]:
+        call.result(PATIENCE_S)
+    assert 2 == pools[0].available()
+    assert 0 == zk.exists(path).ephemeralOwner
+
+
+def test_resize_makes_no_semaphore_of_another_directory(coordinator, zk, path):
+    zk.ensure_path(f"{path}/orders")
+    with pytest.raises(ConfigError, match="has the child 'orders'"):
+        ZkSemaphore(path, permits=None, client=coordinator).resize(2)
+    assert b"" == zk.get(path)[0]
 
 
 # --- order

@@ -8,21 +8,19 @@ from tests.support.proxy import Op
 from tests.support.trips import READS
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import ZkSemaphore, znodes
-from zkcoord._core import contender, relay
+from zkcoord._core import relay
 
 pytestmark = [pytest.mark.servers("embedded", "real"), pytest.mark.fronts("threads", "asyncio")]
 
 
 @pytest.fixture(autouse=True)
 def look_every(monkeypatch):
-    """No waiter looks by itself, unless the test says so."""
+    """No lookout looks, unless the test says so."""
 
     def change(seconds):
-        for module in (relay, contender):
-            monkeypatch.setattr(module, "NEAR_S", seconds)
+        monkeypatch.setattr(relay, "LOOK_S", seconds)
 
     change(1000)
-    monkeypatch.setattr(relay, "FOR_EACH_S", 1000)
     return change
 
 
@@ -109,6 +107,42 @@ def test_a_paused_waiter_is_passed(
     assert 8 == len(zk.get_children(path))  # the paused one has kept its permit
     proxy.restore()
     assert paused.result(PATIENCE_S).release()
+
+
+def test_any_number_of_paused_waiters_is_passed_at_one_look(make_coordinator, coordinator, proxy, fill, join):
+    held, paused = fill(12), make_coordinator(proxy.hosts, session_timeout=30)
+    for _ in range(10):
+        join(paused)
+    waiting = [join(coordinator) for _ in range(3)]
+    proxy.black_hole()
+    for grant in held:
+        grant.release()
+
+    session = coordinator.session()
+    session.inbox.put((lambda *_: session.lookout._look(0.0), None, None, None))
+
+    assert all(one.result(PATIENCE_S) for one in waiting[:2])
+    assert not waiting[2].done()
+    proxy.restore()
+
+
+def test_waiters_share_one_small_read_until_a_permit_may_be_theirs(
+    make_coordinator, coordinator, proxy, path, look_every, fill, join
+):
+    look_every(0.05)
+    held, client = fill(5), make_coordinator(proxy.hosts)
+    ahead = [join(coordinator) for _ in range(3)]
+    for _ in range(20):
+        join(client)
+    wait_until(lambda: client.session().lookout._listed)
+    proxy.reset_counts()
+
+    for grant, waiting in zip(held, ahead[:2], strict=False):
+        grant.release()
+        assert waiting.result(PATIENCE_S)
+    assert proxy.wait_for_answers(Op.EXISTS, proxy.answers[Op.EXISTS] + 3)
+
+    assert {Op.EXISTS} == {read for read in READS if proxy.requests[read]}
 
 
 def test_holders_above_a_reduced_limit_are_not_waited_for_as_waiters(coordinator, path, fill, join):

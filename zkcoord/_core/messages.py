@@ -133,7 +133,7 @@ class Changed(Message):
 
 
 class Reminded(Message):
-    """The time of the last Remind has come."""
+    """The member of the last Remind seems to have its permits."""
 
 
 @dataclass(eq=False, repr=False)
@@ -248,9 +248,10 @@ class Look(Message):
 
 @dataclass(eq=False, repr=False)
 class Remind(Message):
-    """Report Reminded after so many seconds, in place of an earlier Remind."""
+    """Report Reminded soon after this member of a semaphore fits into the limit. Replaces an earlier Remind."""
 
-    seconds: float
+    name: str
+    limit: int
 
 
 @dataclass(eq=False, repr=False)

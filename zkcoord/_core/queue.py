@@ -17,9 +17,6 @@ from itertools import accumulate
 from zkcoord._core.messages import BadLimit, Exhausted, Message, Node, Outcome
 from zkcoord._core.names import DIGITS, MAX_SEQUENCE, SEQUENCE_HEADROOM, Rule, parse
 
-#: How many places a scout is ahead; see `relay.py`.
-SCOUT = 4
-
 
 class Granted(Message):
     """No blocker is ahead."""
@@ -36,7 +33,6 @@ class Wait:
         position: how many blockers are ahead, at least 1.
         others: more members to watch, for a semaphore. As long as all of them and `name` exist, it cannot be granted.
         waiters: how many of a semaphore's members ahead are waiting themselves.
-        scout: the waiter `SCOUT` places ahead, if there is one.
     """
 
     name: str
@@ -44,7 +40,6 @@ class Wait:
     position: int
     others: tuple[str, ...] = ()
     waiters: int = field(default=0, compare=False)
-    scout: str = field(default="", compare=False)
 
 
 class Gone(Message):
@@ -220,8 +215,7 @@ def decide_permits(children: Iterable[str], me: str, rule: Rule, limit: int) -> 
         count += 1
     nearest, *others = (name for _, _, name in ahead[:count])
     waiters = sum(taken > limit for taken in accumulate(weight for _, weight, _ in reversed(ahead)))
-    scout = ahead[SCOUT - 1][2] if waiters >= SCOUT else ""
-    return Wait(nearest, ahead[-1][2], len(ahead), tuple(others), waiters, scout)
+    return Wait(nearest, ahead[-1][2], len(ahead), tuple(others), waiters)
 
 
 def free_permits(children: Iterable[str], limit: int) -> int:

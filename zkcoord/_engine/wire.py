@@ -115,6 +115,16 @@ def stat(data: bytes, at: int) -> tuple[int, int]:
     return _STAT.unpack_from(data, at)
 
 
+#: `deleted_children` counts modulo this.
+DELETED_WRAPS = 2**31
+
+
+def deleted_children(data: bytes, at: int) -> int:
+    """Return how many children of a node were ever deleted, from its stat: ``cversion`` counts creates and deletes."""
+    changes, present = _INT.unpack_from(data, at + 36)[0], _INT.unpack_from(data, at + 56)[0]
+    return int((changes - present) // 2 % DELETED_WRAPS)
+
+
 def version(data: bytes, at: int) -> int:
     """Return the znode's version from the answer to a `GET_DATA`."""
     at += 4 + len(node(data, at)[0]) + 32  # behind the data, two zxids and two times

@@ -11,6 +11,7 @@ from typing import Literal, Never, Self
 from kazoo.security import ACL
 
 from zkcoord._core.limits import bad_limit, decode_limit, encode_limit
+from zkcoord._core.names import parse
 from zkcoord._core.queue import find_conflicts, free_permits
 from zkcoord._kazoo.client import StockClient
 from zkcoord._lock.identity import Owner, alone
@@ -20,9 +21,12 @@ from zkcoord._zk_locks.grant_async import AsyncZkGrant
 from zkcoord._zk_locks.queue_lock_async import AsyncQueueLock
 from zkcoord._zk_locks.specs import semaphore_spec
 from zkcoord.coordinator import Coordinator
-from zkcoord.errors import ConfigError, QueueConflictError
+from zkcoord.errors import ConfigError, ConnectionLostError, LimitMismatchError, QueueConflictError
 from zkcoord.znodes import Deadline
 from zkcoord.znodes import _calls_async as znodes
+
+#: Longest wait of `resize` in the queue of a semaphore that it creates, in seconds.
+_CREATE_S = 5.0
 
 
 class AsyncZkSemaphore(AsyncQueueLock):
@@ -34,7 +38,7 @@ class AsyncZkSemaphore(AsyncQueueLock):
 
     The limit is stored on the server, so that all clients of a path agree on it. The queue is first come, first
     served, however many permits each client wants. An acquire gets all its permits at once. It is not reentrant: each
-    acquire takes further permits. Waiters wake each other, so one that is paused can delay those behind it by 2 s.
+    acquire takes further permits. Waiters wake each other, so paused ones can delay the others, by 2 s in all.
 
     A grant's token identifies the grant. It is not a fencing token, since there are several holders at a time.
 
@@ -122,7 +126,9 @@ class AsyncZkSemaphore(AsyncQueueLock):
 
     async def resize(self, permits: int, *, timeout: float | timedelta = 10.0) -> None:
         """
-        Change the limit. A larger one wakes waiters; a smaller one takes no permits away from holders.
+        Set the limit. A larger one wakes waiters; a smaller one takes no permits away from holders.
+
+        A semaphore that does not exist yet is created, so the first deployment can call this like any later one.
 
         Semaphore objects that were created with the old limit raise `LimitMismatchError` from then on; those with
         ``permits=None`` follow the new one.
@@ -137,21 +143,42 @@ class AsyncZkSemaphore(AsyncQueueLock):
 
         Raises:
             ConnectionLostError: no answer in time; the limit may have been changed.
-            ConfigError: not a number from 1 to 2147483647, or the semaphore does not exist yet, or the path has data
-                of another application, or these credentials may not write it.
+            ConfigError: not a number from 1 to 2147483647, or the path has data or children of another lock or
+                application, or these credentials may not write it.
         """
         limit = check_count("permits", permits)
         by, is_written = Deadline(seconds("timeout", timeout, is_positive=True)), False
         while not is_written:
             found = await znodes.get_async(self.path, client=self._coordinator(), timeout=by)
-            if found is None or not found.data:  # without data, it may be the directory of another lock
-                raise ConfigError(
-                    f"the semaphore {self.path} does not exist yet: its first acquire records the limit"
-                )
+            if found is None or not found.data:
+                await self._create(limit, by)
+                continue
             self._check_record(found.data)
             is_written = await znodes.replace_async(
                 self.path, found, encode_limit(limit), client=self._coordinator(), timeout=by
             )
+
+    async def _create(self, limit: int, by: Deadline) -> None:
+        """Try once to record a first limit. An acquire does that, with the right kind of znode and the right ACL."""
+        children = await znodes.children_async(self.path, client=self._coordinator(), timeout=by) or []
+        if foreign := [
+            name for name in children if not ((member := parse(name)) and member.kind == "permit")
+        ]:
+            raise ConfigError(
+                f"the semaphore {self.path} does not exist yet, and its path has the child {min(foreign)!r:.80} of"
+                " another lock or application: choose another path"
+            )
+        first = copy.copy(self)
+        first._spec = replace(self._spec, rule=replace(self._spec.rule, limit=limit))
+        try:
+            # Not for long: another client may have recorded a limit just now, and taken all permits.
+            if grant := await first.try_acquire(timeout=by.within(_CREATE_S).remaining() or 0.001):
+                await grant.release()
+        except LimitMismatchError:
+            return
+        except ConnectionLostError as error:
+            if by.is_over or isinstance(error, ConfigError):
+                raise
 
     def _with_weight(self, permits: int) -> Self:
         """Return a copy whose acquires take so many permits. `cancel` of this semaphore ends them as well."""
