@@ -389,8 +389,12 @@ with lock:
         print(error)
 with lock as grant:
     print(grant.status.value)
+zkcoord.Coordinator.of().close()
+zkcoord.configure(hosts=HOSTS + ROOT + "/other")
+with lock:
+    print(zkcoord.Coordinator.of().hosts[-6:])
 """)
-    assert "call configure() before the first use of a lock without client=\nHELD\n" == printed
+    assert "call configure() before the first use of a lock without client=\nHELD\n/other\n" == printed
 
 
 def test_tls_options_reach_the_client(make_coordinator: MakeCoordinator, tmp_path: Path) -> None:

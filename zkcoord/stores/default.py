@@ -46,6 +46,8 @@ def configure(hosts: object = None, *, client: object = None, **options: Any) ->
         configure(hosts="zk1:2181,zk2:2181,zk3:2181")
         configure(client=engine)
 
+    To change ZooKeeper's options later, first close the default coordinator: ``Coordinator.of().close()``.
+
     This does not connect. Forked children inherit the options. Those that `multiprocessing` starts by "spawn" or
     "forkserver" do not, which are the default on macOS, and on Linux from Python 3.14 on: call this at module level for
     them, not below ``if __name__ == "__main__":``, or set ``ZKCOORD_HOSTS``.
@@ -62,9 +64,10 @@ def configure(hosts: object = None, *, client: object = None, **options: Any) ->
     wanted = _arguments(hosts, client, options)
     with configured.lock:
         default = configured.current
-        is_in_use = default.coordinator is not None or default.is_used
+        is_in_use = default.is_used or (default.coordinator is not None and not default.coordinator.is_closed)
         if is_in_use and wanted != default.options:  # a notebook may run it again
-            raise ConfigError("call configure() before the first use of a lock without client=")
+            hint = "" if default.is_used else "or first release all such locks, with Coordinator.of().close()"
+            raise ConfigError("call configure() before the first use of a lock without client=", hint)
         if wanted.keys() - {"hosts", "session_timeout"} and (unknown := options.keys() - _defaults().keys()):
             raise ConfigError(f"configure() does not know {', '.join(sorted(unknown))}")
         if _server_with(configured.hosts_in(wanted), wanted) is None:
