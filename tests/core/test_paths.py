@@ -2,7 +2,7 @@
 
 import pytest
 
-from zkcoord._core.paths import MAX_PATH_BYTES, normalize, parent, quote, unquote
+from zkcoord._core.paths import MAX_PATH_BYTES, check_path, normalize, parent, quote, unquote
 from zkcoord.errors import ConfigError
 
 
@@ -112,3 +112,10 @@ def test_unquote_refuses_what_quote_never_makes(segment):
 def test_quoting_takes_text_only(function, name):
     with pytest.raises(ConfigError, match=rf"{name}\(\) takes str, not bytes: b'a'"):
         function(b"a")
+
+
+@pytest.mark.parametrize(("check", "most"), [(normalize, 256), (check_path, 250)])
+def test_levels_are_limited(check, most):
+    assert "/a" * most == check("//a" * most)
+    with pytest.raises(ConfigError, match=f"has {most + 1} levels; at most {most}"):
+        check("/a" * (most + 1))

@@ -64,6 +64,10 @@ class Deadline:
         """Return the seconds left, but from 0.1 to 10: for calls that need a positive limit."""
         return max(0.1, self.within(DEFAULT_TIMEOUT_S).remaining() or 0.0)
 
+    def positive(self) -> float:
+        """Return the seconds left, at least 0.1, and a year for no limit: for calls that take neither 0 nor None."""
+        return self.at_least(0.1).remaining() or 365 * 86_400.0
+
     @property
     def is_over(self) -> bool:
         """Whether it has passed."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
 from typing import Literal, Never, Self
@@ -21,12 +22,9 @@ from zkcoord._zk_locks.grant_async import AsyncZkGrant
 from zkcoord._zk_locks.queue_lock_async import AsyncQueueLock
 from zkcoord._zk_locks.specs import semaphore_spec
 from zkcoord.coordinator import Coordinator
-from zkcoord.errors import ConfigError, ConnectionLostError, LimitMismatchError, QueueConflictError
+from zkcoord.errors import ConfigError, LimitMismatchError, QueueConflictError
 from zkcoord.znodes import Deadline
 from zkcoord.znodes import _calls_async as znodes
-
-#: Longest wait of `resize` in the queue of a semaphore that it creates, in seconds.
-_CREATE_S = 5.0
 
 
 class AsyncZkSemaphore(AsyncQueueLock):
@@ -170,15 +168,9 @@ class AsyncZkSemaphore(AsyncQueueLock):
             )
         first = copy.copy(self)
         first._spec = replace(self._spec, rule=replace(self._spec.rule, limit=limit))
-        try:
-            # Not for long: another client may have recorded a limit just now, and taken all permits.
-            if grant := await first.try_acquire(timeout=by.within(_CREATE_S).remaining() or 0.001):
+        with suppress(LimitMismatchError):  # another client was faster
+            if grant := await first._try_by(by):
                 await grant.release()
-        except LimitMismatchError:
-            return
-        except ConnectionLostError as error:
-            if by.is_over or isinstance(error, ConfigError):
-                raise
 
     def _with_weight(self, permits: int) -> Self:
         """Return a copy whose acquires take so many permits. `cancel` of this semaphore ends them as well."""

@@ -13,7 +13,7 @@ Most programs need only `get`, `get_many`, `children`, `values`, `create`, `set`
 import sys
 from typing import TYPE_CHECKING, Any
 
-from zkcoord._core.paths import normalize as check_path
+from zkcoord._core.paths import check_path
 from zkcoord._runtime import deadline
 from zkcoord._runtime.checks import check_count, check_data, check_function, check_result
 from zkcoord._runtime.checks import seconds as check_seconds
