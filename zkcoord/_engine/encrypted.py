@@ -30,28 +30,36 @@ class EncryptedReader(reader.Reader):
     """
     Methods without a docstring: see `Reader`.
 
-    OpenSSL cannot read and write at once, so both need `_writing`. It reads one record at a time, and each read has
+    OpenSSL cannot read and write at once, so both need `_sending`. It reads one record at a time, and each read has
     room for the largest: the system thus knows of all unread data, and epoll can wait for them.
     """
 
     _socket: socket.socket
     _readable: Any
     _is_broken = False
-    _user: int | None = None  # the thread that is sending or receiving
+
+    def _open(self) -> None:
+        super()._open()
+        self._users: dict[int, None] = {}  # the threads that are sending or receiving
 
     def _may_use_socket(self) -> bool:
         """Whether this is neither the main thread, nor a finalizer that has interrupted a use of the socket."""
         ident = threading.get_ident()
-        return ident != self._user and ident != threading.main_thread().ident
+        return ident not in self._users and ident != threading.main_thread().ident
 
     def _flush(self) -> None:
         if self._unsent and self._may_use_socket():
-            with self._writing:
-                try:
-                    self._user = threading.get_ident()
-                    super()._flush()
-                finally:
-                    self._user = None
+            ident = threading.get_ident()
+            try:
+                self._users[ident] = None
+                super()._flush()
+            finally:
+                self._users.pop(ident, None)
+
+    def _read(self, flags: tuple[int]) -> bool:
+        has_read = super()._read(flags)
+        self._flush()  # what other threads have left to this one
+        return has_read
 
     def _read_for(self, mailbox: SimpleQueue[Mail], until: float | None, count: int) -> None:
         if self._may_use_socket():
@@ -90,14 +98,15 @@ class EncryptedReader(reader.Reader):
         """Receive one record. Without `flags`, wait for it for at most `READ_S`."""
         if not flags and not self._readable.poll(reader.READ_S * 1000):
             raise BlockingIOError
+        ident = threading.get_ident()
         try:
-            with self._writing:
-                try:
-                    self._user = threading.get_ident()
+            try:
+                self._users[ident] = None
+                with self._sending:
                     self._check_whole()
                     return self._socket.recv(size)
-                finally:
-                    self._user = None
+            finally:
+                self._users.pop(ident, None)
         except _MUST_WAIT:
             raise BlockingIOError from None
         except BaseException:

@@ -244,6 +244,21 @@ def joining(lab: Lab, subjects: tuple[str, ...], size: Size) -> Figures:
     return found
 
 
+def crowd(lab: Lab, subjects: tuple[str, ...], size: Size) -> Figures:
+    """Have many threads of one process take one lock, round after round, while it holds another one."""
+    found: Figures = {}
+    for subject in subjects:
+        with lab.workers(subject) as (worker,):
+            rounds = [worker.ask("crowd", size.joining) for _ in range(10 if size.rounds > 1 else 1)]
+        took = [seconds for seconds, _ in rounds]
+        found[subject] = {
+            f"s for {size.joining:,}": figure(took),
+            "longest round / median": figure([max(took) / statistics.median(took)]),
+            "rounds with a loss": figure([sum(is_lost for _, is_lost in rounds)]),
+        }
+    return found
+
+
 def tasks(lab: Lab, subjects: tuple[str, ...], size: Size) -> Figures:
     """Have many tasks take a lock each; for how long the event loop is blocked meanwhile, the collector aside."""
     found: Figures = {}
@@ -329,6 +344,7 @@ CASES = {
     "joining": Case(
         "2,000 threads or tasks want one lock at once", ("kazoo", "zkcoord", "zkcoord asyncio"), joining
     ),
+    "threads": Case("2,000 threads want one lock at once, ten rounds", ("zkcoord",), crowd),
     "tasks": Case("10,000 tasks on as many locks", ("zkcoord asyncio",), tasks),
     "held": Case("one lock and 10,000 held by one process", ("zkcoord",), held),
     "imports": Case("processor time of a program's start", ("kazoo", "zkcoord"), imports),

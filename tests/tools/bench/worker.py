@@ -6,6 +6,7 @@ answer and the CPU seconds that it took.
     contend S          [taken, given back] of each hold within S seconds, on the clock that all processes share
     many N             seconds of each of N cycles, each on a lock of its own
     join N             seconds until N threads or tasks have taken the same lock, all at once
+    crowd N            the same, and whether a lock that was held meanwhile was lost
     tasks N            seconds until N tasks have taken a lock each, and for how long they have blocked their loop
     queue N            have N threads wait for the lock that this worker holds; answers when all stand in line
     drain N            give it back, and let N of them take it in turn; answers CPU seconds, seconds, and
@@ -184,6 +185,11 @@ class Worker:
 
     def join(self, count: str) -> Any:
         return self._subject.join(int(count))
+
+    def crowd(self, count: str) -> Any:
+        other: Any = self._subject.make(f"{self._subject.path}-held")
+        grant = other.acquire()
+        return [self.join(count), not grant.release()]
 
     def tasks(self, count: str) -> Any:
         assert isinstance(self._subject, OwnAsync)
