@@ -214,7 +214,7 @@ class Job:
         if number is None:
             number, state, history = self._attempts or 0, State.DIED, history.closed()
         elif self._is_newest_only and rules.is_blocked(slot, fields, history):
-            owners = [member.owner for member in self.lock().queue(timeout=deadline.limited())]
+            owners = [member.owner for member in self.lock().queue(timeout=deadline.positive())]
             if rules.is_newer_waiting(slot, owners):
                 number, state = 0, State.SKIPPED
         if (

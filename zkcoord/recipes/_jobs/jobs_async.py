@@ -249,7 +249,7 @@ class AsyncJob:
         if number is None:
             number, state, history = self._attempts or 0, State.DIED, history.closed()
         elif self._is_newest_only and rules.is_blocked(slot, fields, history):
-            owners = [member.owner for member in await self.lock().queue(timeout=deadline.limited())]
+            owners = [member.owner for member in await self.lock().queue(timeout=deadline.positive())]
             if rules.is_newer_waiting(slot, owners):
                 number, state = 0, State.SKIPPED
         if (
