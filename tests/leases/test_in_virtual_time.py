@@ -62,6 +62,15 @@ def test_short_outage_costs_nothing(virtual, memory, lock, fault):
         assert Status.HELD is grant.status
 
 
+def test_connection_that_falls_silent_is_given_up(virtual, memory, lock):
+    with lock() as grant:
+        silent = list(memory.connections)
+        memory.desert()
+        virtual.sleep(2 * LEASE_S)
+        grant.check()
+        assert [True] == [connection.is_broken for connection in silent]
+
+
 def test_release_during_an_outage_is_made_up_for(virtual, memory, lock, elsewhere):
     grant = lock(lease=300.0).acquire()
     memory.go_down(20.0)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from collections import Counter
 from contextlib import contextmanager
 
@@ -57,6 +58,7 @@ class FaultyStore(MemoryStore):
         self.before = self.after = lambda kind: None
         self.steps = Counter()
         self._time, self._down_until = time, 0.0
+        self.connections, self._deserted = weakref.WeakSet(), weakref.WeakSet()
         self._past = {}  # by lock: the records after each change, and since when
 
     def url_of(self, host=None):
@@ -66,6 +68,10 @@ class FaultyStore(MemoryStore):
     def go_down(self, seconds):
         """Refuse all requests for a time. The data stays, and leases run out meanwhile."""
         self._down_until = self._time.now + seconds
+
+    def desert(self):
+        """Never answer on the connections that are open now, as after a firewall has forgotten them."""
+        self._deserted |= self.connections
 
     def lose_records(self):
         for entry in self.entries.values():
@@ -95,7 +101,10 @@ class FaultyStore(MemoryStore):
     def _travel(self, connection):
         """Pass a request or an answer on. While the host is cut off, it hangs until the connection is aborted."""
         time, host = self._time, self._time.host
-        if self.latency_s or time.now < host.cut_until:
+        self.connections.add(connection)
+        if connection in self._deserted:
+            time.wait(lambda: connection.is_broken)
+        elif self.latency_s or time.now < host.cut_until:
             time.wait(lambda: connection.is_broken, max(time.now + self.latency_s, host.cut_until))
         if connection.is_broken or time.now < self._down_until:
             raise ConnectionResetError("the store is out of reach")
