@@ -1,12 +1,15 @@
-"""recipes/schedule_a_function.py: every process calls it, and one does the work."""
+"""recipes/schedule_a_function.py: start it several times, and each run happens in one of the processes."""
 
-from zkcoord.recipes import once
+import os
+import time
 
-
-@once("/examples/jobs/report", slot="hour")
-def report() -> str:
-    return "sent"
+from zkcoord.recipes import Scheduler, once
 
 
-print("first call:", report())
-print("second call:", report())  # None: this hour is done
+@once("/examples/jobs/tick", slot="2s", slot_arg="slot")  # or a cron expression, such as "30 1 * * *"
+def tick(slot: str) -> None:
+    print(f"process {os.getpid()} runs {slot}")
+
+
+with Scheduler(tick):
+    time.sleep(5)  # your service goes here

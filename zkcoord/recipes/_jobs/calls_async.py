@@ -155,6 +155,7 @@ class AsyncOnceCall(AsyncCall):
     ) -> None:
         super().__init__(job, slot, function, options)
         self._working = working
+        self._lock: Any = None
 
     async def call(self) -> Any:
         """Return the function's result if it has run here, else None; raise as `once` documents."""
@@ -177,7 +178,14 @@ class AsyncOnceCall(AsyncCall):
 
     async def lock(self) -> AbstractAsyncContextManager[AsyncGrant]:
         patience_s = self.timeout and self.deadline.remaining()  # 0 = one try
-        return self.job.lock(self.slot, label=self.label, timeout=patience_s, max_hold=self.options.max_hold)
+        lock = self.job.lock(self.slot, label=self.label, timeout=patience_s, max_hold=self.options.max_hold)
+        self._lock = lock
+        return lock
+
+    def call_off(self) -> None:
+        super().call_off()
+        if hasattr(self._lock, "cancel"):  # a lock for threads; with asyncio, a timer cancels the caller
+            self._lock.cancel()
 
     async def invoke(self, grant: AsyncGrant, keywords: dict[str, object]) -> Any:
         if ASYNC or self.options.grant:  # else nothing can tell the function, and `revoke` says so

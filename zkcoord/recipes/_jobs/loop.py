@@ -6,6 +6,7 @@ A caller is a subclass. It gives the work and the way to wait for the lock, and 
 an error or an exit code. What an ending means for the slot is decided here, and is the same for all of them.
 """
 
+import math
 import uuid
 from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
@@ -20,9 +21,11 @@ from zkcoord.errors import ConnectionLostError, GrantLostError, ZkCoordError
 from zkcoord.recipes._jobs.endings import Ending, Result, ending_of, result_of
 from zkcoord.recipes._jobs.jobs import MOMENT_S, Job, Turn, log
 from zkcoord.recipes._jobs.late_starts import unexplained
-from zkcoord.recipes._jobs.loop_async import _INTENDED, _Round
+from zkcoord.recipes._jobs.loop_async import _INTENDED, _RECORDS_S, _Round
 from zkcoord.recipes._jobs.loop_async import AsyncLoop as AsyncLoop
+from zkcoord.recipes._jobs.loop_async import CalledOff as CalledOff
 from zkcoord.recipes._jobs.loop_async import T as T
+from zkcoord.recipes._jobs.loop_async import TooLate as TooLate
 from zkcoord.recipes._jobs.progress import Progress, delay_s, last_of
 from zkcoord.recipes._jobs.slots import Slot, State
 
@@ -44,6 +47,14 @@ class Loop:
 
     #: Seconds by which starts are late on purpose.
     late_s: float = 0.0
+
+    #: For a timer: the time of day from which no first attempt begins. Later attempts are not limited.
+    latest_start: float = math.inf
+
+    #: Whether this call has begun an attempt, and whether it is to begin no more.
+    has_worked = is_called_off = False
+
+    _busy_until = -math.inf
 
     def __init__(
         self, job: Job, slot: Slot, label: str | None, timeout: float | None, retry_delay: float
@@ -113,6 +124,23 @@ class Loop:
         """Return for how long this call may still wait, after its own failure or another host's; None = no limit."""
         return 0.0 if self.timeout == 0 and not is_own else self.deadline.remaining()
 
+    # --- what a timer uses
+
+    def call_off(self) -> None:
+        """Let the call raise `CalledOff` in place of its next attempt. Any thread may call this; it does not wait."""
+        self.is_called_off = True
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether the work or `on_end` is running, or their records are being written and that has not taken long."""
+        return clock.now() < self._busy_until
+
+    def _check_wanted(self, found: Progress | None = None) -> None:
+        if self.is_called_off:
+            raise CalledOff
+        if found and found.ended is None and not found.number and clock.wall() >= self.latest_start:
+            raise TooLate
+
     # --- the loop
 
     def delay_s(self, *, is_own: bool) -> float:
@@ -123,7 +151,7 @@ class Loop:
     def run(self) -> Result:
         """Take part in the slot. Raises what `wait_out` raises, and an error that has stopped the work from outside."""
         while True:
-            now = _Round()
+            now, self._busy_until = _Round(), -math.inf
             try:
                 result = self._round(now)
             except BaseException as error:
@@ -136,6 +164,7 @@ class Loop:
 
     def _report(self, result: Result) -> None:
         if result.is_settled_here:
+            self._busy_until = math.inf
             self.on_end(result)
         elif result.pause:
             what = "no further attempt" if result.ending else "not run"
@@ -160,6 +189,7 @@ class Loop:
                     raise
                 now.loss = now.loss or error
             else:
+                self._check_wanted()
                 self.wait_out(error, is_held=now.is_held)
                 return None
         turn, ending = now.turn, now.ending
@@ -190,6 +220,7 @@ class Loop:
                 return replace(self._failure or Result(State.SKIPPED), pause=found.pause)
             if found.ended is not None:  # by this call, if the answer to its write was lost
                 return result_of(found, is_here=is_own and found.ended is State.FAILED)
+            self._check_wanted(found)
             if found.failed_at is None:
                 return None
             if found.number != self._delayed:
@@ -203,12 +234,22 @@ class Loop:
             self.waiting(partial(znodes.backoff, looks, timeout=Deadline(left_s)))
 
     def _attempt(self, grant: Grant, now: _Round) -> None:
+        # This call may have waited for the lock while another host began.
+        found = self.ask(again=True) if clock.wall() >= self.latest_start else None
+        self._busy_until = (
+            clock.now() + _RECORDS_S
+        )  # first, so that a timer that stops now either waits or is seen
+        self._check_wanted(found)
         now.turn = turn = self.begin(grant, self._delayed if self.delay_s(is_own=False) else None)
         self._troubles = 0
         if turn.state is not State.RUNNING:
             return
         grant.check()  # after a pause, another host may have done the slot since
+        if self.is_called_off and not self.is_busy:  # the timer has given up waiting
+            raise CalledOff
+        self.has_worked, self._busy_until = True, math.inf
         now.ending = ending = self.work(grant, turn)
+        self._busy_until = clock.now() + _RECORDS_S
         if not isinstance(ending.error, GeneratorExit):  # a caller that is being closed may not wait
             self._record(grant, now, turn, ending)
         if ending.is_stop and ending.error is not None:

@@ -1,0 +1,70 @@
+"""The rules of a timer: which planned time is due, and which missed run is made up. No I/O and no clock."""
+
+import heapq
+import math
+from collections.abc import Iterator, Sequence
+from datetime import UTC, datetime
+
+from zkcoord.recipes._jobs.slots import History, Slot, State, slot_at
+from zkcoord.recipes._jobs.timetable import Timetable
+
+#: A running timer may begin a run this many seconds late, however short `catch_up` is. No start is exact.
+ON_TIME_S = 5.0
+
+
+class Agenda:
+    """The next planned time of each schedule. Times are in seconds since 1970."""
+
+    def __init__(self, tables: Sequence[Timetable], now: float) -> None:
+        self._tables = list(dict.fromkeys(tables))  # jobs with one schedule share its arithmetic
+        self._jobs: dict[Timetable, list[int]] = {table: [] for table in self._tables}
+        for number, table in enumerate(tables):
+            self._jobs[table].append(number)
+        self._seen = now
+        self._plan(now)
+
+    @property
+    def next_at(self) -> float:
+        return self._heap[0][0] if self._heap else math.inf
+
+    def due(self, now: float) -> Iterator[tuple[int, float, float]]:
+        """
+        Yield each job whose time has come: its index, its planned time, and the one after that.
+
+        If several of a job's times have passed, as during a suspend, only the newest is yielded. After a step back of
+        the clock, times come again: the store knows which of them are done.
+        """
+        if now < self._seen:
+            self._plan(now)
+        self._seen = now
+        while self.next_at <= now:
+            index = self._heap[0][1]
+            planned, following = self._tables[index].around(now)
+            heapq.heapreplace(self._heap, (following, index))
+            for number in self._jobs[self._tables[index]]:
+                yield number, planned, following
+
+    def _plan(self, now: float) -> None:
+        self._heap = sorted((table.around(now)[1], index) for index, table in enumerate(self._tables))
+
+
+def planned_slot(schedule: str, planned: float) -> Slot:
+    """Return the slot of a planned time, as a start at exactly that time would get it."""
+    return slot_at(schedule, datetime.fromtimestamp(planned, UTC).astimezone())
+
+
+def latest_start(planned: float, following: float, catch_up_s: float | None) -> float:
+    """Return until when the first attempt at a planned time may begin. From `following` on, that one is the newest."""
+    return following if catch_up_s is None else min(following, planned + max(catch_up_s, ON_TIME_S))
+
+
+def is_owed(slot: Slot, history: History) -> bool:
+    """
+    Return whether the newest planned time may still need a run, when a timer starts.
+
+    A new job has this slot as its plan, and no run of it: the time had passed before the job was known.
+    """
+    if history.plan is None or slot.due > history.plan.due:
+        return True
+    attempts = [run for run in history.runs if run.slot == slot.name]
+    return bool(attempts) and attempts[-1].state not in (State.DONE, State.SKIPPED)

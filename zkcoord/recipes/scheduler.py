@@ -1,0 +1,280 @@
+"""
+A scheduler for `once` functions: every process runs it, and one of them does each run.
+
+**Problem.** A periodic task runs once in each worker of a service. A single scheduler process avoids that, but it is a
+single point of failure, and a run that falls into a deployment is lost.
+
+**Guarantee.** Each function is called at the planned times of its ``slot=``, and `once` lets one process do the work.
+No process leads, and no job waits for another. If no process was up at a planned time, the newest missed run is made
+up. Neither a failing job nor an outage of the store ends the scheduler.
+
+**Cost.** One sleeping thread or task for all jobs, and one more for each job that is due. No requests between runs.
+
+**Not done.** Jobs cannot be added while it runs, take no stored arguments, and do not depend on each other.
+"""
+
+import asyncio
+import functools
+import inspect
+import logging
+import os
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any, Self
+
+from zkcoord._runtime.checks import optional_seconds
+from zkcoord._runtime.deadline import Deadline
+from zkcoord._runtime.loops import off_loop
+from zkcoord._runtime.threads import OneShotEvent
+from zkcoord.errors import ConfigError
+from zkcoord.recipes._jobs.endings import ending_of
+from zkcoord.recipes._jobs.slot_names import SlotName
+from zkcoord.recipes._jobs.slots import Slot
+from zkcoord.recipes._jobs.timer import AsyncEntry, AsyncTimer, Entry, Timer
+from zkcoord.recipes._jobs.timetable import Timetable, timetable_of
+from zkcoord.recipes.scheduled import Decorated
+
+log: logging.Logger = logging.getLogger("zkcoord.recipes.scheduler")
+
+#: Seconds that `stop` gives cancelled work to record its end.
+_RECORD_S = 2.0
+
+
+class _Function:
+    """A checked function of a scheduler: a `once` function, or a partial or bound method of one."""
+
+    def __init__(self, function: Callable[[], object]) -> None:
+        inner, arguments, keywords = _unwrapped(function)
+        name = getattr(inner, "__qualname__", None) or f"{inner!r:.80}"
+        known = getattr(inner, "_zkcoord_once", None)
+        if not isinstance(known, Decorated):
+            raise ConfigError(
+                f"{name} has no schedule: give functions with @once(path, slot='30 1 * * *'), each as its own"
+                " argument and without calling it"
+            )
+        table = None if isinstance(known.schedule, SlotName) else timetable_of(known.schedule)
+        if table is None:
+            raise ConfigError(
+                f"{name} has no schedule, since slot={known.schedule!r} is a name: write one such as '30 1 * * *' or 5m"
+            )
+        try:
+            supplied = dict.fromkeys(known.options.supplied)
+            inspect.signature(known.function).bind(*arguments, **{**supplied, **keywords})
+        except TypeError as error:
+            raise ConfigError(
+                f"{name} is called without arguments ({error}): give them defaults, or use functools.partial"
+            ) from None
+        self.call: Callable[[], Any] = function
+        self.name, self.known = name, known
+        self.table: Timetable = table
+        self.job: Callable[[], Any] = functools.partial(known.job, *arguments, **keywords)
+        self.path: str = self.job().path
+
+    def tell(self, level: int, text: str, error: BaseException | None) -> None:
+        if error is None or ending_of(error).code:  # not ``sys.exit(0)``
+            log.log(level, "%s: %s", self.path, text, exc_info=error)
+
+
+def _unwrapped(function: Any) -> tuple[Any, tuple[Any, ...], dict[str, Any]]:
+    """Return the function within partials and bound methods, and the arguments that these give it."""
+    if isinstance(function, functools.partial):
+        inner, arguments, keywords = _unwrapped(function.func)
+        return inner, (*arguments, *function.args), {**keywords, **function.keywords}
+    if inspect.ismethod(function):
+        return function.__func__, (function.__self__,), {}
+    return function, (), {}
+
+
+def _checked(functions: tuple[Callable[[], object], ...]) -> list[_Function]:
+    if not functions:
+        raise ConfigError("a scheduler needs at least one function")
+    found: dict[tuple[str, object], _Function] = {}
+    for one in map(_Function, functions):
+        client = one.known.client
+        other = found.setdefault((one.path, client if isinstance(client, str) else id(client)), one)
+        if other is not one:
+            raise ConfigError(
+                f"{other.name} and {one.name} are both the job {one.path}, and only one would run: give each a path"
+            )
+    return list(found.values())
+
+
+class _PlainEntry(Entry):
+    def __init__(self, function: _Function, catch_up_s: float | None) -> None:
+        super().__init__(function.job(), function.known.schedule, function.table, catch_up_s)
+        self._function = function
+
+    def take_part(self, slot: Slot, admit: Callable[[Any], None]) -> None:
+        with self._function.known.planned(slot, admit):
+            self._function.call()
+
+    def tell(self, level: int, text: str, error: BaseException | None = None) -> None:
+        self._function.tell(level, text, error)
+
+
+class _CoroutineEntry(AsyncEntry):
+    def __init__(self, function: _Function, catch_up_s: float | None) -> None:
+        super().__init__(function.job(), function.known.schedule, function.table, catch_up_s)
+        self._function = function
+
+    async def take_part(self, slot: Slot, admit: Callable[[Any], None]) -> None:
+        with self._function.known.planned(slot, admit):
+            await self._function.call()
+
+    def tell(self, level: int, text: str, error: BaseException | None = None) -> None:
+        self._function.tell(level, text, error)
+
+
+class Scheduler:
+    """
+    Calls `once` functions at the planned times of their slots, on threads of its own.
+
+        with Scheduler(report, cleanup):    # in the background
+            serve()
+
+        Scheduler(report, cleanup).run()    # or until Ctrl-C or `stop`
+
+    Start it in each process, after any fork. A new job waits for its first planned time. Errors are logged to
+    ``zkcoord.recipes.scheduler``.
+
+    Args:
+        functions: functions with `once` whose ``slot=`` is a schedule. They are called without arguments; use
+            `functools.partial` or a bound method to give some.
+        catch_up: seconds after its planned time for which a missed run is still made up; 0 = never; None = until the
+            next one is due. Only the newest missed run is made up. Retries of a run that has begun are not limited.
+
+    Raises:
+        ConfigError: a function has no schedule, needs arguments or is a coroutine function, or two are the same job.
+    """
+
+    def __init__(self, *functions: Callable[[], object], catch_up: float | timedelta | None = None) -> None:
+        self._catch_up_s = optional_seconds("catch_up", catch_up)
+        self._functions = _checked(functions)
+        if names := [one.name for one in self._functions if one.known.is_task]:
+            raise ConfigError(
+                f"{names[0]} is a coroutine function: use AsyncScheduler, which takes both kinds"
+            )
+        self._timer: Timer | None = None
+        self._pid = 0  # of the process in which it runs; a forked child has none of its threads
+        self._stopped = OneShotEvent()
+
+    def start(self) -> None:
+        """Start it in the background. Does not wait for the store. Raises `ConfigError` if it is running."""
+        if self._pid == os.getpid() and not self._stopped.is_set():
+            raise ConfigError("this scheduler is already running")
+        self._timer = Timer([_PlainEntry(one, self._catch_up_s) for one in self._functions])
+        self._pid, self._stopped = os.getpid(), OneShotEvent()
+        self._timer.start()
+
+    def run(self) -> None:
+        """Start it, and block until `stop` or Ctrl-C. Running work finishes first."""
+        if self._timer is None and self._stopped.is_set():  # `stop` has overtaken this call
+            self._stopped = OneShotEvent()
+            return
+        with self:
+            self._stopped.wait_until(None)
+
+    def stop(self, timeout: float | timedelta | None = None) -> bool:
+        """
+        Begin no more runs, and wait for those that this process is doing. It can be started again afterwards.
+
+        Any thread may call this, also a signal handler or a job.
+
+        Args:
+            timeout: seconds to wait; None = no limit.
+
+        Returns:
+            False if work is still running after `timeout`. It goes on for as long as the process does.
+        """
+        timeout_s, timer = optional_seconds("timeout", timeout), self._timer
+        self._stopped.set()
+        return timer is None or self._pid != os.getpid() or timer.stop(timeout_s)
+
+    def __enter__(self) -> Self:
+        self.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.stop()
+
+
+class AsyncScheduler:
+    """
+    A `Scheduler` for asyncio. Coroutine functions run as tasks of the running loop, plain functions on threads.
+
+        @asynccontextmanager
+        async def lifespan(app):
+            async with AsyncScheduler(report, cleanup):
+                yield
+
+    Args:
+        functions, catch_up: as for `Scheduler`.
+
+    Raises:
+        ConfigError: a function has no schedule or needs arguments, or two are the same job.
+    """
+
+    def __init__(self, *functions: Callable[[], object], catch_up: float | timedelta | None = None) -> None:
+        self._catch_up_s = optional_seconds("catch_up", catch_up)
+        self._functions = _checked(functions)
+        self._timers: tuple[AsyncTimer, Timer | None] | None = None
+        self._stopped = asyncio.Event()
+
+    async def start(self) -> None:
+        """Start it in the background. Does not wait for the store. Raises `ConfigError` if it is running."""
+        if self._timers is not None and not self._stopped.is_set():
+            raise ConfigError("this scheduler is already running")
+        tasks: list[AsyncEntry] = [
+            _CoroutineEntry(one, self._catch_up_s) for one in self._functions if one.known.is_task
+        ]
+        plain: list[Entry] = [
+            _PlainEntry(one, self._catch_up_s) for one in self._functions if not one.known.is_task
+        ]
+        self._timers = AsyncTimer(tasks), Timer(plain) if plain else None
+        self._stopped = asyncio.Event()
+        self._timers[0].start()
+        if self._timers[1] is not None:
+            self._timers[1].start()
+
+    async def run(self) -> None:
+        """Start it, and wait until `stop` or a cancellation. Running work finishes first."""
+        if self._timers is None and self._stopped.is_set():  # `stop` has overtaken this call
+            self._stopped = asyncio.Event()
+            return
+        async with self:
+            await self._stopped.wait()
+
+    async def stop(self, timeout: float | timedelta | None = None) -> bool:
+        """
+        Begin no more runs, and wait for those that this process is doing. It can be started again afterwards.
+
+        After `timeout`, or if this call is cancelled, coroutine functions that still run are cancelled, so that
+        another process takes over at once.
+
+        Returns:
+            False if work was still running after `timeout`.
+        """
+        timeout_s = optional_seconds("timeout", timeout)
+        self._stopped.set()
+        if self._timers is None:
+            return True
+        tasks, threads = self._timers
+        until = Deadline(timeout_s)
+        if threads is not None:
+            threads.call_off()
+        try:
+            has_ended = await tasks.stop(timeout_s)
+        except asyncio.CancelledError:
+            tasks.cancel()
+            raise
+        if not has_ended:
+            tasks.cancel()
+            await tasks.stop(_RECORD_S)
+        return (threads is None or await off_loop(lambda: threads.stop(until.remaining()))) and has_ended
+
+    async def __aenter__(self) -> Self:
+        await self.start()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.stop()
