@@ -14,12 +14,19 @@ from zkcoord.cli.run.loop import inherited_environment
 _GRACE_S, _LOOK_S = 2.0, 0.02
 
 
-def run_hook(line: str, variables: dict[str, str], limit_s: float, mailbox: Mailbox) -> None:
+def run_hook(
+    line: str, variables: dict[str, str], limit_s: float, mailbox: Mailbox, streams: tuple[int, int]
+) -> None:
     """Run a shell command line, and end it after `limit_s` or a signal. Its failure gets a line on stderr."""
     env = inherited_environment() | variables
     try:
         hook = subprocess.Popen(
-            ["/bin/sh", "-c", line], stdin=subprocess.DEVNULL, env=env, start_new_session=True
+            ["/bin/sh", "-c", line],
+            stdin=subprocess.DEVNULL,
+            stdout=streams[0],
+            stderr=streams[1],
+            env=env,
+            start_new_session=True,
         )
     except (OSError, ValueError) as error:
         say(f"--on-end could not be started: {error}")

@@ -1,0 +1,179 @@
+"""`zkcoord cron` as a process. Its jobs have missed their last New Year, so they run at once, and only once."""
+
+import os
+import signal
+import subprocess
+import time
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from tests.support import cli
+from tests.support.waiting import wait_until
+from zkcoord._runtime.deadline import Deadline
+from zkcoord.recipes._jobs.agenda import planned_slot
+from zkcoord.recipes._jobs.jobs import Job
+
+pytestmark = [pytest.mark.system, pytest.mark.servers("embedded")]
+
+
+class Hosts:
+    """Starts processes on one crontab. Their commands run in `folder`."""
+
+    def __init__(self, hosts, client, path, folder, stack):
+        self.hosts, self.client, self.path, self.folder, self._stack = hosts, client, path, folder, stack
+
+    def write(self, *jobs, top=""):
+        """Each job is a command, or a pair of options and a command. Their names are numbers."""
+        text = f"CRON_TZ=UTC\n{top}\n"
+        for number, job in enumerate(jobs):
+            options, command = ("", job) if isinstance(job, str) else job
+            text += f"# job: {self.path}/{number} {options}\n@yearly cd {self.folder}; {command}\n"
+            self.job(number).announce(planned_slot("CRON_TZ=UTC @yearly", time.time() - 800 * 86_400))
+        (self.folder / "crontab").write_text(text)
+
+    def start(self, *options, **more):
+        process = cli.start(self.hosts, "cron", *options, str(self.folder / "crontab"), **more)
+        self._stack.enter_context(process)
+        self._stack.callback(process.kill)
+        return process
+
+    def job(self, number):
+        return Job(f"{self.path}/{number}", self.client)
+
+    def states(self, number=0):
+        return [run.state for run in self.job(number).read(Deadline(30)).runs]
+
+    def lines(self, name):
+        file = self.folder / name
+        return file.read_text().split() if file.exists() else []
+
+    def end(self, process):
+        status = Path(f"/proc/{process.pid}/status")  # it may still be starting
+        wait_until(
+            lambda: int(status.read_text().split("SigCgt:")[1].split()[0], 16) >> signal.SIGTERM - 1 & 1
+        )
+        process.terminate()
+        code, out, err = cli.finish(process)
+        return code, out.replace(self.path, ""), err.replace(self.path, "")
+
+
+@pytest.fixture
+def cron(hosts, coordinator, path, tmp_path):
+    with ExitStack() as stack:
+        yield Hosts(hosts, coordinator, path, tmp_path, stack)
+
+
+@pytest.mark.parametrize("store", ["zookeeper", "sqlite"])
+def test_each_line_runs_on_one_host_with_its_variables_and_named_output(cron, store):
+    if store == "sqlite":
+        cron.hosts = cron.client = f"sqlite:///{cron.folder}/jobs.db"
+    hook = f"--on-end 'echo $WORD $ZKCOORD_OUTCOME | tee {cron.folder}/ended'"
+    one = (hook, "echo $WORD ${BASH_VERSION:+bash} $ZKCOORD_ATTEMPT; cat; printf rest >&2")
+    cron.write(one, "echo other", top="SHELL=/bin/bash\nWORD=hello")
+    processes = [cron.start(stdin=subprocess.PIPE) for _ in range(2)]
+    wait_until(lambda: cron.lines("ended") and ["done"] == cron.states(1))
+    codes, outs, errs = zip(*map(cron.end, processes), strict=True)
+    assert (0, 0) == codes
+    assert ["/0: hello bash 1", "/0: hello done", "/1: other"] == sorted("".join(outs).splitlines())
+    assert "/0: rest\n" in "".join(errs)
+    assert 2 == "".join(errs).count("is done after")
+
+
+def test_output_is_live_and_term_is_passed_on_and_waited_for(cron):
+    cron.write("trap 'sleep 0.5; echo tidied; exit 0' TERM; echo begun; while :; do sleep 0.05; done")
+    working = cron.start()
+    assert working.stdout.readline().endswith("/0: begun\n")
+    waiting = cron.start()
+    wait_until(lambda: 2 == len(cron.job(0).lock().queue()))
+    assert (0, "") == cron.end(waiting)[:2]
+    assert (0, "/0: tidied\n") == cron.end(working)[:2]
+    assert ["done"] == cron.states()
+
+
+def test_second_signal_kills_and_another_host_takes_over(cron):
+    cron.write(
+        "echo $$ >> pids; trap 'echo >> asked 1' TERM; while [ $ZKCOORD_ATTEMPT = 1 ]; do sleep 0.05; done"
+    )
+    first = cron.start()
+    wait_until(lambda: cron.lines("pids"))
+    cron.start()
+    first.terminate()
+    wait_until(lambda: cron.lines("asked"))
+    time.sleep(0.3)  # two signals at once count as one
+    assert "exit code 137" in cron.end(first)[2]
+    wait_until(lambda: ["failed", "done"] == cron.states())
+
+
+def test_killed_cron_takes_its_commands_along(cron):
+    cron.write("echo $$ >> pids; exec sleep 600")
+    process = cron.start()
+    (pid,) = wait_until(lambda: cron.lines("pids"))
+    process.kill()
+    wait_until(lambda: not Path("/proc", pid).exists())
+
+
+def test_failing_job_is_tried_again_keeps_its_output_and_ends_nothing(cron):
+    cron.write(("--attempts 2 --retry-delay 0 --keep-output", "echo try $ZKCOORD_ATTEMPT >&2; exit 3"))
+    process = cron.start()
+    wait_until(lambda: ["failed", "failed"] == cron.states())
+    assert "exit code 3\ntry 2" == cron.job(0).read(Deadline(30)).runs[-1].error
+    code, _, err = cron.end(process)
+    assert 0 == code
+    assert "/0: try 1\nzkcoord: /0: attempt 1 of 2 at" in err
+
+
+def test_new_job_and_one_beyond_catch_up_wait(cron):
+    cron.write(("--catch-up 400d", "true"), "true")
+    with (cron.folder / "crontab").open("a") as file:
+        file.write(f"# job: {cron.path}/2 --catch-up 400d\n@yearly true\n")
+    process = cron.start("--catch-up", "0")
+    wait_until(lambda: ["done"] == cron.states(0) and cron.client.client.exists(f"{cron.path}/2"))
+    assert "is not made up" in cron.end(process)[2]
+    assert [] == cron.states(1) == cron.states(2)
+
+
+def test_cron_ends_if_it_can_start_no_more_commands(cron):
+    cron.write("true")
+    process = cron.start()
+    wait_until(lambda: ["done"] == cron.states())
+    (launcher,) = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split()
+    os.kill(int(launcher), signal.SIGKILL)
+    assert 125 == cli.finish(process)[0]
+
+
+@pytest.mark.slow
+@pytest.mark.servers("real")
+def test_hundred_lines_run_at_the_same_time_in_one_session(cron):
+    """ZooKeeper allows 60 connections from one address. Each command waits until all have begun."""
+    os.mkfifo(cron.folder / "gate")
+    gate = os.open(cron.folder / "gate", os.O_RDWR)
+    cron.write(*["exec 3< gate; echo $ZKCOORD_LOCK_SESSION >> begun; cat <&3"] * 100)
+    cron.start()
+    wait_until(lambda: 100 == len(cron.lines("begun")))
+    os.close(gate)
+    assert 1 == len(set(cron.lines("begun")))
+    for number in range(100):
+        wait_until(lambda number=number: ["done"] == cron.states(number))
+
+
+def test_as_process_one_it_reaps_orphans_and_obeys_term(cron):
+    apart = ["unshare", "--user", "--map-root-user", "--pid", "--fork", "--mount-proc", "--kill-child"]
+    if subprocess.run([*apart, "true"], capture_output=True, check=False).returncode:
+        pytest.skip("this user cannot make a namespace of processes")
+    cron.write(
+        "setsid sh -c 'touch away; until [ -e go ]; do sleep 0.05; done' & until [ -e away ]; do :; done"
+    )
+    outer = cron.start(program=[*apart, *cli.PROGRAM])
+
+    def children(pid):
+        return " ".join(one.read_text() for one in Path(f"/proc/{pid}/task").glob("*/children")).split()
+
+    wait_until(lambda: ["done"] == cron.states())
+    (first,) = children(outer.pid)
+    wait_until(lambda: 2 == len(children(first)))  # the launcher and the orphan
+    (cron.folder / "go").touch()
+    wait_until(lambda: 1 == len(children(first)))
+    os.kill(int(first), signal.SIGTERM)
+    assert 0 == cli.finish(outer)[0]

@@ -1,0 +1,177 @@
+"""What `zkcoord cron` reads, through ``--check``. Virtual time begins on Monday, 4 January 2027, at 12:00 UTC."""
+
+import codecs
+
+import pytest
+
+from zkcoord.cli.app import run
+from zkcoord.cli.common.options import Settings
+from zkcoord.cli.cron.crontab import LONGEST_LINE, MOST_BYTES, MOST_COMMANDS, parse_crontab, read_crontab
+from zkcoord.cli.cron.orders import comment_parser, order_of
+
+CRONTAB = """\
+# Größe
+MAILTO=""
+CRON_TZ=Europe/Berlin
+WORD = " a b "
+
+# job: /cron/backup --attempts 2 --on-end 'echo "# ended"'  # nightly
+30 1 * * mon-fri  backup --since $(date +\\%F)
+CRON_TZ=UTC
+# job: /cron/backup
+# on weekends
+0\t3 * * 6,0\tbackup --full
+
+#job:/cron/tidy
+@daily tidy
+"""
+
+
+@pytest.fixture
+def check(virtual, tmp_path, capsys):
+    """Gives the exit code, stdout and stderr for a file's content."""
+
+    def call(content):
+        (tmp_path / "crontab").write_bytes(content.encode() if isinstance(content, str) else content)
+        code = run(["cron", "--check", str(tmp_path / "crontab")])
+        return code, *(text.replace(f"{tmp_path}/", "") for text in capsys.readouterr())
+
+    return call
+
+
+def test_check_prints_the_next_runs_of_each_job(check):
+    code, out, err = check(CRONTAB)
+    assert (0, "") == (code, err)
+    assert [
+        "/cron/backup\tCRON_TZ=Europe/Berlin 30 1 * * mon-fri; CRON_TZ=UTC 0 3 * * 6,0"
+        "\t2027-01-05 01:30+01:00\t2027-01-06 01:30+01:00\t2027-01-07 01:30+01:00",
+        "/cron/tidy\tCRON_TZ=UTC @daily\t2027-01-05 00:00+00:00\t2027-01-06 00:00+00:00\t2027-01-07 00:00+00:00",
+    ] == out.splitlines()
+
+
+def test_each_line_has_its_command_and_the_variables_above_it(virtual):
+    job = parse_crontab(CRONTAB).jobs["/cron/backup"]
+    tuesday, saturday = (job.line_at(line.timetable.around(virtual.wall())[1]) for line in job.lines)
+    assert ("backup --since $(date +%F)", "backup --full") == (tuesday.command, saturday.command)
+    assert {"MAILTO": "", "CRON_TZ": "Europe/Berlin", "WORD": " a b "} == tuesday.variables
+    order = order_of(comment_parser(), job, saturday, Settings(), 60.0)
+    assert ["/bin/sh", "-c", "backup --full"] == order.argv
+    assert (2, 'echo "# ended"', 60.0) == (order.options.attempts, order.options.on_end, order.catch_up)
+    assert ("/cron/backup/lock", "backup") == (order.plan.path, order.plan.label)
+
+
+def test_variables_of_zkcoord_count_but_their_secrets_reach_no_command():
+    text = "ZKCOORD_HOSTS=redis://:secret@db\nZKCOORD_RUN_ATTEMPTS=7\n# job: /a --catch-up 5m\n@daily true"
+    job = parse_crontab(text).jobs["/a"]
+    order = order_of(comment_parser(), job, job.lines[0], Settings(), 60.0)
+    assert ("redis://:secret@db", 7, 300) == (order.settings.hosts, order.options.attempts, order.catch_up)
+    assert {"ZKCOORD_HOSTS": "redis://db"} == order.variables
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        CRONTAB.replace("\n", "\r\n").encode(),
+        CRONTAB.replace("\n", "\r").encode(),
+        codecs.BOM_UTF8 + CRONTAB.replace("\n", "\r\n").encode() + b"\x1a",
+        CRONTAB.replace("\n", "\r\n").encode("utf-16"),
+        codecs.BOM_UTF16_BE + CRONTAB.encode("utf-16-be"),
+        CRONTAB.encode("cp1252"),
+        CRONTAB.replace("\n", " \t\n  ").rstrip().encode(),
+        CRONTAB.replace("30 1 *", "30\u00a01\u00a0*").replace("job: ", "job:\u00a0").encode(),
+    ],
+    ids=["crlf", "cr", "bom", "utf-16", "big-endian", "ansi comment", "blanks", "no-break spaces"],
+)
+def test_file_from_any_editor_reads_as_a_clean_one(data, tmp_path):
+    (tmp_path / "crontab").write_bytes(data)
+    assert parse_crontab(CRONTAB) == read_crontab(str(tmp_path / "crontab"))
+
+
+NAMED = "# job: /a\n"
+
+
+@pytest.mark.parametrize(
+    ("text", "number", "cure"),
+    [
+        ("@daily true", 1, "write one above it, as '# job: /cron/backup'"),
+        (NAMED + "@daily true\n@hourly true", 3, "has no name"),
+        (NAMED + "#0 1 * * * old\n0 2 * * * other", 3, "has no name"),
+        ("# job: backup\n@daily true", 1, "name is a path"),
+        ("# job:\n@daily true", 1, "name is a path"),
+        (NAMED + "* * * * * * true", 2, "sixth field"),
+        (NAMED + "0 0 12 * * ? true", 2, "sixth field"),
+        (NAMED + "0 30 9 * * MON-FRI true", 2, "sixth field"),
+        (NAMED + "0 30 23 * * * true", 2, "sixth field"),
+        (NAMED + "0 1 * * * 2027 true", 2, "sixth field"),
+        (NAMED + "0 1 * * * root /bin/true", 2, "user field"),
+        (NAMED + "0 1 * * /bin/true now", 2, "five fields"),
+        (NAMED + "61 1 * * * true", 2, "bad minute"),
+        (NAMED + "0 0 30 2 * true", 2, "five fields"),
+        (NAMED + "0 1 * * *", 2, "has no command"),
+        (NAMED + "@reboot true", 2, "before `zkcoord cron`"),
+        (NAMED + "@every 5m true", 2, "is no schedule"),
+        (NAMED + "@daily date +%F", 2, "write \\%"),
+        (NAMED + "@daily true \\", 2, "join the lines"),
+        (NAMED + "@daily " + "x" * LONGEST_LINE, 2, "into a script"),
+        (NAMED.encode() + "@daily echo Größe".encode("cp1252"), 2, "save the file as UTF-8"),
+        ("export A=1", 1, "without export"),
+        ('A="1" # one', 1, "a line of its own"),
+        ("CRON_TZ=Berlin", 1, "Europe/Berlin"),
+        ("SHELL=/no/such", 1, "SHELL=/bin/sh"),
+        ("# job: /a --atempts 2\n@daily true", 1, "--attempts"),
+        ("# job: /a --attempts 0\n@daily true", 1, "--attempts"),
+        ("# job: /a nightly backup\n@daily true", 1, "unexpected extra"),
+        ("# job: /a --help\n@daily true", 1, "No such option"),
+        ("# job: /a --label 'x\n@daily true", 1, "close it"),
+        ("# job: /a --slot day\n@daily true", 1, "leave out --slot"),
+        ("# job: /a --again\n@daily true", 1, "leave out --again"),
+        ("# job: /a --shared\n@daily true", 1, "leave out --shared"),
+        ("# job: /a --on-end-timeout 5\n@daily true", 1, "needs --on-end"),
+        ("# job: /a --grace 1m\n@daily true", 1, "--session-timeout"),
+        ("# job: /a --hosts a:b:c\n@daily true", 1, "hosts"),
+        ("# job: /a -q\n@daily true\n# job: /a --wait 0\n@hourly true", 4, "give them once"),
+        (NAMED + "0 1 * * * one\n" + NAMED + "0 1 13 * 5 other", 4, "a name of its own"),
+        ((NAMED + "@daily true\n") * 51, 102, "1 to 50"),
+        ("@daily true\n" * (MOST_COMMANDS + 1), MOST_COMMANDS + 1, "split the file"),
+    ],
+    ids=lambda value: repr(value)[:40],
+)
+def test_line_that_cannot_be_taken_is_refused_with_its_number_and_the_cure(check, text, number, cure):
+    code, out, err = check(text)
+    assert (64, "") == (code, out)
+    assert err.startswith(f"zkcoord: crontab, line {number}: ")
+    assert cure in err
+    assert 1 == err.count("\n")
+
+
+def test_all_bad_lines_are_told_at_once(check):
+    _, _, err = check("@daily one\n# job: /a --no\n@daily two\n@daily three")
+    assert ["1", "2", "4"] == [line.split()[3].rstrip(":") for line in err.splitlines()]
+
+
+@pytest.mark.parametrize(
+    ("content", "problem"),
+    [("", "has no job"), ("#" * (MOST_BYTES + 1), "the limit"), (CRONTAB.encode("utf-16-le"), "as UTF-8")],
+    ids=["empty", "large", "no byte order mark"],
+)
+def test_file_that_is_no_crontab_is_refused(check, content, problem):
+    code, _, err = check(content)
+    assert 64 == code
+    assert problem in err
+
+
+def test_missing_file_is_refused(tmp_path, capsys):
+    assert [64, 64] == [run(["cron", str(path)]) for path in (tmp_path, tmp_path / "missing")]
+    assert 2 == capsys.readouterr().err.count("cannot read the crontab")
+
+
+@pytest.mark.parametrize("line", ["MAILTO=ops", "TZ=Asia/Tokyo", "PATH=$PATH:/opt", "A=1 # one"])
+def test_variable_that_does_not_do_what_it_seems_to_gets_a_warning(check, line):
+    code, _, err = check(f"{line}\n{NAMED}@daily true")
+    assert 0 == code
+    assert err.startswith("zkcoord: crontab, line 1: warning: ")
+
+
+@pytest.mark.parametrize("command", ["7z a x", "sync now", "A=1 true", "[ -f x ] && true", "true # 5 * *"])
+def test_command_is_not_taken_for_a_field(check, command):
+    assert (0, "") == check(f"{NAMED}0 1 * * * {command}")[::2]

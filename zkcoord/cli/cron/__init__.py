@@ -1,0 +1,1 @@
+"""`zkcoord cron`: runs a crontab on each host, so that each line runs on one of them."""

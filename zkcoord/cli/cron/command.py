@@ -1,0 +1,176 @@
+"""`zkcoord cron`: the command, and its main thread, which only handles signals."""
+
+import os
+import signal
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+from datetime import datetime
+from typing import cast
+
+import click
+
+from zkcoord import _platform
+from zkcoord._runtime import clock
+from zkcoord.cli.common import exit_codes
+from zkcoord.cli.common.connect import CLOSE_S, make_coordinator, make_server
+from zkcoord.cli.common.options import Settings, connection_options, duration
+from zkcoord.cli.common.signals import ENDING, Mailbox
+from zkcoord.cli.common.stderr import say
+from zkcoord.cli.cron.crontab import CronJob, read_crontab
+from zkcoord.cli.cron.launcher import Launcher
+from zkcoord.cli.cron.orders import Order, comment_parser, order_of
+from zkcoord.cli.cron.runs import CronEntry
+from zkcoord.cli.run.loop import SESSION_TIMEOUT_S, Holding, say_later, wait_said
+from zkcoord.coordinator import Coordinator
+from zkcoord.errors import ConfigError
+from zkcoord.leases.server import JOB_LEASE_S, LeaseServer
+from zkcoord.recipes._jobs.timer import Timer
+from zkcoord.recipes._jobs.zones import zone_named
+
+#: How many runs of each job ``--check`` shows.
+NEXT_RUNS = 3
+
+#: Seconds between two looks at the runs, once a signal has asked them to end.
+_ENDING_S = 0.05
+
+
+@click.command()
+@click.argument("file", type=click.Path(readable=False))
+@click.option(
+    "--check", is_flag=True, help="Check FILE, print each job's next runs, and exit. Needs no server."
+)
+@click.option(
+    "--catch-up",
+    type=duration,
+    metavar="TIME",
+    help="Make up the newest missed run only for this long after its planned time; 0 = never."
+    "  [default: until the next is due]",
+)
+@connection_options
+@click.pass_obj
+def cron(settings: Settings, /, file: str, check: bool, catch_up: float | None) -> int:
+    """
+    Run the crontab FILE. Start this command on every host: each run happens on one of them.
+
+    A comment above each line names its job. It may add options of `zkcoord run --slot`, and --catch-up:
+
+    \b
+      CRON_TZ=Europe/Berlin
+      # job: /cron/backup --max-hold 2h
+      30 1 * * * pg_dump shop | gzip > /backups/shop.gz
+
+    If a command fails or its host dies, another host takes over. If no host was up at a planned time, the newest missed
+    run is made up. A new job waits for its first planned time.
+
+    The command stays in the foreground, and prints each line of a job's output with the job's name. TERM and INT are
+    passed on to the running commands and waited for; a second one kills them.
+
+    \b
+    Exit code: 0 after a signal, 64 if FILE has a line that cannot be taken.
+    """
+    if _platform.IS_WINDOWS and not check:
+        raise ConfigError(_platform.needs_posix("`zkcoord cron`"))
+    with ExitStack() as stack:
+        stack.callback(wait_said)
+        jobs = _checked(file, settings, catch_up, _Clients(stack))
+        if check:
+            for job, *_ in jobs:
+                print(job.path, job.schedule, *_next_runs(job), sep="\t")
+            return exit_codes.OK
+        for name in [*os.environ]:  # these options are not for a `run` or `cron` in a command
+            if name.startswith(("ZKCOORD_RUN_", "ZKCOORD_CRON_")):
+                del os.environ[name]
+        launcher = stack.enter_context(Launcher())
+        mailbox = stack.enter_context(Mailbox(ENDING | _platform.signals("SIGUSR1", "SIGUSR2")))
+        _allow_all_descriptors()
+        say_later(f"running {file}: {len(jobs)} job{'s' * (len(jobs) != 1)}")
+        return _serve([CronEntry(*one, launcher) for one in jobs], mailbox, launcher)
+
+
+def _checked(
+    file: str, settings: Settings, catch_up: float | None, clients: "_Clients"
+) -> list[tuple[CronJob, dict[int, Order], Coordinator | LeaseServer]]:
+    """Return each job of a file, its orders and its client. Prints warnings, and all bad lines before it exits."""
+    found, parser, jobs = read_crontab(file), comment_parser(), []
+    for job in found.jobs.values():
+        try:
+            orders = {line.number: order_of(parser, job, line, settings, catch_up) for line in job.lines}
+            first, *others = orders.values()
+            if any(other.settings != first.settings for other in others):
+                raise ConfigError(
+                    f"the lines of {job.path} have different ZKCOORD_ variables: set them at the top"
+                )
+            client = clients.of(first.settings)
+            Holding(
+                first.plan, client, cast("Mailbox", None), 0.0
+            ).grace_s()  # refuses a --grace that is too long
+            jobs.append((job, orders, client))
+        except ConfigError as error:
+            found.problems.append((job.number, str(error)))
+    for number, text in sorted([*found.problems, *((at, f"warning: {text}") for at, text in found.warnings)]):
+        say(f"{file}, line {number}: {text}")
+    if found.problems:
+        raise click.exceptions.Exit(exit_codes.USAGE)
+    if not jobs:
+        raise ConfigError(f"{file} has no job: write '# job: /cron/backup', and below it a line of a crontab")
+    return jobs
+
+
+def _next_runs(job: CronJob) -> Iterator[str]:
+    """Yield the next planned times, each in the zone of its line."""
+    moment = clock.wall()
+    for _ in range(NEXT_RUNS):
+        moment = min(line.timetable.around(moment)[1] for line in job.lines)
+        zone = zone_named(job.line_at(moment).timetable.zone or "UTC")
+        yield datetime.fromtimestamp(moment, zone).isoformat(" ", "minutes")
+
+
+class _Clients:
+    """One client for all jobs with the same settings. It connects, and starts threads, only at its first use."""
+
+    def __init__(self, stack: ExitStack) -> None:
+        self._stack = stack
+        self._made: list[tuple[Settings, Coordinator | LeaseServer]] = []
+
+    def of(self, settings: Settings) -> Coordinator | LeaseServer:
+        key = replace(settings, timeout=0.0, given={})
+        for other, client in self._made:
+            if other == key:
+                return client
+        if settings.has_url:
+            client = make_server(settings, session_timeout=JOB_LEASE_S)
+        else:
+            client = make_coordinator(settings, session_timeout=SESSION_TIMEOUT_S)
+        self._stack.callback(client.close, timeout=CLOSE_S)
+        self._made.append((key, client))
+        return client
+
+
+def _allow_all_descriptors() -> None:
+    """A run needs five, and the usual limit is 1,024. The commands keep that limit: the launcher is already forked."""
+    import resource
+
+    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with suppress(ValueError, OSError):
+        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+
+
+def _serve(entries: list[CronEntry], mailbox: Mailbox, launcher: Launcher) -> int:
+    """Run the timer until a signal has come and all commands have ended."""
+    timer, code = Timer([*entries]), None
+    timer.start()
+    while code is None or timer.is_busy:
+        watched = [launcher.socket] if code is None else []
+        numbers, has_died = mailbox.wait(clock.HEED_S if code is None else _ENDING_S, *watched)
+        if has_died:
+            say_later("the process that starts the commands has ended unexpectedly: ending, too")
+            code, numbers = exit_codes.INTERNAL, [signal.SIGTERM]
+        if ENDING.intersection(numbers):
+            code = code or exit_codes.OK
+            timer.call_off()
+        for number in numbers:
+            for entry in entries:
+                entry.signal(number)
+    timer.stop()
+    return code

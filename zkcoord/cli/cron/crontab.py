@@ -1,0 +1,278 @@
+"""
+Reads a crontab: variables, and lines of a schedule and a command, each below a comment that names its job.
+
+The format is that of a user's crontab, crontab(5). Where the programs that read such files disagree, as about ``%``, a
+line is refused rather than guessed at.
+"""
+
+import codecs
+import re
+import shlex
+import shutil
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+
+from zkcoord._core.paths import normalize
+from zkcoord._runtime import clock
+from zkcoord.errors import ConfigError
+from zkcoord.recipes._jobs.slot_names import check_slot
+from zkcoord.recipes._jobs.timetable import Timetable, parse, timetable_of
+from zkcoord.recipes._jobs.zones import zone_named
+
+#: Most bytes of a file, most characters of a line, and most lines with a command.
+MOST_BYTES, LONGEST_LINE, MOST_COMMANDS = 2**20, 8_192, 2_000
+
+#: How many planned times are compared to find two lines that are due together.
+_COMPARED = 400
+
+_NAME = re.compile(r"#+\s*job\s*:(.*)", re.IGNORECASE)
+_VARIABLE = re.compile(r"([A-Za-z_]\w*)\s*=\s*(.*)", re.ASCII)
+_COMMAND = re.compile(r"(@\S*|(?:\S+\s+){4}\S+)\s*(.*)")
+_DAY = r"(?:mon|tue|wed|thu|fri|sat|sun)"
+_FIELD = re.compile(rf"[\d*?][\d*?,/#L-]*|{_DAY}(?:[,-]{_DAY})*", re.IGNORECASE)
+_DISABLED = re.compile(r"#+\s*(@[a-z]+|(?:[\d*][\d*,/-]*\s+){2}\S+\s+\S+\s+\S+)\s+\S")
+_FORM = "write five fields (minute, hour, day of month, month, day of week) or a word such as @daily, then the command"
+
+
+@dataclass(frozen=True, slots=True)
+class Line:
+    """A line with a command. `variables` are those that are set above it; `schedule` has its zone, if one is set."""
+
+    number: int
+    schedule: str
+    command: str
+    variables: dict[str, str]
+
+    @property
+    def shell(self) -> str:
+        return self.variables.get("SHELL") or "/bin/sh"
+
+    @property
+    def timetable(self) -> Timetable:
+        table = timetable_of(self.schedule)
+        assert table is not None, "it was checked"
+        return table
+
+    def is_due(self, moment: float) -> bool:
+        return self.timetable.around(moment)[0] == moment
+
+
+@dataclass(frozen=True, slots=True)
+class CronJob:
+    """The lines with one name. `options` are words for ``zkcoord run``, from the comment in line `number`."""
+
+    path: str
+    number: int
+    options: tuple[str, ...]
+    lines: tuple[Line, ...] = ()
+
+    @property
+    def schedule(self) -> str:
+        return check_slot([line.schedule for line in self.lines])
+
+    def line_at(self, planned: float) -> Line:
+        """Return the line whose command runs at a planned time of the job."""
+        return next((line for line in self.lines[:-1] if line.is_due(planned)), self.lines[-1])
+
+
+@dataclass
+class Crontab:
+    """What a file says. `problems` and `warnings` are pairs of a line's number and a text."""
+
+    jobs: dict[str, CronJob] = field(default_factory=dict)
+    problems: list[tuple[int, str]] = field(default_factory=list)
+    warnings: list[tuple[int, str]] = field(default_factory=list)
+
+
+def read_crontab(file: str) -> Crontab:
+    """Read a file. Raises `ConfigError` if it cannot be read at all; a bad line becomes one of the `problems`."""
+    try:
+        with open(file, "rb") as opened:
+            data = opened.read(MOST_BYTES + 1)
+    except OSError as error:
+        raise ConfigError(f"cannot read the crontab {file}: {error.strerror}") from None
+    if len(data) > MOST_BYTES:
+        raise ConfigError(f"{file} has more than {MOST_BYTES} bytes, which is the limit for a crontab")
+    text = _decoded(data)
+    if "\0" in text:
+        raise ConfigError(f"{file} is no text, or UTF-16 without a byte order mark: save it as UTF-8")
+    return parse_crontab(text)
+
+
+def _decoded(data: bytes) -> str:
+    """Bytes that are not UTF-8 become surrogates: they do no harm in a comment."""
+    is_wide = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    with suppress(UnicodeError):
+        if is_wide:
+            return data.decode("utf-16")
+    return data.decode("utf-8", "surrogateescape")
+
+
+def parse_crontab(text: str) -> Crontab:
+    reader = _Reader()
+    for number, line in enumerate(re.split(r"\r*\n|\r", text.rstrip("\x1a")), 1):
+        try:
+            # Files that were joined have a byte order mark in the middle.
+            reader.take(number, line.lstrip("\ufeff\u200b").strip())
+        except ConfigError as error:
+            reader.found.problems.append((number, str(error)))
+        if reader.commands > MOST_COMMANDS:
+            why = f"a crontab can have at most {MOST_COMMANDS} lines with a command: split the file"
+            return Crontab(problems=[(number, why)])
+    return reader.found
+
+
+class _Reader:
+    """Takes one line after the other."""
+
+    def __init__(self) -> None:
+        self.found = Crontab()
+        self.commands = 0
+        self._variables: dict[str, str] = {}
+        self._named: CronJob | None = None  # by a comment that waits for its line
+        self._has_comment = False  # even one that was refused
+
+    def take(self, number: int, text: str) -> None:
+        if name := _NAME.fullmatch(text):
+            self._named, self._has_comment = None, True
+            _check_text(text)
+            self._named = _job(number, name[1])
+        elif _DISABLED.match(text):  # the name above it must not pass to the next line
+            self._named, self._has_comment = None, False
+        elif variable := _VARIABLE.fullmatch(text):
+            _check_text(text)
+            self._set(number, variable[1], variable[2])
+        elif text and not text.startswith("#"):
+            named, has_comment, self._named, self._has_comment = self._named, self._has_comment, None, False
+            self.commands += 1
+            _check_text(text)
+            line = _line(number, text, self._variables)
+            if not has_comment:
+                raise ConfigError("this line has no name: write one above it, as '# job: /cron/backup'")
+            if named is not None:
+                self._add(named, line)
+
+    def _set(self, number: int, name: str, written: str) -> None:
+        quoted = re.fullmatch(r"""(["'])(.*)\1""", written)
+        value = quoted[2] if quoted else written.strip()
+        if not quoted and written.startswith(("'", '"')):
+            raise ConfigError(
+                f"the value of {name} must end with its quote; a comment needs a line of its own"
+            )
+        if name == "CRON_TZ" and value:
+            zone_named(value)
+        if name == "SHELL" and value and not shutil.which(value):
+            raise ConfigError(f"SHELL: there is no program {value!r} here: name one, as SHELL=/bin/sh")
+        self._variables = {**self._variables, name: value}
+        self.found.warnings += [(number, doubt) for doubt in self._doubts(name, value, bool(quoted))]
+
+    def _doubts(self, name: str, value: str, is_quoted: bool) -> Iterator[str]:
+        if name == "MAILTO" and value:
+            yield "no mail is sent: output goes to stdout and stderr, and --on-end can report a failure"
+        if name == "TZ" and "CRON_TZ" not in self._variables:
+            yield "TZ is only passed to the commands: the zone of the schedules is set with CRON_TZ"
+        if re.search(r"\$\{?(PATH|HOME)\b", value):
+            yield f"as in cron, nothing is expanded in the value of {name}: write it out"
+        if not is_quoted and re.search(r"\s#", value):
+            yield f"as in cron, the text after # is part of the value of {name}: give a comment its own line"
+
+    def _add(self, named: CronJob, line: Line) -> None:
+        job = self.found.jobs.get(named.path, named)
+        if named.options and job.options and named.options != job.options:
+            raise ConfigError(f"{job.path} has other options in line {job.number}: give them once")
+        for other in job.lines:
+            is_same = (other.command, other.variables) == (line.command, line.variables)
+            if not is_same and _coincide(other.timetable, line.timetable):
+                raise ConfigError(
+                    f"line {other.number} of {job.path} is due at the same time with another command or other"
+                    " variables, and only one would run: give this line a name of its own"
+                )
+        job = replace(job if job.options else named, lines=(*job.lines, line))
+        check_slot([one.schedule for one in job.lines])  # there may be too many
+        self.found.jobs[job.path] = job
+
+
+def _check_text(text: str) -> None:
+    if len(text) > LONGEST_LINE:
+        raise ConfigError(f"a line can have at most {LONGEST_LINE} characters: put the command into a script")
+    if re.search("[\udc80-\udcff]", text):
+        raise ConfigError("this line is not UTF-8: save the file as UTF-8")
+
+
+def _job(number: int, text: str) -> CronJob:
+    """Read what follows ``# job:``."""
+    try:
+        words = shlex.split(re.sub(r"""\s#\s[^'"]*$""", "", re.sub("[\u00a0\u202f]", " ", text)))
+    except ValueError:
+        raise ConfigError("a quote in this comment is not closed: close it") from None
+    if not words or not words[0].startswith("/") or not words[0].strip("/"):
+        raise ConfigError(
+            "a job's name is a path, which comes before any option: write '# job: /cron/backup'"
+        )
+    return CronJob(normalize(words[0]), number, tuple(words[1:]))
+
+
+def _line(number: int, text: str, variables: dict[str, str]) -> Line:
+    if re.match(r"export\s+\w+=", text):
+        raise ConfigError("a crontab is no script: write NAME=value, without export")
+    found = _COMMAND.fullmatch(text)
+    if found is None:
+        raise ConfigError(f"this is neither NAME=value nor a job: {_FORM}")
+    times, command = " ".join(found[1].split()), found[2]
+    if times.lower() == "@reboot":
+        raise ConfigError("@reboot has no time that all hosts share: run that command before `zkcoord cron`")
+    first = command.split()[0] if command else ""
+    if _FIELD.fullmatch(first) and not _is_program(first, variables):
+        raise ConfigError(f"{first!r} looks like a sixth field, but there are no seconds or years: {_FORM}")
+    try:
+        table = parse(times if times.startswith("@") else f"CRON_TZ=UTC {times}")  # so it is never a name
+    except ConfigError as error:
+        raise ConfigError(f"{str(error).removeprefix('slot ')}; {_FORM}") from None
+    if table is None or not (table.cron and table.is_exact):
+        raise ConfigError(f"{times!r:.80} is no schedule: {_FORM}")
+    _check_command(command, variables)
+    zone = variables.get("CRON_TZ")
+    line = Line(number, f"CRON_TZ={zone} {times}" if zone else times, command.replace("\\%", "%"), variables)
+    line.timetable.located()  # this host's zone may have no name
+    return line
+
+
+def _check_command(command: str, variables: dict[str, str]) -> None:
+    if not command or command.startswith("#"):
+        raise ConfigError(f"this line has no command: {_FORM}")
+    first, *rest = command.split()
+    if rest and re.match(r"[\w/.\[({]", rest[0]) and _is_user(first) and not _is_program(first, variables):
+        raise ConfigError(
+            f"{first!r} looks like the user field of /etc/crontab: remove it, since all commands run as the user of"
+            " `zkcoord cron`; if it is a program, give its full path"
+        )
+    if re.search(r"(?<!\\)%", command):
+        raise ConfigError(
+            r"cron ends a command at %, and other programs do not: write \% for the sign, or a pipe for input"
+        )
+    if (len(command) - len(command.rstrip("\\"))) % 2:
+        raise ConfigError("a command cannot go on in the next line: join the lines, or use a script")
+
+
+def _is_program(word: str, variables: dict[str, str]) -> bool:
+    return shutil.which(word, path=variables.get("PATH")) is not None
+
+
+def _is_user(word: str) -> bool:
+    with suppress(ImportError, KeyError, ValueError):
+        import pwd
+
+        return bool(pwd.getpwnam(word))
+    return word in ("root", "www-data", "nobody")
+
+
+def _coincide(one: Timetable, other: Timetable) -> bool:
+    """Return whether two schedules have a planned time in common. Each in turn skips to the other's next time."""
+    moment = one.around(clock.wall())[1]
+    for _ in range(_COMPARED):
+        last, following = other.around(moment)
+        if last == moment:
+            return True
+        one, other, moment = other, one, following
+    return False

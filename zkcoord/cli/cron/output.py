@@ -1,0 +1,103 @@
+"""The output of one run under ``zkcoord cron``: passed on line by line, each line with the name of its job."""
+
+import os
+import select
+import threading
+from collections import deque
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+
+from zkcoord.cli.run.loop import say_later
+from zkcoord.cli.run.output import KEPT_BYTES, KEPT_LINES, write_all
+
+#: A longer line is passed on in parts of this many bytes, so that output without line ends does not fill the memory.
+LONGEST_LINE = 65_536
+
+#: Lines of different jobs must not run into each other, and a long write to a pipe is not atomic.
+_writing = threading.Lock()
+
+
+class _Stream:
+    """A pipe that stands in for descriptor `number` of this process."""
+
+    def __init__(self, number: int) -> None:
+        self.number, self.rest = number, b""
+        self.reader, self.writer = os.pipe()
+        os.set_blocking(self.reader, False)
+
+
+class NamedOutput:
+    """Has the methods of `HeldOutput` that a `SlotRun` calls, but holds nothing back."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._prefix = f"{name}: ".encode(errors="backslashreplace")
+        self._streams: dict[int, _Stream] = {}  # those that are open, by their reader
+        self._errors: deque[bytes] = deque(maxlen=KEPT_LINES)
+        self._mutex = threading.Lock()
+
+    @contextmanager
+    def ends(self) -> Iterator[tuple[int, int]]:
+        """Yield a new stdout and stderr for a process. They are read until all processes have closed them."""
+        streams: list[_Stream] = []
+        try:
+            streams += map(_Stream, (1, 2))
+            with self._mutex:
+                self._streams |= {one.reader: one for one in streams}
+            threading.Thread(
+                target=self._relay, args=(streams,), name="zkcoord-cron-output", daemon=True
+            ).start()
+            yield streams[0].writer, streams[1].writer
+        finally:
+            for one in streams:
+                os.close(one.writer)
+
+    def flush(self) -> None:
+        """Pass on all that has been written, also a last line without its end."""
+        with self._mutex:
+            for stream in self._streams.values():
+                self._pass_on(stream, is_last=True)
+
+    def last_lines(self) -> str | None:
+        """Return the last lines of stderr; None if there are none."""
+        self.flush()
+        return b"\n".join(self._errors)[-KEPT_BYTES:].decode(errors="replace") or None
+
+    def drop(self) -> None:
+        """Forget the last lines, before another attempt."""
+        self._errors.clear()
+
+    def say(self, text: str) -> None:
+        say_later(text if self._name in text else f"{self._name}: {text}")
+
+    def silence(self) -> None:
+        """Do nothing: all has been shown."""
+
+    def _relay(self, streams: list[_Stream]) -> None:
+        poll, left = select.poll(), {one.reader: one for one in streams}
+        for reader in left:
+            poll.register(reader, select.POLLIN)
+        while left:
+            for reader, _ in poll.poll():
+                with self._mutex:
+                    if not self._pass_on(left[reader], is_last=False):
+                        poll.unregister(reader)
+                        del left[reader], self._streams[reader]
+                        os.close(reader)
+
+    def _pass_on(self, stream: _Stream, *, is_last: bool) -> bool:
+        """Pass on the whole lines that are in a pipe. Return False at its end."""
+        try:
+            data = os.read(stream.reader, 2**20)  # as much as any pipe holds
+            is_open = bool(data)
+        except BlockingIOError:
+            data, is_open = b"", True
+        *lines, stream.rest = (stream.rest + data).split(b"\n")
+        if stream.rest and (is_last or not is_open or len(stream.rest) >= LONGEST_LINE):
+            lines.append(stream.rest)
+            stream.rest = b""
+        if stream.number == 2:
+            self._errors.extend(lines)
+        with _writing, suppress(OSError):  # the reader has gone, or the disk is full: the job goes on
+            write_all(stream.number, b"".join(self._prefix + line + b"\n" for line in lines))
+        return is_open

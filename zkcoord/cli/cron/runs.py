@@ -1,0 +1,144 @@
+"""
+The runs of ``zkcoord cron``: each is that of ``zkcoord run --slot``, on a thread of this process.
+
+A process for each run would need a connection of its own, and ZooKeeper allows 60 from one address. So the runs share
+one session. Each command still has its own supervisor, which ends it if this process stalls or dies.
+"""
+
+import logging
+import os
+import select
+import traceback
+from collections.abc import Callable
+from contextlib import closing, suppress
+from typing import Any
+
+from zkcoord._lock.grant import Grant
+from zkcoord._runtime import clock
+from zkcoord._runtime.mutex import Mutex
+from zkcoord.cli.common.signals import Mailbox, Terminated
+from zkcoord.cli.cron.crontab import CronJob
+from zkcoord.cli.cron.launcher import LaunchedLink, Launcher
+from zkcoord.cli.cron.orders import Order
+from zkcoord.cli.cron.output import NamedOutput
+from zkcoord.cli.run.loop import Busy, Holding, say_later
+from zkcoord.cli.run.slots import SlotRun
+from zkcoord.coordinator import Coordinator
+from zkcoord.leases.server import LeaseServer
+from zkcoord.recipes._jobs.endings import Ending, Result
+from zkcoord.recipes._jobs.jobs import Job, Turn
+from zkcoord.recipes._jobs.loop import Loop
+from zkcoord.recipes._jobs.slots import Slot
+from zkcoord.recipes._jobs.timer import Entry
+from zkcoord.recipes._jobs.timetable import timetable_of
+
+
+class RunMailbox(Mailbox):
+    """The mailbox of one run. It is never entered: the main thread gets the signals, and posts them here."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._closing = Mutex()  # a late poke must not hit a descriptor that has been used again
+        self._is_closed = False
+
+    def post(self, number: int) -> None:
+        with self._closing, suppress(OSError):  # it is full
+            if not self._is_closed:
+                self._write(bytes([number]))
+
+    def poke(self) -> None:
+        self.post(0)
+
+    def close(self) -> None:
+        with self._closing:
+            self._is_closed = True
+            os.close(self._woken)
+            os.close(self._waker)
+
+    def _readable(self, sources: list[Any], timeout: float | None) -> list[Any]:
+        """Many runs together have descriptors above 1,023, which `select` cannot take."""
+        poll, numbers = select.poll(), {one if isinstance(one, int) else one.fileno(): one for one in sources}
+        for number in numbers:
+            poll.register(number, select.POLLIN)
+        return [numbers[number] for number, _ in poll.poll(None if timeout is None else timeout * 1000)]
+
+
+class _Run(SlotRun):
+    """Says when its command begins and ends, since nobody sees an exit code."""
+
+    output: NamedOutput
+    _ended: tuple[int, int, float] | None = None  # the number, exit code and seconds of the last attempt
+
+    def work(self, grant: Grant, turn: Turn) -> Ending:
+        name, began = self.slot.name, clock.now()
+        self._note(f"{name} begins" if turn.number == 1 else f"attempt {turn.number} at {name} begins")
+        ending = super().work(grant, turn)
+        self._ended = turn.number, ending.code, clock.now() - began
+        return ending
+
+    def tries_again(self, turn: Turn, ending: Ending) -> bool:
+        self.report()
+        return super().tries_again(turn, ending)
+
+    def report(self) -> None:
+        """Pass on the rest of the output, and say how the attempt has ended. This may block: not under the lock."""
+        self.output.flush()
+        if self._ended is not None:
+            name, (number, code, took_s), self._ended = self.slot.name, self._ended, None
+            if code:
+                self.output.say(
+                    f"attempt {number} of {self.options.attempts} at {name} failed with exit code {code}"
+                )
+            else:
+                self._note(f"{name} is done after {took_s:.1f} s")
+
+    def on_end(self, result: Result) -> None:
+        self.report()
+        if self.options.on_end is not None:
+            with self.output.ends() as self.hook_streams:
+                super().on_end(result)
+
+    def _note(self, text: str) -> None:
+        if not self.holding.plan.quiet:
+            self.output.say(text)
+
+
+class CronEntry(Entry):
+    """A job of a crontab. `orders` are by the numbers of its lines."""
+
+    def __init__(
+        self, job: CronJob, orders: dict[int, Order], client: Coordinator | LeaseServer, launcher: Launcher
+    ) -> None:
+        schedule = job.schedule
+        table = timetable_of(schedule)
+        assert table is not None, "the crontab was checked"
+        super().__init__(Job(job.path, client), schedule, table, orders[job.lines[0].number].catch_up)
+        self._lines, self._orders, self._client, self._launcher = job, orders, client, launcher
+        self._mailbox: RunMailbox | None = None
+
+    def signal(self, number: int) -> None:
+        """Pass a signal on to the run, if there is one."""
+        if (mailbox := self._mailbox) is not None:
+            mailbox.post(number)
+
+    def take_part(self, slot: Slot, admit: Callable[[Loop], None]) -> None:
+        order, output = self._orders[self._lines.line_at(slot.due).number], NamedOutput(self.job.path)
+        with closing(RunMailbox()) as self._mailbox, LaunchedLink(self._launcher, output) as supervisor:
+            holding = Holding(order.plan, self._client, self._mailbox, order.settings.timeout)
+            run = _Run(holding, supervisor, order.argv, slot, order.options, output)
+            run.variables, run.is_watched = order.variables, False
+            admit(run)
+            try:
+                with suppress(
+                    Busy, Terminated
+                ):  # --wait 0 and another host is at it; or this process is to end
+                    run.exit_code()
+            finally:
+                run.report()
+
+    def tell(self, level: int, text: str, error: BaseException | None = None) -> None:
+        details = "".join(traceback.format_exception(error)).rstrip() if error else ""
+        if isinstance(error, OSError):  # such as no descriptor left
+            details = str(error)
+        if level >= logging.WARNING:
+            say_later(f"{self.job.path}: {text}{': ' if details else ''}{details}")
