@@ -14,13 +14,13 @@ from typing import Any
 import click
 
 from tests.tools.bench import cases as general
-from tests.tools.bench import stores
+from tests.tools.bench import stores, timers
 from tests.tools.bench.cases import QUICK, Case, Size
 from tests.tools.bench.processes import Lab
 from tests.tools.bench.report import draw, table
 from tests.tools.bench.revisions import cases_against
 
-CASES = general.CASES | stores.CASES
+CASES = general.CASES | stores.CASES | timers.CASES
 
 
 def _version(package: str) -> str:
@@ -32,7 +32,7 @@ def _version(package: str) -> str:
 
 def measure(cases: dict[str, Case], size: Size, only: tuple[str, ...] = ()) -> dict[str, Any]:
     """Measure cases; returns what is written as JSON."""
-    packages = ("zkcoord", "kazoo", "aiozk", "redis", "python-redis-lock")
+    packages = ("zkcoord", "kazoo", "aiozk", "redis", "python-redis-lock", "apscheduler")
     result: dict[str, Any] = {
         "machine": {"python": sys.version.split()[0], "system": platform.platform(), "cores": os.cpu_count()},
         "versions": {package: _version(package) for package in packages},

@@ -1,0 +1,77 @@
+"""The examples of the scheduler's page that need a file or a server."""
+
+import os
+import signal
+import socket
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support import cli
+from tests.support.doc_pages import read_blocks
+from tests.support.waiting import PATIENCE_S, wait_until
+from zkcoord._runtime.deadline import Deadline
+from zkcoord.cli.app import run
+from zkcoord.recipes._jobs.jobs import Job
+
+PAGE = Path(__file__).parents[2] / "docs/howto/scheduler.md"
+
+# In place of the example's work: the first attempt of all hangs until its worker is killed.
+WORK = """
+import asyncio, os
+
+async def fetch_rates():
+    with open("runs", "a") as runs:
+        is_first = not runs.tell()
+        print(os.getpid(), file=runs)
+    await asyncio.sleep(600 * is_first)
+"""
+
+
+def block_with(text):
+    (code,) = [block.code for block in read_blocks(PAGE) if text in block.code]
+    return code
+
+
+def test_crontab_is_taken(tmp_path, capsys):
+    (tmp_path / "crontab").write_text(block_with("# job: /cron/backup"))
+    assert 0 == run(["cron", "--check", str(tmp_path / "crontab")])
+    out, err = capsys.readouterr()
+    assert (["/cron/backup", "/cron/sync"], "") == ([line.split()[0] for line in out.splitlines()], err)
+
+
+@pytest.mark.system
+@pytest.mark.slow
+@pytest.mark.servers("embedded")
+def test_fastapi_with_three_workers_survives_the_death_of_the_working_one(hosts, coordinator, path, tmp_path):
+    code = block_with("FastAPI(").replace('slot="5m"', 'slot="5s"').replace("/jobs/rates", path)
+    (tmp_path / "app.py").write_text(code + WORK)
+    runs, job = tmp_path / "runs", Job(path, coordinator)
+    runs.touch()
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        options = f"app:app --workers 3 --fd {listener.fileno()} --timeout-worker-healthcheck 45"
+        server = subprocess.Popen(
+            [sys.executable, "-m", "uvicorn", *options.split()],
+            cwd=tmp_path,
+            env=cli.environment(hosts),
+            pass_fds=[listener.fileno()],
+            start_new_session=True,
+        )
+    try:
+        (working,) = wait_until(lambda: runs.read_text().split())
+        wait_until(lambda: 3 == len(job.lock().queue()))
+        os.kill(int(working), signal.SIGKILL)
+        wait_until(lambda: sum(one.state == "done" for one in job.read(Deadline(30)).runs) >= 3)
+        server.terminate()
+        server.wait(PATIENCE_S)
+    finally:
+        if server.poll() is None:
+            os.killpg(server.pid, signal.SIGKILL)
+            server.wait()
+    died, *others = [one for one in job.read(Deadline(30)).runs if one.state != "skipped"]
+    assert ("died", {"done"}) == (died.state, {one.state for one in others})
+    assert died.slot in {one.slot for one in others}
+    assert len(others) == len({one.slot for one in others}) == len(runs.read_text().split()) - 1
+    assert working not in runs.read_text().split()[1:]

@@ -1,0 +1,134 @@
+"""The cost of idle jobs and the delay of a start: `Scheduler` and ``zkcoord cron``, beside APScheduler with `once`."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import subprocess
+import sys
+import tempfile
+import time
+from contextlib import contextmanager
+from pathlib import Path
+
+from tests.support import cli
+from tests.tools.bench.cases import QUICK, Case, figure
+
+TIMERS = ("APScheduler", "Scheduler")
+
+
+def serve(kind, slot, count, path):
+    """Run so many jobs in this process until stdin ends. Each run prints its time of day."""
+    from apscheduler.schedulers.background import BackgroundScheduler
+    from apscheduler.triggers.cron import CronTrigger
+
+    from zkcoord.recipes import Scheduler, once
+
+    def work():
+        os.write(1, f"{time.time()}\n".encode())
+
+    slots = [slot or yearly(number) for number in range(count)]
+    jobs = [once(f"{path}/{number}", slot=one)(work) for number, one in enumerate(slots)]
+    if kind == "Scheduler":
+        scheduler = Scheduler(*jobs)
+    else:
+        logging.getLogger("apscheduler").setLevel(logging.ERROR)
+        scheduler = BackgroundScheduler()
+        for job, one in zip(jobs, slots, strict=True):
+            trigger = CronTrigger(second=f"*/{one[:-1]}") if slot else CronTrigger.from_crontab(one)
+            scheduler.add_job(job, trigger)
+    scheduler.start()
+    print("started", flush=True)
+    sys.stdin.read()
+    os._exit(0)
+
+
+def yearly(number):
+    """Return a schedule of its own for each job, half a year from now."""
+    return f"{number % 60} {number // 60 % 24} 1 {(time.localtime().tm_mon + 5) % 12 + 1} *"
+
+
+@contextmanager
+def started(lab, kind, slot, count):
+    """Yield a process with so many jobs. Without a slot, they are idle."""
+    path = lab.path()
+    with tempfile.NamedTemporaryFile("w") as crontab:
+        command = [sys.executable, "-m", __spec__.name, json.dumps([kind, slot, count, path])]
+        if kind == "cron":
+            for number in range(count):
+                print(f"# job: {path}/{number} -q\n{slot or yearly(number)} date +\\%s.\\%N", file=crontab)
+            crontab.flush()
+            command = [*cli.PROGRAM, "cron", crontab.name]
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+        with subprocess.Popen(command, env=cli.environment(lab.server.hosts), text=True, **pipes) as process:
+            try:
+                process.stdout.readline()
+                yield process
+            finally:
+                process.terminate()
+
+
+def usage(pid):
+    """Return a process's seconds of processor, its threads and its resident MB."""
+    threads = list(Path(f"/proc/{pid}/task").iterdir())
+    used_ns = sum(int((one / "schedstat").read_text().split()[0]) for one in threads)
+    pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])
+    return used_ns / 1e9, len(threads), pages * os.sysconf("SC_PAGE_SIZE") / 2**20
+
+
+def idle(lab, subjects, size):
+    found, watch_s = {}, 1.0 if size is QUICK else 10.0
+    for count in (100,) if size is QUICK else (100, 1_000):
+        for kind in (*TIMERS, "cron"):
+            with started(lab, kind, None, count) as process:
+                time.sleep(2.0 + count / 100)  # until each job is known
+                before_s, *_ = usage(process.pid)
+                time.sleep(watch_s)
+                after_s, threads, memory = usage(process.pid)
+            found[f"{kind}, {count:,} jobs"] = {
+                "% of a core": figure([100 * (after_s - before_s) / watch_s]),
+                "threads": figure([threads]),
+                "MB": figure([memory]),
+            }
+    return found
+
+
+def moments(process, count):
+    """Return the times that the next runs print."""
+    return [float(process.stdout.readline().split()[-1]) for _ in range(count)]
+
+
+def delay(lab, subjects, size):
+    found = {}
+    for kind in TIMERS:
+        with started(lab, kind, "1s", 1) as process:
+            found[kind] = {"ms": figure([1e3 * (at % 1) for at in moments(process, size.rounds + 2)[2:]])}
+    if size is not QUICK:  # a crontab has no seconds
+        with started(lab, "cron", "* * * * *", 1) as process:
+            found["cron"] = {"ms": figure([1e3 * (at % 60) for at in moments(process, 1)])}
+    return found
+
+
+def together(lab, subjects, size):
+    found = {}
+    for kind in TIMERS if size is QUICK else (*TIMERS, "cron"):
+        period_s = 60 if kind == "cron" else 6
+        with started(lab, kind, "* * * * *" if kind == "cron" else "6s", 100) as process:
+            planned = (time.time() + 2) // period_s * period_s + period_s
+            time.sleep(planned + 5 - time.time())
+            process.terminate()
+            begun = [float(line.split()[-1]) - planned for line in process.stdout if line[-2].isdigit()]
+        begun = [one for one in begun if 0 <= one < period_s]
+        found[kind] = {"ran": figure([len(begun)]), "s until the last": figure([max(begun, default=0)])}
+    return found
+
+
+CASES = {
+    "timer-idle": Case("a timer with idle jobs", ("zkcoord",), idle),
+    "timer-delay": Case("from a planned time to the work", ("zkcoord",), delay),
+    "timer-together": Case("100 jobs that are due together", ("zkcoord",), together),
+}
+
+if __name__ == "__main__":
+    serve(*json.loads(sys.argv[1]))
