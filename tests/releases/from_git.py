@@ -157,3 +157,20 @@ def test_old_and_new_hosts_share_a_job(slot, old_python, new_python, started, tm
             assert 0 == process.returncode
         # The next slot may have begun between the two.
         assert len(ran) == 1 or (ran[0] != ran[1] and len(ran[0]) == len(ran[1]))
+
+
+@pytest.mark.parametrize("place", ["embedded", "redis", "postgres", "sqlite"], indirect=True)
+def test_hosts_of_the_third_release_and_new_ones_make_each_attempt_once(
+    place, old_python, new_python, tmp_path
+):
+    (hosts, store), count = place, 16
+    with ThreadPoolExecutor() as pool:
+        sides = [
+            pool.submit(Host(python, hosts, tmp_path).call, "sharing.share_jobs", store, side, count)
+            for side, python in enumerate((old_python("ba0aef4c"), new_python))
+        ]
+    old, new = (side.result() for side in sides)
+
+    assert [[number, at + 1] for number in range(count) for at in range(1 + number % 2)] == sorted(old + new)
+    assert old
+    assert new

@@ -225,6 +225,13 @@ def test_reads_that_lag_change_nothing(fleet, memory, caller, lag_s):
     assert ([0, 0, 0], 1) == (codes([fleet.start(caller) for _ in range(3)]), len(fleet.works))
 
 
+@pytest.mark.parametrize("caller", ["once", "RunOnce"])
+def test_work_that_has_seen_the_loss_is_not_done(fleet, caller):
+    fleet.script = lambda work: work.grant.lost.wait()
+    assert 0 not in codes([fleet.start(caller, attempts=1, max_hold=2)])
+    assert [(NAME, "failed", 75)] == fleet.ends
+
+
 # --- a recorded slot does not run again
 
 

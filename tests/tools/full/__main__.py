@@ -239,6 +239,13 @@ RUNS = {
         500,
         "slots of a job on five hosts that die and whose clocks differ, while servers restart; and a year of days",
     ),
+    "job-faults": Run(
+        "tests/recipes/jobs/test_simulation.py",
+        "ZKCOORD_JOB_SEEDS",
+        2_000,
+        2_000,
+        "seeds of a job in virtual time, whose hosts die and pause, whose records vanish and whose reads lag",
+    ),
     "children": Run(
         "tests/recipes/test_config_watch.py::test_many_children",
         "ZKCOORD_WATCHED_CHILDREN",

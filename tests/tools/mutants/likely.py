@@ -9,6 +9,7 @@ _SERVICE = "tests/engine/test_service.py"
 _OWN_NODE = "tests/engine/faults/test_own_node.py"
 _LINGER = "tests/zk_locks/test_linger.py"
 _AIO = "tests/zk_locks/test_aio.py"
+_JOB_LOOP = "tests/recipes/jobs/test_loop.py"
 _LOSS = "tests/zk_locks/test_aio_loss.py"
 
 #: For mutants whose killer is not in the test file that is named like the changed one: a file, and pytest's ``-k``.
@@ -36,6 +37,21 @@ ELSEWHERE = {
         "tests/zk_locks/test_aio_cancel.py",
         "each_await",
     ),
+    "job: a lost record counts as skipped": (_JOB_LOOP, "forgotten_while"),
+    "job: a slot deleted for its age runs again": (_JOB_LOOP, "suspended"),
+    "job: any later run replaces a lost slot": (_JOB_LOOP, "forgotten_while"),
+    "job: the history is not asked for a lost slot": (_JOB_LOOP, "from_the_history"),
+    "job: a read may come from a standby": (_JOB_LOOP, "lag"),
+    "job: a takeover overwrites a late record": (_JOB_LOOP, "recorded_late"),
+    "job: a late record overwrites a takeover": (_JOB_LOOP, "after_max_hold"),
+    "job: work that has seen the loss counts": (_JOB_LOOP, "seen"),
+    "job: finished work is not recorded late": (_JOB_LOOP, "recorded_late"),
+    "job: a lost last attempt is not recorded late": (_JOB_LOOP, "lone_host_whose"),
+    "job: each failure runs the hook": (_JOB_LOOP, "hook_runs_once"),
+    "job: a death is not told after a lost answer": (_JOB_LOOP, "dead_tells"),
+    "job: the delay outlasts the next run": (_JOB_LOOP, "next_run"),
+    "job: the delay outlasts the timeout": (_JOB_LOOP, "within_the_timeout"),
+    "job: a stopped host delays the next": (_JOB_LOOP, "is_stopped"),
 }
 
 
@@ -44,6 +60,8 @@ def likely(mutant: Mutant) -> list[str]:
     if mutant.name in ELSEWHERE:
         file, words = ELSEWHERE[mutant.name]
         return [file, "-k", words]
+    if mutant.name.startswith("job: "):
+        return [_JOB_LOOP]
     if mutant.edits[0][0].startswith("zkcoord/leases/"):
         return ["tests/leases/test_in_virtual_time.py"]
     files = {
