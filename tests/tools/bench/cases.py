@@ -18,13 +18,13 @@ from dataclasses import dataclass
 from itertools import pairwise
 
 from tests.tools.bench.processes import CURATOR, ROOT, Lab, Worker
-from tests.tools.bench.subjects import REDIS, SQL, TLS
+from tests.tools.bench.subjects import REDIS, REDIS_LOCKS, SQL, TLS
 
 #: Median, lower and upper quartile, and how many samples.
 Figure = dict[str, float]
 Figures = dict[str, dict[str, Figure]]
 
-LOCKS = ("kazoo", "zkcoord on kazoo", "zkcoord", CURATOR, *REDIS)
+LOCKS = ("kazoo", "zkcoord on kazoo", "zkcoord", CURATOR, *REDIS_LOCKS)
 
 
 @dataclass(frozen=True)
@@ -312,7 +312,7 @@ CASES = {
         "lock taken and given back, nobody else wants it",
         (
             *("kazoo", "create+delete", "zkcoord on kazoo", "create+delete own", "zkcoord", CURATOR),
-            *("bare socket", "zkcoord lingering", *REDIS),
+            *("bare socket", "zkcoord lingering", *REDIS_LOCKS),
         ),
         cycles,
     ),

@@ -464,6 +464,20 @@ class OwnRedis(RedisPy):
         return zkcoord.RedisLock(path, client=self.redis)
 
 
+class OwnRedisSemaphore(RedisPy):
+    """zkcoord's `RedisSemaphore`."""
+
+    def make(self, path: str, permits: int = 1) -> AbstractContextManager[Any]:
+        return zkcoord.RedisSemaphore(path, permits=permits, client=self.redis)
+
+
+class OwnRedisReader(RedisPy):
+    """The read side of zkcoord's `RedisReadWriteLock`."""
+
+    def make(self, path: str) -> AbstractContextManager[Any]:
+        return zkcoord.RedisReadWriteLock(path, client=self.redis).read
+
+
 class Statements(Subject):
     """Two statements on PostgreSQL, each committed: no lock costs less."""
 
@@ -499,6 +513,20 @@ class OwnSql(Statements):
         Subject.hold(self)
 
 
+class OwnSqlSemaphore(OwnSql):
+    """zkcoord's `SqlSemaphore`."""
+
+    def make(self, path: str, permits: int = 1) -> AbstractContextManager[Any]:
+        return zkcoord.SqlSemaphore(path, permits=permits, client=self.connect)
+
+
+class OwnSqlReader(OwnSql):
+    """The read side of zkcoord's `SqlReadWriteLock`."""
+
+    def make(self, path: str) -> AbstractContextManager[Any]:
+        return zkcoord.SqlReadWriteLock(path, client=self.connect).read
+
+
 class AdvisoryLock:
     """It belongs to a connection."""
 
@@ -527,11 +555,18 @@ def _is_installed(module: str) -> bool:
 REDIS: dict[str, Callable[[str, str], Subject]] = (
     {
         **({"redis-py": RedisPy, "RedisLock": OwnRedis} if _is_installed("redis") else {}),
+        **(
+            {"RedisSemaphore": OwnRedisSemaphore, "Redis read lock": OwnRedisReader}
+            if _is_installed("redis")
+            else {}
+        ),
         **({"python-redis-lock": RedisLock} if _is_installed("redis_lock") else {}),
     }
     if shutil.which("redis-server")
     else {}
 )
+
+REDIS_LOCKS = tuple(name for name, kind in REDIS.items() if kind not in (OwnRedisSemaphore, OwnRedisReader))
 
 #: Those on a ZooKeeper that wants TLS and client certificates.
 TLS: dict[str, Callable[[str, str], Subject]] = {"kazoo, TLS": KazooTls, "zkcoord, TLS": OwnTls}
@@ -539,6 +574,7 @@ TLS: dict[str, Callable[[str, str], Subject]] = {"kazoo, TLS": KazooTls, "zkcoor
 #: Those on PostgreSQL.
 SQL: dict[str, Callable[[str, str], Subject]] = (
     {"two statements": Statements, "SqlLock": OwnSql, "advisory lock": Advisory}
+    | {"SqlSemaphore": OwnSqlSemaphore, "Sql read lock": OwnSqlReader}
     if find_program("postgres") and _is_installed("psycopg")
     else {}
 )

@@ -12,7 +12,7 @@ from tests.support.zookeeper import find_classpath, find_java
 from tests.tools.bench.__main__ import main
 from tests.tools.bench.cases import QUICK, figure
 from tests.tools.bench.report import rows
-from tests.tools.bench.subjects import REDIS
+from tests.tools.bench.subjects import REDIS_LOCKS
 
 CASES = ("cycle", "waiters-10", "held")
 SUBJECTS = ("kazoo", "zkcoord", "zkcoord on kazoo")
@@ -25,7 +25,7 @@ SUBJECTS = ("kazoo", "zkcoord", "zkcoord on kazoo")
 def test_a_moment_of_it_gives_figures_for_everybody(tmp_path: Path) -> None:
     target, plots = tmp_path / "figures.json", tmp_path / "plots"
     chosen = [word for case in CASES for word in ("--case", case)]
-    chosen += [word for subject in (*SUBJECTS, *REDIS) for word in ("--subject", subject)]
+    chosen += [word for subject in (*SUBJECTS, *REDIS_LOCKS) for word in ("--subject", subject)]
     runner = CliRunner()
 
     done = runner.invoke(main, ["--quick", "--json", str(target), "--plots", str(plots), *chosen])
@@ -33,7 +33,7 @@ def test_a_moment_of_it_gives_figures_for_everybody(tmp_path: Path) -> None:
     assert 0 == done.exit_code, done.output
     result = json.loads(target.read_text())
     figures = {name: set(case["figures"]) for name, case in result["cases"].items()}
-    assert {*SUBJECTS, *REDIS} == figures["cycle"]
+    assert {*SUBJECTS, *REDIS_LOCKS} == figures["cycle"]
     assert all("client CPU us" in one for one in result["cases"]["cycle"]["figures"].values())
     assert set(SUBJECTS) == figures["waiters-10"]
     assert {"zkcoord, 1 held", f"zkcoord, {QUICK.held} held"} == figures["held"]

@@ -16,6 +16,7 @@ answer and the CPU seconds that it took.
     busy C S           hold the lock through calls of C seconds that keep the GIL, for S seconds; answers the least
                        time that the grant had left
     waits S H          [asked, taken] of each hold of H seconds within S seconds
+    share P T S        T threads take one of P permits for S seconds; answers the requests, and the `waits` of each
     keep N, let_go     take N locks; release one of them, and answer when that began
     want N, granted    have a thread wait for each of those; answer when the next one has got its lock
     renew N S          hold N leases for S seconds; answers the share of a core, and how many were lost
@@ -32,8 +33,10 @@ import struct
 import sys
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from queue import SimpleQueue
 from typing import Any
+from unittest.mock import patch
 
 from tests.tools.bench.subjects import SUBJECTS, Own, OwnAsync, Subject
 
@@ -132,6 +135,24 @@ class Worker:
             least_s = min(least_s, grant.remaining())
         grant.release()
         return least_s
+
+    def share(self, permits: str, threads: str, seconds: str) -> Any:
+        from zkcoord.leases.redis import rosters as redis
+        from zkcoord.leases.sql import rosters as sql
+
+        subject: Any = self._subject
+        subject.lock, sent = subject.make(subject.path, int(permits)), []
+
+        def counted(send: Any) -> Any:
+            return lambda *arguments: sent.append(None) or send(*arguments)
+
+        with (
+            patch.object(redis, "_run", counted(redis._run)),
+            patch.object(sql, "_run", counted(sql._run)),
+            ThreadPoolExecutor(int(threads)) as pool,
+        ):
+            waits = list(pool.map(lambda _: self.waits(seconds, "0.01"), range(int(threads))))
+        return [len(sent), waits]
 
     def waits(self, seconds: str, hold_s: str) -> Any:
         found, end = [], time.monotonic() + float(seconds)
