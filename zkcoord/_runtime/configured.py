@@ -60,6 +60,9 @@ current = Configuration({})
 lock = Mutex()
 left_by_tests: set[threading.Thread] = set()
 
+#: During a test, the `LeaseServer` that takes the place of every Redis server and database.
+stand_in: Any = None
+
 
 def _in_child() -> None:
     """Drop the parent's coordinator, and the lock, which a thread may have held at the fork."""

@@ -60,19 +60,26 @@ class LeaseServer:
             from zkcoord.leases.lease import renewer_for
         process.current_pid()  # in a forked child, this drops the parent's renewers
         self._kept = kept = renewer_for(self.driver, self.client)
-        return kept
+        return kept if stand_in(self) is self else stand_in(self).current_renewer()
 
     def current_renewer(self) -> Renewer:
         """As `renewer`, but reads the client's settings only once in each process, as a lock object does."""
-        return self._kept if process.is_ours(self._kept) else self.renewer()
+        server = stand_in(self)
+        return server._kept if process.is_ours(server._kept) else server.renewer()
 
     @property
     def records(self) -> Records:
-        return self.driver.records(self.client)
+        server = stand_in(self)
+        return server.driver.records(server.client)
 
     def close(self, timeout: float) -> None:
         """Release all locks that this process holds or wants there."""
         self._kept.close(timeout)
+
+
+def stand_in(server: LeaseServer) -> LeaseServer:
+    """Return the server, or the one that takes its place during a test."""
+    return configured.stand_in or server
 
 
 def server_at(driver: LeaseDriver, client: object, lease_s: float | None) -> LeaseServer:
@@ -91,6 +98,8 @@ def default_server(driver: LeaseDriver, lock: str) -> LeaseServer:
     default.check_thread()
     client = default.client
     if not driver.takes(client):
+        if isinstance(configured.stand_in, LeaseServer):
+            return configured.stand_in
         raise ConfigError(
             f"{lock} has no client=, and the default store is of another kind: give it a client such as"
             f" {driver.example!r}, or set that by configure() or {configured.HOSTS_VARIABLE}. @locked takes any store"

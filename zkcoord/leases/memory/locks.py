@@ -108,6 +108,11 @@ class MemoryBackend:
             entry = self._store.entry(name)
             return () if entry.holder is None else (entry.token, entry.holder.data)
 
+    def fence(self, connection: object, name: str, owner: str, token: int) -> bool:
+        """Stand in for a database: only say whether the lock is still held."""
+        with self._store.step(MemoryConnection(self._store, self._client), "fence"):
+            return self._store.entry(name).is_held_by(owner)
+
     def listen(self, connection: MemoryConnection, channel: str) -> Generator[str, None, None]:
         listeners = self._store.listeners
         with self._store.step(connection, "listen"):

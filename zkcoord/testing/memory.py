@@ -1,0 +1,76 @@
+"""A store in memory that stands in for Redis and SQL, and takes locks away from their holders on demand."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from zkcoord._core.paths import normalize
+from zkcoord._core.status import LossReason
+from zkcoord._lock.members import Member
+from zkcoord._runtime import configured
+from zkcoord.errors import NotHeldError
+from zkcoord.leases import memory
+from zkcoord.leases.memory.store import MemoryStore
+from zkcoord.leases.server import LeaseServer
+from zkcoord.leases.store import queue
+
+
+class FakeStore:
+    """
+    What the fixture ``zk_fake_store`` gives. Never made by hand.
+
+    Attributes:
+        url: the store as a ``client=`` of jobs and elections. It works only in this process.
+    """
+
+    def __init__(self) -> None:
+        self._store = MemoryStore()
+        self.url: str = self._store.url
+        self._server = LeaseServer(memory.DRIVER, self.url)
+
+    def queue(self, path: str) -> tuple[Member, ...]:
+        """Return the holders and waiters of a lock of any kind, oldest first. A job's path stands for its lock."""
+        path = normalize(path)
+        return queue(self._server, path, None) or queue(self._server, f"{path}/lock", None)
+
+    def lose(self, path: str, *, token: int | None = None) -> None:
+        """
+        Take a lock away from its holders, as a failover or a long network failure would.
+
+        When this returns, their grants are lost with the reason "deleted", and the next in the queue can get the lock.
+
+        Args:
+            path: of a lock, semaphore, read/write lock, election or job.
+            token: only the holder whose grant has this token. None = all holders.
+
+        Raises:
+            NotHeldError: there is no such holder, so the test would not test what it means to.
+        """
+        members, renewer = self.queue(path), self._server.renewer()
+        found = [
+            (lease, hold)
+            for lease in list(renewer.leases.values())
+            if members and lease.spec.path == members[0].path and (hold := lease.hold) is not None
+            if not hold.is_over and token in (None, hold.token)
+        ]
+        if not found:
+            raise NotHeldError(
+                path, "nobody holds it" + ("" if token is None else f" with the token {token}")
+            )
+        for _, hold in found:
+            hold.lose(LossReason.DELETED)
+        connection = renewer.store.connect()
+        for lease, hold in found:
+            renewer.ended(hold)
+            lease.drop(connection)
+
+
+@contextmanager
+def standing_in() -> Iterator[FakeStore]:
+    """Send all locks and jobs on Redis and SQL to a new store until the block ends, whatever their ``client=``."""
+    store, before = FakeStore(), configured.stand_in
+    configured.stand_in = store._server
+    try:
+        yield store
+    finally:
+        configured.stand_in = before
+        store._server.close(2.0)
