@@ -9,7 +9,7 @@ from zkcoord._core.messages import Event, HasPairedHold, Stop
 from zkcoord._core.status import LossReason
 from zkcoord._lock.attempt import HELD_ELSEWHERE
 from zkcoord._lock.hold import Hold
-from zkcoord._lock.identity import Owner
+from zkcoord._lock.identity import Owner, alone
 from zkcoord._lock.spec import Spec
 from zkcoord._runtime import clock
 from zkcoord._runtime.mail import Mailbox, Steps
@@ -38,7 +38,9 @@ class SharedLease(Lease):
         lease_s: float,
         limit_s: float | None,
     ) -> None:
-        super().__init__(renewer, mailbox, spec, user, lease_s, limit_s)
+        # Each acquire of permits is an owner of its own. Its description is the caller's, which is encoded only once.
+        super().__init__(renewer, mailbox, spec, alone(user) if spec.rule.weight else user, lease_s, limit_s)
+        self.owner = user
         self.store = Seat(steps_for(renewer, spec.path), spec.rule, self.id)
         self.group = spec.path
 

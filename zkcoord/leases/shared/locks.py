@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Never, Self, TypeVar
 from zkcoord._core.limits import bad_limit
 from zkcoord._core.names import READ, WRITE, Rule
 from zkcoord._core.names import permits as permit_rule
-from zkcoord._lock.identity import Owner, alone
 from zkcoord._lock.lock import Lock, missing
 from zkcoord._lock.members import Member
 from zkcoord._lock.pickling import ByPublicName
@@ -194,9 +193,6 @@ class LeaseSemaphore(RosterLock):
         weighted = _sharing(self)
         weighted._spec = replace(self._spec, rule=rule)
         return weighted
-
-    def _owner(self) -> Owner:
-        return alone(super()._owner())
 
 
 L = TypeVar("L", bound=RosterLock)
