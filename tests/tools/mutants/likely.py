@@ -62,6 +62,9 @@ def likely(mutant: Mutant) -> list[str]:
         return [file, "-k", words]
     if mutant.name.startswith("job: "):
         return [_JOB_LOOP]
+    if mutant.edits[0][0].startswith("zkcoord/leases/shared/"):
+        ordered = [f"tests/leases/shared/test_{name}.py" for name in ("roster", "seat", "over_time")]
+        return [*ordered, "-k", "not redis and not postgres and not sqlite"]
     if mutant.edits[0][0].startswith("zkcoord/leases/"):
         return ["tests/leases/test_in_virtual_time.py"]
     files = {

@@ -1,0 +1,57 @@
+"""The rules of a roster are those of ZooKeeper's queues."""
+
+from itertools import product
+
+import pytest
+
+from zkcoord import QueueConflictError
+from zkcoord._core.names import READ, permits
+from zkcoord._core.queue import Granted, Place, free_permits, prefix_of
+from zkcoord.leases.backend import SHARED
+from zkcoord.leases.rosters import END, Sheet
+from zkcoord.leases.shared.roster import Entry, Roster, head_of, rule_of
+
+
+def roster_of(wants, limit=None, expired=()):
+    now = 10**9
+    entries = [
+        Entry(str(at), want, "j", 1, at + 1, now + (-1 if at in expired else 1)).text
+        for at, want in enumerate(wants)
+    ]
+    head = head_of(permits(1, limit) if limit else READ["curator"])
+    return Roster("/a", Sheet(SHARED, head + "".join(entries) + END, now))
+
+
+@pytest.mark.parametrize(("kinds", "limit"), [("rw", None), ("123", 3), ("123", 4)])
+def test_every_short_queue_has_the_same_holders_as_on_zookeeper(kinds, limit):
+    for wants in product(kinds, repeat=5):
+        roster = roster_of(wants, limit)
+        names = [f"{prefix_of(rule_of(want), 'id')}{at:010}" for at, want in enumerate(wants)]
+        for one, name in zip(roster.members, names, strict=True):
+            place = Place("/a", rule_of(one.want), node=type("Node", (), {"name": name}), limit=limit)
+            assert isinstance(place.decide(names, None, False), Granted) == roster.may_hold(one), wants
+        assert not limit or free_permits(names, limit) == roster.free_permits(limit)
+
+
+def test_expired_holder_counts_until_it_is_removed():
+    roster = roster_of("11", 1, expired={0})
+    assert (False, ["0"]) == (roster.may_hold(roster.members[1]), [one.owner for one in roster.dead()])
+
+
+def test_slow_waiter_keeps_its_place_until_its_turn():
+    assert ["1"] == [one.owner for one in roster_of("1111", 1, expired={1, 3}).dead()]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "",
+        '{"v":2,"label":"semaphore","permits":1,"members":""}',
+        head_of(READ["curator"]) + "a x j 1 2 3;" + END,
+    ],
+)
+def test_unknown_format_is_left_alone(text):
+    roster = Roster("/a", Sheet(SHARED, text, 1))
+    assert not roster.is_unused
+    with pytest.raises(QueueConflictError, match="newer release"):
+        raise roster.refusal(READ["curator"])

@@ -1,0 +1,261 @@
+"""Each store's steps of a semaphore and of a read/write lock, one by one: what arrives late, twice or not at all."""
+
+import os
+from contextlib import closing
+from random import Random
+
+import pytest
+
+from tests.support.stores import KINDS, ZOOKEEPERS
+from zkcoord._core.names import READ, WRITE, permits
+from zkcoord.leases.backend import SHARED
+from zkcoord.leases.shared.seat import Behind, Seat, renew_seats
+from zkcoord.leases.shared.steps import steps_for
+
+pytestmark = [
+    pytest.mark.fronts("threads"),
+    pytest.mark.parametrize(
+        "place", [one for one in KINDS if one not in (*ZOOKEEPERS, "redlock")], indirect=True
+    ),
+]
+
+READER, WRITER, ONE = READ["curator"], WRITE["curator"], permits(1, 1)
+
+#: A lease that has ended by the next request, and one that does not end during a test.
+OVER_S, LONG_S = -1.0, 600.0
+
+
+class Network:
+    """Stands for a store's `Rosters`. ``fault(send)`` gets each request."""
+
+    def __init__(self, rosters):
+        self.rosters, self.sent, self.fault = rosters, [], lambda send: send()
+
+    def __getattr__(self, name):
+        def request(*given, **named):
+            self.sent.append((name, lambda: getattr(self.rosters, name)(*given, **named)))
+            return self.fault(self.sent[-1][1])
+
+        return request
+
+
+class Store:
+    def __init__(self, place):
+        self.renewer = place.lock()._renewer()
+        self.connection = self.renewer.store.connect()
+        self.steps = steps_for(self.renewer, place.path)
+        self.network = self.steps.rosters = Network(self.steps.rosters)
+        # Makes the table.
+        self.drop(self.seated(ONE))
+        self.network.sent.clear()
+
+    def close(self):
+        self.renewer.store.close(self.connection)
+
+    def seat(self, rule):
+        return Seat(self.steps, rule, os.urandom(16).hex())
+
+    def seated(self, rule, lease_s=LONG_S):
+        self.take(seat := self.seat(rule), lease_s)
+        return seat
+
+    def take(self, seat, lease_s=LONG_S, waits=True):
+        return seat.take(self.connection, "", "", lease_s, '{"v":1}', waits)
+
+    def renew(self, seat, lease_s=LONG_S):
+        return seat.renew(self.connection, "", "", lease_s)
+
+    def drop(self, seat):
+        return seat.drop(self.connection, "", "")
+
+    def look(self):
+        return self.steps.look(self.connection)
+
+    def requests(self):
+        found, self.network.sent = [name for name, _ in self.network.sent], []
+        return found
+
+
+@pytest.fixture
+def store(place):
+    with closing(Store(place)) as made:
+        yield made
+
+
+@pytest.mark.parametrize("rule", [permits(2, 5), READER])
+def test_free_permit_or_read_lock_is_one_request_and_so_is_its_release(store, rule):
+    first, second = store.seated(rule), store.seated(rule)
+    assert store.drop(second)
+    assert ["join", "join", "swap"] == store.requests()
+    assert store.drop(first)
+    assert "" == store.look().sheet.owner
+
+
+def test_release_calls_only_those_that_get_a_permit(store):
+    holder, *waiters = [store.seated(permits(weight, 2)) for weight in (2, 1, 1, 1, 1)]
+    called = []
+    store.network.call = lambda _, __, tokens: called.extend(tokens)
+    store.drop(holder)
+    assert [one._owner for one in waiters[:2]] == called
+
+
+def test_dead_holder_is_removed_before_the_next_is_granted(store):
+    dead = store.seated(ONE)
+    store.renew(dead, OVER_S)
+    assert isinstance(store.take(store.seat(ONE)), int)
+    assert (False, False) == (store.renew(dead), store.drop(dead))
+    assert isinstance(store.take(store.seat(ONE)), Behind)  # its late release has freed nothing
+
+
+def test_holder_that_renews_at_the_last_moment_is_not_removed(store):
+    slow = store.seated(ONE)
+    store.renew(slow, OVER_S)
+    seen = store.look()
+    assert store.renew(slow)
+    assert [slow._owner] == [one.owner for one in store.steps.tidy(store.connection, seen).members]
+
+
+def test_requests_that_arrive_again_change_nothing(store):
+    holder, waiter = store.seated(WRITER), store.seated(WRITER)
+    store.drop(holder)
+    assert isinstance(store.take(waiter), int)
+    reader = store.seat(READER)
+    reader.paired = waiter._owner
+    assert isinstance(store.take(reader), int)
+    before = store.look().members
+    for _, send in store.network.sent[2:]:  # all but those of the first holder, which would bring it back
+        send()
+    assert before == store.look().members
+
+
+def test_late_join_does_not_bring_a_lost_holder_back(store):
+    lost = store.seated(ONE)
+    ((_, join),) = store.network.sent
+    store.renew(lost, OVER_S)
+    store.seated(ONE)
+    join()
+    assert not store.renew(lost)
+
+
+def test_lease_counts_from_the_take_that_is_answered(store):
+    seat = store.seated(ONE, 5.0)
+    seat._seen = None  # the answer was lost
+    assert isinstance(store.take(seat), int)
+    roster = store.look()
+    assert [True] == [roster.left_s(one) > 5.0 for one in roster.members]
+
+
+def test_call_is_no_grant(store):
+    store.seated(ONE)
+    waiter = store.seated(ONE)
+    waiter.called = store.look().members[1].token
+    assert isinstance(store.take(waiter), Behind)
+    assert 1 == len(store.look().holders())
+
+
+def test_writer_whose_join_was_slow_gets_a_newer_token(store):
+    """A database reads its clock before it waits for the row."""
+    writer = store.seat(WRITER)
+    tokens = []
+
+    def note(send):
+        sheet = send()
+        tokens.append(int(sheet.text.split()[-2]))
+        return sheet
+
+    store.network.fault = note
+    assert store.take(writer) == tokens[-1] > tokens[0]
+
+
+def test_many_holders_are_renewed_together_and_each_by_itself(store):
+    seats = [store.seated(READER) for _ in range(20)]
+    store.drop(seats.pop(3))
+    gone = seats[0]
+    store.steps.remove(store.connection, store.look(), store.look().members[:1])
+    store.requests()
+    assert {one._owner for one in seats if one is not gone} == renew_seats(
+        store.connection, seats, 2 * LONG_S
+    )
+    assert ["look", "swap", "swap"] == store.requests()
+    roster = store.look()
+    assert all(roster.left_s(one) > LONG_S for one in roster.members)
+    assert 18 == sum(bool(one.data) for one in store.steps.standings(store.connection, roster))
+
+
+def test_broken_holder_keeps_its_permit_until_its_lease_ends(store):
+    holder = store.seat(ONE)
+    assert store.steps.disown(store.connection, store.take(holder), 1)
+    assert (False, False) == (store.renew(holder), store.drop(holder))
+    assert isinstance(store.take(store.seat(ONE)), Behind)
+    assert not store.steps.disown(store.connection, store.look().members[1].token, 1)  # a waiter
+
+
+def test_holders_above_a_smaller_limit_are_still_listed_as_holders(store):
+    for _ in range(4):
+        store.seated(permits(1, 3))
+    store.steps.resize(store.connection, 1)
+    assert [True, True, True, False] == [
+        bool(one.token) for one in store.steps.standings(store.connection, store.look())
+    ]
+
+
+def test_step_that_has_timed_out_writes_no_more(store):
+    store.seated(ONE)
+    seat = store.seat(ONE)
+
+    def overtaken(send):
+        store.network.fault, sheet = lambda send: send(), send()
+        store.drop(seat)
+        return sheet
+
+    store.network.fault = overtaken
+    with pytest.raises(TimeoutError):
+        store.take(seat)
+    assert 1 == len(store.look().members)
+
+
+def test_roster_is_a_held_lock_for_plain_clients(store, place):
+    with place.semaphore(2):
+        answer = store.renewer.store.take(store.connection, place.path, "a" * 32, 9.0, "{}", False)
+    assert SHARED == answer.owner
+
+
+@pytest.mark.parametrize("rules", [[permits(1, 3), permits(2, 3), permits(3, 3)], [READER, READER, WRITER]])
+def test_no_order_of_late_lost_and_repeated_requests_makes_too_many_holders(store, rules):
+    random, late, holders, grants = Random(len(rules[0].marker)), [], {}, 0
+    seats = [store.seat(random.choice(rules)) for _ in range(5)]
+
+    def fault(send):
+        chance = random.random()
+        if chance < 0.1:
+            late.append(send)
+        answer = send() if chance > 0.05 else None
+        if chance < 0.15:
+            raise ConnectionResetError
+        return answer
+
+    for _ in range(250):
+        seat, act = random.choice(seats), random.random()
+        store.network.fault = fault
+        try:
+            if late and act < 0.15:
+                late.pop(random.randrange(len(late)))()
+            elif seat not in holders and act < 0.9:
+                if isinstance(token := store.take(seat), int):
+                    holders[seat], grants = token, grants + 1
+            elif seat in holders and act < 0.4:
+                assert store.renew(seat)
+            else:
+                holders.pop(seat, None)
+                seats[seats.index(seat)] = store.seat(random.choice(rules))
+                store.drop(seat)
+        except ConnectionResetError:
+            pass
+        assert sum(one._rule.weight for one in holders) <= 3
+        assert len(holders) == 1 or all(one._rule is not WRITER for one in holders)
+        # Time passes: the members that nobody renews expire.
+        store.network.fault = lambda send: send()
+        roster = store.look()
+        if dead := [one for one in roster.members if one.owner not in {seat._owner for seat in seats}]:
+            store.steps.remove(store.connection, roster, dead)
+    assert grants > 15
