@@ -203,10 +203,11 @@ def test_ctrl_c_ends_the_run_though_a_fault_is_in_force(pytester: pytest.Pyteste
 def test_program_of_the_docs_passes_its_tests(pytester: pytest.Pytester) -> None:
     """And what it had before the test is back afterwards, its environment and the options it was configured with."""
     blocks = list(read_blocks(ROOT / "docs" / "howto" / "test-your-program.md"))
-    program, tests = [block.code for block in blocks if block.language == "python"][:2]
-    pytester.makepyfile(shop=program, test_shop=tests, test_zz_afterwards=AFTERWARDS)
+    codes = [block.code for block in blocks if block.language == "python"]
+    files = dict(zip(("shop", "test_shop", "export", "test_export"), codes, strict=True))
+    pytester.makepyfile(**files, test_zz_afterwards=AFTERWARDS)
     result = pytester.runpytest_subprocess("-W", "error")
-    result.assert_outcomes(passed=6)
+    result.assert_outcomes(passed=8)
 
 
 def test_child_processes_use_the_server_of_their_own_test(pytester: pytest.Pytester) -> None:

@@ -134,13 +134,13 @@ def test_operators_see_holders_and_waiters_and_can_break_one(url, path, zkcoord,
 @pytest.mark.system
 def test_run_shares_them_with_programs(url, path, spawn):
     def code(*words):
-        return spawn("run", "--wait", "0", *words, "true").wait(PATIENCE_S)
+        return spawn(url, "run", "--wait", "0", *words, "true").wait(PATIENCE_S)
 
     sides, pool = make(url, "ReadWriteLock", path), make(url, "Semaphore", f"{path}2", permits=3)
     with sides.read, pool:
         assert [0, exit_codes.BUSY] == [code(side, path) for side in ("--shared", "--exclusive")]
         assert [0, exit_codes.BUSY] == [code("--permits", count, pool.path) for count in ("2", "3/3")]
-        waiter = spawn("run", "--exclusive", path, "true")
+        waiter = spawn(url, "run", "--exclusive", path, "true")
         wait_until(lambda: 2 == len(sides.read.queue()))
     assert 0 == waiter.wait(PATIENCE_S)
 
@@ -148,7 +148,7 @@ def test_run_shares_them_with_programs(url, path, spawn):
 # --- processes
 
 WORK = """
-import random, sys, time, zkcoord
+import os, random, sys, time, zkcoord
 store, url, path, kind, seed = sys.argv[1:]
 random.seed(seed)
 pool = getattr(zkcoord, store + "Semaphore")(path, permits=3, client=url, lease=1.5)
@@ -160,7 +160,7 @@ while True:
     time.sleep(0.02)
     ended = time.monotonic()
     if grant.remaining():  # then it has trusted its grant all the time
-        print(began, ended, weight or 0.1, flush=True)
+        os.write(1, f"{began} {ended} {weight or 0.1}\\n".encode())
     grant.release()
 """
 

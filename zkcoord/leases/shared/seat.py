@@ -18,7 +18,7 @@ from zkcoord.leases.shared.steps import RosterSteps
 #: A waiter extends its place after so many seconds. In between, it only reads.
 REFRESH_S = 1.0
 
-#: Seconds until the next attempt if the store cannot take the member just now.
+#: Seconds until the next attempt while a transaction blocks the path.
 _SOON_S = 0.05
 
 #: Most requests in one `take` whose answers decide nothing. Usually there are none.
@@ -124,7 +124,7 @@ class Seat:
                 return self._behind(connection, roster, me, waits=True)
             else:  # a place is kept only briefly, so that a dead waiter does not hold up others for a lease
                 roster, _ = self._write(connection, me, JOINED, keep_s)
-        return Busy(_SOON_S)
+        return Busy(REFRESH_S)
 
     def _read_under_writer(self, connection: object, lease_s: float) -> int | Busy:
         """Stand right behind the owner's write member, with its token, so that no other writer gets in between."""
@@ -147,7 +147,7 @@ class Seat:
             roster = self._steps.swap(
                 connection, [Edit(self._owner, writer.text, both, self._data)], _us(lease_s)
             )
-        return Busy(_SOON_S)
+        return Busy(REFRESH_S)
 
     def _note(self, step: object, roster: Roster) -> Roster:
         if step is not self._step:
