@@ -131,6 +131,15 @@ def test_operators_see_holders_and_waiters_and_can_break_one(url, path, zkcoord,
     assert waiting.result(PATIENCE_S).release()
 
 
+def test_resize_creates_a_semaphore_and_changes_it(url, path, zkcoord):
+    for limit in (2, 4):
+        assert (0, f"{path}: {limit} permits\n") == zkcoord("resize", path, str(limit))[:2]
+        assert limit == make(url, "Semaphore", path, permits=None).available()
+    with make(url, "ReadWriteLock", f"{path}2").read:
+        code, _, said = zkcoord("resize", f"{path}2", "2")
+    assert (True, True) == (code > 0, "a read/write lock" in said)
+
+
 @pytest.mark.system
 def test_run_shares_them_with_programs(url, path, spawn):
     def code(*words):
