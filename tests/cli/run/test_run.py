@@ -615,8 +615,8 @@ def test_candidate_stands_again_after_a_loss_however_long_the_servers_are_away(
     # The first term lasts until it is ended; the second one ends by itself.
     script = f"echo $ZKCOORD_LOCK_TOKEN >> {terms}; [ $(wc -l < {terms}) -gt 1 ] && exit 6"
     script = f"trap 'echo x > {reloaded}' HUP; {script}; while :; do sleep 0.05; done"
-    patch = "import sys, zkcoord.cli, zkcoord.cli.run.loop as loop; connect = loop.connect\n"
-    patch += "loop.connect = lambda who, timeout: (print(timeout, flush=True), connect(who, timeout))\n"
+    patch = "import sys, zkcoord.cli, zkcoord.cli.common.connect as it; connect = it.connect\n"
+    patch += "it.connect = lambda who, timeout: (print(timeout, flush=True), connect(who, timeout))\n"
     program = [*cli.PROGRAM[:1], "-c", f"{patch}sys.exit(zkcoord.cli.main())"]
     process = cli.start(hosts, "elect", path, "--", "sh", "-c", script, program=program)
     wait_until(terms.exists)

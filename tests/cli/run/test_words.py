@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import signal
+from contextlib import closing
 from dataclasses import replace
 from datetime import UTC, datetime
 from types import SimpleNamespace
@@ -12,9 +13,10 @@ from types import SimpleNamespace
 import pytest
 
 from tests.cli.common.test_render import HOLDER
-from zkcoord import Coordinator
 from zkcoord.cli.app import run
 from zkcoord.cli.common import exit_codes
+from zkcoord.cli.common.connect import ZooKeeperAccess
+from zkcoord.cli.common.options import Settings
 from zkcoord.cli.common.signals import Mailbox
 from zkcoord.cli.common.waiting import holder_line
 from zkcoord.cli.run.labels import label_of
@@ -112,8 +114,11 @@ def test_wait_limits_the_time_to_connect_too(monkeypatch, wait, longest):
         raise ConnectionLostError("")
 
     asked = []
-    monkeypatch.setattr("zkcoord.cli.run.loop.connect", refuse)
-    with Coordinator("127.0.0.1:1") as coordinator, pytest.raises(ConnectionLostError):
-        Holding(Plan("/a", wait=wait, quiet=True), coordinator, Mailbox(), 10).held().__enter__()
+    monkeypatch.setattr("zkcoord.cli.common.connect.connect", refuse)
+    with (
+        closing(ZooKeeperAccess(Settings(hosts="127.0.0.1:1"), 10)) as access,
+        pytest.raises(ConnectionLostError),
+    ):
+        Holding(Plan("/a", wait=wait, quiet=True), access, Mailbox(), 10).held().__enter__()
 
     assert [longest] == asked

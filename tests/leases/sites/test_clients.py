@@ -135,6 +135,19 @@ print([name for name in sys.modules if name.startswith(("kazoo", "redis", "zkcoo
     assert "[]\n" == subprocess.check_output([sys.executable, "-c", program], text=True)
 
 
+@pytest.mark.system
+def test_the_command_loads_no_kazoo_on_sqlite(tmp_path):
+    words = "--hosts", f"sqlite:///{tmp_path}/jobs.db", "run", "--slot", "day", "/a", "--", "echo", "ran"
+    done = subprocess.run(
+        [sys.executable, "-X", "importtime", "-m", "zkcoord", *words],
+        capture_output=True,
+        text=True,
+        check=True,
+    )
+    loaded = [line.rpartition("|")[2].strip() for line in done.stderr.splitlines()]
+    assert ("ran\n", True, False) == (done.stdout, "sqlite3" in loaded, "kazoo" in loaded)
+
+
 def test_locks_use_the_variable(url, path):
     with lock_class(url)(path, timeout=PATIENCE_S) as grant:
         assert [grant.token] == [one.token for one in lock_class(url)(path, client=url).queue()]

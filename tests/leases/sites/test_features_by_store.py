@@ -46,10 +46,15 @@ def with_grant(use):
 
 
 def fence(grant, client):
-    if not hasattr(grant, "fence"):
-        raise ConfigError("only a SqlLock has it")
+    method = grant.fence
     with engine_of(client).begin() as connection:
-        grant.fence(connection)
+        method(connection)
+
+
+def schedule(path, client):
+    scheduler = recipes.Scheduler(recipes.once(path, slot="day", client=client)(lambda: None))
+    scheduler.start()
+    scheduler.stop()
 
 
 def closed(recipe, use):
@@ -64,6 +69,7 @@ IN_PYTHON = {
     "RunOnce": lambda path, client: recipes.RunOnce(path, client=client).run(
         lambda run: None, slot="batch-1"
     ),
+    "Scheduler": schedule,
     "LeaderElection": lambda path, client: enter(recipes.LeaderElection(path, client=client).lead()),
     "grant.fence": with_grant(fence),
     "grant.transaction": with_grant(lambda grant, client: enter(grant.transaction())),
@@ -74,7 +80,7 @@ IN_PYTHON = {
     "WorkQueue": lambda path, client: closed(recipes.WorkQueue(path, client=client), lambda it: it.size()),
     "Partitioner": lambda path, client: recipes.Partitioner(path, 2, client=client).owned,
     "Barrier": lambda path, client: recipes.Barrier(path, client=client).shut(),
-    "DoubleBarrier": lambda path, client: enter(recipes.DoubleBarrier(path, 1, client=client)),
+    "DoubleBarrier": lambda path, client: recipes.DoubleBarrier(path, 1, client=client).enter(),
     "Group": lambda path, client: recipes.Group(path, client=client).members(),
     "ServiceRegistry": lambda path, client: closed(
         recipes.ServiceRegistry(path, client=client), lambda it: it.names()
@@ -104,15 +110,17 @@ COMMANDS = {
     "run --slot": "hour {free} true",
     "elect": "{free} true",
     "lock-hold": "{free}",
+    "resize": "{free} 3",
+    "cron": "--check {crontab}",
     "exporter": "--port 0",
-    "pause": "{job}",
+    "pause": "--for 1h {job}",
     "resume": "{job}",
-    "reschedule": "{job} hour",
+    "reschedule": "--slot hour {job}",
     "forget": "--yes {job}",
     "break": "--yes --token {token} {held}",
     "revoke": "--wait 0 {held}",
     "top": "--once {root}",
-    **dict.fromkeys(("holders", "waiters", "why"), "{held}"),
+    **dict.fromkeys(("holders", "why"), "{held}"),
     **dict.fromkeys("jobs locks deadlocks elections doctor history sessions tree gc".split(), "{root}"),
 }
 #: These start a program, or go on until they are ended; and what they write once they work.
@@ -141,7 +149,7 @@ def store(request, hosts_of):
 
 def test_the_table_has_all_commands_and_locks_and_nothing_untried():
     assert IN_PYTHON.keys() | CLASSES.keys() | COMMANDS.keys() == TABLE.keys()
-    assert _MODULES.keys() - {"demo", "serve"} == {name.split()[0] for name in COMMANDS}
+    assert _MODULES.keys() - {"demo", "serve", "waiters"} == {name.split()[0] for name in COMMANDS}
     named = {cell.strip("`") for row in CLASSES for cell in TABLE[row].values()} - {"no"}
     assert named == {name for name in library.__all__ if re.fullmatch(r"(?!Async)\w+(Lock|Semaphore)", name)}
     assert all(hasattr(library, f"Async{name}") for name in named)
@@ -151,6 +159,7 @@ def test_in_python(store, path):
     column, client, _ = store
     found = {}
     for number, name in enumerate([*CLASSES, *IN_PYTHON]):
+        refusal = AttributeError if name.startswith("grant.") else ConfigError
         try:
             if name in CLASSES:
                 ending, make = CLASSES[name]
@@ -160,13 +169,14 @@ def test_in_python(store, path):
             else:
                 IN_PYTHON[name](f"{path}-{number}", client)
                 found[name] = "yes"
-        except ConfigError:
+        except refusal:
             found[name] = "no"
     assert {name: TABLE[name][column] for name in found} == found
 
 
 @pytest.mark.system
-def test_commands(store, path, zkcoord, spawn, use):
+def test_commands(store, path, zkcoord, spawn, use, tmp_path):
+    (tmp_path / "crontab").write_text(f"# job: {path}-cron\n0 0 * * * true\n")
     column, client, hosts = store
     use(hosts)
     root, found = path.rpartition("/")[0], {}
@@ -182,7 +192,7 @@ def test_commands(store, path, zkcoord, spawn, use):
             "token": grant.token,
             "free": f"{path}-{number}",
         }
-        arguments = f"{name} {words}".format(**values).split()
+        arguments = f"{name} {words}".format(crontab=tmp_path / "crontab", **values).split()
         if (sign := APART.get(arguments[0])) is None:
             code, _, said = zkcoord(*arguments)
         elif sign and TABLE[name][column] == "yes":

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 
 from zkcoord import ZkCoordError
 from zkcoord._runtime import clock
+from zkcoord.cli.common.access import LeaseAccess
 from zkcoord.cli.run import slots as command
 from zkcoord.cli.run.loop import Busy, Holding, Plan
 from zkcoord.leases.memory import DRIVER
@@ -128,7 +129,7 @@ class Fleet:
 
     def _command(self, _, slot, timeout=None, max_hold=None, **options):
         plan = Plan(f"{PATH}/lock", wait=timeout, max_hold=max_hold, quiet=True)
-        holding = Holding(plan, self._server(), _Mailbox(self), command.PATIENCE_S)
+        holding = Holding(plan, LeaseAccess(self._server()), _Mailbox(self), command.PATIENCE_S)
         output = SimpleNamespace(say=print, drop=int, silence=int)
         now = command.slot_now(slot, is_name=isinstance(slot, SlotName))
         return command.SlotRun(

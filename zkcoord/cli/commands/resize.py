@@ -1,14 +1,16 @@
 """`zkcoord resize`: set the limit of a semaphore."""
 
+from contextlib import closing
+
 import click
 
-from zkcoord._zk_locks.semaphore import ZkSemaphore
 from zkcoord.cli.common import exit_codes
-from zkcoord.cli.common.connect import make_server
-from zkcoord.cli.common.look import acting, patience
+from zkcoord.cli.common.look import patience
 from zkcoord.cli.common.options import Settings, connection_options, path_argument
+from zkcoord.cli.common.stores import access_to
 from zkcoord.cli.common.views import path_text
-from zkcoord.leases.shared.on_server import ServerSemaphore
+from zkcoord.coordinator import DEFAULT_SESSION_TIMEOUT_S
+from zkcoord.leases.server import LEASE_S
 
 
 @click.command()
@@ -28,12 +30,10 @@ def resize(settings: Settings, path: str, permits: int) -> int:
 
     Redis and SQL keep the limit until the semaphore has been unused for 400 days.
     """
-    if settings.driver.has_znodes:
-        with acting(settings) as coordinator:
-            ZkSemaphore(path, permits=None, client=coordinator).resize(permits, timeout=settings.timeout)
-    else:
-        with patience(settings):
-            semaphore = ServerSemaphore(path, permits=None, client=make_server(settings))
-            semaphore.resize(permits, timeout=settings.timeout)
+    access = access_to(settings, session_s=DEFAULT_SESSION_TIMEOUT_S, lease_s=LEASE_S)
+    with closing(access), patience(settings) as begin:
+        access.connect(settings.timeout)
+        begin()
+        access.semaphore(path, permits=None).resize(permits, timeout=settings.timeout)
     click.echo(f"{path_text(path)}: {permits} permit{'s' * (permits != 1)}")
     return exit_codes.OK

@@ -11,6 +11,7 @@ from zkcoord._lock.members import Client, Member, printable, server_time
 from zkcoord._queues.reading import iter_queues
 from zkcoord._runtime import clock
 from zkcoord.cli.common import views
+from zkcoord.cli.common.connect import check_znodes
 from zkcoord.cli.common.liveness import Connection, Connections
 from zkcoord.cli.common.look import reading
 from zkcoord.cli.common.options import Settings, common_options, root_argument
@@ -34,6 +35,7 @@ def sessions(settings: Settings, root: str, holding: bool, waiting: bool) -> Non
     ROOT is "/" by default. Name all servers in --hosts: each one knows only its own clients. It must allow cons in
     4lw.commands.whitelist, or run its admin server. CONNECTED is "?" if no server could tell.
     """
+    check_znodes(settings)
     check_hosts(settings.hosts)
     with reading(settings) as look:
         found = iter_queues(look.client, root, look.deadline, look.unreadable)

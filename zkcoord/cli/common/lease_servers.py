@@ -5,7 +5,7 @@ from contextlib import contextmanager
 from functools import partial
 
 from zkcoord._lock.members import LockView, Member
-from zkcoord.cli.common.connect import make_server
+from zkcoord.cli.common.access import make_server
 from zkcoord.cli.common.look import patience
 from zkcoord.cli.common.options import Settings
 from zkcoord.leases.server import LeaseServer

@@ -13,18 +13,18 @@ import click
 from zkcoord import _platform
 from zkcoord._runtime import clock
 from zkcoord.cli.common import exit_codes
-from zkcoord.cli.common.connect import CLOSE_S, make_coordinator, make_server
+from zkcoord.cli.common.access import Access
 from zkcoord.cli.common.options import Settings, connection_options, duration
 from zkcoord.cli.common.signals import ENDING, Mailbox
 from zkcoord.cli.common.stderr import say
+from zkcoord.cli.common.stores import access_to
 from zkcoord.cli.cron.crontab import CronJob, read_crontab
 from zkcoord.cli.cron.launcher import Launcher
 from zkcoord.cli.cron.orders import Order, comment_parser, order_of
 from zkcoord.cli.cron.runs import CronEntry
 from zkcoord.cli.run.loop import SESSION_TIMEOUT_S, Holding, say_later, wait_said
-from zkcoord.coordinator import Coordinator
 from zkcoord.errors import ConfigError
-from zkcoord.leases.server import JOB_LEASE_S, LeaseServer
+from zkcoord.leases.server import JOB_LEASE_S
 from zkcoord.recipes._jobs.timer import Timer
 from zkcoord.recipes._jobs.zones import zone_named
 
@@ -90,7 +90,7 @@ def cron(settings: Settings, /, file: str, check: bool, catch_up: float | None) 
 
 def _checked(
     file: str, settings: Settings, catch_up: float | None, clients: "_Clients"
-) -> list[tuple[CronJob, dict[int, Order], Coordinator | LeaseServer]]:
+) -> list[tuple[CronJob, dict[int, Order], Access]]:
     """Return each job of a file, its orders and its client. Prints warnings, and all bad lines before it exits."""
     found, parser, jobs = read_crontab(file), comment_parser(), []
     for job in found.jobs.values():
@@ -131,18 +131,15 @@ class _Clients:
 
     def __init__(self, stack: ExitStack) -> None:
         self._stack = stack
-        self._made: list[tuple[Settings, Coordinator | LeaseServer]] = []
+        self._made: list[tuple[Settings, Access]] = []
 
-    def of(self, settings: Settings) -> Coordinator | LeaseServer:
+    def of(self, settings: Settings) -> Access:
         key = replace(settings, timeout=0.0, given={})
         for other, client in self._made:
             if other == key:
                 return client
-        if settings.has_url:
-            client = make_server(settings, session_timeout=JOB_LEASE_S)
-        else:
-            client = make_coordinator(settings, session_timeout=SESSION_TIMEOUT_S)
-        self._stack.callback(client.close, timeout=CLOSE_S)
+        client = access_to(settings, session_s=SESSION_TIMEOUT_S, lease_s=JOB_LEASE_S)
+        self._stack.callback(client.close)
         self._made.append((key, client))
         return client
 

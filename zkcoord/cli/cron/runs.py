@@ -16,6 +16,7 @@ from typing import Any
 from zkcoord._lock.grant import Grant
 from zkcoord._runtime import clock
 from zkcoord._runtime.mutex import Mutex
+from zkcoord.cli.common.access import Access
 from zkcoord.cli.common.signals import Mailbox, Terminated
 from zkcoord.cli.cron.crontab import CronJob
 from zkcoord.cli.cron.launcher import LaunchedLink, Launcher
@@ -23,8 +24,6 @@ from zkcoord.cli.cron.orders import Order
 from zkcoord.cli.cron.output import NamedOutput
 from zkcoord.cli.run.loop import Busy, Holding, say_later
 from zkcoord.cli.run.slots import SlotRun
-from zkcoord.coordinator import Coordinator
-from zkcoord.leases.server import LeaseServer
 from zkcoord.recipes._jobs.endings import Ending, Result
 from zkcoord.recipes._jobs.jobs import Job, Turn
 from zkcoord.recipes._jobs.loop import Loop
@@ -106,14 +105,12 @@ class _Run(SlotRun):
 class CronEntry(Entry):
     """A job of a crontab. `orders` are by the numbers of its lines."""
 
-    def __init__(
-        self, job: CronJob, orders: dict[int, Order], client: Coordinator | LeaseServer, launcher: Launcher
-    ) -> None:
+    def __init__(self, job: CronJob, orders: dict[int, Order], access: Access, launcher: Launcher) -> None:
         schedule = job.schedule
         table = timetable_of(schedule)
         assert table is not None, "the crontab was checked"
-        super().__init__(Job(job.path, client), schedule, table, orders[job.lines[0].number].catch_up)
-        self._lines, self._orders, self._client, self._launcher = job, orders, client, launcher
+        super().__init__(Job(job.path, access.client), schedule, table, orders[job.lines[0].number].catch_up)
+        self._lines, self._orders, self._access, self._launcher = job, orders, access, launcher
         self._mailbox: RunMailbox | None = None
 
     def signal(self, number: int) -> None:
@@ -124,7 +121,7 @@ class CronEntry(Entry):
     def take_part(self, slot: Slot, admit: Callable[[Loop], None]) -> None:
         order, output = self._orders[self._lines.line_at(slot.due).number], NamedOutput(self.job.path)
         with closing(RunMailbox()) as self._mailbox, LaunchedLink(self._launcher, output) as supervisor:
-            holding = Holding(order.plan, self._client, self._mailbox, order.settings.timeout)
+            holding = Holding(order.plan, self._access, self._mailbox, order.settings.timeout)
             run = _Run(holding, supervisor, order.argv, slot, order.options, output)
             run.variables, run.is_watched = order.variables, False
             admit(run)

@@ -46,7 +46,7 @@ def is_sentinel(url: str) -> bool:
 
 def parse(url: str) -> SentinelUrl:
     """Read a clean URL. No error shows a part of it, which may be a password."""
-    scheme, sentinels, options = url.partition("+")[0], [], dict[str, str]()
+    scheme, sentinels, options = url.partition("+")[0], list[tuple[str, int]](), dict[str, str]()
     logins, names, databases = set[str](), set[str](), set[str]()
     for part in re.sub(NEXT_SENTINEL, f"\n{scheme}+sentinel://", url).split("\n"):
         found = _URL.fullmatch(part)

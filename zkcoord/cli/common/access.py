@@ -1,0 +1,117 @@
+"""`Access`: what the commands that take locks ask of their store. Only that of ZooKeeper loads kazoo."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Protocol
+
+from zkcoord._kazoo.environment import warn_misspelt
+from zkcoord._lock.records import needs_zookeeper
+from zkcoord.cli.common.options import Settings
+from zkcoord.leases.driver import LeaseDriver
+from zkcoord.leases.server import LeaseServer
+
+if TYPE_CHECKING:
+    from zkcoord import Grant
+    from zkcoord._lock.driver import Driver
+
+#: Longest wait for the session to close on exit.
+CLOSE_S = 1.0
+
+
+class Access(Protocol):
+    """A command's client of its store. It connects at its first use."""
+
+    @property
+    def driver(self) -> Driver: ...
+
+    @property
+    def client(self) -> object:
+        """The ``client=`` for `zkcoord.stores.choose` and for recipes."""
+
+    @property
+    def hosts(self) -> str:
+        """Without a password."""
+
+    @property
+    def session_id(self) -> int:
+        """0 before the connection, and on a store without sessions."""
+
+    @property
+    def session_s(self) -> float | None:
+        """The session timeout or the lease; None while that is not known."""
+
+    def connect(self, timeout: float) -> None:
+        """Wait for an answer of the server. Raises `ConnectionLostError`, or the server's refusal."""
+
+    def qualified(self, path: str) -> str:
+        """Return a path with all that tells it from the same path elsewhere: the chroot, or the URL."""
+
+    def node_of(self, grant: Grant) -> str:
+        """Return where the store has this holder."""
+
+    def semaphore(self, path: str, **options: Any) -> Any:
+        """Return this store's semaphore, with options of `ZkSemaphore`."""
+
+    def read_write_lock(self, path: str, **options: Any) -> Any:
+        """Return this store's read/write lock, with options of `ZkReadWriteLock`."""
+
+    def record(self, event: str, path: str, **fields: Any) -> None:
+        """Keep an event for ``zkcoord history``, if this store has a history."""
+
+    def close(self) -> None:
+        """Release all locks, within `CLOSE_S`."""
+
+
+class LeaseAccess:
+    """The `Access` to a store that keeps leases."""
+
+    session_id = 0
+
+    def __init__(self, server: LeaseServer) -> None:
+        self.client = server
+        self.driver: Driver = server.driver
+        self.hosts = server.hosts
+        self.session_s = server.lease_s
+
+    def connect(self, timeout: float) -> None:
+        from zkcoord.leases.store import queue
+
+        queue(self.client, "/", timeout)
+
+    def qualified(self, path: str) -> str:
+        return f"{self.hosts} {path}"
+
+    def node_of(self, grant: Grant) -> str:
+        return grant.path
+
+    def semaphore(self, path: str, **options: Any) -> Any:
+        from zkcoord.leases.shared.on_server import ServerSemaphore
+
+        return ServerSemaphore(path, client=self.client, **options)
+
+    def read_write_lock(self, path: str, *, dialect: str = "curator", **options: Any) -> Any:
+        from zkcoord.leases.shared.on_server import ServerReadWriteLock
+
+        if dialect != "curator":
+            raise needs_zookeeper("--dialect")
+        return ServerReadWriteLock(path, client=self.client, **options)
+
+    def record(self, event: str, path: str, **fields: Any) -> None:
+        pass
+
+    def close(self) -> None:
+        self.client.close(timeout=CLOSE_S)
+
+
+def make_server(
+    settings: Settings, *, session_timeout: float | None = None, has_one_lock: bool = False
+) -> LeaseServer:
+    """Return the server of a URL. Credentials and TLS belong into the URL, so their options are refused."""
+    driver = settings.driver
+    assert isinstance(driver, LeaseDriver), "a store without znodes keeps leases"
+    warn_misspelt()
+    for name in sorted(settings.given.keys() - {"hosts", "timeout", "session_timeout", "output"}):
+        if getattr(settings, name) != getattr(Settings(), name):
+            raise needs_zookeeper(f"--{name.replace('_', '-')} (ZKCOORD_{name.upper()})")
+    lease_s = settings.session_timeout or session_timeout
+    return LeaseServer(driver, settings.hosts, lease_s, has_one_lock=has_one_lock)
