@@ -206,6 +206,16 @@ def test_commands(store, path, zkcoord, spawn, use, tmp_path):
         grant.release()
         # 1 is an answer, such as that the holder has not given way.
         found[name] = "yes" if code in (0, 1) else f"{code}: {said}"
-        if code == exit_codes.USAGE and re.search("needs ZooKeeper.*`zkcoord |only a RedisLock", said):
+        if code == exit_codes.USAGE and re.search("needs ZooKeeper|only a RedisLock", said):
             found[name] = "no"
     assert {name: TABLE[name][column] for name in found} == found
+
+
+@pytest.mark.parametrize(
+    "words", ["revoke /a", "lock-hold /a", "history", "sessions", "tree", "gc /a", "demo"]
+)
+def test_a_refusal_names_commands_that_work(words, zkcoord, use, hosts_of):
+    use(hosts_of("sqlite"))
+    code, _, said = zkcoord(*words.split())
+    assert exit_codes.USAGE == code
+    assert {"yes"} == {TABLE[name]["SQL"] for name in re.findall(r"`zkcoord (\w+)", said)}
