@@ -24,6 +24,7 @@ from zkcoord.recipes import (
     Partitioner,
     RunOnce,
     WorkQueue,
+    once,
 )
 from zkcoord.server import EmbeddedServer
 
@@ -70,7 +71,8 @@ WAITS = {
     "meeting": lambda client: DoubleBarrier("/a", 2, client=client).enter(),
     "group": lambda client: Group("/a", client=client).join("me", timeout=None),
     "shards": lambda client: Partitioner("/a", 2, client=client).run(print),
-    "job": lambda client: RunOnce("/a", client=client).run(print, slot="a"),
+    "job": lambda client: RunOnce("/a", client=client, timeout=None).run(print, slot="a"),
+    "once": lambda client: once("/a", slot="a", client=client)(print)(),
     "election": lambda client: LeaderElection("/a", client=client).run(print),
 }
 

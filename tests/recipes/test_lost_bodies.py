@@ -3,7 +3,7 @@
 import asyncio
 import sqlite3
 import threading
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager, nullcontext, suppress
 from datetime import UTC, datetime
 
 import pytest
@@ -238,14 +238,28 @@ def test_a_finished_job_is_recorded(me, other, path, is_async):
 
 
 @pytest.mark.parametrize("is_async", [False, True])
-@pytest.mark.parametrize("how", ["lost", "remaining", "broken"])
-def test_a_job_that_may_be_unfinished_or_was_broken_is_not_recorded(me, other, path, is_async, how):
+@pytest.mark.parametrize("is_taken_over", [False, True])
+def test_a_finished_job_that_was_broken_is_recorded_unless_it_is_taken_over(
+    me, other, path, is_async, is_taken_over
+):
     def work(grant):
         lapse(me)
-        if how == "broken":
-            other.client.delete(f"{grant.path}/{grant.name}")
-        else:
-            assert grant.lost if how == "lost" else not grant.remaining()
+        other.client.delete(f"{grant.path}/{grant.name}")
+        if is_taken_over:
+            assert in_thread(run_job, False, path, other, repr).result(PATIENCE_S).ran
+
+    assert is_free(f"{path}-connected", other)
+    with pytest.raises(GrantLostError) if is_taken_over else nullcontext():
+        assert run_job(is_async, path, me, work).ran
+    assert Outcome.DONE is run_job(False, path, other, repr).outcome
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("how", ["lost", "remaining"])
+def test_a_job_that_may_be_unfinished_is_not_recorded(me, other, path, is_async, how):
+    def work(grant):
+        lapse(me)
+        assert grant.lost if how == "lost" else not grant.remaining()
 
     assert is_free(f"{path}-connected", other)
     with pytest.raises(GrantLostError):

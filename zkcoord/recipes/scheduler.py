@@ -22,11 +22,11 @@ from collections.abc import Callable
 from datetime import timedelta
 from typing import Any, Self
 
+from zkcoord import ConfigError
 from zkcoord._runtime.checks import optional_seconds
 from zkcoord._runtime.deadline import Deadline
 from zkcoord._runtime.loops import off_loop
 from zkcoord._runtime.threads import OneShotEvent
-from zkcoord.errors import ConfigError
 from zkcoord.recipes._jobs.endings import ending_of
 from zkcoord.recipes._jobs.slot_names import SlotName
 from zkcoord.recipes._jobs.slots import Slot

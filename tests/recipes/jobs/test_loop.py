@@ -253,6 +253,20 @@ def test_end_that_is_recorded_late_is_not_overwritten_by_the_next_host(fleet, vi
     assert [(NAME, "done", 0)] == fleet.ends
 
 
+def test_late_end_leaves_a_lost_record_to_the_host_that_has_taken_over(fleet, virtual, memory):
+    fleet.script = going(takes_s=5)
+    first = fleet.start("once")
+    virtual.sleep(1)
+    memory.lose_all()
+    fleet.script = going(takes_s=8, code=3)
+    second = fleet.start("once", attempts=1)
+    virtual.sleep(1)
+    memory.lose_records()
+
+    assert [0, 3] == codes([first, second])
+    assert [(NAME, "failed", 3)] == fleet.ends
+
+
 # --- somebody hears of the end
 
 
@@ -315,9 +329,9 @@ def test_start_long_after_a_failure_has_its_code_only_with_fail_everywhere(fleet
 @each_caller
 def test_run_takes_at_most_eight_requests_and_a_done_slot_one(fleet, memory, caller):
     """A command also checks its connection, with one more."""
-    counts = []
+    counts, fleet.script = [], going(takes_s=0)
     for name in "abb":
         memory.steps.clear()
         codes([fleet.start(caller, SlotName(name))])
-        counts.append(memory.steps.total() - (caller == "command"))
+        counts.append(memory.steps.total() - memory.steps["connect"] - (caller == "command"))
     assert (True, 1) == (max(counts) <= 8, counts[-1])

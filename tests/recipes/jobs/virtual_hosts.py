@@ -72,6 +72,8 @@ class Fleet:
                 return 1
             except (ZkCoordError, Busy):
                 return GAVE_UP
+            finally:
+                self.virtual.sleep(0.05)  # a process that exits lets its releases finish
 
         host = host or self.virtual.new_host()
         started = host.run(call)

@@ -44,6 +44,7 @@ ELSEWHERE = {
     "job: a read may come from a standby": (_JOB_LOOP, "lag"),
     "job: a takeover overwrites a late record": (_JOB_LOOP, "recorded_late"),
     "job: a late record overwrites a takeover": (_JOB_LOOP, "after_max_hold"),
+    "job: a lost record is written late beside another holder": (_JOB_LOOP, "late_end_leaves"),
     "job: work that has seen the loss counts": (_JOB_LOOP, "seen"),
     "job: finished work is not recorded late": (_JOB_LOOP, "recorded_late"),
     "job: a lost last attempt is not recorded late": (_JOB_LOOP, "lone_host_whose"),

@@ -6,10 +6,9 @@ from contextlib import AbstractContextManager
 from dataclasses import replace
 from typing import Any, cast
 
-from zkcoord._lock.grant import Grant
+from zkcoord import AlreadyHeldError, Grant, NotHeldError
 from zkcoord._runtime.checks import check_result
-from zkcoord._runtime.threads import ASYNC, current
-from zkcoord.errors import AlreadyHeldError, NotHeldError
+from zkcoord._runtime.threads import current
 from zkcoord.recipes._jobs.calls_async import AsyncCall as AsyncCall
 from zkcoord.recipes._jobs.calls_async import AsyncOnceCall as AsyncOnceCall
 from zkcoord.recipes._jobs.calls_async import Options as Options
@@ -107,11 +106,12 @@ class OnceCall(Call):
 
     def call_off(self) -> None:
         super().call_off()
-        if hasattr(self._lock, "cancel"):  # a lock for threads; with asyncio, a timer cancels the caller
+        if hasattr(self._lock, "cancel"):  # else a timer cancels the caller
             self._lock.cancel()
 
     def invoke(self, grant: Grant, keywords: dict[str, object]) -> Any:
-        if ASYNC or self.options.grant:  # else nothing can tell the function, and `revoke` says so
+        can_be_told = self.options.grant is not None  # else `revoke` says that the holder does not listen
+        if can_be_told:
             grant._end_on_revoke()
         worker = self.job.path, current()
         self._working.add(worker)

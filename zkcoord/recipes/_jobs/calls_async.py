@@ -9,11 +9,9 @@ from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import Any, cast
 
-from zkcoord._lock.grant import Grant
-from zkcoord._lock.grant_async import AsyncGrant
+from zkcoord import AlreadyHeldError, AsyncGrant, ConfigError, Grant, GrantLostError, NotHeldError
 from zkcoord._runtime.checks import check_result, optional_seconds, seconds
 from zkcoord._runtime.tasks import ASYNC, current
-from zkcoord.errors import AlreadyHeldError, ConfigError, GrantLostError, NotHeldError
 from zkcoord.recipes._jobs.endings import Ending, Result, ending_of
 from zkcoord.recipes._jobs.hooks_async import ON_END_S, SlotEnd, call_hook_async
 from zkcoord.recipes._jobs.jobs_async import AsyncJob, Turn
@@ -184,11 +182,14 @@ class AsyncOnceCall(AsyncCall):
 
     def call_off(self) -> None:
         super().call_off()
-        if hasattr(self._lock, "cancel"):  # a lock for threads; with asyncio, a timer cancels the caller
+        if hasattr(self._lock, "cancel"):  # else a timer cancels the caller
             self._lock.cancel()
 
     async def invoke(self, grant: AsyncGrant, keywords: dict[str, object]) -> Any:
-        if ASYNC or self.options.grant:  # else nothing can tell the function, and `revoke` says so
+        can_be_told = self.options.grant is not None  # else `revoke` says that the holder does not listen
+        if ASYNC:
+            can_be_told = True  # by a cancellation
+        if can_be_told:
             grant._end_on_revoke()
         worker = self.job.path, current()
         self._working.add(worker)

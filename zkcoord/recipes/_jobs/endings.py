@@ -6,7 +6,7 @@ import traceback
 from dataclasses import dataclass
 from typing import Any
 
-from zkcoord.errors import GrantLostError, ZkCoordError
+from zkcoord import GrantLostError, ZkCoordError
 from zkcoord.recipes._jobs.pauses import Pause
 from zkcoord.recipes._jobs.progress import Progress
 from zkcoord.recipes._jobs.slots import LONGEST_ERROR, Attempt, State

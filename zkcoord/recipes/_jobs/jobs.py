@@ -236,7 +236,17 @@ class Job:
         old = self._old(slot, history, found, dict(zip(sample, others, strict=False)))
         self._write(grant, writes, deadline, old)
         is_last = slot.is_forced or number == self._attempts
-        return Turn(slot, state, number, is_last, history, writes=writes, by=by, before=fields.get("holder"))
+        return Turn(
+            slot,
+            state,
+            number,
+            is_last,
+            history,
+            writes=writes,
+            token=grant.token,
+            by=by,
+            before=fields.get("holder"),
+        )
 
     def finish(
         self, grant: Grant, turn: Turn, *, is_whole: bool = True, timeout: float | None = None
@@ -290,8 +300,8 @@ class Job:
             deadline = Deadline(_FAILED_S)
         values, path, is_recorded = self._ended(turn, state, error), self._slot_path(turn.slot.name), False
         try:
-            found = self._end_late(path, turn, values, deadline)
-            fields = self._record.decode(found.data) or {}
+            data = self._end_late(path, turn, values, deadline)
+            fields = (self._record.decode(data) if data else None) or {}
             if is_recorded := (fields.get("outcome"), fields.get("by")) == (state, turn.by):
                 self._end_late(self.path, turn, values, deadline)
         except ZkCoordError as trouble:
@@ -404,18 +414,22 @@ class Job:
         data = self._record.encode(**kept, by=by)
         return self.store.put(self._slot_path(slot.name), found, data, deadline.at_least(MOMENT_S))
 
-    def _end_late(self, path: str, turn: Turn, values: dict[str, bytes], deadline: Deadline) -> Stored:
-        """Write one record if it is gone, or still as `begin` has left it. Return it as it is afterwards."""
+    def _end_late(self, path: str, turn: Turn, values: dict[str, bytes], deadline: Deadline) -> bytes | None:
+        """Write one record if it is gone, or still as `begin` has left it. Return its data afterwards."""
         tries = 0
         while True:
             try:
                 (found,) = self.store.read([path], deadline, is_fresh=True)
                 if found is not None and found.data != turn.writes[path]:
-                    return found
+                    return found.data
                 if found is None and path != self.path:
+                    # Another holder may be at this slot, and would overwrite the record with its own ending.
+                    members = self.lock().queue(timeout=deadline.limited())
+                    if any(member.holds and member.token != turn.token for member in members):
+                        return None
                     self._end_late(self.path, turn, values, deadline)  # the parent comes first
                 if self.store.put(path, found, values[path], deadline):
-                    return Stored(values[path], 0, 0)
+                    return values[path]
             except ZkCoordError as error:  # the next read shows whether the write was applied
                 tries += 1
                 znodes.wait_out(error, tries, timeout=deadline)

@@ -81,6 +81,7 @@ class Turn:
     history: History = field(default_factory=History)  # the job's last attempts, with this one
     began: float = field(default_factory=lambda: clock.now())  # noqa: PLW0108 (tests replace it)
     writes: dict[str, bytes] = field(default_factory=dict)  # the data that `begin` has written, by path
+    token: int = 0  # of the grant
     by: str | None = None  # the id of the call, which its records carry
     before: object = None  # the label, host and pid of the attempt before this one, if it died
 
@@ -271,7 +272,17 @@ class AsyncJob:
         old = self._old(slot, history, found, dict(zip(sample, others, strict=False)))
         await self._write(grant, writes, deadline, old)
         is_last = slot.is_forced or number == self._attempts
-        return Turn(slot, state, number, is_last, history, writes=writes, by=by, before=fields.get("holder"))
+        return Turn(
+            slot,
+            state,
+            number,
+            is_last,
+            history,
+            writes=writes,
+            token=grant.token,
+            by=by,
+            before=fields.get("holder"),
+        )
 
     async def finish(
         self, grant: AsyncGrant, turn: Turn, *, is_whole: bool = True, timeout: float | None = None
@@ -325,8 +336,8 @@ class AsyncJob:
             deadline = Deadline(_FAILED_S)
         values, path, is_recorded = self._ended(turn, state, error), self._slot_path(turn.slot.name), False
         try:
-            found = await self._end_late(path, turn, values, deadline)
-            fields = self._record.decode(found.data) or {}
+            data = await self._end_late(path, turn, values, deadline)
+            fields = (self._record.decode(data) if data else None) or {}
             if is_recorded := (fields.get("outcome"), fields.get("by")) == (state, turn.by):
                 await self._end_late(self.path, turn, values, deadline)
         except ZkCoordError as trouble:
@@ -441,18 +452,24 @@ class AsyncJob:
         data = self._record.encode(**kept, by=by)
         return await self.store.put(self._slot_path(slot.name), found, data, deadline.at_least(MOMENT_S))
 
-    async def _end_late(self, path: str, turn: Turn, values: dict[str, bytes], deadline: Deadline) -> Stored:
-        """Write one record if it is gone, or still as `begin` has left it. Return it as it is afterwards."""
+    async def _end_late(
+        self, path: str, turn: Turn, values: dict[str, bytes], deadline: Deadline
+    ) -> bytes | None:
+        """Write one record if it is gone, or still as `begin` has left it. Return its data afterwards."""
         tries = 0
         while True:
             try:
                 (found,) = await self.store.read([path], deadline, is_fresh=True)
                 if found is not None and found.data != turn.writes[path]:
-                    return found
+                    return found.data
                 if found is None and path != self.path:
+                    # Another holder may be at this slot, and would overwrite the record with its own ending.
+                    members = await self.lock().queue(timeout=deadline.limited())
+                    if any(member.holds and member.token != turn.token for member in members):
+                        return None
                     await self._end_late(self.path, turn, values, deadline)  # the parent comes first
                 if await self.store.put(path, found, values[path], deadline):
-                    return Stored(values[path], 0, 0)
+                    return values[path]
             except ZkCoordError as error:  # the next read shows whether the write was applied
                 tries += 1
                 await znodes.wait_out_async(error, tries, timeout=deadline)

@@ -13,11 +13,9 @@ from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
 from functools import partial
 
-from zkcoord import znodes
-from zkcoord._lock.grant import Grant
+from zkcoord import ConfigError, ConnectionLostError, Grant, GrantLostError, ZkCoordError, znodes
 from zkcoord._runtime import clock
 from zkcoord._runtime.deadline import Deadline
-from zkcoord.errors import ConnectionLostError, GrantLostError, ZkCoordError
 from zkcoord.recipes._jobs.endings import Ending, Result, ending_of, result_of
 from zkcoord.recipes._jobs.jobs import MOMENT_S, Job, Turn, log
 from zkcoord.recipes._jobs.late_starts import unexplained
@@ -114,6 +112,8 @@ class Loop:
 
     def wait_out(self, error: ZkCoordError, *, is_held: bool) -> None:
         """Sleep after an error that came before any work, or raise it. `is_held`: the lock had been acquired."""
+        if isinstance(error, ConfigError):  # also a refused login, which is a `ConnectionLostError`, too
+            raise error
         self._troubles += 1
         if not isinstance(error, GrantLostError):
             znodes.wait_out(error, self._troubles, timeout=self.deadline)

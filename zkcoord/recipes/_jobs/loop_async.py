@@ -13,11 +13,9 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import TypeVar
 
-from zkcoord import znodes
-from zkcoord._lock.grant_async import AsyncGrant
+from zkcoord import AsyncGrant, ConfigError, ConnectionLostError, GrantLostError, ZkCoordError, znodes
 from zkcoord._runtime import clock
 from zkcoord._runtime.deadline import Deadline
-from zkcoord.errors import ConnectionLostError, GrantLostError, ZkCoordError
 from zkcoord.recipes._jobs.endings import Ending, Result, ending_of, result_of
 from zkcoord.recipes._jobs.jobs_async import MOMENT_S, AsyncJob, Turn, log
 from zkcoord.recipes._jobs.late_starts import unexplained
@@ -137,6 +135,8 @@ class AsyncLoop:
 
     async def wait_out(self, error: ZkCoordError, *, is_held: bool) -> None:
         """Sleep after an error that came before any work, or raise it. `is_held`: the lock had been acquired."""
+        if isinstance(error, ConfigError):  # also a refused login, which is a `ConnectionLostError`, too
+            raise error
         self._troubles += 1
         if not isinstance(error, GrantLostError):
             await znodes.wait_out_async(error, self._troubles, timeout=self.deadline)

@@ -11,10 +11,11 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from zkcoord import AcquireTimeoutError, ZkCoordError
 from zkcoord._runtime import clock
 from zkcoord._runtime.mutex import Mutex
 from zkcoord._runtime.threads import OneShotEvent, current, spawn
-from zkcoord.errors import AcquireTimeoutError, ZkCoordError, explain
+from zkcoord.errors import explain
 from zkcoord.recipes._jobs.agenda import Agenda, is_owed, latest_start, planned_slot
 from zkcoord.recipes._jobs.jobs import Job
 from zkcoord.recipes._jobs.loop import CalledOff, Loop, TooLate

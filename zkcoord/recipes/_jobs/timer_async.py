@@ -10,10 +10,11 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from zkcoord import AcquireTimeoutError, ConnectionLostError, ZkCoordError
 from zkcoord._runtime import clock
 from zkcoord._runtime.mutex import Mutex
 from zkcoord._runtime.tasks import ASYNC, OneShotEvent, current, spawn
-from zkcoord.errors import AcquireTimeoutError, ConnectionLostError, ZkCoordError, explain
+from zkcoord.errors import explain
 from zkcoord.recipes._jobs.agenda import Agenda, is_owed, latest_start, planned_slot
 from zkcoord.recipes._jobs.jobs_async import AsyncJob
 from zkcoord.recipes._jobs.loop_async import AsyncLoop, CalledOff, TooLate
