@@ -14,10 +14,10 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from tests.support.databases import Postgres
+from tests.support.databases import PgBouncer, Postgres
 from tests.support.transports import pem_file
 from tests.support.zookeeper import ZooKeeperServer, four_letter, free_port
-from tests.tools.bench.subjects import REDIS, SQL, SUBJECTS, TLS
+from tests.tools.bench.subjects import POOLED, REDIS, SQL, SUBJECTS, TLS
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[2]
@@ -128,7 +128,16 @@ class Lab:
     @cached_property
     def postgres(self) -> str:
         """Where a PostgreSQL server listens, started for those who ask."""
-        return f"127.0.0.1:{self._more.enter_context(Postgres()).port}"
+        return f"127.0.0.1:{self._postgres.port}"
+
+    @cached_property
+    def pooler(self) -> str:
+        """Where a pgbouncer before that server listens."""
+        return f"127.0.0.1:{self._more.enter_context(PgBouncer(self._postgres)).port}"
+
+    @cached_property
+    def _postgres(self) -> Postgres:
+        return self._more.enter_context(Postgres())
 
     @cached_property
     def secure(self) -> str:
@@ -187,6 +196,7 @@ class Lab:
             return ["java", "-Xmx256m", "-cp", jars, "CuratorBench", self.server.hosts, path]
         server = self.redis if self.redis is not None and subject in REDIS else self.server
         hosts = self.postgres if subject in SQL else self.secure if subject in TLS else server.hosts
+        hosts = self.pooler if subject in POOLED else hosts
         return [sys.executable, "-m", "tests.tools.bench.worker", subject, hosts, path]
 
     @cached_property

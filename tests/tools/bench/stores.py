@@ -6,8 +6,8 @@ import time
 from bisect import bisect
 from contextlib import ExitStack
 
-from tests.tools.bench.cases import QUICK, Case, _summed_up, contended, figure
-from tests.tools.bench.subjects import SQL
+from tests.tools.bench.cases import QUICK, Case, _summed_up, contended, cycles, figure
+from tests.tools.bench.subjects import POOLED, SQL
 
 PEERS = ("python-redis-lock", "RedisLock", "advisory lock", "SqlLock")
 
@@ -93,6 +93,7 @@ CASES = {
     "stores-wake": Case("hand-over after a wait of 10 s", PEERS, after_long_wait),
     "stores-2": Case("2 processes want one lock", PEERS, contended(2)),
     "stores-8": Case("8 processes want one lock", PEERS, contended(8)),
+    "stores-pooler": Case("a free lock behind pgbouncer, and without it", ("SqlLock", *POOLED), cycles),
     "stores-held": Case("10,000 leases held by one process", ("RedisLock", "SqlLock"), renewals),
     "stores-trips": Case(
         "round trips of a free lock on PostgreSQL", ("advisory lock", "SqlLock"), round_trips

@@ -481,11 +481,14 @@ class OwnRedisReader(RedisPy):
 class Statements(Subject):
     """Two statements on PostgreSQL, each committed: no lock costs less."""
 
+    prepare_threshold: int | None = 5  # psycopg's default
+
     def start(self) -> None:
         import psycopg
 
         host, port = self.hosts.split(":")
-        self.connect = partial(psycopg.connect, host=host, port=int(port), user="postgres", dbname="postgres")
+        where = {"host": host, "port": int(port), "user": "postgres", "dbname": "postgres"}
+        self.connect = partial(psycopg.connect, **where, prepare_threshold=self.prepare_threshold)
         self.connection = self.connect()
         self.connection.execute("CREATE TABLE IF NOT EXISTS bare (id INT PRIMARY KEY, n INT)")
         self.connection.execute("INSERT INTO bare VALUES (1, 0) ON CONFLICT DO NOTHING")
@@ -525,6 +528,18 @@ class OwnSqlReader(OwnSql):
 
     def make(self, path: str) -> AbstractContextManager[Any]:
         return zkcoord.SqlReadWriteLock(path, client=self.connect).read
+
+
+class PooledStatements(Statements):
+    """Behind a pooler, statements cannot be prepared."""
+
+    prepare_threshold = None
+
+
+class PooledSql(OwnSql):
+    """zkcoord's `SqlLock` behind a pooler."""
+
+    prepare_threshold = None
 
 
 class AdvisoryLock:
@@ -579,6 +594,13 @@ SQL: dict[str, Callable[[str, str], Subject]] = (
     else {}
 )
 
+#: Those behind pgbouncer in transaction mode.
+POOLED: dict[str, Callable[[str, str], Subject]] = (
+    {"two statements, pooler": PooledStatements, "SqlLock, pooler": PooledSql}
+    if SQL and find_program("pgbouncer")
+    else {}
+)
+
 #: By name; what is not installed is left out. Curator is a Java process, see `java`.
 SUBJECTS: dict[str, Callable[[str, str], Subject]] = {
     "kazoo": Kazoo,
@@ -598,4 +620,5 @@ SUBJECTS: dict[str, Callable[[str, str], Subject]] = {
     **TLS,
     **REDIS,
     **SQL,
+    **POOLED,
 }

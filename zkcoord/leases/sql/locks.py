@@ -10,6 +10,22 @@ It comes first in that index, so that old rows are found without reading the who
 A waiter is a row, too, so that the line needs no other table or right. Its `name` is ``~`` and its id, `until` says
 when it expires, and `next_until` is its ticket. Its `token` is a negative hash of the lock's name, by which the index
 finds the line. The line only decides whose turn it is: the lock's own row keeps holders apart.
+
+An acquire, in statements that all databases have (`_take_or_wait`):
+
+1. ``survey`` reads the lock's row, and counts the waiters with an earlier ticket.
+2. If the lock is free and nobody is ahead, ``take`` writes the owner and a new token. It does so only if the token is
+   still the one that was read, so of two clients that got here, one wins. The winner deletes its place with ``quit``.
+3. If the lock is free, but another client is first, that one may be dead. ``hurry`` lets its place expire after
+   `TURN_S`. A living waiter asks again before that.
+4. ``join`` creates or extends the caller's place, but only when it is about to expire. So most polls only read.
+5. The first waiter also writes itself into the lock's row as `next_owner`, with ``wait``. Clients of zkcoord 0.1.0
+   know only that column.
+
+PostgreSQL has shortcuts. ``grab`` does steps 1 and 2 for a newcomer in one statement, and ``claim`` for a waiter. If
+``grab`` fails, ``enter`` gets in line *before* the survey. A release notifies the first in line, and would notify
+nobody if it came between a survey and a later ``join``. This way, either the release sees the waiter, or the survey
+sees the release.
 """
 
 from __future__ import annotations
@@ -41,6 +57,9 @@ _MAX_LISTED = 16_000
 
 #: Microseconds until the next attempt if the row is locked by a transaction, whose end is unknown.
 _SOON = 50_000
+
+#: Most paths that are remembered as having had no waiter.
+_MOST_QUIET = 1024
 
 #: Stands in for the ticket of a client that is not in line.
 _LAST = 2.0**62
@@ -96,6 +115,8 @@ _POSTGRES = {
  made AS (INSERT INTO zkcoord_locks SELECT :name, {now}, :owner, {now} + 1000000 * :lease_s, :data, '', 0
  WHERE NOT EXISTS (SELECT 1 FROM zkcoord_locks WHERE name = :name) ON CONFLICT DO NOTHING RETURNING token)
  SELECT token, false AS is_new FROM used UNION ALL SELECT token, true FROM made""",
+    "enter": """INSERT INTO zkcoord_locks VALUES (:place, :line, :owner, {now} + 1000000 * :keep_s, :data, '', {now})
+ {or_update} until = excluded.until RETURNING next_until""",
     "claim": """WITH used AS ({take_in_turn}), gone AS ({quit} AND EXISTS (SELECT 1 FROM used))
  SELECT token, false AS is_new FROM used""",
     "take_in_turn": """UPDATE zkcoord_locks
@@ -104,6 +125,16 @@ _POSTGRES = {
     "drop": _STATEMENTS["drop"]
     + f""" RETURNING (SELECT pg_notify('zkcoord_' || left(id, {CHANNEL}), id)
  FROM (SELECT CASE WHEN next_until > {{now}} THEN next_owner ELSE ({{first}}) END AS id) AS turn WHERE id <> '')""",
+    # After a waiter has left: it may have been the one that a release has called.
+    "call": f"""SELECT pg_notify('zkcoord_' || left(owner, {CHANNEL}), owner) FROM ({{first}}) AS turn
+ WHERE EXISTS (SELECT 1 FROM zkcoord_locks WHERE name = :name AND until <= {{now}})""",
+    # A statement that is not prepared is planned each time, which takes longer than running it. These two have half
+    # the cost of ``grab`` and ``drop``, but work only while nobody waits.
+    "quiet_grab": """UPDATE zkcoord_locks SET token = greatest(token + 1, {now}), {holding}
+ WHERE name = (SELECT name FROM zkcoord_locks WHERE name = :name AND until <= 0 AND {quiet} FOR UPDATE SKIP LOCKED)
+ RETURNING token""",
+    "quiet_drop": "UPDATE zkcoord_locks SET until = 0, owner = '' WHERE name = :name AND owner = :owner AND {quiet}",
+    "quiet": "next_until = 0 AND NOT EXISTS (SELECT 1 FROM zkcoord_locks WHERE token = :line AND until > {now})",
     # A row that another transaction has locked must not hold up the others.
     "renew_many": """UPDATE zkcoord_locks SET until = {now} + 1000000 * :lease_s
  WHERE name = ANY(ARRAY(SELECT name FROM zkcoord_locks JOIN json_each_text(CAST(CAST(:held AS TEXT) AS JSON)) AS held
@@ -167,6 +198,12 @@ class SqlBackend(SqlClient):
 
     _is_postgres = False
 
+    def __init__(self, client: Any) -> None:
+        super().__init__(client)
+        self._quiet: set[str] = (
+            set()
+        )  # paths that were free when they were last asked for, unless statements are prepared
+
     @property
     def announcers(self) -> tuple[SqlBackend, ...]:
         return (self,) if self._is_postgres else ()
@@ -188,12 +225,12 @@ class SqlBackend(SqlClient):
         self._is_postgres = _KINDS[kind_of(connection)] is _POSTGRES
         try:
             if self._is_postgres:
-                taken = next_row(_run(connection, "claim" if place.ticket else "grab", values))
-                if taken:
-                    token, is_new = taken
-                    if is_new:
-                        _sweep(connection, values)
-                    return int(token)
+                if token := self._take_at_once(connection, values, is_newcomer=not place.ticket):
+                    return token
+                if waits and not place.ticket:
+                    (values["ticket"],) = next_row(
+                        _run(connection, "enter", {**values, "keep_s": place.keep_s})
+                    )
             return _take_or_wait(connection, values, waits, place)
         except Exception as error:
             if is_missing_table(error):
@@ -202,6 +239,28 @@ class SqlBackend(SqlClient):
             if not is_locked(error):
                 raise
             return Busy(_SOON / 1e6, blocked=obstacle_of(error, connection))
+
+    def _take_at_once(self, connection: Any, values: dict[str, Any], *, is_newcomer: bool) -> int:
+        """Take a free lock on PostgreSQL in one statement; return the token, or 0."""
+        name = values["name"]
+        if (
+            is_newcomer
+            and name in self._quiet
+            and (taken := next_row(_run(connection, "quiet_grab", values)))
+        ):
+            return int(taken[0])
+        self._quiet.discard(name)
+        taken = next_row(_run(connection, "grab" if is_newcomer else "claim", values))
+        if not taken:
+            return 0
+        if is_newcomer and not connection.prepares:
+            if len(self._quiet) >= _MOST_QUIET:
+                self._quiet.clear()
+            self._quiet.add(name)
+        token, is_new = taken
+        if is_new:
+            _sweep(connection, values)
+        return int(token)
 
     def renew(self, connection: Any, name: str, owner: str, lease_s: float) -> bool:
         values = {"name": name, "owner": owner, "lease_s": lease_s}
@@ -221,10 +280,15 @@ class SqlBackend(SqlClient):
 
     def drop(self, connection: Any, name: str, owner: str) -> bool:
         values = _waiter(name, owner)
+        if name in self._quiet and _run_if_made(connection, "quiet_drop", values).rowcount:
+            return True
+        self._quiet.discard(name)
         if _run_if_made(connection, "drop", values).rowcount:
             return True
-        _run_if_made(connection, "quit", values)
+        has_waited = _run_if_made(connection, "quit", values).rowcount
         _run_if_made(connection, "leave", values)
+        if has_waited and self._is_postgres:
+            _run(connection, "call", values)
         return False
 
     def holder(self, connection: Any, name: str) -> tuple[int, bytes] | tuple[()]:
@@ -261,10 +325,11 @@ class SqlBackend(SqlClient):
 def _take_or_wait(connection: Any, values: dict[str, Any], waits: bool, place: Place) -> int | Busy:
     """As `SqlBackend.take`, in statements that all databases have. Most polls only read."""
     owner, row = values["owner"], next_row(_run(connection, "survey", values))
+    ticket = 0 if values["ticket"] == _LAST else int(values["ticket"])
     if row is None:
         _sweep(connection, values)
         _run(connection, "make", values)
-        return Busy(0.0)  # the row exists now: try again
+        return Busy(0.0, ticket=ticket)  # the row exists now: try again
     found = _Survey(*row)
     if waits and OLD_ID in found.holder and not found.ahead and not found.is_next(owner):
         _run(connection, "leave", {**values, "owner": found.next_owner})
@@ -282,13 +347,14 @@ def _take_or_wait(connection: Any, values: dict[str, Any], waits: bool, place: P
         if found.ahead and (place.ticket or not waits):  # a newcomer has mostly just released the lock itself
             first = {"place": f"~{found.first}", "until": found.now + TURN_S * 1e6}
             _run(connection, "hurry", {**values, **first})
-    ticket = int(place.ticket or found.now) if waits else 0
+    ticket = (ticket or int(found.now)) if waits else 0
     if waits and (found.kept is None or found.kept < (place.keep_s - 1) * 1e6):
         _run(connection, "join", {**values, "ticket": float(ticket), "until": found.now + place.keep_s * 1e6})
-        if not place.ticket:
-            _sweep(connection, values)
+    if waits and not place.ticket:
+        _sweep(connection, values)
     if waits and is_next and found.reserved < 2e6 and _run(connection, "wait", values).rowcount:
-        left = 0 if found.kept is None else left  # a release since the survey has not known of this waiter
+        # A release that was under way has not seen a place as new as this one: look again at once.
+        left = 0 if found.kept is None or not place.ticket else left
     holder, data = ("", "") if is_free or found.holder == owner else (found.holder, found.data)
     return Busy(left / 1e6, holder, data.encode(), waits and is_next, found.ahead, ticket)
 

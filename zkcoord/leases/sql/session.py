@@ -48,6 +48,7 @@ class Session:
         kind: as `kind_of`.
         tag: the comment before its statements.
         server_id: the id of the session, as the server's greeting has told it.
+        prepares: whether the server plans a statement once, and not each time.
         is_pooled: whether a pooler lends the server's session to other clients, too. Known only for PostgreSQL.
     """
 
@@ -57,6 +58,7 @@ class Session:
         self.is_postgres: bool = self.kind in ("psycopg", "psycopg2", "postgresql")
         self.tag: str = f"/* zkcoord {os.urandom(6).hex()} */ "
         self.is_pooled: bool = False
+        self.prepares: bool = False
         driver = getattr(raw, "driver_connection", raw)
         # mysqlclient 2.3 refuses to tell it during a statement.
         self._descriptor: int | None = raw.fileno() if self.kind == "MySQLdb" else None
@@ -73,7 +75,7 @@ class Session:
         ((is_set,),) = self.rows(f"SELECT CASE WHEN pg_backend_pid() = {self.server_id} THEN {limit} END")
         self.is_pooled = is_set is None
         if threshold is not None and not self.is_pooled:
-            driver.prepare_threshold = threshold
+            driver.prepare_threshold, self.prepares = threshold, True
 
     def cursor(self) -> "_Cursor":
         """Return a cursor, as in DB-API."""
