@@ -91,7 +91,7 @@ class MemoryBackend:
         holder.ends = clock.now() + lease_s
         return True
 
-    def drop(self, connection: MemoryConnection, name: str, owner: str) -> bool:
+    def drop(self, connection: MemoryConnection, name: str, owner: str, is_overdue: bool = False) -> bool:
         with self._store.step(connection, "drop"):
             entry = self._store.entry(name)
             was_held = entry.is_held_by(owner)

@@ -4,12 +4,16 @@
 The lock ``/a`` uses these keys:
 
 * ``zkcoord:/a``: the holder's id and data; expires with the lease
-* ``zkcoord:token:/a``: the last fencing token
+* ``zkcoord:token:/a``: the last fencing token; expires a day after the last renewal, or `RELEASED_S` after a release
 * ``zkcoord:next:/a``: the id of the next in line. Clients without the line know only this
 * ``zkcoord:line:/a``: the ids of the waiters, sorted by their tickets
 * ``zkcoord:waiters:/a``: by id, when its place expires, when it last asked, its lease and its data
 
-In a cluster, the path is a hash tag: ``zkcoord:{/a}``.
+``zkcoord:token:`` is the floor: the largest token of all released locks. A lock without a token of its own starts
+there, so tokens rise even if the clock is set back.
+
+In a cluster, the path is a hash tag: ``zkcoord:{/a}``. A script cannot reach a floor in another slot, so there each
+token stays for a day.
 
 A release calls the next in line on the channel of its process, ``zkcoord:wake:…``.
 """
@@ -23,15 +27,20 @@ from functools import cache, lru_cache, partial
 from typing import Any
 
 from zkcoord._lock import identity
-from zkcoord.leases.backend import CHANNEL, LISTEN_S, NEWCOMER, OLD_ID, TURN_S, Busy, Place
+from zkcoord.leases.backend import CHANNEL, LISTEN_S, NEWCOMER, OLD_ID, RELEASED_S, TURN_S, Busy, Place
 from zkcoord.leases.redis.client import RedisClient, any_node, key_names, namespace, on_node
 from zkcoord.leases.redis.cluster import Cluster
 
 #: Length of the owner's id, which precedes its data.
 _OWNER = 32
 
-#: What the scripts share. KEYS are those above, in that order. Times are the server's clock in µs.
-#: The token is that clock, but at least the last token + 1. The last token is kept for a day.
+#: What the scripts share. KEYS are those above, in that order. ARGV[1] is the caller's id. Times are the server's clock
+#: in µs, and `digits` keeps Lua from writing them with an exponent.
+#:
+#: * `join` puts the caller in line, or extends its place. Its ticket is the one that it brings along, or the one it
+#:   has here, or else the time. So a waiter whose place has expired gets back to where it stood. The keys of the line
+#:   outlive the last place, and then expire by themselves.
+#: * `first` returns the oldest waiter, and removes the expired ones before it.
 LINE = f"""
 local lock, last_token, next_key, line, waiters = unpack(KEYS)
 local me, turn_ms, time = ARGV[1], {TURN_S * 1000:.0f}, redis.call('time')
@@ -62,10 +71,34 @@ local function first()
   end
 end
 """
-# `call` reserves a free lock. A user may lack the right to publish, hence `pcall`.
-_TURNS = f"""{LINE}
+#: Tokens, for the scripts that grant and release.
+#:
+#: * `next_token` is the clock, but more than the lock's last token; or more than the floor, if that token is gone.
+#: * `retire` raises the floor to the lock's token, which may then expire soon. A token that is far ahead of the clock
+#:   stays, since earlier releases of zkcoord would not find it in the floor.
+#:
+#: The floor is not among KEYS, and is used with `pcall`: a user whose rights end at its own paths goes on without it.
+TOKENS = f"""{LINE}
+local function floor_key() return string.match(last_token, '^(.-zkcoord:token:)/') end
+local function next_token()
+  local last = redis.call('get', last_token)
+  local key = not last and floor_key()
+  return math.max((tonumber(key and redis.pcall('get', key) or last) or 0) + 1, now)
+end
+local function retire()
+  local key, last = floor_key(), redis.call('get', last_token)
+  if not key or not last or tonumber(last) > now + 60000000 then return end
+  local floor = tonumber(redis.pcall('get', key) or 0)
+  if floor and (floor >= tonumber(last) or redis.pcall('set', key, last, 'ex', 86400).ok) then
+    redis.call('expire', last_token, {RELEASED_S})
+  end
+end
+"""
+# `grant` makes a client the holder. `call` wakes a waiter, and reserves the free lock for it for one turn: if it is
+# dead, the reservation expires. A user may lack the right to publish, hence `pcall`.
+_TURNS = f"""{TOKENS}
 local function grant(id, data, lease_ms)
-  local new = math.max(token() + 1, now)
+  local new = next_token()
   redis.call('set', last_token, digits(new), 'ex', 86400)
   redis.call('set', lock, id .. data, 'px', lease_ms)
   return new
@@ -76,6 +109,18 @@ local function call(id)
   redis.pcall('publish', channel(id), id)
 end
 """
+# ARGV: id, data, lease in ms, whether the caller waits, its ticket, and for how many ms its place is kept.
+#
+# 1. If there is no holder, no reservation and no line, grant the lock.
+# 2. If the caller holds it, an answer was lost or it was handed over: extend the lease, and return the same token.
+# 3. Get in line, unless the caller only tries, or the lock is free and reserved for it.
+# 4. It is the turn of the client with the reservation, or else of the first in line, or else of the caller. While a
+#    client of zkcoord 0.1.0 holds the lock, the reservation does not count; see `OLD_ID`.
+# 5. If the lock is free, grant it on the caller's turn. On another's turn, call that one: nobody has released an
+#    expired lease, so nobody has called it.
+# 6. If the caller is next, reserve the lock for it for 3 s, against clients that do not know the line.
+#
+# The answer is the token, or the fields of `Busy`.
 _TAKE = f"""{_TURNS}
 local data, lease_ms, waits = ARGV[2], ARGV[3], ARGV[4] == '1'
 if redis.call('exists', lock, next_key, line) == 0 then return grant(me, data, lease_ms) end
@@ -99,11 +144,20 @@ if is_next then redis.call('set', next_key, me, 'px', 3000) end
 local left_ms, ahead = redis.call('pttl', holder and lock or next_key), redis.call('zrank', line, me) or 0
 return {{left_ms, holder or '', is_next and 1 or 0, ahead, ticket, math.max(token(), now)}}
 """
-# A waiter that listens, and has asked within the last 100 ms, gets the lock without asking again. Any other one is only
-# called: if it is dead or paused, it must not keep the lock for a whole lease.
+# ARGV: id, the time for the next holder's data, and whether the hold is overdue.
+#
+# 1. Free the lock if the caller holds it. If nobody waits, that is all.
+# 2. Take the caller out of the line, and give up its reservation.
+# 3. If the caller was only a waiter, go on only if the lock is free and not reserved: it may have been the one called.
+# 4. Find the next: the client with the reservation, or else the first in line.
+# 5. If that one listens, and has asked within the last 100 ms, grant it the lock and send it the token, which saves a
+#    round trip. Otherwise only call it: if it is dead or paused, it must not keep the lock for a whole lease.
+#
+# The answer is 1 if the caller held the lock.
 _DROP = f"""{_TURNS}
 local holder = redis.call('getrange', lock, 0, 31)
 local was_held = holder == me and redis.call('del', lock) or 0
+if was_held == 1 and ARGV[3] == '0' then retire() end
 if redis.call('exists', next_key, line) == 0 then return was_held end
 leave(me)
 local next_in_line = redis.call('get', next_key)
@@ -126,7 +180,10 @@ else
 end
 return was_held
 """
-# Takes the first two keys of each lock. Answers with a digit for each.
+# KEYS: the first two of each lock. ARGV: the ids of their owners as one text, and the lease in ms.
+#
+# For each lock that its owner still holds, extend the lease and keep the token for another day. A lock that is gone is
+# never created again. The answer has a digit for each lock, 1 if it was renewed.
 _RENEW = """
 local renewed = {}
 for i = 1, #ARGV[1] / 32 do
@@ -172,8 +229,8 @@ class RedisBackend(RedisClient):
         answer = _evaluate(connection, _RENEW, len(keys), _pack(*keys), ("".join(names), int(lease_s * 1000)))
         return {owner for owner, digit in zip(names, answer.decode(), strict=True) if digit == "1"}
 
-    def drop(self, connection: Any, name: str, owner: str) -> bool:
-        return bool(_run(connection, _DROP, name, owner, identity.stamp()))
+    def drop(self, connection: Any, name: str, owner: str, is_overdue: bool = False) -> bool:
+        return bool(_run(connection, _DROP, name, owner, identity.stamp(), int(is_overdue)))
 
     def holder(self, connection: Any, name: str) -> tuple[int, bytes] | tuple[()]:
         def read(node: Any, keys: list[str]) -> Any:

@@ -15,6 +15,7 @@ from zkcoord.leases.redis.client import namespace, on_node
 from zkcoord.leases.redis.cluster import Cluster
 from zkcoord.leases.redis.locks import LINE, _evaluate, _pack
 
+# KEYS[6] is the hash of the records. `set` writes one with the server's time. A missing one has the version 0.
 _RECORDS = f"""{LINE}
 local records = KEYS[6]
 local function set(path, version, data)
@@ -24,15 +25,22 @@ local function version_of(path) return string.match(redis.call('hget', records, 
 """
 _READ = "return redis.call('hmget', KEYS[6], unpack(ARGV))"
 _PATHS = "return redis.call('hkeys', KEYS[6])"
+# Compare and set. The answer is whether the record has the new version, which a repeated step finds, too.
 _PUT = f"""{_RECORDS}
 local path, seen, version, data = unpack(ARGV)
 if version_of(path) == seen then set(path, version, data) end
 return version_of(path) == version and 1 or 0
 """
+# ARGV: a path, and the version that it must have, or 0. The answer is whether the record is gone.
 _REMOVE = f"""{_RECORDS}
 if ARGV[2] == '0' or version_of(ARGV[1]) == ARGV[2] then redis.call('hdel', records, ARGV[1]) end
 return version_of(ARGV[1]) == '0' and 1 or 0
 """
+# ARGV: the fields of `Writer`, the number of records, a path and data for each, and then the paths to delete.
+#
+# 1. Check that the writer holds the lock; or, without an owner, that its token is still the last.
+# 2. If not, write nothing. The step has worked all the same if the first record has its version: it is a repetition.
+# 3. Otherwise write the records, and delete the old ones.
 _WRITE = f"""{_RECORDS}
 if me == '' and digits(token()) ~= ARGV[2] or me ~= '' and redis.call('getrange', lock, 0, 31) ~= me then
   return version_of(ARGV[5] or '') == ARGV[3] and 1 or 0
@@ -42,6 +50,7 @@ for i = 5, last, 2 do set(ARGV[i], ARGV[3], ARGV[i + 1]) end
 for i = last + 1, #ARGV do redis.call('hdel', records, ARGV[i]) end
 return 1
 """
+# List the holder with its token, and then each waiter whose place has not expired, with its ticket.
 _QUEUE = f"""{LINE}
 local found, holder = {{}}, redis.call('get', lock)
 if holder then found[1] = {{string.sub(holder, 1, 32), string.sub(holder, 33), token(), 0}} end
@@ -52,6 +61,7 @@ for i = 1, #ids, 2 do
 end
 return found
 """
+# ARGV: a new id, and a token. If that token holds the lock, overwrite the id. SETRANGE keeps the expiry.
 _DISOWN = f"""{LINE}
 return redis.call('exists', lock) == 1 and digits(token()) == ARGV[2] and redis.call('setrange', lock, 0, me) or 0
 """

@@ -24,16 +24,23 @@ from zkcoord.errors import ConfigError
 from zkcoord.leases.backend import NEWCOMER, Backend, Busy, Place
 from zkcoord.leases.prefix import Prefixed, split_prefix
 from zkcoord.leases.redis.cluster import Cluster
-from zkcoord.leases.redis.locks import LINE, RedisBackend, _run, busy
+from zkcoord.leases.redis.locks import LINE, TOKENS, RedisBackend, _run, busy
 from zkcoord.leases.redis.majority import Caller, NoMajorityError, Servers
 from zkcoord.leases.refusals import Verdict
 
 #: Longest pause after a split vote, in seconds. Each rival draws its own.
 _SPLIT_S = 0.02
 
-# A vote is the lock's key with an id, but without data. It lasts for 3 s. The answer begins with the proposed token, or
-# with 0. A waiter keeps its place until it holds the lock.
-_VOTE = f"""{LINE}
+# The first round. ARGV: id, whether the caller waits, its ticket, and for how many ms its place is kept.
+#
+# 1. Get in line, unless the caller only tries. A waiter keeps its place until it holds the lock, since it may lose the
+#    vote on other servers.
+# 2. If the lock is free, but another client is first, refuse. That one may be dead, so its place now ends after a turn.
+# 3. If the lock is free or the caller's, vote for the caller and propose a token. A vote is the lock's key with an id,
+#    but without data, and lasts for 3 s. A lease that the caller has already is left as it is.
+#
+# The answer is the proposed token or 0, and then the fields of `Busy`.
+_VOTE = f"""{TOKENS}
 local ticket = ARGV[2] == '1' and join('', 0, ARGV[3], ARGV[4]) or 0
 local holder, turn, expires = redis.call('get', lock), first()
 local left_ms, proposed = redis.call('pttl', lock), 0
@@ -42,39 +49,47 @@ if not holder and turn and turn ~= me then
   redis.call('hset', waiters, turn, digits(now + 1000 * left_ms))
 elseif not holder or string.sub(holder, 1, 32) == me then
   if not holder or holder == me then redis.call('set', lock, me, 'px', 3000) end
-  proposed = math.max(token() + 1, now)
+  proposed = next_token()
 end
 return {{proposed, left_ms, holder or '', turn == me and 1 or 0, redis.call('zrank', line, me) or 0, ticket}}
 """
-# Arguments after the id: data, lease, token.
+# The end of the next two scripts: store the token and the lease, and leave the line.
+# ARGV: id, data, lease in ms, token.
 _HOLD = """
 redis.call('set', last_token, ARGV[4], 'ex', 86400)
 redis.call('set', lock, me .. ARGV[2], 'px', ARGV[3])
 leave(me)
 return 1
 """
+# The second round. Turn the caller's vote into the lease, if the vote is still there and the token is above this
+# server's last one. An equal token is accepted only from the holder, whose first answer was lost.
 _CONFIRM = f"""{LINE}
 local holder, new = redis.call('get', lock) or '', tonumber(ARGV[4])
 if string.sub(holder, 1, 32) ~= me or token() > new or token() == new and holder == me then return 0 end
 {_HOLD}"""
-# Only for a token that a majority has confirmed. Later holders have larger ones, so a late copy cannot displace them.
+# Write the lease to a server that lacks it, over any vote or older lease. Only for a token that a majority has
+# confirmed. Later holders have larger ones, so a late copy cannot displace them.
 _COPY = f"""{LINE}
 if token() > tonumber(ARGV[4]) then
   leave(me)
   return 0
 end
 {_HOLD}"""
+# The end of the next two scripts: if the lock is free, wake the first in line. It has to win a vote by itself.
 _CALL = """
 local turn = redis.call('exists', lock) == 0 and first()
 if turn and turn ~= me then redis.pcall('publish', channel(turn), turn) end
 return freed
 """
-# Never frees a lease: it may arrive late, after the same owner has won.
+# Take back a vote that has not won, but stay in line. Never frees a lease: it may arrive late, after the same owner has
+# won.
 _WITHDRAW = f"""{LINE}
 local freed = redis.call('get', lock) == me and redis.call('del', lock) or 0
 {_CALL}"""
-_DROP = f"""{LINE}
+# Free the caller's lease or vote, and leave the line. ARGV: id, and whether the hold is overdue.
+_DROP = f"""{TOKENS}
 local freed = redis.call('getrange', lock, 0, 31) == me and redis.call('del', lock) or 0
+if freed == 1 and ARGV[2] == '0' then retire() end
 leave(me)
 {_CALL}"""
 
@@ -193,14 +208,14 @@ class RedlockBackend:
         found.then(renewed.difference, lambda link, owners: self._copy(link, renewed.difference(owners)))
         return renewed
 
-    def drop(self, connection: Caller, name: str, owner: str) -> bool:
+    def drop(self, connection: Caller, name: str, owner: str, is_overdue: bool = False) -> bool:
         self._held.pop(owner, None)  # first, so that no copy follows the release
         asked = set[RedisBackend]()
 
         def free(store: RedisBackend, link: Any) -> bool:
             is_repeated = store in asked  # then the first try may have worked, and only its answer was lost
             asked.add(store)
-            return bool(_run(link, _DROP, name, owner)) or is_repeated
+            return bool(_run(link, _DROP, name, owner, int(is_overdue))) or is_repeated
 
         return self._servers.ask(connection, free, owner).values().count(False) <= self._servers.spare
 

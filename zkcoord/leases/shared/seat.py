@@ -191,7 +191,7 @@ class Seat:
     def renew(self, connection: object, name: str, owner: str, lease_s: float) -> bool:
         return bool(renew_seats(connection, [self], lease_s))
 
-    def drop(self, connection: object, name: str, owner: str) -> bool:
+    def drop(self, connection: object, name: str, owner: str, is_overdue: bool = False) -> bool:
         self._step = None
         return self._leave(connection)
 

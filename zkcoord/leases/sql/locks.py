@@ -26,6 +26,10 @@ PostgreSQL has shortcuts. ``grab`` does steps 1 and 2 for a newcomer in one stat
 ``grab`` fails, ``enter`` gets in line *before* the survey. A release notifies the first in line, and would notify
 nobody if it came between a survey and a later ``join``. This way, either the release sees the waiter, or the survey
 sees the release.
+
+The row of a released lock has the `until` -1, and is deleted once its token is `RELEASED_S` old. Before that, the
+`token` of the row ``#floor`` is raised above all that are deleted. A new row starts there, so tokens rise even if the
+clock is set back. All other unused rows are deleted after a day.
 """
 
 from __future__ import annotations
@@ -35,17 +39,17 @@ import json
 import os
 import re
 import sys
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from contextlib import suppress
 from functools import cache, partial
 from inspect import iscoroutinefunction
-from itertools import cycle, islice
+from itertools import count, cycle, islice
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 from zkcoord._lock.commit import check_begun, commits_alone, default_connection
 from zkcoord.errors import ConfigError
-from zkcoord.leases.backend import CHANNEL, NEWCOMER, OLD_ID, TURN_S, Busy, Place
+from zkcoord.leases.backend import CHANNEL, NEWCOMER, OLD_ID, RELEASED_S, TURN_S, Busy, Place
 from zkcoord.leases.sql.client import SqlClient, kind_of, next_row, prefix_of, prefixed
 from zkcoord.leases.sql.errors import is_locked, is_missing_table
 from zkcoord.leases.sql.notifications import notifications
@@ -58,6 +62,9 @@ _MAX_LISTED = 16_000
 #: Microseconds until the next attempt if the row is locked by a transaction, whose end is unknown.
 _SOON = 50_000
 
+#: Old rows are deleted each time that a process has added so many.
+_SWEEP_EVERY = 256
+
 #: Most paths that are remembered as having had no waiter.
 _MOST_QUIET = 1024
 
@@ -67,9 +74,17 @@ _LAST = 2.0**62
 # Times are the server's clock in µs. So is the token, but it is at least the last token + 1. For clients without the
 # line, the first waiter also becomes `next_owner` for 3 s. A released lock is reserved for that one for 250 ms.
 _STATEMENTS = {
-    "make": "INSERT INTO zkcoord_locks VALUES (:name, 0, '', 0, '', '', 0) ON CONFLICT DO NOTHING",
-    "old": "SELECT name FROM zkcoord_locks WHERE until <= {now} AND token < {now} - 86400000000 LIMIT 1000",
+    "make": "INSERT INTO zkcoord_locks {at_floor} ON CONFLICT DO NOTHING",
+    "at_floor": "SELECT :name, coalesce(max(token), 0), '', 0, '', '', 0 FROM zkcoord_locks WHERE name = '#floor'",
+    "old": "SELECT name FROM zkcoord_locks WHERE until <= {now} AND token < {start} - 86400000000 LIMIT 1000",
     "forget": "DELETE FROM zkcoord_locks WHERE name IN ({old})",
+    "start": "{now}",  # of the statement
+    "next_floor": f"""SELECT {{start}} - {RELEASED_S}000000 FROM zkcoord_locks
+ WHERE until < 0 AND token > 0 AND token < {{start}} - {RELEASED_S}000000 LIMIT 1""",
+    "raise_floor": """INSERT INTO zkcoord_locks VALUES ('#floor', :floor, '', 0, '', '', 0)
+ {or_update} token = CASE WHEN zkcoord_locks.token < :floor THEN :floor ELSE zkcoord_locks.token END""",
+    "released": "SELECT name FROM zkcoord_locks WHERE until < 0 AND token > 0 AND token < :floor LIMIT 1000",
+    "forget_released": "DELETE FROM zkcoord_locks WHERE name IN ({released})",
     "take": "UPDATE zkcoord_locks SET token = :token, {holding} WHERE token = :seen AND {free}",
     "holding": "owner = :owner, until = {now} + 1000000 * :lease_s, data = :data, next_until = 0",
     # Free for this owner: it holds the lock already, or the lock has no holder and no other owner is next in line.
@@ -92,7 +107,7 @@ _STATEMENTS = {
     " WHERE name = :name AND owner = :owner AND until > {now}",
     "renew_many": "UPDATE zkcoord_locks SET until = {now} + 1000000 * :lease_s WHERE {batch} RETURNING owner",
     "batch": "name IN ({names}) AND owner IN ({owners}) AND until > {now}",  # an owner has only one name
-    "drop": """UPDATE zkcoord_locks SET until = 0, owner = '',
+    "drop": """UPDATE zkcoord_locks SET until = :freed, owner = '',
  next_until = CASE WHEN next_until < {now} + 250000 THEN next_until ELSE {now} + 250000 END
  WHERE name = :name AND owner = :owner""",
     "leave": "UPDATE zkcoord_locks SET next_until = 0 WHERE name = :name AND next_owner = :owner",
@@ -103,17 +118,18 @@ _POSTGRES = {
     "now": "CAST(extract(epoch FROM clock_timestamp()) * 1000000 AS BIGINT)",
     # Skip a row that is locked by a fence instead of waiting for it.
     "free": f"name = (SELECT name FROM zkcoord_locks WHERE {_STATEMENTS['free']} FOR UPDATE SKIP LOCKED)",
-    # With clock_timestamp(), it would read the whole table instead of the index. It skips rows locked by a fence.
-    "old": """SELECT name FROM zkcoord_locks WHERE until <= {now}
- AND token < CAST(extract(epoch FROM now() - interval '1 day') * 1000000 AS BIGINT)
- LIMIT 1000 FOR UPDATE SKIP LOCKED""",
-    "forget": "DELETE FROM zkcoord_locks WHERE name = ANY(ARRAY({old}))",  # IN may run the query for each row
+    # With clock_timestamp(), a search would read the whole table instead of the index.
+    "start": "CAST(extract(epoch FROM now()) * 1000000 AS BIGINT)",
+    # IN may run the query for each row. Rows that are locked by a fence are skipped.
+    "forget": "DELETE FROM zkcoord_locks WHERE name = ANY(ARRAY({old} FOR UPDATE SKIP LOCKED))",
+    "forget_released": "DELETE FROM zkcoord_locks WHERE name = ANY(ARRAY({released} FOR UPDATE SKIP LOCKED))",
     "find": "SELECT to_regclass('zkcoord_locks')",  # an error would abort the user's transaction
     "fence": "{held} FOR KEY SHARE",
     # Shortcuts that take a free lock in one round trip: for a newcomer, and for a waiter whose turn it is.
     "grab": """WITH used AS ({take_in_turn}),
  made AS (INSERT INTO zkcoord_locks SELECT :name, {now}, :owner, {now} + 1000000 * :lease_s, :data, '', 0
- WHERE NOT EXISTS (SELECT 1 FROM zkcoord_locks WHERE name = :name) ON CONFLICT DO NOTHING RETURNING token)
+ WHERE NOT EXISTS (SELECT 1 FROM zkcoord_locks WHERE name IN (:name, '#floor') AND (name = :name OR token >= {now}))
+ ON CONFLICT DO NOTHING RETURNING token)
  SELECT token, false AS is_new FROM used UNION ALL SELECT token, true FROM made""",
     "enter": """INSERT INTO zkcoord_locks VALUES (:place, :line, :owner, {now} + 1000000 * :keep_s, :data, '', {now})
  {or_update} until = excluded.until RETURNING next_until""",
@@ -133,7 +149,8 @@ _POSTGRES = {
     "quiet_grab": """UPDATE zkcoord_locks SET token = greatest(token + 1, {now}), {holding}
  WHERE name = (SELECT name FROM zkcoord_locks WHERE name = :name AND until <= 0 AND {quiet} FOR UPDATE SKIP LOCKED)
  RETURNING token""",
-    "quiet_drop": "UPDATE zkcoord_locks SET until = 0, owner = '' WHERE name = :name AND owner = :owner AND {quiet}",
+    "quiet_drop": "UPDATE zkcoord_locks SET until = :freed, owner = ''"
+    " WHERE name = :name AND owner = :owner AND {quiet}",
     "quiet": "next_until = 0 AND NOT EXISTS (SELECT 1 FROM zkcoord_locks WHERE token = :line AND until > {now})",
     # A row that another transaction has locked must not hold up the others.
     "renew_many": """UPDATE zkcoord_locks SET until = {now} + 1000000 * :lease_s
@@ -143,9 +160,11 @@ _POSTGRES = {
 }
 _MYSQL = {
     "now": "timestampdiff(MICROSECOND, '1970-01-01', utc_timestamp(6))",  # independent of the session's time zone
-    "make": "INSERT IGNORE INTO zkcoord_locks VALUES (:name, 0, '', 0, '', '', 0)",
+    "make": "INSERT IGNORE INTO zkcoord_locks {at_floor}",
     # A plain DELETE would wait for every row that it reads, including those locked by a fence.
     "forget": """DELETE old FROM ({old} FOR UPDATE SKIP LOCKED) AS found
+ STRAIGHT_JOIN zkcoord_locks AS old ON old.name = found.name""",
+    "forget_released": """DELETE old FROM ({released} FOR UPDATE SKIP LOCKED) AS found
  STRAIGHT_JOIN zkcoord_locks AS old ON old.name = found.name""",
     "or_update": "ON DUPLICATE KEY UPDATE",
     # Skips rows that are locked by a fence. LIMIT keeps the server from merging the two queries.
@@ -200,6 +219,7 @@ class SqlBackend(SqlClient):
 
     def __init__(self, client: Any) -> None:
         super().__init__(client)
+        self._added = count()  # rows
         self._quiet: set[str] = (
             set()
         )  # paths that were free when they were last asked for, unless statements are prepared
@@ -231,7 +251,7 @@ class SqlBackend(SqlClient):
                     (values["ticket"],) = next_row(
                         _run(connection, "enter", {**values, "keep_s": place.keep_s})
                     )
-            return _take_or_wait(connection, values, waits, place)
+            return _take_or_wait(connection, values, waits, place, self.sweep)
         except Exception as error:
             if is_missing_table(error):
                 make_table(connection, "zkcoord_locks", self.prefix)
@@ -259,8 +279,18 @@ class SqlBackend(SqlClient):
             self._quiet.add(name)
         token, is_new = taken
         if is_new:
-            _sweep(connection, values)
+            self.sweep(connection)
         return int(token)
+
+    def sweep(self, connection: Any) -> None:
+        """Call this when a row is added. Now and then, it deletes the rows of unused locks and dead waiters."""
+        if next(self._added) % _SWEEP_EVERY:
+            return
+        with suppress(Exception):  # a later sweep will do it
+            _run(connection, "forget", {"name": ""})
+            if found := next_row(_run(connection, "next_floor", {"name": ""})):
+                for what in ("raise_floor", "forget_released"):
+                    _run(connection, what, {"name": "", "floor": int(found[0])})
 
     def renew(self, connection: Any, name: str, owner: str, lease_s: float) -> bool:
         values = {"name": name, "owner": owner, "lease_s": lease_s}
@@ -278,8 +308,8 @@ class SqlBackend(SqlClient):
     def listen(self, connection: Any, channel: str) -> Generator[str, None, None]:
         return notifications(connection, f"{self.prefix}zkcoord_{channel}")
 
-    def drop(self, connection: Any, name: str, owner: str) -> bool:
-        values = _waiter(name, owner)
+    def drop(self, connection: Any, name: str, owner: str, is_overdue: bool = False) -> bool:
+        values = {**_waiter(name, owner), "freed": 0.0 if is_overdue else -1.0}
         if name in self._quiet and _run_if_made(connection, "quiet_drop", values).rowcount:
             return True
         self._quiet.discard(name)
@@ -322,12 +352,14 @@ class SqlBackend(SqlClient):
             return None
 
 
-def _take_or_wait(connection: Any, values: dict[str, Any], waits: bool, place: Place) -> int | Busy:
+def _take_or_wait(
+    connection: Any, values: dict[str, Any], waits: bool, place: Place, sweep: Callable[[Any], None]
+) -> int | Busy:
     """As `SqlBackend.take`, in statements that all databases have. Most polls only read."""
     owner, row = values["owner"], next_row(_run(connection, "survey", values))
     ticket = 0 if values["ticket"] == _LAST else int(values["ticket"])
     if row is None:
-        _sweep(connection, values)
+        sweep(connection)
         _run(connection, "make", values)
         return Busy(0.0, ticket=ticket)  # the row exists now: try again
     found = _Survey(*row)
@@ -351,19 +383,12 @@ def _take_or_wait(connection: Any, values: dict[str, Any], waits: bool, place: P
     if waits and (found.kept is None or found.kept < (place.keep_s - 1) * 1e6):
         _run(connection, "join", {**values, "ticket": float(ticket), "until": found.now + place.keep_s * 1e6})
     if waits and not place.ticket:
-        _sweep(connection, values)
+        sweep(connection)
     if waits and is_next and found.reserved < 2e6 and _run(connection, "wait", values).rowcount:
         # A release that was under way has not seen a place as new as this one: look again at once.
         left = 0 if found.kept is None or not place.ticket else left
     holder, data = ("", "") if is_free or found.holder == owner else (found.holder, found.data)
     return Busy(left / 1e6, holder, data.encode(), waits and is_next, found.ahead, ticket)
-
-
-def _sweep(connection: Any, values: dict[str, Any]) -> None:
-    """Now and then, delete the rows of unused locks and dead waiters."""
-    if values["owner"].endswith("00"):  # this process's first acquire, and each 256th
-        with suppress(Exception):  # another one will do it
-            _run(connection, "forget", values)
 
 
 def _renew_many(connection: Any, names: dict[str, str], lease_s: float) -> set[str]:

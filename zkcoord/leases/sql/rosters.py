@@ -108,7 +108,7 @@ class SqlRosters:
             if sheet := self._written(connection, name, cursor):
                 if what != "join" and entry.data:
                     _run(connection, "tell", name, values, 1)
-                locks._sweep(connection, {"name": name, "owner": entry.owner})
+                self._backend.sweep(connection)
                 return sheet
         return self.look(connection, name)
 
