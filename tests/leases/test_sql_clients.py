@@ -16,6 +16,7 @@ from tests.support.databases import MariaDb, PgBouncer, Postgres
 from tests.support.link import Link
 from tests.support.stores import IS_FULL
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
+from tests.support.zookeeper import free_port
 from zkcoord import (
     AsyncSqlLock,
     ConfigError,
@@ -124,6 +125,33 @@ def test_database_can_be_dropped_after_closing(postgres, driver):
     ask(postgres, f"DROP DATABASE {driver}")
     with pytest.raises(ConfigError):
         lock.acquire()
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
+def test_second_host_is_used_if_the_first_is_down(postgres, driver):
+    url = f"postgres+{driver}://postgres@127.0.0.1:{free_port()},127.0.0.1:{postgres.port}/postgres"
+    assert lock_of(url).acquire().release()
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
+def test_certificate_is_checked_against_sslrootcert(postgres, driver):
+    def certify(folder):
+        command = "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=db -keyout server.key -out server.crt"
+        assert 0 == postgres.run(["sh", "-c", f"mkdir -p {folder}; cd {folder}; {command}"]).wait()
+        return f"postgres?sslmode=verify-ca&channel_binding=prefer&sslrootcert={postgres.folder}/{folder}/server.crt"
+
+    right, wrong = certify("data"), certify("other")
+    ask(postgres, "ALTER SYSTEM SET ssl = on")
+    try:
+        ask(postgres, "SELECT pg_reload_conf()")
+        wait_until(lambda: postgres.is_ready(sslmode="require"))
+        assert lock_of(url_of(postgres, f"postgres+{driver}", right)).acquire().release()
+        with pytest.raises(ConfigError):
+            lock_of(url_of(postgres, f"postgres+{driver}", wrong)).acquire()
+    finally:
+        ask(postgres, "ALTER SYSTEM RESET ssl")
+        ask(postgres, "SELECT pg_reload_conf()")
+        wait_until(lambda: not postgres.is_ready(sslmode="require"))
 
 
 def test_missing_certificate_for_mysql_is_no_outage(tmp_path):

@@ -6,6 +6,7 @@ import traceback
 import pytest
 
 from zkcoord import ConfigError, RedisLock, SqlLock
+from zkcoord.leases import unknown_options
 from zkcoord.leases.redis.settings import settings_of
 from zkcoord.leases.sql.url import engine_of
 from zkcoord.leases.urls import clean, store_of
@@ -85,3 +86,56 @@ def test_url_without_a_driver_gets_one_that_is_installed(monkeypatch):
     monkeypatch.setattr("zkcoord.leases.sql.url.find_spec", {"pymysql", "asyncpg"}.__contains__)
     assert "pymysql" == engine_of("mysql2://127.0.0.1:1/only").driver
     assert "asyncpg" == engine_of("postgres://127.0.0.1:1/only").driver
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
+@pytest.mark.parametrize(
+    ("hosts", "names", "ports"),
+    [
+        ("one:1,two:2", "one,two", "1,2"),
+        ("one:1,two", "one,two", "1,5432"),
+        ("one,two:2", "one,two", "2,2"),
+        ("[::1]:1,127.0.0.1:2,[::2]", "::1,127.0.0.1,::2", "1,2,5432"),
+    ],
+)
+def test_several_hosts_as_libpq_takes_them(driver, hosts, names, ports, monkeypatch):
+    monkeypatch.delenv("PGPORT", raising=False)
+    url = engine_of(f"postgresql+{driver}://app:a,b@c@{hosts}/shop?application_name=a").url
+    assert ("app", "a,b@c", "shop") == (url.username, url.password, url.database)
+    assert {"host": names, "port": ports, "target_session_attrs": "read-write"}.items() <= url.query.items()
+
+
+@pytest.mark.parametrize(
+    ("url", "cause"),
+    [
+        ("mysql://one:1,two:2/shop", "several hosts"),
+        ("postgres+asyncpg://127.0.0.1:1/shop?channel_binding=require", "use postgresql.psycopg"),
+        (
+            "postgres+asyncpg://127.0.0.1:1/shop?sslrootcert=/no/such/file",
+            "sslrootcert is not the name of a file",
+        ),
+    ],
+)
+def test_url_that_cannot_work_is_refused_for_its_reason(url, cause):
+    with pytest.raises(ConfigError, match=cause):
+        SqlLock("/a", client=url)
+
+
+@pytest.mark.parametrize(
+    ("make", "url", "option"),
+    [
+        (RedisLock, "redis://127.0.0.1:1?db=1&max_connections=5&socket_timeout=1&", "key_prefix"),
+        (RedisLock, "unix:///none.sock?", "cache_name"),
+        (RedisLock, "redis+sentinel://127.0.0.1:1/shop?", "pasword"),
+        (SqlLock, "sqlite:////none/locks.db?timeout=5&", "journal"),
+        (SqlLock, "postgres+asyncpg://127.0.0.1:1/shop?channel_binding=prefer&", "keepalives_idle"),
+    ],
+)
+def test_option_without_effect_gets_one_warning(make, url, option, caplog):
+    unknown_options._warn.cache_clear()
+    for _ in range(2):
+        make("/a", client=f"{url}{option}={MARK}")
+    assert [option] == [
+        record.zkcoord_fields["option"] for record in caplog.records if "unknown" in record.message
+    ]
+    assert ("prefix" in option, False) == ("zkcoord_prefix" in caplog.text, MARK in caplog.text)

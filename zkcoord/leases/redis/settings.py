@@ -7,12 +7,13 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import cache, lru_cache
 from typing import Any
-from urllib.parse import urlsplit
+from urllib.parse import parse_qsl, urlsplit
 
 from zkcoord._runtime.late_imports import load
 from zkcoord.errors import ConfigError
 from zkcoord.leases.prefix import OPTION, one_prefix, split_prefix
 from zkcoord.leases.redis import sentinel
+from zkcoord.leases.unknown_options import warn_of_options
 from zkcoord.leases.urls import ESCAPE, clean, store_of
 
 Address = tuple[str, int]
@@ -22,6 +23,8 @@ _OWN = re.compile(
     "decode_responses|encoding.*|legacy_responses|parser_class|command_packer|socket_timeout|retry.*"
     "|health_check_interval|event_dispatcher|.*maint.*|orig_.*|.*_registry|.*cache.*"
 )
+#: Options of a URL that are read here, or that are for the user's own pool.
+_OF_URLS = ("ssl", "virtual_host", "max_connections", "timeout")
 #: Clients that differ only in these share their locks' connections, so that an owner can re-enter.
 _TUNING = re.compile("socket_.*|lib_.*|driver_info")
 _DEFAULTS = (("host", "localhost"), ("port", 6379), ("db", 0))
@@ -155,9 +158,12 @@ def _of_url(text: str) -> Settings:
     if "ssl_cert_reqs" in options:
         options["ssl_cert_reqs"] = options["ssl_cert_reqs"].lower().removeprefix("cert_")  # as for Celery
     is_tls = str(options.get("ssl")).lower() == "true"
-    return _copy(
-        options.get("connection_class", redis.SSLConnection if is_tls else redis.Connection), options
-    )
+    kind = options.get("connection_class", redis.SSLConnection if is_tls else redis.Connection)
+    given = {
+        name for name, _ in parse_qsl(parts.query) if not name.startswith("ssl_")
+    }  # those are refused later
+    warn_of_options(sorted(given.difference(_OF_URLS, _parameters(kind))), "redis-py")
+    return _copy(kind, options)
 
 
 @lru_cache(maxsize=16)
@@ -235,5 +241,9 @@ def _copy(kind: Any, given: dict[str, Any]) -> Settings:
 @cache
 def _arguments(kind: Any) -> frozenset[str]:
     """Return the names of the settings that are taken over for a class of connections."""
-    names = {name for base in kind.__mro__ for name in inspect.signature(base.__init__).parameters}
-    return frozenset(name for name in {*names, "connection_pool"} if not _OWN.fullmatch(name))
+    return frozenset(name for name in {*_parameters(kind), "connection_pool"} if not _OWN.fullmatch(name))
+
+
+@cache
+def _parameters(kind: Any) -> frozenset[str]:
+    return frozenset(name for base in kind.__mro__ for name in inspect.signature(base.__init__).parameters)

@@ -5,10 +5,12 @@ import re
 from functools import cache
 from importlib.util import find_spec
 from typing import Any
+from urllib.parse import urlencode
 
 from zkcoord._runtime.late_imports import importing, load
 from zkcoord.errors import ConfigError
 from zkcoord.leases.passwords import hide, passwords_in
+from zkcoord.leases.unknown_options import warn_of_options
 from zkcoord.leases.urls import ESCAPE, clean, store_of
 
 #: For a URL that names no driver: SQLAlchemy's names of drivers, best first, and their modules.
@@ -24,6 +26,29 @@ _OF_POOLS = (
     "pgbouncer connection_limit pool_timeout supa pool reconnect conn_max_age conn_health_checks autoReconnect"
     " prepareThreshold"
 ).split()
+
+#: libpq's options that asyncpg reads only from a connection string. The first are files.
+_TLS_FILES = ("sslrootcert", "sslcert", "sslkey", "sslcrl")
+_IN_DSN = (
+    *_TLS_FILES,
+    "sslpassword",
+    "sslnegotiation",
+    "ssl_min_protocol_version",
+    "ssl_max_protocol_version",
+)
+
+#: libpq's options that asyncpg lacks: those that only tune, and those that demand a protection with ``require``.
+_TUNING = re.compile(
+    r"keepalives\w*|tcp_user_timeout|client_encoding|fallback_application_name|load_balance_hosts"
+)
+_DEMANDS = ("channel_binding", "gssencmode")
+
+#: What SQLAlchemy reads from the URL of a SQLite file, unless that has ``uri=true``.
+_OF_SQLITE = ("uri", "timeout", "isolation_level", "detect_types", "check_same_thread", "cached_statements")
+
+#: A URL with several hosts: what precedes them, the hosts, the database, and the options.
+_HOST = r"(?:\[[\da-fA-F:.]+\]|[\w.-]+)(?::\d{1,5})?"
+_SEVERAL_HOSTS = re.compile(rf"([\w+]+://(?:[^/?]*@)?)({_HOST}(?:,{_HOST})+)(/[^?@]*)?(?:\?(.*))?")
 
 _UNUSABLE = "client is not a URL that SQLAlchemy can use"
 
@@ -52,6 +77,9 @@ def _engine(given: Any, _directory: str) -> Any:
                 arguments = _respell_postgres(options, url.get_driver_name())
             elif url.get_backend_name() in ("mysql", "mariadb"):
                 arguments = _respell_mysql(options, url.get_driver_name())
+            elif url.get_backend_name() == "sqlite" and "uri" not in options:
+                warn_of_options([name for name in options if name not in _OF_SQLITE], "SQLite")
+                options = {name: value for name, value in options.items() if name in _OF_SQLITE}
             return create_engine(url.set(query=options), connect_args=arguments)
     except ConfigError:
         raise
@@ -71,6 +99,8 @@ def _parse(given: Any) -> Any:
         return given.set(drivername=clean(f"{given.drivername}://").removesuffix("://"))
     # SQLAlchemy ends a password at its first @, and would ask DNS for the rest.
     given = re.sub(r"^([\w+]+://[^:/]*:)([^/?]*)(?=@)", lambda it: it[1] + it[2].replace("@", "%40"), given)
+    if several := _SEVERAL_HOSTS.fullmatch(given):
+        given = _with_hosts_as_options(*several.groups(""))
     try:
         url = sqlalchemy.make_url(given)
     except (ValueError, sqlalchemy.exc.ArgumentError):
@@ -80,6 +110,19 @@ def _parse(given: Any) -> Any:
     if url.password is not None and re.search("@[^@=]*@[^@=]*[:/]", given.split(":", 2)[2]):
         raise ConfigError(f"{_UNUSABLE}: {ESCAPE}")
     return url
+
+
+def _with_hosts_as_options(start: str, hosts: str, database: str, options: str) -> str:
+    """Turn libpq's ``postgresql://one:5432,two:5432/shop`` into SQLAlchemy's spelling."""
+    if not start.startswith("postgresql"):
+        raise ConfigError(
+            "client is a URL with several hosts, which only PostgreSQL's drivers take: give one"
+        )
+    names, ports = zip(*re.findall(r"\[?((?<=\[)[^]]+|[^],:[]+)\]?(?::(\d+))?", hosts), strict=True)
+    # To SQLAlchemy, a port that stands only at the end is that of all hosts.
+    usual = ("" if any(ports[:-1]) else ports[-1]) or os.environ.get("PGPORT") or "5432"
+    places = urlencode({"host": ",".join(names), "port": ",".join(port or usual for port in ports)})
+    return f"{start}{database or '/'}?{places}&{options}"
 
 
 def _with_driver(url: Any) -> Any:
@@ -97,6 +140,10 @@ def _respell_postgres(options: dict[str, Any], driver: str) -> dict[str, Any]:
     if mode is not None:
         modes = {"true": "require", "no-verify": "require", "false": "disable"}
         options["ssl" if driver == "asyncpg" else "sslmode"] = modes.get(mode.lower(), mode.lower())
+    if "," in str(options.get("host", "")):  # a standby can keep no lock
+        options.pop("targetServerType", None)  # JDBC's name
+        if options.get("target_session_attrs") != "primary":
+            options["target_session_attrs"] = "read-write"
     # Poolers refuse a search path, and "public" is in the default one.
     schema = options.pop("schema", options.pop("currentSchema", "public"))
     path = "" if schema == "public" else ",".join(f'"{name}"' for name in schema.split(","))
@@ -106,6 +153,7 @@ def _respell_postgres(options: dict[str, Any], driver: str) -> dict[str, Any]:
         return {}
     settings = {name: options.pop(name) for name in ("application_name", "options") if name in options}
     return {
+        **_libpq_options_for_asyncpg(options),
         "server_settings": settings | ({"search_path": path} if path else {}),
         "timeout": float(options.pop("connect_timeout", options.pop("timeout", 60))),
         # Behind a pooler, statements must have no names.
@@ -113,6 +161,32 @@ def _respell_postgres(options: dict[str, Any], driver: str) -> dict[str, Any]:
         "prepared_statement_cache_size": 0,
         "prepared_statement_name_func": str,
     }
+
+
+def _libpq_options_for_asyncpg(options: dict[str, Any]) -> dict[str, Any]:
+    """As `_respell_postgres`, for the options that asyncpg does not take as arguments."""
+    for name in _DEMANDS:
+        if options.pop(name, "") == "require":
+            raise ConfigError(
+                f"asyncpg cannot do {name}=require: use postgresql+psycopg://, or leave the option out"
+            )
+    tuning = list(filter(_TUNING.fullmatch, options))
+    warn_of_options(tuning, "asyncpg")
+    for name in tuning:
+        del options[name]
+    given = {name: options.pop(name) for name in _IN_DSN if name in options}
+    if given.get("sslrootcert") == "system":  # as in libpq, the host's name is checked, too
+        context = load("ssl").create_default_context()
+        if "sslcert" in given:
+            context.load_cert_chain(given["sslcert"], given.get("sslkey"), given.get("sslpassword"))
+        options.pop("ssl", None)
+        return {"ssl": context}
+    for name in _TLS_FILES:
+        if name in given and not os.access(
+            given[name], os.R_OK
+        ):  # asyncpg would report it like a server that is down
+            raise ConfigError(f"the client's {name} is not the name of a file that this user can read")
+    return {"dsn": f"postgresql://?{urlencode(given)}"} if given else {}
 
 
 def _respell_mysql(options: dict[str, Any], driver: str) -> dict[str, Any]:
@@ -134,6 +208,8 @@ def _respell_mysql(options: dict[str, Any], driver: str) -> dict[str, Any]:
         return {"ssl_disabled": True} if (mode, driver) == ("DISABLED", "pymysql") else {}
     ssl = load("ssl")
     context = ssl.create_default_context(cafile=options.pop("ssl_ca", None))
+    # Python 3.13 is strict by default, and would refuse the certificates that MySQL makes for itself.
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     context.check_hostname = mode == "VERIFY_IDENTITY"
     context.verify_mode = ssl.CERT_NONE if mode == "REQUIRED" else ssl.CERT_REQUIRED
     if "ssl_cert" in options:
