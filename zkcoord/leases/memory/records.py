@@ -33,7 +33,9 @@ class MemoryRecords:
     def remove(self, connection: MemoryConnection, name: str, path: str, seen: int) -> bool:
         with connection.store.step(connection, "remove"):
             records = connection.store.entry(name).records
-            return seen in (0, _version(records, path)) and records.pop(path, None) is not None
+            if seen in (0, _version(records, path)):
+                records.pop(path, None)
+            return path not in records
 
     def write(
         self,
@@ -46,7 +48,7 @@ class MemoryRecords:
         with connection.store.step(connection, "write"):
             entry, now_ms = connection.store.entry(name), int(connection.store.wall() * 1000)
             if not (entry.is_held_by(by.owner) if by.owner else entry.token == by.token):
-                return False
+                return any(_version(entry.records, path) == by.version for path in values)  # a repetition
             entry.records.update({path: Stored(data, by.version, now_ms) for path, data in values.items()})
             for path in old:
                 entry.records.pop(path, None)

@@ -48,9 +48,9 @@ def classify(error: Exception) -> Verdict:
 
 
 def missing_rights(user: str, namespace: str) -> str:
-    """Return the command that gives a user all that zkcoord needs, and takes nothing away."""
-    rules = " ".join(f"+{command}" for command in COMMANDS)
+    """Return the commands that give a user all that zkcoord needs, and take nothing away."""
+    rules = (" ".join(f"+{command}" for command in COMMANDS), f"~{namespace}*", f"&{namespace}*")
     return (
-        "A right is missing, so ask the administrator to run:"
-        f" ACL SETUSER {user} ~{namespace}* &{namespace}* {rules}"
+        "A right is missing. Redis refuses the pattern for keys or channels if the user has them all, which does no"
+        " harm; ask the administrator to run: " + "\n".join(f"ACL SETUSER {user} {rule}" for rule in rules)
     )

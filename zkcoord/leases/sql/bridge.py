@@ -12,9 +12,10 @@ from concurrent.futures import CancelledError, Future
 from queue import Empty, SimpleQueue
 from typing import Any, TypeVar
 
+from zkcoord import _platform
 from zkcoord._runtime import process
 from zkcoord._runtime.late_imports import importing, load
-from zkcoord.leases.backend import LISTEN_S
+from zkcoord.leases.backend import LISTEN_S, shut_down
 from zkcoord.leases.sql.sources import from_engine
 
 T = TypeVar("T")
@@ -75,6 +76,10 @@ class Bridge:
 
     def abort(self) -> None:
         """Make the call fail that another thread waits for."""
+        if self._driver == "psycopg" and not _platform.IS_WINDOWS:
+            # If its task were cancelled, it would cancel the statement, and nobody could see what that has waited for.
+            shut_down(self.driver_connection.fileno())
+            return
         self._call.cancel()
         self._heard.put(None)
 

@@ -317,7 +317,7 @@ class SqlBackend(SqlClient):
             return True
         has_waited = _run_if_made(connection, "quit", values).rowcount
         _run_if_made(connection, "leave", values)
-        if has_waited and self._is_postgres:
+        if has_waited and _KINDS[kind_of(connection)] is _POSTGRES:
             _run(connection, "call", values)
         return False
 

@@ -130,4 +130,4 @@ def _lender(connection: Any, uses: Iterable[Any]) -> Any:
         return pool
     # psycopg2 does not mark the connection, so ask the pools that the function refers to.
     pools = (one for one in uses if hasattr(type(one), "_putconn"))
-    return next((one for one in pools if id(connection) in one._rused), None)
+    return next((one for one in pools if id(connection) in getattr(one, "_rused", ())), None)
