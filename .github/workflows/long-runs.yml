@@ -60,7 +60,11 @@ jobs:
           python -m pip install pykerberos
       - if: matrix.name == 'windows'
         run: sudo apt-get install -y --no-install-recommends wine wine64
-      - if: matrix.name == 'windows'
+      - if: matrix.name == 'stores' || matrix.name == 'mysql'
+        run: |
+          sudo apt-get install -y --no-install-recommends libmariadb-dev pkg-config
+          python -m pip install aiomysql mysqlclient psycopg2-binary
+      - if: matrix.name == 'windows' || matrix.name == 'mysql'
         uses: mamba-org/setup-micromamba@v2
       - run: python -m tests.tools.full "$NAME"
         env:

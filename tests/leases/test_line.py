@@ -209,6 +209,59 @@ def test_who_cannot_listen_polls(place):
     assert waiting.result(PATIENCE_S).release()
 
 
+@on("postgres")
+def test_release_between_a_newcomers_statements_is_not_missed(place, no_polls, monkeypatch):
+    """The waiter ahead of it takes the lock and releases it, just after the newcomer has looked."""
+    grant, run = place.lock().acquire(), sql._run
+    ahead = place.lock(client=place.clients())
+    first, _ = in_line(ahead, lambda: ahead.acquire().release())
+    newcomer = place.lock(client=place.clients(), label="newcomer")
+    with place.lock(f"{place.path}/other"):  # so that it listens already
+        listening = place.lock(f"{place.path}/other", client=newcomer._client)
+        other, _ = in_line(listening, lambda: listening.acquire().release())
+        wait_until(lambda: len(no_polls) == 2)
+
+        def run_and_let_others_pass(connection, what, values, *more):
+            cursor = run(connection, what, values, *more)
+            if what == "survey" and "newcomer" in values["data"] and not first.done():
+                grant.release()
+                first.result(PATIENCE_S)
+            return cursor
+
+        monkeypatch.setattr(sql, "_run", run_and_let_others_pass)
+        monkeypatch.setattr("zkcoord.leases.pool._HERE_S", PATIENCE_S)
+        monkeypatch.setattr("zkcoord.leases.lease.ASK_S", PATIENCE_S)
+        assert newcomer.acquire(timeout=PATIENCE_S).release()
+    assert other.result(PATIENCE_S)
+
+
+@on("redis", "postgres", "redlock")
+def test_waiter_that_leaves_passes_its_call_on(place, ask, no_polls):
+    store = place.lock()._renewer().store
+    connection = store.connect()
+    with place.lock():
+        ask("a")
+        waiting, _ = in_line(place.lock(client=place.clients()))
+        wait_until(lambda: no_polls)
+    store.drop(connection, place.path, place.path[2:] + "a")
+    assert waiting.result(PATIENCE_S).release()
+    store.close(connection)
+
+
+@on("pgbouncer")
+def test_lock_without_waiters_takes_the_short_statements(place, monkeypatch):
+    lock = place.lock()
+    lock.acquire().release()
+    run = spy(monkeypatch, sql, "_run")
+    with lock:
+        pass
+    assert {"quiet_grab", "quiet_drop"} == {call.args[1] for call in run.call_args_list}
+    with lock:
+        waiting, _ = in_line(place.lock(client=place.clients()))
+    with waiting.result(PATIENCE_S):
+        assert lock.try_acquire() is None
+
+
 @on("redis")
 def test_release_hands_the_lock_to_who_has_just_asked(place):
     other = place.lock(client=place.clients(), label="Größe")

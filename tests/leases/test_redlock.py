@@ -2,6 +2,7 @@
 
 import asyncio
 import signal
+import threading
 import time
 import uuid
 from contextlib import contextmanager
@@ -200,6 +201,58 @@ def test_requests_that_arrive_late_leave_the_holder_alone(servers, lock, path):
             assert before == store.holder(link, path)
         store.close(link)
         assert servers[0].client().ttl(f"zkcoord:{path}") > 300
+
+
+def test_step_that_hangs_delays_and_aborts_no_other(servers, lock, path, monkeypatch):
+    client, gate, run, hanging = urls(servers), threading.Event(), redlock._run, []
+
+    def hang(link, script, name, *values):
+        if name.endswith("/slow") and script is redlock._VOTE:
+            hanging.append(link)
+            gate.wait(PATIENCE_S)
+        return run(link, script, name, *values)
+
+    monkeypatch.setattr(redlock, "_run", hang)
+    with lock(client=client) as grant:
+        try:
+            with pytest.raises(ConnectionLostError):
+                RedisLock(f"{path}/slow", client=client).acquire(timeout=0.5)
+            wait_until(lambda: len(hanging) >= 3)
+            renew(grant)
+            assert RedisLock(f"{path}/other", client=client).acquire(timeout=PATIENCE_S / 2).release()
+        finally:
+            gate.set()
+    assert RedisLock(f"{path}/slow", client=urls(servers)).acquire(timeout=PATIENCE_S).release()
+
+
+def test_release_whose_answers_are_lost_has_worked(servers, lock, monkeypatch):
+    grant, run, cut = lock().acquire(), redlock._run, set()
+    until_on_all(servers, grant)
+
+    def lose_first_answer(link, script, *values):
+        answer = run(link, script, *values)
+        if script is redlock._DROP and link.port not in cut:
+            cut.add(link.port)
+            raise ConnectionResetError("cut")
+        return answer
+
+    monkeypatch.setattr(redlock, "_run", lose_first_answer)
+    assert grant.release()
+
+
+def test_each_server_has_eight_connections_at_most(servers, lock, path):
+    client, most = urls(servers), 0
+
+    def turns(number):
+        mine = RedisLock(f"{path}/{number % 4}", client=client, lease=30, timeout=PATIENCE_S)
+        return all(mine.acquire().release() for _ in range(5))
+
+    threads = [in_thread(turns, number) for number in range(16)]
+    with servers[0].client() as admin:
+        while not all(thread.done() for thread in threads):
+            most = max(most, sum(client[0].endswith(f"={one['name']}") for one in admin.client_list()))
+    assert all(thread.result() for thread in threads)
+    assert 1 < most <= 8
 
 
 def test_order_of_the_list_does_not_matter_also_for_asyncio(servers, path):

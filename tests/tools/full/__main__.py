@@ -319,11 +319,19 @@ RUNS = {
     "stores": Run(
         "tests/lock/test_any_store.py tests/leases/test_fence.py tests/leases/test_stores.py"
         " tests/leases/test_redis_clients.py tests/leases/test_sql_clients.py tests/leases/test_line.py"
+        " tests/leases/test_blocked.py tests/leases/test_tokens.py tests/leases/test_refusals.py"
         " tests/leases/test_store_failover.py tests/leases/sites tests/lock/test_commit_django.py",
         "ZKCOORD_STORES",
         1,
         1,
         "runs of the tests of any store, also on MariaDB and behind pgbouncer",
+    ),
+    "mysql": Run(
+        "tests/leases/real_mysql.py",
+        "ZKCOORD_MYSQL",
+        1,
+        1,
+        "runs on MySQL itself beside dumps and locked tables; micromamba installs it, unless $MYSQLD names it",
     ),
     "compare": Run(
         "tests/leases/test_store_failover.py -k comparison",

@@ -1,0 +1,118 @@
+"""
+MySQL itself: ``python -m tests.tools.full mysql``.
+
+Unlike MariaDB, it does not notice a closed socket while a statement waits for a table.
+"""
+
+import os
+import re
+import ssl
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.leases import guest
+from tests.leases.guest import ask, locked_table, new_user, url_of
+from tests.leases.test_tokens import check_released_rows
+from tests.support.databases import MySql, find_program
+from tests.support.fixtures import ROOT
+from tests.support.waiting import PATIENCE_S, in_thread, wait_until
+from zkcoord import ConfigError, SqlLock
+
+pytestmark = [pytest.mark.timing, pytest.mark.timeout(900)]
+
+
+@pytest.fixture(scope="module")
+def mysql():
+    with MySql() as server:
+        yield server
+
+
+@pytest.fixture(params=["pymysql", "mysqldb", "aiomysql"])
+def driver(request):
+    pytest.importorskip({"mysqldb": "MySQLdb"}.get(request.param, request.param))
+    return request.param
+
+
+def test_eight_connections_beside_a_dump(mysql, driver):
+    user = new_user(mysql)
+    url = url_of(mysql, driver, user)
+    guest.check_eight_connections(mysql, url, user, locked_table(mysql), "--single-transaction", seconds=10)
+
+
+def test_waiters_take_turns_with_rising_tokens(mysql, driver):
+    url, tokens = url_of(mysql, driver, new_user(mysql)), []
+
+    def take_turns():
+        for _ in range(20):
+            with SqlLock("/turns", client=url, timeout=PATIENCE_S) as grant:
+                tokens.append(grant.token)
+
+    for thread in [in_thread(take_turns) for _ in range(4)]:
+        thread.result(4 * PATIENCE_S)
+    assert (80, sorted(set(tokens))) == (len(tokens), tokens)
+
+
+def test_released_rows(mysql):
+    check_released_rows(mysql.connect)
+
+
+@pytest.mark.parametrize("has", ["nothing", "another table"])
+def test_missing_rights_are_named_at_once(mysql, has):
+    name = has.replace(" ", "_")
+    ask(mysql, f"CREATE DATABASE {name}", f"CREATE USER {name}@'%'", f"CREATE TABLE {name}.orders (id INT)")
+    if has != "nothing":
+        ask(mysql, f"GRANT SELECT ON {name}.orders TO {name}@'%'")
+    guest.check_rights_at_once(mysql, f"mysql+pymysql://{name}@127.0.0.1:{mysql.port}/{name}")
+
+
+def test_certificate_of_mysqls_own_authority(mysql, monkeypatch):
+    usual = ssl.create_default_context
+
+    def strict(**options):  # as from Python 3.13 on
+        context = usual(**options)
+        context.verify_flags |= ssl.VERIFY_X509_STRICT
+        return context
+
+    monkeypatch.setattr(ssl, "create_default_context", strict)
+    url = f"{url_of(mysql, 'pymysql', 'root')}?ssl_ca={mysql.folder}/data/ca.pem&ssl-mode="
+    assert SqlLock("/tls", client=f"{url}VERIFY_CA").acquire(timeout=PATIENCE_S).release()
+    with pytest.raises(ConfigError):  # the certificate names no host
+        SqlLock("/tls", client=f"{url}VERIFY_IDENTITY").acquire(timeout=PATIENCE_S)
+
+
+def zkcoord(mysql, *words):
+    hosts = ["--hosts", url_of(mysql, "pymysql", "root")]
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("ZKCOORD_")}
+    command = [sys.executable, "-m", "zkcoord", *hosts, *words]
+    return subprocess.Popen(
+        command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
+    )
+
+
+@pytest.mark.parametrize("is_of_manual", [True, False], ids=["the manual's", "plain"])
+def test_backup_that_outlasts_its_lease(mysql, is_of_manual):
+    rows = "SELECT repeat('x', 1000) FROM information_schema.columns"
+    ask(mysql, "DROP TABLE IF EXISTS orders", "CREATE TABLE orders (note TEXT)", f"INSERT INTO orders {rows}")
+    (options,) = re.findall(r"-- mysqldump (--\S+)", (ROOT / "docs/howto/redis-and-sql.md").read_text())
+    program = find_program(str(Path(mysql.program).with_name("mysqldump"))) or find_program("mysqldump")
+    dump = f"{program} --no-defaults {options * is_of_manual} -h127.0.0.1 -P{mysql.port} -uroot shop"
+    job = "--session-timeout", "6", "--attempts", "1", "--slot", "day", f"/backup/{is_of_manual}"
+    with zkcoord(mysql, "run", *job, "--", "sh", "-c", f"{dump} | (sleep 10; tail -n 1)") as run:
+        output, errors = run.communicate(timeout=4 * PATIENCE_S)
+    assert (is_of_manual, is_of_manual) == (0 == run.returncode, "Dump completed" in output), errors
+    assert is_of_manual != bool(re.search("could not be renewed: .*--single-transaction", errors)), errors
+
+
+def test_leader_outlives_a_restart(mysql):
+    url = url_of(mysql, "pymysql", "root")
+    with SqlLock("/restart", client=url, lease=120) as grant:
+        mysql.signal(15)
+        mysql.process.wait()
+        grant._lease.ordered -= 45  # the renewal is due
+        sent = grant._lease.ordered
+        mysql.start()
+        wait_until(lambda: grant._lease.ordered > sent)
+        grant.check()

@@ -1,0 +1,105 @@
+"""Released locks are soon forgotten, and their tokens rise all the same."""
+
+import time
+import uuid
+from contextlib import closing
+from functools import partial
+
+from tests.leases import test_line
+from tests.leases.test_line import on
+from tests.support.stores import Apart
+from tests.support.waiting import PATIENCE_S, wait_until
+from zkcoord import Prefixed, RedisLock, SqlLock
+from zkcoord.leases.backend import RELEASED_S
+
+place = test_line.place
+
+HOUR_US = 3_600_000_000
+
+
+def servers_of(place):
+    return place.client if isinstance(place.client, list) else [place.client]
+
+
+def ttls(place):
+    return sorted(server.ttl(f"zkcoord:token:{place.path}") for server in servers_of(place))
+
+
+@on("redis", "redlock")
+def test_floor_takes_over_the_token_of_a_released_lock(place):
+    with place.lock() as grant:
+        wait_until(lambda: ttls(place)[0] > RELEASED_S)
+    wait_until(lambda: ttls(place)[-1] <= RELEASED_S)
+    for server in servers_of(place):
+        assert int(server.get("zkcoord:token:")) >= grant.token
+        assert [f"zkcoord:token:{place.path}".encode()] == server.keys(f"*{place.path}")
+
+
+@on("redis", "redlock")
+def test_token_rises_above_the_floor_after_the_clock_was_set_back(place):
+    prefix, floor = uuid.uuid4().hex, time.time_ns() // 1000 + HOUR_US
+    for server in servers_of(place):
+        server.set(f"{prefix}:zkcoord:token:", floor)
+    with place.lock(client=Prefixed(place.client, prefix)) as grant:
+        assert grant.token > floor
+    # Earlier releases would not find it in the floor.
+    assert (
+        max(server.ttl(f"{prefix}:zkcoord:token:{place.path}") for server in servers_of(place)) > RELEASED_S
+    )
+
+
+@on("redis")
+def test_user_who_may_not_use_the_floor_keeps_its_tokens_for_a_day(place):
+    place.client.execute_command(*f"ACL SETUSER narrow on nopass ~zkcoord:*{place.path} +@all".split())
+    url = f"redis://narrow:any@127.0.0.1:{place.client.get_connection_kwargs()['port']}"
+    assert RedisLock(place.path, client=url).acquire(timeout=PATIENCE_S).release()
+    assert ttls(place)[0] > RELEASED_S
+
+
+@on("redis", "postgres", "sqlite", "mariadb")
+def test_token_of_an_overdue_hold_stays_for_its_record(place):
+    grant = place.lock(lease=600).acquire()
+    grant._lease.ordered -= 595  # past the deadline, but the server still has it
+    assert not grant.release()
+    wait_until(place.is_free)
+    if place.kind == "redis":
+        assert ttls(place)[0] > RELEASED_S
+    else:
+        assert [(0,)] == run(place.client, f"SELECT until FROM zkcoord_locks WHERE name = '{place.path}'")
+
+
+def run(connect, statement):
+    with closing(connect()) as connection:
+        cursor = connection.cursor()
+        cursor.execute(statement)
+        rows = [tuple(row) for row in cursor.fetchall()] if cursor.description else []
+        connection.commit()
+        return rows
+
+
+def check_released_rows(connect):
+    prefix = f"p{uuid.uuid4().hex[:8]}"
+    table, lock = f"{prefix}_zkcoord_locks", partial(SqlLock, timeout=PATIENCE_S, lease=600)
+    one, another = (Prefixed(Apart(connect), prefix) for _ in range(2))
+    with lock("/held", client=one):
+        for name in ("/old", "/young"):
+            lock(name, client=one).acquire().release()
+        run(connect, f"UPDATE {table} SET token = token - {2 * RELEASED_S}000000 WHERE name <> '/young'")
+        ((old,),) = run(connect, f"SELECT token FROM {table} WHERE name = '/old'")
+        lock("/new", client=another).acquire().release()  # the first new row of a process
+        rows = run(connect, f"SELECT name, token FROM {table}")
+    tokens = {name.decode() if isinstance(name, bytes) else name: token for name, token in rows}
+    assert {"#floor", "/held", "/young", "/new"} == set(tokens)
+    assert tokens["#floor"] >= old
+
+    # As if the clock had been set back since.
+    run(connect, f"UPDATE {table} SET token = token + {HOUR_US} WHERE name = '#floor'")
+    with lock("/old", client=one) as grant:
+        assert grant.token > tokens["#floor"] + HOUR_US
+    assert () == lock("/old", client=one).queue()
+    assert [(0,)] == run(connect, f"SELECT count(*) FROM {table} WHERE token < 0")  # no waiter is left
+
+
+@on("postgres", "pgbouncer", "sqlite", "mariadb")
+def test_floor_takes_over_the_tokens_of_released_rows(place):
+    check_released_rows(place.client)

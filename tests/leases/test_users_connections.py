@@ -1,0 +1,133 @@
+"""The user's engine, pool and connection behave as if zkcoord were not there."""
+
+import asyncio
+import sqlite3
+import threading
+from contextlib import closing
+from functools import partial
+
+import psycopg
+import psycopg_pool
+import pytest
+import sqlalchemy
+from sqlalchemy import event
+from sqlalchemy.ext.asyncio import create_async_engine
+
+from tests.leases.guest import ask, url_of
+from tests.support.databases import Postgres
+from tests.support.waiting import PATIENCE_S
+from zkcoord import AsyncSqlLock, ConfigError, SqlLock
+
+
+@pytest.fixture(scope="module")
+def postgres(started):
+    return started(Postgres)
+
+
+def use(client):
+    return SqlLock("/a", client=client).acquire(timeout=PATIENCE_S).release()
+
+
+def test_engine_is_initialised_by_its_own_first_connection(tmp_path):
+    """Else the user's first query could run while a thread of zkcoord is half-way through that."""
+    engine, seen = sqlalchemy.create_engine(f"sqlite:///{tmp_path}/shop.db"), []
+
+    def note(name):
+        return lambda *_: seen.append((name, threading.current_thread()))
+
+    for name in ("first_connect", "checkout", "checkin", "detach"):
+        event.listen(engine, name, note(name))
+    event.listen(engine, "connect", note("once"), once=True)
+    assert use(engine)
+    assert ([], None) == (seen, engine.dialect.server_version_info)
+    with engine.connect():
+        assert {"first_connect", "once", "checkout"} == {name for name, _ in seen}
+        assert engine.dialect.server_version_info
+    engine.dispose()
+    assert use(engine)
+    assert {threading.current_thread()} == {thread for _, thread in seen}
+
+
+@pytest.mark.parametrize("way", ["function", "engine", "method"])
+def test_connection_that_the_user_has_too_is_left_alone(tmp_path, way):
+    with closing(sqlite3.connect(tmp_path / "shop.db", check_same_thread=False)) as mine:
+        mine.execute("CREATE TABLE sales (n int)")
+        mine.execute("INSERT INTO sales VALUES (1)")
+        clients = {
+            "function": lambda: mine,
+            "engine": sqlalchemy.create_engine(
+                "sqlite://", creator=lambda: mine, poolclass=sqlalchemy.StaticPool
+            ),
+            "method": partial({"shop": mine}.get, "shop"),
+        }
+        with pytest.raises(ConfigError, match="a new connection at each call"):
+            use(clients[way])
+        mine.rollback()
+        assert (0,) == mine.execute("SELECT count(*) FROM sales").fetchone()
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
+def test_listener_that_sets_up_each_connection_counts(postgres, driver):
+    ask(postgres, f"CREATE SCHEMA {driver}")
+    url = url_of(postgres, driver, "postgres")
+    engine = create_async_engine(url).sync_engine if driver == "asyncpg" else sqlalchemy.create_engine(url)
+
+    @event.listens_for(engine, "connect")
+    def choose_schema(connection, record):
+        connection.cursor().execute(f"SET search_path = {driver}")
+        record.info["schema"] = driver
+
+    assert use(engine)
+    assert [("/a",)] == ask(postgres, f"SELECT name FROM {driver}.zkcoord_locks")
+    assert engine.dialect.server_version_info is None
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("close_returns", [False, True])
+@pytest.mark.parametrize("way", ["method", "function", "engine", "engine with a function"])
+def test_pool_of_psycopg_is_refused_and_stays_as_it_was(postgres, way, close_returns):
+    url = f"postgresql://postgres@127.0.0.1:{postgres.port}"
+    with psycopg_pool.ConnectionPool(url, min_size=1, close_returns=close_returns) as pool:
+        client = (lambda: pool.getconn(PATIENCE_S)) if "function" in way else pool.getconn
+        if "engine" in way:
+            client = sqlalchemy.create_engine(
+                "postgresql+psycopg://", poolclass=sqlalchemy.NullPool, creator=client
+            )
+        with pytest.raises(ConfigError, match="from a pool"):
+            use(client)
+        with pool.connection(PATIENCE_S) as connection:
+            assert (False, ("0",)) == (
+                connection.autocommit,
+                connection.execute("SHOW lock_timeout").fetchone(),
+            )
+        assert use(lambda: psycopg.connect(pool.conninfo))  # as the error says
+
+
+@pytest.mark.system
+def test_pool_of_psycopg2_gets_its_connection_back(postgres):
+    pools = pytest.importorskip("psycopg2.pool")
+    pool = pools.ThreadedConnectionPool(1, 1, host="127.0.0.1", port=postgres.port, user="postgres")
+    with pytest.raises(ConfigError, match="from a pool"):
+        use(lambda: pool.getconn("key"))
+    assert not pool.getconn().autocommit
+    pool.closeall()
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("way", ["method", "function"])
+def test_pool_for_asyncio_is_refused_and_stays_as_it_was(postgres, way):
+    async def main():
+        url = f"postgresql://postgres@127.0.0.1:{postgres.port}"
+        async with psycopg_pool.AsyncConnectionPool(url, min_size=1, close_returns=True, open=False) as pool:
+            await pool.wait()
+            creator = pool.getconn if way == "method" else lambda: pool.getconn(PATIENCE_S)
+            engine = create_async_engine(
+                "postgresql+psycopg://", poolclass=sqlalchemy.NullPool, async_creator=creator
+            )
+            with pytest.raises(ConfigError, match="from a pool"):
+                await AsyncSqlLock("/a", client=engine).acquire(timeout=PATIENCE_S)
+            async with pool.connection(PATIENCE_S) as connection:
+                assert not connection.autocommit
+
+    asyncio.run(main())
