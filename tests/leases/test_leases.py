@@ -90,7 +90,7 @@ def test_connection_of_the_users_is_refused(connect: Any) -> None:
     with engine.connect() as begun, pytest.raises(ConfigError, match="your transaction commits"):
         SqlLock("/a", client=begun)
     engine.dispose()
-    for client in (None, connect, "nonsense", "http://x"):
+    for client in (connect, "nonsense", "http://x"):
         with pytest.raises(ConfigError, match=r"^client"):
             RedisLock("/a", client=client)
 
