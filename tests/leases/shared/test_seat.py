@@ -137,6 +137,7 @@ def test_late_join_does_not_bring_a_lost_holder_back(store):
     assert not store.renew(lost)
 
 
+@pytest.mark.timing
 def test_lease_counts_from_the_take_that_is_answered(store):
     seat = store.seated(ONE, 5.0)
     seat._seen = None  # the answer was lost
@@ -167,6 +168,7 @@ def test_writer_whose_join_was_slow_gets_a_newer_token(store):
     assert store.take(writer) == tokens[-1] > tokens[0]
 
 
+@pytest.mark.timing
 def test_many_holders_are_renewed_together_and_each_by_itself(store):
     seats = [store.seated(READER) for _ in range(20)]
     store.drop(seats.pop(3))

@@ -174,6 +174,7 @@ while True:
 """
 
 
+@pytest.mark.timing
 @pytest.mark.system
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["permits", "read/write"])
