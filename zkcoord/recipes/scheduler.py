@@ -23,6 +23,7 @@ from datetime import timedelta
 from typing import Any, Self
 
 from zkcoord import ConfigError
+from zkcoord._runtime import tasks
 from zkcoord._runtime.checks import optional_seconds
 from zkcoord._runtime.deadline import Deadline
 from zkcoord._runtime.loops import off_loop
@@ -218,20 +219,20 @@ class AsyncScheduler:
         self._catch_up_s = optional_seconds("catch_up", catch_up)
         self._functions = _checked(functions)
         self._timers: tuple[AsyncTimer, Timer | None] | None = None
-        self._stopped = asyncio.Event()
+        self._stopped = tasks.OneShotEvent()
 
     async def start(self) -> None:
         """Start it in the background. Does not wait for the store. Raises `ConfigError` if it is running."""
         if self._timers is not None and not self._stopped.is_set():
             raise ConfigError("this scheduler is already running")
-        tasks: list[AsyncEntry] = [
+        own: list[AsyncEntry] = [
             _CoroutineEntry(one, self._catch_up_s) for one in self._functions if one.known.is_task
         ]
         plain: list[Entry] = [
             _PlainEntry(one, self._catch_up_s) for one in self._functions if not one.known.is_task
         ]
-        self._timers = AsyncTimer(tasks), Timer(plain) if plain else None
-        self._stopped = asyncio.Event()
+        self._timers = AsyncTimer(own), Timer(plain) if plain else None
+        self._stopped = tasks.OneShotEvent()
         self._timers[0].start()
         if self._timers[1] is not None:
             self._timers[1].start()
@@ -239,14 +240,23 @@ class AsyncScheduler:
     async def run(self) -> None:
         """Start it, and wait until `stop` or a cancellation. Running work finishes first."""
         if self._timers is None and self._stopped.is_set():  # `stop` has overtaken this call
-            self._stopped = asyncio.Event()
+            self._stopped = tasks.OneShotEvent()
             return
         async with self:
-            await self._stopped.wait()
+            await self._stopped.wait_until(None)
 
+    def _begin_stop(self) -> None:
+        self._stopped.set()
+        for timer in self._timers or ():
+            if timer is not None:
+                timer.call_off()
+
+    @tasks.begins_with(_begin_stop)
     async def stop(self, timeout: float | timedelta | None = None) -> bool:
         """
         Begin no more runs, and wait for those that this process is doing. It can be started again afterwards.
+
+        The call itself takes effect, from any thread, so ``loop.add_signal_handler`` can take this method.
 
         After `timeout`, or if this call is cancelled, coroutine functions that still run are cancelled, so that
         another process takes over at once.
@@ -255,21 +265,18 @@ class AsyncScheduler:
             False if work was still running after `timeout`.
         """
         timeout_s = optional_seconds("timeout", timeout)
-        self._stopped.set()
         if self._timers is None:
             return True
-        tasks, threads = self._timers
+        own, threads = self._timers
         until = Deadline(timeout_s)
-        if threads is not None:
-            threads.call_off()
         try:
-            has_ended = await tasks.stop(timeout_s)
+            has_ended = await own.stop(timeout_s)
         except asyncio.CancelledError:
-            tasks.cancel()
+            own.cancel()
             raise
         if not has_ended:
-            tasks.cancel()
-            await tasks.stop(_RECORD_S)
+            own.cancel()
+            await own.stop(_RECORD_S)
         return (threads is None or await off_loop(lambda: threads.stop(until.remaining()))) and has_ended
 
     async def __aenter__(self) -> Self:

@@ -3,6 +3,7 @@
 import asyncio
 import functools
 import inspect
+import json
 import logging
 import threading
 from datetime import UTC, datetime, timedelta
@@ -14,6 +15,7 @@ from tests.support.waiting import PATIENCE_S
 from zkcoord import ConfigError
 from zkcoord._runtime import clock
 from zkcoord._runtime.deadline import Deadline
+from zkcoord.cli.app import run
 from zkcoord.recipes import AsyncScheduler, Scheduler, SlotName, once
 from zkcoord.recipes._jobs.jobs import Job
 
@@ -61,11 +63,8 @@ class Fleet:
             scheduler.run()
 
         async def serve_async():
-            scheduler, loop = (
-                AsyncScheduler(*(make() for make in jobs), **options),
-                asyncio.get_running_loop(),
-            )
-            stops.append(lambda: asyncio.run_coroutine_threadsafe(scheduler.stop(), loop))
+            scheduler = AsyncScheduler(*(make() for make in jobs), **options)
+            stops.append(scheduler.stop)  # not awaited, as by a signal handler
             await scheduler.run()
 
         call = host.run(lambda: asyncio.run(serve_async()) if self.is_async else serve())
@@ -141,6 +140,32 @@ def test_newest_missed_run_is_made_up_within_catch_up(fleet, memory, caplog, fau
     made_up = [("12:10", "12:12")] * is_made_up
     assert [*made_up, ("12:15", "12:15")] == [(name, at[:5]) for name, at in fleet.times()]
     assert is_made_up or "12:10Z" in caplog.text
+
+
+def test_job_that_has_never_run_is_listed_and_can_be_missing(fleet, memory, capsys):
+    def state():
+        assert 0 == run(["--hosts", memory.url, "jobs", "--json"])
+        return [job["state"] for job in json.loads(capsys.readouterr().out)]
+
+    host = fleet.start(fleet.job())
+    fleet.until("12:30")
+    assert ["new"] == state()
+    host.kill()
+    fleet.until("13:30")
+    assert ["missing"] == state()
+
+
+@pytest.mark.parametrize("slot", ["CRON_TZ=UTC */5 * * * *", "5m"])
+def test_run_that_was_due_in_a_pause_is_not_made_up(fleet, memory, slot):
+    host = fleet.start(fleet.job(slot=slot))
+    fleet.until("12:01")
+    assert 0 == run(["--hosts", memory.url, "pause", "/a", "--for", "10m"])
+    fleet.until("12:07")
+    host.stop()
+    fleet.until("12:12")
+    fleet.start(fleet.job(slot=slot))
+    fleet.until("12:16")
+    assert [("12:15", "12:15:00")] == fleet.times()
 
 
 def test_job_that_starts_in_an_outage_is_not_lost(fleet, memory):
