@@ -31,7 +31,7 @@ class Hosts:
             options, command = ("", job) if isinstance(job, str) else job
             text += f"# job: {self.path}/{number} {options}\n@yearly cd {self.folder}; {command}\n"
             self.job(number).announce(planned_slot("CRON_TZ=UTC @yearly", time.time() - 800 * 86_400))
-        (self.folder / "crontab").write_text(text)
+        (self.folder / "crontab").write_text(text, "utf-8")
 
     def start(self, *options, **more):
         process = cli.start(self.hosts, "cron", *options, str(self.folder / "crontab"), **more)
@@ -79,6 +79,13 @@ def test_each_line_runs_on_one_host_with_its_variables_and_named_output(cron, st
     assert ["/0: hello bash 1", "/0: hello done", "/1: other"] == sorted("".join(outs).splitlines())
     assert "/0: rest\n" in "".join(errs)
     assert 2 == "".join(errs).count("is done after")
+
+
+def test_command_gets_the_bytes_of_the_file_in_any_locale(cron):
+    cron.write("echo Größe $WORD > said", top="WORD=€")
+    cron.start(env={"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"})
+    wait_until(lambda: ["done"] == cron.states())
+    assert "Größe €\n".encode() == (cron.folder / "said").read_bytes()
 
 
 def test_output_is_live_and_term_is_passed_on_and_waited_for(cron):

@@ -53,16 +53,17 @@ def order_of(
     Raises:
         ConfigError: `run` would refuse the options, or the ``ZKCOORD_…`` variables of the crontab.
     """
+    command, written = _native(line.command), {name: _native(text) for name, text in line.variables.items()}
     settings = replace(given, given=dict(given.given))
     try:
-        with _environment(line.variables):
-            values = parser.make_context("run", list(job.options), obj=settings).params
+        with _environment(written):
+            values = parser.make_context("run", list(map(_native, job.options)), obj=settings).params
             inherited = inherited_environment()
         for name, why in _DECIDED.items():
             if values.pop(name):
                 raise ConfigError(f"leave out --{name.replace('_', '-')}: {why}")
         own = values.pop("catch_up")
-        plan, options = slot_order(settings, job.path, [line.command], values)
+        plan, options = slot_order(settings, job.path, [command], values)
     except click.ClickException as error:
         raise ConfigError(f"{error.format_message()} (`zkcoord run --help` lists the options)") from None
     variables = {
@@ -70,8 +71,13 @@ def order_of(
         for name in line.variables
         if name in inherited and not name.startswith("ZKCOORD_RUN_")
     }
-    argv = [line.shell, "-c", line.command]
+    argv = [_native(line.shell), "-c", command]
     return Order(settings, plan, options, argv, variables, catch_up if own is None else own)
+
+
+def _native(text: str) -> str:
+    """Return a text of the file so that a command gets its bytes, whatever this process's locale is."""
+    return os.fsdecode(text.encode())
 
 
 @contextmanager
