@@ -71,18 +71,26 @@ def started(lab, kind, slot, count):
 
 def usage(pid):
     """Return a process's seconds of processor, its threads and its resident MB."""
-    threads = list(Path(f"/proc/{pid}/task").iterdir())
-    used_ns = sum(int((one / "schedstat").read_text().split()[0]) for one in threads)
-    pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])
-    return used_ns / 1e9, len(threads), pages * os.sysconf("SC_PAGE_SIZE") / 2**20
+    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    used_s = (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+    return used_s, int(fields[17]), int(fields[21]) * os.sysconf("SC_PAGE_SIZE") / 2**20
+
+
+def settle(lab):
+    """Wait until a process has made its jobs known: then the server gets little but heartbeats."""
+    for _ in range(60):
+        before, _ = lab.packets()
+        time.sleep(2.0)
+        if lab.packets()[0] - before < 10:
+            return
 
 
 def idle(lab, subjects, size):
-    found, watch_s = {}, 1.0 if size is QUICK else 10.0
+    found, watch_s = {}, 1.0 if size is QUICK else 15.0
     for count in (100,) if size is QUICK else (100, 1_000):
         for kind in (*TIMERS, "cron"):
             with started(lab, kind, None, count) as process:
-                time.sleep(2.0 + count / 100)  # until each job is known
+                settle(lab)
                 before_s, *_ = usage(process.pid)
                 time.sleep(watch_s)
                 after_s, threads, memory = usage(process.pid)
@@ -113,13 +121,11 @@ def delay(lab, subjects, size):
 def together(lab, subjects, size):
     found = {}
     for kind in TIMERS if size is QUICK else (*TIMERS, "cron"):
-        period_s = 60 if kind == "cron" else 6
-        with started(lab, kind, "* * * * *" if kind == "cron" else "6s", 100) as process:
-            planned = (time.time() + 2) // period_s * period_s + period_s
-            time.sleep(planned + 5 - time.time())
-            process.terminate()
-            begun = [float(line.split()[-1]) - planned for line in process.stdout if line[-2].isdigit()]
-        begun = [one for one in begun if 0 <= one < period_s]
+        period_s = 60 if kind == "cron" else 10
+        with started(lab, kind, "* * * * *" if kind == "cron" else "10s", 100) as process:
+            planned, begun = (time.time() + 2) // period_s * period_s + period_s, []
+            while len(begun) < 100 and (late_s := moments(process, 1)[0] - planned) < period_s:
+                begun += [late_s] * (late_s >= 0)
         found[kind] = {"ran": figure([len(begun)]), "s until the last": figure([max(begun, default=0)])}
     return found
 
