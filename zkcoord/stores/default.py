@@ -72,7 +72,9 @@ def configure(hosts: object = None, *, client: object = None, **options: Any) ->
             raise ConfigError(f"configure() does not know {', '.join(sorted(unknown))}")
         if _server_with(configured.hosts_in(wanted), wanted) is None:
             _coordinator()(**wanted).close()  # checks the values without connecting
-        default.options = wanted
+        configured.current.options = (
+            wanted  # not `default`: after gevent's patches, the check has replaced it
+        )
 
 
 @_typed
