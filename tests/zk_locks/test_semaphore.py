@@ -1,9 +1,8 @@
-"""`ZkSemaphore` on both servers: the limit, weights, order, wake-ups, and the record of the limit."""
+"""`ZkSemaphore` on both servers: its znodes and faults. ``tests/lock/test_any_semaphore.py`` has the contract."""
 
 from __future__ import annotations
 
 import threading
-from random import Random
 
 import pytest
 from kazoo.client import KazooClient
@@ -13,12 +12,10 @@ from tests.support.fixtures import MakeCoordinator, RunScript
 from tests.support.proxy import FaultProxy, Op
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import (
-    AcquireCancelledError,
     ConfigError,
     Coordinator,
     LimitMismatchError,
     QueueConflictError,
-    Status,
     ZkLock,
     ZkMultiLock,
     ZkSemaphore,
@@ -32,22 +29,6 @@ def queued(zk: KazooClient, path: str, count: int) -> None:
 
 
 # --- the limit
-
-
-def test_as_many_hold_as_there_are_permits(coordinator: Coordinator, zk: KazooClient, path: str) -> None:
-    pool = ZkSemaphore(path, permits=3, client=coordinator)
-    grants = [pool.acquire() for _ in range(3)]  # one thread: each acquire is a member of its own
-    assert 3 == len({grant.token for grant in grants})
-    assert None is pool.try_acquire()
-    assert 0 == pool.available()
-    grants[1].release()
-    assert 1 == pool.available()
-    with pool:
-        assert None is pool.try_acquire()
-    for grant in (grants[0], grants[2]):
-        assert grant.release()
-        assert not grant.release()
-    assert ([], 3) == (members(zk, path), pool.available())
 
 
 def test_an_acquire_takes_all_its_permits_or_none(
@@ -78,12 +59,6 @@ def test_a_number_that_can_never_be_granted_is_refused_at_once(
         with pytest.raises(ConfigError, match="permits"):
             attempt(permits=permits)  # type: ignore[arg-type]
     assert None is zk.exists(path)
-
-
-@pytest.mark.parametrize("permits", [0, -1, True, 1.5, "4", 2**31])
-def test_a_limit_must_be_a_number(coordinator: Coordinator, path: str, permits: object) -> None:
-    with pytest.raises(ConfigError, match="permits"):
-        ZkSemaphore(path, permits=permits, client=coordinator)  # type: ignore[arg-type]
 
 
 # --- the record
@@ -175,59 +150,6 @@ def test_an_empty_directory_gets_the_limit(coordinator: Coordinator, zk: KazooCl
 # --- resize
 
 
-def test_growth_wakes_waiters(make_coordinator: MakeCoordinator, zk: KazooClient, path: str) -> None:
-    pool = ZkSemaphore(path, permits=1, client=make_coordinator())
-    grant = pool.acquire()
-    follower = ZkSemaphore(path, permits=None, client=make_coordinator())
-    waiting = [in_thread(follower.acquire) for _ in range(3)]
-    queued(zk, path, 4)
-    pool.resize(3)
-    wait_until(lambda: sum(each.done() for each in waiting) == 2)
-    pool.resize(4)
-    for each in waiting:
-        each.result(PATIENCE_S).release()
-    grant.release()
-    with pytest.raises(LimitMismatchError):
-        pool.acquire()
-
-
-def test_a_shrink_revokes_nothing_and_lets_nobody_in_until_enough_have_left(
-    coordinator: Coordinator, zk: KazooClient, path: str
-) -> None:
-    pool = ZkSemaphore(path, permits=3, client=coordinator)
-    grants = [pool.acquire() for _ in range(3)]
-    pool.resize(1)
-    follower = ZkSemaphore(path, permits=None, client=coordinator)
-    waiting = in_thread(follower.acquire)
-    queued(zk, path, 4)
-    for grant in grants:
-        assert not waiting.done()
-        assert Status.HELD is grant.status
-        grant.verify()
-        grant.release()
-    waiting.result(PATIENCE_S).release()
-    assert 1 == follower.available()
-
-
-def test_a_waiter_that_believes_in_the_old_limit_is_told(
-    coordinator: Coordinator, zk: KazooClient, path: str
-) -> None:
-    pool = ZkSemaphore(path, permits=1, client=coordinator)
-    with pool:
-        waiting = in_thread(pool.acquire)
-        queued(zk, path, 2)
-        pool.resize(2)
-        with pytest.raises(LimitMismatchError):
-            waiting.result(PATIENCE_S)
-        queued(zk, path, 1)
-
-
-@pytest.mark.parametrize("permits", [0, -1, True, "4"])
-def test_a_wrong_size_is_refused(coordinator: Coordinator, path: str, permits: object) -> None:
-    with pytest.raises(ConfigError):
-        ZkSemaphore(path, permits=1, client=coordinator).resize(permits)  # type: ignore[arg-type]
-
-
 @pytest.mark.parametrize("is_prepared", [False, True])
 def test_the_first_deployments_resize_side_by_side(make_coordinator, zk, path, is_prepared):
     if is_prepared:
@@ -247,44 +169,6 @@ def test_resize_makes_no_semaphore_of_another_directory(coordinator, zk, path):
 
 
 # --- order
-
-
-def test_a_middle_waiter_that_leaves_lets_those_behind_it_in(
-    make_coordinator: MakeCoordinator, zk: KazooClient, path: str
-) -> None:
-    pools = [ZkSemaphore(path, permits=3, client=make_coordinator()) for _ in range(3)]
-    held = pools[0].acquire(permits=2)
-    heavy = in_thread(lambda: pools[1].acquire(permits=3))
-    queued(zk, path, 2)
-    light = [in_thread(pools[2].acquire) for _ in range(2)]
-    queued(zk, path, 4)
-    assert not any(each.done() for each in light)  # a permit is free, and yet they do not overtake
-    pools[1].cancel()
-    with pytest.raises(AcquireCancelledError):
-        heavy.result(PATIENCE_S)
-    wait_until(lambda: 1 == sum(each.done() for each in light))
-    held.release()
-    for each in light:
-        each.result(PATIENCE_S).release()
-
-
-def test_a_middle_holder_that_leaves_lets_the_next_in(
-    make_coordinator: MakeCoordinator, zk: KazooClient, path: str
-) -> None:
-    pool = ZkSemaphore(path, permits=4, client=make_coordinator())
-    held = [pool.acquire(permits=permits) for permits in (1, 2, 1)]
-    other = ZkSemaphore(path, permits=4, client=make_coordinator())
-    first = in_thread(lambda: other.acquire(permits=2))
-    queued(zk, path, 4)
-    second = in_thread(other.acquire)
-    queued(zk, path, 5)
-    held[1].release()
-    grant = first.result(PATIENCE_S)
-    assert not second.done()
-    held[0].release()
-    second.result(PATIENCE_S).release()
-    for each in (grant, held[2]):
-        each.release()
 
 
 def test_who_wants_all_is_not_starved_by_a_stream_of_those_who_want_one(
@@ -312,36 +196,6 @@ def test_who_wants_all_is_not_starved_by_a_stream_of_those_who_want_one(
 
 
 # --- many
-
-
-@pytest.mark.slow
-def test_threads_with_mixed_weights_never_exceed_the_limit_and_all_get_their_turn(
-    make_coordinator: MakeCoordinator, zk: KazooClient, path: str
-) -> None:
-    limit = 5
-    clients = [make_coordinator() for _ in range(3)]
-    counted = threading.Lock()
-    inside = most = done = 0
-
-    def work(number: int) -> None:
-        nonlocal inside, most, done
-        random = Random(number)
-        pool = ZkSemaphore(path, permits=limit, client=clients[number % 3])
-        for _ in range(12):
-            weight = random.randint(1, limit)
-            with pool.acquire(permits=weight):
-                with counted:
-                    inside += weight
-                    most = max(most, inside)
-                with counted:
-                    inside -= weight
-                    done += 1
-
-    for each in [in_thread(work, number) for number in range(12)]:
-        each.result(60.0)
-    assert 144 == done
-    assert most <= limit
-    assert [] == members(zk, path)
 
 
 @pytest.mark.servers("real")
