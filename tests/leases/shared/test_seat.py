@@ -146,6 +146,16 @@ def test_lease_counts_from_the_take_that_is_answered(store):
     assert [True] == [roster.left_s(one) > 5.0 for one in roster.members]
 
 
+def test_path_is_kept_as_long_as_its_longest_lease_and_no_longer(store, place):
+    store.seated(READER)
+    short = store.seated(READER, 5.0)
+    for _ in range(50):
+        assert store.renew(short, 5.0)
+    answer = store.renewer.store.take(store.connection, place.path, "a" * 32, 9.0, "{}", False)
+    assert SHARED == answer.owner  # a plain client of any release finds it busy
+    assert LONG_S / 2 < answer.left_s <= LONG_S + 0.01
+
+
 def test_call_is_no_grant(store):
     store.seated(ONE)
     waiter = store.seated(ONE)
@@ -214,12 +224,6 @@ def test_step_that_has_timed_out_writes_no_more(store):
     with pytest.raises(TimeoutError):
         store.take(seat)
     assert 1 == len(store.look().members)
-
-
-def test_roster_is_a_held_lock_for_plain_clients(store, place):
-    with place.semaphore(2):
-        answer = store.renewer.store.take(store.connection, place.path, "a" * 32, 9.0, "{}", False)
-    assert SHARED == answer.owner
 
 
 @pytest.mark.parametrize("rules", [[permits(1, 3), permits(2, 3), permits(3, 3)], [READER, READER, WRITER]])

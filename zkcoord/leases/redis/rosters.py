@@ -34,7 +34,7 @@ local function fill(text)
   return (string.gsub(text, '{EXPIRY}', digits(now + ARGV[1])))
 end
 local function save()
-  local ms = digits(math.max(math.ceil(ARGV[1] / 1000), is_roster and redis.call('pttl', lock) or 0) + 1)
+  local ms = digits(math.max(math.ceil(ARGV[1] / 1000) + 1, is_roster and redis.call('pttl', lock) or 0))
   redis.call('set', lock, held, 'px', ms)
   if token then redis.call('set', last_token, token, 'px', ms) else redis.call('pexpire', last_token, ms) end
   redis.call('pexpire', members, ms)
