@@ -55,3 +55,9 @@ def test_unknown_format_is_left_alone(text):
     assert not roster.is_unused
     with pytest.raises(QueueConflictError, match="newer release"):
         raise roster.refusal(READ["curator"])
+
+
+def test_holder_of_a_plain_lock_is_a_conflict():
+    roster = Roster("/a", Sheet("a" * 32, '{"v":1,"host":"web-1"}', 1))
+    with pytest.raises(QueueConflictError, match="another kind of lock"):
+        raise roster.refusal(permits(1, 3))
