@@ -10,8 +10,18 @@ import pytest
 import redis
 import sqlalchemy
 
+from tests.support.databases import Redis
 from tests.support.waiting import PATIENCE_S, wait_until
-from zkcoord import ConfigError, Prefixed, RedisLock, SqlLock
+from zkcoord import (
+    ConfigError,
+    Prefixed,
+    RedisLock,
+    RedisReadWriteLock,
+    RedisSemaphore,
+    SqlLock,
+    SqlReadWriteLock,
+    SqlSemaphore,
+)
 from zkcoord.leases.sql.url import engine_of
 from zkcoord.recipes import once
 
@@ -63,6 +73,8 @@ def test_a_redis_user_needs_no_right_outside_the_prefix(hosts_of, path, prefix):
             waiter.start()
             wait_until(lambda: admin.pubsub_channels("shop:zkcoord:wake:*"))
         waiter.join()
+        with RedisSemaphore(f"{path}-pool", permits=2, client=own, timeout=PATIENCE_S):
+            pass
         assert [] == admin.acl_log()
 
 
@@ -108,3 +120,24 @@ def test_a_prefix_is_pickled_and_shows_no_password():
 def test_a_doubtful_prefix_is_refused(kind, client, words):
     with pytest.raises(ConfigError, match=words):
         kind("/a", client=client)
+
+
+def test_permits_and_readers_have_the_prefix(url, path):
+    is_redis, shop = url.startswith("redis"), f"{url}?zkcoord_prefix=shop"
+    pool, both = (RedisSemaphore, RedisReadWriteLock) if is_redis else (SqlSemaphore, SqlReadWriteLock)
+    with (
+        pool(path, permits=1, client=shop, timeout=PATIENCE_S),
+        both(path, client=url, timeout=PATIENCE_S).read,
+    ):
+        assert ["permit"] == [one.kind for one in pool(path, permits=1, client=shop).queue()]
+        assert ["read"] == [one.kind for one in both(path, client=url).read.queue()]
+
+
+@pytest.mark.system
+def test_redlock_has_the_prefix_on_each_server(hosts_of):
+    hosts_of("redis")  # skips without the program
+    with Redis() as one, Redis() as two, Redis() as three:
+        clients = [server.client() for server in (one, two, three)]
+        with RedisLock("/a", client=Prefixed(clients, "shop"), timeout=PATIENCE_S):
+            wait_until(lambda: all(client.exists("shop:zkcoord:/a") for client in clients))
+        assert all(key.startswith(b"shop:zkcoord:") for client in clients for key in client.keys())
