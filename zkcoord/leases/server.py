@@ -104,7 +104,7 @@ def default_server(driver: LeaseDriver, lock: str) -> LeaseServer:
             f"{lock} has no client=, and the default store is of another kind: give it a client such as"
             f" {driver.example!r}, or set that by configure() or {configured.HOSTS_VARIABLE}. @locked takes any store"
         )
-    server, default.is_used = server_at(driver, client, None), True
+    server, configured.current.is_used = server_at(driver, client, None), True
     return server
 
 

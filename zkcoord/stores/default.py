@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, overload
+from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, cast, overload
 
 from zkcoord._lock.driver import comes_from
 from zkcoord._lock.records import needs_zookeeper
@@ -12,14 +12,14 @@ from zkcoord._runtime import configured, settings
 from zkcoord._runtime.checks import optional_seconds
 from zkcoord._runtime.late_imports import importing
 from zkcoord.errors import ConfigError
-from zkcoord.leases.driver import LeaseDriver
-from zkcoord.leases.server import LeaseServer, server_at
 from zkcoord.stores.drivers import driver_for
 
 P = ParamSpec("P")
 
 if TYPE_CHECKING:
     from zkcoord.coordinator._coordinator import Coordinator
+    from zkcoord.leases.driver import LeaseDriver
+    from zkcoord.leases.server import LeaseServer
 
     class _Configure(Protocol[P]):
         """A function with the parameters of `Coordinator`, or with those for another store."""
@@ -72,9 +72,8 @@ def configure(hosts: object = None, *, client: object = None, **options: Any) ->
             raise ConfigError(f"configure() does not know {', '.join(sorted(unknown))}")
         if _server_with(configured.hosts_in(wanted), wanted) is None:
             _coordinator()(**wanted).close()  # checks the values without connecting
-        configured.current.options = (
-            wanted  # not `default`: after gevent's patches, the check has replaced it
-        )
+        # Not `default`: after gevent's patches, the check has replaced it.
+        configured.current.options = wanted
 
 
 @_typed
@@ -104,8 +103,8 @@ def configure_from_env(hosts: object = None, *, client: object = None, **options
 
 def server_of(client: object) -> LeaseServer | None:
     """Return the Redis server or database that a ``client=`` leads to; None for ZooKeeper."""
-    if isinstance(client, LeaseServer):
-        return client
+    if comes_from(client, "zkcoord.leases.server"):  # a command has made it
+        return cast("LeaseServer", client)
     default = configured.current
     if client is not None:
         named = configured.hosts_in(default.options)
@@ -119,7 +118,7 @@ def server_of(client: object) -> LeaseServer | None:
         default.check_thread()
         if not default.is_used and options.get("hosts") is None:
             _warn_ignored(options)
-        default.is_used = True
+        configured.current.is_used = True
     return server
 
 
@@ -141,12 +140,15 @@ def _arguments(hosts: object, client: object, options: dict[str, Any]) -> dict[s
 
 def _server_with(client: object, options: dict[str, Any]) -> LeaseServer | None:
     driver = driver_for(client)
-    if not isinstance(driver, LeaseDriver):
+    if driver.has_znodes:
         return None
     for name in sorted(options.keys() - {"hosts", "session_timeout"}):
         if (options[name] or None) != (_defaults()[name] or None):
             raise needs_zookeeper(f"{name}=")
-    return server_at(driver, client, optional_seconds("session_timeout", options.get("session_timeout")))
+    with importing:
+        from zkcoord.leases.server import server_at
+    lease_s = optional_seconds("session_timeout", options.get("session_timeout"))
+    return server_at(cast("LeaseDriver", driver), client, lease_s)
 
 
 def _warn_ignored(options: dict[str, Any]) -> None:

@@ -1,7 +1,9 @@
 """The table of all kinds of store."""
 
+from functools import cache
+
 from zkcoord._lock.driver import Driver, comes_from
-from zkcoord.leases import memory, redis, sql
+from zkcoord._runtime.late_imports import importing
 
 
 class ZooKeeperDriver(Driver):
@@ -14,26 +16,28 @@ class ZooKeeperDriver(Driver):
     has_znodes = True
 
     def takes(self, client: object) -> bool:
-        return comes_from(client, "kazoo", "zkcoord.coordinator")
+        if isinstance(client, str):
+            return "://" not in client
+        return client is None or comes_from(client, "kazoo", "zkcoord.coordinator")
 
 
 ZOOKEEPER = ZooKeeperDriver()
 
-#: The first one that takes a client gets it. SQL is last, since it takes any function.
-DRIVERS: tuple[Driver, ...] = (
-    ZOOKEEPER,
-    redis.DRIVER,
-    memory.DRIVER,
-    sql.DRIVER,
-)
+
+@cache
+def drivers() -> tuple[Driver, ...]:
+    """Return all drivers. The first one that takes a client gets it: SQL is last, since it takes any function."""
+    with importing:
+        from zkcoord.leases import memory, redis, sql
+    return ZOOKEEPER, redis.DRIVER, memory.DRIVER, sql.DRIVER
 
 
 def driver_for(client: object) -> Driver:
     """
     Return the driver for a ``client=`` or for hosts.
 
-    What no driver takes is ZooKeeper's: its hosts have no scheme, and its refusal says what each store takes.
+    What no driver takes is ZooKeeper's, whose refusal says what each store takes.
     """
-    if client is None:
+    if ZOOKEEPER.takes(client):  # without loading the others
         return ZOOKEEPER
-    return next((driver for driver in DRIVERS if driver.takes(client)), ZOOKEEPER)
+    return next((driver for driver in drivers() if driver.takes(client)), ZOOKEEPER)

@@ -32,7 +32,7 @@ from zkcoord import (
 from zkcoord.coordinator import redirected
 from zkcoord.leases.sql.url import engine_of
 from zkcoord.recipes import AsyncLeaderElection, LeaderElection, RunOnce, once
-from zkcoord.stores.drivers import DRIVERS, driver_for
+from zkcoord.stores.drivers import driver_for, drivers
 
 #: The kind of server, and what makes a client of its URL.
 CLIENTS = {
@@ -234,4 +234,4 @@ def test_an_outage_names_the_server_but_no_password():
 
 
 def test_drivers_have_names_of_their_own():
-    assert len(DRIVERS) == len({driver.name for driver in DRIVERS})
+    assert len(drivers()) == len({driver.name for driver in drivers()})

@@ -140,4 +140,4 @@ def test_redlock_has_the_prefix_on_each_server(hosts_of):
         clients = [server.client() for server in (one, two, three)]
         with RedisLock("/a", client=Prefixed(clients, "shop"), timeout=PATIENCE_S):
             wait_until(lambda: all(client.exists("shop:zkcoord:/a") for client in clients))
-        assert all(key.startswith(b"shop:zkcoord:") for client in clients for key in client.keys())
+        assert all(key.startswith(b"shop:zkcoord:") for client in clients for key in client.scan_iter())

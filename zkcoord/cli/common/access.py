@@ -7,12 +7,11 @@ from typing import TYPE_CHECKING, Any, Protocol
 from zkcoord._kazoo.environment import warn_misspelt
 from zkcoord._lock.records import needs_zookeeper
 from zkcoord.cli.common.options import Settings
-from zkcoord.leases.driver import LeaseDriver
-from zkcoord.leases.server import LeaseServer
 
 if TYPE_CHECKING:
     from zkcoord import Grant
     from zkcoord._lock.driver import Driver
+    from zkcoord.leases.server import LeaseServer
 
 #: Longest wait for the session to close on exit.
 CLOSE_S = 1.0
@@ -107,6 +106,9 @@ def make_server(
     settings: Settings, *, session_timeout: float | None = None, has_one_lock: bool = False
 ) -> LeaseServer:
     """Return the server of a URL. Credentials and TLS belong into the URL, so their options are refused."""
+    from zkcoord.leases.driver import LeaseDriver
+    from zkcoord.leases.server import LeaseServer
+
     driver = settings.driver
     assert isinstance(driver, LeaseDriver), "a store without znodes keeps leases"
     warn_misspelt()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import re
 from collections.abc import Callable
-from functools import cache, partial
+from functools import cache, lru_cache, partial
 from typing import Any, TypeVar
 
 from zkcoord._runtime.callbacks import log_later
@@ -84,14 +84,19 @@ def namespace(connection: Any) -> str:
 
 
 def key_names(connection: Any, name: str) -> list[str]:
-    start = namespace(connection)
+    """Return the keys of a lock. The list is shared: do not change it."""
+    return _keys(namespace(connection), name)
+
+
+@lru_cache(maxsize=1024)
+def _keys(start: str, name: str) -> list[str]:
     return [f"{start}{kind}{name}" for kind in ("", "token:", "next:", "line:", "waiters:")]
 
 
 def on_node(connection: Any, name: str, ask: Callable[[Any, list[str]], T]) -> T:
     """Call `ask` with a connection of redis-py to the server that has a lock, and with the lock's keys there."""
     if not isinstance(connection, Cluster):
-        return ask(connection, key_names(connection, name))
+        return ask(connection, _keys(connection.zkcoord_namespace, name))
     # A hash tag. Elsewhere, earlier releases use the keys without one.
     keys = key_names(connection, f"{{{name}}}")
     return connection.on_node(keys[0], lambda node: ask(node, keys))
