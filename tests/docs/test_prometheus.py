@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -12,6 +13,7 @@ from prometheus_client import CollectorRegistry
 from prometheus_client.registry import Collector
 from prometheus_client.samples import Sample
 
+from zkcoord._lock.members import LeaseClient, sole_holder
 from zkcoord._queues.table import Row
 from zkcoord.cli.app import cli
 from zkcoord.cli.commands.jobs import Job
@@ -32,7 +34,8 @@ class Scraper:
 
     def scrape(self) -> Found:
         now = datetime.now(UTC)
-        row = Row("/a", "curator", 1, 1, now, now, 5)
+        holder = replace(sole_holder("/a", 7, b""), client=LeaseClient(silent_s=2.0))
+        row = Row("/a", "curator", 1, 1, now, now, 5, (holder,))
         run = Attempt("v1", 0.0, 0.0, 1, State.DONE, "host-1", 0.0, 1.0)
         # Two readers of one lock.
         notes = tuple(Note("/a", "copying", now - timedelta(seconds=ago), None) for ago in (3, 60, 5))

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from abc import abstractmethod
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
 from zkcoord._lock.driver import Driver
 
 if TYPE_CHECKING:
-    from zkcoord.leases.backend import Backend, Records
+    from zkcoord.leases.backend import Backend, Finder, Records
+    from zkcoord.leases.health import Finding
     from zkcoord.leases.rosters import Rosters
 
 
@@ -34,6 +36,27 @@ class LeaseDriver(Driver):
     def address(self, client: object) -> str:
         """Return what messages call the client's server. It shows no password."""
 
+    def finder(self, backend: Backend[Any], records: Records, prefix: str) -> Finder:
+        """Return what lists the locks that begin with `prefix` again and again."""
+        return _AskAgain(records, prefix)
+
+    def examine(self, connection: Any, backend: Backend[Any]) -> Iterable[Finding]:
+        """Check the server's settings and this user's rights, for ``zkcoord doctor``."""
+        return ()
+
     def has_few_connections(self, client: object) -> bool:
         """Return whether the server allows so few connections that a waiting command should keep none."""
         return False
+
+
+class _AskAgain:
+    """The `Finder` of a store that keeps locks apart from the user's data."""
+
+    def __init__(self, records: Records, prefix: str) -> None:
+        self._records, self._prefix = records, prefix
+
+    def held(self, connection: Any) -> set[str]:
+        return self._records.held(connection, self._prefix)
+
+    def close(self) -> None:
+        pass

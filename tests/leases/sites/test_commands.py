@@ -110,7 +110,7 @@ def test_exporter_serves_jobs(hosts_of, path, spawn):
 
     assert f'zkcoord_job_state{{path="{path}",state="done"}} 1.0' in text
     assert "zkcoord_up 1.0" in text
-    assert "zkcoord_deadlocks" not in text
+    assert "zkcoord_breaks" not in text
 
 
 def test_only_the_next_in_line_keeps_connections(hosts_of, path):
@@ -188,7 +188,7 @@ def test_password_is_taken_out(given, left):
 
 @pytest.mark.parametrize(
     "command",
-    "revoke /a,history,top,why /a,deadlocks,tree,sessions,elections,gc /a,doctor,demo,lock-hold /a,jobs --tls,"
+    "revoke /a,history,tree,sessions,gc /a,demo,lock-hold /a,jobs --tls,"
     "run --note-output /a true,elect --dialect kazoo /a true".split(","),
 )
 def test_all_else_needs_zookeeper(hosts_of, zkcoord, command):

@@ -1,10 +1,9 @@
 """What commands read if their hosts are the URL of Redis or a database."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
 
-from zkcoord._lock.members import LockView, Member
 from zkcoord.cli.common.access import make_server
 from zkcoord.cli.common.look import patience
 from zkcoord.cli.common.options import Settings
@@ -24,21 +23,12 @@ def visiting(settings: Settings) -> Iterator[LeaseServer]:
         yield server
 
 
-def locks_under(server: LeaseServer, root: str, deadline: Deadline) -> Iterator[LockView]:
-    """Yield the locks that are held, with their waiters."""
-    names = ask(server, partial(server.records.held, prefix=root), deadline.remaining(), each_s=float("inf"))
-    for path in sorted(names):
-        if _is_under(path, root) and (members := queue(server, path, deadline.remaining())):
-            yield LockView(path, server.driver.name, members, sum(not one.holds for one in members))
-
-
-def jobs_under(server: LeaseServer, root: str, deadline: Deadline) -> list[str]:
-    """Return the paths at which there may be jobs."""
-    names = ask(
-        server, partial(server.records.with_records, prefix=root), deadline.remaining(), each_s=float("inf")
-    )
-    paths = (name.removesuffix("/lock") for name in names if name.endswith("/lock"))
-    return sorted(path for path in paths if _is_under(path, root))
+def jobs_under(server: LeaseServer, root: str, deadline: Deadline, *, is_repeated: bool) -> list[str]:
+    """Return the paths at which there may be jobs. `is_repeated` is as for `Records.with_records`."""
+    find = partial(server.records.with_records, prefix=root, is_repeated=is_repeated)
+    names = ask(server, find, deadline.remaining(), each_s=float("inf"))
+    paths = {name.removesuffix("/lock") for name in names if name.endswith("/lock")}
+    return sorted(under(root, paths | {root} - {"/"}))
 
 
 def job_data(server: LeaseServer, path: str, deadline: Deadline) -> bytes:
@@ -55,13 +45,6 @@ def job_records(server: LeaseServer, path: str, below: str, deadline: Deadline) 
     return [found.data if found else b"" for found in ask(server, read, deadline.remaining())]
 
 
-def lock_at(server: LeaseServer, path: str, deadline: Deadline) -> tuple[str, tuple[Member, ...]]:
-    """As `Look.lock_at`."""
-    members = queue(server, path, deadline.remaining())
-    if not members and job_data(server, path, deadline):
-        return f"{path}/lock", queue(server, f"{path}/lock", deadline.remaining())
-    return path, members
-
-
-def _is_under(path: str, root: str) -> bool:
-    return f"{path}/".startswith(f"{root.rstrip('/')}/")
+def under(root: str, paths: Iterable[str]) -> Iterator[str]:
+    """Yield the paths that are the root, or below it."""
+    return (path for path in paths if f"{path}/".startswith(f"{root.rstrip('/')}/"))

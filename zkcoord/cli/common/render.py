@@ -7,11 +7,15 @@ import textwrap
 from collections.abc import Callable, Container, Iterable, Iterator
 from dataclasses import replace
 from itertools import zip_longest
+from typing import TYPE_CHECKING
 
-from rich.cells import cell_len, chop_cells
+from rich.cells import cell_len, chop_cells, set_cell_size
 
 from zkcoord._runtime import clock
 from zkcoord.cli.common.views import Entry, View
+
+if TYPE_CHECKING:
+    from rich.console import Console
 
 #: Narrower terminals get fewer columns.
 _WIDE = 120
@@ -22,6 +26,9 @@ _FILE_WIDTH = 160
 #: Rows are printed in chunks of this many, or after this time. A table's column widths come from its first chunk.
 _CHUNK = 500
 _CHUNK_S = 0.5
+
+#: A cell of more characters is rather cut than made room for.
+_LONG = 32
 
 #: Spaces between two columns of a table.
 GAP = 2
@@ -52,21 +59,25 @@ def show(
             lock may be deleted.
         begin: called before anything is printed, perhaps more than once.
     """
-    is_table = output == "table" or (output is None and sys.stdout.isatty())
 
     def chunks() -> Iterator[list[Entry]]:
-        for chunk in _chunks(view.entries, is_quick=not is_table):
+        for chunk in _chunks(view.entries, is_quick=not is_table(output)):
             begin()
             yield chunk
         begin()
 
     if output == "json":
         return _json(chunks())
-    count = _table(view, chunks()) if is_table else _plain(view, chunks())
+    count = _table(view, chunks()) if is_table(output) else _plain(view, chunks())
     if not count:
         missing = ": there is no such path now" if is_missing() else ""
         print(f"{view.empty}{missing}", file=sys.stderr)
     return count
+
+
+def is_table(output: str | None) -> bool:
+    """Return whether `show` prints a table."""
+    return output == "table" or (output is None and sys.stdout.isatty())
 
 
 def _json(chunks: Iterable[list[Entry]]) -> int:
@@ -102,6 +113,8 @@ def _table(view: View, chunks: Iterable[list[Entry]]) -> int:
     from rich.text import Text
 
     console = Console(file=sys.stdout, width=None if sys.stdout.isatty() else _FILE_WIDTH)
+    if view.spare:
+        return _one_line_each(view, [entry for chunk in chunks for entry in chunk], console)
     left_out = view.wide_only if console.width < _WIDE else ()
     headings = [heading for heading in view.columns if heading not in left_out]
     view = replace(view, columns=tuple(headings))
@@ -119,6 +132,58 @@ def _table(view: View, chunks: Iterable[list[Entry]]) -> int:
         sys.stdout.flush()
         count += len(rows)
     return count
+
+
+def _one_line_each(view: View, entries: list[Entry], console: "Console") -> int:
+    """Print a table whose rows are never wrapped; see `View.spare`."""
+
+    def rows() -> list[list[str]]:
+        return [[*view.columns], *map(view.row, entries)]
+
+    def is_too_wide() -> bool:
+        # One long label is no reason to leave out whole columns.
+        return _total([min(width, _LONG) for width in fit(rows(), 2**31)]) > console.width
+
+    if not entries:
+        return 0
+    if console.width < _WIDE and is_too_wide():
+        entries = [replace(entry, cells={**entry.cells, **entry.short}) for entry in entries]
+    for heading in view.spare:
+        if is_too_wide():
+            view = replace(view, columns=tuple(name for name in view.columns if name != heading))
+    headings, *texts = (text.rstrip() for text in cut_rows(rows(), console.width))
+    console.print(view.title, style="italic", soft_wrap=True, markup=False, highlight=False, emoji=False)
+    console.print(headings, style="bold", soft_wrap=True, highlight=False)
+    sys.stdout.writelines(text + "\n" for text in texts)
+    sys.stdout.flush()
+    paths = (str(entry.cells["LOCK"]) for entry in entries)
+    for path in dict.fromkeys(path for path, text in zip(paths, texts, strict=True) if path not in text):
+        print(f"in full: {path}", file=sys.stderr)  # for the user to copy
+    return len(texts)
+
+
+def cut_rows(rows: list[list[str]], width: int) -> list[str]:
+    """Return one line for each row, headings first; cells that are too wide are cut."""
+    widths = fit(rows, width)
+    return [
+        (" " * GAP).join(
+            set_cell_size(cut(cell, size, keeps_end=heading == "LOCK"), size)
+            for cell, size, heading in zip(row, widths, rows[0], strict=True)
+        )
+        for row in rows
+    ]
+
+
+def cut(text: str, width: int, *, keeps_end: bool = False) -> str:
+    """Cut a text that is too wide. `keeps_end` is for paths, whose end matters most."""
+    if cell_len(text) <= width:
+        return text
+    if not keeps_end:
+        return set_cell_size(text, max(0, width - 1)) + "…" * (width > 0)
+    text = text[max(0, len(text) - max(0, width - 1)) :]  # most characters are at least one column wide
+    while cell_len(text) > width - 1 > 0:
+        text = text[1:]
+    return "…" + text
 
 
 class _Layout:

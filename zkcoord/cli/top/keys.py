@@ -73,6 +73,7 @@ class Controls:
     message: str = ""  # for the user, until the next key
     height: int = field(default=10, compare=False)  # lines for rows, by which PgUp and PgDn scroll
     is_over: bool = False  # whether the user has quit
+    can_revoke: bool = True  # whether the store can ask a holder
 
     @property
     def page(self) -> Page:
@@ -134,6 +135,9 @@ class Controls:
             self.pages.append(Page(kind, path))
 
     def _ask(self, verb: Literal["revoke", "break"]) -> None:
+        if verb == "revoke" and not self.can_revoke:
+            self.message = "only ZooKeeper can ask a holder; x breaks the lock"
+            return
         chosen = self.page.chosen
         holders = [one for one in chosen.members if one.holds] if isinstance(chosen, Row) else [chosen]
         if len(holders) > 1:

@@ -3,6 +3,7 @@
 from collections.abc import Collection, Sequence
 
 from zkcoord._lock.records import Stored
+from zkcoord._runtime import clock
 from zkcoord.leases.backend import Standing, Writer
 from zkcoord.leases.memory.store import MemoryConnection
 
@@ -57,7 +58,11 @@ class MemoryRecords:
     def queue(self, connection: MemoryConnection, name: str) -> list[Standing]:
         with connection.store.step(connection, "queue"):
             entry = connection.store.entry(name)
-            held = [Standing(entry.holder.owner, entry.holder.data, entry.token, 0)] if entry.holder else []
+            holders = [entry.holder] if entry.holder else []
+            held = [
+                Standing(one.owner, one.data, entry.token, 0, left_s=one.ends - clock.now())
+                for one in holders
+            ]
             return held + [Standing(one.owner, one.data, 0, one.ticket) for one in entry.waiting()]
 
     def disown(self, connection: MemoryConnection, name: str, token: int, owner: str) -> bool:
@@ -73,7 +78,7 @@ class MemoryRecords:
         with store.step(connection, "held"):
             return {name for name in store.entries if name.startswith(prefix) and store.entry(name).holder}
 
-    def with_records(self, connection: MemoryConnection, prefix: str) -> set[str]:
+    def with_records(self, connection: MemoryConnection, prefix: str, is_repeated: bool = False) -> set[str]:
         store = connection.store
         with store.step(connection, "with_records"):
             return {name for name, one in store.entries.items() if name.startswith(prefix) and one.records}

@@ -2,12 +2,14 @@
 Leases on Redis.
 
 `locks` and `records` have the steps, as Lua scripts. `client` makes the connections, with `settings`, `tls`,
-`sentinel` and `cluster`. `redlock` runs the same steps on a `majority` of several servers.
+`sentinel` and `cluster`. `redlock` runs the same steps on a `majority` of several servers. `search`
+finds the keys of all locks, and `health` checks a server.
 """
 
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
 from zkcoord._lock.driver import comes_from
@@ -19,7 +21,8 @@ from zkcoord.leases.redis.sentinel import is_sentinel
 from zkcoord.leases.urls import clean, shown, store_of
 
 if TYPE_CHECKING:
-    from zkcoord.leases.backend import Backend, Records
+    from zkcoord.leases.backend import Backend, Finder, Records
+    from zkcoord.leases.health import Finding
     from zkcoord.leases.rosters import Rosters
 
 
@@ -60,6 +63,16 @@ class RedisDriver(LeaseDriver):
                 " members in different orders. Give one server, or use a RedisLock"
             )
         return RedisRosters()
+
+    def finder(self, backend: Backend[Any], records: Records, prefix: str) -> Finder:
+        with importing:
+            from zkcoord.leases.redis.search import TrackedLocks
+        return TrackedLocks(backend, prefix)
+
+    def examine(self, connection: Any, backend: Backend[Any]) -> Iterable[Finding]:
+        with importing:
+            from zkcoord.leases.redis.health import examine
+        return examine(connection, backend)
 
     def address(self, client: object) -> str:
         client = split_prefix(client)[0]

@@ -7,7 +7,7 @@ from zkcoord.leases.refusals import Verdict, describe
 #: All commands that zkcoord and its scripts send. Its keys and channels all begin with the namespace.
 COMMANDS = (
     "eval evalsha time exists del get mget set getrange setrange expire pexpire pttl scan"
-    " hget hmget hset hdel hkeys zadd zrem zrange zrank zscore publish subscribe pubsub|numsub"
+    " hget hgetall hmget hset hdel hkeys zadd zrem zrange zrank zscore publish subscribe pubsub|numsub"
     " select asking cluster|slots cluster|myid"
 ).split()
 

@@ -5,14 +5,13 @@ The records of the lock ``/a`` are the hash ``zkcoord:records:/a``, which does n
 lock's hash tag. A field is a path; its value is the version, the time in ms and the data, with spaces between them.
 """
 
-import re
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Sequence
 from typing import Any
 
 from zkcoord._lock.records import Stored
 from zkcoord.leases.backend import Standing, Writer, escape, unescape
-from zkcoord.leases.redis.client import namespace, on_node
-from zkcoord.leases.redis.cluster import Cluster
+from zkcoord.leases.redis import search
+from zkcoord.leases.redis.client import on_node
 from zkcoord.leases.redis.locks import LINE, _evaluate, _pack
 
 # KEYS[6] is the hash of the records. `set` writes one with the server's time. A missing one has the version 0.
@@ -53,11 +52,13 @@ return 1
 # List the holder with its token, and then each waiter whose place has not expired, with its ticket.
 _QUEUE = f"""{LINE}
 local found, holder = {{}}, redis.call('get', lock)
-if holder then found[1] = {{string.sub(holder, 1, 32), string.sub(holder, 33), token(), 0}} end
+if holder then
+  found[1] = {{string.sub(holder, 1, 32), string.sub(holder, 33), token(), 0, redis.call('pttl', lock)}}
+end
 local ids = redis.call('zrange', line, 0, -1, 'withscores')
 for i = 1, #ids, 2 do
   local expires, data = string.match(redis.call('hget', waiters, ids[i]) or '', '^(%d+) %d+ %d+ (.*)')
-  if expires and tonumber(expires) > now then found[#found + 1] = {{ids[i], data, 0, tonumber(ids[i + 1])}} end
+  if expires and tonumber(expires) > now then found[#found + 1] = {{ids[i], data, 0, tonumber(ids[i + 1]), 0}} end
 end
 return found
 """
@@ -80,10 +81,15 @@ class RedisRecords:
         return [path.decode() for path in _run(connection, _PATHS, name)]
 
     def put(self, connection: Any, name: str, path: str, seen: int, version: int, data: bytes) -> bool:
+        if not seen and name == f"{path}/lock":  # a new job
+            search.add_to_index(connection, name)
         return bool(_run(connection, _PUT, name, path, seen, version, escape(data)))
 
     def remove(self, connection: Any, name: str, path: str, seen: int) -> bool:
-        return bool(_run(connection, _REMOVE, name, path, seen))
+        is_gone = bool(_run(connection, _REMOVE, name, path, seen))
+        if is_gone and name == f"{path}/lock":
+            search.remove_from_index(connection, name)
+        return is_gone
 
     def write(
         self, connection: Any, name: str, by: Writer, values: dict[str, bytes], old: Collection[str]
@@ -92,16 +98,19 @@ class RedisRecords:
         return bool(_run(connection, _WRITE, name, *by, len(values), *pairs, *old))
 
     def queue(self, connection: Any, name: str) -> list[Standing]:
-        return [Standing(owner.decode(), *rest) for owner, *rest in _run(connection, _QUEUE, name)]
+        return [
+            Standing(owner.decode(), data, token, ticket, left_s=left_ms / 1000 if left_ms >= 0 else None)
+            for owner, data, token, ticket, left_ms in _run(connection, _QUEUE, name)
+        ]
 
     def disown(self, connection: Any, name: str, token: int, owner: str) -> bool:
         return bool(_run(connection, _DISOWN, name, owner, token))
 
     def held(self, connection: Any, prefix: str) -> set[str]:
-        return set(_scan(connection, namespace(connection), prefix))
+        return search.held(connection, prefix)
 
-    def with_records(self, connection: Any, prefix: str) -> set[str]:
-        return set(_scan(connection, f"{namespace(connection)}records:", prefix))
+    def with_records(self, connection: Any, prefix: str, is_repeated: bool = False) -> set[str]:
+        return search.with_records(connection, prefix, is_repeated)
 
 
 def _run(connection: Any, script: str, name: str, *values: str | int) -> Any:
@@ -110,17 +119,3 @@ def _run(connection: Any, script: str, name: str, *values: str | int) -> Any:
         return _evaluate(node, script, len(keys) + 1, _pack(*keys, records), values)
 
     return on_node(connection, name, ask)
-
-
-def _scan(connection: Any, kind: str, prefix: str) -> Iterator[str]:
-    """Yield the names of the locks that have a kind of key."""
-    is_tagged = isinstance(connection, Cluster)
-    pattern = kind + "{" * is_tagged + re.sub(r"[][*?\\]", r"\\\g<0>", prefix) + "*"
-    for node in connection.masters() if is_tagged else [connection]:
-        cursor = None
-        while cursor != b"0":
-            node.send_command("SCAN", cursor or 0, "MATCH", pattern.encode(), "COUNT", 2000)
-            cursor, keys = node.read_response()
-            for key in keys:
-                name = key.decode(errors="replace").removeprefix(kind)
-                yield name[1:-1] if is_tagged else name

@@ -19,6 +19,7 @@ from zkcoord.leases.shared.roster import (
     head_of,
     limit_text,
     match_of,
+    rule_of,
 )
 from zkcoord.leases.waiters import Waiters
 
@@ -123,6 +124,9 @@ class RosterSteps:
                 token=int(one.token) if one.owner in holders else 0,
                 ticket=0 if one.owner in holders else int(one.token),
                 kind=one.kind,
+                left_s=roster.left_s(one),
+                weight=rule_of(one.want).weight or 1,
+                limit=roster.limit,
             )
             for one in living
         ]

@@ -3,12 +3,14 @@ Leases in PostgreSQL, MySQL and SQLite.
 
 `locks` and `records` have the steps, as statements on the `tables`. `client` makes the connections: from a `url`, from
 `django`, from the user's `sources`, or through the `bridge` to a driver for asyncio. Each is a `session`. `errors`
-classifies what goes wrong, and `notifications` hears PostgreSQL's calls to the next in line.
+classifies what goes wrong, and `notifications` hears PostgreSQL's calls to the next in line. `health` checks a
+server.
 """
 
 from __future__ import annotations
 
 import os
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
 from zkcoord._lock.driver import comes_from
@@ -20,6 +22,7 @@ from zkcoord.leases.urls import shown, store_of
 
 if TYPE_CHECKING:
     from zkcoord.leases.backend import Backend, Records
+    from zkcoord.leases.health import Finding
     from zkcoord.leases.rosters import Rosters
 
 
@@ -54,6 +57,11 @@ class SqlDriver(LeaseDriver):
         with importing:
             from zkcoord.leases.sql.rosters import SqlRosters
         return SqlRosters(backend)
+
+    def examine(self, connection: Any, backend: Backend[Any]) -> Iterable[Finding]:
+        with importing:
+            from zkcoord.leases.sql.health import examine
+        return examine(connection, backend)
 
     def address(self, client: object) -> str:
         given = split_prefix(client)[0]

@@ -36,7 +36,7 @@ _STATEMENTS = {
     "shared": "",
     "or_replace": "ON CONFLICT (lock_name, name) DO UPDATE"
     " SET data = excluded.data, version = :version, changed = {now}",
-    "queue": """SELECT owner, data, token, next_until FROM zkcoord_locks
+    "queue": """SELECT owner, data, token, next_until, until - {now} AS left_us FROM zkcoord_locks
  WHERE (name = :name OR token = :line) AND until > {now} ORDER BY token DESC, next_until, owner""",
     "disown": "UPDATE zkcoord_locks SET owner = :owner WHERE name = :name AND token = :token AND until > {now}",
     "disowned": "SELECT 1 FROM zkcoord_locks WHERE name = :name AND token = :token AND owner = :owner",
@@ -90,12 +90,11 @@ class SqlRecords:
 
     def queue(self, connection: Any, name: str) -> list[Standing]:
         found: dict[str, Standing] = {}  # a new holder is still in line for a moment
-        for owner, data, token, ticket in _rows(
+        for owner, data, token, ticket, left_us in _rows(
             _run(connection, "queue", name, line=_waiter(name, "")["line"])
         ):
-            found.setdefault(
-                owner, Standing(owner, data.encode(), max(token, 0), int(ticket) if token < 0 else 0)
-            )
+            one = Standing(owner, data.encode(), max(token, 0), int(ticket) if token < 0 else 0)
+            found.setdefault(owner, one._replace(left_s=float(left_us) / 1e6))
         return list(found.values())
 
     def disown(self, connection: Any, name: str, token: int, owner: str) -> bool:
@@ -111,7 +110,7 @@ class SqlRecords:
         names = (str(identity.decode(data.encode()).get("path", name)) for name, data in rows)
         return {name for name in names if name.startswith(prefix)}
 
-    def with_records(self, connection: Any, prefix: str) -> set[str]:
+    def with_records(self, connection: Any, prefix: str, is_repeated: bool = False) -> set[str]:
         names = (unescape(path).decode() for _, path in _rows(_run(connection, "with_records", "")))
         return {name for name in names if name.startswith(prefix)}
 

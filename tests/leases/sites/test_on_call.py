@@ -1,0 +1,201 @@
+"""The operator's commands show the same on every store."""
+
+import json
+import os
+import threading
+from contextlib import ExitStack, closing, contextmanager
+
+import pytest
+from prometheus_client import CollectorRegistry, generate_latest
+from rich.console import Console
+
+from tests.support import cli
+from tests.support.waiting import PATIENCE_S, in_thread, wait_until
+from zkcoord import (
+    AcquireCancelledError,
+    RedisLock,
+    RedisSemaphore,
+    SqlLock,
+    SqlSemaphore,
+    ZkLock,
+    ZkSemaphore,
+)
+from zkcoord._lock.members import LeaseClient
+from zkcoord.cli.common.access import make_server
+from zkcoord.cli.common.lease_locks import LeaseReader
+from zkcoord.cli.common.options import Settings
+from zkcoord.cli.exporter.metrics import LockCollector
+from zkcoord.cli.exporter.scrape import LeaseScraper
+from zkcoord.leases.backend import Standing
+from zkcoord.leases.listing import members_with_leases
+from zkcoord.leases.store import queue
+from zkcoord.recipes import LeaderElection, RunOnce
+
+
+def lock_at(hosts, path, *, permits=None, **options):
+    kinds = {"redis": (RedisLock, RedisSemaphore)}.get(hosts[:5], (SqlLock, SqlSemaphore))
+    lock, semaphore = kinds if "://" in hosts else (ZkLock, ZkSemaphore)
+    return semaphore(path, permits=permits, **options) if permits else lock(path, **options)
+
+
+@contextmanager
+def deadlock(hosts, root, *, permits=None):
+    """Two threads hold one of ``root/a`` and ``root/b`` each, and wait for the other. Gives the tokens."""
+    locks = {name: lock_at(hosts, f"{root}/{name}", permits=permits, label=f"worker {name}") for name in "ab"}
+    both, tokens = threading.Barrier(2), {}
+
+    def work(mine, other):
+        with locks[mine] as grant:
+            tokens[mine] = grant.token
+            both.wait(PATIENCE_S)
+            with pytest.raises(AcquireCancelledError):
+                locks[other].acquire()
+            both.wait(PATIENCE_S)
+
+    workers = [in_thread(work, *names) for names in ("ab", "ba")]
+    try:
+        wait_until(lambda: len(tokens) == 2 and all(len(members(hosts, one)) == 2 for one in locks.values()))
+        yield tokens
+    finally:
+        for lock in locks.values():
+            lock.cancel()
+        for worker in workers:
+            worker.result(PATIENCE_S)
+
+
+def members(hosts, lock):
+    if "://" not in hosts:
+        return lock.queue()
+
+    return queue(make_server(Settings(hosts=hosts)), lock.path, PATIENCE_S)
+
+
+@pytest.mark.parametrize("permits", [None, 1])
+def test_why_deadlocks_and_top_show_a_deadlock(anywhere, path, zkcoord, permits):
+    with deadlock(anywhere, path, permits=permits) as tokens:
+        why = json.loads(zkcoord("why", f"{path}/a", "--root", path, "--json")[1])
+        code, cycles, _ = zkcoord("deadlocks", path, "--json")
+        top = json.loads(zkcoord("top", path, "--json")[1])
+
+    steps = [(step["path"], step["holder"]["token"], step["same_as_step"]) for step in why]
+    assert [
+        (f"{path}/{name}", tokens[name], same) for name, same in zip("aba", (None, None, 1), strict=True)
+    ] == steps
+    assert (1, [True, True]) == (code, [step["certain"] for step in json.loads(cycles)])
+    assert {(f"{path}/a", 1), (f"{path}/b", 1)} == {(lock["path"], lock["waiters"]) for lock in top}
+    assert (0, "[]\n") == zkcoord("deadlocks", path, "--json")[:2]
+
+
+@pytest.mark.parametrize("width", [80, 100])
+def test_why_and_top_have_one_line_for_each_holder_with_its_token(
+    anywhere, path, zkcoord, monkeypatch, width
+):
+    monkeypatch.setattr(Console, "width", width)
+    with deadlock(anywhere, path) as tokens, ExitStack() as stack:
+        pool = lock_at(anywhere, f"{path}/pool", permits=2, label="a label that is far too long " * 3)
+        permits = [stack.enter_context(pool.acquire()).token for _ in range(2)]
+        why = zkcoord("why", f"{path}/a", "--root", path, "-o", "table")[1].splitlines()[2:]
+        top = zkcoord("top", path, "-o", "table")[1].splitlines()[2:]
+
+    assert max(map(len, why + top)) <= width
+    assert all(str(tokens[name]) in line.split() for name, line in zip("aba", why, strict=True))
+    assert "deadlock" in why[-1]
+    assert sorted([*tokens.values(), *permits]) == sorted(
+        token for line in top for token in [*tokens.values(), *permits] if str(token) in line.split()
+    )
+    assert 4 == len(top)
+
+
+def test_why_says_that_a_job_has_failed(anywhere, path, zkcoord):
+    with pytest.raises(ZeroDivisionError):
+        RunOnce(path).run(lambda grant: 1 / 0, slot="day")
+
+    assert "ZeroDivisionError" in zkcoord("why", path, "--root", path)[2]
+
+
+def test_elections_shows_the_leader_and_its_value_but_no_lock(anywhere, path, zkcoord):
+    with LeaderElection(f"{path}/lead", name="web-1").lead() as term, lock_at(anywhere, f"{path}/plain"):
+        term.proclaim("10.0.0.1")
+        (found,) = json.loads(zkcoord("elections", path, "--json")[1])
+
+    assert (f"{path}/lead", "web-1", "10.0.0.1") == (found["path"], found["leader"]["label"], found["value"])
+
+
+@pytest.mark.parametrize("permits", [None, 2])
+def test_holders_shows_the_silence_of_a_holder_and_the_end_of_its_lease(url, path, zkcoord, permits):
+    with lock_at(url, path, permits=permits, lease=3000):
+        (holder,) = json.loads(zkcoord("holders", path, "--json")[1])
+        headings, row = (line.split("\t") for line in zkcoord("holders", path)[1].splitlines())
+
+    assert ("alive", 3000) == (holder["client"], holder["session_timeout_s"])
+    assert 0 <= holder["silent_s"] < 1000
+    assert 3000 == pytest.approx(holder["silent_s"] + holder["lease_left_s"], abs=0.01)
+    cells = dict(zip(headings, row, strict=True))
+    assert cells["SILENT"].endswith("/3000s")
+    assert cells["ENDS"].startswith("in ")
+
+
+@pytest.mark.parametrize(
+    ("fields", "left_s", "state", "silent_s"),
+    [
+        ({"lease": 30, "renew": 10}, 21.0, "alive", 9.0),
+        ({"lease": 30, "renew": 10}, 14.0, "silent", 16.0),
+        ({"lease": 60, "renew": 5}, 52.0, "silent", 8.0),
+        ({}, 14.0, "unknown", None),  # of an earlier release
+        ({"lease": "30", "renew": 10}, 14.0, "unknown", None),
+        ({"lease": float("inf"), "renew": 10}, 14.0, "unknown", None),
+    ],
+)
+def test_a_holder_is_silent_once_a_renewal_is_overdue(fields, left_s, state, silent_s):
+    data = json.dumps({"v": 1, **fields}).encode()
+
+    holder, waiter = members_with_leases(
+        "/a", [Standing("a", data, 7, 0, left_s=left_s), Standing("b", data, 0, 9)]
+    )
+
+    assert (state, silent_s, left_s) == (holder.client.state, holder.client.silent_s, holder.client.left_s)
+    assert LeaseClient() == waiter.client
+
+
+def test_exporter_has_the_metrics_of_locks(url, path):
+    server, registry = make_server(Settings(hosts=url)), CollectorRegistry()
+    with closing(LeaseReader(server, path)) as reader:
+        registry.register(LockCollector(LeaseScraper(server, reader, path, PATIENCE_S), path, None))
+        before = generate_latest(registry).decode()
+        with deadlock(url, path):
+            during = generate_latest(registry).decode()
+        wait_until(lambda: "zkcoord_locks 0.0" in generate_latest(registry).decode())
+
+    labels = f'{{dialect="{server.driver.name}",path="{path}/a"}}'
+    assert "zkcoord_locks 0.0" in before
+    for line in (f"lock_holders{labels} 1.0", f"lock_waiters{labels} 1.0", 'deadlocks{certain="yes"} 1.0'):
+        assert f"zkcoord_{line}" in during
+    assert f"zkcoord_lock_silence_seconds{labels}" in during
+
+
+def test_doctor_changes_nothing_and_finds_no_fault_in_a_working_server(url, path, zkcoord):
+    RunOnce(path).run(id, slot="day")
+
+    code, out, _ = zkcoord("doctor", "--json")
+
+    assert (0, "ok") == (code, {one["check"]: one["level"] for one in json.loads(out)}["rights"])
+
+
+@pytest.mark.system
+def test_live_view_shows_a_lock_on_a_url_and_breaks_it(hosts_of, path):
+    url = hosts_of("redis")
+    grant = RedisLock(path, client=url, label="order desk").acquire()
+    terminal = cli.on_terminal(url, "top", path, COLUMNS="80")
+    try:
+        terminal.wait_for(str(grant.token).encode())
+        terminal.type(b"r")
+        terminal.wait_for(b"only ZooKeeper can ask")
+        terminal.type(b"x")
+        terminal.wait_for(b"it renewed")
+        terminal.type(b"y\r")
+        terminal.wait_for(b"it is free when the lease ends")
+        assert grant.lost.wait(PATIENCE_S)
+    finally:
+        os.write(terminal.fd, b"q")
+        grant.release()
+    assert 0 == terminal.finish()[0]

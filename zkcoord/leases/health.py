@@ -1,0 +1,11 @@
+"""`Finding`: one result of ``zkcoord doctor``. The folder of each store has its checks."""
+
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    level: str
+    check: str
+    text: str
+    where: str = "-"

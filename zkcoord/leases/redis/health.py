@@ -1,0 +1,146 @@
+"""What ``zkcoord doctor`` checks on Redis: eviction, persistence, replicas and rights. It changes nothing."""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from typing import Any
+
+from zkcoord._runtime.late_imports import load
+from zkcoord.leases.backend import Backend
+from zkcoord.leases.health import Finding
+from zkcoord.leases.redis import search
+from zkcoord.leases.redis.client import any_node, key_names, namespace
+from zkcoord.leases.redis.cluster import Cluster
+from zkcoord.leases.redis.errors import COMMANDS
+from zkcoord.leases.refusals import Verdict
+
+#: Share of `maxmemory` from which on the memory counts as nearly full.
+_FULL = 0.9
+
+#: Those of `COMMANDS` that a lock can do without, and what then happens.
+_OPTIONAL = {"publish", "subscribe", "pubsub|numsub"}
+
+# ARGV: a key, a channel, and commands. Answers with those that the user may not run; the right to the key or channel
+# counts, too. Redis 6 cannot tell.
+_DENIED = """
+if not redis.acl_check_cmd then return false end
+local key, channel, denied = ARGV[1], ARGV[2], {}
+local words = {
+  eval = {'', 1, key}, evalsha = {'', 1, key}, time = {}, asking = {}, scan = {0}, select = {0},
+  publish = {channel, ''}, subscribe = {channel}, ['pubsub|numsub'] = {}, ['cluster|slots'] = {}, ['cluster|myid'] = {},
+}
+for i = 3, #ARGV do
+  local call = {}
+  for word in string.gmatch(ARGV[i], '[^|]+') do call[#call + 1] = word end
+  for _, word in ipairs(words[ARGV[i]] or {key}) do call[#call + 1] = word end
+  -- Newer servers check the number of arguments, so add some until it fits.
+  local is_answered, is_allowed = pcall(redis.acl_check_cmd, unpack(call))
+  while not is_answered and #call < 6 do
+    call[#call + 1] = 0
+    is_answered, is_allowed = pcall(redis.acl_check_cmd, unpack(call))
+  end
+  if is_answered and not is_allowed then denied[#denied + 1] = ARGV[i] end
+end
+return denied
+"""
+
+
+def examine(connection: Any, backend: Backend[Any]) -> Iterator[Finding]:
+    """As `LeaseDriver.examine`."""
+    is_cluster = isinstance(connection, Cluster)
+    for node in connection.masters() if is_cluster else [connection]:
+        where = f"{node.host}:{node.port}" if is_cluster else "-"
+        yield from (replace(finding, where=where) for finding in check_settings(_settings(node)))
+    yield _check_rights(connection, backend)
+    if not search.can_track(backend):
+        yield Finding(
+            "note",
+            "listing",
+            "the server does not report changed keys to this user, so top and the exporter scan all keys each time;"
+            f" they need +client|id +client|tracking +ping &{search.CHANGES}",
+        )
+
+
+def check_settings(info: Mapping[str, str]) -> Iterator[Finding]:
+    """Judge the fields of INFO, and those of CONFIG GET that could be read."""
+    if "maxmemory_policy" not in info:
+        yield Finding("note", "settings", "eviction and persistence are unknown: this user may not run INFO")
+        return
+    yield _check_eviction(
+        info["maxmemory_policy"], int(info.get("maxmemory", 0)), int(info.get("used_memory", 0))
+    )
+    if info.get("aof_enabled") == "1":
+        each = f", appendfsync {info['appendfsync']}" if "appendfsync" in info else ""
+        yield Finding("ok", "persistence", f"appendonly yes{each}")
+    else:
+        yield Finding(
+            "warning",
+            "persistence",
+            "after a crash, Redis forgets locks and finished runs of jobs, which then run again: set appendonly yes",
+        )
+    if info.get("role") == "slave":
+        yield Finding(
+            "fault", "role", "this is a replica, which grants no lock: name its master, or Sentinel"
+        )
+    elif info.get("connected_slaves", "0") != "0" and info.get("min-replicas-to-write") == "0":
+        yield Finding(
+            "warning",
+            "replicas",
+            "a master that is cut off from its replicas goes on renewing locks, which a new master gives to others:"
+            " set min-replicas-to-write 1",
+        )
+
+
+def _check_eviction(policy: str, most: int, used: int) -> Finding:
+    cure = "set maxmemory-policy noeviction, or give the locks a server of their own"
+    if policy != "noeviction" and most:
+        return Finding(
+            "fault", "eviction", f"with {policy}, a full Redis deletes locks that are held: {cure}"
+        )
+    if policy != "noeviction":
+        return Finding(
+            "warning", "eviction", f"once maxmemory is set, {policy} deletes locks that are held: {cure}"
+        )
+    if most and used > _FULL * most:
+        return Finding(
+            "warning", "eviction", f"{used / most:.0%} of maxmemory is used; a full Redis grants no lock"
+        )
+    return Finding("ok", "eviction", "maxmemory-policy noeviction")
+
+
+def _settings(node: Any) -> dict[str, str]:
+    """Return what the server tells. Hosted servers often have no CONFIG."""
+    lines = (_ask(node, "INFO") or b"").decode(errors="replace").splitlines()
+    found = {name: value for name, _, value in (line.partition(":") for line in lines)}
+    for name in ("appendfsync", "min-replicas-to-write"):
+        if answer := _ask(node, "CONFIG", "GET", name):
+            found[name] = (answer[name.encode()] if isinstance(answer, dict) else answer[1]).decode()
+    return found
+
+
+def _check_rights(connection: Any, backend: Backend[Any]) -> Finding:
+    is_cluster = isinstance(connection, Cluster)
+    needed = [
+        one
+        for one in COMMANDS
+        if one != "select" and (is_cluster or not one.startswith(("asking", "cluster")))
+    ]
+    key, channel = key_names(connection, "/")[1], f"{namespace(connection)}wake:0"
+    answer = _ask(any_node(connection), "EVAL", _DENIED, 0, key, channel, *needed)
+    if not isinstance(answer, list):
+        return Finding(
+            "note", "rights", "this user can read locks; only Redis 7 and newer tell what else it may do"
+        )
+    if not (denied := [word.decode() for word in answer]):
+        return Finding("ok", "rights", "this user may do all that locks and jobs need")
+    level, effect = ("warning", ", so its waiters poll") if _OPTIONAL.issuperset(denied) else ("fault", "")
+    advice = backend.advice(Verdict.NO_RIGHT, connection)
+    return Finding(level, "rights", f"this user may not use {', '.join(denied)}{effect}. {advice}")
+
+
+def _ask(node: Any, *words: object) -> Any:
+    """Return the answer to a command; None if the server refuses it."""
+    node.send_command(*words)
+    try:
+        return node.read_response()
+    except load("redis").ResponseError:
+        return None

@@ -1,0 +1,133 @@
+"""What ``zkcoord doctor`` checks in a database: rights, persistence, poolers and connections. It changes nothing."""
+
+from collections.abc import Iterator
+from typing import Any
+
+from zkcoord.leases.backend import Backend
+from zkcoord.leases.health import Finding
+from zkcoord.leases.refusals import Verdict, describe
+from zkcoord.leases.sql.client import prefix_of
+from zkcoord.leases.sql.errors import classify, is_missing_table
+from zkcoord.leases.sql.session import Session
+from zkcoord.leases.sql.tables import TABLES, prefixed
+
+#: Each needs one right, and touches no row.
+_TRIALS = {
+    "SELECT": "SELECT name FROM {table} WHERE 1 = 0",
+    "INSERT": "INSERT INTO {table} SELECT * FROM {table} WHERE 1 = 0",
+    "UPDATE": "UPDATE {table} SET data = '' WHERE 1 = 0",
+    "DELETE": "DELETE FROM {table} WHERE 1 = 0",
+}
+
+_OF_POSTGRES = """SELECT pg_is_in_recovery() OR current_setting('transaction_read_only') = 'on' AS is_read_only,
+ current_setting('fsync') AS fsync, current_setting('synchronous_commit') AS synchronous_commit,
+ current_setting('synchronous_standby_names') AS standbys, (SELECT count(*) FROM pg_stat_replication) AS replicas,
+ current_setting('max_connections') AS most, (SELECT sum(numbackends) FROM pg_stat_database) AS used,
+ (SELECT count(*) FROM pg_class WHERE relpersistence = 'u'
+  AND oid IN (to_regclass('zkcoord_locks'), to_regclass('zkcoord_records'))) AS unlogged"""
+
+_FORGETS = "after a crash, the database can forget locks and finished runs of jobs"
+
+#: Share of the server's connections from which on they count as nearly used up.
+_FULL = 0.8
+
+
+def examine(connection: Any, backend: Backend[Any]) -> Iterator[Finding]:
+    """As `LeaseDriver.examine`."""
+    if not isinstance(connection, Session):
+        yield Finding("note", "server", "SQLite excludes only the processes of one machine, on a local disk")
+    elif connection.is_postgres:
+        yield from _of_postgres(connection)
+    else:
+        yield from _of_mysql(connection)
+    yield from _check_rights(connection, backend)
+
+
+def _of_postgres(connection: Session) -> Iterator[Finding]:
+    ((is_read_only, fsync, commit, standbys, replicas, most, used, unlogged),) = connection.rows(
+        prefixed(_OF_POSTGRES, prefix_of(connection))
+    )
+    if is_read_only:
+        yield Finding("fault", "role", "this is a standby or a read-only session, which grants no lock")
+    cures = ["set fsync = on"] * (fsync == "off") + ["set synchronous_commit = on"] * (commit == "off")
+    yield _persistence(cures + ["make zkcoord's tables LOGGED"] * bool(unlogged))
+    if replicas and (not standbys or commit in ("off", "local")):
+        yield Finding(
+            "note",
+            "replicas",
+            "commits do not wait for a standby, so after a failover two clients can hold a lock for a moment;"
+            " synchronous_standby_names prevents that",
+        )
+    if connection.is_pooled:
+        yield Finding(
+            "note",
+            "pooler",
+            "a pooler stands in between: locks are safe, but slower, and waiters poll instead of being woken",
+        )
+    else:
+        yield Finding("ok", "pooler", "none: a release wakes the next waiter")
+    yield _connections(int(used or 0), int(most))
+
+
+def _of_mysql(connection: Session) -> Iterator[Finding]:
+    ((is_read_only, flush, most, session),) = connection.rows(
+        "SELECT @@read_only, @@innodb_flush_log_at_trx_commit, @@max_connections, connection_id()"
+    )
+    if str(is_read_only) not in ("0", "OFF"):
+        yield Finding("fault", "role", "this is a replica or a read-only server, which grants no lock")
+    yield _persistence(["set innodb_flush_log_at_trx_commit = 1"] * (int(flush) in (0, 2)))
+    if int(session) != connection.server_id:
+        yield Finding(
+            "note", "pooler", "a proxy stands in between: it must send writes and locking reads to one server"
+        )
+    else:
+        yield Finding("ok", "pooler", "none was noticed")
+    for _, used in connection.rows("SHOW GLOBAL STATUS WHERE Variable_name = 'Threads_connected'"):
+        yield _connections(int(used), int(most))
+
+
+def _persistence(cures: list[str]) -> Finding:
+    if cures:
+        return Finding("warning", "persistence", f"{_FORGETS}: {', '.join(cures)}")
+    return Finding("ok", "persistence", "each commit is written to disk")
+
+
+def _connections(used: int, most: int) -> Finding:
+    text = f"{used} of {most} are in use"
+    if used > _FULL * most:
+        return Finding("warning", "connections", f"{text}; a holder that cannot reconnect loses its lock")
+    return Finding("ok", "connections", text)
+
+
+def _check_rights(connection: Any, backend: Backend[Any]) -> Iterator[Finding]:
+    denied, missing = [], []
+    for table in (prefixed(table, prefix_of(connection)) for table in TABLES):
+        for right, statement in _TRIALS.items():
+            try:
+                connection.cursor().execute(statement.format(table=table))
+            except Exception as error:
+                if is_missing_table(error):
+                    missing.append(table)
+                    break
+                if classify(error) is not Verdict.NO_RIGHT:
+                    advice = backend.advice(classify(error), connection)
+                    yield Finding(
+                        "fault", "tables", f"{right} on {table} fails: {describe(error)}. {advice}".strip()
+                    )
+                    return
+                denied.append(f"{right} on {table}")
+    if missing and getattr(connection, "is_postgres", False):
+        ((may_create,),) = connection.rows("SELECT has_schema_privilege(current_schema(), 'CREATE')")
+        if not may_create:
+            denied += [f"CREATE TABLE {table}" for table in missing]
+    if denied:
+        advice = " ".join(backend.advice(Verdict.NO_RIGHT, connection).split())
+        yield Finding("fault", "rights", f"this user may not {', '.join(denied)}. {advice}")
+    elif missing:
+        yield Finding(
+            "note",
+            "rights",
+            f"there is no {' and no '.join(missing)} yet; the first use creates a table, if this user may",
+        )
+    else:
+        yield Finding("ok", "rights", "this user may do all that locks and jobs need")
