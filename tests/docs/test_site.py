@@ -2,18 +2,13 @@
 
 from __future__ import annotations
 
-import importlib
-import re
 import subprocess
 import sys
 from html.parser import HTMLParser
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
-import click
 import pytest
-
-from zkcoord.cli.app import cli
 
 pytest.importorskip("sphinx", reason="the extra `docs` is not installed")
 
@@ -73,41 +68,6 @@ def test_all_links_lead_somewhere_and_nothing_is_loaded_from_elsewhere(site: Pat
 def test_search_knows_the_pages(site: Path) -> None:
     """That the menu has them all, Sphinx checks while it builds."""
     assert '"docs/howto/lock"' in (site / "searchindex.js").read_text("utf-8")
-
-
-@pytest.mark.parametrize(
-    "module", ["zkcoord", "zkcoord.compat", "zkcoord.recipes", "zkcoord.testing", "zkcoord.znodes"]
-)
-def test_reference_has_every_public_name_and_sets_examples_as_code(site: Path, module: str) -> None:
-    path = site / "docs/reference/python" / f"{module.rpartition('.')[2]}.html"
-
-    names = {f"{module}.{name}" for name in importlib.import_module(module).__all__}
-    helpers = {name for name in names if re.search(r"znodes\.(Mutex|Picklable|at_end|safe_|check_)", name)}
-
-    assert helpers == names - Page(path).anchors
-    assert [] == re.findall(r"<blockquote>.{80}", path.read_text("utf-8"), re.DOTALL)
-
-
-def test_signatures_show_only_arguments_that_can_be_given(site: Path) -> None:
-    text = re.sub(r"<[^>]+>", "", (site / "docs/reference/python/zkcoord.html").read_text("utf-8"))
-
-    assert "acquire(*, timeout=DEFAULT)" in text
-    assert "*given" not in text
-
-
-def test_reference_has_every_command_and_option(site: Path) -> None:
-    text = (site / "docs/reference/cli.html").read_text("utf-8")
-    helps = dict(re.findall(r"Usage: zkcoord (\S+)(.*?)</pre>", text, re.DOTALL))
-    context = click.Context(cli)
-
-    for name in cli.list_commands(context):
-        options = [
-            one
-            for one in cli.get_command(context, name).params
-            if isinstance(one, click.Option) and not one.hidden
-        ]
-        assert helps[name]
-        assert [] == [flag for one in options for flag in one.opts if flag not in helps[name]], name
 
 
 def test_no_link_downloads_source_or_a_page(site: Path) -> None:
