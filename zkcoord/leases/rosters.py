@@ -9,6 +9,7 @@ A store only appends to that text and replaces parts of it. It knows nothing abo
 """
 
 from collections.abc import Collection, Mapping, Sequence
+from types import MappingProxyType
 from typing import Any, NamedTuple, Protocol
 
 #: In a text that is written, the store replaces these: by a new token, and by the time at which `span_us` is over.
@@ -17,6 +18,8 @@ NEW_TOKEN, EXPIRY = "#", "@"
 
 #: The end of each roster. Entries are added before it.
 END = '"}'
+
+NO_CALLS: Mapping[str, int] = MappingProxyType({})
 
 
 class Sheet(NamedTuple):
@@ -56,8 +59,15 @@ class Rosters(Protocol):
         If the path is free, begin a roster with `head`, unless that is empty.
         """
 
-    def swap(self, connection: Any, name: str, edits: Sequence[Edit], span_us: int) -> Sheet:
-        """Make those of the edits that apply."""
+    def swap(
+        self,
+        connection: Any,
+        name: str,
+        edits: Sequence[Edit],
+        span_us: int,
+        calls: Mapping[str, int] = NO_CALLS,
+    ) -> Sheet:
+        """Make those of the edits that apply. If any does, also `call`; in the same request, if the store can."""
 
     def look(self, connection: Any, name: str) -> Sheet:
         """Change nothing."""

@@ -2,13 +2,16 @@
 
 import os
 from contextlib import closing
+from itertools import islice
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 
 from tests.support.stores import KINDS, ZOOKEEPERS
+from tests.support.waiting import PATIENCE_S
 from zkcoord._core.names import READ, WRITE, permits
-from zkcoord.leases.backend import SHARED
+from zkcoord.leases.backend import CHANNEL, SHARED
 from zkcoord.leases.shared.seat import Behind, Seat, renew_seats
 from zkcoord.leases.shared.steps import steps_for
 
@@ -99,6 +102,15 @@ def test_release_calls_only_those_that_get_a_permit(store):
     assert [one._owner for one in waiters[:2]] == called
 
 
+def test_call_that_can_be_foreseen_goes_with_the_release(store):
+    holder, waiter = store.seated(ONE), store.seated(ONE)
+    assert store.renew(holder)  # whose answer shows the waiter
+    store.requests()
+    store.network.swap = Mock(wraps=store.network.rosters.swap)
+    assert store.drop(holder)
+    assert ([], [waiter._owner]) == (store.requests(), [*store.network.swap.call_args.args[-1]])
+
+
 def test_dead_holder_is_removed_before_the_next_is_granted(store):
     dead = store.seated(ONE)
     store.renew(dead, OVER_S)
@@ -144,6 +156,20 @@ def test_lease_counts_from_the_take_that_is_answered(store):
     assert isinstance(store.take(seat), int)
     roster = store.look()
     assert [True] == [roster.left_s(one) > 5.0 for one in roster.members]
+
+
+@pytest.mark.parametrize("is_foreseen", [False, True])
+def test_call_reaches_the_waiters_process(store, place, is_foreseen):
+    backend, (holder, waiter) = store.renewer.store, [store.seated(ONE) for _ in range(2)]
+    if place.kind not in ("redis", "postgres", "memory"):
+        pytest.skip("its waiters poll")
+    assert not is_foreseen or store.renew(holder)
+    connection = backend.connect()
+    with closing(backend.listen(connection, waiter._owner[:CHANNEL])) as calls:
+        next(calls)
+        store.drop(holder)
+        assert f"{waiter._owner} {store.look().members[0].token}" in islice(calls, int(PATIENCE_S))
+    backend.close(connection)
 
 
 def test_path_is_kept_as_long_as_its_longest_lease_and_no_longer(store, place):

@@ -5,7 +5,7 @@ from collections.abc import Collection, Mapping, Sequence
 from zkcoord._runtime import clock
 from zkcoord.leases.backend import CHANNEL, SHARED
 from zkcoord.leases.memory.store import Claim, MemoryConnection, MemoryStore
-from zkcoord.leases.rosters import END, EXPIRY, NEW_TOKEN, Edit, Sheet
+from zkcoord.leases.rosters import END, EXPIRY, NEW_TOKEN, NO_CALLS, Edit, Sheet
 
 
 class MemoryRosters:
@@ -26,14 +26,24 @@ class MemoryRosters:
                 connection.store, name, head + _made(connection.store, name, entry, span_us) + END, span_us
             )
 
-    def swap(self, connection: MemoryConnection, name: str, edits: Sequence[Edit], span_us: int) -> Sheet:
+    def swap(
+        self,
+        connection: MemoryConnection,
+        name: str,
+        edits: Sequence[Edit],
+        span_us: int,
+        calls: Mapping[str, int] = NO_CALLS,
+    ) -> Sheet:
         with connection.store.step(connection, "swap"):
             found = _sheet(connection.store, name)
             text = found.text
             for edit in edits:
                 if found.owner == SHARED and edit.old in text:
                     text = text.replace(edit.old, _made(connection.store, name, edit, span_us))
-            return found if text == found.text else _save(connection.store, name, text, span_us)
+            if text == found.text:
+                return found
+            _call(connection.store, calls)
+            return _save(connection.store, name, text, span_us)
 
     def look(self, connection: MemoryConnection, name: str) -> Sheet:
         with connection.store.step(connection, "look"):
@@ -55,9 +65,13 @@ class MemoryRosters:
 
     def call(self, connection: MemoryConnection, name: str, tokens: Mapping[str, int]) -> None:
         with connection.store.step(connection, "call"):
-            for owner, token in tokens.items():
-                if listener := connection.store.listeners.get(owner[:CHANNEL]):
-                    listener.calls.put(f"{owner} {token}")
+            _call(connection.store, tokens)
+
+
+def _call(store: MemoryStore, tokens: Mapping[str, int]) -> None:
+    for owner, token in tokens.items():
+        if listener := store.listeners.get(owner[:CHANNEL]):
+            listener.calls.put(f"{owner} {token}")
 
 
 def _sheet(store: MemoryStore, name: str) -> Sheet:

@@ -12,7 +12,7 @@ from typing import Any
 from zkcoord.leases.backend import CHANNEL, SHARED
 from zkcoord.leases.redis.client import namespace, on_node
 from zkcoord.leases.redis.locks import _evaluate, _pack
-from zkcoord.leases.rosters import END, EXPIRY, NEW_TOKEN, Edit, Sheet
+from zkcoord.leases.rosters import END, EXPIRY, NEW_TOKEN, NO_CALLS, Edit, Sheet
 
 # The answer is one string, which a client reads much faster than a list: whether the roster was written, the
 # server's clock, a space, and the value of the lock's key.
@@ -53,10 +53,14 @@ end
 if data ~= '' then redis.call('hset', members, me, data) end
 return save()
 """
+# ARGV ends in calls, one to a line: a channel, a space and the message. Users may lack that right, hence `pcall`.
+_CALL = r"""
+for channel, message in string.gmatch(ARGV[#ARGV], '(%S+) ([^\n]+)') do redis.pcall('publish', channel, message) end
+"""
 # After the span, ARGV has the four fields of each `Edit`.
 _SWAP = f"""{_WRITE}
 local is_changed = false
-for i = 2, is_roster and #ARGV or 0, 4 do
+for i = 2, is_roster and #ARGV - 1 or 0, 4 do
   local id, old, new, data = unpack(ARGV, i, i + 3)
   local first, last = string.find(held, old, 1, true)
   if first then
@@ -64,7 +68,9 @@ for i = 2, is_roster and #ARGV or 0, 4 do
     if new == '' then redis.call('hdel', members, id) elseif data ~= '' then redis.call('hset', members, id, data) end
   end
 end
-return is_changed and save() or answer('0')
+if not is_changed then return answer('0') end
+{_CALL}
+return save()
 """
 _LOOK = f"{_READ} return answer('0')"
 # The next token will be the clock. A token that is ahead of the clock is kept, as long as a plain lock would.
@@ -83,8 +89,6 @@ local found = {}
 for i = 1, #ARGV do found[i] = redis.call('hget', KEYS[3], ARGV[i]) or '' end
 return found
 """
-# ARGV has channels and messages. A user may lack the right to publish, hence `pcall`.
-_CALL = "for i = 1, #ARGV, 2 do redis.pcall('publish', ARGV[i], ARGV[i + 1]) end"
 
 
 class RedisRosters:
@@ -93,8 +97,16 @@ class RedisRosters:
     def join(self, connection: Any, name: str, entry: Edit, span_us: int, *, match: str, head: str) -> Sheet:
         return _sheet(_run(connection, _JOIN, name, span_us, entry.owner, entry.new, entry.data, match, head))
 
-    def swap(self, connection: Any, name: str, edits: Sequence[Edit], span_us: int) -> Sheet:
-        return _sheet(_run(connection, _SWAP, name, span_us, *[word for edit in edits for word in edit]))
+    def swap(
+        self,
+        connection: Any,
+        name: str,
+        edits: Sequence[Edit],
+        span_us: int,
+        calls: Mapping[str, int] = NO_CALLS,
+    ) -> Sheet:
+        words = [word for edit in edits for word in edit]
+        return _sheet(_run(connection, _SWAP, name, span_us, *words, _lines(connection, calls)))
 
     def look(self, connection: Any, name: str) -> Sheet:
         return _sheet(_run(connection, _LOOK, name))
@@ -106,9 +118,11 @@ class RedisRosters:
         return dict(zip(owners, _run(connection, _DESCRIPTIONS, name, *owners), strict=True))
 
     def call(self, connection: Any, name: str, tokens: Mapping[str, int]) -> None:
-        start = f"{namespace(connection)}wake:"
-        calls = [(start + owner[:CHANNEL], f"{owner} {token}") for owner, token in tokens.items()]
-        _run(connection, _CALL, name, *[word for call in calls for word in call])
+        _run(connection, _CALL, name, _lines(connection, tokens))
+
+
+def _lines(connection: Any, calls: Mapping[str, int]) -> str:
+    return "\n".join(f"{namespace(connection)}wake:{one[:CHANNEL]} {one} {calls[one]}" for one in calls)
 
 
 def _sheet(answer: bytes) -> Sheet:

@@ -1,14 +1,14 @@
 """`RosterSteps`: the changes to one path's roster. Each is made of requests to `Rosters`, and may be repeated."""
 
 import os
-from collections.abc import Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from itertools import takewhile
 
 from zkcoord._core.names import Rule, permits
 from zkcoord.errors import ZkCoordError
 from zkcoord.leases.backend import Standing, broken_owner
 from zkcoord.leases.lease import Renewer
-from zkcoord.leases.rosters import Edit, Rosters, Sheet
+from zkcoord.leases.rosters import NO_CALLS, Edit, Rosters, Sheet
 from zkcoord.leases.shared.roster import (
     BROKEN,
     HOLDS,
@@ -43,10 +43,13 @@ class RosterSteps:
         sheet = self.rosters.join(connection, self.path, entry, span_us, match=match_of(rule), head=head)
         return Roster(self.path, sheet)
 
-    def swap(self, connection: object, edits: Sequence[Edit], span_us: int) -> Roster:
+    def swap(
+        self, connection: object, edits: Sequence[Edit], span_us: int, calls: Mapping[str, int] = NO_CALLS
+    ) -> Roster:
         """Make at least one edit, in their order. Return the roster after the last one."""
         for start in range(0, len(edits), _EDITS):
-            sheet = self.rosters.swap(connection, self.path, edits[start : start + _EDITS], span_us)
+            some, is_last = edits[start : start + _EDITS], start + _EDITS >= len(edits)
+            sheet = self.rosters.swap(connection, self.path, some, span_us, calls if is_last else NO_CALLS)
         return Roster(self.path, sheet)
 
     def remove(self, connection: object, seen: Roster, gone: Sequence[Entry]) -> Roster:
@@ -62,14 +65,20 @@ class RosterSteps:
             return Roster(self.path, free)
         if not gone:
             return self.look(connection)
-        after = self.swap(connection, [Edit(one.owner, one.text) for one in gone], KEPT_US * seen.is_kept)
+        # Those that were ahead have been called, or never waited. The calls that can be foreseen go with the edits.
+        spared = {*takewhile(lambda owner: owner not in owners, (one.owner for one in seen.members))}
+        rest = [one for one in seen.members if one.owner not in owners]
+        calls = {
+            one: token
+            for one, token in _let_in(gone, rest, seen.limit, spared)
+            if one not in self._waiters.all
+        }
+        edits = [Edit(one.owner, one.text) for one in gone]
+        after = self.swap(connection, edits, KEPT_US * seen.is_kept, calls)
         if after.is_unused and self.rosters.close(connection, self.path, after.sheet.text, ()):
             return Roster(self.path, free._replace(is_changed=after.sheet.is_changed))
         if after.members and after.sheet.is_changed:
-            # Not those that were ahead, and not those that had room before: they have been called, or never waited.
-            spared = {*takewhile(lambda owner: owner not in owners, (one.owner for one in seen.members))}
-            spared |= {one.owner for one in granted([*gone, *after.members], after.limit)}
-            self._call(connection, after, spared)
+            self._call(connection, _let_in(gone, after.members, after.limit, {*spared, *calls}))
         return after
 
     def tidy(self, connection: object, roster: Roster, but: str = "") -> Roster:
@@ -78,14 +87,13 @@ class RosterSteps:
             roster = self.remove(connection, roster, dead)
         return roster
 
-    def _call(self, connection: object, roster: Roster, spared: set[str]) -> None:
+    def _call(self, connection: object, waiters: Iterable[tuple[str, int]]) -> None:
         elsewhere = {}
-        for one in granted(roster.members, roster.limit):
-            if one.state == JOINED and one.owner not in spared:
-                if here := self._waiters.all.get(one.owner):
-                    here[1].wake(int(one.token))
-                else:
-                    elsewhere[one.owner] = int(one.token)
+        for owner, token in waiters:
+            if here := self._waiters.all.get(owner):
+                here[1].wake(token)
+            else:
+                elsewhere[owner] = token
         if elsewhere:
             self.rosters.call(connection, self.path, elsewhere)
 
@@ -103,7 +111,7 @@ class RosterSteps:
                 nobody, head = Edit(os.urandom(16).hex(), ""), head_of(permits(1, limit), is_kept=True)
                 roster = self.join(connection, nobody, KEPT_US, rule, head)
             elif (found := limit_text(roster.limit, roster.is_kept)) == wanted:
-                self._call(connection, roster, set())
+                self._call(connection, _let_in((), roster.members, roster.limit, ()))
                 return None
             else:
                 # Without their state, holders above a smaller limit would be listed as waiters.
@@ -146,6 +154,16 @@ class RosterSteps:
 def steps_for(renewer: Renewer, path: str) -> RosterSteps:
     """Return the steps for a path. Raises `ConfigError` if the store has no rosters."""
     return RosterSteps(renewer.rosters, renewer.waiters, path)
+
+
+def _let_in(
+    gone: Sequence[Entry], members: list[Entry], limit: int | None, spared: Container[str]
+) -> Iterator[tuple[str, int]]:
+    """Yield owner and token of the members that may hold the lock without knowing it, now that others are gone."""
+    had_room = {one.owner for one in granted([*gone, *members], limit)} if gone else ()
+    for one in granted(members, limit):
+        if one.state == JOINED and one.owner not in spared and one.owner not in had_room:
+            yield one.owner, int(one.token)
 
 
 def _with_state(one: Entry, state: str) -> Edit:

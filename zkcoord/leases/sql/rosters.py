@@ -16,7 +16,7 @@ from typing import Any
 from zkcoord._runtime import clock
 from zkcoord.leases.backend import CHANNEL, SHARED
 from zkcoord.leases.refusals import BlockedError
-from zkcoord.leases.rosters import END, EXPIRY, NEW_TOKEN, Edit, Sheet
+from zkcoord.leases.rosters import END, EXPIRY, NEW_TOKEN, NO_CALLS, Edit, Sheet
 from zkcoord.leases.sql import locks
 from zkcoord.leases.sql.client import kind_of, next_row, prefix_of, prefixed
 from zkcoord.leases.sql.errors import is_locked, is_missing_table
@@ -112,7 +112,14 @@ class SqlRosters:
                 return sheet
         return self.look(connection, name)
 
-    def swap(self, connection: Any, name: str, edits: Sequence[Edit], span_us: int) -> Sheet:
+    def swap(
+        self,
+        connection: Any,
+        name: str,
+        edits: Sequence[Edit],
+        span_us: int,
+        calls: Mapping[str, int] = NO_CALLS,
+    ) -> Sheet:
         values: dict[str, Any] = {"span": span_us, "bumps": int(any(NEW_TOKEN in one.new for one in edits))}
         for at, one in enumerate(edits):
             values |= {
@@ -128,6 +135,8 @@ class SqlRosters:
         sheet = self._written(connection, name, cursor)
         if also and not is_one and (sheet or also == "untell"):
             _run(connection, also, name, values, len(edits))
+        if sheet and calls:
+            self.call(connection, name, calls)
         return sheet or self.look(connection, name)
 
     def look(self, connection: Any, name: str) -> Sheet:
