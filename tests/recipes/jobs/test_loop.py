@@ -87,7 +87,7 @@ def test_all_attempts_come_before_the_next_run(fleet, virtual, caller, slot):
     fleet.script = going(code=3, takes_s=0.1)
     began, period_s = virtual.now, 10 if slot == "10s" else 60
 
-    assert 3 in codes([fleet.start(caller, slot, retry_delay=100_000) for _ in range(2)])
+    assert 3 in codes([fleet.start(caller, slot, retry_delay=70) for _ in range(2)])
 
     assert 3 == len(fleet.works)
     assert began + period_s / 2 < fleet.works[-1].began < began + period_s
@@ -246,8 +246,8 @@ def test_end_that_is_recorded_late_is_not_overwritten_by_the_next_host(fleet, vi
     virtual.sleep(0.5)
     second = fleet.start("once")
     virtual.sleep(0.2)
-    fleet.works[0].host.pause(LEASE_S + 1)
-    once_at(memory, "after", "read", lambda: virtual.host.pause(3))  # it has read "running", under the lock
+    fleet.works[0].host.pause(LEASE_S)
+    once_at(memory, "after", "read", lambda: virtual.host.pause(1.5))  # it has read "running", under the lock
 
     assert ([0, 0], 1) == (codes([first, second]), len(fleet.works))
     assert [(NAME, "done", 0)] == fleet.ends
