@@ -7,7 +7,7 @@ from tests.tools.bench.stores import after_long_wait
 
 
 def requests(lab, subjects, size):
-    """Ten processes, whose threads hold a permit for 10 ms each. In strict order, no wait sees twice as many grants."""
+    """Ten processes, whose threads hold a permit for 10 ms each. Requests are scripts or statements."""
     found = {}
     for subject in subjects:
         for permits in (5, 50):
