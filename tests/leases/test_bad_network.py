@@ -13,6 +13,7 @@ from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import RedisLock, ZkCoordError, close_connections
 from zkcoord.leases.backend import Writer
 from zkcoord.leases.long_lease import LongLease
+from zkcoord.leases.memory.locks import MemoryBackend
 
 place = test_line.place
 
@@ -39,6 +40,30 @@ def test_one_silent_connection_takes_the_idle_ones_with_it(virtual, memory, monk
     virtual.sleep(10 / 3 + 2.5)  # until the renewal, and the wait for one answer
     assert grant._lease.ordered > sent
     assert grant.release()
+
+
+def test_server_that_has_only_taken_connections_for_long_is_used_again(virtual, memory, monkeypatch):
+    """Aborted statements count as connections, and must not use up the one that ends them."""
+    hangs = [True]
+
+    def hang(connection):
+        if hangs:
+            virtual.wait(lambda: connection.is_broken, float("inf"))
+            raise ConnectionResetError("aborted")
+
+    def end_statements(_, connection, aborted):
+        hang(connection)
+        return [None] * len(aborted)
+
+    take = MemoryBackend.take
+    monkeypatch.setattr(MemoryBackend, "end_statements", end_statements, raising=False)
+    monkeypatch.setattr(
+        MemoryBackend, "take", lambda self, link, **more: hang(link) or take(self, link, **more)
+    )
+    waiting = in_thread(MemoryLock("/a", client=memory.url).acquire)
+    virtual.sleep(30)
+    hangs.clear()
+    assert waiting.result(5).release()
 
 
 def test_renewal_waits_for_no_acquire_and_no_release(virtual, memory):

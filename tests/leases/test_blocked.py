@@ -1,8 +1,13 @@
 """A process keeps to eight connections, as the server counts them, while its statements have to wait."""
 
+import signal
+import subprocess
+import sys
+import time
 import uuid
 from contextlib import closing, contextmanager
 from functools import partial
+from subprocess import PIPE
 
 import pytest
 
@@ -108,3 +113,27 @@ def test_blocked_rows_delay_no_other_renewal(postgres):
         assert sessions_of(postgres, user) <= 8
     wait_until(lambda: all(grant._lease.ordered > began for grant in blocked))
     assert all(grant.release() for grant in grants)
+
+
+@full
+def test_restart_of_five_seconds_ends_no_elect(started):
+    """The server stops just before a renewal, which is the worst moment."""
+    server = started(Postgres)
+    hosts = url_of(server, "psycopg", "postgres")
+    command = [sys.executable, "-m", "zkcoord", "--hosts", hosts, "elect", "/leader", "--"]
+    with subprocess.Popen(
+        [*command, "sh", "-c", "echo leads; read end"], stdin=PIPE, stdout=PIPE, text=True
+    ) as leader:
+        assert "leads\n" == leader.stdout.readline()
+        lease = partial(ask, server, "SELECT token, until FROM zkcoord_locks WHERE name = '/leader'")
+        before = lease()
+        wait_until(lambda: lease() != before)
+        time.sleep(1.9)
+        back = time.monotonic() + 4.0  # and up to a second for the start
+        server.signal(signal.SIGINT)
+        server.process.wait()
+        time.sleep(back - time.monotonic())
+        server.start()
+        time.sleep(5.0)  # until the lease of before would have ended the command
+        assert before[0][0] == lease()[0][0]
+        assert ("", 0) == (leader.communicate("now\n", PATIENCE_S)[0], leader.returncode)

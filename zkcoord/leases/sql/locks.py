@@ -380,7 +380,7 @@ def _take_or_wait(
             first = {"place": f"~{found.first}", "until": found.now + TURN_S * 1e6}
             _run(connection, "hurry", {**values, **first})
     ticket = (ticket or int(found.now)) if waits else 0
-    if waits and (found.kept is None or found.kept < (place.keep_s - 1) * 1e6):
+    if waits and (found.kept is None or found.kept < max(place.keep_s - 1, place.keep_s / 2) * 1e6):
         _run(connection, "join", {**values, "ticket": float(ticket), "until": found.now + place.keep_s * 1e6})
     if waits and not place.ticket:
         sweep(connection)
