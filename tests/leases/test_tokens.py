@@ -49,6 +49,14 @@ def test_token_rises_above_the_floor_after_the_clock_was_set_back(place):
 
 
 @on("redis")
+def test_floor_never_sinks(place):
+    older, newer = (place.lock(f"{place.path}/{name}").acquire() for name in "ab")
+    assert newer.release()
+    assert older.release()
+    assert int(place.client.get("zkcoord:token:")) >= newer.token
+
+
+@on("redis")
 def test_user_who_may_not_use_the_floor_keeps_its_tokens_for_a_day(place):
     place.client.execute_command(*f"ACL SETUSER narrow on nopass ~zkcoord:*{place.path} +@all".split())
     url = f"redis://narrow:any@127.0.0.1:{place.client.get_connection_kwargs()['port']}"

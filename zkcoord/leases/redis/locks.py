@@ -78,6 +78,7 @@ end
 #:   stays, since earlier releases of zkcoord would not find it in the floor.
 #:
 #: The floor is not among KEYS, and is used with `pcall`: a user whose rights end at its own paths goes on without it.
+#: So does Redis 6.0, whose SET cannot return the old value.
 TOKENS = f"""{LINE}
 local function floor_key() return string.match(last_token, '^(.-zkcoord:token:)/') end
 local function next_token()
@@ -85,13 +86,13 @@ local function next_token()
   local key = not last and floor_key()
   return math.max((tonumber(key and redis.pcall('get', key) or last) or 0) + 1, now)
 end
-local function retire()
-  local key, last = floor_key(), redis.call('get', last_token)
-  if not key or not last or tonumber(last) > now + 60000000 then return end
-  local floor = tonumber(redis.pcall('get', key) or 0)
-  if floor and (floor >= tonumber(last) or redis.pcall('set', key, last, 'ex', 86400).ok) then
-    redis.call('expire', last_token, {RELEASED_S})
-  end
+local function retire(last)
+  local key, number = floor_key(), tonumber(last)
+  if not key or not number or number > now + 60000000 then return end
+  local before = redis.pcall('set', key, last, 'ex', 86400, 'get')
+  if type(before) == 'table' then return end
+  if before and tonumber(before) > number then redis.call('set', key, before, 'ex', 86400) end
+  redis.call('expire', last_token, {RELEASED_S})
 end
 """
 # `grant` makes a client the holder. `call` wakes a waiter, and reserves the free lock for it for one turn: if it is
@@ -155,9 +156,10 @@ return {{left_ms, holder or '', is_next and 1 or 0, ahead, ticket, math.max(toke
 #
 # The answer is 1 if the caller held the lock.
 _DROP = f"""{_TURNS}
-local holder = redis.call('getrange', lock, 0, 31)
+local held, last = unpack(redis.call('mget', lock, last_token))
+local holder = string.sub(held or '', 1, 32)
 local was_held = holder == me and redis.call('del', lock) or 0
-if was_held == 1 and ARGV[3] == '0' then retire() end
+if was_held == 1 and ARGV[3] == '0' then retire(last) end
 if redis.call('exists', next_key, line) == 0 then return was_held end
 leave(me)
 local next_in_line = redis.call('get', next_key)
@@ -285,21 +287,30 @@ def busy(left_ms: int, holder: bytes, is_next: int, *line: int) -> Busy:
 
 
 def _run(connection: Any, script: str, name: str, *values: str | int) -> Any:
+    if not isinstance(connection, Cluster):  # as below, with less work for each lock
+        keys = key_names(connection, name)
+        return _evaluate(connection, script, len(keys), _pack_again(*keys), values)
     return on_node(
         connection, name, lambda node, keys: _evaluate(node, script, len(keys), _pack_again(*keys), values)
     )
 
 
 def _evaluate(connection: Any, script: str, count: int, keys: bytes, values: Sequence[str | int]) -> Any:
-    for command in (("EVALSHA", _sha(script)), ("EVAL", script)):
-        packed = _pack_again(*command, count) + keys + _pack(*values)  # faster than redis-py's own
-        connection.send_packed_command([b"*%d\r\n%b" % (3 + count + len(values), packed)], check_health=False)
-        try:
-            return connection.read_response()
-        except Exception as error:
-            if type(error).__name__ != "NoScriptError":  # the server does not know the script yet: send it
-                raise
-    raise AssertionError("EVAL never raises NoScriptError")
+    rest, size = keys + _pack(*values), 3 + count + len(values)  # faster than redis-py's own packing
+    try:
+        connection.send_packed_command([_head("EVALSHA", script, count, size) + rest], check_health=False)
+        return connection.read_response()
+    except Exception as error:
+        if type(error).__name__ != "NoScriptError":
+            raise
+    connection.send_packed_command([_head("EVAL", script, count, size) + rest], check_health=False)
+    return connection.read_response()
+
+
+@lru_cache(maxsize=1024)
+def _head(command: str, script: str, count: int, size: int) -> bytes:
+    """Return the start of a command of `size` words that runs a script with `count` keys."""
+    return b"*%d\r\n%b" % (size, _pack(command, script if command == "EVAL" else _sha(script), count))
 
 
 @cache
@@ -308,7 +319,7 @@ def _sha(script: str) -> str:
 
 
 def _pack(*words: str | int) -> bytes:
-    return b"".join([b"$%d\r\n%b\r\n" % (len(word), word) for word in [str(one).encode() for one in words]])
+    return b"".join([b"$%d\r\n%b\r\n" % (len(word), word) for word in map(str.encode, map(str, words))])
 
 
 _pack_again = lru_cache(maxsize=1024)(_pack)

@@ -89,7 +89,7 @@ local freed = redis.call('get', lock) == me and redis.call('del', lock) or 0
 # Free the caller's lease or vote, and leave the line. ARGV: id, and whether the hold is overdue.
 _DROP = f"""{TOKENS}
 local freed = redis.call('getrange', lock, 0, 31) == me and redis.call('del', lock) or 0
-if freed == 1 and ARGV[2] == '0' then retire() end
+if freed == 1 and ARGV[2] == '0' then retire(redis.call('get', last_token)) end
 leave(me)
 {_CALL}"""
 

@@ -53,7 +53,7 @@ from zkcoord.leases.backend import CHANNEL, NEWCOMER, OLD_ID, RELEASED_S, TURN_S
 from zkcoord.leases.sql.client import SqlClient, kind_of, next_row, prefix_of, prefixed
 from zkcoord.leases.sql.errors import is_locked, is_missing_table
 from zkcoord.leases.sql.notifications import notifications
-from zkcoord.leases.sql.session import obstacle_of
+from zkcoord.leases.sql.session import Session, obstacle_of
 from zkcoord.leases.sql.tables import MAX_NAME, make_table
 
 #: Longest path in a holder's data, which can have 64 KB in MySQL.
@@ -429,8 +429,15 @@ def check_file(connection: Any) -> None:
 
 def _run(connection: Any, what: str, values: dict[str, Any], size: int = 0) -> Any:
     """Run a statement on a driver's or SQLAlchemy's connection; return the cursor or result."""
-    check_file(connection)
     values = {**values, "name": _stored(values["name"])}
+    if isinstance(connection, Session):
+        if (text := connection.texts.get((what, size))) is None:
+            text = connection.tag + prefixed(
+                _spelled(connection.kind, what, True, size), prefix_of(connection)
+            )
+            connection.texts[what, size] = text
+        return connection.run(text, values)
+    check_file(connection)
     is_raw = not hasattr(connection, "exec_driver_sql")
     prefix = values.pop("prefix") if "prefix" in values else prefix_of(connection)
     text = prefixed(_spelled(kind_of(connection), what, is_raw, size), prefix)

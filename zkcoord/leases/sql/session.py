@@ -48,6 +48,7 @@ class Session:
         kind: as `kind_of`.
         tag: the comment before its statements.
         server_id: the id of the session, as the server's greeting has told it.
+        texts: for callers of `run` to keep their statements in.
         prepares: whether the server plans a statement once, and not each time.
         is_pooled: whether a pooler lends the server's session to other clients, too. Known only for PostgreSQL.
     """
@@ -59,6 +60,8 @@ class Session:
         self.tag: str = f"/* zkcoord {os.urandom(6).hex()} */ "
         self.is_pooled: bool = False
         self.prepares: bool = False
+        self.texts: dict[object, str] = {}
+        self._cursor = raw.cursor()
         driver = getattr(raw, "driver_connection", raw)
         # mysqlclient 2.3 refuses to tell it during a statement.
         self._descriptor: int | None = raw.fileno() if self.kind == "MySQLdb" else None
@@ -80,6 +83,11 @@ class Session:
     def cursor(self) -> "_Cursor":
         """Return a cursor, as in DB-API."""
         return _Cursor(self.raw.cursor(), self.tag)
+
+    def run(self, text: str, values: Mapping[str, object]) -> Any:
+        """Run a statement that begins with `tag`. Faster than a new cursor, but the next `run` replaces the result."""
+        self._cursor.execute(text, values)
+        return self._cursor
 
     def rows(self, text: str) -> list[Any]:
         """Run a statement without values, and return its result."""
