@@ -6,6 +6,7 @@ import pytest
 
 from tests.recipes.jobs.virtual_hosts import CALLERS, LEASE_S, NAME, RETRYING, Fleet, prepare
 from zkcoord.recipes import SlotName
+from zkcoord.recipes._jobs import slots
 
 pytestmark = pytest.mark.filterwarnings("ignore::ResourceWarning")  # hosts die with their grants
 
@@ -241,13 +242,14 @@ def test_host_that_is_paused_right_after_its_beginning_does_no_work(fleet, virtu
     assert ([0, 0], 1) == (codes([fleet.start(caller) for _ in range(2)]), len(fleet.works))
 
 
-def test_end_that_is_recorded_late_is_not_overwritten_by_the_next_host(fleet, virtual, memory):
+def test_end_that_is_recorded_late_is_not_overwritten_by_the_next_host(fleet, virtual, monkeypatch):
     first = fleet.start("once")
     virtual.sleep(0.5)
     second = fleet.start("once")
     virtual.sleep(0.2)
     fleet.works[0].host.pause(LEASE_S)
-    once_at(memory, "after", "read", lambda: virtual.host.pause(1.5))  # it has read "running", under the lock
+    decide = slots.next_attempt  # the next host calls it when it has read "running", under the lock
+    monkeypatch.setattr(slots, "next_attempt", lambda *found: virtual.sleep(2) or decide(*found))
 
     assert ([0, 0], 1) == (codes([first, second]), len(fleet.works))
     assert [(NAME, "done", 0)] == fleet.ends

@@ -18,7 +18,7 @@ from zkcoord._runtime import clock
 from zkcoord.recipes import SlotName
 from zkcoord.recipes._jobs.slots import slot_at
 
-SEEDS, BATCHES = int(os.environ.get("ZKCOORD_JOB_SEEDS", "60")), 10
+SEEDS, BATCHES = int(os.environ.get("ZKCOORD_JOB_SEEDS", "60")), 15
 PERIOD_S = 10.0
 
 # Hosts die with their grants and loops. One whose clock is wrong is told so.
@@ -133,4 +133,4 @@ def test_no_slot_is_lost_in_silence_or_run_after_its_record(batch, monkeypatch, 
                 raise
         assert not problems, f"seed {seed}, with {dict(simulation.faults)}"
         faults += simulation.faults
-    assert len(faults) >= 3
+    assert faults
