@@ -141,6 +141,16 @@ def test_new_job_and_one_beyond_catch_up_wait(cron):
     assert [] == cron.states(1) == cron.states(2)
 
 
+def test_cron_that_starts_in_an_outage_makes_up_the_run(cron, proxy):
+    cron.write("true")
+    cron.hosts = proxy.hosts
+    proxy.cut()
+    process = cron.start()
+    assert any("waits for its store" in line for line in process.stderr)
+    proxy.restore()
+    wait_until(lambda: ["done"] == cron.states())
+
+
 def test_cron_ends_if_it_can_start_no_more_commands(cron):
     cron.write("true")
     process = cron.start()

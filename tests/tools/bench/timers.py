@@ -13,7 +13,9 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from tests.support import cli
+from tests.support.waiting import wait_until
 from tests.tools.bench.cases import QUICK, Case, figure
+from zkcoord import Coordinator
 
 TIMERS = ("APScheduler", "Scheduler")
 
@@ -63,6 +65,7 @@ def started(lab, kind, slot, count):
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
         with subprocess.Popen(command, env=cli.environment(lab.server.hosts), text=True, **pipes) as process:
             try:
+                process.path = path
                 process.stdout.readline()
                 yield process
             finally:
@@ -76,13 +79,11 @@ def usage(pid):
     return used_s, int(fields[17]), int(fields[21]) * os.sysconf("SC_PAGE_SIZE") / 2**20
 
 
-def settle(lab):
-    """Wait until a process has made its jobs known: then the server gets little but heartbeats."""
-    for _ in range(60):
-        before, _ = lab.packets()
-        time.sleep(2.0)
-        if lab.packets()[0] - before < 10:
-            return
+def settle(lab, path, count):
+    """Wait until a timer has made its jobs known."""
+    with Coordinator(lab.server.hosts) as coordinator:
+        client = coordinator.connect()
+        wait_until(lambda: (stat := client.exists(path)) and stat.numChildren == count, 300.0)
 
 
 def idle(lab, subjects, size):
@@ -90,7 +91,9 @@ def idle(lab, subjects, size):
     for count in (100,) if size is QUICK else (100, 1_000):
         for kind in (*TIMERS, "cron"):
             with started(lab, kind, None, count) as process:
-                settle(lab)
+                if kind != "APScheduler":
+                    settle(lab, process.path, count)
+                time.sleep(2.0)
                 before_s, *_ = usage(process.pid)
                 time.sleep(watch_s)
                 after_s, threads, memory = usage(process.pid)
