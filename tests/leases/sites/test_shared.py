@@ -135,8 +135,9 @@ def test_resize_creates_a_semaphore_and_changes_it(url, path, zkcoord):
     for limit in (2, 4):
         assert (0, f"{path}: {limit} permits\n") == zkcoord("resize", path, str(limit))[:2]
         assert limit == make(url, "Semaphore", path, permits=None).available()
-    with make(url, "ReadWriteLock", f"{path}2").read:
-        code, _, said = zkcoord("resize", f"{path}2", "2")
+    reader = make(url, "ReadWriteLock", f"{path}2").read.acquire()
+    code, _, said = zkcoord("resize", f"{path}2", "2")
+    reader.release()  # not `with`: at its end, the command closes this process's locks
     assert (True, True) == (code > 0, "a read/write lock" in said)
 
 
