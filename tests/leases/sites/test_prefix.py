@@ -53,13 +53,14 @@ def test_commands_see_one_application(url, path, zkcoord, use):
     once(path, slot="batch-1", timeout=PATIENCE_S)(lambda: None)()
     with lock_at(url, f"{path}-lock", shop):
         assert path in zkcoord("jobs", "--json")[1]
-        assert f"{path}-lock" in zkcoord("locks", "--json")[1]
+        for words in (["locks"], ["top", "--once"], ["why", f"{path}-lock"]):
+            assert f"{path}-lock" in zkcoord(*words, "--json")[1]
         use(url)
         assert path not in zkcoord("jobs", "--json")[1] + zkcoord("locks", "--json")[1]
 
 
 @pytest.mark.parametrize("prefix", ["shop", "shop:"])
-def test_a_redis_user_needs_no_right_outside_the_prefix(hosts_of, path, prefix):
+def test_a_redis_user_needs_no_right_outside_the_prefix(hosts_of, path, prefix, zkcoord):
     url, user = hosts_of("redis"), uuid.uuid4().hex
     own = f"{url.replace('://', f'://{user}:secret@')}?zkcoord_prefix={prefix}"
     with redis.Redis.from_url(url) as admin:
@@ -74,8 +75,10 @@ def test_a_redis_user_needs_no_right_outside_the_prefix(hosts_of, path, prefix):
             wait_until(lambda: admin.pubsub_channels("shop:zkcoord:wake:*"))
         waiter.join()
         with RedisSemaphore(f"{path}-pool", permits=2, client=own, timeout=PATIENCE_S):
-            pass
-        assert [] == admin.acl_log()
+            for words in ("jobs", "locks", "top --once", "elections", "doctor"):
+                assert zkcoord("--hosts", own, *words.split())[0] in (0, 1)
+        # Without that channel, listings scan again instead of being told of new keys.
+        assert {one["object"] for one in admin.acl_log()} <= {"__redis__:invalidate"}
 
 
 def test_tables_and_the_fence(tmp_path):

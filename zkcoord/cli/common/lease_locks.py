@@ -107,7 +107,7 @@ class LeaseLook(BaseLook):
 @contextmanager
 def looking(settings: Settings) -> Iterator[Look | LeaseLook]:
     """As `reading`, for a command that works on every store."""
-    if not settings.has_url:
+    if settings.driver.has_znodes:
         with reading(settings) as look:
             yield look
         return
