@@ -1,7 +1,6 @@
 """Reads the locks on Redis or in a database for commands, with the state of each holder's lease."""
 
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
@@ -10,7 +9,7 @@ from zkcoord._queues.deadlocks import Step, WaitGraph, is_standby
 from zkcoord._queues.table import Row
 from zkcoord._runtime.deadline import Deadline
 from zkcoord.cli.common import lease_servers
-from zkcoord.cli.common.look import BaseLook, Look, patience, reading
+from zkcoord.cli.common.look import BaseLook
 from zkcoord.cli.common.options import Settings
 from zkcoord.leases.listing import members_with_leases, standings
 from zkcoord.leases.server import LeaseServer
@@ -102,17 +101,6 @@ class LeaseLook(BaseLook):
 
     def _members(self, path: str) -> tuple[Member, ...]:
         return next(read_queues(self.server, [path], self.deadline), ((), None))[0]
-
-
-@contextmanager
-def looking(settings: Settings) -> Iterator[Look | LeaseLook]:
-    """As `reading`, for a command that works on every store."""
-    if settings.driver.has_znodes:
-        with reading(settings) as look:
-            yield look
-        return
-    with lease_servers.visiting(settings) as server, patience(settings) as begin:
-        yield LeaseLook(settings, server, Deadline(settings.timeout), begin)
 
 
 class LeaseReader:
