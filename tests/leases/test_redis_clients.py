@@ -220,6 +220,7 @@ def test_lock_follows_its_slot_to_another_shard(cluster):
         assert new.client().exists("zkcoord:{/moved}")
 
 
+@pytest.mark.timing
 @pytest.mark.skipif(not IS_FULL, reason="part of the long run `stores`")
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGSTOP])
 def test_dead_shard_costs_only_its_own_locks(started, how):
@@ -237,6 +238,7 @@ def test_dead_shard_costs_only_its_own_locks(started, how):
         grant.release()
 
 
+@pytest.mark.timing
 @pytest.mark.skipif(not IS_FULL, reason="part of the long run `stores`")
 def test_lock_survives_the_failover_of_its_shard(started):
     nodes, bus = start_cluster(started), free_port()

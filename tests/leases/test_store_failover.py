@@ -22,10 +22,13 @@ from zkcoord._runtime.clock import now
 
 LEASE_S = 9.0
 
-pytestmark = pytest.mark.skipif(
-    not os.environ.keys() & {"ZKCOORD_STORES", "ZKCOORD_COMPARED_S"},
-    reason="starts many servers: python -m tests.tools.full stores",
-)
+pytestmark = [
+    pytest.mark.timing,
+    pytest.mark.skipif(
+        not os.environ.keys() & {"ZKCOORD_STORES", "ZKCOORD_COMPARED_S"},
+        reason="starts many servers: python -m tests.tools.full stores",
+    ),
+]
 
 
 def assert_told(grant: Any) -> None:
