@@ -69,7 +69,7 @@ def test_wrong_numbers_are_refused_at_once(place):
 def test_the_recorded_limit_can_be_taken_as_it_is(place):
     pool = place.semaphore(None)
     for attempt in (pool.acquire, pool.try_acquire, pool.available):
-        with pytest.raises(ConfigError, match="no limit is recorded"):
+        with pytest.raises(ConfigError, match=r"no limit is recorded.*resize"):
             attempt()
     with place.semaphore(3), pool.acquire(permits=2):
         assert 0 == pool.available()

@@ -41,7 +41,8 @@ def bad_limit(directory: str, rule: Rule, recorded: int | None) -> ZkCoordError:
         )
     if recorded is None:
         return ConfigError(
-            f"no limit is recorded at {directory}: give permits= to the semaphore, or --permits K/N to `zkcoord run`"
+            f"no limit is recorded at {directory}: set one with resize() or `zkcoord resize`, or give permits= to the"
+            " semaphore, or --permits K/N to `zkcoord run`"
         )
     if rule.limit not in (None, recorded):
         return LimitMismatchError(directory, rule.limit or 0, recorded)
