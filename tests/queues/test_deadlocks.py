@@ -89,10 +89,10 @@ def test_ring_of_many():
 def test_runs_whose_commands_wait_for_each_other():
     """``zkcoord run /a -- zkcoord run /b`` and the other way round: each lock is taken by a process of its own."""
 
-    def run(path, pid, *more):
+    def run(path, pid, *more, key=""):
         members = []
         for number, (one, *under) in enumerate([(pid,), *more]):
-            data = {"v": 1, "host": "h", "boot": "b", "pid": one, "under": under, "thread": {"key": ""}}
+            data = {"v": 1, "host": "h", "boot": "b", "pid": one, "under": under, "thread": {"key": key}}
             name, text = f"{UUID}-lock-{number:010}", json.dumps(data, separators=(",", ":")).encode()
             members.append(member(path, name, parse(name), number == 0, text, Stat(number, one)))
         return tuple(members), None
@@ -100,6 +100,11 @@ def test_runs_whose_commands_wait_for_each_other():
     assert [({"/a", "/b"}, False)] == cycles(run("/a", 1, (12, 2)), run("/b", 2, (11, 1)))
     assert [({"/a"}, False)] == cycles(run("/a", 1, (11, 1)))
     assert [] == cycles(run("/a", 1, (3,)), run("/b", 11, (12, 1)))  # two commands under one `run`
+    jobs = (
+        run("/a", 1, key="a"),
+        run("/b", 1, (11, 1), key="b"),
+    )  # of one `cron`; the command of /a waits for /b
+    assert [] == cycles(*jobs) == cycles(*reversed(jobs))
 
 
 def test_sessions_of_other_libraries_are_only_possible():
