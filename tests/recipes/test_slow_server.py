@@ -13,6 +13,7 @@ from tests.support.proxy import FaultProxy
 from tests.support.waiting import PATIENCE_S, ROOM_S, in_thread
 from zkcoord import Coordinator, ZkLock, ZkMultiLock, ZkReadWriteLock, ZkSemaphore, recipes
 from zkcoord._runtime.clock import now
+from zkcoord.recipes._jobs.jobs import Job
 
 pytestmark = [pytest.mark.slow, pytest.mark.timing]
 
@@ -122,6 +123,14 @@ def once(path, client, timeout):
     yield recipes.once(path, slot="a", client=client, timeout=timeout)(bool)()
 
 
+def forget(path, client, timeout):
+    if timeout is None:  # the command's time is for each answer
+        job = Job(path, client)
+        job.make(timeout=None)
+        job.forget(PATIENCE_S)
+    yield
+
+
 def locks(path, client, timeout):
     for lock in (
         ZkLock(f"{path}/plain", client=client),
@@ -138,6 +147,7 @@ def locks(path, client, timeout):
 #: Each yields after every call with a timeout. With it, the seconds by which guarantees.md lets a call be late.
 PLAYS = {
     **dict.fromkeys((lead, observe, share_shards, shut, count, update, join, register, follow, locks), 0),
+    forget: 0,
     claim: 1,
     work: 2,  # the release at the end
     number: 1 + 2 * ROUND_TRIP_S,
