@@ -393,6 +393,30 @@ def test_scheduler_can_be_stopped_by_its_job_and_started_again(virtual, memory):
         scheduler.start()
 
 
+def test_cancellation_from_within_is_a_failure_like_any_other(fleet, caplog):
+    def fails(attempt):
+        raise asyncio.CancelledError  # as when it awaits a task that was cancelled
+
+    ends = []
+    fleet.start(fleet.job(fails=fails, on_end=ends.append))
+    fleet.until("13:10")
+    assert ["13:00:00", "13:00:11", "13:00:22"] == [at for _, at in fleet.times()]
+    assert [("failed", 3)] == [(end.outcome, end.attempt) for end in ends]
+    assert 3 == caplog.text.count("RuntimeError: the function has raised CancelledError")
+
+
+def test_client_that_is_closed_after_the_stop_is_not_reported(virtual, memory, monkeypatch, caplog):
+    def announce(*_, **__):
+        clock.sleep(30)
+        raise ConfigError("closed")
+
+    monkeypatch.setattr(Job, "announce", announce)
+    with Scheduler(once("/a", slot="5m", client=memory.url)(lambda: None)):
+        virtual.sleep(1)
+    virtual.sleep(60)
+    assert "" == caplog.text
+
+
 def test_stop_that_overtakes_run_ends_it(virtual, memory):
     scheduler = Scheduler(once("/a", slot="5m", client=memory.url)(lambda: None))
     scheduler.stop()

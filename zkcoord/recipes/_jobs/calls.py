@@ -17,6 +17,7 @@ from zkcoord.recipes._jobs.calls_async import check_keyword as check_keyword
 from zkcoord.recipes._jobs.calls_async import check_takes as check_takes
 from zkcoord.recipes._jobs.calls_async import options_of as options_of
 from zkcoord.recipes._jobs.calls_async import stopped_by as stopped_by
+from zkcoord.recipes._jobs.calls_async import without_caller as without_caller
 from zkcoord.recipes._jobs.endings import Ending, Result, ending_of
 from zkcoord.recipes._jobs.hooks import SlotEnd as SlotEnd
 from zkcoord.recipes._jobs.hooks import call_hook
@@ -46,6 +47,8 @@ class Call(Loop):
             value = self.invoke(grant, {name: one for name, one in given if name})
         except BaseException as error:
             ending = stopped_by(error, grant, options, grant._end_work())
+            if not (self.has_caller or grant.loss_reason):
+                ending = without_caller(ending)
         else:
             ending = Ending(0, value=value, is_whole=grant._end_work())
         if ending.state is State.DONE and grant.is_released and not grant.lost:

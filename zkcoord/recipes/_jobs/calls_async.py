@@ -4,7 +4,7 @@ import asyncio
 import inspect
 import logging
 from collections.abc import Callable
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import Any, cast
@@ -102,6 +102,23 @@ def stopped_by(error: BaseException, grant: Grant | AsyncGrant, options: Options
     return ending_of(error, is_kept=options.keep_output, is_whole=is_whole)
 
 
+def without_caller(ending: Ending) -> Ending:
+    """
+    Return the ending of a function that a timer has called.
+
+    A function that awaits a cancelled task raises `CancelledError`, although nobody has cancelled the function. No
+    caller would see that error, so it becomes an ordinary failure, which is logged and tried again.
+    """
+    if not isinstance(ending.error, asyncio.CancelledError):
+        return ending
+    with suppress(RuntimeError):  # a plain function has no task
+        if (task := asyncio.current_task()) and task.cancelling():
+            return ending
+    error = RuntimeError("the function has raised CancelledError: has it awaited a task that was cancelled?")
+    error.__cause__ = ending.error
+    return replace(ending, error=error, is_stop=False)
+
+
 class AsyncCall(AsyncLoop):
     """One call of a function for one slot."""
 
@@ -122,6 +139,8 @@ class AsyncCall(AsyncLoop):
             value = await self.invoke(grant, {name: one for name, one in given if name})
         except BaseException as error:
             ending = stopped_by(error, grant, options, grant._end_work())
+            if not (self.has_caller or grant.loss_reason):
+                ending = without_caller(ending)
         else:
             ending = Ending(0, value=value, is_whole=grant._end_work())
         if ending.state is State.DONE and grant.is_released and not grant.lost:

@@ -72,6 +72,9 @@ class AsyncLoop:
     #: For a timer: the time of day from which no first attempt begins. Later attempts are not limited.
     latest_start: float = math.inf
 
+    #: False under a timer, where nobody sees what the call raises.
+    has_caller = True
+
     #: Whether this call has begun an attempt, and whether it is to begin no more.
     has_worked = is_called_off = False
 

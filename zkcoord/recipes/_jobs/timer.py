@@ -163,13 +163,14 @@ class Timer:
                 history = entry.job.announce(slot, tell=partial(entry.tell, logging.WARNING))
                 break
             except Exception as error:
-                if not is_outage(
-                    error
-                ):  # such as another schedule. Each planned time tries again, and says so
+                if self._stopped.is_set():  # the client may have been closed since
+                    return
+                # Such as another schedule. Each planned time tries again, and says so.
+                if not is_outage(error):
                     entry.is_known = True
                     self._report(entry, "cannot be scheduled", error)
                     return
-                if not has_waited and not self._stopped.is_set():
+                if not has_waited:
                     entry.tell(logging.WARNING, f"waits for its store: {explain(error)}")
             has_waited = True
             if self._stopped.wait_until(clock.now() + AGAIN_S):
@@ -189,7 +190,7 @@ class Timer:
         latest = latest_start(planned, following, entry.catch_up_s)
 
         def admit(loop: Loop) -> None:
-            loop.latest_start, entry.loop = latest, loop
+            loop.latest_start, loop.has_caller, entry.loop = latest, False, loop
             if self._stopped.is_set():
                 loop.call_off()
 
