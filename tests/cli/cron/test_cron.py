@@ -95,8 +95,29 @@ def test_output_is_live_and_term_is_passed_on_and_waited_for(cron):
     waiting = cron.start()
     wait_until(lambda: 2 == len(cron.job(0).lock().queue()))
     assert (0, "") == cron.end(waiting)[:2]
-    assert (0, "/0: tidied\n") == cron.end(working)[:2]
+    code, out, err = cron.end(working)
+    assert (0, "/0: tidied\n") == (code, out)
     assert ["done"] == cron.states()
+    assert "has exited with 0 after the signal" in err
+
+
+def test_first_signal_lets_the_hook_finish(cron):
+    hook = f"echo begun; until [ -e {cron.folder}/asked ]; do sleep 0.05; done; sleep 0.3; echo sent"
+    other = "trap 'touch asked; exit 1' TERM; echo begun; while :; do sleep 0.05; done"
+    cron.write((f"--attempts 1 --on-end '{hook}'", "false"), other)
+    process = cron.start()
+    assert all(process.stdout.readline().endswith("begun\n") for _ in range(2))
+    assert (0, "/0: sent\n") == cron.end(process)[:2]
+
+
+def test_each_message_names_its_job(cron):
+    cron.write(("--quiet --on-end 'exit 3'", "sleep 60 & echo $ZKCOORD_AUTH"))
+    process = cron.start(env={"ZKCOORD_AUTH": "digest:a:b"})
+    lines = [process.stderr.readline().replace(cron.path, "") for _ in range(4)][1:]
+    starts = "warning: `run` withholds", "the command has exited, but left", "--on-end failed"
+    assert all(line.startswith(f"zkcoord: /0: {start}") for line, start in zip(lines, starts, strict=True)), (
+        lines
+    )
 
 
 def test_second_signal_kills_and_another_host_takes_over(cron):

@@ -114,6 +114,8 @@ NAMED = "# job: /a\n"
         (NAMED + "@daily true \\", 2, "join the lines"),
         (NAMED + "@daily " + "x" * LONGEST_LINE, 2, "into a script"),
         (NAMED.encode() + "@daily echo Größe".encode("cp1252"), 2, "save the file as UTF-8"),
+        (NAMED + "@daily /opt/bin/zkcoord run --slot @daily /a -- true", 2, "only the command after --"),
+        (NAMED + "@daily cd / && zkcoord --hosts zk run '/a' true", 2, "only the command after --"),
         ("export A=1", 1, "without export"),
         ('A="1" # one', 1, "a line of its own"),
         ("CRON_TZ=Berlin", 1, "Europe/Berlin"),
@@ -142,6 +144,10 @@ def test_line_that_cannot_be_taken_is_refused_with_its_number_and_the_cure(check
     assert err.startswith(f"zkcoord: crontab, line {number}: ")
     assert cure in err
     assert 1 == err.count("\n")
+
+
+def test_command_may_take_another_lock(check):
+    assert 0 == check(NAMED + "@daily zkcoord run /a/part -- ls /a")[0]
 
 
 def test_all_bad_lines_are_told_at_once(check):

@@ -167,7 +167,7 @@ class _Command:
         return work.code
 
 
-def _run_hook(line, variables, limit_s, mailbox, streams):
+def _run_hook(line, variables, limit_s, mailbox, streams, say):
     told = (variables[f"ZKCOORD_{name}"] for name in ("SLOT", "OUTCOME", "EXIT_CODE"))
     mailbox.fleet.ends.append((next(told), next(told), int(next(told))))
 

@@ -179,6 +179,12 @@ class _Reader:
 
     def _add(self, named: CronJob, line: Line) -> None:
         job = self.found.jobs.get(named.path, named)
+        inner = re.search(r"\bzkcoord\s(?:.*?\s)?run\s(.*?)(?:\s--\s|$)", line.command)
+        if inner and job.path in (word.strip("'\"").rstrip("/") for word in inner[1].split()):
+            raise ConfigError(
+                f"`zkcoord cron` already runs this line as the job {job.path}, so a `zkcoord run` for it could never"
+                " start: keep only the command after --, and move the options except --slot into the comment"
+            )
         if named.options and job.options and named.options != job.options:
             raise ConfigError(f"{job.path} has other options in line {job.number}: give them once")
         for other in job.lines:

@@ -1,6 +1,7 @@
 """The output of one run under ``zkcoord cron``: passed on line by line, each line with the name of its job."""
 
 import os
+import re
 import select
 import threading
 from collections import deque
@@ -68,7 +69,8 @@ class NamedOutput:
         self._errors.clear()
 
     def say(self, text: str) -> None:
-        say_later(text if self._name in text else f"{self._name}: {text}")
+        is_named = re.search(rf"(?<![\w/]){re.escape(self._name)}(?![\w.-])", text)
+        say_later(text if is_named else f"{self._name}: {text}")
 
     def silence(self) -> None:
         """Do nothing: all has been shown."""

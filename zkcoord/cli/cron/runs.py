@@ -11,13 +11,13 @@ import select
 import traceback
 from collections.abc import Callable
 from contextlib import closing, suppress
-from typing import Any
+from typing import Any, cast
 
 from zkcoord._lock.grant import Grant
 from zkcoord._runtime import clock
 from zkcoord._runtime.mutex import Mutex
 from zkcoord.cli.common.access import Access
-from zkcoord.cli.common.signals import Mailbox, Terminated
+from zkcoord.cli.common.signals import ENDING, Mailbox, Terminated
 from zkcoord.cli.cron.crontab import CronJob
 from zkcoord.cli.cron.launcher import LaunchedLink, Launcher
 from zkcoord.cli.cron.orders import Order
@@ -39,8 +39,12 @@ class RunMailbox(Mailbox):
         super().__init__()
         self._closing = Mutex()  # a late poke must not hit a descriptor that has been used again
         self._is_closed = False
+        self.is_spared = False  # the next signal to end is not for this run
 
     def post(self, number: int) -> None:
+        if self.is_spared and number in ENDING:
+            self.is_spared = False
+            return
         with self._closing, suppress(OSError):  # it is full
             if not self._is_closed:
                 self._write(bytes([number]))
@@ -88,12 +92,19 @@ class _Run(SlotRun):
                 self.output.say(
                     f"attempt {number} of {self.options.attempts} at {name} failed with exit code {code}"
                 )
+            elif self.holding.is_asked_to_end:  # it may have finished its work, or only tidied up
+                self.output.say(
+                    f"{name} counts as done after {took_s:.1f} s, since the command has exited with 0 after the"
+                    " signal: if it stops early, it must exit with another code for another host to take over"
+                )
             else:
                 self._note(f"{name} is done after {took_s:.1f} s")
 
     def on_end(self, result: Result) -> None:
         self.report()
         if self.options.on_end is not None:
+            # No other host would send the message, so only a second signal ends the hook.
+            cast("RunMailbox", self.holding.mailbox).is_spared = not self.holding.is_asked_to_end
             with self.output.ends() as self.hook_streams:
                 super().on_end(result)
 
@@ -121,9 +132,9 @@ class CronEntry(Entry):
     def take_part(self, slot: Slot, admit: Callable[[Loop], None]) -> None:
         order, output = self._orders[self._lines.line_at(slot.due).number], NamedOutput(self.job.path)
         with closing(RunMailbox()) as self._mailbox, LaunchedLink(self._launcher, output) as supervisor:
-            holding = Holding(order.plan, self._access, self._mailbox, order.settings.timeout)
+            holding = Holding(order.plan, self._access, self._mailbox, order.settings.timeout, say=output.say)
             run = _Run(holding, supervisor, order.argv, slot, order.options, output)
-            run.variables, run.is_watched = order.variables, False
+            run.variables, run.is_watched, run.say_of_hook = order.variables, False, output.say
             admit(run)
             try:
                 with suppress(

@@ -3,11 +3,11 @@
 import os
 import signal
 import subprocess
+from collections.abc import Callable
 from contextlib import suppress
 
 from zkcoord._runtime import clock
 from zkcoord.cli.common.signals import ENDING, Mailbox
-from zkcoord.cli.common.stderr import say
 from zkcoord.cli.run.loop import inherited_environment
 
 #: Seconds from TERM to KILL, and between two looks at the process.
@@ -15,9 +15,14 @@ _GRACE_S, _LOOK_S = 2.0, 0.02
 
 
 def run_hook(
-    line: str, variables: dict[str, str], limit_s: float, mailbox: Mailbox, streams: tuple[int, int]
+    line: str,
+    variables: dict[str, str],
+    limit_s: float,
+    mailbox: Mailbox,
+    streams: tuple[int, int],
+    say: Callable[[str], None],
 ) -> None:
-    """Run a shell command line, and end it after `limit_s` or a signal. Its failure gets a line on stderr."""
+    """Run a shell command line, and end it after `limit_s` or a signal. Its failure is told to `say`."""
     env = inherited_environment() | variables
     try:
         hook = subprocess.Popen(
