@@ -188,6 +188,15 @@ def test_an_on_calendar_text_has_the_times_of_the_library_around_clock_changes(t
                 assert (last, following) == table.around(moment)
 
 
+@pytest.mark.parametrize("zone", ["", " UTC"])
+def test_each_word_of_systemd_is_a_schedule(zone):
+    from oncalendar import SPECIALS
+
+    assert "monthly" in SPECIALS  # it begins like Monday, which is a name
+    assert [] == [word for word in SPECIALS if timetable_of(word + zone) is None]
+    assert [None] * 3 == [timetable_of(day + zone) for day in ("Mon", "Monday", "wednesday")]
+
+
 @pytest.mark.parametrize("zone", ["", "CRON_TZ=Asia/Tokyo "])
 def test_several_schedules_are_one_text_in_any_order(zone):
     texts = [f"{zone}{hour} {hour} * * *" for hour in range(24)] + ["CRON_TZ=Asia/Tokyo daily"]

@@ -12,7 +12,7 @@ _PREFIX = "OnCalendar="
 _DAY = r"(mon|tue|wed|thu|fri|sat|sun)[a-z]*"
 
 #: What `date` prints as a name for the current run: a time of day, or a day of the week.
-_NOW = rf"\d\d?(:\d\d)+|{_DAY}"
+_NOW = r"\d\d?(:\d\d)+|mon|tue|wed|thu|fri|sat|sun|[a-z]+day"
 
 #: Texts that can only be meant as an ``OnCalendar``, so that a mistake in them is an error.
 _MEANT = rf"{_PREFIX}.*|({_DAY}[a-z.,-]* )?(\*-[\d*.,/~-]+( \S+:\S+)?|\*:\S+)( [a-z]\S*)?"
