@@ -1,7 +1,8 @@
 """
 A worker on the zkcoord of another folder: ``python revision_worker.py FOLDER WAY HOSTS PATH``.
 
-It answers ``cycle N`` as `tests.tools.bench.worker` does, and uses only what every release has.
+It answers ``cycle N`` as `tests.tools.bench.worker` does, and uses only what every release has; on Redis
+and PostgreSQL, every release from the second on.
 """
 
 import asyncio
@@ -18,12 +19,15 @@ def main(folder: str, way: str, hosts: str, path: str) -> None:
     import zkcoord
 
     assert Path(zkcoord.__file__).is_relative_to(folder), f"{zkcoord.__file__} is not in {folder}"
-    client = KazooClient(hosts) if way == "on kazoo" else zkcoord.Coordinator(hosts)
-    if isinstance(client, KazooClient):
+    kind = getattr(zkcoord, {"on redis": "RedisLock", "on postgres": "SqlLock"}.get(way, "ZkLock"))
+    if way == "on kazoo":
+        client = KazooClient(hosts)
         client.start()
+    else:
+        client = zkcoord.Coordinator(hosts) if kind is zkcoord.ZkLock else hosts
 
     def in_thread(count: int) -> list[float]:
-        lock, took = zkcoord.ZkLock(path, client=client), []
+        lock, took = kind(path, client=client), []
         for _ in range(count):
             began = time.perf_counter()
             with lock:

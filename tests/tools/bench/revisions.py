@@ -14,7 +14,7 @@ import click
 from tests.tools.bench.cases import Case, Figures, Size, in_turns
 from tests.tools.bench.processes import HERE, ROOT, Lab, Worker
 
-WAYS = ("threads", "asyncio", "on kazoo")
+WAYS = ("threads", "asyncio", "on kazoo", "on redis", "on postgres")
 
 
 @contextmanager
@@ -35,9 +35,14 @@ def cases_against(revision: str) -> Iterator[dict[str, Case]]:
 
 def _cycles(folders: dict[str, str], way: str, lab: Lab, _: tuple[str, ...], size: Size) -> Figures:
     program = [sys.executable, str(HERE / "revision_worker.py")]
+    hosts = lab.server.hosts
+    if way == "on redis":
+        hosts = f"redis://{lab.redis.hosts}"
+    elif way == "on postgres":
+        hosts = f"postgresql+psycopg://postgres@{lab.postgres}/postgres"
     with ExitStack() as stack:
         workers = {
-            name: stack.enter_context(closing(Worker([*program, folder, way, lab.server.hosts, lab.path()])))
+            name: stack.enter_context(closing(Worker([*program, folder, way, hosts, lab.path()])))
             for name, folder in folders.items()
         }
         return in_turns(workers, size)
