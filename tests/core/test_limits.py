@@ -2,7 +2,9 @@
 
 import pytest
 
-from zkcoord._core.limits import MAX_PERMITS, decode_limit, encode_limit
+from zkcoord._core.limits import MAX_PERMITS, bad_limit, decode_limit, encode_limit
+from zkcoord._core.names import permits as rule_of
+from zkcoord.errors import ConfigError, LimitMismatchError
 
 
 @pytest.mark.parametrize("permits", [1, 4, MAX_PERMITS])
@@ -40,3 +42,18 @@ def test_no_data_hold_no_limit():
 )
 def test_data_that_hold_something_else_are_somebody_elses(data):
     assert 0 == decode_limit(data)
+
+
+@pytest.mark.parametrize(
+    ("weight", "asked", "recorded", "kind", "text"),
+    [
+        (1, None, None, ConfigError, "no limit is recorded at /s"),
+        (1, 2, 0, ConfigError, "/s has data of another recipe or library"),
+        (1, 2, 3, LimitMismatchError, "has 3 permits, not 2"),
+        (5, None, 2, ConfigError, "permits=5 can never be granted by /s, which has 2"),
+    ],
+)
+def test_a_limit_that_does_not_suit_has_an_error_that_says_why(weight, asked, recorded, kind, text):
+    error = bad_limit("/s", rule_of(weight, asked), recorded)
+
+    assert (kind, True) == (type(error), text in str(error))

@@ -104,19 +104,19 @@ def test_a_directory_deleted_under_a_waiter_is_made_again_without_a_storm_of_req
 
 
 @pytest.mark.system
-def test_the_limit_stays_also_where_a_lock_had_made_the_directory(reaping_hosts: str) -> None:
+def test_the_limit_stays_also_where_a_lock_had_made_the_directory(reaping_hosts: str, root: str) -> None:
     with Coordinator(reaping_hosts) as coordinator:
         zk = coordinator.client
-        gone = ZkLock("/gone", client=coordinator)
-        for lock in (gone, ZkLock("/pool", client=coordinator)):
+        gone = ZkLock(f"{root}-gone", client=coordinator)
+        for lock in (gone, ZkLock(root, client=coordinator)):
             lock.acquire().release()  # leaves a container, which is removed when it has been empty for a while
-        pool = ZkSemaphore("/pool", permits=4, client=coordinator)
+        pool = ZkSemaphore(root, permits=4, client=coordinator)
         with pool:
             assert 3 == pool.available()
         pool.resize(2)
         gone.acquire().release()
-        wait_until(lambda: zk.exists("/gone") is None)  # the reaper has been here since
-        assert 2 == ZkSemaphore("/pool", permits=None, client=coordinator).available()
+        wait_until(lambda: zk.exists(f"{root}-gone") is None)  # the reaper has been here since
+        assert 2 == ZkSemaphore(root, permits=None, client=coordinator).available()
 
 
 def test_an_empty_directory_keeps_its_acl_when_it_gets_the_limit(
