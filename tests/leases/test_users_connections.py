@@ -17,6 +17,7 @@ from tests.leases.guest import ask, url_of
 from tests.support.databases import Postgres
 from tests.support.waiting import PATIENCE_S
 from zkcoord import AsyncSqlLock, ConfigError, SqlLock
+from zkcoord.recipes import RunOnce
 
 
 @pytest.fixture(scope="module")
@@ -131,3 +132,15 @@ def test_pool_for_asyncio_is_refused_and_stays_as_it_was(postgres, way):
                 assert not connection.autocommit
 
     asyncio.run(main())
+
+
+def test_a_job_on_a_pool_is_told_what_a_database_takes():
+    with pytest.raises(ConfigError, match="returns a new connection, not ConnectionPool"):
+        RunOnce("/a", client=psycopg_pool.ConnectionPool(open=False)).run(id, slot="day")
+
+
+def test_a_job_does_not_wait_for_a_table_that_cannot_be_created(tmp_path):
+    """SQLite reserves the names that begin with ``sqlite_``. The job's first step, a read, succeeds."""
+    job = RunOnce("/a", client=f"sqlite:///{tmp_path}/shop.db?zkcoord_prefix=sqlite", timeout=PATIENCE_S)
+    with pytest.raises(ConfigError, match=r"again and again.*reserved"):
+        job.run(id, slot="day")

@@ -16,6 +16,9 @@ _TIMES, _LASTS_S = 3, 3.0
 #: Most different errors that are counted at a time.
 _MOST_COUNTED = 16
 
+#: The attribute that `mark_untried` sets.
+_UNTRIED = "zkcoord_is_untried"
+
 _REJECTS = (
     "the server rejects this client: check the user, password, TLS settings, database, tables and permissions that"
     " client= leads to"
@@ -58,6 +61,11 @@ def rejected(error: Exception, rights: str = "") -> ConfigError:
     return refused
 
 
+def mark_untried(error: Exception) -> None:
+    """Note that an error comes from a step that has never worked, whatever else has: `Probation` always counts it."""
+    vars(error)[_UNTRIED] = True
+
+
 class Probation:
     """
     Counts `Verdict.UNKNOWN` errors until the first success.
@@ -75,7 +83,7 @@ class Probation:
 
     def judge(self, error: Exception) -> Exception:
         """Return the error, or a `ConfigError` that quotes it if it keeps coming."""
-        if self.is_over:
+        if self.is_over and not hasattr(error, _UNTRIED):
             return error
         if len(self._seen) > _MOST_COUNTED:
             self._seen = {}

@@ -182,3 +182,11 @@ def test_running_jobs_survive_a_failover(hosts_of, spawn, zkcoord, use, tmp_path
         assert [None, None] == [in_a_thread(), asyncio.run(in_a_task())]
         assert ("ran\n", 2) == ((tmp_path / "log").read_text(), len(ran))
         assert ["done"] * 3 == [job["state"] for job in json.loads(zkcoord("jobs", "--json")[1])]
+
+
+@pytest.mark.system
+def test_the_plain_url_of_a_sentinel_is_told_how_to_name_the_master(guarded):
+    with pytest.raises(ConfigError, match=r"is a Sentinel.*redis\+sentinel://"):
+        RedisLock("/a", client=f"redis://:of-sentinel@127.0.0.1:{guarded[1].port}").acquire(
+            timeout=PATIENCE_S
+        )

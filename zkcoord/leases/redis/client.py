@@ -49,7 +49,15 @@ class RedisClient:
             connection = _open(self._settings, address)
             connection.send_command("INFO")
             with contextlib.suppress(load("redis").ResponseError):  # this user may not be allowed to run INFO
-                if b"maxmemory_policy:noeviction" not in connection.read_response():
+                info = connection.read_response()
+                if (
+                    b"redis_mode:sentinel" in info or b"server_mode:sentinel" in info
+                ):  # the second is Valkey's
+                    raise ConfigError(
+                        "this server is a Sentinel, which keeps no locks: name its master, as in"
+                        " redis+sentinel://HOST:26379/MASTER, or pass what Sentinel's master_for(name) returns"
+                    )
+                if b"maxmemory_policy:noeviction" not in info:
                     _warn_of_eviction()
             if _has_slots(connection):
                 connection = Cluster(connection, address, self._nodes, partial(_open, self._settings))

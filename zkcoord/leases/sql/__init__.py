@@ -37,9 +37,9 @@ class SqlDriver(LeaseDriver):
         client = unwrapped(client)
         if isinstance(client, str):
             return store_of(client) == "sql"
-        # Also open connections and sessions: the backend says why they do not serve, and what does.
-        is_known = (
-            comes_from(client, "sqlalchemy") or hasattr(client, "cursor") or hasattr(client, "raw_connection")
+        # Also open connections, sessions and pools: the backend says why they do not serve, and what does.
+        is_known = comes_from(client, "sqlalchemy") or any(
+            hasattr(client, name) for name in ("cursor", "raw_connection", "getconn")
         )
         return is_known or (callable(client) and not isinstance(client, type))
 

@@ -5,6 +5,7 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import Any
 
+from zkcoord.leases.refusals import mark_untried
 from zkcoord.leases.sql.errors import code_of, is_duplicate_table
 from zkcoord.leases.sql.session import Session
 
@@ -51,6 +52,7 @@ def make_table(connection: Any, table: str, prefix: str) -> None:
         connection.cursor().execute(f"CREATE TABLE {name} ({_columns(table, is_postgres)})")
     except Exception as error:
         if not is_duplicate_table(error):
+            mark_untried(error)  # a job has read before, and that succeeds without a table
             raise
         return
     if is_postgres:
