@@ -14,6 +14,7 @@ from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import (
     AcquireCancelledError,
     RedisLock,
+    RedisReadWriteLock,
     RedisSemaphore,
     SqlLock,
     SqlSemaphore,
@@ -104,6 +105,39 @@ def test_why_and_top_have_one_line_for_each_holder_with_its_token(
         token for line in top for token in [*tokens.values(), *permits] if str(token) in line.split()
     )
     assert 4 == len(top)
+
+
+def test_deadlocks_has_one_line_for_each_step_with_its_token(anywhere, path, zkcoord, monkeypatch):
+    monkeypatch.setattr(Console, "width", 80)
+    with deadlock(anywhere, path) as tokens:
+        lines = zkcoord("deadlocks", path, "-o", "table")[1].splitlines()[-2:]
+
+    assert max(map(len, lines)) <= 80
+    assert [1, 1] == [sum(str(token) in line.split() for line in lines) for token in tokens.values()]
+
+
+def test_the_older_options_of_holders_show_each_holder_of_a_semaphore(hosts_of, path, zkcoord):
+    for option, url in (("--redis", hosts_of("redis")), ("--sql", hosts_of("sqlite"))):
+        pool = lock_at(url, path, permits=2, client=url, lease=3000)
+        with pool.acquire() as first, pool.acquire() as second:
+            found = json.loads(zkcoord("holders", path, option, url, "--json")[1])
+
+        assert [(first.token, "alive"), (second.token, "alive")] == [
+            (one["token"], one["client"]) for one in found
+        ]
+
+
+def test_narrow_tables_tell_readers_from_writers_and_have_no_empty_heading(
+    hosts_of, path, zkcoord, monkeypatch
+):
+    monkeypatch.setattr(Console, "width", 80)
+    url = hosts_of("redis")
+    lock = RedisReadWriteLock(path, client=url, timeout=PATIENCE_S)
+    with lock.write, lock.read:
+        table = zkcoord("holders", path, "--hosts", url, "-o", "table")[1]
+
+    assert {"read", "write"} <= set(table.split())
+    assert "WHERE" not in zkcoord("doctor", "--hosts", url, "-o", "table")[1].splitlines()
 
 
 def test_why_says_that_a_job_has_failed(anywhere, path, zkcoord):

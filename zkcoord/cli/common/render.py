@@ -199,7 +199,8 @@ class _Layout:
     def __init__(self, rows: list[list[str]], width: int, paths: list[int]) -> None:
         columns = range(len(rows[0]))
         is_wide = _total(fit(rows, 2**31)) > width
-        self._above = paths if is_wide else []
+        has_paths = any(row[index] != "-" for row in rows[1:] for index in paths)
+        self._above = paths if is_wide and has_paths else []
         self._rest = [index for index in columns if index not in self._above]
         self._indent = " " * GAP if self._above else ""
         self._widths = fit([[row[index] for index in self._rest] for row in rows], width - len(self._indent))
