@@ -176,6 +176,7 @@ class Child:
     def run(self) -> None:
         """Work until the input ends."""
         signal.signal(signal.SIGINT, self._interrupt)
+        sys.unraisablehook = self._interrupt_again
         faulthandler.register(signal.SIGUSR1, all_threads=True)
         threading.Thread(target=self._read, daemon=True).start()
         while (call := self._calls.get()) is not None:
@@ -186,6 +187,13 @@ class Child:
         if self._work.is_armed:
             self._work.is_armed = False
             raise KeyboardInterrupt
+
+    def _interrupt_again(self, unraisable: Any) -> None:
+        """Python drops an exception in a finalizer, as of an earlier cell's objects. Then Ctrl-C is repeated."""
+        sys.__unraisablehook__(unraisable)
+        if unraisable.exc_type is KeyboardInterrupt:
+            self._work.is_armed = True
+            threading.Timer(0.05, os.kill, (os.getpid(), signal.SIGINT)).start()
 
     def _read(self) -> None:
         for line in sys.stdin:
