@@ -83,6 +83,20 @@ def test_fast(): pass
 """
 
 
+FAILING = """
+import pytest
+
+@pytest.fixture
+def broken(): raise OSError("no server")
+
+def test_good(): pass
+def test_bad(): raise ValueError("wrong\\n" * 1000)
+def test_set_up(broken): pass
+@pytest.mark.parametrize("_", range(3))
+def test_later(broken, _): pass
+"""
+
+
 @pytest.fixture
 def run_suite(pytester, monkeypatch):
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[2]))
@@ -90,7 +104,7 @@ def run_suite(pytester, monkeypatch):
 
     def run(text, *arguments):
         pytester.makepyfile(test_it=text)
-        options = "-p", "tests.support.runs", "-q", "-Wignore", "-rfE"
+        options = "-p", "tests.support.runs", "-p", "tests.support.recap", "-q", "-Wignore", "-rfE"
         return pytester.runpytest_subprocess(*options, *arguments).stdout.str()
 
     return run
@@ -117,6 +131,16 @@ def test_an_unmarked_test_that_starts_a_program_fails(run_suite):
 @pytest.mark.parametrize("workers", [(), ("-p", "xdist", "-n1")], ids=["alone", "on a worker"])
 def test_the_summary_lists_unmarked_slow_tests(run_suite, workers):
     assert ["unmarked"] == re.findall(r"s in all: test_it.py::test_(\w+)", run_suite(SLOW, *workers))
+
+
+@pytest.mark.parametrize("workers", [(), ("-p", "xdist", "-n1")], ids=["alone", "on a worker"])
+def test_the_first_failures_of_a_run_are_kept_in_short(run_suite, pytester, workers):
+    run_suite(FAILING, "--run=quick", *workers)
+
+    head, bad, set_up, _ = (pytester.path / ".pytest_cache/d/recap/quick").read_text().splitlines()
+    assert "the quick run, failures: 5" == head
+    assert re.fullmatch(r"FAILED test_it.py::test_bad - test_it.py:\d+: ValueError: wrong .{,300}", bad)
+    assert set_up.endswith("OSError: no server")
 
 
 @pytest.mark.parametrize(
