@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 import threading
 
 import pytest
@@ -99,3 +100,32 @@ def test_a_slow_callback_is_not_among_the_log_records(caplog):
     asyncio.run(main(), debug=True)
 
     assert [] == caplog.records
+
+
+def test_a_blocked_loop_is_named_with_its_place():
+    entered, go_on = threading.Event(), threading.Event()
+
+    async def block():
+        entered.set()
+        go_on.wait(PATIENCE_S)
+
+    with Tasks() as tasks:
+        tasks.check()
+        call = in_thread(tasks.call, block)
+        assert entered.wait(PATIENCE_S)
+        with pytest.raises(AssertionError, match=r"the loop is blocked in .*block:\d+"):
+            tasks.check(0.01)
+        go_on.set()
+        call.result(PATIENCE_S)
+
+
+def test_a_loop_that_has_ended_is_named_with_its_error():
+    async def end():
+        asyncio.get_running_loop().call_soon(sys.exit, "out")
+
+    tasks = Tasks().__enter__()
+    tasks.call(end)
+    wait_until(lambda: not tasks._thread.is_alive())
+
+    with pytest.raises(AssertionError, match=r"the loop has ended with SystemExit\('out'\)"):
+        tasks.check()
