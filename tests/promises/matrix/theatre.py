@@ -82,11 +82,16 @@ def delete_tree(client: KazooClient, path: str) -> None:
 
 
 def delete_at_once(client: KazooClient, path: str) -> None:
-    """Delete a directory and its members in one transaction: nobody sees some of them gone and others not."""
+    """
+    Delete a directory and its members in one transaction: no list shows some of them gone and others not.
+
+    Watches fire one by one all the same, so the newest member goes first. A waiter that heard only of its predecessor
+    would be granted, and lose the lock with the next event.
+    """
 
     def is_deleted() -> bool:
         transaction = client.transaction()
-        for name in client.get_children(path):
+        for name in sorted(client.get_children(path), key=lambda name: name[-10:], reverse=True):
             transaction.delete(f"{path}/{name}")
         transaction.delete(path)
         return not any(isinstance(result, Exception) for result in transaction.commit())
