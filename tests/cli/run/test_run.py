@@ -436,7 +436,7 @@ def test_longest_time_ends_the_command_and_the_hold(zkcoord, zk, path):
     code, _out, err = zkcoord("run", "--max-hold", "1", path, "sleep", "100")
 
     assert exit_codes.LOST == code
-    assert "--max-hold allows 1 s" in err
+    assert f"--max-hold allows 1 s under {path}, of which the last 0.333 s are its time to end" in err
     assert time.monotonic() - began < 20
     assert [] == members(zk, path)
 

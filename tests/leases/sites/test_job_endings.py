@@ -4,11 +4,12 @@ import asyncio
 import os
 import signal
 import sys
+from functools import partial
 
 import pytest
 
 from tests.support import cli
-from tests.support.waiting import PATIENCE_S, in_thread, wait_until
+from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from zkcoord import GrantLostError, configure
 from zkcoord.recipes import AsyncRunOnce, RunOnce, SlotFailedError, SlotName, once
 from zkcoord.recipes._jobs.jobs import Job
@@ -168,6 +169,37 @@ def test_ending_means_the_same_for_all(attempt, anywhere, path, zkcoord, ending,
     assert [code, state, f"{state} {code}\n"] == found
     assert error is None if errors is None else error.startswith(tuple(errors.split("|")))
     assert None is once(path, slot=NAME, attempts=1)(lambda: "again")()
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("caller", [*FUNCTIONS, COMMAND])
+def test_max_hold_is_recorded_as_the_reason_of_each_attempt(anywhere, path, caller):
+    def plain(grant):
+        grant.lost.wait(PATIENCE_S)
+
+    async def task(grant):
+        await asyncio.sleep(PATIENCE_S)
+
+    options, work = (
+        {"attempts": 2, "max_hold": ANSWER_S, "retry_delay": 0},
+        task if "sync" in caller else plain,
+    )
+    if caller == "command":
+        words = "--attempts=2", f"--max-hold={ANSWER_S}", "--retry-delay=0", path, "sleep", "100"
+        assert 75 == cli.finish(cli.start(anywhere, "run", "--slot-name", NAME, *words))[0]
+    else:
+        if "once" in caller:
+            call = once(path, slot=NAME, grant="grant", **options)(work)
+        else:
+            call = partial(
+                (AsyncRunOnce if "sync" in caller else RunOnce)(path, **options).run, work, slot=NAME
+            )
+        with pytest.raises((GrantLostError, SlotFailedError)):
+            asyncio.run(call()) if "sync" in caller else call()
+
+    error = "exit code 75 (max_hold)" if caller == "command" else "GrantLostError (max_hold)"
+    runs = Job(path).read(Deadline(PATIENCE_S)).runs
+    assert [("failed", error)] * (1 if "RunOnce" in caller else 2) == [(run.state, run.error) for run in runs]
 
 
 @pytest.mark.parametrize("anywhere", ["zookeeper"], indirect=True)

@@ -4,9 +4,11 @@ from itertools import pairwise
 
 import pytest
 
-from tests.recipes.jobs.virtual_hosts import CALLERS, LEASE_S, NAME, RETRYING, Fleet, prepare
+from tests.recipes.jobs.virtual_hosts import CALLERS, LEASE_S, NAME, PATH, RETRYING, Fleet, prepare
 from zkcoord.recipes import SlotName
 from zkcoord.recipes._jobs import slots
+from zkcoord.recipes._jobs.jobs import Job
+from zkcoord.znodes import Deadline
 
 pytestmark = pytest.mark.filterwarnings("ignore::ResourceWarning")  # hosts die with their grants
 
@@ -300,6 +302,22 @@ def test_lone_host_whose_last_attempt_is_ended_tells(fleet, caller):
     fleet.script = going(takes_s=20)
     assert 0 not in codes([fleet.start(caller, attempts=1, max_hold=12)])
     assert [(NAME, "failed", 75)] == fleet.ends
+
+
+@each_caller
+@pytest.mark.parametrize("attempts", [1, 3])
+def test_lone_host_records_each_attempt_that_max_hold_ends(fleet, memory, caller, attempts):
+    fleet.script = lambda work: (
+        work.grant.lost.wait() if caller in ("once", "RunOnce") else going(takes_s=20)(work)
+    )
+    assert 0 not in codes([fleet.start(caller, attempts=attempts, max_hold=12, retry_delay=30)])
+
+    runs = Job(PATH, client=memory.url).read(Deadline(None)).runs
+    error = "exit code 75 (max_hold)" if caller == "command" else "GrantLostError (max_hold)"
+    made = attempts if caller in RETRYING else 1
+    assert [("failed", error)] * made == [(run.state, run.error) for run in runs]
+    apart = [then.began - one.began for one, then in pairwise(fleet.works)]
+    assert [pytest.approx(12 + 30 + 1, abs=1.5)] * (made - 1) == apart
 
 
 @each_caller

@@ -157,11 +157,13 @@ class _Command:
 
     def __init__(self, holding, supervisor, argv, variables):
         self._holding, self._slot = holding, variables["ZKCOORD_SLOT"]
+        self.loss = None
 
     def run(self, grant):
         self._holding.wait_ready(grant)
         work = self._holding.mailbox.fleet._begin(grant, self._slot)
         if grant.lost.wait(work.takes_s):
+            self.loss = grant.loss_reason
             return 75
         work.ended, work.is_finished = clock.now(), not work.code
         return work.code

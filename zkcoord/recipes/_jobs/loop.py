@@ -204,7 +204,7 @@ class Loop:
         if ending.is_stop and ending.error is not None:  # the lock has cancelled the work, not the caller
             assert now.loss is not None
             now.ending = ending = replace(ending, error=now.loss, is_stop=False)
-        if not now.is_recorded and (ending.state is State.DONE or turn.is_last):
+        if not now.is_recorded and (ending.state is State.DONE or turn.is_last or now.is_ousted):
             late = partial(self.job.end_late, turn, self.timeout, ending.state, ending.text)
             now.is_recorded = self.waiting(late)
         if ending.state is State.DONE or turn.is_last or ending.is_stop or not self.tries_again(turn, ending):
@@ -263,6 +263,7 @@ class Loop:
         """Record an ending before the lock is released. Without a record, the attempt counts as died."""
         if ending.state is State.FAILED:
             reason = grant.loss_reason
+            now.is_ousted = reason is not None and reason in _INTENDED
             is_urgent = reason not in _INTENDED or (ending.is_stop and reason is None)
             with suppress(ZkCoordError):
                 self.job.fail(grant, turn, ending.text, is_urgent=is_urgent, is_brief=ending.is_stop)

@@ -48,6 +48,7 @@ class _Round:
     turn: Turn | None = None
     ending: Ending | None = None
     is_recorded: bool = False
+    is_ousted: bool = False  # the lock was taken from it on purpose, so a server can record its failure
     loss: ZkCoordError | None = None
 
 
@@ -227,7 +228,7 @@ class AsyncLoop:
         if ending.is_stop and ending.error is not None:  # the lock has cancelled the work, not the caller
             assert now.loss is not None
             now.ending = ending = replace(ending, error=now.loss, is_stop=False)
-        if not now.is_recorded and (ending.state is State.DONE or turn.is_last):
+        if not now.is_recorded and (ending.state is State.DONE or turn.is_last or now.is_ousted):
             late = partial(self.job.end_late, turn, self.timeout, ending.state, ending.text)
             now.is_recorded = await self.waiting(late)
         if ending.state is State.DONE or turn.is_last or ending.is_stop or not self.tries_again(turn, ending):
@@ -286,6 +287,7 @@ class AsyncLoop:
         """Record an ending before the lock is released. Without a record, the attempt counts as died."""
         if ending.state is State.FAILED:
             reason = grant.loss_reason
+            now.is_ousted = reason is not None and reason in _INTENDED
             is_urgent = reason not in _INTENDED or (ending.is_stop and reason is None)
             with suppress(ZkCoordError):
                 await self.job.fail(grant, turn, ending.text, is_urgent=is_urgent, is_brief=ending.is_stop)
