@@ -26,7 +26,7 @@ SUITES: dict[str, tuple[str, ...]] = {
     "likely": (),  # depends on the mutant
     "simulation": _SIMULATION,
     "parts": ("tests/engine", "tests/core", "tests/runtime", "-m", "not real"),
-    "locks": ("tests/zk_locks", "tests/coordinator", "tests/lock", "-m", "not real"),
+    "locks": ("tests/zk_locks", "tests/stores", "tests/coordinator", "tests/lock", "-m", "not real"),
     "faults": ("tests/engine/faults", "-m", "real"),
     "long-simulation": _SIMULATION,
 }
