@@ -23,7 +23,7 @@ from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import ZkLock, ZkReadWriteLock, ZkSemaphore
 from zkcoord._lock.identity import RUNS_VARIABLE
 from zkcoord.cli.common import exit_codes
-from zkcoord.cli.run.loop import NAMES_VARIABLE
+from zkcoord.cli.run.loop import NAMES_VARIABLE, inherited_environment
 
 pytestmark = [
     pytest.mark.system,
@@ -493,6 +493,13 @@ def test_errors_of_the_command_name_the_password_that_run_withholds(zkcoord, zk,
     assert "warning: `run` withholds ZKCOORD_AUTH" in err
     assert "around this process withholds ZKCOORD_AUTH" in err
     assert "s3cret" not in err
+
+
+@pytest.mark.parametrize("scheme", ["redis", "postgresql", "new-store"])
+def test_the_password_in_any_url_is_withheld(monkeypatch, scheme):
+    monkeypatch.setenv("ZKCOORD_HOSTS", f"{scheme}://app:s3cret@db/0")
+
+    assert f"{scheme}://app@db/0" == inherited_environment()["ZKCOORD_HOSTS"]
 
 
 @pytest.mark.smoke
