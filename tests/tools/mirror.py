@@ -27,9 +27,17 @@ def mirror(name: str) -> str:
     return next((str(one) for one in candidates if _has_tests(ROOT / one)), "tests/project")
 
 
+def tests_for(names: list[str]) -> list[str]:
+    """Return the mirrors of all changed files. Tests for threads run generated code, so that is checked, too."""
+    found = {mirror(name) for name in names}
+    if any(name.startswith("zkcoord/") for name in names) and "tests/project" not in found:
+        found.add("tests/project/test_twins.py")
+    return sorted(found)
+
+
 def _has_tests(path: Path) -> bool:
     return path.is_file() or any(path.rglob("test_*.py"))
 
 
 if __name__ == "__main__":
-    print(*sorted({mirror(name) for name in sys.stdin.read().splitlines()}))
+    print(*tests_for(sys.stdin.read().splitlines()))
