@@ -29,6 +29,9 @@ strikes = 0
 #: What is promised: a second interrupt while the first is dealt with does no harm either.
 MOST_AT_ONCE = 2
 
+#: A storm says when it has had so many interrupts. Signals that reach a late process count as one.
+ENOUGH = 101
+
 
 def interrupt(signum: int, frame: FrameType | None) -> None:
     """As Python's own handler, but only where nothing may be left behind: see `unguarded`."""
@@ -124,7 +127,8 @@ def storm(hosts: str, path: str, way: str) -> None:
 
     say("begin")
     while not survive(go):
-        pass
+        if interrupts == ENOUGH:
+            say("enough")
     say(f"{rounds} {interrupts}")
     with lock.acquire(timeout=10.0) as grant:
         say(grant.token)

@@ -20,7 +20,7 @@ from tests.promises.conftest import SESSION_S, MakeCoordinator
 from tests.support import programs
 from tests.support.faults import Background, add_member, members
 from tests.support.proxy import FaultProxy, Hold, Op
-from tests.support.waiting import PATIENCE_S, ROOM_S, wait_until
+from tests.support.waiting import PATIENCE_S, ROOM_S, in_thread, wait_until
 from zkcoord import AcquireCancelledError, ConfigError, Coordinator, ZkLock
 from zkcoord._engine.connection import Request
 from zkcoord._engine.reader import Reader
@@ -260,9 +260,13 @@ def test_ctrl_c_at_any_moment_of_many_acquires(
     pause = threading.Event()
     with child("storm", proxy.hosts if transport else hosts, path, way) as process:
         assert "begin" == read(process)
-        for _ in range(300):
+        enough = in_thread(read, process)
+        for sent in range(5_000):
+            if sent >= 300 and enough.done():
+                break
             pause.wait(chance.uniform(0.0005, 0.012))
             process.send_signal(signal.SIGINT)
+        assert "enough" == enough.result(0)
         rounds, interrupts = map(int, ask(process).split())
         assert int(read(process)) > 0
         assert "ended" == read(process)
