@@ -48,6 +48,7 @@ ELSEWHERE = {
     "job: work that has seen the loss counts": (_JOB_LOOP, "seen"),
     "job: finished work is not recorded late": (_JOB_LOOP, "recorded_late"),
     "job: a lost last attempt is not recorded late": (_JOB_LOOP, "lone_host_whose"),
+    "job: an attempt that max_hold ends is not recorded": (_JOB_LOOP, "records_each_attempt"),
     "job: each failure runs the hook": (_JOB_LOOP, "hook_runs_once"),
     "job: a death is not told after a lost answer": (_JOB_LOOP, "dead_tells"),
     "job: the delay outlasts the next run": (_JOB_LOOP, "next_run"),
