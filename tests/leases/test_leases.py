@@ -485,6 +485,7 @@ def test_open_transaction_that_keeps_a_lock_is_named(connect: Any) -> None:
     assert "an open transaction blocks it" in caught.value.__notes__[0]
 
 
+@pytest.mark.slow
 def test_file_that_a_large_transaction_keeps_others_from_reading_is_busy(connect: Any) -> None:
     SqlLock("/a", client=connect).acquire(timeout=PATIENCE_S).release()
     with contextlib.closing(connect()) as data:

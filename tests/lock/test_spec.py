@@ -150,6 +150,7 @@ def test_a_try_waits_a_third_of_the_session_time_at_most_a_second(granted, reque
     assert expected == pytest.approx(There("zk1").patience_s)
 
 
+@pytest.mark.timing  # other tests have longer tries
 @pytest.mark.parametrize(("hosts", "expected"), [("a", 2.25), ("a,b,c", 3.5), ("a,b,c,d,e", 4.75)])
 def test_a_first_try_has_time_to_connect_also_past_servers_that_are_down(hosts, expected):
     """Over a slow network, a script that tries once never got the lock."""
