@@ -1,8 +1,8 @@
 """
 A plugin for pytest that gives each try more time for its server's answer, unless the test has the mark ``timing``.
 
-A try, such as `try_acquire` or ``timeout=0``, gives up after a second. One pause of the machine or its disk would fail
-any test that makes one. Tests in virtual time keep the second.
+A try, such as `try_acquire` or ``timeout=0``, gives up after a second, and so does a listing that asks for the state
+of clients. One pause of the machine or its disk would fail any test with either. Tests in virtual time keep the second.
 """
 
 from functools import wraps
@@ -10,6 +10,7 @@ from functools import wraps
 import pytest
 
 from zkcoord import Coordinator
+from zkcoord.cli.common import liveness
 from zkcoord.leases import lease
 
 #: So many seconds more. A test whose try gets no answer takes that much longer.
@@ -23,4 +24,5 @@ def _patient_tries(request):
             usual = Coordinator.try_s.fget
             patch.setattr(Coordinator, "try_s", property(wraps(usual)(lambda self: usual(self) + MORE_S)))
             patch.setattr(lease, "_TRY_S", lease._TRY_S + MORE_S)
+            patch.setattr(liveness, "_PATIENCE_S", liveness._PATIENCE_S + MORE_S)
         yield
