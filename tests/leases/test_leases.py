@@ -493,6 +493,29 @@ def test_file_that_a_large_transaction_keeps_others_from_reading_is_busy(connect
         assert SqlLock("/a", client=Apart(connect)).try_acquire() is None  # it has to connect
 
 
+def test_release_that_its_own_repetition_overtakes_reports_no_loss(connect, monkeypatch):
+    """As after a pause of the process, when the renewer takes the release for lost."""
+    grant = SqlLock("/a", client=connect).acquire(timeout=PATIENCE_S)
+    store, repeated, calls = grant._renewer.store, threading.Event(), []
+    drop = store.drop
+
+    def overtaken(*arguments, **named):
+        calls.append(None)
+        if len(calls) == 1:
+            grant._lease.due = now()
+            grant._renewer.urgent.add(grant._lease.id)
+            assert repeated.wait(PATIENCE_S)
+            return drop(*arguments, **named)
+        assert drop(*arguments, **named)
+        repeated.set()
+        return True
+
+    monkeypatch.setattr(store, "drop", overtaken)
+
+    assert (True, None) == (grant.release(), grant.loss_reason)
+    assert repeated.wait(PATIENCE_S)
+
+
 def test_table_that_somebody_drops_is_made_again(connect: Any) -> None:
     lock = SqlLock("/a", client=connect)
     lock.acquire().release()
