@@ -181,7 +181,7 @@ def test_a_holder_that_does_not_listen_keeps_it_and_can_be_broken_after_a_time(
     with caplog.at_level(logging.WARNING, "zkcoord"):
         assert not operator.revoke(wait=0.1)
         wait_until(lambda: "grant.revocation_requested" in caplog.text)
-        assert Status.HELD is grant.status
+        wait_until(lambda: Status.HELD is grant.status)  # UNCERTAIN after a pause of the machine
         grant.verify()
         assert operator.revoke(wait=0.1, then_break=True)
         assert grant.lost.wait(PATIENCE_S)

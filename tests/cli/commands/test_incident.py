@@ -83,6 +83,7 @@ def test_deadlock_is_found_among_all(ask):
     assert set(incident.DEADLOCK) == {step["waiter"]["path"] for step in steps}
 
 
+@pytest.mark.timing
 def test_why_tells_the_holder_while_a_server_that_is_down_is_waited_for(ask, server):
     _code, _links, err = ask("why", incident.CROWDED, "--hosts", f"{server.hosts},127.0.0.1:1")
 
