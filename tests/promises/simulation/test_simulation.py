@@ -15,7 +15,7 @@ import pytest
 
 from tests.promises.simulation.assumptions import ASSUMPTIONS
 from tests.promises.simulation.simulated.plan import Plan
-from tests.promises.simulation.simulated.run import explain, fault_of, plan_of, run
+from tests.promises.simulation.simulated.run import FEW, explain, fault_of, plan_of, run
 from tests.promises.simulation.simulated.tolerated import draw_silent_follower, draw_tolerated
 from tests.promises.simulation.simulated.world import play
 from tests.promises.simulation.wasteful_rules import WASTEFUL
@@ -39,7 +39,10 @@ def quiet() -> Iterator[None]:
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize(
     ("make", "count"),
-    [(plan_of, COUNT), (draw_tolerated, COUNT // 4)],
+    [
+        pytest.param(make, count, marks=[pytest.mark.system] * (count > FEW))  # it starts processes then
+        for make, count in ((plan_of, COUNT), (draw_tolerated, COUNT // 4))
+    ],
     ids=["any faults", "tolerated faults"],
 )
 def test_no_schedule_breaks_a_promise(make: Callable[[int], Plan], count: int) -> None:

@@ -304,6 +304,17 @@ def test_lone_host_whose_last_attempt_is_ended_tells(fleet, caller):
     assert [(NAME, "failed", 75)] == fleet.ends
 
 
+@pytest.mark.parametrize("caller", ["async once", "AsyncRunOnce", "command"])
+def test_lone_host_whose_last_attempt_loses_its_lock_tells(fleet, virtual, memory, caller):
+    fleet.script = going(takes_s=20)
+    call = fleet.start(caller, attempts=1)
+    virtual.sleep(1)
+    memory.lose_all()
+
+    assert 0 not in codes([call])
+    assert [(NAME, "failed", 75)] == fleet.ends
+
+
 @each_caller
 @pytest.mark.parametrize("attempts", [1, 3])
 def test_lone_host_records_each_attempt_that_max_hold_ends(fleet, memory, caller, attempts):
