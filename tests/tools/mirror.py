@@ -27,7 +27,7 @@ def mirror(name: str) -> str:
     return next((str(one) for one in candidates if _has_tests(ROOT / one)), "tests/project")
 
 
-def tests_for(names: list[str]) -> list[str]:
+def mirrors(names: list[str]) -> list[str]:
     """Return the mirrors of all changed files. Tests for threads run generated code, so that is checked, too."""
     found = {mirror(name) for name in names}
     if any(name.startswith("zkcoord/") for name in names) and "tests/project" not in found:
@@ -40,4 +40,4 @@ def _has_tests(path: Path) -> bool:
 
 
 if __name__ == "__main__":
-    print(*tests_for(sys.stdin.read().splitlines()))
+    print(*mirrors(sys.stdin.read().splitlines()))
