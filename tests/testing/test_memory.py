@@ -1,6 +1,7 @@
 """The fixture ``zk_fake_store``, as a program's tests use it. Nothing listens where the clients point."""
 
 import asyncio
+import os
 import sqlite3
 from contextlib import closing
 
@@ -11,7 +12,7 @@ from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from tests.support.zookeeper import free_port
 from zkcoord import ConfigError, GrantLostError, NotHeldError, Status
 from zkcoord.recipes import LeaderElection, once
-from zkcoord.testing.memory import standing_in
+from zkcoord.testing import fake_store
 
 REDIS = f"redis://127.0.0.1:{free_port()}"
 
@@ -105,8 +106,20 @@ def test_zookeeper_can_be_the_default_beside_it(zk_fake_store, zk_default):
 
 def test_afterwards_a_lock_has_its_own_store_again(tmp_path):
     lock = zkcoord.SqlLock("/a", client=f"sqlite:///{tmp_path}/locks.db")
-    with standing_in():
+    with fake_store():
         left = lock.acquire()
     assert (Status.LOST, []) == (left.status, [*tmp_path.iterdir()])
     with lock:
         assert (tmp_path / "locks.db").exists()
+
+
+@pytest.mark.parametrize("hosts", [None, REDIS], ids=["unset", "set"])
+def test_each_block_starts_empty_and_restores_the_environment(monkeypatch, hosts):
+    monkeypatch.delenv("ZKCOORD_HOSTS", raising=False)
+    if hosts:
+        monkeypatch.setenv("ZKCOORD_HOSTS", hosts)
+    job = once("/job", slot="1000d")(lambda: os.environ["ZKCOORD_HOSTS"])
+    for _ in range(2):
+        with fake_store() as store:
+            assert store.url == job()
+    assert hosts == os.environ.get("ZKCOORD_HOSTS")

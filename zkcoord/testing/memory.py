@@ -1,5 +1,6 @@
 """A store in memory that stands in for Redis and SQL, and takes locks away from their holders on demand."""
 
+import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -7,6 +8,7 @@ from zkcoord._core.paths import normalize
 from zkcoord._core.status import LossReason
 from zkcoord._lock.members import Member
 from zkcoord._runtime import configured
+from zkcoord.coordinator import redirected
 from zkcoord.errors import NotHeldError
 from zkcoord.leases import memory
 from zkcoord.leases.memory.store import MemoryStore
@@ -16,7 +18,7 @@ from zkcoord.leases.store import queue
 
 class FakeStore:
     """
-    What the fixture ``zk_fake_store`` gives. Never made by hand.
+    The store that `fake_store` and the fixture ``zk_fake_store`` give. Never made by hand.
 
     Attributes:
         url: the store as a ``client=`` of jobs and elections. It works only in this process.
@@ -74,3 +76,38 @@ def standing_in() -> Iterator[FakeStore]:
     finally:
         configured.stand_in = before
         store._server.close(2.0)
+
+
+@contextmanager
+def fake_store() -> Iterator[FakeStore]:
+    """
+    Use an empty store in memory until the block ends, in place of Redis, SQL and the default store.
+
+        class BillingTests(TestCase):
+            def setUp(self):
+                self.store = self.enterContext(fake_store())
+
+    All locks, semaphores, jobs and elections on Redis and SQL use it, whatever their ``client=``, and so do jobs,
+    elections and `zkcoord.locked` without one. Enter it once for each test, so that no test finds the slots that
+    another has done. Locks that are still held at the end are lost. With pytest, use the fixture ``zk_fake_store``.
+
+    Other processes cannot reach the store. ``ZKCOORD_HOSTS`` names it during the block, so a child process fails
+    instead of using a real server.
+
+    Safety: it applies to all threads of the process, so tests that use it must not run in parallel threads.
+    """
+    with standing_in() as store, _hosts_variable(store.url), redirected(store.url):
+        yield store
+
+
+@contextmanager
+def _hosts_variable(value: str) -> Iterator[None]:
+    before = os.environ.get(configured.HOSTS_VARIABLE)
+    os.environ[configured.HOSTS_VARIABLE] = value
+    try:
+        yield
+    finally:
+        if before is None:
+            os.environ.pop(configured.HOSTS_VARIABLE, None)
+        else:
+            os.environ[configured.HOSTS_VARIABLE] = before
