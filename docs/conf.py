@@ -22,6 +22,7 @@ include_patterns = ["*.md", "docs/**.md"]
 exclude_patterns = [".*", "site", "stubs", "tests", "zkcoord"]  # not even looked through
 root_doc = "README"
 myst_heading_anchors = 4
+myst_enable_extensions = ["alert"]  # GitHub's `> [!WARNING]`
 
 html_theme = "furo"
 html_copy_source = False
