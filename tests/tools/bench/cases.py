@@ -39,6 +39,7 @@ class Size:
     held: int = 10_000
     joining: int = 2_000
     tasks: int = 10_000
+    crowd: int = 3_000
 
     @property
     def contended_rounds(self) -> int:
@@ -46,7 +47,9 @@ class Size:
         return max(1, self.rounds // 3)
 
 
-QUICK = Size(rounds=1, cycles=20, contended_s=0.3, warm_up=5, most_waiters=10, held=50, joining=10, tasks=50)
+QUICK = Size(
+    rounds=1, cycles=20, contended_s=0.3, warm_up=5, most_waiters=10, held=50, joining=10, tasks=50, crowd=50
+)
 
 
 def figure(samples: Sequence[float]) -> Figure:
