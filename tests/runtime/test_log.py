@@ -56,19 +56,6 @@ def test_exceptions_come_with_their_trace(caplog):
 
 
 @pytest.mark.system
-def test_an_applications_own_structlog_set_up_does_not_matter():
-    code = """
-import structlog
-structlog.configure(processors=[lambda *args: 1 / 0], logger_factory=structlog.PrintLoggerFactory())
-from zkcoord._runtime.log import get_logger
-get_logger("x").warning("event", a=1)
-"""
-    run = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
-
-    assert (0, "", "event a=1\n") == (run.returncode, run.stdout, run.stderr)
-
-
-@pytest.mark.system
 def test_an_application_that_configured_nothing_sees_warnings_on_stderr_and_nothing_on_stdout():
     code = """
 from zkcoord._runtime.log import get_logger

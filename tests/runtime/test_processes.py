@@ -227,40 +227,6 @@ for thread in threads:
     assert ["held"] * 8 == printed.splitlines()
 
 
-@pytest.mark.timing
-def test_locks_import_nothing_late_and_a_fork_waits_for_what_else_is_imported(run_script: RunScript) -> None:
-    """A module half imported by another thread at the fork would hang the child when it needs it."""
-    printed = run_script(
-        """
-import sys, threading
-import zkcoord
-from zkcoord._runtime.late_imports import importing
-
-class Unguarded:
-    def find_spec(self, name, *_):
-        if not importing._is_owned():  # a fork would not wait
-            print(name)
-
-with zkcoord.Coordinator(HOSTS + ROOT) as coordinator:
-    lock = zkcoord.ZkLock("/lock", client=coordinator)
-    before = set(sys.modules)
-    with lock as grant:
-        waiter = threading.Thread(target=lambda: lock.try_acquire(timeout=0.1))
-        waiter.start()
-        waiter.join()
-        grant.on_lost(print)
-    print(sorted(set(sys.modules) - before))
-    sys.meta_path.insert(0, Unguarded())
-    with lock as grant:
-        grant.verify()
-        lock.queue()
-        with grant.transaction() as tx:
-            tx.check("/lock")
-"""
-    )
-    assert "[]\n" == printed
-
-
 def test_forked_workers_lock_is_free_as_soon_as_it_exits(run_script: RunScript) -> None:
     """Not only when its session of ten seconds has run out."""
     run_script(

@@ -4,6 +4,7 @@ Checks the arguments that go to kazoo, and makes a coordinator's kazoo client fr
 Each check raises a `ConfigError` that says what to pass instead.
 """
 
+import encodings.idna  # noqa: F401 - the first lookup of a host would import it on a background thread
 import logging
 import os
 import re
@@ -25,7 +26,6 @@ from zkcoord._kazoo.credentials import scheme_of
 from zkcoord._kazoo.handler import Handler
 from zkcoord._kazoo.tls import make_context
 from zkcoord._runtime import settings
-from zkcoord._runtime.late_imports import load
 from zkcoord.errors import ConfigError
 
 #: The protocol sends the session timeout in milliseconds, in 31 bits.
@@ -102,7 +102,6 @@ def _flaw_of(server: str) -> str:
     ):
         if re.search(pattern, server):
             return what
-    load("encodings.idna")  # else the first lookup of a host would import it, perhaps during a fork
     try:
         [(host, _)], _ = collect_hosts(server)
         host.encode("idna")  # as each lookup does
@@ -165,8 +164,7 @@ def _check_sasl(options: Any, auth: list[tuple[str, str]]) -> dict[str, Any] | N
             "sasl_options must be a dict: {'mechanism': 'DIGEST-MD5', 'username': 'user', 'password': '…'}"
         )
     try:
-        load("puresasl")
-        known = load("puresasl.mechanisms").mechanisms
+        from puresasl.mechanisms import mechanisms as known
     except ImportError as error:
         raise ConfigError("SASL needs the package pure-sasl: pip install pure-sasl") from error
     mechanism = settings.clean(str(options["mechanism"])).upper()

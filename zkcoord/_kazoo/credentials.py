@@ -7,7 +7,6 @@ import re
 from typing import TYPE_CHECKING
 
 from zkcoord._runtime import settings
-from zkcoord._runtime.late_imports import importing
 from zkcoord.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -99,8 +98,9 @@ def _acl(name: str, text: str) -> ACL:
         raise ConfigError(
             f"{name}: write SCHEME:ID:PERMISSIONS, as in digest:user:HASH:cdrwa; HASH is not the password"
         )
-    with importing:  # some commands do not need kazoo
-        from kazoo.security import make_acl
+    # Some commands do not need kazoo.
+    from kazoo.security import make_acl
+
     identity = identity.lower() if scheme == "world" else identity
     return make_acl(scheme, identity, **{_PERMISSIONS[letter]: True for letter in letters})
 

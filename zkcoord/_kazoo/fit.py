@@ -11,7 +11,7 @@ from kazoo.client import KazooClient
 from kazoo.protocol import connection
 from kazoo.version import __version__
 
-from zkcoord._runtime.late_imports import importing, unfit_kazoo
+from zkcoord._runtime.late_imports import unfit_kazoo
 
 #: Any other release must also pass `rehearsal`.
 TESTED = "2.11.0"
@@ -49,8 +49,8 @@ def check() -> None:
     if missing := _missing().difference(FOR_OWN_LOOP):
         raise unfit_kazoo(f"it has no {', '.join(sorted(missing))}")
     if __version__ != TESTED:
-        with importing:
-            from zkcoord._kazoo.rehearsal import rehearse
+        from zkcoord._kazoo.rehearsal import rehearse
+
         try:
             rehearse()
         except OSError:  # too many open files, which is not kazoo's fault

@@ -8,6 +8,7 @@ depends on it. If the server refuses a write, this is logged, and the note or ev
 
 from __future__ import annotations
 
+import getpass
 import json
 import os
 import socket
@@ -29,9 +30,10 @@ from zkcoord._kazoo import private as kazoo_private
 from zkcoord._kazoo.records import NO_ANSWER, full_path
 from zkcoord._lock import identity
 from zkcoord._lock.hold import Hold
+from zkcoord._lock.members import shown_name, who
+from zkcoord._queues import reading
 from zkcoord._runtime import process, settings
 from zkcoord._runtime.clock import now
-from zkcoord._runtime.late_imports import importing, load
 from zkcoord._runtime.log import get_logger
 from zkcoord._runtime.mutex import Mutex
 from zkcoord.errors import ConfigError, ConnectionLostError, SessionFullError
@@ -171,9 +173,6 @@ class BackgroundWriter:
 
     def _next(self, path: str, token: object) -> dict[str, object] | None:
         """Return the next holder of a lock whose holder was lost; None if there is none or it cannot be read."""
-        with importing:
-            from zkcoord._lock.members import who
-            from zkcoord._queues import reading
         with suppress(ConfigError):
             for holder in reading.read_queue(self._client, path, with_waiters=False):
                 # With shared locks, another holder may have been there before.
@@ -187,8 +186,6 @@ class BackgroundWriter:
             event["taken_over_by"] = self._next(str(event["path"]), event["token"])
         by = _by()  # may block, if a directory service knows the users
         if isinstance(names := event.pop("names", None), tuple):  # this process is the holder
-            with importing:
-                from zkcoord._lock.members import shown_name
             event["holder"] = {"host": by["host"], "pid": by["pid"], "label": shown_name(*names)}
         path, data = f"{state_path()}/history/e-", json.dumps({"by": by, "holder": by} | event).encode()
         made = self._client.create(path, data, self._acl, sequence=True, makepath=True)
@@ -200,7 +197,7 @@ class BackgroundWriter:
 
 def _by() -> dict[str, object]:
     try:
-        user = load("getpass").getuser()
+        user = getpass.getuser()
     except (KeyError, OSError, ImportError):  # the user id has no name, as is common in containers
         user = _platform.user_id()
     return {"user": user, "host": socket.gethostname(), "pid": os.getpid()}

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from itertools import count
+from typing import Any
 
 from zkcoord._runtime import clock, process
 from zkcoord._runtime.log import EventLog, get_logger
@@ -115,7 +116,7 @@ class Writer(Callbacks):
                 clock.get(written, clock.now() + timeout_s)
 
 
-def log_later(log: EventLog, event: str, level: int = logging.WARNING, **fields: object) -> None:
+def log_later(log: EventLog, event: str, level: int = logging.WARNING, **fields: Any) -> None:
     """Log an event as `write_later` does."""
     if level >= log.logger.getEffectiveLevel():
         write_later(partial(log.log, level, event, **fields))

@@ -1,21 +1,18 @@
 """
-Imports on first use, from any thread.
+The public names of a package, each imported on first use.
 
-A fork waits until they are finished. Otherwise the child could inherit a half-imported module whose import lock is
-never released.
+Everything else that is slow or optional has a plain ``import`` statement inside a function, without a lock. Such a
+function runs on the caller's thread before a background thread needs the module: a fork in the middle of another
+thread's import would leave the child a module that is half imported and locked forever.
 """
 
 import os
 import sys
-import threading
 from collections.abc import Callable, Mapping
 from importlib import import_module
 from types import ModuleType
 
 from zkcoord import _platform
-
-#: Hold it for an import inside a function.
-importing = threading.RLock()
 
 #: Run in every forked child, newest first. This module registers them, because it comes with ``import zkcoord``: a hook
 #: that the user registers after that may use locks, and must not find the parent's session.
@@ -29,28 +26,26 @@ def after_fork() -> None:
 
 
 if _platform.CAN_FORK:
-    # Not among the hooks: if they run later than the fork, a thread of the child may hold this lock.
-    os.register_at_fork(after_in_child=_platform.unlocker(importing))
-    os.register_at_fork(
-        before=importing.acquire, after_in_parent=importing.release, after_in_child=after_fork
-    )
+    os.register_at_fork(after_in_child=after_fork)
 
 
-def load(module: str) -> ModuleType:
-    """Import a module by its full name."""
-    with importing:
-        try:
-            return import_module(module)
-        except ImportError as error:
-            if (error.name or "").startswith("kazoo."):
-                raise unfit_kazoo(str(error)) from error
-            raise
+def import_part(module: str) -> ModuleType:
+    """
+    Import a module of zkcoord that a table names.
+
+    The table's file also needs an ``import`` statement for it under ``TYPE_CHECKING``, which PyInstaller follows.
+    """
+    try:
+        return import_module(module)
+    except ImportError as error:
+        if (error.name or "").startswith("kazoo."):
+            raise unfit_kazoo(str(error)) from error
+        raise
 
 
 def unfit_kazoo(why: str) -> Exception:
     """Return the `ConfigError` for a release of kazoo with which locks cannot work."""
-    with importing:
-        from zkcoord.errors import ConfigError
+    from zkcoord.errors import ConfigError
 
     version = getattr(sys.modules.get("kazoo.version"), "__version__", "as installed")
     return ConfigError(
@@ -66,7 +61,7 @@ def exports(
     def get(name: str) -> object:
         if name not in homes:
             raise AttributeError(f"module {package!r} has no attribute {name!r}")
-        found: object = getattr(load(homes[name]), name)
+        found: object = getattr(import_part(homes[name]), name)
         setattr(sys.modules[package], name, found)
         return found
 

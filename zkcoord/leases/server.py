@@ -7,7 +7,6 @@ from functools import lru_cache
 from typing import TYPE_CHECKING
 
 from zkcoord._runtime import configured, process
-from zkcoord._runtime.late_imports import importing
 from zkcoord.errors import ConfigError
 from zkcoord.leases.driver import LeaseDriver
 from zkcoord.leases.prefix import OPTION, split_prefix
@@ -56,8 +55,8 @@ class LeaseServer:
 
     def renewer(self) -> Renewer:
         """Return the renewer that a lock with this client would use now."""
-        with importing:
-            from zkcoord.leases.lease import renewer_for
+        from zkcoord.leases.lease import renewer_for
+
         process.current_pid()  # in a forked child, this drops the parent's renewers
         self._kept = kept = renewer_for(self.driver, self.client)
         return kept if stand_in(self) is self else stand_in(self).current_renewer()

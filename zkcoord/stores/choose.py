@@ -6,7 +6,6 @@ from typing import Any
 from zkcoord._core.names import EXCLUSIVE
 from zkcoord._lock.spec import spec_of
 from zkcoord._lock.store import Store, StoreLock
-from zkcoord._runtime.late_imports import importing
 from zkcoord.leases.driver import LeaseDriver
 from zkcoord.leases.server import JOB_LEASE_S, LEASE_S, LeaseServer
 from zkcoord.stores.default import server_of
@@ -24,11 +23,11 @@ def store_for(client: Any, lock_path: str, *, is_job: bool = False) -> Store:
     """Return the store of a lock. Call this for each use: `configure` may come after a constructor or decorator."""
     server = server_of(client)
     if server is None:
-        with importing:
-            from zkcoord._zk_locks.store import ZkStore
+        from zkcoord._zk_locks.store import ZkStore
+
         return ZkStore(ZOOKEEPER, client, lock_path)
-    with importing:
-        from zkcoord.leases.store import LeaseStore
+    from zkcoord.leases.store import LeaseStore
+
     return LeaseStore(server, lock_path, JOB_LEASE_S if is_job else LEASE_S)
 
 
@@ -45,8 +44,8 @@ def check_lock(path: str, *, client: object = None, **options: Any) -> str:
     if common.keys() == _COMMON.keys():
         spec = spec_of(path, EXCLUSIVE, **common)
         return spec.path
-    with importing:
-        from zkcoord._zk_locks.locks import ZkLock
+    from zkcoord._zk_locks.locks import ZkLock
+
     return ZkLock(path, **options).path
 
 
@@ -58,6 +57,6 @@ def check_store(client: Any) -> None:
         driver.records(client)
         server_of(client)
         return
-    with importing:
-        from zkcoord.znodes import check_client
+    from zkcoord.znodes import check_client
+
     check_client(client)

@@ -5,7 +5,6 @@ from typing import Any
 from zkcoord._core.names import EXCLUSIVE
 from zkcoord._lock.spec import spec_of, with_on_lost
 from zkcoord._lock.store_async import AsyncStore, AsyncStoreLock
-from zkcoord._runtime.late_imports import importing
 from zkcoord._runtime.tasks import ASYNC
 from zkcoord.leases.driver import LeaseDriver
 from zkcoord.leases.server import JOB_LEASE_S, LEASE_S, LeaseServer
@@ -24,11 +23,11 @@ def store_for_async(client: Any, lock_path: str, *, is_job: bool = False) -> Asy
     """Return the store of a lock. Call this for each use: `configure` may come after a constructor or decorator."""
     server = server_of(client)
     if server is None:
-        with importing:
-            from zkcoord._zk_locks.store_async import AsyncZkStore
+        from zkcoord._zk_locks.store_async import AsyncZkStore
+
         return AsyncZkStore(ZOOKEEPER, client, lock_path)
-    with importing:
-        from zkcoord.leases.store_async import AsyncLeaseStore
+    from zkcoord.leases.store_async import AsyncLeaseStore
+
     return AsyncLeaseStore(server, lock_path, JOB_LEASE_S if is_job else LEASE_S)
 
 
@@ -47,8 +46,8 @@ def check_lock_async(path: str, *, client: object = None, **options: Any) -> str
     if common.keys() == _COMMON.keys():
         spec = spec_of(path, EXCLUSIVE, **common)
         return with_on_lost(spec, on_lost).path
-    with importing:
-        from zkcoord._zk_locks.locks_async import AsyncZkLock
+    from zkcoord._zk_locks.locks_async import AsyncZkLock
+
     return AsyncZkLock(path, **options).path
 
 
@@ -60,6 +59,6 @@ def check_store(client: Any) -> None:
         driver.records(client)
         server_of(client)
         return
-    with importing:
-        from zkcoord.znodes import check_client
+    from zkcoord.znodes import check_client
+
     check_client(client)

@@ -10,7 +10,6 @@ from zkcoord._lock.driver import comes_from
 from zkcoord._lock.records import needs_zookeeper
 from zkcoord._runtime import configured, settings
 from zkcoord._runtime.checks import optional_seconds
-from zkcoord._runtime.late_imports import importing
 from zkcoord.errors import ConfigError
 from zkcoord.stores.drivers import driver_for
 
@@ -89,14 +88,14 @@ def configure_from_env(hosts: object = None, *, client: object = None, **options
     Raises:
         ConfigError: a variable or an option is wrong, or the default store is already in use with others.
     """
-    with importing:
-        from zkcoord._kazoo import environment
+    from zkcoord._kazoo import environment
+
     given = _arguments(hosts, client, options)
     if given["hosts"] is None and client is None:
         given["hosts"] = configured.hosts_in({})
         if driver_for(given["hosts"]).has_znodes:
-            with importing:
-                from zkcoord.coordinator._coordinator import default_hosts
+            from zkcoord.coordinator._coordinator import default_hosts
+
             given["hosts"] = default_hosts()
     configure(**environment.read(given) | given)
 
@@ -145,15 +144,15 @@ def _server_with(client: object, options: dict[str, Any]) -> LeaseServer | None:
     for name in sorted(options.keys() - {"hosts", "session_timeout"}):
         if (options[name] or None) != (_defaults()[name] or None):
             raise needs_zookeeper(f"{name}=")
-    with importing:
-        from zkcoord.leases.server import server_at
+    from zkcoord.leases.server import server_at
+
     lease_s = optional_seconds("session_timeout", options.get("session_timeout"))
     return server_at(cast("LeaseDriver", driver), client, lease_s)
 
 
 def _warn_ignored(options: dict[str, Any]) -> None:
-    with importing:
-        from zkcoord._kazoo import environment
+    from zkcoord._kazoo import environment
+
     if any(map(settings.variable, environment.VARIABLES)):
         environment.warn_ignored(_defaults() | options, _defaults())
     else:  # the same, without loading ZooKeeper's client for its defaults
@@ -161,8 +160,8 @@ def _warn_ignored(options: dict[str, Any]) -> None:
 
 
 def _coordinator() -> type[Coordinator]:
-    with importing:
-        from zkcoord.coordinator._coordinator import Coordinator
+    from zkcoord.coordinator._coordinator import Coordinator
+
     return Coordinator
 
 

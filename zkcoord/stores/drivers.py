@@ -3,7 +3,6 @@
 from functools import cache
 
 from zkcoord._lock.driver import Driver, comes_from
-from zkcoord._runtime.late_imports import importing
 
 
 class ZooKeeperDriver(Driver):
@@ -27,8 +26,8 @@ ZOOKEEPER = ZooKeeperDriver()
 @cache
 def drivers() -> tuple[Driver, ...]:
     """Return all drivers. The first one that takes a client gets it: SQL is last, since it takes any function."""
-    with importing:
-        from zkcoord.leases import memory, redis, sql
+    from zkcoord.leases import memory, redis, sql
+
     return ZOOKEEPER, redis.DRIVER, memory.DRIVER, sql.DRIVER
 
 

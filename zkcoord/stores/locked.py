@@ -25,7 +25,6 @@ from zkcoord._core.template import Key
 from zkcoord._lock.keys import path_maker, signature_of
 from zkcoord._lock.lock import wrap as wrap_for_threads
 from zkcoord._runtime.checks import optional_seconds
-from zkcoord._runtime.late_imports import importing
 from zkcoord.errors import AcquireTimeoutError, ConfigError
 from zkcoord.stores.choose import check_lock, lock_for
 from zkcoord.stores.locked_generators import Busy, wrap_generator
@@ -161,9 +160,9 @@ def locked(
         check: Callable[..., object] = check_lock
         wrap: Callable[..., Callable[..., object]] = wrap_for_threads
         if is_async:  # only then is asyncio loaded
-            with importing:
-                from zkcoord._lock.lock_async import wrap_async
-                from zkcoord.stores.choose_async import check_lock_async, lock_for_async
+            from zkcoord._lock.lock_async import wrap_async
+            from zkcoord.stores.choose_async import check_lock_async, lock_for_async
+
             by_default, check, wrap = lock_for_async, check_lock_async, wrap_async
         maker = make or by_default
         make_lock = functools.partial(maker, **{**options, "label": label_})

@@ -18,7 +18,7 @@ from zkcoord._runtime import deadline
 from zkcoord._runtime.checks import check_count, check_data, check_function, check_result
 from zkcoord._runtime.checks import seconds as check_seconds
 from zkcoord._runtime.exits import at_end, safe_contextmanager, safe_exit
-from zkcoord._runtime.late_imports import exports, importing
+from zkcoord._runtime.late_imports import exports
 from zkcoord._runtime.mutex import Mutex
 from zkcoord._runtime.picklable import Picklable
 from zkcoord.znodes._values import DEFAULT_TIMEOUT_S as DEFAULT_TIMEOUT_S
@@ -120,8 +120,8 @@ _FOR_FINALIZERS = ("delete_later", "has_ended", "unwatch")
 
 
 def _try_s(client: Any) -> float:
-    with importing:
-        from zkcoord.coordinator import Coordinator
+    from zkcoord.coordinator import Coordinator
+
     return Coordinator.of(client).try_s
 
 

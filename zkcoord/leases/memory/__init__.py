@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from zkcoord._runtime.late_imports import importing
 from zkcoord.leases.driver import LeaseDriver
 
 if TYPE_CHECKING:
@@ -22,18 +21,18 @@ class MemoryDriver(LeaseDriver):
         return isinstance(client, str) and client.startswith("memory://")
 
     def backend(self, client: object) -> Backend[Any]:
-        with importing:
-            from zkcoord.leases.memory.locks import MemoryBackend
+        from zkcoord.leases.memory.locks import MemoryBackend
+
         return MemoryBackend(client)
 
     def records(self, client: object) -> Records:
-        with importing:
-            from zkcoord.leases.memory.records import MemoryRecords
+        from zkcoord.leases.memory.records import MemoryRecords
+
         return MemoryRecords()
 
     def rosters(self, backend: Any) -> Rosters:
-        with importing:
-            from zkcoord.leases.memory.rosters import MemoryRosters
+        from zkcoord.leases.memory.rosters import MemoryRosters
+
         return MemoryRosters()
 
     def address(self, client: object) -> str:

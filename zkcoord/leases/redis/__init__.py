@@ -13,7 +13,6 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
 from zkcoord._lock.driver import comes_from
-from zkcoord._runtime.late_imports import importing
 from zkcoord.errors import ConfigError
 from zkcoord.leases.driver import LeaseDriver
 from zkcoord.leases.prefix import split_prefix, unwrapped
@@ -39,8 +38,8 @@ class RedisDriver(LeaseDriver):
         return store_of(client) == "redis" if isinstance(client, str) else comes_from(client, "redis")
 
     def backend(self, client: object) -> Backend[Any]:
-        with importing:
-            from zkcoord.leases.redis.redlock import redis_backend
+        from zkcoord.leases.redis.redlock import redis_backend
+
         return redis_backend(client)
 
     def records(self, client: object) -> Records:
@@ -49,14 +48,14 @@ class RedisDriver(LeaseDriver):
                 "a list of Redis servers (Redlock) keeps no records, so it serves only RedisLock and @locked: for jobs"
                 " and elections, give one URL or client: of a server, of Sentinel or of a cluster"
             )
-        with importing:
-            from zkcoord.leases.redis.records import RedisRecords
+        from zkcoord.leases.redis.records import RedisRecords
+
         return RedisRecords()
 
     def rosters(self, backend: Any) -> Rosters:
-        with importing:
-            from zkcoord.leases.redis.redlock import RedlockBackend
-            from zkcoord.leases.redis.rosters import RedisRosters
+        from zkcoord.leases.redis.redlock import RedlockBackend
+        from zkcoord.leases.redis.rosters import RedisRosters
+
         if isinstance(backend, RedlockBackend):
             raise ConfigError(
                 "semaphores and read/write locks need one server, not a list (Redlock): the servers could see their"
@@ -65,13 +64,13 @@ class RedisDriver(LeaseDriver):
         return RedisRosters()
 
     def finder(self, backend: Backend[Any], records: Records, prefix: str) -> Finder:
-        with importing:
-            from zkcoord.leases.redis.search import TrackedLocks
+        from zkcoord.leases.redis.search import TrackedLocks
+
         return TrackedLocks(backend, prefix)
 
     def examine(self, connection: Any, backend: Backend[Any]) -> Iterable[Finding]:
-        with importing:
-            from zkcoord.leases.redis.health import examine
+        from zkcoord.leases.redis.health import examine
+
         return examine(connection, backend)
 
     def address(self, client: object) -> str:
@@ -81,8 +80,8 @@ class RedisDriver(LeaseDriver):
         if isinstance(client, str) and not is_sentinel(clean(client)):
             # redis-cli takes a single word before the @ for the password.
             return re.sub("://[^/]*@", "://", shown(client))
-        with importing:
-            from zkcoord.leases.redis.settings import settings_of
+        from zkcoord.leases.redis.settings import settings_of
+
         return settings_of(client).address
 
 

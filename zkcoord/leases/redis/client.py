@@ -9,7 +9,6 @@ from functools import cache, lru_cache, partial
 from typing import Any, TypeVar
 
 from zkcoord._runtime.callbacks import log_later
-from zkcoord._runtime.late_imports import load
 from zkcoord._runtime.log import EventLog, get_logger
 from zkcoord.errors import ConfigError
 from zkcoord.leases.backend import describe, shut_down
@@ -44,11 +43,13 @@ class RedisClient:
 
     def connect(self) -> Any:
         """Return a connection of redis-py, or a `Cluster`."""
+        import redis
+
         address, connection = self._nodes.best(), None
         try:
             connection = _open(self._settings, address)
             connection.send_command("INFO")
-            with contextlib.suppress(load("redis").ResponseError):  # this user may not be allowed to run INFO
+            with contextlib.suppress(redis.ResponseError):  # this user may not be allowed to run INFO
                 info = connection.read_response()
                 if (
                     b"redis_mode:sentinel" in info or b"server_mode:sentinel" in info
@@ -66,7 +67,7 @@ class RedisClient:
             self._nodes.failed(address)
             if connection is not None:
                 connection.disconnect()
-            if not isinstance(error, load("redis").RedisError) or self._nodes.best() in self._nodes.suspects:
+            if not isinstance(error, redis.RedisError) or self._nodes.best() in self._nodes.suspects:
                 raise
         return self.connect()  # to another node of the cluster
 
@@ -116,10 +117,12 @@ def any_node(connection: Any) -> Any:
 
 
 def _open(settings: Settings, address: Address | None) -> Any:
+    import redis
+
     # Without a timeout, a server that hangs during the connect would block this thread forever.
     own = {
         "socket_timeout": _SILENT_S,
-        "retry": load("redis.retry").Retry(load("redis.backoff").NoBackoff(), 0),
+        "retry": redis.retry.Retry(redis.backoff.NoBackoff(), 0),
     }
     if address is not None:
         own["host"], own["port"] = address
@@ -132,9 +135,9 @@ def _open(settings: Settings, address: Address | None) -> Any:
             raise ConfigError(f"redis-py cannot use the client's settings: {error}{cure}") from error
         try:
             connection.connect()
-        except load("redis.sentinel").MasterNotFoundError:
+        except redis.sentinel.MasterNotFoundError:
             raise no_master(connection.connection_pool) from None
-        except (load("redis").ConnectionError, load("redis").TimeoutError) as error:
+        except (redis.ConnectionError, redis.TimeoutError) as error:
             if not settings.has_worked and settings.options.keys().isdisjoint(("path", "connection_pool")):
                 check_tls((connection.host, connection.port), hasattr(connection, "cert_reqs"), error)
             raise
@@ -150,10 +153,12 @@ def _has_slots(connection: Any) -> bool:
     INFO would not tell all users, and some servers only imitate a cluster. All clients must come to the same answer,
     or they would use different keys.
     """
+    import redis
+
     connection.send_command("EVAL", "return 1", 3, *key_names(connection, "/")[:3])
     try:
         connection.read_response()
-    except load("redis").ResponseError as error:
+    except redis.ResponseError as error:
         if re.search("(?i)crossslot", describe(error)):
             return True
         if not re.search("(?i)noperm|readonly", describe(error)):

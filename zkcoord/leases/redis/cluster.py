@@ -11,7 +11,6 @@ from contextlib import contextmanager, suppress
 from typing import Any, TypeVar
 
 from zkcoord._runtime import clock
-from zkcoord._runtime.late_imports import load
 from zkcoord.leases.backend import describe
 from zkcoord.leases.redis.settings import Address
 
@@ -94,10 +93,12 @@ class Cluster:
     def __init__(
         self, first: Any, address: Address | None, nodes: Nodes, connect: Callable[[Address | None], Any]
     ) -> None:
+        import redis
+
         self.current = first
         self._nodes = nodes
         self._connect = connect
-        self._errors = load("redis.exceptions")
+        self._errors = redis.exceptions
         self._home = address
         own_id = self._tell("MYID")
         for _, _, *servers in self._tell("SLOTS") or ():  # for when this node is gone

@@ -4,7 +4,6 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any
 
-from zkcoord._runtime.late_imports import load
 from zkcoord.leases.backend import Backend
 from zkcoord.leases.health import Finding
 from zkcoord.leases.redis import search
@@ -139,8 +138,10 @@ def _check_rights(connection: Any, backend: Backend[Any]) -> Finding:
 
 def _ask(node: Any, *words: object) -> Any:
     """Return the answer to a command; None if the server refuses it."""
+    import redis
+
     node.send_command(*words)
     try:
         return node.read_response()
-    except load("redis").ResponseError:
+    except redis.ResponseError:
         return None

@@ -19,7 +19,6 @@ from random import SystemRandom
 from typing import Any
 
 from zkcoord._runtime import clock
-from zkcoord._runtime.late_imports import load
 from zkcoord.errors import ConfigError
 from zkcoord.leases.backend import NEWCOMER, Backend, Busy, Place
 from zkcoord.leases.prefix import Prefixed, split_prefix
@@ -119,12 +118,14 @@ class _Independent(RedisBackend):
         return connection
 
     def _problem(self, connection: Any) -> str:
+        import redis
+
         if isinstance(connection, Cluster):
             return "a node of a cluster, which needs no list"
         connection.send_command("INFO")
         try:
             state = connection.read_response()
-        except load("redis").ResponseError:  # this user may not be allowed to run INFO
+        except redis.ResponseError:  # this user may not be allowed to run INFO
             return ""
         run_id = re.search(rb"run_id:0*[1-9a-f]\w*", state)
         if run_id and self._run_ids.setdefault(run_id[0], self.key) != self.key:

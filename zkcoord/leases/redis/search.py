@@ -14,7 +14,6 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 
-from zkcoord._runtime.late_imports import load
 from zkcoord._runtime.mutex import Mutex
 from zkcoord.leases.backend import Backend
 from zkcoord.leases.redis.client import any_node, namespace
@@ -128,8 +127,10 @@ def remove_from_index(connection: Any, name: str) -> None:
 
 def _on_index(connection: Any, command: str, *words: object) -> Any:
     """Run a command on the index; None if the server refuses it, as for a user that may only read."""
+    import redis
+
     key = f"{namespace(connection)}index"
-    with suppress(load("redis").ResponseError):
+    with suppress(redis.ResponseError):
         if isinstance(connection, Cluster):
             return connection.on_node(key, lambda node: _ask(node, command, key, *words))
         return _ask(connection, command, key, *words)
@@ -178,6 +179,8 @@ class TrackedLocks:
 
     def _listen(self) -> None:
         """Ask for the reports before the scan begins, so that no key is missed in between."""
+        import redis
+
         self.close()
         self._own = self._backend.connect()
         keys = _Keys(self._own, "", self._prefix)
@@ -185,7 +188,7 @@ class TrackedLocks:
         try:
             for node in listeners.values():
                 track(node, keys.start)
-        except load("redis").ResponseError:
+        except redis.ResponseError:
             self._is_refused = True
             return self.close()
         self._listeners = listeners
@@ -194,12 +197,14 @@ class TrackedLocks:
 
     def _hear(self) -> bool:
         """Take in all reports up to now. False if some may be missing."""
+        import redis
+
         try:
             for address, node in self._listeners.items():
                 node.send_command("PING", check_health=False)
                 while (report := node.read_response())[0] != b"pong":
                     self._keys[address].update(report[2] or ())  # none after FLUSHALL
-        except (load("redis").RedisError, OSError, ValueError):
+        except (redis.RedisError, OSError, ValueError):
             return False
         return True
 
@@ -213,10 +218,12 @@ def track(node: Any, start: str) -> None:
 
 def can_track(backend: Backend[Any]) -> bool:
     """Return whether the server would report changed keys to this user."""
+    import redis
+
     connection = backend.connect()
     try:
         track(any_node(connection), namespace(connection))
-    except load("redis").ResponseError:
+    except redis.ResponseError:
         return False
     finally:
         backend.close(connection)
@@ -224,12 +231,14 @@ def can_track(backend: Backend[Any]) -> bool:
 
 
 def _existing(node: Any, keys: set[bytes]) -> set[bytes]:
+    import redis
+
     found, listed = set(), list(keys)
     for start in range(0, len(listed), _COUNT):
         batch = listed[start : start + _COUNT]
         node.send_packed_command(node.pack_commands([("EXISTS", key) for key in batch]), check_health=False)
         for key in batch:
-            with suppress(load("redis").ResponseError):  # its slot has moved, and the new node reports it
+            with suppress(redis.ResponseError):  # its slot has moved, and the new node reports it
                 if node.read_response():
                     found.add(key)
     return found

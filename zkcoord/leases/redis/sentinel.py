@@ -12,7 +12,6 @@ import re
 from typing import Any, NamedTuple
 from urllib.parse import parse_qsl, unquote, urlencode
 
-from zkcoord._runtime.late_imports import load
 from zkcoord.errors import ConfigError
 from zkcoord.leases.urls import ESCAPE, NEXT_SENTINEL
 
@@ -94,7 +93,9 @@ def no_master(pool: Any) -> Exception:
 
     redis-py's own is a page long, and the same for a wrong password as for a failover.
     """
-    redis, answers, errors = load("redis"), list[str](), list[Exception]()
+    import redis
+
+    answers, errors = list[str](), list[Exception]()
     for one in [*pool.sentinel_manager.sentinels]:
         options = one.connection_pool.connection_kwargs
         try:

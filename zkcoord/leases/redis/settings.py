@@ -9,7 +9,6 @@ from functools import cache, lru_cache
 from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 
-from zkcoord._runtime.late_imports import load
 from zkcoord.errors import ConfigError
 from zkcoord.leases.prefix import OPTION, one_prefix, split_prefix
 from zkcoord.leases.redis import sentinel
@@ -113,7 +112,8 @@ def settings_of(client: Any) -> Settings:
 
 def _of_client(client: Any) -> Settings:
     try:
-        redis, for_asyncio = load("redis"), load("redis.asyncio")
+        import redis
+        from redis import asyncio as for_asyncio
     except ImportError as error:
         raise ConfigError("RedisLock needs the redis package: pip install redis") from error
     if isinstance(client, str):
@@ -133,11 +133,13 @@ def _of_client(client: Any) -> Settings:
 
 
 def _of_url(text: str) -> Settings:
+    import redis
+
     if store_of(text) == "sql":
         raise ConfigError(f"{_NO_URL}, but of a database: use a SqlLock")
     if store_of(text) is None:
         raise ConfigError(f"{_NO_URL}: it must begin with redis://, rediss://, unix:// or redis+sentinel://")
-    url, redis = clean(text), load("redis")
+    url = clean(text)
     if sentinel.is_sentinel(url):
         return _of_client(_pool_behind_sentinel(url))
     try:
@@ -169,12 +171,14 @@ def _of_url(text: str) -> Settings:
 @lru_cache(maxsize=16)
 def _pool_behind_sentinel(url: str) -> Any:
     """Return redis-py's pool for the master of a URL. It is kept, since it remembers which sentinel answers."""
-    redis, parts = load("redis"), sentinel.parse(url)
+    import redis
+
+    parts = sentinel.parse(url)
     master, asked = _of_url(parts.of_master), _of_url(parts.of_sentinels)
-    once = load("redis.retry").Retry(load("redis.backoff").NoBackoff(), 0)
+    once = redis.retry.Retry(redis.backoff.NoBackoff(), 0)
     sentinels = redis.Sentinel([])
     for host, port in parts.sentinels:
-        options = {"host": host, "port": port, "socket_timeout": _SENTINEL_S, "retry": once}
+        options: dict[str, Any] = {"host": host, "port": port, "socket_timeout": _SENTINEL_S, "retry": once}
         pool = redis.ConnectionPool(asked.kind, **asked.options | options)
         sentinels.sentinels.append(redis.Redis(connection_pool=pool))
     is_tls = master.kind is redis.SSLConnection
@@ -195,7 +199,9 @@ def _places_of(pool: Any) -> str:
 
 
 def _of_cluster(client: Any) -> Settings:
-    redis, manager = load("redis"), client.nodes_manager
+    import redis
+
+    manager = client.nodes_manager
     options = {**manager.connection_kwargs, "host": None, "port": None}
     options["redis_connect_func"] = getattr(client, "user_on_connect_func", None)
     kind = options.get("connection_class", redis.SSLConnection if options.get("ssl") else redis.Connection)
@@ -208,7 +214,9 @@ def _of_cluster(client: Any) -> Settings:
 
 def _sentinels_for_threads(pool: Any) -> Any:
     """Return a pool for threads that asks the same sentinels as one for asyncio."""
-    redis, theirs = load("redis"), pool.sentinel_manager
+    import redis
+
+    theirs = pool.sentinel_manager
     ip = getattr(theirs, "_force_master_ip", None)
     ours = redis.Sentinel([], theirs.min_other_sentinels, **({"force_master_ip": ip} if ip else {}))
     for one in theirs.sentinels:
@@ -220,9 +228,11 @@ def _sentinels_for_threads(pool: Any) -> Any:
 
 
 def _copy(kind: Any, given: dict[str, Any]) -> Settings:
+    import redis
+
     if inspect.iscoroutinefunction(kind.connect):
         name, given = kind.__name__, {**given, "redis_connect_func": None}
-        kind = getattr(load("redis"), name, None)
+        kind = getattr(redis, name, None)
         if kind is None:
             raise ConfigError(
                 f"client has connections of the class {name}, for asyncio: use a client for threads"

@@ -2,8 +2,8 @@
 
 import re
 import socket
+import ssl
 
-from zkcoord._runtime.late_imports import load
 from zkcoord.errors import ConfigError
 from zkcoord.leases.redis.settings import Address
 
@@ -24,7 +24,6 @@ def check_tls(address: Address, uses_tls: bool, error: Exception) -> None:
 
 
 def _answers(address: Address, with_tls: bool) -> bool:
-    ssl = load("ssl")
     try:
         with socket.create_connection(address, _ANSWER_S) as end:
             if not with_tls:

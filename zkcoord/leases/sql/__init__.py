@@ -14,7 +14,6 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
 from zkcoord._lock.driver import comes_from
-from zkcoord._runtime.late_imports import importing
 from zkcoord.errors import ConfigError
 from zkcoord.leases.driver import LeaseDriver
 from zkcoord.leases.prefix import split_prefix, unwrapped
@@ -44,23 +43,23 @@ class SqlDriver(LeaseDriver):
         return is_known or (callable(client) and not isinstance(client, type))
 
     def backend(self, client: object) -> Backend[Any]:
-        with importing:
-            from zkcoord.leases.sql.locks import SqlBackend
+        from zkcoord.leases.sql.locks import SqlBackend
+
         return SqlBackend(client)
 
     def records(self, client: object) -> Records:
-        with importing:
-            from zkcoord.leases.sql.records import SqlRecords
+        from zkcoord.leases.sql.records import SqlRecords
+
         return SqlRecords()
 
     def rosters(self, backend: Any) -> Rosters:
-        with importing:
-            from zkcoord.leases.sql.rosters import SqlRosters
+        from zkcoord.leases.sql.rosters import SqlRosters
+
         return SqlRosters(backend)
 
     def examine(self, connection: Any, backend: Backend[Any]) -> Iterable[Finding]:
-        with importing:
-            from zkcoord.leases.sql.health import examine
+        from zkcoord.leases.sql.health import examine
+
         return examine(connection, backend)
 
     def address(self, client: object) -> str:
@@ -79,8 +78,8 @@ class SqlDriver(LeaseDriver):
         return not self.address(client).startswith("sqlite")
 
     def check_exists(self, client: object) -> None:
-        with importing:
-            from zkcoord.leases.sql.url import engine_of
+        from zkcoord.leases.sql.url import engine_of
+
         parsed = engine_of(split_prefix(client)[0]).url
         file = parsed.database or ":memory:"
         is_file = parsed.get_backend_name() == "sqlite" and not file.startswith((":memory:", "file:"))
@@ -88,11 +87,11 @@ class SqlDriver(LeaseDriver):
             raise ConfigError(f"there is no database {file}")
 
     def doubt(self, client: object) -> str:
-        with importing:
-            from sqlalchemy import inspect
+        from sqlalchemy import inspect
 
-            from zkcoord.leases.sql.locks import SqlBackend
-            from zkcoord.leases.sql.url import engine_of
+        from zkcoord.leases.sql.locks import SqlBackend
+        from zkcoord.leases.sql.url import engine_of
+
         engine = engine_of(split_prefix(client)[0])
         is_used = engine.dialect.is_async or inspect(engine).has_table(
             f"{SqlBackend(client).prefix}zkcoord_locks"

@@ -14,7 +14,6 @@ from typing import Any, TypeVar
 
 from zkcoord import _platform
 from zkcoord._runtime import process
-from zkcoord._runtime.late_imports import importing, load
 from zkcoord.leases.backend import LISTEN_S, shut_down
 from zkcoord.leases.sql.sources import from_engine
 
@@ -31,6 +30,9 @@ _TYPES = {str: "::text", int: "::bigint", float: "::float8", bytes: "::bytea", b
 #: By process. A child keeps its parent's, since closing it would disturb the parent.
 _loops: dict[int, asyncio.AbstractEventLoop] = {}
 
+#: Held while a loop starts. By process, so that no child inherits a lock that is held.
+_starting: dict[int, threading.Lock] = {}
+
 
 class Bridge:
     """
@@ -42,9 +44,11 @@ class Bridge:
     """
 
     def __init__(self, engine: Any) -> None:
+        from sqlalchemy.util import greenlet_spawn
+
         self.bridged_dialect: str = engine.dialect.name
         self._driver: str = engine.dialect.driver
-        self._spawn: Callable[..., Coroutine[Any, Any, Any]] = load("sqlalchemy.util").greenlet_spawn
+        self._spawn: Callable[..., Coroutine[Any, Any, Any]] = greenlet_spawn
         self._loop = _loop()
         self._call: Future[Any] = Future()
         self._adapted = self._wait(self._spawn(self._connect, engine))
@@ -146,7 +150,7 @@ class Cursor:
 
 
 def _loop() -> asyncio.AbstractEventLoop:
-    with importing:  # a lock that no child inherits locked
+    with _starting.setdefault(process.pid, threading.Lock()):
         if process.pid not in _loops:
             loop = asyncio.SelectorEventLoop()  # psycopg cannot use the default one of Windows
             if not process.start(threading.Thread(target=loop.run_forever, name=_THREAD, daemon=True)):

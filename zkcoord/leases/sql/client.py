@@ -13,7 +13,6 @@ from inspect import iscoroutine
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from zkcoord._runtime.late_imports import importing
 from zkcoord.errors import ConfigError
 from zkcoord.leases.backend import describe
 from zkcoord.leases.passwords import connecting, passwords_in
@@ -111,8 +110,8 @@ class SqlClient:
             return sources.from_function(self._client, self.key)
         if not self._client.dialect.is_async:
             return sources.from_engine(self._client)
-        with importing:
-            from zkcoord.leases.sql.bridge import Bridge
+        from zkcoord.leases.sql.bridge import Bridge
+
         return Bridge(self._client)
 
     def _passwords(self) -> list[str]:

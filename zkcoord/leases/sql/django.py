@@ -5,7 +5,6 @@ import sys
 from typing import Any
 
 from zkcoord._runtime import process
-from zkcoord._runtime.late_imports import importing, load
 from zkcoord.leases.pool import close_connections
 
 #: The folder for the locks of test databases in memory, by process: each has such databases of its own.
@@ -61,11 +60,16 @@ def file_for_tests(alias: str | None) -> str | None:
     databases = sys.modules["django.db"].connections.settings
     if not any(map(_is_in_memory, databases.values())):
         return None
-    with importing:
-        if process.pid not in _folders:
-            _folders[process.pid] = folder = load("tempfile").mkdtemp(prefix="zkcoord-")
-            # Unlike `atexit`, this also runs in the workers of --parallel, and only in this process.
-            load("multiprocessing.util").Finalize(None, load("shutil").rmtree, (folder, True), exitpriority=0)
+    import shutil
+    import sqlite3
+    import tempfile
+    from multiprocessing.util import Finalize
+
+    if process.pid not in _folders:
+        folder = tempfile.mkdtemp(prefix="zkcoord-")
+        # Unlike `atexit`, this also runs in the workers of --parallel, and only in this process.
+        Finalize(None, shutil.rmtree, (folder, True), exitpriority=0)
+        _folders.setdefault(process.pid, folder)  # another thread may have been faster
     path = os.path.join(_folders[process.pid], f"{alias or 'default'}.db")
-    load("sqlite3").connect(path).close()
+    sqlite3.connect(path).close()
     return path

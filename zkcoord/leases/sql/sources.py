@@ -12,7 +12,6 @@ from functools import partial
 from inspect import isawaitable
 from typing import Any
 
-from zkcoord._runtime.late_imports import load
 from zkcoord.errors import ConfigError
 from zkcoord.leases.sql.session import DRIVERS, kind_of
 
@@ -78,8 +77,10 @@ def from_engine(engine: Any) -> Any:
     The engine's pool takes no part, nor does a copy of it. A copy shares the listeners that run only once, among them
     the one that initialises the dialect: the user's first connection would skip it while ours is still at it.
     """
+    from sqlalchemy.pool.base import _ConnectionRecord
+
     pool = engine.pool
-    record = load("sqlalchemy.pool")._ConnectionRecord(pool, connect=False)
+    record = _ConnectionRecord(pool, connect=False)
     has_creator = getattr(pool._creator, "__qualname__", "") != "create_engine.<locals>.connect"
     is_custom = has_creator or bool(engine.dialect.dispatch.do_connect)
     connect = partial(pool._invoke_creator, record)
@@ -103,7 +104,9 @@ def _own(connect: Callable[[], Any], function: Any, source: object, key: object)
     if (pool := _lender(raw, uses_of(function))) is not None:
         returning = pool.putconn(raw) if hasattr(pool, "putconn") else pool.release(raw)
         if isawaitable(returning):
-            load("sqlalchemy.util").await_only(returning)
+            from sqlalchemy.util import await_only
+
+            await_only(returning)
         raise ConfigError(_LENT)
     if (
         source is None

@@ -7,7 +7,6 @@ from importlib.util import find_spec
 from typing import Any
 from urllib.parse import urlencode
 
-from zkcoord._runtime.late_imports import importing, load
 from zkcoord.errors import ConfigError
 from zkcoord.leases.passwords import hide, passwords_in
 from zkcoord.leases.unknown_options import warn_of_options
@@ -67,20 +66,19 @@ def engine_of(url: Any) -> Any:
 def _engine(given: Any, _directory: str) -> Any:
     """The working directory is for the cache: in another one, a relative path leads to another file."""
     try:
-        with importing:
-            from sqlalchemy import create_engine
+        from sqlalchemy import create_engine
 
-            url = _with_driver(_parse(given))
-            options = {name: value for name, value in url.query.items() if name not in _OF_POOLS}
-            arguments = {}
-            if url.get_backend_name() == "postgresql":
-                arguments = _respell_postgres(options, url.get_driver_name())
-            elif url.get_backend_name() in ("mysql", "mariadb"):
-                arguments = _respell_mysql(options, url.get_driver_name())
-            elif url.get_backend_name() == "sqlite" and "uri" not in options:
-                warn_of_options([name for name in options if name not in _OF_SQLITE], "SQLite")
-                options = {name: value for name, value in options.items() if name in _OF_SQLITE}
-            return create_engine(url.set(query=options), connect_args=arguments)
+        url = _with_driver(_parse(given))
+        options = {name: value for name, value in url.query.items() if name not in _OF_POOLS}
+        arguments = {}
+        if url.get_backend_name() == "postgresql":
+            arguments = _respell_postgres(options, url.get_driver_name())
+        elif url.get_backend_name() in ("mysql", "mariadb"):
+            arguments = _respell_mysql(options, url.get_driver_name())
+        elif url.get_backend_name() == "sqlite" and "uri" not in options:
+            warn_of_options([name for name in options if name not in _OF_SQLITE], "SQLite")
+            options = {name: value for name, value in options.items() if name in _OF_SQLITE}
+        return create_engine(url.set(query=options), connect_args=arguments)
     except ConfigError:
         raise
     except ModuleNotFoundError as error:
@@ -94,7 +92,8 @@ def _engine(given: Any, _directory: str) -> Any:
 
 
 def _parse(given: Any) -> Any:
-    sqlalchemy = load("sqlalchemy")
+    import sqlalchemy
+
     if not isinstance(given, str):
         return given.set(drivername=clean(f"{given.drivername}://").removesuffix("://"))
     # SQLAlchemy ends a password at its first @, and would ask DNS for the rest.
@@ -165,6 +164,8 @@ def _respell_postgres(options: dict[str, Any], driver: str) -> dict[str, Any]:
 
 def _libpq_options_for_asyncpg(options: dict[str, Any]) -> dict[str, Any]:
     """As `_respell_postgres`, for the options that asyncpg does not take as arguments."""
+    import ssl
+
     for name in _DEMANDS:
         if options.pop(name, "") == "require":
             raise ConfigError(
@@ -176,7 +177,7 @@ def _libpq_options_for_asyncpg(options: dict[str, Any]) -> dict[str, Any]:
         del options[name]
     given = {name: options.pop(name) for name in _IN_DSN if name in options}
     if given.get("sslrootcert") == "system":  # as in libpq, the host's name is checked, too
-        context = load("ssl").create_default_context()
+        context = ssl.create_default_context()
         if "sslcert" in given:
             context.load_cert_chain(given["sslcert"], given.get("sslkey"), given.get("sslpassword"))
         options.pop("ssl", None)
@@ -206,7 +207,8 @@ def _respell_mysql(options: dict[str, Any], driver: str) -> dict[str, Any]:
         return {"ssl_mode": mode}
     if mode in ("DISABLED", "PREFERRED"):
         return {"ssl_disabled": True} if (mode, driver) == ("DISABLED", "pymysql") else {}
-    ssl = load("ssl")
+    import ssl
+
     context = ssl.create_default_context(cafile=options.pop("ssl_ca", None))
     # Python 3.13 is strict by default, and would refuse the certificates that MySQL makes for itself.
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT

@@ -11,7 +11,6 @@ from itertools import count
 from typing import Any
 
 from zkcoord import ConfigError, Grant, ZkCoordError, quote, znodes
-from zkcoord._runtime.late_imports import importing
 from zkcoord.recipes._jobs.old_slots_async import CONVERTED as CONVERTED
 from zkcoord.recipes._jobs.old_slots_async import convert_async as convert_async
 from zkcoord.recipes._jobs.old_slots_async import listed as listed
@@ -21,10 +20,11 @@ from zkcoord.znodes import Deadline, Record
 
 def convert(record: Record, grant: Grant, client: Any, deadline: Deadline) -> None:
     """Convert a job, unless that is done. `grant` is of its lock."""
-    with importing:  # jobs on other stores load nothing of ZooKeeper
-        from kazoo.exceptions import BadVersionError, NodeExistsError, NoNodeError
+    # Jobs on other stores load nothing of ZooKeeper.
+    from kazoo.exceptions import BadVersionError, NodeExistsError, NoNodeError
 
-        from zkcoord import ZkGrant
+    from zkcoord import ZkGrant
+
     assert isinstance(grant, ZkGrant), "the first release knew no other store"
     for tries in count(1):
         job = znodes.get(record.path, client=client, timeout=deadline)

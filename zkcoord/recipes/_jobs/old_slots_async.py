@@ -11,7 +11,6 @@ from typing import Any
 
 from zkcoord import AsyncGrant, ConfigError, ZkCoordError, quote, znodes
 from zkcoord._lock.records import Stored
-from zkcoord._runtime.late_imports import importing
 from zkcoord.recipes._jobs.slots import RECIPE, SLOT_PREFIX, State
 from zkcoord.znodes import Deadline, Record, Znode
 
@@ -29,10 +28,11 @@ def listed(record: Record, job: Znode | Stored | None) -> list[str] | None:
 
 async def convert_async(record: Record, grant: AsyncGrant, client: Any, deadline: Deadline) -> None:
     """Convert a job, unless that is done. `grant` is of its lock."""
-    with importing:  # jobs on other stores load nothing of ZooKeeper
-        from kazoo.exceptions import BadVersionError, NodeExistsError, NoNodeError
+    # Jobs on other stores load nothing of ZooKeeper.
+    from kazoo.exceptions import BadVersionError, NodeExistsError, NoNodeError
 
-        from zkcoord import AsyncZkGrant
+    from zkcoord import AsyncZkGrant
+
     assert isinstance(grant, AsyncZkGrant), "the first release knew no other store"
     for tries in count(1):
         job = await znodes.get_async(record.path, client=client, timeout=deadline)

@@ -4,7 +4,6 @@ import re
 from datetime import UTC, datetime, tzinfo
 
 from zkcoord import ConfigError
-from zkcoord._runtime.late_imports import importing
 from zkcoord.recipes._jobs.doubts import doubt
 from zkcoord.recipes._jobs.zones import zone_named
 
@@ -68,16 +67,16 @@ def around(text: str, zone: tzinfo, moment: float) -> tuple[float, float]:
 
 
 def _after(text: str, zone: tzinfo, moment: float) -> float:
-    with importing:
-        from oncalendar import BaseIterator
+    from oncalendar import BaseIterator
+
     times = BaseIterator(text.removeprefix(_PREFIX).strip(), datetime.fromtimestamp(moment, zone))
     # In the hour that a clock change repeats, the first times are those of an hour ago.
     return next(one.timestamp() for one in times if one.timestamp() > moment)
 
 
 def _checked(text: str) -> tuple[str, str | None]:
-    with importing:
-        from oncalendar import BaseIterator, OnCalendarError
+    from oncalendar import BaseIterator, OnCalendarError
+
     written, zone = text, None
     if zoned := re.fullmatch(r"(.*[^=]) ([A-Za-z]\S*)", text):
         written, zone = zoned[1], zoned[2]

@@ -7,7 +7,6 @@ from datetime import UTC, datetime
 from functools import lru_cache
 
 from zkcoord import ConfigError
-from zkcoord._runtime.late_imports import importing
 from zkcoord.recipes._jobs import on_calendar
 from zkcoord.recipes._jobs.zones import local_zone, zone_named
 
@@ -62,8 +61,8 @@ class Timetable:
         if not self.cron:
             last = moment // self.period_s * self.period_s
             return last, last + self.period_s
-        with importing:
-            from cronsim import CronSim
+        from cronsim import CronSim
+
         start = datetime.fromtimestamp(int(moment) + 1, zone_named(self.zone or "UTC"))
         before = next(one for one in CronSim(self.cron, start, reverse=True) if one.timestamp() <= moment)
         # In the hour that a clock change repeats, the step back goes too far.
@@ -200,8 +199,8 @@ def _period(text: str, seconds: int) -> Timetable:
 
 
 def _expression(words: list[str]) -> Timetable:
-    with importing:
-        from cronsim import CronSim, CronSimError
+    from cronsim import CronSim, CronSimError
+
     text = " ".join(words)
     if len(words) != 5:
         raise ConfigError(f"slot {text!r} has {len(words)} fields, but a cron expression has five: {_FIELDS}")

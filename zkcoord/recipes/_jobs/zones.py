@@ -9,13 +9,12 @@ from functools import lru_cache
 
 from zkcoord import ConfigError
 from zkcoord._runtime import clock
-from zkcoord._runtime.late_imports import importing
 
 
 def zone_named(name: str, source: str = "CRON_TZ") -> tzinfo:
     """Return a zone such as "Europe/Berlin", or raise a `ConfigError` that names its `source`."""
-    with importing:
-        from zoneinfo import ZoneInfo
+    from zoneinfo import ZoneInfo
+
     try:
         return UTC if name == "UTC" else ZoneInfo(name)
     except (KeyError, ValueError, OSError):
@@ -48,10 +47,10 @@ def _local_zone(*_settings: object) -> str:
 
 
 def _candidates() -> Iterator[str]:
-    with importing:
-        from zoneinfo import available_timezones
+    from zoneinfo import available_timezones
 
-        from tzlocal import get_localzone_name
+    from tzlocal import get_localzone_name
+
     with suppress(LookupError, ValueError, OSError):
         yield get_localzone_name() or "UTC"
     yield "UTC"
