@@ -49,6 +49,13 @@ class BlockedError(Exception):
         self.obstacle = obstacle
 
 
+class QueuedError(TimeoutError):
+    """The server answers, but the caller's timeout has ended while this process had earlier requests to send."""
+
+    def __init__(self, *_: object) -> None:
+        super().__init__("the server answers, but this process had too many requests to send in that time")
+
+
 def describe(error: BaseException) -> str:
     """Return an error's type and text. The repr of redis-py's errors lacks the text."""
     return f"{type(error).__name__}: {error}"
