@@ -23,10 +23,10 @@ from zkcoord import (
 )
 from zkcoord._lock.members import LeaseClient
 from zkcoord.cli.common.access import make_server
-from zkcoord.cli.common.lease_locks import LeaseReader
+from zkcoord.cli.common.lease_locks import LeaseLook
 from zkcoord.cli.common.options import Settings
 from zkcoord.cli.exporter.metrics import LockCollector
-from zkcoord.cli.exporter.scrape import LeaseScraper
+from zkcoord.cli.exporter.scrape import Scraper
 from zkcoord.leases.backend import Standing
 from zkcoord.leases.listing import members_with_leases
 from zkcoord.leases.store import queue
@@ -193,8 +193,8 @@ def test_a_holder_is_silent_once_a_renewal_is_overdue(fields, left_s, state, sil
 
 def test_exporter_has_the_metrics_of_locks(url, path):
     server, registry = make_server(Settings(hosts=url)), CollectorRegistry()
-    with closing(LeaseReader(server, path)) as reader:
-        registry.register(LockCollector(LeaseScraper(server, reader, path, PATIENCE_S), path, None))
+    with closing(LeaseLook(Settings(timeout=PATIENCE_S), server)) as look:
+        registry.register(LockCollector(Scraper(look, path, PATIENCE_S), path, None))
         before = generate_latest(registry).decode()
         with deadlock(url, path):
             during = generate_latest(registry).decode()

@@ -11,7 +11,7 @@ from tests.support.waiting import PATIENCE_S
 from zkcoord import RedisLock
 from zkcoord._runtime.deadline import Deadline
 from zkcoord.cli.common.access import make_server
-from zkcoord.cli.common.lease_locks import LeaseReader
+from zkcoord.cli.common.lease_locks import LeaseLook
 from zkcoord.cli.common.options import Settings
 from zkcoord.leases.redis import search
 from zkcoord.recipes import RunOnce
@@ -38,9 +38,14 @@ def scans(redis):
     return count
 
 
+def look_at(url):
+    return LeaseLook(Settings(), make_server(Settings(hosts=url)))
+
+
 def paths(reader):
-    reader.refresh(Deadline(PATIENCE_S))
-    return [row.path for row in reader.rows]
+    reader.deadline = Deadline(PATIENCE_S)
+    reader.refresh("/")
+    return [row.path for row in reader.rows()]
 
 
 def checked(zkcoord, *options):
@@ -61,7 +66,7 @@ def fail_as_an_earlier_release(redis, path):
 def test_only_the_first_look_at_locks_scans(redis, options):
     with (
         RedisLock("/before"),
-        closing(LeaseReader(make_server(Settings(hosts=redis.url + options)), "/")) as reader,
+        closing(look_at(redis.url + options)) as reader,
     ):
         assert ["/before"] == paths(reader)
         assert scans(redis) > 100
@@ -73,7 +78,7 @@ def test_only_the_first_look_at_locks_scans(redis, options):
 
 
 def test_locks_are_found_after_the_reports_were_cut_off_or_all_keys_deleted(redis):
-    with closing(LeaseReader(make_server(Settings(hosts=redis.url)), "/")) as reader:
+    with closing(look_at(redis.url)) as reader:
         assert [] == paths(reader)
         assert 1 == redis.client_kill_filter(_type="pubsub")
         with RedisLock("/a"):
@@ -85,7 +90,7 @@ def test_locks_are_found_after_the_reports_were_cut_off_or_all_keys_deleted(redi
 
 def test_locks_are_found_if_the_server_refuses_to_report(redis, zkcoord):
     redis.execute_command("ACL", "SETUSER", "default", "-client")
-    with closing(LeaseReader(make_server(Settings(hosts=redis.url)), "/")) as reader:
+    with closing(look_at(redis.url)) as reader:
         assert [] == paths(reader)
         with RedisLock("/a"):
             assert ["/a"] == paths(reader)
@@ -96,7 +101,7 @@ def test_locks_and_jobs_are_found_on_all_nodes_of_a_cluster(use, zkcoord):
     with ExitStack() as stack:
         nodes = start_cluster(lambda kind, *arguments: stack.enter_context(kind(*arguments)))
         url, names = use(f"redis://127.0.0.1:{nodes[0].port}"), [f"/{number}" for number in range(8)]
-        reader = stack.enter_context(closing(LeaseReader(make_server(Settings(hosts=url)), "/")))
+        reader = stack.enter_context(closing(look_at(url)))
         assert ([], []) == (paths(reader), checked(zkcoord))
         for name in names:
             stack.enter_context(RedisLock(name))

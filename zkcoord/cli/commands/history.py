@@ -9,7 +9,7 @@ from kazoo.exceptions import NoAuthError, NoNodeError
 
 from zkcoord._lock.members import json_object, printable, text_of, time_of
 from zkcoord._queues.notes import state_path
-from zkcoord._queues.requests import answer_if_any, answer_of, get_data, read_each, read_nodes
+from zkcoord._queues.requests import answer_of, get_data, read_each
 from zkcoord._runtime.deadline import Deadline
 from zkcoord.cli.common import views
 from zkcoord.cli.common.look import reading
@@ -50,31 +50,7 @@ def history_view(events: Iterable[Entry], root: str) -> View:
     )
 
 
-class BreakCounter:
-    """
-    Counts the events of broken locks under a path.
-
-    Attributes:
-        count: how many there were since the first call of `look`.
-    """
-
-    def __init__(self, root: str) -> None:
-        self.count: int = 0
-        self._root = root
-        self._seen: set[str] | None = None
-
-    def look(self, client: KazooClient, deadline: Deadline) -> None:
-        """Count the new events."""
-        directory = f"{state_path()}/history"
-        names = set(answer_if_any(client.get_children_async(directory), deadline) or ())
-        new = () if self._seen is None else names - self._seen
-        nodes = read_nodes(client, [f"{directory}/{name}" for name in new], deadline)
-        for fields in (json_object(data) or {} for data, _ in nodes.values()):
-            self.count += fields.get("what") == "broken" and _is_below(fields.get("path"), self._root)
-        self._seen = names
-
-
-def _is_below(path: object, root: str) -> TypeGuard[str]:
+def is_below(path: object, root: str) -> TypeGuard[str]:
     return isinstance(path, str) and f"{path}/".startswith(f"{root.rstrip('/')}/")
 
 
@@ -99,7 +75,7 @@ def read_events(client: KazooClient, root: str, deadline: Deadline, unreadable: 
             continue
         fields = json_object(data) or {}
         path = fields.get("path")
-        if _is_below(path, root):
+        if is_below(path, root):
             yield entry_of(path, fields)
 
 

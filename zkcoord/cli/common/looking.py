@@ -1,28 +1,47 @@
 """Gives a command that reads locks its look at the store. On ZooKeeper, nothing of the other stores is loaded."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
-from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from contextlib import closing, contextmanager
 
-from zkcoord._runtime.deadline import Deadline
-from zkcoord.cli.common.look import Look, patience, reading
+from zkcoord.cli.common.access import make_server
+from zkcoord.cli.common.connect import make_coordinator
+from zkcoord.cli.common.look import BaseLook, Look, patience, reading
 from zkcoord.cli.common.options import Settings
-
-if TYPE_CHECKING:
-    from zkcoord.cli.common.lease_locks import LeaseLook
 
 
 @contextmanager
-def looking(settings: Settings) -> Iterator[Look | LeaseLook]:
+def looking(settings: Settings) -> Iterator[BaseLook]:
     """As `reading`, for a command that works on every store."""
     if settings.driver.has_znodes:
         with reading(settings) as look:
             yield look
         return
     from zkcoord.cli.common.lease_locks import LeaseLook
-    from zkcoord.cli.common.lease_servers import visiting
 
-    with visiting(settings) as server, patience(settings) as begin:
-        yield LeaseLook(settings, server, Deadline(settings.timeout), begin)
+    with patience(settings) as begin, closing(LeaseLook(settings, make_server(settings), begin)) as leases:
+        leases.connect()
+        yield leases
+
+
+@contextmanager
+def acting(settings: Settings) -> Iterator[BaseLook]:
+    """As `looking`, for a command that may ask or print at any time. Connecting does not shorten its deadline."""
+    with looking(settings) as look:
+        look.begin()
+        look.restart()
+        yield look
+
+
+@contextmanager
+def watching(settings: Settings, session_s: float) -> Iterator[BaseLook]:
+    """Yield a look that counts its requests and is not connected yet, for a command that outlasts outages."""
+    if settings.driver.has_znodes:
+        with make_coordinator(settings, session_timeout=session_s) as coordinator:
+            look = Look(settings, coordinator)
+            look.count_requests()
+            yield look
+        return
+    from zkcoord.cli.common.lease_locks import LeaseLook
+
+    with closing(LeaseLook(settings, make_server(settings))) as leases:
+        yield leases
