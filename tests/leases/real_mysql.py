@@ -112,8 +112,8 @@ def test_leader_outlives_a_restart(mysql):
     with SqlLock("/restart", client=url, lease=120) as grant:
         mysql.signal(15)
         mysql.process.wait()
-        grant._lease.ordered -= 45  # the renewal is due
-        sent = grant._lease.ordered
+        grant._lease.lease_began_at -= 45  # the renewal is due
+        sent = grant._lease.lease_began_at
         mysql.start()
-        wait_until(lambda: grant._lease.ordered > sent)
+        wait_until(lambda: grant._lease.lease_began_at > sent)
         grant.check()

@@ -36,9 +36,9 @@ def test_one_silent_connection_takes_the_idle_ones_with_it(virtual, memory, monk
         travel(connection)
 
     monkeypatch.setattr(memory, "_travel", swallow)
-    sent = grant._lease.ordered
+    sent = grant._lease.lease_began_at
     virtual.sleep(10 / 3 + 2.5)  # until the renewal, and the wait for one answer
-    assert grant._lease.ordered > sent
+    assert grant._lease.lease_began_at > sent
     assert grant.release()
 
 
@@ -158,7 +158,7 @@ def test_outage_of_dns_matters_only_for_new_connections(place, monkeypatch):
     with RedisLock(place.path, client=url, lease=600, timeout=PATIENCE_S) as grant:
         is_down.append(True)
         began = make_due([grant])
-        wait_until(lambda: grant._lease.ordered > began)
+        wait_until(lambda: grant._lease.lease_began_at > began)
         close_connections()
         with pytest.raises(ZkCoordError, match="name resolution"):
             RedisLock(place.path, client=url).queue(timeout=PATIENCE_S)

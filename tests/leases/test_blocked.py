@@ -108,10 +108,10 @@ def test_blocked_rows_delay_no_other_renewal(postgres):
             "SELECT 1 FROM zkcoord_locks WHERE name = ANY(%s) FOR UPDATE", [[one.path for one in blocked]]
         )
         began = make_due(grants)
-        wait_until(lambda: free._lease.ordered > began)
-        assert free._lease.ordered < began + 1.0  # for so long, a statement waits for a row
+        wait_until(lambda: free._lease.lease_began_at > began)
+        assert free._lease.lease_began_at < began + 1.0  # for so long, a statement waits for a row
         assert sessions_of(postgres, user) <= 8
-    wait_until(lambda: all(grant._lease.ordered > began for grant in blocked))
+    wait_until(lambda: all(grant._lease.lease_began_at > began for grant in blocked))
     assert all(grant.release() for grant in grants)
 
 

@@ -111,7 +111,7 @@ def test_late_writer_is_refused_by_the_database(place: Place, data: Any) -> None
     late = place.lock(lease=LEASE_S).acquire()
     stop_renewing(late)
     with place.lock(client=place.clients(), timeout=PATIENCE_S), closing(place.client()) as mine:
-        late._lease.ordered += 60.0  # as if it had just looked at its grant, and been paused since
+        late._lease.lease_began_at += 60.0  # as if it had just looked at its grant, and been paused since
         late._hold._lost = None
         run(mine, f"UPDATE {data.table} SET n = 99")
         with pytest.raises(GrantLostError):

@@ -529,7 +529,7 @@ def test_loss_that_is_noticed_after_the_lease_is_logged(
 ) -> None:
     """As when the process was paused, and had no other lock."""
     grant = SqlLock("/a", client=connect).acquire()
-    grant._lease.ordered -= 60.0
+    grant._lease.lease_began_at -= 60.0
     wait_until(lambda: "grant.lost" in caplog.text)
     assert not grant.release()
 

@@ -63,7 +63,7 @@ def no_polls(monkeypatch):
 
     def pause(lease, answer, now):
         usual_s = pause_s(lease, answer, now)
-        if not (usual_s and lease.renewer.waiters.are_called):
+        if not (usual_s and lease.renewer.waiters.are_notified):
             return usual_s
         asleep.add(lease)
         return 600.0
@@ -183,11 +183,11 @@ def test_broken_listener_is_replaced(place, monkeypatch):
     with place.lock():
         waiting, call = in_line(place.lock(client=place.clients()))
         waiters = call.renewer.waiters
-        wait_until(lambda: waiters.are_called)
+        wait_until(lambda: waiters.are_notified)
         (listener,) = waiters._listeners.values()
         broken = listener._connection
         call.renewer.store.abort(broken)
-        wait_until(lambda: listener._connection not in (broken, None) and waiters.are_called)
+        wait_until(lambda: listener._connection not in (broken, None) and waiters.are_notified)
     assert waiting.result(PATIENCE_S).release()
     waiters.close(PATIENCE_S)
     assert listener._connection is None
@@ -205,7 +205,7 @@ def test_who_cannot_listen_polls(place):
         waiting, call = in_line(place.lock(client=client))
         (listener,) = call.renewer.waiters._listeners.values()
         wait_until(lambda: listener._not_before > now() + 60)
-        assert not call.renewer.waiters.are_called
+        assert not call.renewer.waiters.are_notified
     assert waiting.result(PATIENCE_S).release()
 
 
@@ -284,9 +284,9 @@ def test_late_news_of_a_hand_over_grants_nothing(place):
     """The lease that was handed over has expired since, and another client has the lock."""
     with place.lock() as grant:
         waiting, call = in_line(place.lock(client=place.clients()))
-        asked = call.ordered
+        asked = call.lease_began_at
         call.wake(grant.token - 1)
-        wait_until(lambda: call.ordered > asked or waiting.done())
+        wait_until(lambda: call.lease_began_at > asked or waiting.done())
         assert not waiting.done()
     assert waiting.result(PATIENCE_S).release()
 
@@ -307,7 +307,7 @@ def make_due(grants):
 
     def age():
         for grant in grants:
-            grant._lease.ordered -= 250.0
+            grant._lease.lease_began_at -= 250.0
         grants[0]._renewer._scan_at = 0.0
 
     began = now()
@@ -328,7 +328,7 @@ def test_leases_are_renewed_together_and_a_lost_one_is_told(place, monkeypatch):
     with place.lock(lost.path, client=place.clients()):
         began = make_due(grants)
         assert lost.lost.wait(PATIENCE_S)
-    wait_until(lambda: all(grant._lease.ordered > began for grant in kept))
+    wait_until(lambda: all(grant._lease.lease_began_at > began for grant in kept))
 
     assert ("deleted", 3, 1) == (lost.loss_reason, many.call_count, single.call_count)
     store.renew_many(connection, {grant._lease.id: grant.path for grant in kept}, 9_000.0)
@@ -343,9 +343,9 @@ def test_row_that_a_transaction_has_locked_delays_no_other_renewal(place):
     with closing(place.client()) as mine:
         mine.cursor().execute("SELECT 1 FROM zkcoord_locks WHERE name = %s FOR UPDATE", [blocked.path])
         began = make_due(grants)
-        wait_until(lambda: all(grant._lease.ordered > began for grant in others))
-        assert blocked._lease.ordered < began
-    wait_until(lambda: blocked._lease.ordered > began)
+        wait_until(lambda: all(grant._lease.lease_began_at > began for grant in others))
+        assert blocked._lease.lease_began_at < began
+    wait_until(lambda: blocked._lease.lease_began_at > began)
     assert all(grant.release() for grant in grants)
 
 

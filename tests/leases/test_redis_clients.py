@@ -159,8 +159,10 @@ def cluster(started):
 
 
 def until_renewed(grants):
-    sent = [grant._lease.ordered for grant in grants]
-    wait_until(lambda: all(grant._lease.ordered > one for grant, one in zip(grants, sent, strict=True)))
+    sent = [grant._lease.lease_began_at for grant in grants]
+    wait_until(
+        lambda: all(grant._lease.lease_began_at > one for grant, one in zip(grants, sent, strict=True))
+    )
 
 
 @pytest.mark.timing

@@ -82,7 +82,7 @@ def renew(*grants):
     for grant in grants:
         grant._lease.due = 0.0
     began = make_due(grants)
-    wait_until(lambda: all(grant._lease.ordered > began for grant in grants))
+    wait_until(lambda: all(grant._lease.lease_began_at > began for grant in grants))
 
 
 def until_on_all(servers, *grants):

@@ -220,7 +220,7 @@ def test_missing_rights_on_redis_are_named_at_once(started, rules):
     lock = RedisLock("/a", client=url, timeout=PATIENCE_S)
     with lock:
         waiting = in_thread(lambda: lock.acquire().release())
-        wait_until(lambda: lock._renewer().waiters.are_called)
+        wait_until(lambda: lock._renewer().waiters.are_notified)
     assert waiting.result(PATIENCE_S)
     assert RedisSemaphore("/b", permits=2, client=url).acquire(timeout=PATIENCE_S).release()
     assert RunOnce("/c", client=url).run(id, slot="day").ran

@@ -70,11 +70,11 @@ def test_spellings_lead_to_the_same_lock(postgres, scheme):
     with lock_of(postgres.connect, owner="first") as first:
         assert lock.try_acquire() is None
         waiting = in_thread(lock.acquire)
-        wait_until(lambda: lock._renewer().waiters.are_called)
+        wait_until(lambda: lock._renewer().waiters.are_notified)
     with waiting.result(PATIENCE_S) as grant:
         assert grant.token > first.token
-        sent = grant._lease.ordered
-        wait_until(lambda: "async" not in scheme or grant._lease.ordered > sent)
+        sent = grant._lease.lease_began_at
+        wait_until(lambda: "async" not in scheme or grant._lease.lease_began_at > sent)
 
 
 @pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
@@ -119,7 +119,7 @@ def test_database_can_be_dropped_after_closing(postgres, driver):
     lock = lock_of(url_of(postgres, f"postgres+{driver}", driver))
     with lock:
         waiting = in_thread(lock.acquire)
-        wait_until(lambda: lock._renewer().waiters.are_called)  # on one more connection
+        wait_until(lambda: lock._renewer().waiters.are_notified)  # on one more connection
     waiting.result(PATIENCE_S).release()
     close_connections()
     ask(postgres, f"DROP DATABASE {driver}")

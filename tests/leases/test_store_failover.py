@@ -99,7 +99,7 @@ def test_promoted_standby_that_had_every_commit_still_knows_the_holder() -> None
         switched = now()
         other = SqlLock("/a", client=partial(standby.connect))
         assert [grant.token] == [member.token for member in other.queue(timeout=PATIENCE_S)]
-        wait_until(lambda: grant._lease.ordered > switched)  # it is renewed there
+        wait_until(lambda: grant._lease.lease_began_at > switched)  # it is renewed there
         grant.check()
         assert [grant.token] == [member.token for member in other.queue(timeout=PATIENCE_S)]
         assert grant.release()

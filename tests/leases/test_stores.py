@@ -188,7 +188,7 @@ def test_one_broken_connection_costs_nothing(store: Store) -> None:
         store.link.desert()
         store.link.restore()
         broken_at = now()
-        wait_until(lambda: grant.check() or grant._lease.ordered > broken_at)
+        wait_until(lambda: grant.check() or grant._lease.lease_began_at > broken_at)
 
 
 def test_restart_of_the_server_costs_nothing(store: Store) -> None:
@@ -206,12 +206,12 @@ def test_restart_of_the_server_costs_nothing(store: Store) -> None:
 def test_renewal_and_release_during_an_outage_are_made_up_for(store: Store, fault: str) -> None:
     kept, freed = (store.lock(path, lease=300.0).acquire() for path in ("/kept", "/freed"))
     store.link.black_hole() if fault == "silent" else store.server.kill()
-    kept._lease.ordered -= 110.0  # more than a third of the lease: the renewal is due
-    sent = kept._lease.ordered
+    kept._lease.lease_began_at -= 110.0  # more than a third of the lease: the renewal is due
+    sent = kept._lease.lease_began_at
     freed.release()
     wait_until(lambda: kept._lease.due > 0)  # it is being tried
     store.link.restore() if fault == "silent" else store.server.start()
-    wait_until(lambda: kept._lease.ordered > sent)
+    wait_until(lambda: kept._lease.lease_began_at > sent)
     assert kept.release()
     assert store.beside("/freed", timeout=PATIENCE_S).acquire().release()
 
@@ -244,8 +244,8 @@ def test_silent_server_delays_no_renewal_on_another(store: Store, tmp_path: Path
         waiting = [store.lock(f"/{number}") for number in range(10)]
         store.link.black_hole()
         tries = [in_thread(lock.try_acquire) for lock in waiting]
-        proven = grant._lease.ordered
-        wait_until(lambda: grant._lease.ordered > proven)
+        proven = grant._lease.lease_began_at
+        wait_until(lambda: grant._lease.lease_began_at > proven)
         grant.check()
         assert all(isinstance(one.exception(PATIENCE_S), ConnectionLostError) for one in tries)
 
@@ -335,8 +335,10 @@ def test_many_holds_and_waiters_need_few_threads_and_connections(store: Store) -
 
     assert threading.active_count() - before <= len(threads) + 20  # other tests' threads come and go
     assert store.link.connections <= MOST_CONNECTIONS + 1  # and the listener
-    proven = [grant._lease.ordered for grant in grants]
-    wait_until(lambda: all(grant._lease.ordered > sent for grant, sent in zip(grants, proven, strict=True)))
+    proven = [grant._lease.lease_began_at for grant in grants]
+    wait_until(
+        lambda: all(grant._lease.lease_began_at > sent for grant, sent in zip(grants, proven, strict=True))
+    )
     assert all(Status.LOST is not grant.status for grant in grants)
     assert all(grant.release() for grant in grants)
     assert all(one.result(PATIENCE_S).release() for one in threads)
@@ -404,7 +406,7 @@ def test_fork_leaves_the_parents_hold_and_connections_alone(store: Store) -> Non
                 os._exit(code)
         assert 0 == os.waitpid(child, 0)[1]
         ended_at = now()
-        wait_until(lambda: grant.check() or grant._lease.ordered > ended_at)
+        wait_until(lambda: grant.check() or grant._lease.lease_began_at > ended_at)
 
 
 #: Python 3.12.0 to 3.12.2 start no threads at exit.

@@ -67,7 +67,7 @@ def test_user_who_may_not_use_the_floor_keeps_its_tokens_for_a_day(place):
 @on("redis", "postgres", "sqlite", "mariadb")
 def test_token_of_an_overdue_hold_stays_for_its_record(place):
     grant = place.lock(lease=600).acquire()
-    grant._lease.ordered -= 595  # past the deadline, but the server still has it
+    grant._lease.lease_began_at -= 595  # past the deadline, but the server still has it
     assert not grant.release()
     wait_until(place.is_free)
     if place.kind == "redis":

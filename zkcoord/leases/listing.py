@@ -7,7 +7,7 @@ from zkcoord._lock.members import LeaseClient, Member, json_object, server_time,
 from zkcoord._runtime import clock
 from zkcoord.leases.backend import SHARED, Records, Standing, broken_at, broken_owner
 from zkcoord.leases.lease import Renewer
-from zkcoord.leases.shared.steps import steps_for
+from zkcoord.leases.shared.stored_roster import stored_roster
 
 
 def standings(connection: object, renewer: Renewer, records: Records, name: str) -> list[Standing]:
@@ -15,8 +15,8 @@ def standings(connection: object, renewer: Renewer, records: Records, name: str)
     found = records.queue(connection, name)
     if not found or found[0].owner != SHARED:
         return found
-    steps = steps_for(renewer, name)
-    return steps.standings(connection, steps.look(connection))
+    stored = stored_roster(renewer, name)
+    return stored.standings(connection, stored.read(connection))
 
 
 def break_holder(connection: object, renewer: Renewer, records: Records, holder: Member) -> bool:
@@ -24,7 +24,7 @@ def break_holder(connection: object, renewer: Renewer, records: Records, holder:
     at_ms = clock.wall_ns() // 1_000_000
     if holder.kind == "exclusive":
         return records.disown(connection, holder.path, holder.token, broken_owner(at_ms))
-    return steps_for(renewer, holder.path).disown(connection, holder.token, at_ms)
+    return stored_roster(renewer, holder.path).disown(connection, holder.token, at_ms)
 
 
 def members_of(path: str, found: Iterable[Standing]) -> tuple[Member, ...]:

@@ -19,10 +19,10 @@ NEW_TOKEN, EXPIRY = "#", "@"
 #: The end of each roster. Entries are added before it.
 END = '"}'
 
-NO_CALLS: Mapping[str, int] = MappingProxyType({})
+NOBODY: Mapping[str, int] = MappingProxyType({})
 
 
-class Sheet(NamedTuple):
+class Snapshot(NamedTuple):
     """A path after a step."""
 
     owner: str = ""  # `SHARED`, the holder of a plain lock, or empty if the path is free
@@ -52,7 +52,9 @@ class Rosters(Protocol):
     Descriptions are kept apart, since each step reads the whole roster.
     """
 
-    def join(self, connection: Any, name: str, entry: Edit, span_us: int, *, match: str, head: str) -> Sheet:
+    def join(
+        self, connection: Any, name: str, entry: Edit, span_us: int, *, match: str, head: str
+    ) -> Snapshot:
         """
         Append ``entry.new`` to a roster that contains `match`, but not ``entry.owner``.
 
@@ -65,11 +67,11 @@ class Rosters(Protocol):
         name: str,
         edits: Sequence[Edit],
         span_us: int,
-        calls: Mapping[str, int] = NO_CALLS,
-    ) -> Sheet:
+        notified: Mapping[str, int] = NOBODY,
+    ) -> Snapshot:
         """Make those of the edits that apply. If any does, also `call`; in the same request, if the store can."""
 
-    def look(self, connection: Any, name: str) -> Sheet:
+    def read(self, connection: Any, name: str) -> Snapshot:
         """Change nothing."""
 
     def close(self, connection: Any, name: str, text: str, owners: Collection[str]) -> bool:
@@ -78,5 +80,5 @@ class Rosters(Protocol):
     def descriptions(self, connection: Any, name: str, owners: Sequence[str]) -> Mapping[str, bytes]:
         """Return the descriptions of members, as far as they exist."""
 
-    def call(self, connection: Any, name: str, tokens: Mapping[str, int]) -> None:
+    def notify(self, connection: Any, name: str, tokens: Mapping[str, int]) -> None:
         """Have `Announcer.listen` yield each of these owners with its token, if the store can."""

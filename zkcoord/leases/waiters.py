@@ -51,7 +51,7 @@ class Waiters:
         self._listeners: dict[Announcer[Any], _Listener] = {}
 
     @property
-    def are_called(self) -> bool:
+    def are_notified(self) -> bool:
         """Whether a release can be expected to wake the next in line."""
         return any(listener.is_listening for listener in list(self._listeners.values()))
 
@@ -69,7 +69,7 @@ class Waiters:
 
     def released(self, path: str) -> None:
         """Wake the oldest waiter for a path that this process has released, unless the store does that."""
-        if self.all and not self.are_called:
+        if self.all and not self.are_notified:
             for wanted, waiter in list(self.all.values()):
                 if wanted == path:
                     waiter.wake()

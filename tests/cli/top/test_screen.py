@@ -84,7 +84,7 @@ def test_orders():
 
 
 @pytest.mark.parametrize("text", ["orders", "NIGHT", "node-1", "在庫", "Node-2"])
-def test_search_finds_paths_and_whatever_holders_and_waiters_are_called(text):
+def test_search_finds_paths_and_whatever_holders_and_waiters_are_notified(text):
     assert ["/Orders"] == listed("/", *text, rows=[lock("/Orders", 1), free("/b")])
 
 

@@ -8,7 +8,7 @@ from zkcoord import QueueConflictError
 from zkcoord._core.names import READ, permits
 from zkcoord._core.queue import Granted, Place, free_permits, prefix_of
 from zkcoord.leases.backend import SHARED
-from zkcoord.leases.rosters import END, Sheet
+from zkcoord.leases.rosters import END, Snapshot
 from zkcoord.leases.shared.roster import Entry, Roster, head_of, rule_of
 
 
@@ -19,7 +19,7 @@ def roster_of(wants, limit=None, expired=()):
         for at, want in enumerate(wants)
     ]
     head = head_of(permits(1, limit) if limit else READ["curator"])
-    return Roster("/a", Sheet(SHARED, head + "".join(entries) + END, now))
+    return Roster("/a", Snapshot(SHARED, head + "".join(entries) + END, now))
 
 
 @pytest.mark.parametrize(("kinds", "limit"), [("rw", None), ("123", 3), ("123", 4)])
@@ -51,13 +51,13 @@ def test_slow_waiter_keeps_its_place_until_its_turn():
     ],
 )
 def test_unknown_format_is_left_alone(text):
-    roster = Roster("/a", Sheet(SHARED, text, 1))
+    roster = Roster("/a", Snapshot(SHARED, text, 1))
     assert not roster.is_unused
     with pytest.raises(QueueConflictError, match="newer release"):
         raise roster.refusal(READ["curator"])
 
 
 def test_holder_of_a_plain_lock_is_a_conflict():
-    roster = Roster("/a", Sheet("a" * 32, '{"v":1,"host":"web-1"}', 1))
+    roster = Roster("/a", Snapshot("a" * 32, '{"v":1,"host":"web-1"}', 1))
     with pytest.raises(QueueConflictError, match="another kind of lock"):
         raise roster.refusal(permits(1, 3))

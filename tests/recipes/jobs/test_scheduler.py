@@ -359,7 +359,7 @@ def test_scheduler_for_threads_refuses_a_coroutine_function():
         Scheduler(task)
 
 
-def test_partials_methods_and_outer_decorators_are_called_as_they_are(virtual, memory):
+def test_partials_methods_and_outer_decorators_are_notified_as_they_are(virtual, memory):
     calls = []
 
     class Shop:

@@ -5,7 +5,7 @@ from collections.abc import Collection, Mapping, Sequence
 from zkcoord._runtime import clock
 from zkcoord.leases.backend import CHANNEL, SHARED
 from zkcoord.leases.memory.store import Claim, MemoryConnection, MemoryStore
-from zkcoord.leases.rosters import END, EXPIRY, NEW_TOKEN, NO_CALLS, Edit, Sheet
+from zkcoord.leases.rosters import END, EXPIRY, NEW_TOKEN, NOBODY, Edit, Snapshot
 
 
 class MemoryRosters:
@@ -13,9 +13,9 @@ class MemoryRosters:
 
     def join(
         self, connection: MemoryConnection, name: str, entry: Edit, span_us: int, *, match: str, head: str
-    ) -> Sheet:
+    ) -> Snapshot:
         with connection.store.step(connection, "join"):
-            found = _sheet(connection.store, name)
+            found = _snapshot(connection.store, name)
             if not found.owner and head:
                 connection.store.entry(name).descriptions.clear()
             elif found.owner == SHARED and match in found.text and entry.owner not in found.text:
@@ -32,26 +32,26 @@ class MemoryRosters:
         name: str,
         edits: Sequence[Edit],
         span_us: int,
-        calls: Mapping[str, int] = NO_CALLS,
-    ) -> Sheet:
+        notified: Mapping[str, int] = NOBODY,
+    ) -> Snapshot:
         with connection.store.step(connection, "swap"):
-            found = _sheet(connection.store, name)
+            found = _snapshot(connection.store, name)
             text = found.text
             for edit in edits:
                 if found.owner == SHARED and edit.old in text:
                     text = text.replace(edit.old, _made(connection.store, name, edit, span_us))
             if text == found.text:
                 return found
-            _call(connection.store, calls)
+            _notify(connection.store, notified)
             return _save(connection.store, name, text, span_us)
 
-    def look(self, connection: MemoryConnection, name: str) -> Sheet:
+    def read(self, connection: MemoryConnection, name: str) -> Snapshot:
         with connection.store.step(connection, "look"):
-            return _sheet(connection.store, name)
+            return _snapshot(connection.store, name)
 
     def close(self, connection: MemoryConnection, name: str, text: str, owners: Collection[str]) -> bool:
         with connection.store.step(connection, "close"):
-            is_same = _sheet(connection.store, name)[:2] == (SHARED, text)
+            is_same = _snapshot(connection.store, name)[:2] == (SHARED, text)
             if is_same:
                 entry = connection.store.entry(name)
                 entry.holder, entry.descriptions = None, {}
@@ -63,20 +63,20 @@ class MemoryRosters:
         with connection.store.step(connection, "descriptions"):
             return {**connection.store.entry(name).descriptions}
 
-    def call(self, connection: MemoryConnection, name: str, tokens: Mapping[str, int]) -> None:
+    def notify(self, connection: MemoryConnection, name: str, tokens: Mapping[str, int]) -> None:
         with connection.store.step(connection, "call"):
-            _call(connection.store, tokens)
+            _notify(connection.store, tokens)
 
 
-def _call(store: MemoryStore, tokens: Mapping[str, int]) -> None:
+def _notify(store: MemoryStore, tokens: Mapping[str, int]) -> None:
     for owner, token in tokens.items():
         if listener := store.listeners.get(owner[:CHANNEL]):
             listener.calls.put(f"{owner} {token}")
 
 
-def _sheet(store: MemoryStore, name: str) -> Sheet:
+def _snapshot(store: MemoryStore, name: str) -> Snapshot:
     holder = store.entry(name).holder
-    return Sheet(holder.owner, holder.data.decode(), int(store.wall() * 1e6)) if holder else Sheet()
+    return Snapshot(holder.owner, holder.data.decode(), int(store.wall() * 1e6)) if holder else Snapshot()
 
 
 def _made(store: MemoryStore, name: str, edit: Edit, span_us: int) -> str:
@@ -93,7 +93,7 @@ def _made(store: MemoryStore, name: str, edit: Edit, span_us: int) -> str:
     )
 
 
-def _save(store: MemoryStore, name: str, text: str, span_us: int) -> Sheet:
+def _save(store: MemoryStore, name: str, text: str, span_us: int) -> Snapshot:
     entry, ends = store.entry(name), clock.now() + span_us / 1e6
     entry.holder = Claim(SHARED, text.encode(), max(ends, entry.holder.ends if entry.holder else ends))
-    return _sheet(store, name)._replace(is_changed=True)
+    return _snapshot(store, name)._replace(is_changed=True)

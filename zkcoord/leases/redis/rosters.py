@@ -12,7 +12,7 @@ from typing import Any
 from zkcoord.leases.backend import CHANNEL, SHARED
 from zkcoord.leases.redis.client import namespace, on_node
 from zkcoord.leases.redis.locks import _evaluate, _pack
-from zkcoord.leases.rosters import END, EXPIRY, NEW_TOKEN, NO_CALLS, Edit, Sheet
+from zkcoord.leases.rosters import END, EXPIRY, NEW_TOKEN, NOBODY, Edit, Snapshot
 
 # The answer is one string, which a client reads much faster than a list: whether the roster was written, the
 # server's clock, a space, and the value of the lock's key.
@@ -53,8 +53,8 @@ end
 if data ~= '' then redis.call('hset', members, me, data) end
 return save()
 """
-# ARGV ends in calls, one to a line: a channel, a space and the message. Users may lack that right, hence `pcall`.
-_CALL = r"""
+# ARGV ends in notifications, one to a line: a channel, a space and the message. Users may lack that right, so `pcall`.
+_NOTIFY = r"""
 for channel, message in string.gmatch(ARGV[#ARGV], '(%S+) ([^\n]+)') do redis.pcall('publish', channel, message) end
 """
 # After the span, ARGV has the four fields of each `Edit`.
@@ -69,10 +69,10 @@ for i = 2, is_roster and #ARGV - 1 or 0, 4 do
   end
 end
 if not is_changed then return answer('0') end
-{_CALL}
+{_NOTIFY}
 return save()
 """
-_LOOK = f"{_READ} return answer('0')"
+_SNAPSHOT = f"{_READ} return answer('0')"
 # The next token will be the clock. A token that is ahead of the clock is kept, as long as a plain lock would.
 _CLOSE = f"""{_READ}
 if held ~= ARGV[1] then return 0 end
@@ -94,8 +94,12 @@ return found
 class RedisRosters:
     """The `Rosters` of Redis."""
 
-    def join(self, connection: Any, name: str, entry: Edit, span_us: int, *, match: str, head: str) -> Sheet:
-        return _sheet(_run(connection, _JOIN, name, span_us, entry.owner, entry.new, entry.data, match, head))
+    def join(
+        self, connection: Any, name: str, entry: Edit, span_us: int, *, match: str, head: str
+    ) -> Snapshot:
+        return _snapshot(
+            _run(connection, _JOIN, name, span_us, entry.owner, entry.new, entry.data, match, head)
+        )
 
     def swap(
         self,
@@ -103,13 +107,13 @@ class RedisRosters:
         name: str,
         edits: Sequence[Edit],
         span_us: int,
-        calls: Mapping[str, int] = NO_CALLS,
-    ) -> Sheet:
+        notified: Mapping[str, int] = NOBODY,
+    ) -> Snapshot:
         words = [word for edit in edits for word in edit]
-        return _sheet(_run(connection, _SWAP, name, span_us, *words, _lines(connection, calls)))
+        return _snapshot(_run(connection, _SWAP, name, span_us, *words, _lines(connection, notified)))
 
-    def look(self, connection: Any, name: str) -> Sheet:
-        return _sheet(_run(connection, _LOOK, name))
+    def read(self, connection: Any, name: str) -> Snapshot:
+        return _snapshot(_run(connection, _SNAPSHOT, name))
 
     def close(self, connection: Any, name: str, text: str, owners: Collection[str]) -> bool:
         return bool(_run(connection, _CLOSE, name, SHARED + text))
@@ -117,17 +121,17 @@ class RedisRosters:
     def descriptions(self, connection: Any, name: str, owners: Sequence[str]) -> Mapping[str, bytes]:
         return dict(zip(owners, _run(connection, _DESCRIPTIONS, name, *owners), strict=True))
 
-    def call(self, connection: Any, name: str, tokens: Mapping[str, int]) -> None:
-        _run(connection, _CALL, name, _lines(connection, tokens))
+    def notify(self, connection: Any, name: str, tokens: Mapping[str, int]) -> None:
+        _run(connection, _NOTIFY, name, _lines(connection, tokens))
 
 
-def _lines(connection: Any, calls: Mapping[str, int]) -> str:
-    return "\n".join(f"{namespace(connection)}wake:{one[:CHANNEL]} {one} {calls[one]}" for one in calls)
+def _lines(connection: Any, notified: Mapping[str, int]) -> str:
+    return "\n".join(f"{namespace(connection)}wake:{one[:CHANNEL]} {one} {notified[one]}" for one in notified)
 
 
-def _sheet(answer: bytes) -> Sheet:
+def _snapshot(answer: bytes) -> Snapshot:
     start, _, held = answer.decode(errors="replace").partition(" ")
-    return Sheet(held[: len(SHARED)], held[len(SHARED) :], int(start[1:]), start[0] == "1")
+    return Snapshot(held[: len(SHARED)], held[len(SHARED) :], int(start[1:]), start[0] == "1")
 
 
 def _run(connection: Any, script: str, name: str, *values: str | int) -> Any:

@@ -16,17 +16,17 @@ from zkcoord._runtime.mail import Mailbox, Steps
 from zkcoord.errors import AlreadyHeldError, GrantLostError
 from zkcoord.leases.lease import Lease, Renewer, hold_here, lease_of
 from zkcoord.leases.long_lease import LongLease, SparingLease
-from zkcoord.leases.shared.seat import REFRESH_S, Behind, Refused, Seat, renew_seats
-from zkcoord.leases.shared.steps import steps_for
+from zkcoord.leases.shared.membership import REFRESH_S, Behind, Membership, Refused, renew_members
+from zkcoord.leases.shared.stored_roster import stored_roster
 
 #: An acquire that ends within so many seconds asks who holds the lock, for its error. Longer than any pause.
 _ENDS_SOON_S = 4.0
 
 
 class SharedLease(Lease):
-    """Waits, is renewed and ends as any lease, but by the steps of a `Seat`."""
+    """Waits, is renewed and ends as any lease, but by the steps of a `Membership`."""
 
-    store: Seat
+    store: Membership
     _paired: Hold | None = None  # the owner's hold on the other side of a read/write lock
 
     def __init__(
@@ -41,11 +41,11 @@ class SharedLease(Lease):
         # Each acquire of permits is an owner of its own. Its description is the caller's, which is encoded only once.
         super().__init__(renewer, mailbox, spec, alone(user) if spec.rule.weight else user, lease_s, limit_s)
         self.owner = user
-        self.store = Seat(steps_for(renewer, spec.path), spec.rule, self.id)
+        self.store = Membership(stored_roster(renewer, spec.path), spec.rule, self.id)
         self.group = spec.path
 
     def wake(self, token: int = 0) -> None:
-        self.store.called = token or self.store.called
+        self.store.notified_with = token or self.store.notified_with
         super().wake()  # without the token: nothing is handed over, since the lease has to be extended first
 
     def post(self, event: Event | None) -> None:
@@ -55,7 +55,7 @@ class SharedLease(Lease):
             super().post(event)
 
     def renew_all(self, batch: list[Lease], connection: object) -> Collection[str]:
-        return renew_seats(connection, [cast("Seat", lease.store) for lease in batch], self.lease_s)
+        return renew_members(connection, [cast("Membership", lease.store) for lease in batch], self.lease_s)
 
     def _wait(self) -> Steps[int]:
         self._prepare(pairs=bool(self.spec.others))
@@ -71,7 +71,7 @@ class SharedLease(Lease):
         return None
 
     def _prepare(self, *, pairs: bool) -> None:
-        """Tell the seat what it needs for the next `take`. Raises as `find_paired_hold`."""
+        """Tell the member what it needs for the next `take`. Raises as `find_paired_hold`."""
         if pairs:
             self._paired = self.find_paired_hold()
             self.store.paired = lease_of(self._paired).id if self._paired else ""
@@ -91,7 +91,7 @@ class SharedLease(Lease):
 
     def _pause_s(self, answer: object, now: float) -> float:
         pause_s = super()._pause_s(answer, now)
-        if isinstance(answer, Behind) and answer.ahead and self.renewer.waiters.are_called:
+        if isinstance(answer, Behind) and answer.ahead and self.renewer.waiters.are_notified:
             return max(pause_s, REFRESH_S)  # each waiter is called when its turn comes
         return pause_s
 

@@ -25,7 +25,7 @@ from zkcoord.leases.listing import members_of
 from zkcoord.leases.locks import LeaseGrant, LeaseLock
 from zkcoord.leases.refusals import BlockedError
 from zkcoord.leases.shared.lease import SharedLease, UpgradeLease
-from zkcoord.leases.shared.steps import RosterSteps, steps_for
+from zkcoord.leases.shared.stored_roster import StoredRoster, stored_roster
 
 T = TypeVar("T")
 
@@ -39,7 +39,7 @@ class RosterLock(LeaseLock[LeaseGrant]):
     def _follow(self, rule: Rule, sibling: str | None = None) -> Self:
         self._spec = replace(self._spec, rule=rule, sibling=sibling)
         if self._kept is not None:
-            steps_for(self._kept, self.path)  # refuses Redlock
+            stored_roster(self._kept, self.path)  # refuses Redlock
         return self
 
     def queue(self, *, timeout: float | timedelta = 10.0) -> tuple[Member, ...]:
@@ -55,26 +55,26 @@ class RosterLock(LeaseLock[LeaseGrant]):
             QueueConflictError: another kind of lock uses this path.
         """
 
-        def look(steps: RosterSteps, connection: object) -> tuple[Member, ...] | ZkCoordError:
-            roster = steps.look(connection)
+        def read(stored: StoredRoster, connection: object) -> tuple[Member, ...] | ZkCoordError:
+            roster = stored.read(connection)
             return roster.conflict(self._spec.rule) or members_of(
-                self.path, steps.standings(connection, roster)
+                self.path, stored.standings(connection, roster)
             )
 
-        return self._on_roster(look, timeout)
+        return self._on_roster(read, timeout)
 
     def _on_roster(
-        self, step: Callable[[RosterSteps, object], T | ZkCoordError], timeout: float | timedelta
+        self, step: Callable[[StoredRoster, object], T | ZkCoordError], timeout: float | timedelta
     ) -> T:
         """Run a step, and raise the error that it returns."""
-        steps = steps_for(self._renewer(), self.path)
+        stored = stored_roster(self._renewer(), self.path)
         until = clock.now() + seconds("timeout", timeout, is_positive=True)
 
         def patiently(connection: object) -> list[T | ZkCoordError]:
             """Answer in a list, since the pool takes a bare error for that of the connection."""
             while True:
                 try:
-                    return [step(steps, connection)]
+                    return [step(stored, connection)]
                 except BlockedError:
                     if clock.now() >= until:
                         raise
@@ -155,14 +155,14 @@ class LeaseSemaphore(RosterLock):
         """
         rule = self._spec.rule
 
-        def look(steps: RosterSteps, connection: object) -> int | ZkCoordError:
-            roster = steps.look(connection)
+        def read(stored: StoredRoster, connection: object) -> int | ZkCoordError:
+            roster = stored.read(connection)
             limit = roster.limit or rule.limit
             return roster.conflict(rule) or (
                 roster.free_permits(limit) if limit else bad_limit(self.path, rule, None)
             )
 
-        return self._on_roster(look, timeout)
+        return self._on_roster(read, timeout)
 
     def resize(self, permits: int, *, timeout: float | timedelta = 10.0) -> None:
         """
@@ -181,7 +181,7 @@ class LeaseSemaphore(RosterLock):
             QueueConflictError: as for `queue`.
         """
         limit = check_count("permits", permits)
-        self._on_roster(lambda steps, connection: steps.resize(connection, limit), timeout)
+        self._on_roster(lambda stored, connection: stored.resize(connection, limit), timeout)
 
     def _with_weight(self, permits: int) -> Self:
         """Return a semaphore whose acquires take so many permits. `cancel` of this one ends them as well."""

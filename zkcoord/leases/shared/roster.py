@@ -18,7 +18,7 @@ from zkcoord._core.names import READ, WRITE, Rule, permits
 from zkcoord._lock import identity
 from zkcoord.errors import QueueConflictError, ZkCoordError
 from zkcoord.leases.backend import SHARED
-from zkcoord.leases.rosters import END, Sheet
+from zkcoord.leases.rosters import END, Snapshot
 
 #: The states of an entry. One that has joined may be a holder, too: a free permit takes only one request.
 #: The state of a holder that an operator has ended is `BROKEN` and the time in ms.
@@ -117,11 +117,11 @@ class Roster:
     is_ours = is_kept = False
     limit: int | None = None
 
-    def __init__(self, path: str, sheet: Sheet) -> None:
-        self.path, self.sheet = path, sheet
+    def __init__(self, path: str, snapshot: Snapshot) -> None:
+        self.path, self.snapshot = path, snapshot
         self.members: list[Entry] = []
-        if sheet.owner == SHARED:
-            head, _, entries = sheet.text.removesuffix(END).rpartition(_MEMBERS)
+        if snapshot.owner == SHARED:
+            head, _, entries = snapshot.text.removesuffix(END).rpartition(_MEMBERS)
             try:
                 limit, is_kept = _read_head(head)
                 self.members = [*map(_read_entry, entries.split(";")[:-1])]
@@ -137,7 +137,7 @@ class Roster:
 
     def left_s(self, one: Entry) -> float:
         """Return the seconds until a member expires."""
-        return (int(one.until) - self.sheet.now_us) / 1e6
+        return (int(one.until) - self.snapshot.now_us) / 1e6
 
     @property
     def is_unused(self) -> bool:
@@ -162,7 +162,7 @@ class Roster:
 
     def dead(self, but: str = "") -> list[Entry]:
         """Return the members to remove: those that have expired, unless a living waiter is ahead of them."""
-        now = self.sheet.now_us
+        now = self.snapshot.now_us
         if all(int(one.until) > now for one in self.members):
             return []
         holders, found, before = self.holders(), [], now
@@ -175,7 +175,7 @@ class Roster:
 
     def conflict(self, rule: Rule) -> ZkCoordError | None:
         """Return the error if another kind of lock uses the path."""
-        owner, text = self.sheet.owner, self.sheet.text
+        owner, text = self.snapshot.owner, self.snapshot.text
         if owner and owner != SHARED:
             return QueueConflictError(self.path, (identity.describe("a plain lock", text.encode()),))
         if owner and not self.is_ours:

@@ -16,7 +16,7 @@ from typing import Any
 from zkcoord._runtime import clock
 from zkcoord.leases.backend import CHANNEL, SHARED
 from zkcoord.leases.refusals import BlockedError
-from zkcoord.leases.rosters import END, EXPIRY, NEW_TOKEN, NO_CALLS, Edit, Sheet
+from zkcoord.leases.rosters import END, EXPIRY, NEW_TOKEN, NOBODY, Edit, Snapshot
 from zkcoord.leases.sql import locks
 from zkcoord.leases.sql.client import kind_of, next_row, prefix_of, prefixed
 from zkcoord.leases.sql.errors import is_locked, is_missing_table
@@ -93,7 +93,9 @@ class SqlRosters:
     def __init__(self, backend: locks.SqlBackend) -> None:
         self._backend = backend
 
-    def join(self, connection: Any, name: str, entry: Edit, span_us: int, *, match: str, head: str) -> Sheet:
+    def join(
+        self, connection: Any, name: str, entry: Edit, span_us: int, *, match: str, head: str
+    ) -> Snapshot:
         self._backend._is_postgres = _is_postgres(connection)  # for its `announcers`
         if head and locks._stored(name) != name and len(path := json.dumps(name)) <= locks._MAX_LISTED:
             head = head.replace("{", f'{{"path":{path},', 1)  # a listing could not undo the hash
@@ -105,12 +107,12 @@ class SqlRosters:
             if cursor is None and head:
                 make_table(connection, "zkcoord_locks", prefix_of(connection))
                 break
-            if sheet := self._written(connection, name, cursor):
+            if snapshot := self._written(connection, name, cursor):
                 if what != "join" and entry.data:
                     _run(connection, "tell", name, values, 1)
                 self._backend.sweep(connection)
-                return sheet
-        return self.look(connection, name)
+                return snapshot
+        return self.read(connection, name)
 
     def swap(
         self,
@@ -118,8 +120,8 @@ class SqlRosters:
         name: str,
         edits: Sequence[Edit],
         span_us: int,
-        calls: Mapping[str, int] = NO_CALLS,
-    ) -> Sheet:
+        notified: Mapping[str, int] = NOBODY,
+    ) -> Snapshot:
         values: dict[str, Any] = {"span": span_us, "bumps": int(any(NEW_TOKEN in one.new for one in edits))}
         for at, one in enumerate(edits):
             values |= {
@@ -132,16 +134,16 @@ class SqlRosters:
         also = "tell" if edits[0].data else "" if edits[0].new else "untell"
         is_one = also and _is_postgres(connection)
         cursor = _run(connection, f"swap_and_{also}" if is_one else "swap", name, values, len(edits))
-        sheet = self._written(connection, name, cursor)
-        if also and not is_one and (sheet or also == "untell"):
+        snapshot = self._written(connection, name, cursor)
+        if also and not is_one and (snapshot or also == "untell"):
             _run(connection, also, name, values, len(edits))
-        if sheet and calls:
-            self.call(connection, name, calls)
-        return sheet or self.look(connection, name)
+        if snapshot and notified:
+            self.notify(connection, name, notified)
+        return snapshot or self.read(connection, name)
 
-    def look(self, connection: Any, name: str) -> Sheet:
+    def read(self, connection: Any, name: str) -> Snapshot:
         cursor = _run(connection, "look", name, {})
-        return _sheet(cursor and next_row(cursor), False)
+        return _snapshot(cursor and next_row(cursor), False)
 
     def close(self, connection: Any, name: str, text: str, owners: Collection[str]) -> bool:
         if len(owners) > _ROWS:
@@ -166,22 +168,22 @@ class SqlRosters:
                 found |= {key[1:]: data.encode() for key, data in iter(partial(next_row, cursor), None)}
         return found
 
-    def call(self, connection: Any, name: str, tokens: Mapping[str, int]) -> None:
+    def notify(self, connection: Any, name: str, tokens: Mapping[str, int]) -> None:
         if _is_postgres(connection):
             _run(connection, "call", name, {"calls": ",".join(f"{one} {tokens[one]}" for one in tokens)})
 
-    def _written(self, connection: Any, name: str, cursor: Any) -> Sheet | None:
+    def _written(self, connection: Any, name: str, cursor: Any) -> Snapshot | None:
         """Return the path after a statement that has changed it. Any later state will do as well."""
         if cursor is not None and _is_postgres(connection):
             row = next_row(cursor)
-            return _sheet(row, True) if row else None
-        return self.look(connection, name)._replace(is_changed=True) if _has_changed(cursor) else None
+            return _snapshot(row, True) if row else None
+        return self.read(connection, name)._replace(is_changed=True) if _has_changed(cursor) else None
 
 
-def _sheet(row: Any, is_changed: bool) -> Sheet:
+def _snapshot(row: Any, is_changed: bool) -> Snapshot:
     if not row or row[2] <= row[3]:
-        return Sheet(is_changed=is_changed)
-    return Sheet(row[0], row[1], int(row[3]), is_changed)
+        return Snapshot(is_changed=is_changed)
+    return Snapshot(row[0], row[1], int(row[3]), is_changed)
 
 
 def _names(owners: Collection[str]) -> dict[str, str]:

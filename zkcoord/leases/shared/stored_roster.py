@@ -1,4 +1,4 @@
-"""`RosterSteps`: the changes to one path's roster. Each is made of requests to `Rosters`, and may be repeated."""
+"""`StoredRoster`: the changes to one path's roster. Each is made of requests to `Rosters`, and may be repeated."""
 
 import os
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
@@ -8,7 +8,7 @@ from zkcoord._core.names import Rule, permits
 from zkcoord.errors import ZkCoordError
 from zkcoord.leases.backend import Standing, broken_owner
 from zkcoord.leases.lease import Renewer
-from zkcoord.leases.rosters import NO_CALLS, Edit, Rosters, Sheet
+from zkcoord.leases.rosters import NOBODY, Edit, Rosters, Snapshot
 from zkcoord.leases.shared.roster import (
     BROKEN,
     HOLDS,
@@ -30,27 +30,29 @@ KEPT_US = 400 * 86_400 * 1_000_000
 _EDITS = 16
 
 
-class RosterSteps:
+class StoredRoster:
     """Has no state. `waiters` are those of this process, which are woken without a request."""
 
     def __init__(self, rosters: Rosters, waiters: Waiters, path: str) -> None:
         self.rosters, self._waiters, self.path = rosters, waiters, path
 
-    def look(self, connection: object) -> Roster:
-        return Roster(self.path, self.rosters.look(connection, self.path))
+    def read(self, connection: object) -> Roster:
+        return Roster(self.path, self.rosters.read(connection, self.path))
 
     def join(self, connection: object, entry: Edit, span_us: int, rule: Rule, head: str) -> Roster:
-        sheet = self.rosters.join(connection, self.path, entry, span_us, match=match_of(rule), head=head)
-        return Roster(self.path, sheet)
+        snapshot = self.rosters.join(connection, self.path, entry, span_us, match=match_of(rule), head=head)
+        return Roster(self.path, snapshot)
 
     def swap(
-        self, connection: object, edits: Sequence[Edit], span_us: int, calls: Mapping[str, int] = NO_CALLS
+        self, connection: object, edits: Sequence[Edit], span_us: int, notified: Mapping[str, int] = NOBODY
     ) -> Roster:
         """Make at least one edit, in their order. Return the roster after the last one."""
         for start in range(0, len(edits), _EDITS):
             some, is_last = edits[start : start + _EDITS], start + _EDITS >= len(edits)
-            sheet = self.rosters.swap(connection, self.path, some, span_us, calls if is_last else NO_CALLS)
-        return Roster(self.path, sheet)
+            snapshot = self.rosters.swap(
+                connection, self.path, some, span_us, notified if is_last else NOBODY
+            )
+        return Roster(self.path, snapshot)
 
     def remove(self, connection: object, seen: Roster, gone: Sequence[Entry]) -> Roster:
         """
@@ -59,26 +61,26 @@ class RosterSteps:
         An expired member that has been renewed meanwhile stays, and one that is removed cannot be renewed. So nobody
         is granted in the place of a member that believes to hold the lock. The last member takes the roster along.
         """
-        owners, free = [one.owner for one in gone], Sheet(is_changed=True)
+        owners, free = [one.owner for one in gone], Snapshot(is_changed=True)
         is_last = len(gone) == len(seen.members) and not seen.is_kept
-        if is_last and self.rosters.close(connection, self.path, seen.sheet.text, owners):
+        if is_last and self.rosters.close(connection, self.path, seen.snapshot.text, owners):
             return Roster(self.path, free)
         if not gone:
-            return self.look(connection)
+            return self.read(connection)
         # Those that were ahead have been called, or never waited. The calls that can be foreseen go with the edits.
         spared = {*takewhile(lambda owner: owner not in owners, (one.owner for one in seen.members))}
         rest = [one for one in seen.members if one.owner not in owners]
-        calls = {
+        notified = {
             one: token
-            for one, token in _let_in(gone, rest, seen.limit, spared)
+            for one, token in _admitted(gone, rest, seen.limit, spared)
             if one not in self._waiters.all
         }
         edits = [Edit(one.owner, one.text) for one in gone]
-        after = self.swap(connection, edits, KEPT_US * seen.is_kept, calls)
-        if after.is_unused and self.rosters.close(connection, self.path, after.sheet.text, ()):
-            return Roster(self.path, free._replace(is_changed=after.sheet.is_changed))
-        if after.members and after.sheet.is_changed:
-            self._call(connection, _let_in(gone, after.members, after.limit, {*spared, *calls}))
+        after = self.swap(connection, edits, KEPT_US * seen.is_kept, notified)
+        if after.is_unused and self.rosters.close(connection, self.path, after.snapshot.text, ()):
+            return Roster(self.path, free._replace(is_changed=after.snapshot.is_changed))
+        if after.members and after.snapshot.is_changed:
+            self._notify(connection, _admitted(gone, after.members, after.limit, {*spared, *notified}))
         return after
 
     def tidy(self, connection: object, roster: Roster, but: str = "") -> Roster:
@@ -87,7 +89,7 @@ class RosterSteps:
             roster = self.remove(connection, roster, dead)
         return roster
 
-    def _call(self, connection: object, waiters: Iterable[tuple[str, int]]) -> None:
+    def _notify(self, connection: object, waiters: Iterable[tuple[str, int]]) -> None:
         elsewhere = {}
         for owner, token in waiters:
             if here := self._waiters.all.get(owner):
@@ -95,14 +97,14 @@ class RosterSteps:
             else:
                 elsewhere[owner] = token
         if elsewhere:
-            self.rosters.call(connection, self.path, elsewhere)
+            self.rosters.notify(connection, self.path, elsewhere)
 
     # --- for operators
 
     def resize(self, connection: object, limit: int) -> ZkCoordError | None:
         """Set a semaphore's limit, and keep it. Return the error if the path has another kind of lock."""
         rule, wanted = permits(1, None), limit_text(limit, True)
-        roster = self.look(connection)
+        roster = self.read(connection)
         while True:
             roster = self.tidy(connection, roster)
             if error := roster.conflict(rule):
@@ -111,7 +113,7 @@ class RosterSteps:
                 nobody, head = Edit(os.urandom(16).hex(), ""), head_of(permits(1, limit), is_kept=True)
                 roster = self.join(connection, nobody, KEPT_US, rule, head)
             elif (found := limit_text(roster.limit, roster.is_kept)) == wanted:
-                self._call(connection, _let_in((), roster.members, roster.limit, ()))
+                self._notify(connection, _admitted((), roster.members, roster.limit, ()))
                 return None
             else:
                 # Without their state, holders above a smaller limit would be listed as waiters.
@@ -141,7 +143,7 @@ class RosterSteps:
 
     def disown(self, connection: object, token: int, at_ms: int) -> bool:
         """As `Records.disown`. A writer that also reads has two members with this token."""
-        roster = self.look(connection)
+        roster = self.read(connection)
         while True:
             holders = roster.holders()
             found = [one for one in roster.members if one.token == token and one.owner in holders]
@@ -151,12 +153,12 @@ class RosterSteps:
             roster = self.swap(connection, [_with_state(one, f"{BROKEN}{at_ms}") for one in found], 0)
 
 
-def steps_for(renewer: Renewer, path: str) -> RosterSteps:
+def stored_roster(renewer: Renewer, path: str) -> StoredRoster:
     """Return the steps for a path. Raises `ConfigError` if the store has no rosters."""
-    return RosterSteps(renewer.rosters, renewer.waiters, path)
+    return StoredRoster(renewer.rosters, renewer.waiters, path)
 
 
-def _let_in(
+def _admitted(
     gone: Sequence[Entry], members: list[Entry], limit: int | None, spared: Container[str]
 ) -> Iterator[tuple[str, int]]:
     """Yield owner and token of the members that may hold the lock without knowing it, now that others are gone."""

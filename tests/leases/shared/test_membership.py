@@ -12,8 +12,8 @@ from tests.support.stores import KINDS, ZOOKEEPERS
 from tests.support.waiting import PATIENCE_S
 from zkcoord._core.names import READ, WRITE, permits
 from zkcoord.leases.backend import CHANNEL, SHARED
-from zkcoord.leases.shared.seat import Behind, Seat, renew_seats
-from zkcoord.leases.shared.steps import steps_for
+from zkcoord.leases.shared.membership import Behind, Membership, renew_members
+from zkcoord.leases.shared.stored_roster import stored_roster
 
 pytestmark = [
     pytest.mark.fronts("threads"),
@@ -46,33 +46,33 @@ class Store:
     def __init__(self, place):
         self.renewer = place.lock()._renewer()
         self.connection = self.renewer.store.connect()
-        self.steps = steps_for(self.renewer, place.path)
-        self.network = self.steps.rosters = Network(self.steps.rosters)
+        self.stored = stored_roster(self.renewer, place.path)
+        self.network = self.stored.rosters = Network(self.stored.rosters)
         # Makes the table.
-        self.drop(self.seated(ONE))
+        self.drop(self.joined(ONE))
         self.network.sent.clear()
 
     def close(self):
         self.renewer.store.close(self.connection)
 
-    def seat(self, rule):
-        return Seat(self.steps, rule, os.urandom(16).hex())
+    def member(self, rule):
+        return Membership(self.stored, rule, os.urandom(16).hex())
 
-    def seated(self, rule, lease_s=LONG_S):
-        self.take(seat := self.seat(rule), lease_s)
-        return seat
+    def joined(self, rule, lease_s=LONG_S):
+        self.take(member := self.member(rule), lease_s)
+        return member
 
-    def take(self, seat, lease_s=LONG_S, waits=True):
-        return seat.take(self.connection, "", "", lease_s, '{"v":1}', waits)
+    def take(self, member, lease_s=LONG_S, waits=True):
+        return member.take(self.connection, "", "", lease_s, '{"v":1}', waits)
 
-    def renew(self, seat, lease_s=LONG_S):
-        return seat.renew(self.connection, "", "", lease_s)
+    def renew(self, member, lease_s=LONG_S):
+        return member.renew(self.connection, "", "", lease_s)
 
-    def drop(self, seat):
-        return seat.drop(self.connection, "", "")
+    def drop(self, member):
+        return member.drop(self.connection, "", "")
 
-    def look(self):
-        return self.steps.look(self.connection)
+    def read(self):
+        return self.stored.read(self.connection)
 
     def requests(self):
         found, self.network.sent = [name for name, _ in self.network.sent], []
@@ -87,23 +87,23 @@ def store(place):
 
 @pytest.mark.parametrize("rule", [permits(2, 5), READER])
 def test_free_permit_or_read_lock_is_one_request_and_so_is_its_release(store, rule):
-    first, second = store.seated(rule), store.seated(rule)
+    first, second = store.joined(rule), store.joined(rule)
     assert store.drop(second)
     assert ["join", "join", "swap"] == store.requests()
     assert store.drop(first)
-    assert "" == store.look().sheet.owner
+    assert "" == store.read().snapshot.owner
 
 
 def test_release_calls_only_those_that_get_a_permit(store):
-    holder, *waiters = [store.seated(permits(weight, 2)) for weight in (2, 1, 1, 1, 1)]
+    holder, *waiters = [store.joined(permits(weight, 2)) for weight in (2, 1, 1, 1, 1)]
     called = []
-    store.network.call = lambda _, __, tokens: called.extend(tokens)
+    store.network.notify = lambda _, __, tokens: called.extend(tokens)
     store.drop(holder)
     assert [one._owner for one in waiters[:2]] == called
 
 
 def test_call_that_can_be_foreseen_goes_with_the_release(store):
-    holder, waiter = store.seated(ONE), store.seated(ONE)
+    holder, waiter = store.joined(ONE), store.joined(ONE)
     assert store.renew(holder)  # whose answer shows the waiter
     store.requests()
     store.network.swap = Mock(wraps=store.network.rosters.swap)
@@ -112,69 +112,69 @@ def test_call_that_can_be_foreseen_goes_with_the_release(store):
 
 
 def test_dead_holder_is_removed_before_the_next_is_granted(store):
-    dead = store.seated(ONE)
+    dead = store.joined(ONE)
     store.renew(dead, OVER_S)
-    assert isinstance(store.take(store.seat(ONE)), int)
+    assert isinstance(store.take(store.member(ONE)), int)
     assert (False, False) == (store.renew(dead), store.drop(dead))
-    assert isinstance(store.take(store.seat(ONE)), Behind)  # its late release has freed nothing
+    assert isinstance(store.take(store.member(ONE)), Behind)  # its late release has freed nothing
 
 
 def test_holder_that_renews_at_the_last_moment_is_not_removed(store):
-    slow = store.seated(ONE)
+    slow = store.joined(ONE)
     store.renew(slow, OVER_S)
-    seen = store.look()
+    seen = store.read()
     assert store.renew(slow)
-    assert [slow._owner] == [one.owner for one in store.steps.tidy(store.connection, seen).members]
+    assert [slow._owner] == [one.owner for one in store.stored.tidy(store.connection, seen).members]
 
 
 def test_requests_that_arrive_again_change_nothing(store):
-    holder, waiter = store.seated(WRITER), store.seated(WRITER)
+    holder, waiter = store.joined(WRITER), store.joined(WRITER)
     store.drop(holder)
     assert isinstance(store.take(waiter), int)
-    reader = store.seat(READER)
+    reader = store.member(READER)
     reader.paired = waiter._owner
     assert isinstance(store.take(reader), int)
-    before = store.look().members
+    before = store.read().members
     for _, send in store.network.sent[2:]:  # all but those of the first holder, which would bring it back
         send()
-    assert before == store.look().members
+    assert before == store.read().members
 
 
 def test_late_join_does_not_bring_a_lost_holder_back(store):
-    lost = store.seated(ONE)
+    lost = store.joined(ONE)
     ((_, join),) = store.network.sent
     store.renew(lost, OVER_S)
-    store.seated(ONE)
+    store.joined(ONE)
     join()
     assert not store.renew(lost)
 
 
 @pytest.mark.timing
 def test_lease_counts_from_the_take_that_is_answered(store):
-    seat = store.seated(ONE, 5.0)
-    seat._seen = None  # the answer was lost
-    assert isinstance(store.take(seat), int)
-    roster = store.look()
+    member = store.joined(ONE, 5.0)
+    member._seen = None  # the answer was lost
+    assert isinstance(store.take(member), int)
+    roster = store.read()
     assert [True] == [roster.left_s(one) > 5.0 for one in roster.members]
 
 
 @pytest.mark.parametrize("is_foreseen", [False, True])
 def test_call_reaches_the_waiters_process(store, place, is_foreseen):
-    backend, (holder, waiter) = store.renewer.store, [store.seated(ONE) for _ in range(2)]
+    backend, (holder, waiter) = store.renewer.store, [store.joined(ONE) for _ in range(2)]
     if place.kind not in ("redis", "postgres", "memory"):
         pytest.skip("its waiters poll")
     assert not is_foreseen or store.renew(holder)
     connection = backend.connect()
-    with closing(backend.listen(connection, waiter._owner[:CHANNEL])) as calls:
-        next(calls)
+    with closing(backend.listen(connection, waiter._owner[:CHANNEL])) as notified:
+        next(notified)
         store.drop(holder)
-        assert f"{waiter._owner} {store.look().members[0].token}" in islice(calls, int(PATIENCE_S))
+        assert f"{waiter._owner} {store.read().members[0].token}" in islice(notified, int(PATIENCE_S))
     backend.close(connection)
 
 
 def test_path_is_kept_as_long_as_its_longest_lease_and_no_longer(store, place):
-    store.seated(READER)
-    short = store.seated(READER, 5.0)
+    store.joined(READER)
+    short = store.joined(READER, 5.0)
     for _ in range(50):
         assert store.renew(short, 5.0)
     answer = store.renewer.store.take(store.connection, place.path, "a" * 32, 9.0, "{}", False)
@@ -183,22 +183,22 @@ def test_path_is_kept_as_long_as_its_longest_lease_and_no_longer(store, place):
 
 
 def test_call_is_no_grant(store):
-    store.seated(ONE)
-    waiter = store.seated(ONE)
-    waiter.called = store.look().members[1].token
+    store.joined(ONE)
+    waiter = store.joined(ONE)
+    waiter.notified_with = store.read().members[1].token
     assert isinstance(store.take(waiter), Behind)
-    assert 1 == len(store.look().holders())
+    assert 1 == len(store.read().holders())
 
 
 def test_writer_whose_join_was_slow_gets_a_newer_token(store):
     """A database reads its clock before it waits for the row."""
-    writer = store.seat(WRITER)
+    writer = store.member(WRITER)
     tokens = []
 
     def note(send):
-        sheet = send()
-        tokens.append(int(sheet.text.split()[-2]))
-        return sheet
+        snapshot = send()
+        tokens.append(int(snapshot.text.split()[-2]))
+        return snapshot
 
     store.network.fault = note
     assert store.take(writer) == tokens[-1] > tokens[0]
@@ -206,56 +206,56 @@ def test_writer_whose_join_was_slow_gets_a_newer_token(store):
 
 @pytest.mark.timing
 def test_many_holders_are_renewed_together_and_each_by_itself(store):
-    seats = [store.seated(READER) for _ in range(20)]
-    store.drop(seats.pop(3))
-    gone = seats[0]
-    store.steps.remove(store.connection, store.look(), store.look().members[:1])
+    members = [store.joined(READER) for _ in range(20)]
+    store.drop(members.pop(3))
+    gone = members[0]
+    store.stored.remove(store.connection, store.read(), store.read().members[:1])
     store.requests()
-    assert {one._owner for one in seats if one is not gone} == renew_seats(
-        store.connection, seats, 2 * LONG_S
+    assert {one._owner for one in members if one is not gone} == renew_members(
+        store.connection, members, 2 * LONG_S
     )
-    assert ["look", "swap", "swap"] == store.requests()
-    roster = store.look()
+    assert ["read", "swap", "swap"] == store.requests()
+    roster = store.read()
     assert all(roster.left_s(one) > LONG_S for one in roster.members)
-    assert 18 == sum(bool(one.data) for one in store.steps.standings(store.connection, roster))
+    assert 18 == sum(bool(one.data) for one in store.stored.standings(store.connection, roster))
 
 
 def test_broken_holder_keeps_its_permit_until_its_lease_ends(store):
-    holder = store.seat(ONE)
-    assert store.steps.disown(store.connection, store.take(holder), 1)
+    holder = store.member(ONE)
+    assert store.stored.disown(store.connection, store.take(holder), 1)
     assert (False, False) == (store.renew(holder), store.drop(holder))
-    assert isinstance(store.take(store.seat(ONE)), Behind)
-    assert not store.steps.disown(store.connection, store.look().members[1].token, 1)  # a waiter
+    assert isinstance(store.take(store.member(ONE)), Behind)
+    assert not store.stored.disown(store.connection, store.read().members[1].token, 1)  # a waiter
 
 
 def test_holders_above_a_smaller_limit_are_still_listed_as_holders(store):
     for _ in range(4):
-        store.seated(permits(1, 3))
-    store.steps.resize(store.connection, 1)
+        store.joined(permits(1, 3))
+    store.stored.resize(store.connection, 1)
     assert [True, True, True, False] == [
-        bool(one.token) for one in store.steps.standings(store.connection, store.look())
+        bool(one.token) for one in store.stored.standings(store.connection, store.read())
     ]
 
 
 def test_step_that_has_timed_out_writes_no_more(store):
-    store.seated(ONE)
-    seat = store.seat(ONE)
+    store.joined(ONE)
+    member = store.member(ONE)
 
     def overtaken(send):
-        store.network.fault, sheet = lambda send: send(), send()
-        store.drop(seat)
-        return sheet
+        store.network.fault, snapshot = lambda send: send(), send()
+        store.drop(member)
+        return snapshot
 
     store.network.fault = overtaken
     with pytest.raises(TimeoutError):
-        store.take(seat)
-    assert 1 == len(store.look().members)
+        store.take(member)
+    assert 1 == len(store.read().members)
 
 
 @pytest.mark.parametrize("rules", [[permits(1, 3), permits(2, 3), permits(3, 3)], [READER, READER, WRITER]])
 def test_no_order_of_late_lost_and_repeated_requests_makes_too_many_holders(store, rules):
     random, late, holders, grants = Random(len(rules[0].marker)), [], {}, 0
-    seats = [store.seat(random.choice(rules)) for _ in range(5)]
+    members = [store.member(random.choice(rules)) for _ in range(5)]
 
     def fault(send):
         chance = random.random()
@@ -267,27 +267,27 @@ def test_no_order_of_late_lost_and_repeated_requests_makes_too_many_holders(stor
         return answer
 
     for _ in range(250):
-        seat, act = random.choice(seats), random.random()
+        member, act = random.choice(members), random.random()
         store.network.fault = fault
         try:
             if late and act < 0.15:
                 late.pop(random.randrange(len(late)))()
-            elif seat not in holders and act < 0.9:
-                if isinstance(token := store.take(seat), int):
-                    holders[seat], grants = token, grants + 1
-            elif seat in holders and act < 0.4:
-                assert store.renew(seat)
+            elif member not in holders and act < 0.9:
+                if isinstance(token := store.take(member), int):
+                    holders[member], grants = token, grants + 1
+            elif member in holders and act < 0.4:
+                assert store.renew(member)
             else:
-                holders.pop(seat, None)
-                seats[seats.index(seat)] = store.seat(random.choice(rules))
-                store.drop(seat)
+                holders.pop(member, None)
+                members[members.index(member)] = store.member(random.choice(rules))
+                store.drop(member)
         except ConnectionResetError:
             pass
         assert sum(one._rule.weight for one in holders) <= 3
         assert len(holders) == 1 or all(one._rule is not WRITER for one in holders)
         # Time passes: the members that nobody renews expire.
         store.network.fault = lambda send: send()
-        roster = store.look()
-        if dead := [one for one in roster.members if one.owner not in {seat._owner for seat in seats}]:
-            store.steps.remove(store.connection, roster, dead)
+        roster = store.read()
+        if dead := [one for one in roster.members if one.owner not in {member._owner for member in members}]:
+            store.stored.remove(store.connection, roster, dead)
     assert grants > 15

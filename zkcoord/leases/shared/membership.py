@@ -1,4 +1,4 @@
-"""`Seat`: one member of a semaphore or read/write lock, from joining the queue to leaving it."""
+"""`Membership`: one member of a semaphore or read/write lock, from joining the queue to leaving it."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from zkcoord.leases.backend import NEWCOMER, Busy, Place
 from zkcoord.leases.refusals import BlockedError
 from zkcoord.leases.rosters import EXPIRY, NEW_TOKEN, Edit
 from zkcoord.leases.shared.roster import HOLDS, JOINED, Entry, Roster, head_of, rule_of, want_of
-from zkcoord.leases.shared.steps import RosterSteps
+from zkcoord.leases.shared.stored_roster import StoredRoster
 
 #: A waiter extends its place after so many seconds. In between, it only reads.
 REFRESH_S = 1.0
@@ -39,7 +39,7 @@ class Refused(Busy):
     error: ZkCoordError | None = None  # None: the member with which this one is paired is gone
 
 
-class Seat:
+class Membership:
     """
     The `Holding` of one member.
 
@@ -49,12 +49,12 @@ class Seat:
 
     Attributes:
         paired: the id of the same owner's member on the other side of a read/write lock; empty without one.
-        called: the token with which another client has called this member; 0 if none has.
+        notified_with: the token with which another client has called this member; 0 if none has.
         wants_holder: whether a `Behind` needs the holder's description, which takes a request.
     """
 
     paired = ""
-    called = 0
+    notified_with = 0
     wants_holder = False
     _seen: Roster | None = None
     _token = 0  # of the grant
@@ -63,8 +63,8 @@ class Seat:
     _holder = "", b""
     _step: object = None  # identifies the `take` that may write
 
-    def __init__(self, steps: RosterSteps, rule: Rule, owner: str) -> None:
-        self._steps, self._rule, self._owner = steps, rule, owner
+    def __init__(self, stored: StoredRoster, rule: Rule, owner: str) -> None:
+        self._stored, self._rule, self._owner = stored, rule, owner
         self._want = want_of(rule)
         self._serials = count(1)
 
@@ -88,7 +88,7 @@ class Seat:
 
     def _take(self, connection: object, lease_s: float, keep_s: float) -> int | Busy:
         """Without `keep_s`, do not stay in the queue."""
-        step, called, self.called = self._step, self.called, 0
+        step, called, self.notified_with = self._step, self.notified_with, 0
         me = self._seen and self._seen.find(self._owner)
         leased = 0  # the serial number of a write in this step that has asked for a whole lease
         if not me:
@@ -98,9 +98,9 @@ class Seat:
         elif keep_s and me.state == JOINED and clock.now() >= self._written_at + REFRESH_S:
             roster, _ = self._write(connection, me, JOINED, keep_s)
         else:
-            roster = self._steps.look(connection)
+            roster = self._stored.read(connection)
         for _ in range(_ROUNDS):
-            roster = self._note(step, self._steps.tidy(connection, roster, but=self._owner))
+            roster = self._note(step, self._stored.tidy(connection, roster, but=self._owner))
             me, error = roster.find(self._owner), roster.refusal(self._rule)
             if error or (self.paired and not _is_held(roster.find(self.paired))):
                 self._leave(connection)
@@ -108,7 +108,7 @@ class Seat:
             if me is None:  # it has expired, or the roster was just being replaced, or is full
                 roster, leased = self._join(connection, lease_s)
             elif me.is_broken:  # before it knew of its grant
-                roster = self._steps.remove(connection, roster, [me])
+                roster = self._stored.remove(connection, roster, [me])
             elif roster.may_hold(me, beside=self.paired):
                 # A writer takes its token only now. One from before, while the path was free, may be older than that
                 # of a writer that has come and gone meanwhile.
@@ -128,7 +128,7 @@ class Seat:
 
     def _read_under_writer(self, connection: object, lease_s: float) -> int | Busy:
         """Stand right behind the owner's write member, with its token, so that no other writer gets in between."""
-        step, roster, leased = self._step, self._steps.look(connection), 0
+        step, roster, leased = self._step, self._stored.read(connection), 0
         for _ in range(_ROUNDS):
             me, writer = self._note(step, roster).find(self._owner), roster.find(self.paired)
             if writer is None or writer.is_broken:
@@ -138,13 +138,13 @@ class Seat:
                 self._token = int(me.token)
                 return self._token
             if me:  # it has waited before its owner became the writer, or an answer was lost
-                roster = self._steps.remove(connection, roster, [me])
+                roster = self._stored.remove(connection, roster, [me])
                 continue
             leased = next(self._serials)
             # The writer's entry changes, too. Otherwise this edit could be made twice.
             both = writer._replace(until=int(writer.until) + 1).text
             both += Entry(self._owner, "r", HOLDS, leased, writer.token, EXPIRY).text
-            roster = self._steps.swap(
+            roster = self._stored.swap(
                 connection, [Edit(self._owner, writer.text, both, self._data)], _us(lease_s)
             )
         return Busy(REFRESH_S)
@@ -159,14 +159,14 @@ class Seat:
         serial, self._written_at = next(self._serials), clock.now()
         text = Entry(self._owner, self._want, JOINED, serial, NEW_TOKEN, EXPIRY).text
         entry = Edit(self._owner, "", text, self._data)
-        return self._steps.join(connection, entry, _us(lease_s), self._rule, head_of(self._rule)), serial
+        return self._stored.join(connection, entry, _us(lease_s), self._rule, head_of(self._rule)), serial
 
     def _write(self, connection: object, me: Entry, state: str, span_s: float) -> tuple[Roster, int]:
         # Tokens of readers and writers rise in the order of their grants.
         token = NEW_TOKEN if state == HOLDS and not self._rule.weight else me.token
         edit, serial = self._edit(me._replace(state=state, token=token), me)
         self._written_at = clock.now()
-        return self._steps.swap(connection, [edit], _us(span_s)), serial
+        return self._stored.swap(connection, [edit], _us(span_s)), serial
 
     def _edit(self, new: Entry, old: Entry) -> tuple[Edit, int]:
         serial = next(self._serials)
@@ -179,7 +179,7 @@ class Seat:
         ahead = sum(one.owner not in holding and rule_of(one.want).marker in blockers for one in before)
         holder = before[0].owner
         if self.wants_holder and self._holder[0] != holder:
-            found = self._steps.rosters.descriptions(connection, roster.path, [holder])
+            found = self._stored.rosters.descriptions(connection, roster.path, [holder])
             self._holder = holder, found.get(holder, b"")
         # Only the next in line watches the leases. It calls the others if a holder has died.
         left_s = float("inf") if ahead else min(map(roster.left_s, before))
@@ -189,7 +189,7 @@ class Seat:
         )
 
     def renew(self, connection: object, name: str, owner: str, lease_s: float) -> bool:
-        return bool(renew_seats(connection, [self], lease_s))
+        return bool(renew_members(connection, [self], lease_s))
 
     def drop(self, connection: object, name: str, owner: str, is_overdue: bool = False) -> bool:
         self._step = None
@@ -199,38 +199,38 @@ class Seat:
         """Return whether it was there. A broken member stays until its lease ends, as the holder of a plain lock."""
         roster = self._seen
         if roster is None or roster.find(self._owner) is None:
-            roster = self._steps.look(connection)
+            roster = self._stored.read(connection)
         while (me := roster.find(self._owner)) and not me.is_broken:
-            roster = self._steps.remove(connection, roster, [me])
-            if roster.sheet.is_changed:
+            roster = self._stored.remove(connection, roster, [me])
+            if roster.snapshot.is_changed:
                 self._seen = None
-                self._steps.tidy(connection, roster)
+                self._stored.tidy(connection, roster)
                 return True
         return False
 
 
-def renew_seats(connection: object, seats: Sequence[Seat], lease_s: float) -> set[str]:
+def renew_members(connection: object, members: Sequence[Membership], lease_s: float) -> set[str]:
     """Extend the leases of holders of one path. Return the ids of those that still hold it."""
-    steps, renewed = seats[0]._steps, set[str]()
-    roster = seats[0]._seen if len(seats) == 1 else None
-    serials: dict[Seat, int] = {}
+    stored, renewed = members[0]._stored, set[str]()
+    roster = members[0]._seen if len(members) == 1 else None
+    serials: dict[Membership, int] = {}
     while True:
-        roster = roster or steps.look(connection)
+        roster = roster or stored.read(connection)
         entries, edits = {one.owner: one for one in roster.members}, []
-        for seat in seats:
-            me = entries.get(seat._owner)
+        for member in members:
+            me = entries.get(member._owner)
             # With another token, it is a `join` that has arrived late, after the holder was removed.
-            if me is None or me.is_broken or me.token != seat._token:
+            if me is None or me.is_broken or me.token != member._token:
                 continue
-            seat._seen = roster
-            if me.serial >= serials.get(seat, me.serial + 1):  # this write, or that of a later renewal
+            member._seen = roster
+            if me.serial >= serials.get(member, me.serial + 1):  # this write, or that of a later renewal
                 renewed.add(me.owner)
             else:
-                edit, serials[seat] = seat._edit(me._replace(state=HOLDS), me)
+                edit, serials[member] = member._edit(me._replace(state=HOLDS), me)
                 edits.append(edit)
         if not edits:
             return renewed
-        roster = steps.swap(connection, edits, _us(lease_s))
+        roster = stored.swap(connection, edits, _us(lease_s))
 
 
 def _is_held(member: Entry | None) -> bool:
