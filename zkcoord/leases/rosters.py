@@ -44,6 +44,21 @@ class Edit(NamedTuple):
     data: str = ""
 
 
+class Room(NamedTuple):
+    """A condition for a join: each occurrence of a string in the roster has a cost, and the sum has a maximum."""
+
+    costs: Mapping[str, int]
+    most: int
+
+    def is_in(self, text: str) -> bool:
+        """Whether a roster meets the condition."""
+        return sum(cost * text.count(part) for part, cost in self.costs.items()) <= self.most
+
+
+#: The condition that every roster meets.
+ANY_ROOM = Room(MappingProxyType({}), 0)
+
+
 class Rosters(Protocol):
     """
     More steps on the connections of a `Backend`. Each one changes the roster atomically, and may arrive late or twice.
@@ -53,10 +68,18 @@ class Rosters(Protocol):
     """
 
     def join(
-        self, connection: Any, name: str, entry: Edit, span_us: int, *, match: str, head: str
+        self,
+        connection: Any,
+        name: str,
+        entry: Edit,
+        span_us: int,
+        *,
+        match: str,
+        head: str,
+        room: Room = ANY_ROOM,
     ) -> Snapshot:
         """
-        Append ``entry.new`` to a roster that contains `match`, but not ``entry.owner``.
+        Append ``entry.new`` to a roster that contains `match` and has `room`, but does not contain ``entry.owner``.
 
         If the path is free, begin a roster with `head`, unless that is empty.
         """
@@ -69,7 +92,7 @@ class Rosters(Protocol):
         span_us: int,
         notified: Mapping[str, int] = NOBODY,
     ) -> Snapshot:
-        """Make those of the edits that apply. If any does, also `call`; in the same request, if the store can."""
+        """Make those of the edits that apply. If any does, also `notify`; in the same request, if the store can."""
 
     def read(self, connection: Any, name: str) -> Snapshot:
         """Change nothing."""

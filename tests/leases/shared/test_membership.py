@@ -94,6 +94,68 @@ def test_free_permit_or_read_lock_is_one_request_and_so_is_its_release(store, ru
     assert "" == store.read().snapshot.owner
 
 
+def tried(store, rule, paired=""):
+    """Make a try; return its answer, and whether any of its requests has changed the roster."""
+    member, answers = store.member(rule), []
+    member.paired = paired
+    store.network.fault = lambda send: answers.append(send()) or answers[-1]
+    answer = store.take(member, waits=False)
+    return answer, any(getattr(one, "is_changed", False) for one in answers)
+
+
+@pytest.mark.parametrize(
+    ("members", "rule", "is_granted"),
+    [
+        ([ONE], ONE, False),
+        ([ONE], permits(1, None), False),
+        ([permits(1, 2)], permits(1, None), True),
+        ([permits(3, 3)], permits(1, 3), False),
+        ([permits(2, 3)], permits(2, 3), False),
+        ([permits(2, 3)], permits(1, 3), True),
+        ([permits(1, 3), permits(3, 3)], permits(1, 3), False),
+        ([permits(1, 12), permits(11, 12)], permits(1, 12), False),
+        ([permits(2**30, 2**31 - 1), permits(5, 2**31 - 1)], permits(2**30 - 6, 2**31 - 1), True),
+        ([permits(2**30, 2**31 - 1), permits(5, 2**31 - 1)], permits(2**30 - 5, 2**31 - 1), False),
+        ([permits(weight, 211) for weight in range(1, 21)], permits(1, 211), True),
+        ([permits(weight, 211) for weight in range(1, 21)], permits(2, 211), False),
+        ([READER], READER, True),
+        ([READER], WRITER, False),
+        ([WRITER], READER, False),
+        ([READER, WRITER], READER, False),
+    ],
+)
+def test_try_changes_the_roster_only_if_it_is_granted(store, members, rule, is_granted):
+    for member in members:
+        store.joined(member)
+    answer, has_written = tried(store, rule)
+    assert (is_granted, is_granted) == (isinstance(answer, int), has_written)
+
+
+@pytest.mark.parametrize("readers", [1, 2])
+def test_upgrade_changes_the_roster_only_if_it_is_granted(store, readers):
+    first, *others = [store.joined(READER) for _ in range(readers)]
+    answer, has_written = tried(store, WRITER, first._owner)
+    assert (not others, not others) == (isinstance(answer, int), has_written)
+
+
+@pytest.mark.parametrize("rule", [permits(2, 5), READER])
+def test_try_for_a_free_permit_or_read_lock_is_one_request(store, rule):
+    assert [int, int] == [type(tried(store, rule)[0]) for _ in range(2)]
+    assert ["join", "join"] == store.requests()
+
+
+def test_try_is_granted_in_the_place_of_a_dead_holder(store):
+    store.joined(permits(1, 2))
+    store.renew(store.joined(permits(1, 2)), OVER_S)
+    assert isinstance(tried(store, permits(1, 2))[0], int)
+
+
+def test_try_is_granted_on_a_path_that_looks_like_entries(store, place):
+    store.stored.path = f"{place.path}/ä; w ;"
+    store.joined(READER)
+    assert isinstance(tried(store, READER)[0], int)
+
+
 def test_release_calls_only_those_that_get_a_permit(store):
     holder, *waiters = [store.joined(permits(weight, 2)) for weight in (2, 1, 1, 1, 1)]
     called = []
@@ -273,7 +335,7 @@ def test_no_order_of_late_lost_and_repeated_requests_makes_too_many_holders(stor
             if late and act < 0.15:
                 late.pop(random.randrange(len(late)))()
             elif member not in holders and act < 0.9:
-                if isinstance(token := store.take(member), int):
+                if isinstance(token := store.take(member, waits=act < 0.7), int):
                     holders[member], grants = token, grants + 1
             elif member in holders and act < 0.4:
                 assert store.renew(member)

@@ -5,20 +5,29 @@ from collections.abc import Collection, Mapping, Sequence
 from zkcoord._runtime import clock
 from zkcoord.leases.backend import CHANNEL, SHARED
 from zkcoord.leases.memory.store import Claim, MemoryConnection, MemoryStore
-from zkcoord.leases.rosters import END, EXPIRY, NEW_TOKEN, NOBODY, Edit, Snapshot
+from zkcoord.leases.rosters import ANY_ROOM, END, EXPIRY, NEW_TOKEN, NOBODY, Edit, Room, Snapshot
 
 
 class MemoryRosters:
     """The `Rosters` of a `MemoryStore`. The roster is the data of the lock's holder."""
 
     def join(
-        self, connection: MemoryConnection, name: str, entry: Edit, span_us: int, *, match: str, head: str
+        self,
+        connection: MemoryConnection,
+        name: str,
+        entry: Edit,
+        span_us: int,
+        *,
+        match: str,
+        head: str,
+        room: Room = ANY_ROOM,
     ) -> Snapshot:
         with connection.store.step(connection, "join"):
             found = _snapshot(connection.store, name)
+            may_append = match in found.text and entry.owner not in found.text and room.is_in(found.text)
             if not found.owner and head:
                 connection.store.entry(name).descriptions.clear()
-            elif found.owner == SHARED and match in found.text and entry.owner not in found.text:
+            elif found.owner == SHARED and may_append:
                 head = found.text.removesuffix(END)
             else:
                 return found

@@ -12,7 +12,7 @@ from typing import Any
 from zkcoord.leases.backend import CHANNEL, SHARED
 from zkcoord.leases.redis.client import namespace, on_node
 from zkcoord.leases.redis.locks import _evaluate, _pack
-from zkcoord.leases.rosters import END, EXPIRY, NEW_TOKEN, NOBODY, Edit, Snapshot
+from zkcoord.leases.rosters import ANY_ROOM, END, EXPIRY, NEW_TOKEN, NOBODY, Edit, Room, Snapshot
 
 # The answer is one string, which a client reads much faster than a list: whether the roster was written, the
 # server's clock, a space, and the value of the lock's key.
@@ -41,11 +41,17 @@ local function save()
   return answer('1')
 end
 """
+# ARGV ends in a `Room`: its maximum, and then each string with its cost.
 _JOIN = f"""{_WRITE}
-local _, me, entry, data, match, head = unpack(ARGV)
+local _, me, entry, data, match, head, most = unpack(ARGV)
+local function has_room()
+  local sum = 0
+  for i = 8, #ARGV, 2 do sum = sum + ARGV[i + 1] * select(2, string.gsub(held, ARGV[i], '')) end
+  return sum <= tonumber(most)
+end
 if not held and head ~= '' then
   held = '{SHARED}' .. head .. fill(entry) .. '{END}'
-elseif is_roster and string.find(held, match, 1, true) and not string.find(held, me, 1, true) then
+elseif is_roster and string.find(held, match, 1, true) and not string.find(held, me, 1, true) and has_room() then
   held = string.sub(held, 1, -{len(END) + 1}) .. fill(entry) .. '{END}'
 else
   return answer('0')
@@ -95,11 +101,19 @@ class RedisRosters:
     """The `Rosters` of Redis."""
 
     def join(
-        self, connection: Any, name: str, entry: Edit, span_us: int, *, match: str, head: str
+        self,
+        connection: Any,
+        name: str,
+        entry: Edit,
+        span_us: int,
+        *,
+        match: str,
+        head: str,
+        room: Room = ANY_ROOM,
     ) -> Snapshot:
-        return _snapshot(
-            _run(connection, _JOIN, name, span_us, entry.owner, entry.new, entry.data, match, head)
-        )
+        costs = [word for pair in room.costs.items() for word in pair]
+        values = span_us, entry.owner, entry.new, entry.data, match, head, room.most, *costs
+        return _snapshot(_run(connection, _JOIN, name, *values))
 
     def swap(
         self,

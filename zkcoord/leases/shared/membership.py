@@ -11,8 +11,8 @@ from zkcoord._runtime import clock
 from zkcoord.errors import ZkCoordError
 from zkcoord.leases.backend import NEWCOMER, Busy, Place
 from zkcoord.leases.refusals import BlockedError
-from zkcoord.leases.rosters import EXPIRY, NEW_TOKEN, Edit
-from zkcoord.leases.shared.roster import HOLDS, JOINED, Entry, Roster, head_of, rule_of, want_of
+from zkcoord.leases.rosters import ANY_ROOM, EXPIRY, NEW_TOKEN, Edit
+from zkcoord.leases.shared.roster import HOLDS, JOINED, Entry, Roster, head_of, room_for, rule_of, want_of
 from zkcoord.leases.shared.stored_roster import StoredRoster
 
 #: A waiter extends its place after so many seconds. In between, it only reads.
@@ -30,6 +30,7 @@ class Behind(Busy):
     """The member has to wait. `owner` is the oldest holder."""
 
     holders: tuple[str, ...] = ()  # all that are ahead
+    limit: int | None = None  # of a semaphore
 
 
 @dataclass(unsafe_hash=True)
@@ -44,12 +45,12 @@ class Membership:
     The `Holding` of one member.
 
     Each write replaces the member's entry as it was last seen, and gives it a new serial number. So a write that
-    arrives late does nothing, and the member knows from which write its lease counts. A step that has timed out may
+    arrives late does nothing, and the member knows from which write its lease counts. A `take` that has timed out may
     still run beside the next one; it ends before it writes again.
 
     Attributes:
         paired: the id of the same owner's member on the other side of a read/write lock; empty without one.
-        notified_with: the token with which another client has called this member; 0 if none has.
+        notified_with: the token with which another client has notified this member; 0 if none has.
         wants_holder: whether a `Behind` needs the holder's description, which takes a request.
     """
 
@@ -61,7 +62,7 @@ class Membership:
     _data = ""
     _written_at = float("-inf")
     _holder = "", b""
-    _step: object = None  # identifies the `take` that may write
+    _request: object = None  # identifies the `take` that may write
 
     def __init__(self, stored: StoredRoster, rule: Rule, owner: str) -> None:
         self._stored, self._rule, self._owner = stored, rule, owner
@@ -78,7 +79,7 @@ class Membership:
         waits: bool,
         place: Place = NEWCOMER,
     ) -> int | Busy:
-        self._step, self._data = object(), data
+        self._request, self._data = object(), data
         try:
             if self.paired and self._want == "r":
                 return self._read_under_writer(connection, lease_s)
@@ -87,27 +88,36 @@ class Membership:
             return Busy(_SOON_S, blocked=error.obstacle)
 
     def _take(self, connection: object, lease_s: float, keep_s: float) -> int | Busy:
-        """Without `keep_s`, do not stay in the queue."""
-        step, called, self.notified_with = self._step, self.notified_with, 0
+        """
+        Make one request, and then more until the roster shows this member as a holder or as a waiter.
+
+        `keep_s` is how long a waiter's place lasts. It is 0 for a try, which joins only a roster that has room for it.
+        So a try that fails writes nothing, and keeps nobody else out.
+        """
+        request, is_try = self._request, not keep_s
+        notified_with, self.notified_with = self.notified_with, 0
         me = self._seen and self._seen.find(self._owner)
-        leased = 0  # the serial number of a write in this step that has asked for a whole lease
+        leased = 0  # the serial number of a write in this call that has asked for a whole lease
         if not me:
-            roster, leased = self._join(connection, lease_s)
-        elif called == me.token and not me.is_broken:  # a call only saves a look: the rules are checked below
+            roster, leased = self._join(connection, lease_s, None, is_try=is_try)
+        elif notified_with == me.token and not me.is_broken:
+            # A notification only saves a read. The rules are still checked below.
             roster, leased = self._write(connection, me, HOLDS, lease_s)
         elif keep_s and me.state == JOINED and clock.now() >= self._written_at + REFRESH_S:
             roster, _ = self._write(connection, me, JOINED, keep_s)
         else:
             roster = self._stored.read(connection)
         for _ in range(_ROUNDS):
-            roster = self._note(step, self._stored.tidy(connection, roster, but=self._owner))
+            roster = self._note(request, self._stored.tidy(connection, roster, but=self._owner))
             me, error = roster.find(self._owner), roster.refusal(self._rule)
             if error or (self.paired and not _is_held(roster.find(self.paired))):
                 self._leave(connection)
                 return Refused(0.0, error=error)
-            if me is None:  # it has expired, or the roster was just being replaced, or is full
-                roster, leased = self._join(connection, lease_s)
-            elif me.is_broken:  # before it knew of its grant
+            if me is None and is_try and not roster.has_room_for(self._want, beside=self.paired):
+                return self._behind(connection, roster, None, waits=False)
+            if me is None:  # the member has expired, or the roster has changed since the join was made
+                roster, leased = self._join(connection, lease_s, roster, is_try=is_try)
+            elif me.is_broken:  # an operator has ended the member before it knew of its grant
                 roster = self._stored.remove(connection, roster, [me])
             elif roster.may_hold(me, beside=self.paired):
                 # A writer takes its token only now. One from before, while the path was free, may be older than that
@@ -116,7 +126,7 @@ class Membership:
                     self._token = int(me.token)
                     return self._token
                 roster, leased = self._write(connection, me, HOLDS, lease_s)
-            elif not keep_s:
+            elif is_try:  # the limit has shrunk since the join, or the join had no condition
                 answer = self._behind(connection, roster, me, waits=False)
                 self._leave(connection)
                 return answer
@@ -128,9 +138,9 @@ class Membership:
 
     def _read_under_writer(self, connection: object, lease_s: float) -> int | Busy:
         """Stand right behind the owner's write member, with its token, so that no other writer gets in between."""
-        step, roster, leased = self._step, self._stored.read(connection), 0
+        request, roster, leased = self._request, self._stored.read(connection), 0
         for _ in range(_ROUNDS):
-            me, writer = self._note(step, roster).find(self._owner), roster.find(self.paired)
+            me, writer = self._note(request, roster).find(self._owner), roster.find(self.paired)
             if writer is None or writer.is_broken:
                 self._leave(connection)
                 return Refused(0.0)
@@ -149,17 +159,20 @@ class Membership:
             )
         return Busy(REFRESH_S)
 
-    def _note(self, step: object, roster: Roster) -> Roster:
-        if step is not self._step:
-            raise TimeoutError("a later step has taken over")
+    def _note(self, request: object, roster: Roster) -> Roster:
+        if request is not self._request:
+            raise TimeoutError("a later request has taken over")
         self._seen = roster
         return roster
 
-    def _join(self, connection: object, lease_s: float) -> tuple[Roster, int]:
+    def _join(
+        self, connection: object, lease_s: float, seen: Roster | None, *, is_try: bool
+    ) -> tuple[Roster, int]:
         serial, self._written_at = next(self._serials), clock.now()
         text = Entry(self._owner, self._want, JOINED, serial, NEW_TOKEN, EXPIRY).text
-        entry = Edit(self._owner, "", text, self._data)
-        return self._stored.join(connection, entry, _us(lease_s), self._rule, head_of(self._rule)), serial
+        entry, rule = Edit(self._owner, "", text, self._data), self._rule
+        room = room_for(rule, seen, is_upgrade=bool(self.paired)) if is_try else ANY_ROOM
+        return self._stored.join(connection, entry, _us(lease_s), rule, head_of(rule), room), serial
 
     def _write(self, connection: object, me: Entry, state: str, span_s: float) -> tuple[Roster, int]:
         # Tokens of readers and writers rise in the order of their grants.
@@ -172,27 +185,37 @@ class Membership:
         serial = next(self._serials)
         return Edit(self._owner, old.text, new._replace(serial=serial, until=EXPIRY).text, self._data), serial
 
-    def _behind(self, connection: object, roster: Roster, me: Entry, *, waits: bool) -> Behind:
-        before = [one for one in roster.members[: roster.members.index(me)] if one.owner != self.paired]
+    def _behind(self, connection: object, roster: Roster, me: Entry | None, *, waits: bool) -> Behind:
+        """Describe the members ahead. `me` is None for a try that has not joined."""
+        before = roster.members if me is None else roster.members[: roster.members.index(me)]
+        before = [member for member in before if member.owner != self.paired]
         holding, blockers = roster.holders(), self._rule.blockers
-        holders = tuple(one.owner for one in before if one.owner in holding)
-        ahead = sum(one.owner not in holding and rule_of(one.want).marker in blockers for one in before)
+        holders = tuple(member.owner for member in before if member.owner in holding)
+        ahead = sum(
+            member.owner not in holding and rule_of(member.want).marker in blockers for member in before
+        )
         holder = before[0].owner
         if self.wants_holder and self._holder[0] != holder:
             found = self._stored.rosters.descriptions(connection, roster.path, [holder])
             self._holder = holder, found.get(holder, b"")
-        # Only the next in line watches the leases. It calls the others if a holder has died.
+        # Only the first waiter watches the leases. It notifies the others if a holder has died.
         left_s = float("inf") if ahead else min(map(roster.left_s, before))
-        ticket = int(me.token) if waits else 0
         return Behind(
-            max(left_s, 0.001), holder, self._holder[1], waits and not ahead, ahead, ticket, holders=holders
+            max(left_s, 0.001),
+            holder,
+            self._holder[1],
+            is_next=waits and not ahead,
+            ahead=ahead,
+            ticket=int(me.token) if me and waits else 0,
+            holders=holders,
+            limit=roster.limit,
         )
 
     def renew(self, connection: object, name: str, owner: str, lease_s: float) -> bool:
         return bool(renew_members(connection, [self], lease_s))
 
     def drop(self, connection: object, name: str, owner: str, is_overdue: bool = False) -> bool:
-        self._step = None
+        self._request = None
         return self._leave(connection)
 
     def _leave(self, connection: object) -> bool:

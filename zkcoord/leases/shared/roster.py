@@ -18,7 +18,7 @@ from zkcoord._core.names import READ, WRITE, Rule, permits
 from zkcoord._lock import identity
 from zkcoord.errors import QueueConflictError, ZkCoordError
 from zkcoord.leases.backend import SHARED
-from zkcoord.leases.rosters import END, Snapshot
+from zkcoord.leases.rosters import ANY_ROOM, END, Room, Snapshot
 
 #: The states of an entry. One that has joined may be a holder, too: a free permit takes only one request.
 #: The state of a holder that an operator has ended is `BROKEN` and the time in ms.
@@ -26,6 +26,9 @@ JOINED, HOLDS, BROKEN = "j", "h", "b"
 
 #: A waiter that has expired keeps its place until its turn comes, since it may only be slow. But not longer than this.
 _FORGOTTEN_US = 60_000_000
+
+#: Most different weights in a `Room`. In SQL, each one makes the statement longer.
+_MOST_WEIGHTS = 16
 
 _MEMBERS = '"members":"'
 _SEMAPHORE, _READ_WRITE = '"v":1,"label":"semaphore",', '"v":1,"label":"read/write lock",'
@@ -149,6 +152,12 @@ class Roster:
         others = (other for other in self.members if other.owner != beside) if beside else self.members
         return one in granted(others, self.limit)
 
+    def has_room_for(self, want: str, beside: str = "") -> bool:
+        """Whether a new member would be granted at once. `beside` is as for `may_hold`."""
+        newcomer = Entry("", want, JOINED, 0, 0, 0)
+        others = [member for member in self.members if member.owner != beside]
+        return newcomer in granted([*others, newcomer], self.limit)
+
     def holders(self) -> set[str]:
         """Return the owners that hold the lock or may take it, also those above a limit that has shrunk."""
         known = {one.owner for one in self.members if one.state != JOINED}
@@ -191,6 +200,28 @@ class Roster:
         limit = self.limit or rule.limit
         is_usable = limit is not None and rule.weight <= limit and rule.limit in (None, limit)
         return None if is_usable else bad_limit(self.path, rule, limit)
+
+
+def room_for(rule: Rule, seen: Roster | None, *, is_upgrade: bool) -> Room:
+    """
+    Return the condition under which a new member is granted at once. `seen` is the last roster, which had room.
+
+    For a semaphore, the costs add up to the permits of all members. A member whose weight is not in `seen` costs the
+    whole limit, so the store refuses the join, and its answer shows that weight.
+    """
+    if not rule.weight:
+        room = Room({";" if want_of(rule) == "w" else " w ": 1}, int(is_upgrade))
+    else:
+        limit = rule.limit or (seen and seen.limit) or 0
+        weights = {rule.weight, *(int(member.want) for member in (seen.members if seen else ()))}
+        costs = {
+            f" {weight} {state}": weight - limit
+            for weight in sorted(weights)[:_MOST_WEIGHTS]
+            for state in (JOINED, HOLDS, BROKEN)
+        }
+        room = Room({";": limit, **costs}, limit - rule.weight)
+    # The condition is too strict if there are more weights, or if the roster begins with a path that contains ";".
+    return ANY_ROOM if seen and seen.is_ours and not room.is_in(seen.snapshot.text) else room
 
 
 @lru_cache(maxsize=256)

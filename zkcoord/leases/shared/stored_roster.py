@@ -8,7 +8,7 @@ from zkcoord._core.names import Rule, permits
 from zkcoord.errors import ZkCoordError
 from zkcoord.leases.backend import Standing, broken_owner
 from zkcoord.leases.lease import Renewer
-from zkcoord.leases.rosters import NOBODY, Edit, Rosters, Snapshot
+from zkcoord.leases.rosters import ANY_ROOM, NOBODY, Edit, Room, Rosters, Snapshot
 from zkcoord.leases.shared.roster import (
     BROKEN,
     HOLDS,
@@ -39,8 +39,12 @@ class StoredRoster:
     def read(self, connection: object) -> Roster:
         return Roster(self.path, self.rosters.read(connection, self.path))
 
-    def join(self, connection: object, entry: Edit, span_us: int, rule: Rule, head: str) -> Roster:
-        snapshot = self.rosters.join(connection, self.path, entry, span_us, match=match_of(rule), head=head)
+    def join(
+        self, connection: object, entry: Edit, span_us: int, rule: Rule, head: str, room: Room = ANY_ROOM
+    ) -> Roster:
+        snapshot = self.rosters.join(
+            connection, self.path, entry, span_us, match=match_of(rule), head=head, room=room
+        )
         return Roster(self.path, snapshot)
 
     def swap(

@@ -16,7 +16,7 @@ from typing import Any
 from zkcoord._runtime import clock
 from zkcoord.leases.backend import CHANNEL, SHARED
 from zkcoord.leases.refusals import BlockedError
-from zkcoord.leases.rosters import END, EXPIRY, NEW_TOKEN, NOBODY, Edit, Snapshot
+from zkcoord.leases.rosters import ANY_ROOM, END, EXPIRY, NEW_TOKEN, NOBODY, Edit, Room, Snapshot
 from zkcoord.leases.sql import locks
 from zkcoord.leases.sql.client import kind_of, next_row, prefix_of, prefixed
 from zkcoord.leases.sql.errors import is_locked, is_missing_table
@@ -42,7 +42,7 @@ _STATEMENTS = {
     "began": "{now}",  # the same throughout a statement
     "greatest": "greatest",
     "back": "",
-    "has_room": "",
+    "fits_column": "",
     "make": f"""INSERT {{or_ignore}} INTO zkcoord_locks SELECT :name, {{began}}, '{SHARED}', {{expiry}},
  {{first_roster}}, '', 0 {{if_missing}} {{back}}""",
     "or_ignore": "OR IGNORE",
@@ -51,7 +51,7 @@ _STATEMENTS = {
  until = {{expiry}} WHERE name = :name AND until <= {{now}} {{back}}""",
     "append": """UPDATE zkcoord_locks SET data = {longer_roster}, token = {new_token},
  until = {greatest}(until, {expiry}) WHERE {ours} AND until > {now}
- AND replace(data, :match, '') <> data AND replace(data, :owner, '') = data {has_room} {back}""",
+ AND replace(data, :match, '') <> data AND replace(data, :owner, '') = data {has_room} {fits_column} {back}""",
     "swap": """UPDATE zkcoord_locks SET data = {edited}, token = CASE WHEN :bumps = 1 THEN {new_token} ELSE token END,
  until = {greatest}(until, {expiry}) WHERE {ours} AND until > {now} AND {edited} <> data {back}""",
     # The next token will be the clock. While the last one is not behind it, the row is kept as a released plain lock's.
@@ -82,7 +82,7 @@ _OF_POSTGRES = {
 _OF_MYSQL = {
     "or_ignore": "IGNORE",
     "or_replace": "ON DUPLICATE KEY UPDATE until = VALUES(until), data = VALUES(data)",
-    "has_room": "AND length(data) < 60000",  # TEXT has 64 KB, and a server that is not strict would cut it
+    "fits_column": "AND length(data) < 60000",  # TEXT has 64 KB, and a lenient server would cut it
 }
 _OF_SQLITE = {"greatest": "max"}
 
@@ -94,16 +94,28 @@ class SqlRosters:
         self._backend = backend
 
     def join(
-        self, connection: Any, name: str, entry: Edit, span_us: int, *, match: str, head: str
+        self,
+        connection: Any,
+        name: str,
+        entry: Edit,
+        span_us: int,
+        *,
+        match: str,
+        head: str,
+        room: Room = ANY_ROOM,
     ) -> Snapshot:
         self._backend._is_postgres = _is_postgres(connection)  # for its `announcers`
         if head and locks._stored(name) != name and len(path := json.dumps(name)) <= locks._MAX_LISTED:
             head = head.replace("{", f'{{"path":{path},', 1)  # a listing could not undo the hash
         values = {"owner": entry.owner, "entry": entry.new, "span": span_us, "match": match, "head": head}
-        values |= {"end": END, "n0": f"~{entry.owner}", "d0": entry.data}
+        values |= {"end": END, "n0": f"~{entry.owner}", "d0": entry.data, "most": room.most}
+        for at, (part, cost) in enumerate(room.costs.items()):
+            values |= {f"part{at}": part, f"longer{at}": f"{part}.", f"cost{at}": cost}
         ways = ["join"] if _is_postgres(connection) else ["append", "make"] if head else ["append"]
         for what in [*ways, "reuse"] if head else ways:
-            cursor = _run(connection, what, name, values)
+            if what == "reuse" and room.costs and (found := self.read(connection, name)).owner:
+                return found  # the usual answer to a try, which then needs one statement less
+            cursor = _run(connection, what, name, values, len(room.costs))
             if cursor is None and head:
                 make_table(connection, "zkcoord_locks", prefix_of(connection))
                 break
@@ -234,7 +246,13 @@ def _spelled(kind: str, what: str, size: int) -> str:
     edited = "data"
     for at in range(size):
         edited = f"replace({edited}, :old{at}, {filled(f':new{at}')})"
+    # A string occurs as often as the roster grows if each occurrence gets one more character. 1.0 avoids an overflow.
+    costs = [
+        f"1.0 * :cost{at} * (length(replace(data, :part{at}, :longer{at})) - length(data))"
+        for at in range(size)
+    ]
     made = {
+        "has_room": f"AND {' + '.join(costs)} <= :most" if costs else "",
         "first_roster": joined(":head", filled(":entry", "{began}"), ":end"),
         "next_roster": joined(":head", filled(":entry"), ":end"),
         "longer_roster": joined(f"substr(data, 1, length(data) - {len(END)})", filled(":entry"), ":end"),
