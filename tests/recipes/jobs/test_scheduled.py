@@ -277,3 +277,8 @@ def test_an_exit_by_a_signal_handler_is_no_success(schedulers):
     finally:
         signal.signal(signal.SIGTERM, before)
     assert "sent" == schedulers(lambda: "sent", 1)[0]()
+
+
+def test_the_attributes_of_a_function_do_not_show_the_password_of_its_client():
+    function = once("/job", slot="day", client="redis://:hunter2@127.0.0.1:1")(lambda: None)
+    assert "hunter2" not in repr(vars(function))
