@@ -4,31 +4,22 @@ from __future__ import annotations
 
 import sqlite3
 import unittest
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
+from django.db import IntegrityError, connection, connections, models, transaction
 from kazoo.client import KazooClient
 
 import zkcoord
+from tests.support.django_site import database as database
+from tests.support.django_site import execute, in_stock
 from tests.support.doc_pages import read_blocks
 from tests.support.faults import members
-from tests.support.waiting import PATIENCE_S, in_thread
+from tests.support.waiting import PATIENCE_S
 from zkcoord import ConfigError, Coordinator, GrantLostError, SqlLock, ZkLock, hold_until_commit
-
-django = pytest.importorskip("django", reason="Django is in the extra `dev`")
-from django.conf import settings  # noqa: E402
-
-if not settings.configured:
-    sqlite = {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:", "OPTIONS": {"timeout": PATIENCE_S}}
-    settings.configure(
-        DATABASES={"default": sqlite, "manual": {**sqlite, "AUTOCOMMIT": False}}, LOGGING_CONFIG=None
-    )
-    django.setup()
-
-from django.db import IntegrityError, connection, connections, models, transaction  # noqa: E402
 
 PAGE = Path(__file__).parents[2] / "docs/howto/hold-until-commit.md"
 
@@ -36,28 +27,6 @@ PAGE = Path(__file__).parents[2] / "docs/howto/hold-until-commit.md"
 @pytest.fixture
 def lock(coordinator: Coordinator, path: str) -> ZkLock:
     return ZkLock(path, client=coordinator, timeout=PATIENCE_S)
-
-
-@pytest.fixture(autouse=True)
-def database(tmp_path: Path) -> Iterator[None]:
-    """Django on a file of the test's own, not connected yet, as in each new thread."""
-    for each in connections.all():
-        each.settings_dict["NAME"] = str(tmp_path / "stock.db")
-    in_thread(
-        lambda: (execute("CREATE TABLE stock (id INTEGER PRIMARY KEY, count INTEGER)"), connection.close())
-    ).result(PATIENCE_S)
-    yield
-    connections.close_all()
-
-
-def execute(statement: str) -> list[Any]:
-    with connection.cursor() as cursor:
-        return cursor.execute(statement).fetchall()
-
-
-def in_stock() -> list[Any]:
-    """What another connection sees, which is only what is committed."""
-    return in_thread(lambda: (execute("SELECT count FROM stock"), connection.close())).result(PATIENCE_S)[0]
 
 
 def test_lock_in_djangos_own_database(tmp_path: Path) -> None:

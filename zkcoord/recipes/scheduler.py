@@ -28,6 +28,7 @@ from zkcoord._runtime.checks import optional_seconds
 from zkcoord._runtime.deadline import Deadline
 from zkcoord._runtime.loops import off_loop
 from zkcoord._runtime.threads import OneShotEvent
+from zkcoord._runtime.user_code import user_call, user_call_async
 from zkcoord.recipes._jobs.endings import ending_of
 from zkcoord.recipes._jobs.slot_names import SlotName
 from zkcoord.recipes._jobs.slots import Slot
@@ -73,7 +74,10 @@ class _Function:
 
     def tell(self, level: int, text: str, error: BaseException | None) -> None:
         if error is None or ending_of(error).code:  # not ``sys.exit(0)``
-            log.log(level, "%s: %s", self.path, text, exc_info=error)
+            with user_call(
+                has_caller=False
+            ):  # Django's mail to the admins evaluates the querysets of a traceback.
+                log.log(level, "%s: %s", self.path, text, exc_info=error)
 
 
 def _unwrapped(function: Any) -> tuple[Any, tuple[Any, ...], dict[str, Any]]:
@@ -106,7 +110,8 @@ class _PlainEntry(Entry):
         self._function = function
 
     def take_part(self, slot: Slot, admit: Callable[[Any], None]) -> None:
-        with self._function.known.planned(slot, admit):
+        # Decorators above `once` may use the database, too.
+        with user_call(has_caller=False), self._function.known.planned(slot, admit):
             self._function.call()
 
     def tell(self, level: int, text: str, error: BaseException | None = None) -> None:
@@ -119,8 +124,9 @@ class _CoroutineEntry(AsyncEntry):
         self._function = function
 
     async def take_part(self, slot: Slot, admit: Callable[[Any], None]) -> None:
-        with self._function.known.planned(slot, admit):
-            await self._function.call()
+        async with user_call_async(has_caller=False):
+            with self._function.known.planned(slot, admit):
+                await self._function.call()
 
     def tell(self, level: int, text: str, error: BaseException | None = None) -> None:
         self._function.tell(level, text, error)

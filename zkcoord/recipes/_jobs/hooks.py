@@ -7,6 +7,7 @@ from typing import Any
 
 from zkcoord._runtime import clock, threads
 from zkcoord._runtime.threads import OneShotEvent
+from zkcoord._runtime.user_code import user_call
 from zkcoord.recipes._jobs.hooks_async import ON_END_S as ON_END_S
 from zkcoord.recipes._jobs.hooks_async import SlotEnd as SlotEnd
 from zkcoord.recipes._jobs.hooks_async import call_hook_async as call_hook_async
@@ -22,8 +23,9 @@ def call_hook(hook: Callable[[SlotEnd], object], end: SlotEnd, limit_s: float) -
 
     def call() -> None:
         try:
-            results.append(hook(end))
-            run_to_end(results[0], limit_s)
+            with user_call(has_caller=False):
+                results.append(hook(end))
+                run_to_end(results[0], limit_s)
         except BaseException as error:  # also `sys.exit`, which would only end this thread
             log_failure(end, error)
         is_over.set()

@@ -3,13 +3,14 @@
 import asyncio
 import inspect
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextvars import copy_context
 from dataclasses import dataclass
 from typing import Any, Literal
 
 from zkcoord._runtime import clock, threads
 from zkcoord._runtime.tasks import ASYNC, OneShotEvent
+from zkcoord._runtime.user_code import user_call, user_call_async
 
 log: logging.Logger = logging.getLogger("zkcoord.recipes.jobs")
 
@@ -46,9 +47,10 @@ async def call_hook_async(hook: Callable[[SlotEnd], object], end: SlotEnd, limit
 
     def call() -> None:
         try:
-            results.append(hook(end))
-            if not ASYNC:
-                run_to_end(results[0], limit_s)
+            with user_call(has_caller=False):
+                results.append(hook(end))
+                if not ASYNC:
+                    run_to_end(results[0], limit_s)
         except BaseException as error:  # also `sys.exit`, which would only end this thread
             log_failure(end, error)
         is_over.set()
@@ -61,7 +63,7 @@ async def call_hook_async(hook: Callable[[SlotEnd], object], end: SlotEnd, limit
         if not await is_over.wait_until(until):
             raise TimeoutError(f"it still runs after on_end_timeout={limit_s:g}")
         if ASYNC and results and inspect.isawaitable(results[0]):
-            async with asyncio.timeout(until - clock.now()):
+            async with asyncio.timeout(until - clock.now()), user_call_async():
                 await results[0]
     except (Exception, SystemExit) as error:
         log_failure(end, error)
@@ -70,7 +72,12 @@ async def call_hook_async(hook: Callable[[SlotEnd], object], end: SlotEnd, limit
 def run_to_end(result: object, limit_s: float) -> None:
     """Run the coroutine of a hook whose job has no event loop."""
     if inspect.iscoroutine(result):
-        asyncio.run(asyncio.wait_for(result, limit_s))
+        asyncio.run(_awaited(result, limit_s))
+
+
+async def _awaited(hook: Awaitable[object], limit_s: float) -> None:
+    async with asyncio.timeout(limit_s), user_call_async(has_caller=False):
+        await hook
 
 
 def log_failure(end: SlotEnd, error: BaseException) -> None:

@@ -16,6 +16,7 @@ from functools import partial
 from zkcoord import ConfigError, ConnectionLostError, Grant, GrantLostError, ZkCoordError, znodes
 from zkcoord._runtime import clock
 from zkcoord._runtime.deadline import Deadline
+from zkcoord._runtime.user_code import user_call
 from zkcoord.recipes._jobs.endings import Ending, Result, ending_of, result_of
 from zkcoord.recipes._jobs.jobs import MOMENT_S, Job, Turn, log
 from zkcoord.recipes._jobs.late_starts import unexplained
@@ -185,7 +186,10 @@ class Loop:
                 return ended
             with self.lock() as grant:
                 now.is_held = True
-                self._attempt(grant, now)
+                with user_call():
+                    self._attempt(grant, now)
+                if now.ending is not None:
+                    self.linger(grant, now.ending)
         except ZkCoordError as error:
             if now.ending or (now.turn and now.turn.state is not State.RUNNING):
                 if not isinstance(error, GrantLostError | ConnectionLostError):
@@ -257,7 +261,6 @@ class Loop:
             self._record(grant, now, turn, ending)
         if ending.is_stop and ending.error is not None:
             raise ending.error
-        self.linger(grant, now.ending)
 
     def _record(self, grant: Grant, now: _Round, turn: Turn, ending: Ending) -> None:
         """Record an ending before the lock is released. Without a record, the attempt counts as died."""

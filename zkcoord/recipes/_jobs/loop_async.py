@@ -16,6 +16,7 @@ from typing import TypeVar
 from zkcoord import AsyncGrant, ConfigError, ConnectionLostError, GrantLostError, ZkCoordError, znodes
 from zkcoord._runtime import clock
 from zkcoord._runtime.deadline import Deadline
+from zkcoord._runtime.user_code import user_call_async
 from zkcoord.recipes._jobs.endings import Ending, Result, ending_of, result_of
 from zkcoord.recipes._jobs.jobs_async import MOMENT_S, AsyncJob, Turn, log
 from zkcoord.recipes._jobs.late_starts import unexplained
@@ -209,7 +210,10 @@ class AsyncLoop:
                 return ended
             async with await self.lock() as grant:
                 now.is_held = True
-                await self._attempt(grant, now)
+                async with user_call_async():
+                    await self._attempt(grant, now)
+                if now.ending is not None:
+                    await self.linger(grant, now.ending)
         except ZkCoordError as error:
             if now.ending or (now.turn and now.turn.state is not State.RUNNING):
                 if not isinstance(error, GrantLostError | ConnectionLostError):
@@ -281,7 +285,6 @@ class AsyncLoop:
             await self._record(grant, now, turn, ending)
         if ending.is_stop and ending.error is not None:
             raise ending.error
-        await self.linger(grant, now.ending)
 
     async def _record(self, grant: AsyncGrant, now: _Round, turn: Turn, ending: Ending) -> None:
         """Record an ending before the lock is released. Without a record, the attempt counts as died."""

@@ -1,0 +1,196 @@
+"""
+Treats a call of user code as Django treats a request: it begins with usable connections, and leaves none behind.
+
+Django keeps a database connection for each thread, and closes it or returns it to the pool only when a request ends.
+So every attempt, hook and callback that zkcoord starts runs inside `user_call` or `user_call_async`.
+
+A call can run in its caller's thread. The caller's connections then stay open, because a query may still be read from
+them, and are only replaced if they are broken. A connection with an open transaction is not touched at all.
+
+A coroutine reaches the ORM through ``sync_to_async``. Like a request under ASGI, it gets a thread of its own for that,
+so that closing its connections disturbs no other task. Within a request or ``async_to_sync``, it keeps the caller's
+thread, which may have a transaction open.
+
+Django is never imported here. In a program without it, these context managers do nothing.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+import threading
+import weakref
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+from typing import Any
+
+log: logging.Logger = logging.getLogger("zkcoord.callbacks")
+
+
+class user_call:
+    """
+    Surrounds one call of a plain function.
+
+    Args:
+        has_caller: False on a thread of zkcoord's own. There, nobody could commit a transaction after the call.
+    """
+
+    def __init__(self, *, has_caller: bool = True) -> None:
+        self._has_caller = has_caller
+        self._callers: set[str] = set()  # the aliases of the connections that were open before the call
+        self._untouched: set[str] = set()  # those of them with a transaction
+
+    def __enter__(self) -> None:
+        for connection in _open_connections():
+            if connection.in_atomic_block or not connection.autocommit:
+                self._untouched.add(connection.alias)
+            elif _is_usable(connection):
+                self._callers.add(connection.alias)
+            else:
+                _close(connection)
+
+    def __exit__(self, *_: object) -> None:
+        for connection in _open_connections():
+            if connection.alias not in self._untouched and not self._stays_open(connection):
+                _close(connection)
+
+    def _stays_open(self, connection: Any) -> bool:
+        if not connection.settings_dict["AUTOCOMMIT"]:
+            return self._has_caller  # The caller commits what the function has written.
+        if connection.alias not in self._callers or not connection.autocommit:
+            return False
+        return not connection.errors_occurred or _is_usable(connection)
+
+
+def call_on_own_thread(callback: Callable[[], object]) -> None:
+    """Call a user's callback. For a thread of zkcoord's own."""
+    with user_call(has_caller=False):
+        callback()
+
+
+@asynccontextmanager
+async def user_call_async(*, has_caller: bool = True) -> AsyncIterator[None]:
+    """Surround one call of a coroutine function. `has_caller` is False in a task of zkcoord's own."""
+    asgiref: Any = sys.modules.get("asgiref.sync")
+    if _connections() is None or asgiref is None:
+        yield
+        return
+    asyncio = sys.modules["asyncio"]
+    thread = _CallersThread(asgiref) if _has_callers_thread(asgiref, has_caller) else _OwnThread(asgiref)
+    is_stopped = False
+    try:
+        await thread.begin()
+        yield
+    except (asyncio.CancelledError, GeneratorExit):
+        is_stopped = True
+        raise
+    finally:
+        closing = thread.end()
+        # After a cancellation, the thread may still be in a long query. It closes the connections after that.
+        if closing is not None and not is_stopped:
+            await asyncio.shield(asyncio.wrap_future(closing))
+
+
+def _has_callers_thread(asgiref: Any, has_caller: bool) -> bool:
+    """Return whether ``sync_to_async`` leads to a thread that belongs to the caller, and that can take work."""
+    if getattr(asgiref.SyncToAsync.threadlocal, "main_event_loop", None) is not None:
+        return False  # This loop runs on such a thread, as with asyncio.run() in a view, and so blocks it.
+    if getattr(asgiref.AsyncToSync.executors, "current", None):
+        return True
+    context = asgiref.SyncToAsync.thread_sensitive_context.get(None)
+    return has_caller and context is not None and not isinstance(context, _OwnThread)
+
+
+class _OwnThread:
+    """
+    Stands where Django puts a ``ThreadSensitiveContext``: asgiref starts a thread for it on the first use.
+
+    That class itself does not serve, because it would adopt the thread of a request that has started the scheduler.
+    """
+
+    _exited = False  # asgiref asks each context for this
+
+    def __init__(self, asgiref: Any) -> None:
+        self._bridge = asgiref.SyncToAsync
+
+    async def begin(self) -> None:
+        self._token = self._bridge.thread_sensitive_context.set(self)
+
+    def end(self) -> Any:
+        """Have the thread close its connections and exit. Return the future of that; None if there is no thread."""
+        with suppress(ValueError):  # The garbage collector is closing the coroutine, in another context.
+            self._bridge.thread_sensitive_context.reset(self._token)
+        executor = self._bridge.context_to_thread_executor.pop(self, None)
+        if executor is None:
+            return None
+        try:
+            return executor.submit(user_call(has_caller=False).__exit__)
+        except RuntimeError:  # The interpreter is exiting.
+            return None
+        finally:
+            executor.shutdown(wait=False)
+
+
+class _CallersThread:
+    """Concurrent calls can share this thread, so the last of them closes the connections."""
+
+    _local = threading.local()
+
+    def __init__(self, asgiref: Any) -> None:
+        self._sync_to_async = asgiref.sync_to_async
+
+    async def begin(self) -> None:
+        with suppress(RuntimeError):  # The ``async_to_sync`` that has started this task is over.
+            await self._sync_to_async(self._join)()
+
+    def end(self) -> Any:
+        """Have the thread close the connections. Return the task that waits for that; None without an event loop."""
+        loop = sys.modules["asyncio"]._get_running_loop()
+        return None if loop is None else loop.create_task(self._end())
+
+    async def _end(self) -> None:
+        with suppress(RuntimeError):
+            await self._sync_to_async(self._leave)()
+
+    def _join(self) -> None:
+        calls = vars(self._local).setdefault("calls", weakref.WeakSet())
+        call = user_call()
+        call.__enter__()
+        # Connections that a concurrent call has opened are not the caller's.
+        self._call: user_call = next((other._call for other in calls), call)
+        calls.add(self)
+
+    def _leave(self) -> None:
+        calls = getattr(self._local, "calls", ())
+        if self in calls:
+            self._local.calls.remove(self)
+            if not calls:
+                self._call.__exit__()
+
+
+def _connections() -> Any:
+    """Return ``django.db.connections``; None unless the program has imported and configured Django."""
+    connections = getattr(sys.modules.get("django.db"), "connections", None)
+    return connections if connections is not None and sys.modules["django.conf"].settings.configured else None
+
+
+def _open_connections() -> list[Any]:
+    """Return Django's open connections of this thread."""
+    connections = _connections()
+    known = [] if connections is None else connections.all(initialized_only=True)
+    return [connection for connection in known if connection.connection is not None]
+
+
+def _is_usable(connection: Any) -> bool:
+    try:
+        return bool(connection.is_usable())
+    except Exception:  # Some backends of third parties cannot tell.
+        return not connection.errors_occurred
+
+
+def _close(connection: Any) -> None:
+    """Close a connection, or return it to Django's pool. An error must not change the result of the call."""
+    try:
+        connection.close()
+    except Exception:
+        log.warning("closing Django's connection %r has failed", connection.alias, exc_info=True)
