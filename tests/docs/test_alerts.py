@@ -12,6 +12,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from zkcoord._lock.members import Member
+from zkcoord._queues.table import Row
 from zkcoord.cli.commands.jobs import Job
 from zkcoord.cli.exporter.metrics import LockCollector
 from zkcoord.cli.exporter.scrape import Found
@@ -63,7 +65,7 @@ def scraped(schedule, period, runs, minutes, pauses=()):
         for number, letter in enumerate(attempts):
             events[index * period + 2 * number // len(attempts)].append((slot, number + 1, None))
             events[index * period + 2 * (number + 1) // len(attempts)].append((slot, number + 1, letter))
-    job, series = Job("/backup", History(), pauses=Pauses(pauses)), defaultdict(dict)
+    job, scrapes = Job("/backup", History(), pauses=Pauses(pauses)), []
     for minute in range(minutes + 1):
         now = START + minute * 60
         for slot, number, letter in events[minute]:
@@ -76,13 +78,28 @@ def scraped(schedule, period, runs, minutes, pauses=()):
             elif letter != "k":
                 history = history.end(State.FAILED if letter == "f" else State.DONE, 60.0)
             job = replace(job, history=history, is_held=letter is None)
-        found = Found(None, 0.1, 3, 0.01, 0.0, 0, 0, datetime.fromtimestamp(now, UTC), jobs=(job,))
-        for family in LockCollector(SimpleNamespace(scrape=lambda found=found: found), "/", None).collect():
+        scrapes.append(found_at(minute, jobs=(job,)))
+    return series_of(scrapes)
+
+
+def moment(minute):
+    return datetime.fromtimestamp(START + minute * 60, UTC)
+
+
+def found_at(minute, **seen):
+    return Found(None, 0.1, 3, 0.01, 0.0, 0, 0, moment(minute), **seen)
+
+
+def series_of(scrapes, depth=None):
+    """Return the exporter's series for one scrape a minute."""
+    series = defaultdict(dict)
+    for minute, found in enumerate(scrapes):
+        for family in LockCollector(SimpleNamespace(scrape=lambda found=found: found), "/", depth).collect():
             for sample in family.samples:
                 labels = ",".join(f'{name}="{value}"' for name, value in sample.labels.items())
                 series[f"{sample.name}{{{labels}}}"][minute] = float(sample.value)
     return {
-        name: " ".join(str(values.get(minute, "stale")) for minute in range(minutes + 1))
+        name: " ".join(str(values.get(minute, "stale")) for minute in range(len(scrapes)))
         for name, values in series.items()
     }
 
@@ -136,7 +153,53 @@ def test_other_alerts_fire_on_time(fires, name):
     fires(series, {minute - 1: "", minute: name})
 
 
-def test_no_alert_is_without_a_test():
-    assert {*OTHERS, "JobFailed", "JobDidNotRun"} == set(
-        re.findall(r"- alert: (\w+)", ALERTS.read_text("utf-8"))
+def row(path, held_minute, waiting_minute, waiters, owner=None):
+    """Return a lock with one holder. Its members have this owner."""
+    members = tuple(Member(path, str(at), "exclusive", at, at, not at, 0, owner=owner) for at in range(2))
+    return Row(path, "redis", 1, waiters, moment(held_minute), moment(waiting_minute), None, members)
+
+
+def busy_but_healthy(minute):
+    """A backup of hours and a leader of weeks with 150 standby hosts each, a job that is retried, and a busy lock."""
+    slot = slot_at("CRON_TZ=UTC 0 0 * * *", moment(0))
+    run = Attempt(slot.name, slot.due, slot.asked, 1, State.RUNNING, "host", START)
+    running = History().add(run, slot.every, slot.plan)
+    retried = running.annotated(retry_at=START + 3600).end(State.FAILED, 1.0)
+    rows = (
+        row("/app/backup/lock", 0, 0, 150),
+        row("/app/leader", -30_000, -30_000, 150, owner="election-1"),
+        row("/app/orders", minute - 0.1, minute - 0.1, 20),
     )
+    jobs = Job("/app/backup", running, is_held=True), Job("/app/import", retried)
+    return found_at(minute, rows=rows, jobs=jobs)
+
+
+@pytest.mark.parametrize("depth", [None, 1])
+def test_no_alert_fires_on_jobs_and_elections_that_work_as_designed(fires, depth):
+    fires(series_of([busy_but_healthy(minute) for minute in range(41)], depth), dict.fromkeys(range(41), ""))
+
+
+#: For each alert, a history that comes close to it and recovers by itself.
+HEALTHY = {
+    "ZooKeeperDoesNotAnswer": {"zkcoord_up": "1x9 0 1x20", "zkcoord_heartbeat_age_seconds": "0x9 40 0x20"},
+    "LocksAreNotWatched": {'up{job="zkcoord"}': "1x9 0x3 1x20"},
+    "JobDidNotRun": {'zkcoord_job_state{path="/a",state="running"}': "1x30"},
+    "JobFailed": {'zkcoord_job_failing{path="/a"}': "0x9 1 1 0x20"},
+    "LockDeadlock": {'zkcoord_deadlocks{certain="yes"}': "0x9 1 0x20"},
+    "LockDeadlockPossible": {'zkcoord_deadlocks{certain="no"}': "0x9 1x10 0x20"},
+    "LockWasBroken": {"zkcoord_breaks_total": "3x9 0x20"},  # the exporter restarts
+    "LockWaitIsLong": {'zkcoord_lock_wait_age_seconds{path="/a"}': "0+60x14 0+60x14"},
+    "LockIsHeldLong": {'zkcoord_lock_hold_age_seconds{path="/a"}': "90000+60x30"},
+    "LockQueueIsLong": {'zkcoord_lock_waiters{path="/a"}': "0x9 500x8 0x20"},
+    "LockSequencesEnd": {"zkcoord_sequences_left": "2000000000-1000000x30"},
+}
+
+
+@pytest.mark.parametrize("name", HEALTHY)
+def test_each_alert_is_quiet_on_a_healthy_history(fires, name):
+    fires(HEALTHY[name], dict.fromkeys(range(30), ""))
+
+
+def test_no_alert_is_without_a_test():
+    shipped = set(re.findall(r"- alert: (\w+)", ALERTS.read_text("utf-8")))
+    assert shipped == {*OTHERS, "JobFailed", "JobDidNotRun"} == set(HEALTHY)

@@ -53,6 +53,9 @@ class Loop:
     #: False under a timer, where nobody sees what the call raises.
     has_caller = True
 
+    #: False if `tries_again` always says no.
+    can_retry = True
+
     #: Whether this call has begun an attempt, and whether it is to begin no more.
     has_worked = is_called_off = False
 
@@ -264,6 +267,10 @@ class Loop:
 
     def _record(self, grant: Grant, now: _Round, turn: Turn, ending: Ending) -> None:
         """Record an ending before the lock is released. Without a record, the attempt counts as died."""
+        history = turn.history.annotated(late=self.late_s or None)
+        if ending.state is State.FAILED and not turn.is_last:
+            history = history.annotated(retry_at=self._retry_at(ending))
+        now.turn = turn = replace(turn, history=history)
         if ending.state is State.FAILED:
             reason = grant.loss_reason
             now.is_ousted = reason is not None and reason in _INTENDED
@@ -280,6 +287,16 @@ class Loop:
             if not ending.is_whole:
                 now.ending = ending_of(loss)
                 self._record(grant, now, turn, now.ending)
+
+    def _retry_at(self, ending: Ending) -> float:
+        """Return when some host will make the next attempt, so that monitoring waits for it; 0 if none is known to."""
+        if ending.is_stop:  # There is no time to ask. Monitoring sees a standby host in the lock's queue.
+            return 0.0
+        is_retried = self.can_retry and not self.is_called_off and self.patience_s(is_own=True) != 0
+        if not is_retried:
+            with suppress(ZkCoordError):
+                is_retried = any(not member.holds for member in self.job.lock().queue(timeout=MOMENT_S))
+        return round(clock.wall() + self.delay_s(is_own=True), 3) if is_retried else 0.0
 
     def _result(self, now: _Round, turn: Turn, ending: Ending) -> Result:
         is_settled = now.is_recorded and (ending.state is State.DONE or turn.is_last)

@@ -182,6 +182,11 @@ class Attempt:
     began: float  # seconds since 1970, by that host's clock
     took: float | None = None  # seconds; None while it runs, and if its host died
     error: str | None = None  # its last lines, if the caller keeps them
+    # The next two are for monitoring. Releases before 0.4.0 neither write nor keep them.
+    late: float | None = None  # seconds by which its host starts late on purpose
+    retry_at: float | None = (
+        None  # after a failure; 0 = no host is waiting to retry, None = no attempt is left
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -258,6 +263,10 @@ class History:
         ended = replace(self.runs[-1], state=state, took=round(took, 3), error=text)
         return replace(self, runs=(*self.runs[:-1], ended))._counted([ended] if state is State.FAILED else [])
 
+    def annotated(self, **fields: Any) -> History:
+        """Set fields of the newest attempt."""
+        return replace(self, runs=(*self.runs[:-1], replace(self.runs[-1], **fields)))
+
     def next_at(self) -> float | None:
         """Return when the next run is expected, in seconds since 1970; None if that is unknown."""
         if self.plan:
@@ -319,6 +328,7 @@ def _plan_of(stored: Any) -> Plan | None:
 def _is_readable(run: Attempt) -> bool:
     """Return whether texts are texts and times are in range: other programs may have written them."""
     numbers: tuple[Any, ...] = run.due, run.asked, run.number, run.began, 0 if run.took is None else run.took
+    numbers += run.late or 0, run.retry_at or 0
     texts: tuple[Any, ...] = run.slot, run.host, "" if run.error is None else run.error
     are_moments = all(isinstance(one, int | float) and 0 <= one < _LATEST for one in numbers)
     return are_moments and all(isinstance(one, str) for one in texts)
