@@ -49,9 +49,9 @@ class Host:
         assert 0 == process.returncode, "the holder failed: see stderr"
 
     @contextmanager
-    def holding(self, store):
+    def holding(self, store, program="sharing.hold"):
         """Hold each kind of lock; gives their names."""
-        with self.start(self.python, "-I", PROGRAMS, "sharing.hold") as process:
+        with self.start(self.python, "-I", PROGRAMS, program) as process:
             print(json.dumps([store]), file=process.stdin, flush=True)
             yield json.loads(process.stdout.readline())
             process.communicate(timeout=PATIENCE_S)

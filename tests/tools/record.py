@@ -63,6 +63,50 @@ def record(python, folder):
     if "zkcoord reschedule" in lists["commands"]:  # since 0.2.0, like all that follows
         _record_records(python, save)
         _record_lines(python, save)
+    if "zkcoord cron" in lists["commands"]:  # since 0.3.0
+        _record_permits(python, save)
+        _record_floor(python, save)
+        _record_timers(python, save)
+
+
+def _record_permits(python, save):
+    def permits(store, dump):
+        with host.holding(store, "permits.hold"):
+            held = {"stored": dump(), "read": _without_errors(host.call("permits.look", store))}
+        return held | {"limits": host.call("permits.limits", store)}
+
+    with fresh_host(python) as host:
+        with closing(sqlite3.connect(host.folder / "locks.db")) as database:
+            save("permits-sql", permits("sqlite:///locks.db", lambda: list(database.iterdump())))
+        with redis_servers(1) as (store, [redis]):
+            save("permits-redis", permits(store, lambda: dump_keys(redis)))
+
+
+def _record_floor(python, save):
+    with fresh_host(python) as host:
+        with closing(sqlite3.connect(host.folder / "locks.db")) as database:
+            host.call("permits.token", "sqlite:///locks.db", "released")
+            # The first new row of a process deletes those that were released long ago, and raises the floor.
+            database.executescript("UPDATE zkcoord_locks SET token = token - 3600000000")
+            host.call("permits.token", "sqlite:///locks.db", "later")
+            save("floor-sql", {"stored": list(database.iterdump())})
+        with redis_servers(1) as (store, [redis]):
+            host.call("permits.token", store, "released")
+            save("floor-redis", {"stored": dump_keys(redis)})
+
+
+def _record_timers(python, save):
+    def timers(store, dump):
+        host.call("timers.write", store)
+        stored, at = dump(), time.time()
+        return {"at": at, "stored": stored, "read": _without_errors(host.call("timers.read", store, at))}
+
+    with fresh_host(python) as host:
+        save("timers-zookeeper", timers("zookeeper", lambda: dump_znodes(host.hosts)))
+        with closing(sqlite3.connect(host.folder / "locks.db")) as database:
+            save("timers-sql", timers("sqlite:///locks.db", lambda: list(database.iterdump())))
+        with redis_servers(1) as (store, [redis]):
+            save("timers-redis", timers(store, lambda: dump_keys(redis)))
 
 
 def _record_records(python, save):

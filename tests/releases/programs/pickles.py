@@ -22,7 +22,11 @@ NO_VALUES = {
     "Deadline",
     "Mutex",
     "AsyncMutex",
+    "Scheduler",
+    "AsyncScheduler",
 }
+
+KINDS = ("Lock", "Semaphore", "ReadWriteLock")
 
 #: By the name of a parameter; other required ones get the number 3.
 ARGUMENTS = {
@@ -70,8 +74,9 @@ def _samples():
             "ZkMultiLock": lambda name=name: {
                 "locks": [getattr(zkcoord, name.replace("Multi", ""))(f"/pickled/{part}") for part in "ab"]
             },
-            "RedisLock": lambda: {"client": "redis://redis.invalid"},
-            "SqlLock": lambda: {"client": "sqlite:///pickled.db"},
+            **{f"Redis{kind}": lambda: {"client": "redis://redis.invalid"} for kind in KINDS},
+            **{f"Sql{kind}": lambda: {"client": "sqlite:///pickled.db"} for kind in KINDS},
+            "Prefixed": lambda: {"client": "sqlite:///pickled.db", "prefix": "shop"},
             "Rule": lambda: {"action": pkgutil.resolve_name("zkcoord.server:Action.STALL")},
             "Event": lambda path=path: {"kind": Kind.OK} if "history" in path else {},
         }.get(name.removeprefix("Async"), dict)
@@ -87,6 +92,9 @@ def _samples():
         for name in ("RunOnce", "AsyncRunOnce", "LeaderElection", "AsyncLeaderElection"):
             sample = getattr(recipes, name)(f"/pickled/{name}", client="sqlite:///pickled.db")
             yield f"zkcoord.recipes:{name} with a URL", sample
+    if hasattr(zkcoord, "Prefixed"):
+        client = zkcoord.Prefixed("sqlite:///pickled.db", "shop")
+        yield "zkcoord:SqlLock with a prefix", zkcoord.SqlLock("/pickled/prefixed", client=client)
     yield "builtins:object DEFAULT", zkcoord.DEFAULT
 
 
@@ -206,5 +214,5 @@ USES = {
     "ServiceRegistry": lambda registry: registry.names(),
     "StripedLock": lambda striped: striped.lock("key"),
     "WorkQueue": lambda queue: queue.size(),
-    "ZkReadWriteLock": lambda lock: _enter(lock.write),
+    **dict.fromkeys(("ZkReadWriteLock", "SqlReadWriteLock"), lambda lock: _enter(lock.write)),
 }
