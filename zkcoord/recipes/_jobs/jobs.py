@@ -30,7 +30,7 @@ from zkcoord import (
     unquote,
     znodes,
 )
-from zkcoord._lock.records import Stored
+from zkcoord._lock.records import JOB_LOCK, Stored, job_lock
 from zkcoord._lock.store import Store, StoreLock
 from zkcoord._runtime import clock
 from zkcoord.recipes._jobs import pauses
@@ -77,7 +77,7 @@ class Job:
         remember: float | None = REMEMBER_S,
     ) -> None:
         self.path: str = check_path(path)
-        self.lock_path: str = f"{self.path}/lock"
+        self.lock_path: str = job_lock(self.path)
         check_store(client)
         self.client = client
         self._attempts = attempts
@@ -108,7 +108,7 @@ class Job:
     def make(self, *, timeout: float | Deadline | None = DEFAULT_TIMEOUT_S) -> None:
         """Create the job's znode, or check it. (If the lock created it, it would also delete it.)"""
         if not self._is_made:
-            own = "lock*", f"{SLOT_PREFIX}*"  # they may exist already, if somebody has deleted the job
+            own = f"{JOB_LOCK}*", f"{SLOT_PREFIX}*"  # they may exist already, if somebody has deleted the job
             self.store.make(self._record, own, Deadline.of(timeout))
             self._is_made = True
 

@@ -30,7 +30,7 @@ from zkcoord import (
     unquote,
     znodes,
 )
-from zkcoord._lock.records import Stored
+from zkcoord._lock.records import JOB_LOCK, Stored, job_lock
 from zkcoord._lock.store_async import AsyncStore, AsyncStoreLock
 from zkcoord._runtime import clock
 from zkcoord.recipes._jobs import pauses
@@ -111,7 +111,7 @@ class AsyncJob:
         remember: float | None = REMEMBER_S,
     ) -> None:
         self.path: str = check_path(path)
-        self.lock_path: str = f"{self.path}/lock"
+        self.lock_path: str = job_lock(self.path)
         check_store(client)
         self.client = client
         self._attempts = attempts
@@ -142,7 +142,7 @@ class AsyncJob:
     async def make(self, *, timeout: float | Deadline | None = DEFAULT_TIMEOUT_S) -> None:
         """Create the job's znode, or check it. (If the lock created it, it would also delete it.)"""
         if not self._is_made:
-            own = "lock*", f"{SLOT_PREFIX}*"  # they may exist already, if somebody has deleted the job
+            own = f"{JOB_LOCK}*", f"{SLOT_PREFIX}*"  # they may exist already, if somebody has deleted the job
             await self.store.make(self._record, own, Deadline.of(timeout))
             self._is_made = True
 
