@@ -3,7 +3,7 @@ What `once`, `RunOnce` and ``zkcoord run --slot`` share.
 
 - `loop` is the one loop of all three, and `calls` adds what a function needs.
 - `endings` says how an attempt has ended, and `hooks` tells ``on_end=``.
-- `jobs` reads and writes a job's records. `slots` and `progress` have their rules, without I/O.
+- `jobs` reads and writes a job's records. `slots`, `progress` and `turns` have their rules, without I/O.
 - `timetable`, `zones` and `slot_names` say which slot a moment belongs to.
-- `old_slots` converts the records of the first release.
+- `old_slots` supports the records and the hosts of earlier releases.
 """

@@ -35,15 +35,12 @@ from zkcoord._lock.store_async import AsyncStore, AsyncStoreLock
 from zkcoord._runtime import clock
 from zkcoord.recipes._jobs import pauses
 from zkcoord.recipes._jobs import slots as rules
-from zkcoord.recipes._jobs.old_slots_async import (
-    CONVERTED,
-    convert_async,
-    listed,
-)
+from zkcoord.recipes._jobs.old_slots_async import CONVERTED, listed, upgrade_async, with_former_run
 from zkcoord.recipes._jobs.pauses import Pause, pauses_of
-from zkcoord.recipes._jobs.progress import Progress, is_replaced, needs_delay, progress_of, recalled
+from zkcoord.recipes._jobs.progress import Progress, is_replaced, progress_of, recalled
 from zkcoord.recipes._jobs.slot_names import ADVICE, warn
 from zkcoord.recipes._jobs.slots import SLOT_PREFIX, Attempt, History, Slot, State
+from zkcoord.recipes._jobs.turns import next_step, reason_not_to_begin
 from zkcoord.recipes._record_after_loss_async import commit_late_async
 from zkcoord.recipes.errors import SlotFailedError
 from zkcoord.stores.choose_async import check_store, store_for_async
@@ -68,6 +65,8 @@ _FAILED_S = 5.0
 
 #: Least seconds for the first reads under the lock, even if `timeout` is almost over.
 MOMENT_S = 1.0
+
+_ByPath = dict[str, Stored | None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -211,78 +210,94 @@ class AsyncJob:
         is for the reads, and writes are repeated as long as the lock is held.
         """
         deadline = Deadline.of(timeout)
+        while True:
+            if turn := await self._try_begin(grant, slot, label, by, delayed, deadline):
+                return turn
+            deadline = deadline.at_least(MOMENT_S)
+
+    async def _try_begin(
+        self,
+        grant: AsyncGrant,
+        slot: Slot,
+        label: str | None,
+        by: str | None,
+        delayed: int | None,
+        deadline: Deadline,
+    ) -> Turn | None:
+        """Read the records, decide, and write. Return None if the records have changed, and must be read again."""
+        job, found, paused, former, sample = await self._read_for_begin(slot, deadline)
+        history = self._history(job)
+        if found is None:
+            restored = await self._restore(slot, history, deadline)
+            return Turn(slot, State.SKIPPED) if restored["outcome"] is State.SKIPPED else None
+        fields = self._record.decode(found.data) or {}
+        before, tried = rules.state_of(fields)
+        is_paused = self._pause(paused, slot) is not None
+        if reason := reason_not_to_begin(slot, fields, self._attempts, is_paused=is_paused, delayed=delayed):
+            return Turn(slot, reason, tried, history=history)
+        rules.check_schedule(self.path, slot, history)
+
+        if not await upgrade_async(self._record, job, former, grant, self.store, self.client, deadline):
+            return None
+        if adopted := with_former_run(slot, history):
+            number = adopted.runs[-1].number
+            await self._write(grant, self._writes(slot, State.DONE, number, adopted), deadline)
+            return Turn(slot, State.DONE, number, history=adopted)
+
+        state, number = await self._decide(slot, fields, history, deadline)
+        if before is State.RUNNING and not await self._take_over(slot, found, fields, by, deadline):
+            return None
+        history, writes = self._begun(slot, state, number, history, label, by)
+        await self._write(grant, writes, deadline, self._old(slot, history, found, sample))
+        return Turn(
+            slot,
+            state,
+            number,
+            is_last=slot.is_forced or number == self._attempts,
+            history=history,
+            writes=writes,
+            token=grant.token,
+            by=by,
+            before=fields.get("holder"),
+        )
+
+    async def _read_for_begin(
+        self, slot: Slot, deadline: Deadline
+    ) -> tuple[Stored | None, Stored | None, Stored | None, _ByPath, _ByPath]:
+        """Return the records of the job, the slot, the pauses, the slot's former names, and the sample of slots."""
         sample, self._sample = self._sample, ()
         names = [self._slot_path(name) for name in slot.former]
         try:
             job, found, paused, *others = await self._read(slot, deadline, self._pauses_path, *names, *sample)
         except ConfigError:  # an old slot that may not be read must not stop the job
             job, found, paused, *others = await self._read(slot, deadline, self._pauses_path, *names)
-        former, others = dict(zip(names, others, strict=False)), others[len(names) :]
-        history = self._history(job)
-        anew = partial(self.begin, grant, slot, label=label, by=by, delayed=delayed)
-        if found is None:
-            if (await self._restore(slot, history, deadline))["outcome"] is State.SKIPPED:
-                return Turn(slot, State.SKIPPED)
-            return await anew(timeout=deadline.at_least(MOMENT_S))
-        fields = self._record.decode(found.data) or {}
-        ended, (before, tried) = rules.settled(fields, self._attempts), rules.state_of(fields)
-        if ended is not None and not slot.is_forced:
-            return Turn(slot, ended, tried, history=history)
-        if self._pause(paused, slot):
-            return Turn(slot, State.ASKED)
-        if needs_delay(fields) and delayed not in (None, tried) and not slot.is_forced:
-            return Turn(slot, State.ASKED)
-        if listed(self._record, job) is not None:
-            await convert_async(self._record, grant, self.client, deadline.at_least(MOMENT_S))
-            return await anew(timeout=deadline.at_least(MOMENT_S))
-        rules.check_schedule(self.path, slot, history)
-        # Hosts of release ba0aef4c run these names. They must find them done, and what they have done counts.
-        for path, node in former.items():
-            if not (node and node.data == CONVERTED) and not await self.store.put(
-                path, node, CONVERTED, deadline
-            ):
-                return await anew(timeout=deadline.at_least(MOMENT_S))
-        if not slot.is_forced and (done := rules.done_by_name(slot, history)):
-            history = history.add(replace(done, slot=slot.name, due=slot.due), slot.every, slot.plan)
-            await self._write(grant, self._writes(slot, State.DONE, done.number, history), deadline)
-            return Turn(slot, State.DONE, done.number, history=history)
-        number, state = rules.next_attempt(fields, None if slot.is_forced else self._attempts), State.RUNNING
-        if number is None:
-            number, state, history = self._attempts or 0, State.DIED, history.closed()
-        elif self._is_newest_only and rules.is_blocked(slot, fields, history):
-            owners = [member.owner for member in await self.lock().queue(timeout=deadline.positive())]
-            if rules.is_newer_waiting(slot, owners):
-                number, state = 0, State.SKIPPED
-        if (
-            self._is_newest_only
-            and not self.store.driver.is_fair
-            and rules.is_overtaken(slot, fields, history)
-        ):
-            number, state = 0, State.SKIPPED
-        if before is State.RUNNING and not await self._take_over(slot, found, fields, by, deadline):
-            return await anew(timeout=deadline.at_least(MOMENT_S))
-        if state is not State.DIED:
-            host, now = socket.gethostname(), round(clock.wall(), 3)
-            run = Attempt(slot.name, slot.due, slot.asked, number, state, host, now)
+        former = dict(zip(names, others, strict=False))
+        return job, found, paused, former, dict(zip(sample, others[len(names) :], strict=False))
+
+    async def _decide(
+        self, slot: Slot, fields: dict[str, Any], history: History, deadline: Deadline
+    ) -> tuple[State, int]:
+        """Return the `next_step` of an open slot. Only a slot that has waited for a long run reads the queue."""
+        waiters = []
+        if self._is_newest_only and rules.is_blocked(slot, fields, history):
+            waiters = [member.owner for member in await self.lock().queue(timeout=deadline.positive())]
+        can_be_overtaken = self._is_newest_only and not self.store.driver.is_fair
+        return next_step(
+            slot, fields, history, self._attempts, waiters=waiters, can_be_overtaken=can_be_overtaken
+        )
+
+    def _begun(
+        self, slot: Slot, state: State, number: int, history: History, label: str | None, by: str | None
+    ) -> tuple[History, dict[str, bytes]]:
+        """Return the job's history after a `next_step`, and the data to write by path."""
+        host = socket.gethostname()
+        if state is State.DIED:
+            state, history = State.FAILED, history.closed()
+        else:
+            run = Attempt(slot.name, slot.due, slot.asked, number, state, host, round(clock.wall(), 3))
             history = history.add(run, slot.every, slot.plan)
-        holder = {"label": label, "host": socket.gethostname(), "pid": os.getpid()}
-        writes = self._writes(
-            slot, State.FAILED if state is State.DIED else state, number, history, by=by, holder=holder
-        )
-        old = self._old(slot, history, found, dict(zip(sample, others, strict=False)))
-        await self._write(grant, writes, deadline, old)
-        is_last = slot.is_forced or number == self._attempts
-        return Turn(
-            slot,
-            state,
-            number,
-            is_last,
-            history,
-            writes=writes,
-            token=grant.token,
-            by=by,
-            before=fields.get("holder"),
-        )
+        holder = {"label": label, "host": host, "pid": os.getpid()}
+        return history, self._writes(slot, state, number, history, by=by, holder=holder)
 
     async def finish(
         self, grant: AsyncGrant, turn: Turn, *, is_whole: bool = True, timeout: float | None = None

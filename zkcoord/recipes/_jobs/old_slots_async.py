@@ -1,21 +1,30 @@
 """
-Converts a job of release ce55082, which lists its last 64 finished slots in the job's znode.
+Lets a job go on from the records of earlier releases, and beside their hosts.
 
-That release reads and writes the list only under the job's lock, and refuses a record without it. So one transaction
-under that lock replaces the list by a znode for each slot. Both forms have version 1, which release cdd79b4d requires.
+Release ce55082 lists its last 64 finished slots in the job's znode. It reads and writes the list only under the job's
+lock, and refuses a record without it. So one transaction under that lock replaces the list by a znode for each slot.
+Both forms have version 1, which release cdd79b4d requires.
+
+Release ba0aef4c takes some schedules for names (`Slot.former`). Its hosts must find those names done, and a run that
+they have done under such a name counts.
 """
 
 from contextlib import suppress
+from dataclasses import replace
 from itertools import count
 from typing import Any
 
 from zkcoord import AsyncGrant, ConfigError, ZkCoordError, quote, znodes
 from zkcoord._lock.records import Stored
-from zkcoord.recipes._jobs.slots import RECIPE, SLOT_PREFIX, State
+from zkcoord._lock.store_async import AsyncStore
+from zkcoord.recipes._jobs.slots import RECIPE, SLOT_PREFIX, History, Slot, State
 from zkcoord.znodes import Deadline, Record, Znode
 
 #: The data of a converted slot. It is never forgotten, since its release did not forget slots by age.
 CONVERTED = Record("/", RECIPE).encode(outcome=State.DONE, attempt=1, converted=True)
+
+#: Least seconds for a conversion, even if the caller's time is almost over.
+_CONVERT_S = 1.0
 
 
 def listed(record: Record, job: Znode | Stored | None) -> list[str] | None:
@@ -24,6 +33,39 @@ def listed(record: Record, job: Znode | Stored | None) -> list[str] | None:
         return None
     Record(record.path, RECIPE, slots=[str]).decode(job.data)
     return list(fields["slots"])
+
+
+def with_former_run(slot: Slot, history: History) -> History | None:
+    """Return the history with a slot as done, if a host of release ba0aef4c has done it under a former name."""
+    early_s = min(60.0, slot.gap_s / 6)
+    done = (run for run in history.runs if run.slot in slot.former and run.state is State.DONE)
+    run = next((run for run in done if 0 <= run.asked + early_s - slot.due < slot.gap_s), None)
+    if run is None or slot.is_forced:
+        return None
+    return history.add(replace(run, slot=slot.name, due=slot.due), slot.every, slot.plan)
+
+
+async def upgrade_async(
+    record: Record,
+    job: Stored | None,
+    former: dict[str, Stored | None],
+    grant: AsyncGrant,
+    store: AsyncStore,
+    client: object,
+    deadline: Deadline,
+) -> bool:
+    """
+    Convert a job's record, and mark a slot's `former` names as done. `grant` is of the job's lock.
+
+    Return False if the records must be read again.
+    """
+    if listed(record, job) is not None:
+        await convert_async(record, grant, client, deadline.at_least(_CONVERT_S))
+        return False
+    for path, node in former.items():
+        if not (node and node.data == CONVERTED) and not await store.put(path, node, CONVERTED, deadline):
+            return False
+    return True
 
 
 async def convert_async(record: Record, grant: AsyncGrant, client: Any, deadline: Deadline) -> None:

@@ -131,13 +131,6 @@ def slot_at(name: str, now: datetime) -> Slot:
     return Slot(name, due, asked, table.text, gap_s, plan, is_exact=table.is_exact, former=former)
 
 
-def done_by_name(slot: Slot, history: History) -> Attempt | None:
-    """Return the attempt by which a host of release ba0aef4c has done a slot, under one of its `former` names."""
-    early_s = min(60.0, slot.gap_s / 6)
-    done = (run for run in history.runs if run.slot in slot.former and run.state is State.DONE)
-    return next((run for run in done if 0 <= run.asked + early_s - slot.due < slot.gap_s), None)
-
-
 def remembered_s(name: str, slot: Slot, longest_s: float) -> float:
     """Return for how long the slot `name` is kept by a job that now runs `slot`."""
     is_regular = slot.gap_s and re.fullmatch(r"\d{4}-\d\d-\d\dT[\d:]+Z", name)
