@@ -8,11 +8,20 @@ import pytest
 
 from tests.support.waiting import PATIENCE_S, in_thread
 from zkcoord._kazoo.log import KazooLog
+from zkcoord._runtime import log
 from zkcoord._runtime.log import get_logger
 from zkcoord.coordinator import Coordinator
 
 
-def test_events_reach_the_stdlib_logger_as_text_and_as_fields(caplog):
+@pytest.fixture(params=["with structlog", "during its import"])
+def either_way(request, monkeypatch):
+    log._import_structlog()
+    if request.param == "during its import":
+        monkeypatch.setattr(log, "_bind", None)
+        monkeypatch.setattr(log, "_has_import_begun", True)
+
+
+def test_events_reach_the_stdlib_logger_as_text_and_as_fields(caplog, either_way):
     caplog.set_level(logging.INFO, "zkcoord")
     get_logger("test").info("grant.lost", path="/a", token=17)
 
@@ -25,7 +34,7 @@ def test_events_reach_the_stdlib_logger_as_text_and_as_fields(caplog):
     assert ("grant.lost", {"path": "/a", "token": 17}) == (record.zkcoord_event, record.zkcoord_fields)
 
 
-def test_per_cent_signs_of_quoted_paths_stay_as_they_are(caplog):
+def test_per_cent_signs_of_quoted_paths_stay_as_they_are(caplog, either_way):
     get_logger("test").warning("acquire.queued", path="/a%2Fb %s %d")
 
     assert "acquire.queued path='/a%2Fb %s %d'" == caplog.messages[0]
@@ -45,7 +54,7 @@ def test_what_nobody_wants_takes_no_lock():
         in_thread(lambda: quiet.debug("unheard")).result(PATIENCE_S)
 
 
-def test_exceptions_come_with_their_trace(caplog):
+def test_exceptions_come_with_their_trace(caplog, either_way):
     try:
         raise ValueError("why")
     except ValueError:
@@ -53,6 +62,20 @@ def test_exceptions_come_with_their_trace(caplog):
 
     assert "ValueError: why" in caplog.messages[0]
     assert caplog.messages[0].startswith("callback.failed\nTraceback")
+
+
+@pytest.mark.system
+def test_an_applications_own_structlog_set_up_does_not_matter():
+    code = """
+import structlog
+structlog.configure(processors=[lambda *args: 1 / 0], logger_factory=structlog.PrintLoggerFactory())
+from zkcoord._runtime.log import _import_structlog, get_logger
+_import_structlog()
+get_logger("x").warning("event", a=1)
+"""
+    run = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
+
+    assert (0, "", "event a=1\n") == (run.returncode, run.stdout, run.stderr)
 
 
 @pytest.mark.system

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import kazoo
 import pytest
+import structlog
 from kazoo.client import KazooClient
 
 pytestmark = pytest.mark.system
@@ -62,7 +63,9 @@ def test_a_program_that_ends_holding_a_lock_says_nothing_and_leaves_nothing(
     python = interpreter(minor)
     if python is None:
         pytest.skip(f"no Python 3.{minor} is installed")
-    (tmp_path / "kazoo").symlink_to(Path(kazoo.__file__).parent)  # pure Python: any version can use ours
+    for package in (kazoo, structlog):  # both are pure Python, so any version can use ours
+        directory = Path(str(package.__file__)).parent
+        (tmp_path / directory.name).symlink_to(directory)
     done = subprocess.run(
         [python, "-W", "error", "-c", PROGRAM, zk_hosts],
         env={**os.environ, "PYTHONPATH": f"{tmp_path}{os.pathsep}{ROOT}"},
