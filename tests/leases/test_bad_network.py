@@ -12,8 +12,8 @@ from tests.support.faulty_store import MemoryLock
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import RedisLock, ZkCoordError, close_connections
 from zkcoord.leases.backend import Writer
-from zkcoord.leases.long_lease import LongLease
 from zkcoord.leases.memory.locks import MemoryBackend
+from zkcoord.leases.pace import LONG
 
 place = test_line.place
 
@@ -109,7 +109,7 @@ def test_waiters_that_are_about_to_give_up_keep_nobody_out(virtual, memory):
 def test_restart_of_five_seconds_leaves_a_leader_its_grace(virtual, memory, begins_s):
     """`elect` has a lease of 15 s. It sends TERM when 5 s are left, and learns of a renewal within half a second."""
     lock = MemoryLock("/a", client=memory.url, lease=15)
-    lock._lease = LongLease
+    lock._pace = LONG
     with lock as grant:
         virtual.sleep(begins_s)
         memory.go_down(5.0)

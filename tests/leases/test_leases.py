@@ -45,8 +45,10 @@ from zkcoord._runtime.mail import Steps
 from zkcoord.cli.app import run
 from zkcoord.errors import explain
 from zkcoord.leases import sql
+from zkcoord.leases.acquire import Acquire
 from zkcoord.leases.backend import Busy, Lane
-from zkcoord.leases.lease import Lease, Renewer
+from zkcoord.leases.lease import Renewer
+from zkcoord.leases.pace import USUAL
 from zkcoord.leases.pool import MOST
 from zkcoord.leases.redis.locks import RedisBackend
 from zkcoord.leases.sql.locks import SqlBackend
@@ -347,15 +349,15 @@ def test_who_becomes_next_in_line_asks_often_again(connect: Any, monkeypatch: py
     """Else a lock that is held for milliseconds would be free for half a second after each holder."""
     answers = iter([Busy(9.0, "other"), Busy(9.0, "other", is_next=True)])
 
-    def answer(*_: object) -> Steps[Busy]:
+    def answer(*_: object, **__: object) -> Steps[Busy]:
         return next(answers)
         yield
 
     lock = SqlLock("/a", client=connect)
     renewer = lock._renewer()
     monkeypatch.setattr(renewer, "call", answer)
-    monkeypatch.setattr("zkcoord.leases.lease.clock", SimpleNamespace(now=lambda: 60.0))
-    call = Lease(renewer, SimpleQueue(), lock._spec, lock._owner(), 10.0, None)
+    monkeypatch.setattr("zkcoord.leases.acquire.clock", SimpleNamespace(now=lambda: 60.0))
+    call = Acquire(renewer, SimpleQueue(), lock._spec, lock._owner(), 10.0, USUAL, None)
     call._waits_since = 0.0
     steps = call.run()
     assert [(60.5, 1), (60.005, 1)] == [next(steps), next(steps)]

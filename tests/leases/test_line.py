@@ -16,8 +16,8 @@ from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from tests.support.zookeeper import is_real_required
 from zkcoord._runtime.clock import now
 from zkcoord.leases import backend
+from zkcoord.leases.acquire import Acquire
 from zkcoord.leases.backend import Busy
-from zkcoord.leases.lease import Lease
 from zkcoord.leases.sql import locks as sql
 
 STORES = [kind for kind in dict.fromkeys([*KINDS, "redlock"]) if kind not in ZOOKEEPERS]
@@ -59,7 +59,7 @@ def ask(place):
 @pytest.fixture
 def no_polls(monkeypatch):
     """A waiter that listens asks only when it is called. Gives those that sleep like that."""
-    pause_s, asleep = Lease._pause_s, set()
+    pause_s, asleep = Acquire._pause_s, set()
 
     def pause(lease, answer, now):
         usual_s = pause_s(lease, answer, now)
@@ -68,15 +68,15 @@ def no_polls(monkeypatch):
         asleep.add(lease)
         return 600.0
 
-    monkeypatch.setattr(Lease, "_pause_s", pause)
-    monkeypatch.setattr(Lease, "_place", backend.Place(0, 600.0))
-    monkeypatch.setattr("zkcoord.leases.lease.NEWCOMER", Lease._place)
+    monkeypatch.setattr(Acquire, "_pause_s", pause)
+    monkeypatch.setattr(Acquire, "_place", backend.Place(0, 600.0))
+    monkeypatch.setattr("zkcoord.leases.acquire.NEWCOMER", Acquire._place)
     monkeypatch.setattr("zkcoord.leases.waiters._UNUSED_S", 600.0)
     return asleep
 
 
 def in_line(lock, work=None):
-    """Start an acquire, and wait until the store knows it; return its future and its `Lease`."""
+    """Start an acquire, and wait until the store knows it; return its future and its `Acquire`."""
     future = in_thread(work or lock.acquire)
     wait_until(lambda: any(call._place.ticket for call in list(lock._waiting)))
     return future, next(iter(lock._waiting))
@@ -230,7 +230,7 @@ def test_release_between_a_newcomers_statements_is_not_missed(place, no_polls, m
 
         monkeypatch.setattr(sql, "_run", run_and_let_others_pass)
         monkeypatch.setattr("zkcoord.leases.pool._HERE_S", PATIENCE_S)
-        monkeypatch.setattr("zkcoord.leases.lease.ASK_S", PATIENCE_S)
+        monkeypatch.setattr("zkcoord.leases.acquire.ASK_S", PATIENCE_S)
         assert newcomer.acquire(timeout=PATIENCE_S).release()
     assert other.result(PATIENCE_S)
 
@@ -274,7 +274,7 @@ def test_release_hands_the_lock_to_who_has_just_asked(place):
             (member,) = other.queue()
             assert before.token < grant.token == member.token
             assert "Größe" == member.label
-            return call._called == grant.token and member.since >= released
+            return call._notified == grant.token and member.since >= released
 
     wait_until(is_handed_over)
 
@@ -284,9 +284,9 @@ def test_late_news_of_a_hand_over_grants_nothing(place):
     """The lease that was handed over has expired since, and another client has the lock."""
     with place.lock() as grant:
         waiting, call = in_line(place.lock(client=place.clients()))
-        asked = call.lease_began_at
+        asked = call.lease.lease_began_at
         call.wake(grant.token - 1)
-        wait_until(lambda: call.lease_began_at > asked or waiting.done())
+        wait_until(lambda: call.lease.lease_began_at > asked or waiting.done())
         assert not waiting.done()
     assert waiting.result(PATIENCE_S).release()
 

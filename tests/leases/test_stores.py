@@ -112,7 +112,7 @@ def server(request: pytest.FixtureRequest) -> Iterator[Database]:
 
 @pytest.fixture
 def store(server: Database, monkeypatch: pytest.MonkeyPatch) -> Iterator[Store]:
-    monkeypatch.setattr("zkcoord.leases.lease._WAKE_S", 2.0)  # a silent server looks like one that wakes
+    monkeypatch.setattr("zkcoord.leases.acquire._WAKE_S", 2.0)  # a silent server looks like one that wakes
     found = Store(server)
     yield found
     found.link.close()

@@ -11,7 +11,7 @@ import pytest
 
 from zkcoord import Coordinator
 from zkcoord.cli.common import liveness
-from zkcoord.leases import lease
+from zkcoord.leases import acquire
 
 #: So many seconds more. A test whose try gets no answer takes that much longer.
 MORE_S = 9.0
@@ -23,6 +23,6 @@ def _patient_tries(request):
         if not request.node.get_closest_marker("timing") and "virtual" not in request.fixturenames:
             usual = Coordinator.try_s.fget
             patch.setattr(Coordinator, "try_s", property(wraps(usual)(lambda self: usual(self) + MORE_S)))
-            patch.setattr(lease, "_TRY_S", lease._TRY_S + MORE_S)
+            patch.setattr(acquire, "_TRY_S", acquire._TRY_S + MORE_S)
             patch.setattr(liveness, "_PATIENCE_S", liveness._PATIENCE_S + MORE_S)
         yield

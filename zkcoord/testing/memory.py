@@ -51,7 +51,7 @@ class FakeStore:
         found = [
             (lease, hold)
             for lease in list(renewer.leases.values())
-            if members and lease.spec.path == members[0].path and (hold := lease.hold) is not None
+            if members and lease.path == members[0].path and (hold := lease.hold) is not None
             if not hold.is_over and token in (None, hold.token)
         ]
         if not found:

@@ -20,11 +20,11 @@ from zkcoord._runtime import clock
 from zkcoord._runtime.checks import check_count, seconds
 from zkcoord.errors import AcquireTimeoutError, NotHeldError, ZkCoordError
 from zkcoord.leases import redis, sql
-from zkcoord.leases.lease import Lease
+from zkcoord.leases.acquire import Acquire
 from zkcoord.leases.listing import members_of
 from zkcoord.leases.locks import LeaseGrant, LeaseLock
 from zkcoord.leases.refusals import BlockedError
-from zkcoord.leases.shared.lease import SharedLease, UpgradeLease
+from zkcoord.leases.shared.acquire import SharedAcquire
 from zkcoord.leases.shared.stored_roster import StoredRoster, stored_roster
 
 T = TypeVar("T")
@@ -34,7 +34,7 @@ class RosterLock(LeaseLock[LeaseGrant]):
     """The base class of semaphores, and of the sides of read/write locks. Not for direct use."""
 
     _grant = LeaseGrant
-    _lease: type[Lease] = SharedLease
+    _attempt: type[Acquire] = SharedAcquire
 
     def _follow(self, rule: Rule, sibling: str | None = None) -> Self:
         self._spec = replace(self._spec, rule=rule, sibling=sibling)
@@ -275,10 +275,8 @@ class LeaseReadWriteLock(ByPublicName):
         owner, find = self.write._owner().key, self.write._renewer().owners.find
         if all(find(side._spec.keys(owner)[0]) is None for side in (self.read, self.write)):
             raise NotHeldError(self.path, "this owner holds no read grant to upgrade")
-        upgrade = _sharing(self.write)
-        upgrade._lease = UpgradeLease
         try:
-            return upgrade._acquire(0.0, [])
+            return self.write._acquire(0.0, [], is_upgrade=True)
         except AcquireTimeoutError:
             return None
 

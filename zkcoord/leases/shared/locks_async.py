@@ -19,11 +19,11 @@ from zkcoord._runtime import clock
 from zkcoord._runtime.checks import check_count, seconds
 from zkcoord.errors import AcquireTimeoutError, NotHeldError, ZkCoordError
 from zkcoord.leases import redis, sql
-from zkcoord.leases.lease import Lease
+from zkcoord.leases.acquire import Acquire
 from zkcoord.leases.listing import members_of
 from zkcoord.leases.locks_async import AsyncLeaseGrant, AsyncLeaseLock
 from zkcoord.leases.refusals import BlockedError
-from zkcoord.leases.shared.lease import SharedLease, UpgradeLease
+from zkcoord.leases.shared.acquire import SharedAcquire
 from zkcoord.leases.shared.stored_roster import StoredRoster, stored_roster
 
 T = TypeVar("T")
@@ -33,7 +33,7 @@ class AsyncRosterLock(AsyncLeaseLock[AsyncLeaseGrant]):
     """The base class of semaphores, and of the sides of read/write locks. Not for direct use."""
 
     _grant = AsyncLeaseGrant
-    _lease: type[Lease] = SharedLease
+    _attempt: type[Acquire] = SharedAcquire
 
     def _follow(self, rule: Rule, sibling: str | None = None) -> Self:
         self._spec = replace(self._spec, rule=rule, sibling=sibling)
@@ -280,10 +280,8 @@ class AsyncLeaseReadWriteLock(ByPublicName):
         owner, find = self.write._owner().key, self.write._renewer().owners.find
         if all(find(side._spec.keys(owner)[0]) is None for side in (self.read, self.write)):
             raise NotHeldError(self.path, "this owner holds no read grant to upgrade")
-        upgrade = _sharing(self.write)
-        upgrade._lease = UpgradeLease
         try:
-            return await upgrade._acquire(0.0, [])
+            return await self.write._acquire(0.0, [], is_upgrade=True)
         except AcquireTimeoutError:
             return None
 

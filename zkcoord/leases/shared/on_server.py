@@ -3,15 +3,15 @@
 from typing import Any
 
 from zkcoord.leases.lease import Renewer
+from zkcoord.leases.pace import LONG, SPARING
 from zkcoord.leases.server import LEASE_S, LeaseServer
-from zkcoord.leases.shared.lease import LongSharedLease, SparingSharedLease
 from zkcoord.leases.shared.locks import LeaseReadWriteLock, LeaseSemaphore, RosterLock
 
 
 class _OnServer(RosterLock):
     def __init__(self, path: str, *, client: LeaseServer, **options: Any) -> None:
         self._server = client
-        self._lease = SparingSharedLease if client.spares_connections else LongSharedLease
+        self._pace = SPARING if client.spares_connections else LONG
         super().__init__(path, **{**options, "lease": client.lease_s or LEASE_S})
 
     def _renewer(self) -> Renewer:

@@ -1,51 +1,49 @@
-"""`SharedLease`: the `Lease` of a permit, a reader or a writer."""
+"""`SharedAcquire`: the `Acquire` of permits, or of one side of a read/write lock."""
 
 from __future__ import annotations
-
-from collections.abc import Collection
-from typing import cast
 
 from zkcoord._core.messages import Event, HasPairedHold, Stop
 from zkcoord._core.status import LossReason
 from zkcoord._lock.attempt import HELD_ELSEWHERE
 from zkcoord._lock.hold import Hold
-from zkcoord._lock.identity import Owner, alone
-from zkcoord._lock.spec import Spec
+from zkcoord._lock.identity import alone
 from zkcoord._runtime import clock
-from zkcoord._runtime.mail import Mailbox, Steps
+from zkcoord._runtime.mail import Steps
 from zkcoord.errors import AlreadyHeldError, GrantLostError
-from zkcoord.leases.lease import Lease, Renewer, hold_here, lease_of
-from zkcoord.leases.long_lease import LongLease, SparingLease
-from zkcoord.leases.shared.membership import REFRESH_S, Behind, Membership, Refused, renew_members
+from zkcoord.leases.acquire import Acquire
+from zkcoord.leases.lease import Lease, hold_here, lease_of
+from zkcoord.leases.shared.membership import REFRESH_S, Behind, Membership, Refused
 from zkcoord.leases.shared.stored_roster import stored_roster
 
 #: An acquire that ends within so many seconds asks who holds the lock, for its error. Longer than any pause.
 _ENDS_SOON_S = 4.0
 
 
-class SharedLease(Lease):
-    """Waits, is renewed and ends as any lease, but by the steps of a `Membership`."""
+class _MemberLease(Lease):
+    """The members of one path are renewed together, by one change to its roster."""
 
-    store: Membership
+
+class SharedAcquire(Acquire):
+    """Waits as any acquire, but its lease is a `Membership` in the path's roster."""
+
     _paired: Hold | None = None  # the owner's hold on the other side of a read/write lock
 
-    def __init__(
-        self,
-        renewer: Renewer,
-        mailbox: Mailbox,
-        spec: Spec,
-        user: Owner,
-        lease_s: float,
-        limit_s: float | None,
-    ) -> None:
-        # Each acquire of permits is an owner of its own. Its description is the caller's, which is encoded only once.
-        super().__init__(renewer, mailbox, spec, alone(user) if spec.rule.weight else user, lease_s, limit_s)
-        self.owner = user
-        self.store = Membership(stored_roster(renewer, spec.path), spec.rule, self.id)
-        self.group = spec.path
+    def _new_lease(self, lease_s: float, renew_s: float) -> Lease:
+        renewer, spec, member_id = self.renewer, self.spec, self.renewer.waiters.new_id()
+        self._member = Membership(stored_roster(renewer, spec.path), spec.rule, member_id)
+        lease = _MemberLease(renewer, self._member, spec.path, member_id, lease_s, renew_s)
+        lease.group = spec.path
+        return lease
+
+    def run(self) -> Steps[None]:
+        if (
+            self.spec.rule.weight
+        ):  # each acquire of permits is an owner of its own, with the caller's description
+            self.keys = self.spec.keys(alone(self.owner).key)
+        return super().run()
 
     def wake(self, token: int = 0) -> None:
-        self.store.notified_with = token or self.store.notified_with
+        self._member.notified_with = token or self._member.notified_with
         super().wake()  # without the token: nothing is handed over, since the lease has to be extended first
 
     def post(self, event: Event | None) -> None:
@@ -54,12 +52,9 @@ class SharedLease(Lease):
         else:
             super().post(event)
 
-    def renew_all(self, batch: list[Lease], connection: object) -> Collection[str]:
-        return renew_members(connection, [cast("Membership", lease.store) for lease in batch], self.lease_s)
-
-    def _wait(self) -> Steps[int]:
+    def _wait_on_store(self) -> Steps[int]:
         self._prepare(pairs=bool(self.spec.others))
-        return super()._wait()
+        return super()._wait_on_store()
 
     def _pause(self, answer: object, now: float) -> Steps[int | None]:
         if isinstance(answer, Refused):
@@ -74,8 +69,8 @@ class SharedLease(Lease):
         """Tell the member what it needs for the next `take`. Raises as `find_paired_hold`."""
         if pairs:
             self._paired = self.find_paired_hold()
-            self.store.paired = lease_of(self._paired).id if self._paired else ""
-        self.store.wants_holder = self._until < clock.now() + _ENDS_SOON_S
+            self._member.paired = lease_of(self._paired).id if self._paired else ""
+        self._member.wants_holder = self._until < clock.now() + _ENDS_SOON_S
 
     def _refuse(self, answer: Refused) -> None:
         """Raise, unless another thread has just released the paired hold."""
@@ -92,7 +87,7 @@ class SharedLease(Lease):
     def _pause_s(self, answer: object, now: float) -> float:
         pause_s = super()._pause_s(answer, now)
         if isinstance(answer, Behind) and answer.ahead and self.renewer.waiters.are_notified:
-            return max(pause_s, REFRESH_S)  # each waiter is called when its turn comes
+            return max(pause_s, REFRESH_S)  # each waiter is notified when its turn comes
         return pause_s
 
     def _check_holder(self, owner: str) -> None:
@@ -102,26 +97,9 @@ class SharedLease(Lease):
         for holder in holders:
             super()._check_holder(holder)
             hold = hold_here(holder)
-            is_own = (
-                hold is not None and hold.grants and not hold.is_over and hold.keys[0][-1] == self.owner.key
-            )
+            if hold is None or hold.is_over or not hold.grants or hold.keys[0][-1] != self.owner.key:
+                continue
             if (
-                hold is not None and is_own and lease_of(hold).renewer is not self.renewer
-            ):  # on the other side
+                lease_of(hold).renewer is not self.renewer
+            ):  # this owner holds the other side through another client
                 raise AlreadyHeldError(self.spec.path, HELD_ELSEWHERE)
-
-
-class UpgradeLease(SharedLease):
-    """Does not wait for its owner's read member."""
-
-    def run(self) -> Steps[None]:
-        self.is_upgrade = True
-        return super().run()
-
-
-class LongSharedLease(SharedLease, LongLease):
-    """For commands."""
-
-
-class SparingSharedLease(SharedLease, SparingLease):
-    """For commands on a database with few connections."""

@@ -1,0 +1,302 @@
+"""
+`Acquire`: one call of a lock's `acquire` on Redis or SQL, from the call to the grant or the error.
+
+It runs in the caller's thread or task. It re-enters the owner's hold if there is one. Otherwise it asks the store for
+its `Lease` until that is granted. Between two requests it sleeps until a release notifies it or its next poll is due.
+"""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from functools import partial
+from queue import SimpleQueue
+
+from zkcoord._core.messages import Node, Stop, Won
+from zkcoord._lock import identity
+from zkcoord._lock.attempt import HELD_BY_TASK, HELD_ELSEWHERE, Attempt
+from zkcoord._lock.hold import Hold
+from zkcoord._lock.identity import Owner, running_task
+from zkcoord._lock.spec import Spec
+from zkcoord._runtime import clock
+from zkcoord._runtime.mail import Mailbox, Steps
+from zkcoord.errors import (
+    AcquireCancelledError,
+    AcquireTimeoutError,
+    AlreadyHeldError,
+    ConfigError,
+    ConnectionLostError,
+    QueueConflictError,
+)
+from zkcoord.leases.backend import MISTAKES, NEWCOMER, SHARED, Busy, Place, describe
+from zkcoord.leases.lease import ASK_S, Lease, Renewer, hold_here
+from zkcoord.leases.pace import Pace
+from zkcoord.leases.refusals import QueuedError
+
+#: How long a try, which is an acquire with ``timeout=0``, waits for the store's answer, in seconds.
+_TRY_S = 1.0
+
+#: The same while a server wakes up.
+_WAKE_S = 10.0
+
+#: The pause between two polls is a twentieth of the wait so far, but at most so many seconds. A waiter that moves up
+#: starts again with short pauses, so that a lock does not stay free for half a second.
+_LONGEST_PAUSE_S = 0.5
+
+#: To spare the store, a pause is at least so many seconds for each waiter of the same kind in this process.
+_PAUSE_EACH_S = 0.005
+
+#: With notifications, waiters poll at most this often. Without them, the first waiter polls at least this often.
+_BACKUP_POLL_S = 0.1
+
+#: Shortest and longest pause of a waiter that spares connections, in seconds.
+_SHORTEST_SPARING_S, _LONGEST_SPARING_S = 0.2, 3.0
+
+#: Longest wait of an acquire that gives up for the store to take it out of the queue, in seconds.
+_LEAVE_S = 0.1
+
+#: Seconds until the next request after an error.
+_RETRY_S = 0.1
+
+
+class Acquire(Attempt):
+    """
+    The acquire of a plain lock.
+
+    Attributes:
+        lease: what it asks the store for. After the grant, the renewer takes care of it.
+        is_next: whether it is the first waiter on the store.
+    """
+
+    is_next: bool = False
+    _place = NEWCOMER
+    _ahead = 0  # how many waiters were ahead at the last answer
+    _notified: int | None = None  # the argument of `wake`, if that was called since the last request began
+    _last: object = None  # the store's last answer: the holder, or an error
+
+    def __init__(
+        self,
+        renewer: Renewer,
+        mailbox: Mailbox,
+        spec: Spec,
+        owner: Owner,
+        lease_s: float,
+        pace: Pace,
+        limit_s: float | None,
+        is_upgrade: bool = False,
+    ) -> None:
+        super().__init__(renewer.owners, mailbox, spec, owner, limit_s == 0, is_upgrade)
+        self.renewer = renewer
+        self.lease: Lease = self._new_lease(lease_s, pace.renew_s(lease_s))
+        self._spares_connections = pace.spares_connections
+        self._began = self._waits_since = clock.now()
+        self._until = float("inf") if limit_s is None else self._began + (limit_s or _TRY_S)
+
+    def _new_lease(self, lease_s: float, renew_s: float) -> Lease:
+        renewer = self.renewer
+        return Lease(renewer, renewer.store, self.spec.path, renewer.waiters.new_id(), lease_s, renew_s)
+
+    def run(self) -> Steps[None]:
+        """Re-enter the lock, or take it on the store; sets `claim`. After an exception, call `undo`."""
+        yield from self.enter()
+        if self.claim:
+            return
+        renewer, lease = self.renewer, self.lease
+        try:
+            renewer.waiters.all[lease.id] = lease.path, self
+            token = yield from self._wait_on_store()
+        except (AcquireTimeoutError, AcquireCancelledError):
+            # Leave the queue before the error is raised, or a release would hand the lock to nobody.
+            if self._place.ticket and not lease.unanswered:
+                yield from renewer.call(self.mailbox, lease.drop, clock.now() + _LEAVE_S)
+            raise
+        finally:
+            if self._spares_connections:
+                renewer.pool.keeps_connections = True
+        renewer.waiters.all.pop(lease.id, None)
+        won = Won((Node(lease.path, lease.id, token),), 0)
+        hold = Hold(renewer, lease, self.keys, won, self.spec.max_hold_s, running_task(self.keys))
+        claim, key = [hold], self.keys[0]
+        lease.ends = min(lease.ends, hold.until)
+        renewer.urgent.add(lease.id)
+        # Ctrl-C cannot interrupt between these lines: see `zkcoord._runtime.mail`.
+        lease.hold = renewer.owners[key] = hold  # |
+        self.claim = claim  # |
+        self.settle()
+
+    def undo(self, *_: object) -> None:
+        """Release everything that this call took. For a call that ends with an exception; may be called again."""
+        renewer, lease = self.renewer, self.lease
+        self.settle()
+        renewer.waiters.all.pop(lease.id, None)
+        if self.claim:
+            renewer.give_back(self.claim[0], self.claim, None)
+        elif lease.hold is None:
+            lease.end()
+            # Others wait behind its place, so drop that now, and not at the renewer's next check.
+            if self._place.ticket and lease.id in renewer.leases:
+                with suppress(RuntimeError):  # the system has no thread left
+                    lease.tend(clock.now())
+
+    def wake(self, token: int = 0) -> None:
+        """As `Waiter.wake`."""
+        self._notified = token
+        self.post(None)
+
+    def next(self, until: float = float("inf")) -> Steps[None]:
+        """Wait until then or for a message. Raises if the acquire's time is up, or it is cancelled."""
+        mail = yield min(until, self._until), 1
+        if mail is not None and isinstance(mail[1], Stop):
+            raise AcquireCancelledError(self.spec.path, "cancelled")
+        if clock.now() >= self._until and self.is_try and self.renewer.pool.is_waking:
+            self._until = min(clock.now() + _TRY_S, self._began + _WAKE_S)
+        if clock.now() >= self._until:
+            raise self._timed_out()
+
+    # --- on the store
+
+    def _wait_on_store(self) -> Steps[int]:
+        """Ask the store until it grants the lock; return the fencing token."""
+        lease = self.lease
+        self.renewer.leases[lease.id] = lease
+        while True:
+            had_time = self._until - clock.now() > ASK_S / 2
+            answer = yield from self._ask()
+            now = clock.now()
+            # A lease that is nearly over already is no grant. The next request extends it.
+            if isinstance(answer, int) and lease.deadline - now > lease.lease_s / 3:
+                return answer
+            self._raise_if_final(answer)
+            # If little time was left, a missing answer means little: keep reporting the holder that was last seen.
+            if isinstance(answer, Busy) or had_time or self._last is None:
+                self._last = answer
+            if token := (yield from self._pause(answer, now)):
+                return token
+
+    def _ask(self) -> Steps[object]:
+        """Make one request for the lease. Return the token, `Busy`, an error, or a `Stop`."""
+        lease = self.lease
+        is_poll = bool(self._place.ticket) and self._notified is None and not self.is_next
+        self._notified = None
+        lease.lease_began_at = asked = clock.now()
+        # The description says since when the lock is held, and lets operators tell a late renewal.
+        data = identity.encode(self.owner, self.spec.label, (lease.lease_s, lease.renew_s)).decode()
+        if not data.isascii():
+            data = json.dumps(json.loads(data))  # any database can store ASCII
+        sent: list[float] = []
+        take = partial(lease.take, data, not self.is_try, self._place, self._until, sent)
+        until = min(asked + ASK_S, self._until)
+        latest = float("inf") if self.is_try else self._until
+        answer = yield from self.renewer.call(self.mailbox, take, until, latest=latest, is_poll=is_poll)
+        # The time in the pool's queue counts neither against the lease nor against a try.
+        lease.lease_began_at = sent[0] if sent else asked
+        if self.is_try and not isinstance(answer, Exception):
+            self._until += lease.lease_began_at - asked
+        return answer if isinstance(answer, QueuedError) else self.renewer.judge(answer)
+
+    def _raise_if_final(self, answer: object) -> None:
+        """Raise if another request makes no sense after this answer."""
+        if isinstance(answer, QueuedError):
+            self._last = self._last if isinstance(self._last, Busy) else answer
+            raise self._timed_out()
+        if isinstance(answer, ConfigError) and self._last is None:
+            self.lease.is_known = (
+                False  # the server has refused the first request, so there is nothing to drop
+            )
+        if isinstance(answer, MISTAKES):
+            raise answer
+        if isinstance(answer, Busy) and answer.owner == SHARED:
+            raise QueueConflictError(self.spec.path, ("a semaphore or read/write lock",))
+        if isinstance(answer, Stop) or self.lease.is_over:
+            raise AcquireCancelledError(self.spec.path, "cancelled")
+
+    def _pause(self, answer: object, now: float) -> Steps[int | None]:
+        """Wait until it is time to ask again. Return the token if the lock was handed over meanwhile."""
+        lease = self.lease
+        if isinstance(answer, Busy) and answer.owner:
+            if self.is_try:
+                if not lease.unanswered:
+                    self.renewer.leases.pop(lease.id, None)  # there is nothing to drop
+                raise self._timed_out()
+            self._check_holder(answer.owner)
+        pause_s = (
+            self._sparing_pause_s(answer, now) if self._spares_connections else self._pause_s(answer, now)
+        )
+        yield from self.next(now + pause_s if self._notified is None else now)
+        # A lease that was handed over after the last request has begun after `lease_began_at`.
+        token = self._notified
+        is_fresh = clock.now() < lease.lease_began_at + lease.ask_s and not lease.is_over
+        return token if token and is_fresh and isinstance(answer, Busy) and token > answer.newest else None
+
+    def _pause_s(self, answer: object, now: float) -> float:
+        """Note the place that an answer shows, and return the pause until the next poll."""
+        if not isinstance(answer, Busy):
+            return _RETRY_S
+        waiters = self.renewer.waiters
+        is_notified = bool(answer.ticket) and waiters.are_notified
+        if answer.ticket:
+            waiters.listen()
+            self._place = Place(answer.ticket, NEWCOMER.keep_s + 2 * _PAUSE_EACH_S * len(waiters.all))
+        if (answer.is_next and not self.is_next) or (answer.ahead < self._ahead and not is_notified):
+            self._waits_since = now
+        self.is_next = answer.is_next
+        self._ahead = answer.ahead
+        pause_s = min((now - self._waits_since) / 20, _LONGEST_PAUSE_S)
+        waiting = list(waiters.all.values())
+        crowd = sum(waiter.is_next == self.is_next for _, waiter in waiting)
+        if is_notified:
+            pause_s = max(pause_s, _BACKUP_POLL_S)
+        elif self.is_next:
+            pause_s = min(pause_s, _BACKUP_POLL_S)
+        elif answer.ahead:  # those near the front of a long queue must not miss their turn
+            crowd = min(crowd, 10 * answer.ahead * len({path for path, _ in waiting}))
+        answer_s = now - self.lease.lease_began_at  # a slow store is asked less often
+        return min(answer.left_s, max(pause_s, _PAUSE_EACH_S * crowd, answer_s))
+
+    def _sparing_pause_s(self, answer: object, now: float) -> float:
+        """As `_pause_s`, but close the connection while other waiters are ahead."""
+        pool = self.renewer.pool
+        if not isinstance(answer, Busy):
+            return _SHORTEST_SPARING_S
+        pool.keeps_connections = answer.is_next or not (answer.ticket and answer.ahead)
+        if pool.keeps_connections:
+            return self._pause_s(answer, now)
+        if answer.ahead != self._ahead or not answer.owner:
+            self._waits_since = now
+        self.is_next = False
+        self._ahead = answer.ahead
+        self._place = Place(answer.ticket, 3 * _LONGEST_SPARING_S)
+        pool.disconnect(now)
+        return min(_LONGEST_SPARING_S, max(_SHORTEST_SPARING_S, now - self._waits_since))
+
+    # --- errors
+
+    def _check_holder(self, owner: str) -> None:
+        """Raise if waiting would deadlock: the holder is this owner, or a task that this thread blocks."""
+        hold = hold_here(owner)
+        if hold is None or hold.is_over or not hold.grants:  # without a grant, it is just being released
+            return
+        if hold.keys == self.keys:
+            raise AlreadyHeldError(self.spec.path, HELD_ELSEWHERE)
+        if self.mailbox.__class__ is SimpleQueue and identity.is_blocked(hold.task):
+            raise AlreadyHeldError(self.spec.path, HELD_BY_TASK)
+
+    def _timed_out(self) -> Exception:
+        """Return the error for a timeout: the lock is taken, or the store does not answer."""
+        path, waited_s, last = self.spec.path, clock.now() - self._began, self._last
+        if isinstance(last, QueuedError):
+            return AcquireTimeoutError(path, waited_s, 1, None, str(last))
+        if isinstance(last, Exception):
+            why = f"the server was unavailable for {waited_s:.2f} s"
+            problem = self.renewer.pool.blocked or describe(last)
+            error = ConnectionLostError(why, maybe_applied=True, note=f"{path}: {problem}")
+            error.__cause__ = last
+            return error
+        holder, why = None, "its `queue()` shows who holds it"
+        if isinstance(last, Busy) and last.owner:
+            holder = identity.describe("its holder", last.data)
+        elif blocked := self.renewer.pool.blocked:
+            why = blocked
+        elif isinstance(last, Busy):
+            why = "it has no holder, but an open transaction blocks it, or another client is next in line"
+        return AcquireTimeoutError(path, waited_s, 1, holder, why)

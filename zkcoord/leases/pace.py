@@ -1,0 +1,33 @@
+"""`Pace`: how often a lease is renewed, and whether its waiter keeps a connection."""
+
+from typing import NamedTuple
+
+
+class Pace(NamedTuple):
+    """
+    Attributes:
+        renewals: how many fall within one lease.
+        longest_renew_s: longest time between two renewals.
+        spares_connections: a waiter keeps no connection while others wait before it, and polls less often the longer
+            the queue stands still.
+    """
+
+    renewals: int
+    longest_renew_s: float = float("inf")
+    spares_connections: bool = False
+
+    def renew_s(self, lease_s: float) -> float:
+        """Return the seconds between two renewals."""
+        return min(lease_s / self.renewals, self.longest_renew_s)
+
+
+#: For the locks that users make.
+USUAL = Pace(3)
+
+#: For jobs, leaders and commands, which hold and wait much longer. An outage finds most of a long lease left. A command
+#: gets TERM a third of the lease before its end, so an outage of a third of the lease ends none, with time to spare for
+#: the retry: 5 s for `elect`.
+LONG = Pace(6, 5.0)
+
+#: The same for a process with one lock, on a database that allows few connections.
+SPARING = LONG._replace(spares_connections=True)
