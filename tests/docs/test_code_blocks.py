@@ -6,20 +6,25 @@ import importlib.util
 import re
 import shlex
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 from kazoo.client import KazooClient
 
 from tests.support import programs
+from tests.support.databases import NoServerError, Redis
 from tests.support.doc_pages import python_blocks, read_blocks, zkcoord_commands
+from zkcoord.testing.find import is_real_required
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 PAGES = [REPOSITORY / "README.md", *sorted((REPOSITORY / "docs").rglob("*.md"))]
 
 #: Runs the Python blocks of the page that it is given.
 PAGES_PYTHON = "tests.support.doc_pages"
+
+#: How examples name the reader's Redis.
+LOCAL_REDIS = "redis://localhost:6379"
 
 #: Runs a Python module with arguments.
 Run = Callable[..., tuple[int, str, str]]
@@ -49,13 +54,28 @@ def missing_packages(page: Path) -> list[str]:
     return sorted(name for name in names if importlib.util.find_spec(name) is None)
 
 
+@pytest.fixture
+def redis_url() -> Iterator[str]:
+    """A Redis server of the test's own, in place of the reader's."""
+    try:
+        with Redis() as server:
+            yield f"redis://127.0.0.1:{server.port}"
+    except NoServerError as error:
+        if is_real_required():
+            raise
+        pytest.skip(str(error))
+
+
 @pytest.mark.system
 @pytest.mark.parametrize("page", [page for page in PAGES if python_blocks(page)], ids=page_name)
-def test_python_of_page_runs(page: Path, run: Run) -> None:
+def test_python_of_page_runs(page: Path, run: Run, request: pytest.FixtureRequest, tmp_path: Path) -> None:
     if missing := missing_packages(page):
         pytest.skip(f"the extra `dev` is not installed as a whole: no {' and no '.join(missing)}")
+    program, text = page, page.read_text("utf-8")
+    if any(LOCAL_REDIS in block.code for block in python_blocks(page)):
+        program = write(tmp_path, text.replace(LOCAL_REDIS, request.getfixturevalue("redis_url")))
 
-    code, out, err = run(PAGES_PYTHON, str(page))
+    code, out, err = run(PAGES_PYTHON, str(program))
 
     assert code == 0, f"{page_name(page)} failed:\n{out}{err}"
     for block in read_blocks(page):
