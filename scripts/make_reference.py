@@ -8,6 +8,7 @@ repository so that they can be read in a clone. A test fails when they are out o
 from __future__ import annotations
 
 import ast
+import copy
 import enum
 import importlib
 import inspect
@@ -58,6 +59,8 @@ The names of `zkcoord.znodes`, which read, write and follow znodes under a deadl
 COMMANDS = """# Commands and options
 
 The `--help` of each command. [The command line](cli.md) explains exit codes, variables and output.
+
+The connection options, such as `--hosts`, `--timeout` and those for TLS, are listed once, under [zkcoord](#zkcoord).
 """
 
 #: Exported only for programs written against earlier releases.
@@ -96,10 +99,15 @@ def commands() -> Iterator[str]:
     """Yield a section for `zkcoord` and for each of its commands."""
     root = click.Context(cli, info_name="zkcoord", terminal_width=WIDTH, **cli.context_settings)
     yield f"## zkcoord\n\n```output\n{root.get_help()}\n```\n"
+    connection = [one.envvar for one in cli.params if one.envvar and one.name not in ("output", "as_json")]
     for name in cli.list_commands(root):
         command = cli.get_command(root, name)
         assert command is not None
-        yield f"## zkcoord {name}\n\n```output\n{click.Context(command, root, name).get_help()}\n```\n"
+        own = copy.copy(command)
+        own.params = [one for one in command.params if one.envvar not in connection]
+        yield f"## zkcoord {name}\n\n```output\n{click.Context(own, root, name).get_help()}\n```\n"
+        if own.params != command.params:
+            yield "It also takes the [connection options](#zkcoord).\n"
 
 
 def recipe_heads() -> Iterator[str]:

@@ -59,7 +59,14 @@ def test_reference_has_every_command_and_option():
     for name in cli.list_commands(context):
         options = [one for one in cli.get_command(context, name).params if isinstance(one, click.Option)]
         flags = [flag for one in options if not one.hidden for flag in one.opts]
-        assert [] == [flag for flag in flags if flag not in helps[name]], name
+        assert [] == [flag for flag in flags if flag not in helps[name] + helps["[OPTIONS]"]], name
+
+
+def test_reference_lists_the_connection_options_once():
+    text = (DOCS / "reference" / "commands.md").read_text("utf-8")
+
+    for flag in ("--hosts", "--session-timeout", "--auth-file", "--kerberos-service"):
+        assert 1 == len(re.findall(rf"(?m)^  {flag} ", text)), flag
 
 
 def test_sections_of_a_docstring_become_lists_and_its_examples_code():
