@@ -81,6 +81,22 @@ jobs:
       - run: scripts/test --version # sets everything up
       - run: .venv/bin/python -m tests.tools.full zookeepers
 
+  # No test may depend on the tests before it. The log has the seed that repeats an order.
+  shuffled:
+    runs-on: ubuntu-latest
+    timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        round: [1, 2, 3]
+    steps:
+      - uses: actions/checkout@v6
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.13"
+      - run: python -m venv .venv
+      - run: scripts/test shuffled
+
   mutants:
     runs-on: ubuntu-latest
     timeout-minutes: 120

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.cli import parse
 from tests.support.doc_pages import read_blocks
-from zkcoord.cli.run.command import run
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -55,7 +55,7 @@ def test_commands_in_crontabs_and_manifests_parse():
     assert len(found) >= 5
     for name, *arguments in found:
         assert "run" == name
-        assert run.make_context(name, arguments).params["command"]
+        assert parse(name, *arguments).params["command"]
 
 
 @pytest.mark.system

@@ -132,3 +132,18 @@ def on_terminal(hosts: str, *arguments: str, command: list[str] | None = None, *
         finally:
             os._exit(99)
     return Terminal(pid, fd)
+
+
+def parse(*words: str):
+    """
+    Return the context of a command line, made as the program makes it.
+
+    click keeps state in its command objects, such as the flags for help. A context without the program's own as its
+    parent would change them for all later tests.
+    """
+    from zkcoord.cli.app import cli
+    from zkcoord.cli.common.options import Settings
+
+    name, *arguments = words
+    root = cli.make_context("zkcoord", [name], obj=Settings())
+    return cli.get_command(root, name).make_context(name, arguments, root)

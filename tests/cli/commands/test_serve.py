@@ -14,11 +14,12 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.cli import parse
 from tests.support.tls import CERTIFICATE, KEY
 from tests.support.waiting import PATIENCE_S
 from tests.support.zk_raw import ClosedError, RawClient, create, path_watch
 from zkcoord.cli.app import run
-from zkcoord.cli.commands.serve import _banner, serve
+from zkcoord.cli.commands.serve import _banner
 from zkcoord.cli.common import exit_codes
 from zkcoord.cli.common.signals import Mailbox
 from zkcoord.server import EmbeddedServer
@@ -65,7 +66,7 @@ with Mailbox() as mailbox:
 
 def test_a_service_in_kubernetes_is_no_port(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ZKCOORD_SERVE_PORT", "tcp://10.96.1.2:2182")
-    assert 2181 == serve.make_context("serve", [], auto_envvar_prefix="ZKCOORD_SERVE").params["port"]
+    assert 2181 == parse("serve").params["port"]
 
 
 @pytest.mark.system
@@ -202,7 +203,7 @@ def test_documented_commands_are_understood() -> None:
 
     assert 3 == len(lines)
     for line in lines:
-        with serve.make_context("serve", shlex.split(line)) as context:
+        with parse("serve", *shlex.split(line)) as context:
             assert context.params["data"]
 
 

@@ -1,10 +1,12 @@
 """
 The three runs: ``python -m tests.tools.gate [quick | timing | system | all] [PYTEST ARGUMENTS]``; by default the first.
+``shuffled`` is the first in a random order.
 
 Each is one run of pytest-xdist, whose workers share a real server. `tests.support.runs` says which tests it has.
 """
 
 import os
+import random
 import signal
 import subprocess
 import sys
@@ -75,9 +77,19 @@ def outcome(codes: list[int]) -> int:
     return next(filter(None, of_tests or codes), 0)
 
 
+def shuffling(arguments: list[str]) -> list[str]:
+    """Return pytest's arguments for a random order of files and of the tests in them, and print the seed."""
+    seeds = [word for word in arguments if word.startswith("--randomly-seed=")]
+    seed = seeds[-1] if seeds else f"--randomly-seed={random.randrange(10**9)}"
+    print(f"zkcoord: to repeat this order: scripts/test shuffled {seed}", flush=True)
+    return ["-prandomly", "--randomly-dont-reset-seed", "--no-loadscope-reorder", *arguments, seed]
+
+
 def main(arguments: list[str]) -> int:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+    if arguments[:1] == ["shuffled"]:
+        arguments = ["quick", *shuffling(arguments[1:])]
     chosen = arguments.pop(0) if arguments and arguments[0] in (*RUNS, "all") else "quick"
     with one_zookeeper():
         return outcome([run(name, arguments) for name in RUNS if chosen in (name, "all")])
