@@ -50,7 +50,9 @@ def is_loop_asleep():
     return "select" == frame_of(threading.main_thread()).f_code.co_name
 
 
-@pytest.mark.parametrize("way", ["threads", "signal.signal", "add_signal_handler"])
+@pytest.mark.parametrize(
+    "way", ["threads", "signal.signal", "add_signal_handler", "task in a handler", "made in advance"]
+)
 @pytest.mark.parametrize("state", ["leading", "waiting", "owning", "joining"])
 def test_a_signal_handler_stops_it(coordinator, make_coordinator, zk, path, signal_when, state, way):
     began, other = threading.Event(), make_coordinator()
@@ -75,8 +77,15 @@ def test_a_signal_handler_stops_it(coordinator, make_coordinator, zk, path, sign
     async def main():
         if way == "add_signal_handler":
             asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, recipe.stop)
-        signal_when(lambda: is_ready() and is_loop_asleep(), recipe.stop if way == "signal.signal" else None)
+        if way == "made in advance":
+            asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, asyncio.create_task, recipe.stop())
+        handlers = {
+            "signal.signal": recipe.stop,
+            "task in a handler": lambda: asyncio.create_task(recipe.stop()),
+        }
+        signal_when(lambda: is_ready() and is_loop_asleep(), handlers.get(way))
         await recipe.run(ignore_lost)
+        assert began.is_set() == (state in ("leading", "owning"))
         assert await asyncio.create_task(recipe.stop())
 
     if is_async:

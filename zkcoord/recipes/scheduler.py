@@ -262,7 +262,7 @@ class AsyncScheduler:
         """
         Begin no more runs, and wait for those that this process is doing. It can be started again afterwards.
 
-        The call itself takes effect, from any thread, so ``loop.add_signal_handler`` can take this method.
+        Dropping the result, in any thread, also stops it, so ``loop.add_signal_handler`` can take this method.
 
         After `timeout`, or if this call is cancelled, coroutine functions that still run are cancelled, so that
         another process takes over at once.
