@@ -59,8 +59,19 @@ def at_login(text):
         (pymysql.OperationalError(1040, "permission denied"), Verdict.OUTAGE),
         (pymysql.OperationalError(1142, "…"), Verdict.NO_RIGHT),
         (pymysql.OperationalError(1205, "…"), Verdict.BLOCKED),
+        (pymysql.OperationalError(1129, "Host is blocked because of many errors"), Verdict.OUTAGE),
+        (psycopg.errors.DiskFull("…"), Verdict.OUTAGE),
+        (psycopg.errors.OutOfMemory("…"), Verdict.OUTAGE),
+        (psycopg.errors.IoError("…"), Verdict.OUTAGE),
+        (at_login("FATAL:  could not write init file: No space left on device"), Verdict.OUTAGE),
+        *((pymysql.OperationalError(code, "…"), Verdict.OUTAGE) for code in (3, 1021, 1037, 1114, 3675)),
         (
-            pymysql.OperationalError(1129, "Host is blocked because of many connection errors"),
+            pymysql.OperationalError(1005, "Can't create table `shop`.`zkcoord_locks` (errno: 28)"),
+            Verdict.OUTAGE,
+        ),
+        (pymysql.OperationalError(1030, "Got error 28 from storage engine"), Verdict.OUTAGE),
+        (
+            pymysql.OperationalError(1005, "Can't create table `shop`.`zkcoord_locks` (errno: 121)"),
             Verdict.UNKNOWN,
         ),
         (pymysql.OperationalError(2003, "Can't connect to MySQL server on 'db1045'"), Verdict.OUTAGE),
@@ -81,6 +92,8 @@ def test_what_passes_is_known_in_each_language_of_postgres():
         *(f"the database system is not {yet}accepting connections" for yet in ("", "yet ")),
         *(f'too many connections for {what} "%s"' for what in ("role", "database")),
         "sorry, too many clients already",
+        "out of memory",
+        "out of shared memory",
         "remaining connection slots are reserved for non-replication superuser connections",
         "terminating connection due to administrator command",
     ]
@@ -114,8 +127,9 @@ def test_what_passes_is_known_in_each_language_of_postgres():
         ("DENIED …", Verdict.REFUSED),
         ("NOPERM …", Verdict.NO_RIGHT),
         ("WRONGTYPE …", Verdict.UNKNOWN),
-        ("OOM …", Verdict.UNKNOWN),
-        ("MISCONF …", Verdict.UNKNOWN),
+        ("OOM …", Verdict.OUTAGE),
+        ("ERR Error running script: @user_script:1: -OOM command not allowed", Verdict.OUTAGE),
+        ("MISCONF …", Verdict.OUTAGE),
         ("ERR scripts are not in your plan", Verdict.UNKNOWN),
     ],
 )
@@ -187,14 +201,6 @@ def test_trigger_that_rejects_each_lock_is_quoted(tmp_path, impatient):
         )
     with pytest.raises(ConfigError, match=r"again and again: .*audit"):
         SqlLock("/a", client=url).acquire(timeout=PATIENCE_S)
-
-
-@pytest.mark.system
-@pytest.mark.parametrize("count", [1, 3], ids=["one", "Redlock"])
-def test_redis_without_memory_is_quoted(started, impatient, count):
-    urls = [f"redis://127.0.0.1:{started(Redis, '--maxmemory', '1').port}" for _ in range(count)]
-    with pytest.raises(ConfigError, match=r"again and again: .*maxmemory"):
-        RedisLock("/a", client=urls if count > 1 else urls[0]).acquire(timeout=PATIENCE_S)
 
 
 def test_all_commands_of_the_scripts_are_among_the_rights():

@@ -18,9 +18,9 @@ _CODES = {
     Verdict.NO_RIGHT: "NOPERM NoPermissionError",
     Verdict.REFUSED: "NOAUTH WRONGPASS NOPROTO DENIED CROSSSLOT AuthenticationError InvalidResponse"
     " AuthenticationWrongNumberOfArgsError ClusterCrossSlotError",
-    # A failover, a script of another client, or slots that move.
+    # A failover, a script of another client, slots that move, or no memory (OOM) or disk space (MISCONF).
     Verdict.OUTAGE: "READONLY MASTERDOWN NOREPLICAS CLUSTERDOWN TRYAGAIN BUSY MOVED ASK ReadOnlyError MasterDownError"
-    " ClusterDownError TryAgainError MovedError AskError",
+    " ClusterDownError TryAgainError MovedError AskError OOM OutOfMemoryError MISCONF",
 }
 _VERDICTS = {code: verdict for verdict, codes in _CODES.items() for code in codes.split()}
 

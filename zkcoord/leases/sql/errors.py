@@ -19,10 +19,13 @@ _CODES = {
     Verdict.REFUSED: "28 3D000 22023 42703 42704"
     " 1045 1046 1049 1054 1115 1130 1251 1698 1820 1862 2019 2059 3118 3159 4151"
     " SQLITE_READONLY SQLITE_CANTOPEN SQLITE_NOTADB",
-    # Lost connections, conflicts, limits, shutdowns, timeouts, and a replica that a failover has yet to promote.
+    # Lost connections, conflicts, limits, shutdowns, timeouts, and a replica that a failover has yet to promote. The
+    # class 53 and the last two lines are a lack of memory or disk space, and the failed writes that follow from it.
     Verdict.OUTAGE: "08 40 53 57 25006"
-    " 1040 1041 1047 1053 1080 1135 1152 1158 1159 1160 1161 1180 1203 1213 1226 1290 1317 1792 1836 1927 1969"
-    " 3024 3032 3100 3101 4031 9001 9002 9006",
+    " 1040 1047 1053 1080 1129 1152 1158 1159 1160 1161 1180 1203 1213 1226 1290 1317 1792 1836 1927 1969"
+    " 3024 3032 3100 3101 4031 9001 9002 9006"
+    " 3 5 20 1021 1026 1037 1038 1041 1114 1135 1206 1534 1598 1637 3675 4081 4082"
+    " 58030 SQLITE_FULL SQLITE_IOERR SQLITE_NOMEM",
     # pgbouncer's code for everything.
     Verdict.UNKNOWN: "08P01",
 }
@@ -48,6 +51,15 @@ _REFUSED = re.compile(
 
 #: What libpq passes on from a server stands after the severity and two spaces.
 _OF_SERVER = re.compile(r"[^\s:]+ ?: {2}(.+)", re.DOTALL)
+
+#: A lack of memory or disk space at a login, which has no code, or under a general code, such as MySQL's "cannot
+#: create table". These are the operating system's words, and PostgreSQL's for "memory" in its languages.
+_EXHAUSTED = re.compile(
+    r"(?i)no space left|disk quota exceeded|disk (is )?full|(errno|errcode|error):? (12|28|122)\b"
+    "|out of (shared )?memory|cannot allocate memory"
+    "|(Speicher|Memory) aufgebraucht|memoria .*(agotada|esaurita)|mémoire .*épuisée|slut på .*minne"
+    "|нехватка .*памяти|пам'яті|არასაკმარისი .*მეხსიერება|メモリ(不足|が足り)|메모리 부족|内存用尽"
+)
 
 _STARTING = re.compile("starting up|not yet accepting connections")
 
@@ -92,6 +104,8 @@ def classify(error: Exception) -> Verdict:
     verdict = _VERDICTS.get(code) or (len(code) == 5 and _VERDICTS.get(code[:2])) or Verdict.UNKNOWN
     if verdict is not Verdict.UNKNOWN and code not in ("08001", "08004"):  # a driver's codes for any connect
         return verdict
+    if _EXHAUSTED.search(text):
+        return Verdict.OUTAGE
     if _REFUSED.search(text):
         return Verdict.REFUSED
     if _STARTING.search(text):
