@@ -8,21 +8,13 @@ from contextlib import ExitStack
 import pytest
 import redis
 
-from tests.support.databases import Redis
+from tests.support.databases import Redis, Sentinel
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from tests.support.zookeeper import free_port
 from zkcoord import ConfigError, ConnectionLostError, RedisLock
 from zkcoord.leases.redis.settings import settings_of
 from zkcoord.leases.urls import without_password
 from zkcoord.recipes import once
-
-
-class Sentinel(Redis):
-    """Takes the lines of its configuration."""
-
-    def command(self):
-        (self.folder / "conf").write_text("\n".join(self.arguments) + "\n")
-        return [self.program, "conf", "--sentinel", "--bind", "127.0.0.1", "--port", str(self.port)]
 
 
 @pytest.fixture(scope="module")
