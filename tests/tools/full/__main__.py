@@ -390,11 +390,18 @@ RUNS = {
         "runs of the tests of kazoo and tooz, from PyPI, on zkcoord.compat and a real server",
     ),
     "hosts": Run(
-        "tests/hosts",
+        "tests/hosts/test_servers.py",
         "ZKCOORD_HOST_REQUESTS",
         20,
         20,
         "requests for each of three locks in each set-up of uWSGI, gunicorn, uvicorn and Celery",
+    ),
+    "apps": Run(
+        "tests/hosts/apps/test_apps.py",
+        "ZKCOORD_APPS",
+        1,
+        1,
+        "rounds of the scenario with shop, gateway and backups, at 2 and 20 ms and also with ten times the traffic",
     ),
     "lowest": Run(
         "tests/project/lowest.py",
@@ -428,6 +435,9 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--count", type=int, help="how much in all")
     parser.add_argument("--again", action="store_true", help="from the beginning")
     parser.add_argument("--seed", type=int, help="that of the first batch; implies --again")
+    parser.add_argument(
+        "-k", metavar="WORDS", help="only these tests, as in `apps -k shop`; saves no progress"
+    )
     options = parser.parse_args(arguments)
     if options.list:
         print(json.dumps(sorted(RUNS)))
@@ -437,7 +447,7 @@ def main(arguments: list[str]) -> int:
     run = RUNS[options.name]
     count = options.count or run.count
     state = json.loads(STATE.read_text()) if STATE.exists() else {}
-    if options.again or options.seed is not None or options.name not in state:
+    if options.again or options.k or options.seed is not None or options.name not in state:
         state[options.name] = 0, random.randrange(10**9) if options.seed is None else options.seed
     done, first = state[options.name]
     if run.has_margins and not done:
@@ -452,6 +462,7 @@ def main(arguments: list[str]) -> int:
             "pytest",
             "-qs",
             *run.target.split(),
+            *(["-k", options.k] if options.k else []),
             "--hypothesis-profile=chance",
             f"--hypothesis-seed={seed}",
             "-prandomly",
@@ -468,7 +479,8 @@ def main(arguments: list[str]) -> int:
         if code:
             return code
         done += size
-        STATE.write_text(json.dumps({**state, options.name: (done, first)}))
+        if not options.k:
+            STATE.write_text(json.dumps({**state, options.name: (done, first)}))
     if run.has_margins and MARGINS.exists():
         print(margins.table(margins.load(MARGINS)))
     print(f"{options.name}: {done:,} done")

@@ -1,0 +1,36 @@
+"""``python -m tests.hosts.apps shop``: take one application through the scenario, and print each step."""
+
+import tempfile
+from pathlib import Path
+
+import click
+
+from tests.hosts.apps.backups import Backups
+from tests.hosts.apps.gateway import Gateway
+from tests.hosts.apps.scenario import play
+from tests.hosts.apps.shop import Shop
+
+APPLICATIONS = {kind.name: kind for kind in (Backups, Shop, Gateway)}
+
+
+@click.command()
+@click.argument("name", type=click.Choice(list(APPLICATIONS)))
+@click.option(
+    "--round-trip", "round_trip_ms", default=2, show_default=True, help="Milliseconds to the store."
+)
+@click.option("--scale", default=1, show_default=True, help="Multiplies the traffic.")
+@click.option(
+    "--keep", type=click.Path(file_okay=False), help="A new directory for the hosts' files and logs."
+)
+def main(name, round_trip_ms, scale, keep):
+    """Exit with 1 if an operator would have seen a problem."""
+    with tempfile.TemporaryDirectory(prefix="zkcoord-") as scratch:
+        directory = Path(keep or scratch).resolve()
+        with APPLICATIONS[name](directory, round_trip_ms / 1000, scale) as app:
+            problems = play(app)
+    click.echo(f"{name} at {round_trip_ms} ms and scale {scale}: {len(problems) or 'no'} problems")
+    raise SystemExit(bool(problems))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,230 @@
+"""
+The backups in the scenario: ``zkcoord cron`` on three hosts, and ZooKeeper with TLS.
+
+The crontab keeps its nightly times. The scenario steps the time of day of the whole site from one run to the next, and
+a timer notices such a step within 5 s.
+"""
+
+import os
+import shutil
+import subprocess
+import threading
+import time
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from unittest.mock import patch
+
+from tests.hosts.apps import checks
+from tests.hosts.apps.scenario import RECOVERY_S, Application, edit
+from tests.hosts.apps.site import Service, environment
+from tests.support.programs import ROOT
+from tests.support.tls import CERTIFICATE, KEY
+from tests.support.transports import pem_file
+from tests.support.waiting import wait_until
+from tests.support.zookeeper import THRIFTY, ZooKeeperServer, free_port
+
+#: Seconds for which the backup goes on after TERM. That is longer than zkcoord waits for the leftovers of a command.
+FINISHING_S = 6
+
+
+class Clock:
+    """The time of day of all processes that are started with `variables`."""
+
+    def __init__(self, directory):
+        library, self._file = directory / "clock.so", directory / "clock"
+        source = ROOT / "tests" / "tools" / "compare" / "clock.c"
+        subprocess.run(["cc", "-shared", "-fPIC", "-O1", source, "-o", library], check=True)
+        self._file.write_bytes(bytes(8))
+        self._offset_s = 0
+        self.variables = {"LD_PRELOAD": str(library), "CLOCK_FILE": str(self._file), "TZ": "UTC"}
+
+    def now(self):
+        return datetime.fromtimestamp(time.time() + self._offset_s, UTC)
+
+    def step(self, delta):
+        self._offset_s += round(delta.total_seconds())
+        with self._file.open("r+b") as file:
+            file.write(self._offset_s.to_bytes(8, "little", signed=True))
+
+    def step_to(self, hour, minute):
+        """Step to a second before the next such time, and return the slot of that time."""
+        now = self.now()
+        due = now.replace(hour=hour, minute=minute, second=0, microsecond=0)
+        due += timedelta(days=due <= now)
+        self.step(due - now - timedelta(seconds=1))
+        return f"{due:%Y-%m-%dT%H:%MZ}"
+
+
+class Backups(Application):
+    name = "backups"
+    usual = r"running jobs\.cron: \d+ jobs$|Z begins$|Z is done after "
+    zkcoord = ("./start.sh",)
+
+    def start(self):
+        self._calls = []  # The path and the current slot of each request to the databases.
+        self._messages = []  # The job, slot and outcome of each message from --on-end.
+        self._expected = []
+        self._is_dumping = threading.Event()
+        self._may_finish = threading.Event()
+        self._time = 1, 30
+        self._slot = None
+        self._clock = Clock(self.directory)
+        self._clock.step_to(12, 0)
+        port = self._start_zookeeper()
+        url = self.enter_context(Service(self._answer)).url
+        self.callback(self._may_finish.set)
+        variables = environment(DATABASES=url, MONITOR=f"{url}/monitor", **self._clock.variables)
+        self.variables = {**variables, "ZKCOORD_HOSTS": f"localhost:{self.at_a_distance(port)}"}
+        self.operator_variables = {**variables, "ZKCOORD_HOSTS": f"localhost:{self.operators_port(port)}"}
+        self._prepare_releases()
+        self.hosts = [self._start(self.first) for _ in range(3)]
+        self._wait_until_running()
+        wait_until(lambda: len(self.listing("jobs")) == 1 + self._housekeeping)
+
+    def _start_zookeeper(self):
+        port = free_port()
+        config = {
+            "serverCnxnFactory": "org.apache.zookeeper.server.NettyServerCnxnFactory",
+            "secureClientPort": str(port),
+            "secureClientPortAddress": "127.0.0.1",
+            "ssl.clientAuth": "need",
+        }
+        for store in ("ssl.keyStore", "ssl.trustStore"):
+            config |= {f"{store}.type": "PEM", f"{store}.location": pem_file()}
+        self._zookeeper = ZooKeeperServer(tick_time_ms=1000, config=config, java_options=THRIFTY)
+        with patch.dict(os.environ, self._clock.variables):
+            self.enter_context(self._zookeeper)
+        return port
+
+    def _prepare_releases(self):
+        (tls := self.first / "tls").mkdir()
+        for name, text in (("ca.pem", CERTIFICATE), ("client.crt", CERTIFICATE), ("client.key", KEY)):
+            (tls / name).write_text(text)
+        customers = range(8 * self.scale)
+        with (self.first / "crontab").open("a") as crontab:
+            crontab.writelines(
+                f'0 4 * * * curl -fsS -X POST "$DATABASES/customer-{n}/vacuum"\n' for n in customers
+            )
+        self._housekeeping = 2 + len(customers)
+        converted = self.command("cron", "--convert", "/backups", "crontab")
+        assert 0 == converted.returncode, converted.stderr
+        (self.first / "jobs.cron").write_text(converted.stdout)
+        shutil.copytree(self.first, self.second)
+        edit(self.second / "jobs.cron", "30 1 * * *", "30 2 * * *")
+
+    def _start(self, release):
+        return self.start_host(["./start.sh"], release, self.variables)
+
+    def _wait_until_running(self):
+        wait_until(lambda: all("running jobs.cron" in host.log() for host in self.hosts))
+
+    # --- the databases and the monitor
+
+    def _answer(self, path, job=None, slot=None, outcome=None):
+        if path == "/monitor":
+            self._messages.append((job, slot, outcome))
+            return ""
+        if not path.endswith("/dump"):
+            self._calls.append((path, self._housekeeping_slot()))
+            return ""
+        self._calls.append((path, self._slot))
+        self._is_dumping.set()
+        self._may_finish.wait()
+        return "the dump"
+
+    def _begin_backup(self):
+        """Step to the next night. Return the host that runs the backup, which goes on until `_finish_backup`."""
+        self._is_dumping.clear()
+        self._may_finish.clear()
+        self._slot = self._clock.step_to(*self._time)
+        assert self._is_dumping.wait(RECOVERY_S), f"no host has begun the backup of {self._slot}"
+        (host,) = filter(_runs_backup, self.hosts)
+        return host
+
+    def _finish_backup(self, *outcomes):
+        self._may_finish.set()
+        ((_, outcome),) = wait_until(lambda: self._ends(self._slot), RECOVERY_S)
+        if outcome not in (outcomes or ["done"]):
+            yield f"the backup of {self._slot} has {outcome}"
+        if outcome == "done":
+            self._expected.append(f"orders-{self._slot[:10]}.sql.gz")
+
+    def _ends(self, slot):
+        return [(job, outcome) for job, ended, outcome in self._messages if ended == slot]
+
+    # --- the steps
+
+    def steady_traffic(self):
+        """One night's backup takes half an hour, for which the other hosts stand by."""
+        self._begin_backup()
+        time.sleep(1)
+        self._clock.step(timedelta(minutes=30))
+        time.sleep(1.5)  # The exporter is scraped meanwhile.
+        return self._finish_backup()
+
+    def burst(self):
+        """All housekeeping is due in the same minute."""
+        slot = self._clock.step_to(4, 0)
+        wait_until(lambda: len(self._ends(slot)) >= self._housekeeping, RECOVERY_S)
+        if failed := [job for job, outcome in self._ends(slot) if outcome != "done"]:
+            yield "jobs failed, " + checks.some(failed)
+
+    def deploy(self, release):
+        """Replace the hosts while the backup runs, beginning with its own host."""
+        busy = self._begin_backup()
+        self._wait_for_housekeeping()
+        old_hosts, began = sorted(self.hosts, key=lambda host: host is not busy), time.monotonic()
+        for old in old_hosts:
+            old.process.terminate()
+            self.hosts[self.hosts.index(old)] = self._start(release)
+            self._wait_until_running()
+        if release == self.second:
+            time.sleep(max(0, began + FINISHING_S - time.monotonic()))
+        yield from self._finish_backup()
+        for old in old_hosts:
+            if (code := old.wait_for_exit()) != 0:
+                yield f"{old.name} ended with {code} after TERM"
+        self._time = (2, 30) if release == self.second else (1, 30)
+
+    def _wait_for_housekeeping(self):
+        """A step over 04:00 makes the hosts catch that run up. Its commands would not survive a TERM."""
+        wait_until(lambda: len(self._ends(self._housekeeping_slot())) >= self._housekeeping, RECOVERY_S)
+
+    def _housekeeping_slot(self):
+        return f"{self._clock.now() - timedelta(hours=4):%Y-%m-%d}T04:00Z"
+
+    def kill_worker(self):
+        """Cut the power of the host that runs the backup. A converted line has one attempt, as under cron."""
+        busy = self._begin_backup()
+        self._wait_for_housekeeping()
+        busy.kill()
+        self.hosts[self.hosts.index(busy)] = self._start(self.first)
+        return self._finish_backup("died")
+
+    def maintain_store(self):
+        """Restart ZooKeeper during a backup. A slow restart may outlast the session, and so cost that run."""
+        self._begin_backup()
+        self._wait_for_housekeeping()
+        with patch.dict(os.environ, self._clock.variables):
+            self._zookeeper.restart()
+        return self._finish_backup("done", "failed", "died")
+
+    def recover(self):
+        self._begin_backup()
+        yield from self._finish_backup()
+        self._wait_for_housekeeping()
+
+    def check_data(self):
+        saved = [file.name for file in self.directory.glob("*/*.sql.gz")]
+        yield from checks.missing_work("backups", self._expected, saved)
+        yield from checks.repeated_work("commands", self._calls)
+        yield from checks.repeated_work("messages", [(job, slot) for job, slot, _ in self._messages])
+
+
+def _runs_backup(host):
+    for pid in host.pids():
+        with suppress(OSError):
+            if b"backup.py" in Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0"):
+                return True
+    return False
