@@ -188,7 +188,7 @@ def _prepare(connection: Any, stand_in: Callable[[], str]) -> Any:
         path = next_row(connection.execute("PRAGMA database_list"))[2] or stand_in()
         connection.close()
         sqlite3 = sys.modules["sqlite3"]
-        kind = type("Opened", (sqlite3.Connection,), {"file": (path, os.stat(path))})  # for `_run`
+        kind = type("Opened", (sqlite3.Connection,), {"file": (path, os.stat(path))})  # for `Statements.run`
         options = {"timeout": 0.2, "isolation_level": None, "check_same_thread": False}
         return sqlite3.connect(path, factory=kind, **options)
     if callable(connection.autocommit):

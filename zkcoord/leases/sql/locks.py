@@ -36,24 +36,20 @@ from __future__ import annotations
 
 import hashlib
 import json
-import os
-import re
-import sys
 from collections.abc import Callable, Generator
 from contextlib import suppress
-from functools import cache, partial
 from inspect import iscoroutinefunction
 from itertools import count, cycle, islice
-from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 from zkcoord._lock.commit import check_begun, commits_alone, default_connection
 from zkcoord.errors import ConfigError
 from zkcoord.leases.backend import CHANNEL, NEWCOMER, OLD_ID, RELEASED_S, TURN_S, Busy, Place
-from zkcoord.leases.sql.client import SqlClient, kind_of, next_row, prefix_of, prefixed
+from zkcoord.leases.sql.client import SqlClient, kind_of, next_row
 from zkcoord.leases.sql.errors import is_locked, is_missing_table
 from zkcoord.leases.sql.notifications import notifications
-from zkcoord.leases.sql.session import Session, obstacle_of
+from zkcoord.leases.sql.session import obstacle_of
+from zkcoord.leases.sql.statements import Statements, all_rows
 from zkcoord.leases.sql.tables import MAX_NAME, make_table
 
 #: Longest path in a holder's data, which can have 64 KB in MySQL.
@@ -293,7 +289,7 @@ class SqlBackend(SqlClient):
                     _run(connection, what, {"name": "", "floor": int(found[0])})
 
     def renew(self, connection: Any, name: str, owner: str, lease_s: float) -> bool:
-        values = {"name": name, "owner": owner, "lease_s": lease_s}
+        values = {"name": _stored(name), "owner": owner, "lease_s": lease_s}
         return bool(_run_if_made(connection, "renew", values).rowcount)
 
     def renew_many(self, connection: Any, names: dict[str, str], lease_s: float) -> set[str]:
@@ -310,9 +306,9 @@ class SqlBackend(SqlClient):
 
     def drop(self, connection: Any, name: str, owner: str, is_overdue: bool = False) -> bool:
         values = {**_waiter(name, owner), "freed": 0.0 if is_overdue else -1.0}
-        if name in self._quiet and _run_if_made(connection, "quiet_drop", values).rowcount:
+        if values["name"] in self._quiet and _run_if_made(connection, "quiet_drop", values).rowcount:
             return True
-        self._quiet.discard(name)
+        self._quiet.discard(values["name"])
         if _run_if_made(connection, "drop", values).rowcount:
             return True
         has_waited = _run_if_made(connection, "quit", values).rowcount
@@ -322,11 +318,11 @@ class SqlBackend(SqlClient):
         return False
 
     def holder(self, connection: Any, name: str) -> tuple[int, bytes] | tuple[()]:
-        found = next_row(_run_if_made(connection, "look", {"name": name}))
+        found = next_row(_run_if_made(connection, "look", {"name": _stored(name)}))
         return (found[1], found[2].encode()) if found and found[3] > 0 else ()
 
     def fence(self, connection: Any, name: str, owner: str, token: int) -> bool | None:
-        values = {"name": name, "owner": owner, "token": token, "prefix": self.prefix}  # not our connection
+        values = {"name": _stored(name), "owner": owner, "token": token, "prefix": self.prefix}
         if iscoroutinefunction(getattr(connection, "commit", getattr(connection, "execute", None))):
             raise ConfigError(
                 "fence() cannot use a connection for asyncio: use one of SQLAlchemy's, and write"
@@ -405,13 +401,13 @@ def _renew_many(connection: Any, names: dict[str, str], lease_s: float) -> set[s
         if _run(connection, "renew_many", values, size).rowcount == len(names):
             return set(names)
     renewed = _run(connection, "renewed" if dialect is _MYSQL else "renew_many", values, size)
-    return {owner for (owner,) in iter(partial(next_row, renewed), None)}
+    return {owner for (owner,) in all_rows(renewed)}
 
 
 def _waiter(name: str, owner: str) -> dict[str, Any]:
     """Return the values that name a lock, its line, and an owner's place there."""
     line = -1 - (int.from_bytes(hashlib.sha256(name.encode()).digest()[:8]) >> 2)
-    return {"name": name, "owner": owner, "line": line, "place": f"~{owner}"}
+    return {"name": _stored(name), "owner": owner, "line": line, "place": f"~{owner}"}
 
 
 def _stored(name: str) -> str:
@@ -420,55 +416,6 @@ def _stored(name: str) -> str:
     return name if is_plain else f"#{hashlib.sha256(name.encode()).hexdigest()}"
 
 
-def check_file(connection: Any) -> None:
-    """Raise if the file of a SQLite connection is no longer the one at its path."""
-    path, opened = getattr(type(connection), "file", ("", None))
-    if opened is not None and not os.path.samestat(opened, os.stat(path)):
-        raise FileNotFoundError(f"{path} was replaced")  # in WAL mode, SQLite would go on with the old file
-
-
-def _run(connection: Any, what: str, values: dict[str, Any], size: int = 0) -> Any:
-    """Run a statement on a driver's or SQLAlchemy's connection; return the cursor or result."""
-    values = {**values, "name": _stored(values["name"])}
-    if isinstance(connection, Session):
-        if (text := connection.texts.get((what, size))) is None:
-            text = connection.tag + prefixed(
-                _spelled(connection.kind, what, True, size), prefix_of(connection)
-            )
-            connection.texts[what, size] = text
-        return connection.run(text, values)
-    check_file(connection)
-    is_raw = not hasattr(connection, "exec_driver_sql")
-    prefix = values.pop("prefix") if "prefix" in values else prefix_of(connection)
-    text = prefixed(_spelled(kind_of(connection), what, is_raw, size), prefix)
-    if not is_raw:  # through SQLAlchemy, since the driver may be for asyncio
-        return connection.execute(sys.modules["sqlalchemy"].text(text), values)
-    cursor = connection.cursor()
-    cursor.execute(text, values)
-    return cursor
-
-
-def _run_if_made(connection: Any, what: str, values: dict[str, Any]) -> Any:
-    """As `_run`, but without a table, find nothing: only an acquire creates it."""
-    try:
-        return _run(connection, what, values)
-    except Exception as error:
-        if is_missing_table(error):
-            return SimpleNamespace(rowcount=0, fetchone=lambda: None)
-        raise
-
-
-@cache
-def _spelled(kind: str, what: str, is_raw: bool, size: int = 0) -> str:
-    """Return a statement in the dialect of a database, with the placeholders of its driver or of SQLAlchemy."""
-    return spell({**_STATEMENTS, **_KINDS[kind]}, kind, what, is_raw, size)
-
-
-def spell(words: dict[str, str], kind: str, what: str, is_raw: bool, size: int) -> str:
-    """Put a statement together from its parts in `words`."""
-    for part in ("names", "owners"):  # of a batch of that size
-        words[part] = ", ".join(f":{part[0]}{number}" for number in range(size))
-    text = words[what]
-    while "{" in text:  # parts may contain other parts
-        text = text.format_map(words)
-    return re.sub(r":(\w+)", r"%(\1)s", text) if is_raw and kind != "sqlite3" else text
+_LOCKS = Statements(lambda kind, _: {**_STATEMENTS, **_KINDS[kind]})
+_run = _LOCKS.run
+_run_if_made = _LOCKS.run_if_made

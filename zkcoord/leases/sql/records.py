@@ -7,15 +7,14 @@ listings. Each write is one statement: a client that is paused inside a transact
 
 from collections.abc import Collection, Sequence
 from contextlib import suppress
-from functools import cache, partial
 from typing import Any
 
 from zkcoord._lock import identity
 from zkcoord._lock.records import Stored
 from zkcoord.leases.backend import Standing, Writer, escape, unescape
-from zkcoord.leases.sql.client import kind_of, next_row, prefix_of, prefixed
-from zkcoord.leases.sql.errors import is_missing_table
-from zkcoord.leases.sql.locks import _KINDS, _MYSQL, _POSTGRES, _stored, _waiter, check_file, spell
+from zkcoord.leases.sql.client import prefix_of
+from zkcoord.leases.sql.locks import _KINDS, _MYSQL, _POSTGRES, _stored, _waiter
+from zkcoord.leases.sql.statements import NO_TABLE, Statements, all_rows
 from zkcoord.leases.sql.tables import make_table
 
 _STATEMENTS = {
@@ -58,14 +57,14 @@ class SqlRecords:
     def read(
         self, connection: Any, name: str, paths: Sequence[str], is_fresh: bool = False
     ) -> list[Stored | None]:
-        rows = _rows(_run(connection, "fresh" if is_fresh else "read", name, paths))
+        rows = all_rows(_run(connection, "fresh" if is_fresh else "read", name, paths))
         found = {
             key: Stored(unescape(data), version, changed // 1000) for key, data, version, changed in rows
         }
         return [found.get(_stored(path)) for path in paths]
 
     def paths(self, connection: Any, name: str) -> list[str]:
-        return [unescape(path).decode() for (path,) in _rows(_run(connection, "paths", name))]
+        return [unescape(path).decode() for (path,) in all_rows(_run(connection, "paths", name))]
 
     def put(self, connection: Any, name: str, path: str, seen: int, version: int, data: bytes) -> bool:
         _store(connection, "set" if seen else "add", name, {path: data}, seen=seen, version=version)
@@ -73,13 +72,13 @@ class SqlRecords:
         return found is not None and found.version == version
 
     def remove(self, connection: Any, name: str, path: str, seen: int) -> bool:
-        is_removed = _has_changed(_run(connection, "remove", name, [path], seen=seen))
+        is_removed = _run(connection, "remove", name, [path], seen=seen).rowcount > 0
         return is_removed or self.read(connection, name, [path]) == [None]
 
     def write(
         self, connection: Any, name: str, by: Writer, values: dict[str, bytes], old: Collection[str]
     ) -> bool:
-        is_held = _has_changed(_store(connection, "write", name, values, **by._asdict()))
+        is_held: bool = _store(connection, "write", name, values, **by._asdict()).rowcount > 0
         if not is_held:  # but it may have been when this step was first sent
             (found,) = self.read(connection, name, [next(iter(values))])
             return found is not None and found.version == by.version
@@ -90,7 +89,7 @@ class SqlRecords:
 
     def queue(self, connection: Any, name: str) -> list[Standing]:
         found: dict[str, Standing] = {}  # a new holder is still in line for a moment
-        for owner, data, token, ticket, left_us in _rows(
+        for owner, data, token, ticket, left_us in all_rows(
             _run(connection, "queue", name, line=_waiter(name, "")["line"])
         ):
             one = Standing(owner, data.encode(), max(token, 0), int(ticket) if token < 0 else 0)
@@ -99,19 +98,19 @@ class SqlRecords:
 
     def disown(self, connection: Any, name: str, token: int, owner: str) -> bool:
         values: dict[str, Any] = {"token": token, "owner": owner}
-        if _has_changed(_run(connection, "disown", name, **values)):
+        if _run(connection, "disown", name, **values).rowcount > 0:
             return True
         return bool(
-            _rows(_run(connection, "disowned", name, **values))
+            all_rows(_run(connection, "disowned", name, **values))
         )  # by this step, when it was first sent
 
     def held(self, connection: Any, prefix: str) -> set[str]:
-        rows = _rows(_run(connection, "held", ""))
+        rows = all_rows(_run(connection, "held", ""))
         names = (str(identity.decode(data.encode()).get("path", name)) for name, data in rows)
         return {name for name in names if name.startswith(prefix)}
 
     def with_records(self, connection: Any, prefix: str, is_repeated: bool = False) -> set[str]:
-        names = (unescape(path).decode() for _, path in _rows(_run(connection, "with_records", "")))
+        names = (unescape(path).decode() for _, path in all_rows(_run(connection, "with_records", "")))
         return {name for name in names if name.startswith(prefix)}
 
 
@@ -124,38 +123,23 @@ def _store(connection: Any, what: str, name: str, records: dict[str, bytes], **v
     for number, (path, data) in enumerate(records.items()):
         values[f"p{number}"], values[f"d{number}"] = escape(path.encode()), escape(data)
     cursor = _run(connection, what, name, records, **values)
-    if cursor is not None:
+    if cursor is not NO_TABLE:
         return cursor
     make_table(connection, "zkcoord_records", prefix_of(connection))
     return _run(connection, what, name, records, **values)
 
 
 def _run(connection: Any, what: str, name: str, paths: Collection[str] = (), **values: Any) -> Any:
-    """Run a statement about a lock and some of its records; return the cursor, or None if a table is missing."""
-    check_file(connection)
+    """As `Statements.run_if_made`, for a statement about a lock and some of its records."""
     values |= {f"n{number}": _stored(path) for number, path in enumerate(paths)}
-    cursor = connection.cursor()
-    text = prefixed(_spelled(kind_of(connection), what, len(paths)), prefix_of(connection))
-    try:
-        cursor.execute(text, {**values, "name": _stored(name)})
-    except Exception as error:
-        if is_missing_table(error):
-            return None
-        raise
-    return cursor
+    return _RECORDS.run_if_made(connection, what, {**values, "name": _stored(name)}, len(paths))
 
 
-def _rows(cursor: Any) -> list[Any]:
-    return [] if cursor is None else list(iter(partial(next_row, cursor), None))
-
-
-def _has_changed(cursor: Any) -> bool:
-    return cursor is not None and cursor.rowcount > 0
-
-
-@cache
-def _spelled(kind: str, what: str, size: int) -> str:
+def _parts(kind: str, size: int) -> dict[str, str]:
     dialect = _KINDS[kind]
     own = _OF_POSTGRES if dialect is _POSTGRES else _OF_MYSQL if dialect is _MYSQL else {}
     rows = " UNION ALL ".join(f"SELECT :n{at} AS n, :p{at} AS p, :d{at} AS d" for at in range(size))
-    return spell({**dialect, **_STATEMENTS, **own, "rows": rows}, kind, what, True, size)
+    return {**dialect, **_STATEMENTS, **own, "rows": rows}
+
+
+_RECORDS = Statements(_parts)

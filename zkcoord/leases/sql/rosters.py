@@ -10,7 +10,6 @@ a holder nor a waiter of a plain lock. It decides nothing. Once it has expired, 
 
 import json
 from collections.abc import Collection, Mapping, Sequence
-from functools import cache, partial
 from typing import Any
 
 from zkcoord._runtime import clock
@@ -18,9 +17,10 @@ from zkcoord.leases.backend import CHANNEL, SHARED
 from zkcoord.leases.refusals import BlockedError
 from zkcoord.leases.rosters import ANY_ROOM, END, EXPIRY, NEW_TOKEN, NOBODY, Edit, Room, Snapshot
 from zkcoord.leases.sql import locks
-from zkcoord.leases.sql.client import kind_of, next_row, prefix_of, prefixed
-from zkcoord.leases.sql.errors import is_locked, is_missing_table
+from zkcoord.leases.sql.client import kind_of, next_row, prefix_of
+from zkcoord.leases.sql.errors import is_locked
 from zkcoord.leases.sql.session import obstacle_of
+from zkcoord.leases.sql.statements import NO_TABLE, Statements, all_rows
 from zkcoord.leases.sql.tables import make_table
 
 #: A statement that collides with another one is repeated for so many seconds.
@@ -116,7 +116,7 @@ class SqlRosters:
             if what == "reuse" and room.costs and (found := self.read(connection, name)).owner:
                 return found  # the usual answer to a try, which then needs one statement less
             cursor = _run(connection, what, name, values, len(room.costs))
-            if cursor is None and head:
+            if cursor is NO_TABLE and head:
                 make_table(connection, "zkcoord_locks", prefix_of(connection))
                 break
             if snapshot := self._written(connection, name, cursor):
@@ -155,7 +155,7 @@ class SqlRosters:
 
     def read(self, connection: Any, name: str) -> Snapshot:
         cursor = _run(connection, "look", name, {})
-        return _snapshot(cursor and next_row(cursor), False)
+        return _snapshot(next_row(cursor), False)
 
     def close(self, connection: Any, name: str, text: str, owners: Collection[str]) -> bool:
         if len(owners) > _ROWS:
@@ -176,8 +176,8 @@ class SqlRosters:
         found: dict[str, bytes] = {}
         for start in range(0, len(owners), _ROWS):
             some = owners[start : start + _ROWS]
-            if cursor := _run(connection, "told", name, _names(some), len(some)):
-                found |= {key[1:]: data.encode() for key, data in iter(partial(next_row, cursor), None)}
+            rows = all_rows(_run(connection, "told", name, _names(some), len(some)))
+            found |= {key[1:]: data.encode() for key, data in rows}
         return found
 
     def notify(self, connection: Any, name: str, tokens: Mapping[str, int]) -> None:
@@ -186,7 +186,7 @@ class SqlRosters:
 
     def _written(self, connection: Any, name: str, cursor: Any) -> Snapshot | None:
         """Return the path after a statement that has changed it. Any later state will do as well."""
-        if cursor is not None and _is_postgres(connection):
+        if _is_postgres(connection):
             row = next_row(cursor)
             return _snapshot(row, True) if row else None
         return self.read(connection, name)._replace(is_changed=True) if _has_changed(cursor) else None
@@ -207,30 +207,23 @@ def _is_postgres(connection: Any) -> bool:
 
 
 def _has_changed(cursor: Any) -> bool:
-    return cursor is not None and cursor.rowcount > 0
+    return bool(cursor.rowcount > 0)
 
 
 def _run(connection: Any, what: str, name: str, values: dict[str, Any], size: int = 0) -> Any:
-    """Run a statement about a lock and `size` members; return the cursor, or None if the table is missing."""
-    locks.check_file(connection)
-    text = prefixed(_spelled(kind_of(connection), what, size), prefix_of(connection))
+    """As `Statements.run_if_made`, for a statement about a lock and `size` members. Repeats it after a collision."""
     values, until = {**values, "name": locks._stored(name)}, clock.now() + _COLLIDE_S
     while True:
-        cursor = connection.cursor()
         try:
-            cursor.execute(text, values)
-            return cursor
+            return _ROSTERS.run_if_made(connection, what, values, size)
         except Exception as error:
-            if is_missing_table(error):
-                return None
             if not is_locked(error):
                 raise
             if clock.now() >= until:
                 raise BlockedError(obstacle_of(error, connection)) from error
 
 
-@cache
-def _spelled(kind: str, what: str, size: int) -> str:
+def _parts(kind: str, size: int) -> dict[str, str]:
     dialect = locks._KINDS[kind]
     own = _OF_POSTGRES if dialect is locks._POSTGRES else _OF_MYSQL if dialect is locks._MYSQL else _OF_SQLITE
 
@@ -259,4 +252,7 @@ def _spelled(kind: str, what: str, size: int) -> str:
         "edited": edited,
         "rows": "VALUES " + ", ".join(f"(:n{at}, 0, '', {{expiry}}, :d{at}, '', 0)" for at in range(size)),
     }
-    return locks.spell({**dialect, **_STATEMENTS, **own, **made}, kind, what, True, size)
+    return {**dialect, **_STATEMENTS, **own, **made}
+
+
+_ROSTERS = Statements(_parts)

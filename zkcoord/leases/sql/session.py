@@ -146,6 +146,18 @@ class Session:
         return found
 
 
+class Result:
+    """Stands for the cursor of a statement whose rows are known already."""
+
+    def __init__(self, rows: list[Any]) -> None:
+        self.rowcount: int = len(rows)
+        self._rows = iter(rows)
+
+    def fetchone(self) -> Any:
+        """Return the next row, or None."""
+        return next(self._rows, None)
+
+
 class _Cursor:
     """As much of a DB-API cursor as the store uses."""
 
