@@ -36,9 +36,10 @@ def test_engine_is_initialised_by_its_own_first_connection(tmp_path):
     def note(name):
         return lambda *_: seen.append((name, threading.current_thread()))
 
-    for name in ("first_connect", "checkout", "checkin", "detach"):
+    for name in ("first_connect", "checkin"):
         event.listen(engine, name, note(name))
     event.listen(engine, "connect", note("once"), once=True)
+    event.listen(engine, "checkout", note("checkout"), once=True)
     assert use(engine)
     assert ([], None) == (seen, engine.dialect.server_version_info)
     with engine.connect():
@@ -68,20 +69,31 @@ def test_connection_that_the_user_has_too_is_left_alone(tmp_path, way):
 
 
 @pytest.mark.system
+@pytest.mark.parametrize("moment", ["connect", "checkout"])
 @pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
-def test_listener_that_sets_up_each_connection_counts(postgres, driver):
-    ask(postgres, f"CREATE SCHEMA {driver}")
+def test_listener_that_sets_up_each_connection_counts(postgres, driver, moment):
+    schema = f"{driver}_{moment}"
+    ask(postgres, f"CREATE SCHEMA {schema}")
     url = url_of(postgres, driver, "postgres")
     engine = create_async_engine(url).sync_engine if driver == "asyncpg" else sqlalchemy.create_engine(url)
 
-    @event.listens_for(engine, "connect")
-    def choose_schema(connection, record):
-        connection.cursor().execute(f"SET search_path = {driver}")
-        record.info["schema"] = driver
+    @event.listens_for(engine, moment)
+    def choose_schema(connection, record, proxy=None):
+        (proxy or connection).cursor().execute(f"SET search_path = {schema}")
+        (proxy or record).info["schema"] = schema
 
     assert use(engine)
-    assert [("/a",)] == ask(postgres, f"SELECT name FROM {driver}.zkcoord_locks")
+    assert [("/a",)] == ask(postgres, f"SELECT name FROM {schema}.zkcoord_locks")
     assert engine.dialect.server_version_info is None
+
+
+def test_listeners_that_count_connections_learn_that_ours_do_not_return(tmp_path):
+    engine, seen = sqlalchemy.create_engine(f"sqlite:///{tmp_path}/shop.db"), []
+    for name in ("detach", "checkout", "connect"):
+        event.listen(engine, name, lambda *_, name=name: seen.append(name))
+
+    assert use(engine)
+    assert (["connect", "checkout", "detach"], 0) == (seen[:3], engine.pool.checkedout())
 
 
 @pytest.mark.system

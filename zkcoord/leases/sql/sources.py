@@ -86,15 +86,38 @@ def from_engine(engine: Any) -> Any:
     connect = partial(pool._invoke_creator, record)
     record.dbapi_connection = connection = _own(connect, pool._creator, engine if is_custom else None, None)
     try:
-        for listener in list(pool.dispatch.connect):  # they may set the role or the search path
-            if not getattr(listener, "__qualname__", "").startswith("only_once."):
-                listener(connection, record)
+        # These are the events of a connection that is taken out of the pool for good. Their listeners may set the
+        # role or the search path.
+        _notify(pool.dispatch.connect, connection, record)
+        _notify(pool.dispatch.checkout, connection, record, _Proxy(record))
+        _notify(pool.dispatch.detach, connection, record)
         connection.commit()  # a listener may have begun a transaction
     except BaseException:
         with suppress(Exception):
             connection.close()
         raise
     return connection
+
+
+class _Proxy:
+    """The third argument of a ``checkout`` listener. SQLAlchemy's own would put the connection into the pool."""
+
+    is_valid, is_detached = True, False
+
+    def __init__(self, record: Any) -> None:
+        self.dbapi_connection = self.connection = record.dbapi_connection
+        self.driver_connection, self.info = record.driver_connection, record.info
+        self.record_info = record.record_info
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.dbapi_connection, name)
+
+
+def _notify(listeners: Iterable[Callable[..., object]], *arguments: object) -> None:
+    """Call an event's listeners, except those that run only once: they belong to the user's first connection."""
+    for listener in list(listeners):
+        if not getattr(listener, "__qualname__", "").startswith("only_once."):
+            listener(*arguments)
 
 
 def _own(connect: Callable[[], Any], function: Any, source: object, key: object) -> Any:
