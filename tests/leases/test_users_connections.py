@@ -3,6 +3,7 @@
 import asyncio
 import sqlite3
 import threading
+import uuid
 from contextlib import closing
 from functools import partial
 
@@ -11,12 +12,13 @@ import psycopg_pool
 import pytest
 import sqlalchemy
 from sqlalchemy import event
-from sqlalchemy.ext.asyncio import create_async_engine
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.orm import Session
 
 from tests.leases.guest import ask, url_of
 from tests.support.databases import Postgres
 from tests.support.waiting import PATIENCE_S
-from zkcoord import AsyncSqlLock, ConfigError, SqlLock
+from zkcoord import AsyncSqlLock, ConfigError, SqlLock, hold_until_commit, hold_until_commit_async
 from zkcoord.recipes import RunOnce
 
 
@@ -156,3 +158,40 @@ def test_a_job_does_not_wait_for_a_table_that_cannot_be_created(tmp_path):
     job = RunOnce("/a", client=f"sqlite:///{tmp_path}/shop.db?zkcoord_prefix=sqlite", timeout=PATIENCE_S)
     with pytest.raises(ConfigError, match=r"again and again.*reserved"):
         job.run(id, slot="day")
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(
+    "way", ["Connection", "Session", "AsyncSession", "function", "URL", "other database"]
+)
+def test_commit_without_its_fence_is_reported_if_the_client_is_the_same(postgres, way, caplog):
+    ask(postgres, "CREATE SCHEMA IF NOT EXISTS tenant")
+    url = url_of(postgres, "psycopg", "postgres") + f"?application_name={uuid.uuid4().hex}"
+    engine = (create_async_engine if way == "AsyncSession" else sqlalchemy.create_engine)(url)
+    choose_schema = "SET LOCAL search_path = tenant"
+
+    async def in_task():
+        async with (
+            AsyncSession(engine) as session,
+            hold_until_commit_async(AsyncSqlLock("/a", client=engine), session),
+        ):
+            await session.execute(sqlalchemy.text(choose_schema))
+        await engine.dispose()
+
+    if way == "AsyncSession":
+        asyncio.run(in_task())
+    else:
+        function = partial(psycopg.connect, url.replace("+psycopg", ""))
+        lock = SqlLock("/a", client={"function": function, "URL": url}.get(way, engine))
+        connect = {
+            "Session": partial(Session, engine),
+            "function": function,
+            "other database": partial(postgres.connect, dbname="template1"),
+        }.get(way, engine.connect)
+        for _ in range(2):
+            with closing(connect()) as mine, hold_until_commit(lock, mine):
+                is_raw = isinstance(mine, psycopg.Connection)
+                mine.execute(choose_schema if is_raw else sqlalchemy.text(choose_schema))
+        engine.dispose()
+
+    assert (way != "other database") == caplog.text.count("commit.unfenced")

@@ -13,6 +13,8 @@ from inspect import iscoroutine
 from typing import Any
 from weakref import WeakKeyDictionary
 
+from zkcoord._lock.commit import default_connection
+from zkcoord._runtime.log import EventLog, get_logger
 from zkcoord.errors import ConfigError
 from zkcoord.leases.backend import describe
 from zkcoord.leases.passwords import connecting, passwords_in
@@ -27,6 +29,13 @@ from zkcoord.leases.sql.tables import missing_rights, rights_at_login
 from zkcoord.leases.sql.tables import prefixed as prefixed
 from zkcoord.leases.sql.url import engine_of
 
+log: EventLog = get_logger("lease")
+
+_UNFENCED = (
+    "the transaction uses the lock's database, but cannot see the lock's table, so it would also commit after the lock"
+    " is lost: choose the schema in a connect or checkout listener, or keep the lock's schema in the search path"
+)
+
 #: The prefix of each connection that has one.
 _prefixes: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
 
@@ -36,6 +45,11 @@ class SqlClient:
 
     #: Whether the locks are in a file that stands in for a test database of Django.
     _has_stand_in = False
+
+    #: Where the last connection has led to; see `_address_of`.
+    _address: object = None
+
+    _is_unfenced_reported = False
 
     def __init__(self, client: Any) -> None:
         #: What stands before ``zkcoord_`` in the names of tables and channels.
@@ -91,7 +105,7 @@ class SqlClient:
                 raise
         if connection is self._newest:
             raise ConfigError(sources.SHARED)
-        self._newest = connection
+        self._newest, self._address = connection, _address_of(connection)
         try:
             connection = _prepare(connection, self._stand_in)
             if self.prefix:
@@ -128,6 +142,26 @@ class SqlClient:
         self._has_stand_in = True
         return path
 
+    def report_unfenced(self, connection: Any, name: str) -> None:
+        """As `FencingBackend.report_unfenced`; once for each client."""
+        if not self._is_unfenced_reported and self._is_source_of(connection):
+            self._is_unfenced_reported = True
+            log.warning("commit.unfenced", path=name, problem=_UNFENCED)
+
+    def _is_source_of(self, connection: Any) -> bool:
+        """Whether a connection or session of the user comes from this client."""
+        if (alias := sql_django.alias_of(connection)) is not None:
+            if self._alias is not None:
+                return alias == self._alias
+            connection = connection.connection
+        if hasattr(connection, "get_bind"):
+            connection = default_connection(connection)
+        if hasattr(connection, "exec_driver_sql"):
+            if connection.engine.url == self._url:
+                return True
+            connection = connection.connection.driver_connection
+        return self._address is not None and _address_of(connection) == self._address
+
     def classify(self, error: Exception) -> Verdict:
         return errors.classify(error)
 
@@ -154,6 +188,15 @@ class SqlClient:
 def prefix_of(connection: Any) -> str:
     """Return the `SqlClient.prefix` of a connection that `SqlClient.connect` has returned."""
     return _prefixes.get(connection, "") if _prefixes else ""
+
+
+def _address_of(connection: Any) -> object:
+    """Return the host, port and database of a connection of psycopg, psycopg2 or PyMySQL; else None."""
+    with suppress(AttributeError):
+        return connection.info.host, connection.info.port, connection.info.dbname
+    with suppress(AttributeError):
+        return connection.host, connection.port, connection.db
+    return None
 
 
 def _without_prefix(client: Any) -> tuple[Any, str]:
