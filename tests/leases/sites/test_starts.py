@@ -215,3 +215,30 @@ def test_a_host_that_takes_a_schedule_for_a_name_doubles_no_run(anywhere, start,
     assert [True, False] == [start("once", "08 00:00:01", slot)[0] for slot in order]
     assert ("done", "09T00:00") == shown("08 12:00")
     assert [False, True] == [start("once", "09 00:00:01", slot)[0] for slot in (old, new)]
+
+
+@pytest.mark.system
+@pytest.mark.skipif(os.name != "posix", reason="POSIX")
+@pytest.mark.parametrize("stored", ["last", "first", "none"])
+def test_last_of_two_slots_counts_if_it_is_the_stored_schedule(anywhere, start, spawn, path, stored):
+    """Up to 0.2.0 it overrode the first, and was stored."""
+    default = "CRON_TZ=UTC 0 3 * * *"
+    if stored != "none":
+        assert start("once", "07 03:00", {"last": NIGHTLY, "first": default}[stored])[0]
+
+    def run_at(when):
+        program = [sys.executable, "-c", PROGRAM, moment_of(when).isoformat()]
+        words = "run", "--slot", default, "--slot", NIGHTLY, path, "echo", "ran"
+        process = spawn(anywhere, *words, program=program)
+        return *process.communicate(timeout=PATIENCE_S), process.returncode
+
+    out, err, code = run_at("08 01:30")
+    if stored == "last":
+        assert ("ran\n", 1, 0) == (out, len(err.splitlines()), code)
+        assert "only the last --slot counts" in err
+        assert "" == run_at("08 03:00")[0]
+    elif stored == "first":
+        assert ("", 64) == (out, code)
+        assert "30 1 * * *; 0 3 * * *" in err or "0 3 * * *; 30 1 * * *" in err
+    else:
+        assert [("ran\n", "", 0)] * 2 == [(out, err, code), run_at("08 03:00")]
