@@ -7,8 +7,11 @@ from dataclasses import replace
 from typing import Any, cast
 
 from zkcoord import AlreadyHeldError, Grant, NotHeldError
+from zkcoord._lock.outer_runs import Rerun, rerun_of
 from zkcoord._runtime.checks import check_result
 from zkcoord._runtime.threads import current
+from zkcoord._runtime.user_code import user_call
+from zkcoord.recipes._jobs import reruns, under_test
 from zkcoord.recipes._jobs.calls_async import AsyncCall as AsyncCall
 from zkcoord.recipes._jobs.calls_async import AsyncOnceCall as AsyncOnceCall
 from zkcoord.recipes._jobs.calls_async import Options as Options
@@ -25,6 +28,7 @@ from zkcoord.recipes._jobs.jobs import Job, Turn
 from zkcoord.recipes._jobs.loop import Loop
 from zkcoord.recipes._jobs.slots import Slot, State
 from zkcoord.recipes.errors import SlotFailedError as SlotFailedError
+from zkcoord.stores.rerun import borrow
 
 
 class Call(Loop):
@@ -40,8 +44,42 @@ class Call(Loop):
         """Call the function, and return its result."""
         raise NotImplementedError
 
+    def failed(self, why: str) -> SlotFailedError:
+        """Return the error for a slot that has failed for good."""
+        return SlotFailedError(why, f"{self.job.path}: {reruns.how_to_rerun(self.job.path, self.slot)}")
+
+    def run(self) -> Result:
+        if not self.has_caller:
+            return super().run()
+        if (rerun := rerun_of(self.job.path)) and (result := self._run_as(rerun)):
+            return result
+        result = super().run()
+        is_skipped = not (self.has_worked or result.pause or result.is_settled_here)
+        if is_skipped and (text := under_test.left_by_earlier_test(self.job.path, self.slot.name)):
+            self.tell(text, result)
+        return result
+
+    def _run_as(self, rerun: Rerun) -> Result | None:
+        """
+        Do the work of the attempt that the surrounding ``zkcoord run --again`` has begun, and will record.
+
+        Only one call in a process does that. Later calls find the slot done, or return None if it is not.
+        """
+        with borrow(self.job.client, self.job.lock_path, rerun) as grant:
+            if reruns.claims.setdefault(rerun, self._id) != self._id:
+                return Result(State.DONE, rerun.number) if rerun in reruns.done else None
+            self.slot = replace(self.slot, name=rerun.slot)
+            with user_call():
+                ending = self.work(grant, Turn(self.slot, State.RUNNING, rerun.number, is_last=True))
+        if ending.state is State.DONE:
+            reruns.done.add(rerun)
+        result = Result(ending.state, rerun.number, True, ending)
+        self.on_end(result)
+        return result
+
     def work(self, grant: Grant, turn: Turn) -> Ending:
         options = self.options
+        under_test.note_attempt(self.job.path, self.slot.name)
         given = (options.attempt, turn.number), (options.grant, grant), (options.slot_arg, self.slot.name)
         try:
             value = self.invoke(grant, {name: one for name, one in given if name})
@@ -91,14 +129,14 @@ class OnceCall(Call):
         result = self.run()
         if result.ending is None:
             if result.code and (result.is_settled_here or self.options.fail_everywhere):
-                raise SlotFailedError(result.failure(self.slot.name), self.job.path)
+                raise self.failed(result.failure(self.slot.name))
             return None
         error = result.ending.error
         if error is None:
             return result.ending.value
         if error is result.loss and result.number == self.job.attempts:
             why = f"the last of {result.number} attempts at slot {self.slot.name} has lost its lock"
-            raise SlotFailedError(why, self.job.path) from error
+            raise self.failed(why) from error
         raise error
 
     def lock(self) -> AbstractContextManager[Grant]:

@@ -44,6 +44,7 @@ from zkcoord.recipes._jobs.jobs_async import log as log
 from zkcoord.recipes._jobs.old_slots import CONVERTED, listed, upgrade, with_former_run
 from zkcoord.recipes._jobs.pauses import Pause, pauses_of
 from zkcoord.recipes._jobs.progress import Progress, is_replaced, progress_of, recalled
+from zkcoord.recipes._jobs.reruns import how_to_rerun
 from zkcoord.recipes._jobs.slot_names import ADVICE, warn
 from zkcoord.recipes._jobs.slots import SLOT_PREFIX, Attempt, History, Slot, State
 from zkcoord.recipes._jobs.turns import next_step, reason_not_to_begin
@@ -496,7 +497,7 @@ class Job:
         if state is State.FAILED:
             raise SlotFailedError(
                 f"not run: slot {slot.name} has failed for good at {when}, see `zkcoord jobs {shlex.quote(self.path)}`;"
-                " to run it again, use `zkcoord run --again` or RunOnce.run(again=True)"
+                f" {how_to_rerun(self.path, slot)}"
             )
         tell(f"not run: slot {slot.name!r} of {self.path} is a name, and was {state} at {when}: {ADVICE}")
 

@@ -38,6 +38,7 @@ from zkcoord.recipes._jobs import slots as rules
 from zkcoord.recipes._jobs.old_slots_async import CONVERTED, listed, upgrade_async, with_former_run
 from zkcoord.recipes._jobs.pauses import Pause, pauses_of
 from zkcoord.recipes._jobs.progress import Progress, is_replaced, progress_of, recalled
+from zkcoord.recipes._jobs.reruns import how_to_rerun
 from zkcoord.recipes._jobs.slot_names import ADVICE, warn
 from zkcoord.recipes._jobs.slots import SLOT_PREFIX, Attempt, History, Slot, State
 from zkcoord.recipes._jobs.turns import next_step, reason_not_to_begin
@@ -532,7 +533,7 @@ class AsyncJob:
         if state is State.FAILED:
             raise SlotFailedError(
                 f"not run: slot {slot.name} has failed for good at {when}, see `zkcoord jobs {shlex.quote(self.path)}`;"
-                " to run it again, use `zkcoord run --again` or RunOnce.run(again=True)"
+                f" {how_to_rerun(self.path, slot)}"
             )
         tell(f"not run: slot {slot.name!r} of {self.path} is a name, and was {state} at {when}: {ADVICE}")
 

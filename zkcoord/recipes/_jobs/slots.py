@@ -87,6 +87,7 @@ class Slot:
     is_forced: bool = False  # make one attempt, even if it is settled
     is_exact: bool = False  # whether its schedule plans the start for `due`, not for any time until the next
     former: tuple[str, ...] = ()  # the names that release ba0aef4c takes the text of its schedule for
+    text: str = ""  # the schedule as the caller wrote it
 
 
 def slot_at(name: str, now: datetime) -> Slot:
@@ -101,6 +102,7 @@ def slot_at(name: str, now: datetime) -> Slot:
     asked, table = now.timestamp(), None if isinstance(name, SlotName) else parse(name)
     if table is None:
         return Slot(name, asked, asked)
+    text = name
     texts = (
         [name, *(part.text for part in table.parts if part.is_on_calendar)]
         if table.parts or table.is_on_calendar
@@ -128,7 +130,7 @@ def slot_at(name: str, now: datetime) -> Slot:
         room_s = max(_LATE_S, (table.around(following)[1] - following) / 2)
         next_at, late_s = following, min(late_s, _LATE_EXACT_S, room_s)
     plan = Plan(name, due, asked, next_at, next_at + late_s, zone)
-    return Slot(name, due, asked, table.text, gap_s, plan, is_exact=table.is_exact, former=former)
+    return Slot(name, due, asked, table.text, gap_s, plan, is_exact=table.is_exact, former=former, text=text)
 
 
 def remembered_s(name: str, slot: Slot, longest_s: float) -> float:

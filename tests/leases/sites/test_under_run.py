@@ -1,0 +1,208 @@
+"""A program under ``zkcoord run``: its job can be run again, and it never waits for the command's lock."""
+
+import re
+import shlex
+import sys
+import time
+import uuid
+
+import pytest
+
+from tests.support import cli
+from zkcoord._runtime import clock
+from zkcoord.recipes import SlotFailedError, SlotName, once
+from zkcoord.recipes._jobs.reruns import how_to_rerun
+from zkcoord.recipes._jobs.slot_names import check_slot
+from zkcoord.recipes._jobs.slots import slot_at
+
+STORES = pytest.mark.parametrize("kind", ["zookeeper", "redis", "postgres", "sqlite"])
+SLOT = "0 0 1 1 *"
+
+
+@pytest.fixture
+def path():
+    return f"/test-{uuid.uuid4().hex[:12]}"
+
+
+def under_run(hosts, options, source, **variables):
+    command = "run", *options, "--", sys.executable, "-W", "error::ResourceWarning", "-c", source
+    return cli.finish(cli.start(hosts, *command, env=variables))
+
+
+JOB = """
+import asyncio, os, sqlite3
+from contextlib import closing
+from zkcoord.recipes import once
+
+def report(end):
+    print("on_end", end.outcome)
+
+def work(grant, slot, attempt):
+    grant.check()
+    given = str(grant.token), slot, str(attempt)
+    assert given == tuple(os.environ[f"ZKCOORD_{name}"] for name in ("LOCK_TOKEN", "SLOT", "ATTEMPT"))
+    if file := os.environ["ZKCOORD_HOSTS"].partition("sqlite:///")[2]:
+        with closing(sqlite3.connect(file)) as connection:
+            connection.execute("BEGIN")
+            grant.fence(connection)
+    if os.environ.get("BROKEN"):
+        raise OSError("the bank is down")
+    return "billed"
+
+async def work_async(**given):
+    return work(**given)
+
+options = {"grant": "grant", "slot_arg": "slot", "attempt": "attempt", "on_end": report}
+job = once(os.environ["JOB"], slot="0 0 1 1 *", attempts=1, client=os.environ.get("CLIENT"), **options)
+for _ in range(2):
+    print(asyncio.run(job(work_async)()) if os.environ.get("ASYNC") else job(work)())
+"""
+
+
+@pytest.mark.system
+@STORES
+def test_the_command_that_the_error_names_runs_the_function_again(kind, hosts_of, use, path):
+    hosts = use(hosts_of(kind))
+    job = once(path, slot=SLOT, attempts=1, fail_everywhere=True, late=400 * 86_400)(lambda: 1 / 0)
+    with pytest.raises(ZeroDivisionError):
+        job()
+    with pytest.raises(SlotFailedError) as raised:
+        job()
+    options = shlex.split(re.search("`zkcoord run (.*) -- COMMAND`", raised.value.__notes__[0])[1])
+
+    code, out, err = under_run(hosts, options, JOB, JOB=path, BROKEN="1")
+    assert (1, "on_end failed\n", True) == (code, out, "the bank is down" in err), err
+    with pytest.raises(SlotFailedError):
+        job()
+    is_async = "1" * (kind in ("redis", "sqlite"))
+    assert (0, "on_end done\nbilled\nNone\n", "") == under_run(hosts, options, JOB, JOB=path, ASYNC=is_async)
+    assert job() is None
+
+
+@pytest.mark.system
+def test_the_function_may_know_the_store_by_another_address_but_not_use_another(hosts_of, path):
+    hosts, options = hosts_of("postgres"), ["--slot", SLOT, "--again", path]
+    same = hosts.replace("postgres://", "postgresql+psycopg://")
+    assert (0, "on_end done\nbilled\nNone\n", "") == under_run(hosts, options, JOB, JOB=path, CLIENT=same)
+    code, out, err = under_run(hosts, options, JOB, JOB=path, CLIENT=hosts_of("redis"))
+    assert (1, "", True) == (code, out, "this function uses another store" in err), err
+
+
+@pytest.mark.system
+def test_without_again_the_function_is_refused(hosts_of, path):
+    code, out, err = under_run(
+        hosts_of("sqlite"),
+        ["--slot", SLOT, "--attempts", "1", path],
+        JOB,
+        JOB=path,
+    )
+    assert (1, "", True) == (code, out, "AlreadyHeldError: the `zkcoord run` around" in err), err
+
+
+def test_a_late_start_names_the_command_too(zk_fake_store, monkeypatch):
+    job = once("/job", slot="CRON_TZ=UTC 0 0 1 1 *", attempts=1)(lambda: 1 / 0)
+    monkeypatch.setattr(clock, "wall", lambda: 1_800_000_000.0)
+    with pytest.raises(ZeroDivisionError):
+        job()
+    monkeypatch.setattr(clock, "wall", lambda: 1_800_000_000.0 + 86_400)
+    with pytest.raises(
+        SlotFailedError, match=re.escape("`zkcoord run --slot 'CRON_TZ=UTC 0 0 1 1 *' --again /job --")
+    ):
+        job()
+
+
+@pytest.fixture
+def zone(monkeypatch):
+    def set_zone(name):
+        monkeypatch.setenv("TZ", name)
+        time.tzset()
+
+    yield set_zone
+    monkeypatch.undo()
+    time.tzset()
+
+
+@pytest.mark.parametrize(
+    "slot",
+    [
+        *("30 1 * * *", "daily", "day", "week", "month", "hour", "5m", "CRON_TZ=Asia/Tokyo day"),
+        *("CRON_TZ=Asia/Tokyo 30 1 * * *", ["30 1 * * *", "Mon *-*-* 09:00"], "v2", SlotName("daily")),
+    ],
+    ids=str,
+)
+def test_the_command_means_the_same_slot_in_a_shell_with_another_zone(slot, zone):
+    """Django sets its TIME_ZONE only within its own process."""
+    now = clock.utc()
+    zone("Pacific/Auckland")
+    meant = slot_at(check_slot(slot), now.astimezone())
+    words = shlex.split(how_to_rerun("/job", meant).split("`")[1])
+    zone(words[0].removeprefix("TZ=") if words[0] != "zkcoord" else "America/Lima")
+    option, text = words[-6:-4]
+    assert (
+        meant.plan
+        == (
+            found := slot_at(
+                check_slot(SlotName(text) if option == "--slot-name" else text), now.astimezone()
+            )
+        ).plan
+    )
+    assert (meant.name, meant.every) == (found.name, found.every)
+
+
+LOCKS = """
+import asyncio, os, zkcoord
+
+path, store = os.environ["ZKCOORD_LOCK_PATH"], os.environ["STORE"]
+
+def make(kind, prefix="", **options):
+    return getattr(zkcoord, prefix + store + kind)(path, **options)
+
+async def in_task(lock):
+    async with lock:
+        pass
+
+def outcome(call):
+    try:
+        grant = call()
+    except zkcoord.AlreadyHeldError as error:
+        assert "the `zkcoord run` around this process" in str(error)
+        return "refused, as a timeout" if isinstance(error, zkcoord.AcquireTimeoutError) else "refused"
+    return "granted" if grant and grant.release() else "busy"
+
+for call in os.environ["CALLS"].splitlines():
+    print(outcome(lambda: eval(call)))
+"""
+
+OUTCOMES = {
+    "": {
+        'make("Lock").acquire()': "refused",
+        'make("Lock").acquire(timeout=3600)': "refused, as a timeout",
+        'make("Lock").try_acquire()': "busy",
+        'asyncio.run(in_task(make("Lock", "Async")))': "refused",
+        "zkcoord.locked(path)(print)()": "refused",
+        'zkcoord.SqlLock(path, client=os.environ["OTHER"]).acquire()': "granted",
+    },
+    "--shared": {
+        'make("ReadWriteLock").read.acquire()': "granted",
+        'make("ReadWriteLock").write.acquire()': "refused",
+    },
+    "--exclusive": {'make("ReadWriteLock").read.acquire()': "refused"},
+    "--permits 2/3": {
+        'make("Semaphore", permits=3).acquire()': "granted",
+        'make("Semaphore", permits=3).acquire(permits=2)': "refused",
+        'make("Semaphore", permits=None).acquire()': "granted",
+        'make("Semaphore", permits=None).acquire(permits=2)': "refused",
+    },
+}
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(("kind", "store"), [("zookeeper", "Zk"), ("redis", "Redis"), ("sqlite", "Sql")])
+@pytest.mark.parametrize("options", OUTCOMES)
+def test_an_acquire_that_would_wait_for_the_command_raises_at_once(
+    kind, store, options, hosts_of, path, tmp_path
+):
+    calls = OUTCOMES[options]
+    variables = {"STORE": store, "CALLS": "\n".join(calls), "OTHER": f"sqlite:///{tmp_path}/other.db"}
+    code, out, err = under_run(hosts_of(kind), [*options.split(), path], LOCKS, **variables)
+    assert (0, [*calls.values()]) == (code, out.splitlines()), err

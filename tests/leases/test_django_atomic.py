@@ -1,0 +1,117 @@
+"""A lock on Django's connection inside ``atomic``: refused on SQLite, and reported once on other databases."""
+
+import unittest
+from contextlib import nullcontext
+
+import pytest
+from django.db import connection, connections, transaction
+from django.test import TestCase
+
+import zkcoord
+from tests.support.django_site import database as database
+from tests.support.django_site import execute, in_stock
+from zkcoord import ConfigError, SqlLock, SqlReadWriteLock, SqlSemaphore, hold_until_commit
+from zkcoord.coordinator import _default
+from zkcoord.leases.server import forget_servers
+from zkcoord.leases.sql import atomic
+from zkcoord.recipes import once
+from zkcoord.testing import fake_store
+
+
+def sell():
+    execute("INSERT INTO stock VALUES (NULL, 5)")
+
+
+def under(lock):
+    with lock:
+        sell()
+
+
+def by_default(use):
+    zkcoord.configure(client=connection)
+    use()
+
+
+WRITERS = {
+    "lock": lambda: under(SqlLock("/a", client=connection)),
+    "prefix": lambda: under(SqlLock("/a", client=zkcoord.Prefixed(connections["default"], "shop"))),
+    "no client": lambda: by_default(lambda: under(SqlLock("/a"))),
+    "semaphore": lambda: under(SqlSemaphore("/a", permits=1, client=connection)),
+    "writer": lambda: under(SqlReadWriteLock("/a", client=connection).write),
+    "locked": lambda: by_default(zkcoord.locked("/a")(sell)),
+    "job": lambda: by_default(once("/a", slot="1000d")(sell)),
+}
+each_writer = pytest.mark.parametrize("use", WRITERS.values(), ids=WRITERS)
+each_store = pytest.mark.parametrize("store", [nullcontext, fake_store], ids=["real", "fake"])
+
+
+@pytest.fixture(autouse=True)
+def _afresh(monkeypatch):
+    monkeypatch.setattr(atomic, "_warned", set())
+    _default.reset()
+    yield
+    _default.reset()
+    forget_servers()
+    zkcoord.close_connections()
+
+
+@pytest.fixture
+def other_database(monkeypatch):
+    monkeypatch.setattr(connections["default"], "vendor", "postgresql")
+    with fake_store():
+        yield
+
+
+@each_store
+@each_writer
+def test_on_sqlite_it_is_refused_at_once(use, store):
+    with store():
+        with transaction.atomic():
+            sell()
+            with pytest.raises(ConfigError, match=r"on SQLite, .* inside an atomic block.*hold_until_commit"):
+                use()
+        use()
+    assert [(5,), (5,)] == in_stock()
+
+
+def test_on_sqlite_a_held_lock_can_be_entered_again(caplog):
+    with hold_until_commit(SqlLock("/a", client=connection), connection):
+        WRITERS["lock"]()
+    assert ([(5,)], "") == (in_stock(), caplog.text)
+
+
+def test_a_test_case_on_a_sqlite_file_is_sent_to_the_fake_store(caplog):
+    class Sales(TestCase):
+        def runTest(self):
+            with pytest.raises(ConfigError, match="fake_store"):
+                WRITERS["lock"]()
+            with fake_store():
+                WRITERS["lock"]()
+
+    result = unittest.TestResult()
+    unittest.TestSuite([Sales()]).run(result)
+    assert (1, [], "") == (result.testsRun, result.errors + result.failures, caplog.text)
+
+
+@each_writer
+def test_elsewhere_a_release_before_the_commit_is_reported_once(use, other_database, caplog):
+    for _ in range(2):
+        with transaction.atomic():
+            use()
+    (message,) = caplog.messages
+    assert "before the commit" in message
+    assert "hold_until_commit" in message
+
+
+def test_correct_uses_are_not_reported(other_database, caplog):
+    lock = SqlLock("/a", client=connection)
+    with hold_until_commit(lock, connection), lock:
+        sell()
+    with lock, transaction.atomic():
+        sell()
+    with transaction.atomic():
+        transaction.on_commit(lock.acquire().release)
+    with transaction.atomic(), SqlReadWriteLock("/b", client=connection).read:
+        execute("SELECT * FROM stock")
+    once("/job", slot="1000d", client=connection)(transaction.atomic(sell))()
+    assert [] == caplog.messages

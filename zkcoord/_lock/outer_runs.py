@@ -1,0 +1,106 @@
+"""
+What a program knows of the ``zkcoord run`` commands around it: the locks that they hold, and which job is run again.
+
+Such a command releases its lock only when the program has ended, so the program must not wait for that lock. The
+variables only say which paths to suspect. The program may reach the same store by another address, or use the same path
+on another store, so the lock's members decide.
+"""
+
+import json
+import os
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import NamedTuple
+
+from zkcoord import _platform
+from zkcoord._core.names import Rule
+from zkcoord._lock import identity
+from zkcoord._lock.members import Member
+from zkcoord.errors import AcquireTimeoutError, AlreadyHeldError, ZkCoordError
+
+#: Names of the locks that the surrounding `run` commands hold, as a JSON list. Each name ends with the lock's path.
+NAMES_VARIABLE = "ZKCOORD_LOCK_NAMES"
+
+#: The path of the job under ``zkcoord run --again``; empty under another ``run --slot``.
+AGAIN_VARIABLE = "ZKCOORD_AGAIN"
+
+_WHY = (
+    "the `zkcoord run` around this process holds the lock until the process ends, so waiting would deadlock: take"
+    " the lock in only one of the two; to run a job's function again, give `zkcoord run` the option --again"
+)
+
+
+class Rerun(NamedTuple):
+    """The attempt that the surrounding ``zkcoord run --again`` has begun."""
+
+    slot: str
+    number: int
+    token: int
+    lock_name: str
+
+
+class HeldByRunError(AcquireTimeoutError, AlreadyHeldError):
+    """An acquire with a timeout has failed early. Programs that handle the timeout handle this as well."""
+
+    def __init__(self, path: str) -> None:
+        self.path = path
+        self.waited_s = 0.0
+        self.position = 1
+        self.holder = "the `zkcoord run` around this process"
+        ZkCoordError.__init__(self, _WHY, path)
+
+
+def deadlock(path: str, limit_s: float | None) -> AlreadyHeldError:
+    """Return the error of an acquire that would wait for a surrounding `run`."""
+    return AlreadyHeldError(path, _WHY) if limit_s is None else HeldByRunError(path)
+
+
+def outer_locks() -> list[str]:
+    """Return the locks of the surrounding `run` commands, outermost first; none in a daemon that outlives them."""
+    if (
+        NAMES_VARIABLE not in os.environ or _platform.IS_WINDOWS
+    ):  # Windows has no `run`, and signal 0 is Ctrl-C there.
+        return []
+    try:
+        with suppress(PermissionError):  # `run` belongs to another user
+            os.kill([0, *identity.outer_runs()][-1], 0)
+        names = json.loads(os.environ[NAMES_VARIABLE] or "[]")
+    except (ProcessLookupError, ValueError):
+        return []
+    return [name for name in names if isinstance(name, str)] if isinstance(names, list) else []
+
+
+def rerun_of(job: str) -> Rerun | None:
+    """Return the attempt at this job that the surrounding ``zkcoord run --again`` has begun, if there is one."""
+    variables = os.environ
+    if variables.get(AGAIN_VARIABLE) != job:
+        return None
+    names = outer_locks()
+    if not names or not names[-1].endswith(f"{job}/lock"):
+        return None
+    number, token = int(variables["ZKCOORD_ATTEMPT"]), int(variables["ZKCOORD_LOCK_TOKEN"])
+    return Rerun(variables["ZKCOORD_SLOT"], number, token, names[-1])
+
+
+def is_outer_run(member: Member) -> bool:
+    """Return whether a member is the holder of a surrounding `run`."""
+    innermost = os.environ.get("ZKCOORD_LOCK_PATH"), os.environ.get("ZKCOORD_LOCK_TOKEN")
+    if not identity.decode(member.raw):  # With --identifier, a member does not describe its process.
+        return member.holds and (member.path, str(member.token)) == innermost
+    return member.holds and identity.local_pid(member.raw) in identity.outer_runs()
+
+
+def would_wait_for_run(members: Sequence[Member], rule: Rule, permits: int) -> bool:
+    """
+    Return whether a new member could not be granted before a surrounding `run` has ended.
+
+    That is also the case behind a waiter that waits for the `run`. `permits` is the limit of a semaphore.
+    """
+    outer = [member for member in members if is_outer_run(member)]
+    if not outer or any(member.holds and identity.is_made_here(member.raw) for member in members):
+        return False  # This process may be entering its own hold again.
+    if rule.weight:
+        wanted = max([rule.weight, *(member.weight for member in members if not member.holds)])
+        return wanted > permits - sum(member.weight for member in outer)
+    is_reader = rule.marker not in rule.blockers
+    return not is_reader or any(member.kind != "read" for member in members)

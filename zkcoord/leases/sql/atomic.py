@@ -1,0 +1,72 @@
+"""
+Checks a lock on Django's connection that is used inside an ``atomic`` block. Django is never imported here.
+
+The lock has connections of its own. SQLite has one writer at a time, so they would wait for the caller's transaction.
+On other databases the lock works, but a release before the commit lets the next holder read the old rows.
+"""
+
+import logging
+import sys
+from typing import Any
+
+from zkcoord._runtime import configured
+from zkcoord.errors import ConfigError
+from zkcoord.leases.prefix import unwrapped
+from zkcoord.leases.sql.django import alias_of
+
+log: logging.Logger = logging.getLogger("zkcoord.lease")
+
+_INSTEAD = (
+    "write `with hold_until_commit(lock, connection):` in place of the atomic block, and add"
+    " @transaction.non_atomic_requests to a view under ATOMIC_REQUESTS; for a job, open the block inside its function"
+)
+
+#: The aliases of the databases for which an early release has been reported.
+_warned: set[str] = set()
+
+
+def connection_of(client: object) -> Any:
+    """Return this thread's connection of Django that a ``client=`` leads to; None for any other client."""
+    if "django.db" not in sys.modules:
+        return None
+    fake = configured.stand_in
+    if client is None or (fake is not None and isinstance(client, str) and client == fake.client):
+        client = configured.current.options.get("hosts")
+    alias = alias_of(unwrapped(client))
+    connections = sys.modules["django.db"].connections
+    return connections[alias] if alias is not None and alias in connections.settings else None
+
+
+def check_can_write(connection: Any, path: str) -> None:
+    """Raise `ConfigError` if the lock's own connections would wait for the open transaction of `connection`."""
+    if connection is None or not connection.in_atomic_block or connection.vendor != "sqlite":
+        return
+    if connection.is_in_memory_db():  # The locks of a test database in memory are in a file of their own.
+        return
+    if _is_in_programs_block(connection):
+        advice = _INSTEAD
+    elif configured.stand_in is None:
+        advice = "in a TestCase, which is one such block, use zkcoord.testing.fake_store()"
+    else:
+        return
+    raise ConfigError(
+        f"on SQLite, {path} cannot be locked inside an atomic block, because the lock would wait for that transaction:"
+        f" {advice}"
+    )
+
+
+def warn_if_uncommitted(connection: Any, path: str) -> None:
+    """Log a warning, once in a process, if a lock is being released before the transaction of `connection` commits."""
+    if connection is not None and _is_in_programs_block(connection) and connection.alias not in _warned:
+        _warned.add(connection.alias)
+        log.warning(
+            "%s is released inside an atomic block, before the commit, so its next holder can read old rows and"
+            " overwrite this update: %s",
+            path,
+            _INSTEAD,
+        )
+
+
+def _is_in_programs_block(connection: Any) -> bool:
+    """Return whether an atomic block is open, other than those around a ``TestCase``."""
+    return any(not block._from_testcase for block in connection.atomic_blocks)

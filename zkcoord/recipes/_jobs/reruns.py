@@ -1,0 +1,26 @@
+"""Running a job's function again by hand: the command that does it, and which call has been that attempt."""
+
+import os
+import shlex
+
+from zkcoord._lock.outer_runs import Rerun
+from zkcoord.recipes._jobs.slot_names import SlotName
+from zkcoord.recipes._jobs.slots import Slot
+
+#: The id of the call that is the attempt of the surrounding ``zkcoord run --again``, and whether it has done the work.
+claims: dict[Rerun, str] = {}
+done: set[Rerun] = set()
+
+
+def how_to_rerun(path: str, slot: Slot) -> str:
+    """Return the advice for a slot that has failed for good. It has the zone, since a shell may have another one."""
+    before, option, text = [], "--slot", slot.text
+    zone = slot.plan.zone if slot.plan else None
+    if slot.every is None:
+        option, text = "--slot-name" if isinstance(slot.name, SlotName) else "--slot", slot.name
+    elif zone and slot.every != "day":
+        text = f"CRON_TZ={zone} {slot.every}"
+    elif zone and os.environ.get("TZ"):  # The plan of a daily slot has only the offsets of its zone.
+        before = [f"TZ={os.environ['TZ']}"]
+    command = shlex.join([*before, "zkcoord", "run", option, text, "--again", path, "--", "COMMAND"])
+    return f"to run it again, use `{command}` with the job's store in ZKCOORD_HOSTS; COMMAND is what starts the job"
