@@ -111,7 +111,7 @@ def test_comparison_finds_no_holder_of_ours_that_is_not_told() -> None:
     What `docs/concepts/choosing.md` shows. `python -m tests.tools.full compare` plays all faults, in limited time.
     """
     limit_s = int(os.environ.get("ZKCOORD_COMPARED_S", "0"))
-    faults = [] if limit_s else ["--fault", "paused", "--fault", "cut off"]
+    faults = [] if limit_s else ["--fault", "paused", "--fault", "partitioned"]
     began = now()
     done = subprocess.run(
         [sys.executable, "-m", "tests.tools.compare", *faults, "--json"],
@@ -125,8 +125,8 @@ def test_comparison_finds_no_holder_of_ours_that_is_not_told() -> None:
     found = json.loads(done.stdout)["results"]
     ours = {name: text for name, text in found["paused"].items() if name.startswith(("Red", "Sql", "Zk"))}
     assert {"RedisLock", "Redlock", "SqlLock"} <= set(ours)
-    assert {"told at its first look"} == set(ours.values())
-    assert all("before the next one" in found["cut off"][name] for name in ours)
+    assert {"notified on resume"} == set(ours.values())
+    assert all("before handover" in found["partitioned"][name] for name in ours)
     if limit_s:
-        assert not any("both" in found["busy process"][name] for name in ours), found["busy process"]
-        assert "ZkLock" not in ours or "keeps it" == found["one silent server"]["ZkLock"]
+        assert not any("two holders" in found["busy process"][name] for name in ours), found["busy process"]
+        assert "ZkLock" not in ours or "stays held" == found["frozen server"]["ZkLock"]

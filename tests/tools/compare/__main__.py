@@ -29,6 +29,13 @@ from tests.tools.compare.subjects import LEASE_S, SUBJECTS, postgres
 
 FAULTS = {**faults.FAULTS, **ORDINARY}
 
+#: The columns of each table.
+TABLES = (
+    ("partitioned", "paused", "late write"),
+    ("killed", "clock jump", "failover"),
+    ("pgbouncer", "busy process", "frozen server"),
+)
+
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.tools.compare", description=__doc__)
@@ -53,7 +60,7 @@ def main() -> int:
         pool = stack.enter_context(ThreadPoolExecutor(len(SUBJECTS)))
         for fault in played:
             say(f"{fault}: {FAULTS[fault].__doc__}")
-            if fault == "one silent server" and "zookeeper" in servers.ports:
+            if fault == "frozen server" and "zookeeper" in servers.ports:
                 servers.ensemble = stack.enter_context(Ensemble(tick_time_ms=2000, sync_limit=5))
             for name, found in zip(
                 subjects, pool.map(partial(play, fault, servers=servers), subjects), strict=True
@@ -65,7 +72,7 @@ def main() -> int:
     print(
         json.dumps({"lease_s": LEASE_S, "results": results}, indent=2, ensure_ascii=False)
         if options.json
-        else table(results)
+        else tables(results)
     )
     sys.stdout.flush()
     if not results:
@@ -118,6 +125,12 @@ def start(stack: contextlib.ExitStack, stores: set[str]) -> Servers:
         stack.callback(zookeeper.stop)
         servers.ports["zookeeper"] = int(zookeeper.hosts.rpartition(":")[2])
     return servers
+
+
+def tables(results: dict[str, dict[str, str]]) -> str:
+    """Return the tables of docs/concepts/choosing.md, which are narrow enough to read."""
+    groups = ({fault: results[fault] for fault in columns if fault in results} for columns in TABLES)
+    return "\n\n".join(table(group) for group in groups if group)
 
 
 def table(results: dict[str, dict[str, str]]) -> str:

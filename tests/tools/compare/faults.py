@@ -106,15 +106,19 @@ def next_one(name: str, port: int, lock: str) -> Callable[[], tuple[float, int] 
 def overlap(holder: Holder, following: tuple[float, int] | None) -> str:
     """Say for how long both believed that they held it."""
     if following is None:
-        return "nobody else gets it"
+        return "stays held"
     with contextlib.suppress(AssertionError):
         holder.hear("told", NEVER_S)
     told = holder.said.get("told")
     if told is None:
-        return "**both, never told**"
+        return "**two holders, unnoticed**"
     both_s = told[0] - following[0]
-    rises = "; token rises" if following[1] > holder.token else ""
-    return f"told {-both_s:.1f} s before the next one" if both_s <= 0 else f"both for {both_s:.1f} s{rises}"
+    rises = "; token increases" if following[1] > holder.token else ""
+    return (
+        f"notified {-both_s:.1f} s before handover"
+        if both_s <= 0
+        else f"two holders for {both_s:.1f} s{rises}"
+    )
 
 
 def paused(name: str, servers: Servers) -> dict[str, str]:
@@ -127,13 +131,13 @@ def paused(name: str, servers: Servers) -> dict[str, str]:
         holder.process.send_signal(signal.SIGCONT)
         time.sleep(0.5)
         if following is None:
-            return {"paused": "nobody else gets it", "late write": "–"}
-        is_told = "told at its first look" if "told" in holder.said else "**goes on, never told**"
+            return {"paused": "stays held", "late write": "–"}
+        is_told = "notified on resume" if "told" in holder.said else "**continues unaware**"
         late = "–"
         if servers.database:
-            late = "refused by the database"
+            late = "rejected by the database"
             if holder.write():
-                late = "goes through, unless tokens are compared" if holder.token else "**goes through**"
+                late = "accepted unless tokens are checked" if holder.token else "**accepted**"
         return {"paused": is_told, "late write": late}
 
 
@@ -157,13 +161,13 @@ def cut_off(name: str, servers: Servers) -> dict[str, str]:
         granted = next_one(name, port, "cut_off")
         for link in links:
             link.black_hole()
-        return {"cut off": overlap(holder, granted())}
+        return {"partitioned": overlap(holder, granted())}
 
 
 def stepped(name: str, servers: Servers) -> dict[str, str]:
     """The wall clock of the server steps by an hour."""
     if servers.clock is None:
-        return {"clock steps": "not run: no C compiler"}
+        return {"clock jump": "not run: no C compiler"}
     port = servers.ports[SUBJECTS[name].store]
     with contextlib.ExitStack() as stack:
         reached, pairs = {"stepped": port}, []
@@ -179,7 +183,7 @@ def stepped(name: str, servers: Servers) -> dict[str, str]:
         if servers.together.wait(60.0) == 0:
             step(servers.clock, 3600)
         found = [overlap(holder, granted()) for holder, granted in pairs]
-        return {"clock steps": ". If cut off from a second server: ".join(found)}
+        return {"clock jump": ". If a second server is unreachable: ".join(found)}
 
 
 def ports_of(servers: list[Any]) -> Any:
@@ -221,7 +225,7 @@ def promoted(name: str, servers: Servers) -> dict[str, str]:
                 master.kill()
                 replica.client().replicaof("no", "one")
                 entry.lead_to(replica.port)
-                return {"replica promoted": overlap(holder, next_one(name, port, "promoted")())}
+                return {"failover": overlap(holder, next_one(name, port, "promoted")())}
 
 
 def pooled(name: str, servers: Servers) -> dict[str, str]:
@@ -248,8 +252,8 @@ def pooled(name: str, servers: Servers) -> dict[str, str]:
                 one.result(NEVER_S)
         with postgres(servers.database.port) as connection:  # what is stuck must not disturb the other faults
             connection.execute("SELECT pg_terminate_backend(pid) FROM pg_locks WHERE locktype = 'advisory'")
-    result = f"{stuck} of 40 not released, {twice} second holders"
-    return {"released behind a pooler": f"**{result}**" if stuck or twice else result}
+    result = f"{twice} double grants and {stuck} failed releases in 40 turns"
+    return {"pgbouncer": f"**{result}**" if stuck or twice else result}
 
 
 def clocked(server: Any, clock: Path | None) -> Any:
@@ -266,7 +270,7 @@ def clocked(server: Any, clock: Path | None) -> Any:
 FAULTS = {
     "paused": paused,
     "killed": killed,
-    "cut off": cut_off,
+    "partitioned": cut_off,
     "clock": stepped,
     "failover": promoted,
     "pooler": pooled,

@@ -47,7 +47,7 @@ def silent(name: str, servers: Servers) -> dict[str, str]:
                     granted = next_one(name, leader.client_port, lock)
                     time.sleep(SILENT_LEASE_S)  # a new session has more time left than it usually has
                     with server.paused():
-                        return {"one silent server": _work(holder, "idle", granted)}
+                        return {"frozen server": _work(holder, "idle", granted)}
     raise RuntimeError("no holder has connected to a follower")
 
 
@@ -60,8 +60,12 @@ def _work(holder: Holder, how: str, granted: Callable[[], tuple[float, int] | No
         return "**never free afterwards**"
     both_s = ended - following[0]
     if both_s <= 0:
-        return "keeps it" if believes else "told of a loss; the next one waits for its end"
-    return f"**both for {both_s:.1f} s, never told**" if believes else f"told; both work for {both_s:.1f} s"
+        return "stays held" if believes else "lost; the holder is notified, and the next one waits for it"
+    return (
+        f"**two holders for {both_s:.1f} s, unnoticed**"
+        if believes
+        else f"two holders for {both_s:.1f} s, notified"
+    )
 
 
-ORDINARY = {"busy process": busy, "one silent server": silent}
+ORDINARY = {"busy process": busy, "frozen server": silent}
