@@ -44,7 +44,7 @@ A class that begins with `Async` has the methods of the class above it; use `awa
 """,
     "zkcoord.compat": """# In place of kazoo's locks
 
-The names of `zkcoord.compat`. [Move from kazoo](../../howto/migrate-from-kazoo.md) lists the differences.
+The names of `zkcoord.compat`. [Migrate from kazoo](../../howto/migrate-from-kazoo.md) lists the differences.
 """,
     "zkcoord.testing": """# Test helpers
 

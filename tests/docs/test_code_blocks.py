@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import builtins
 import importlib.util
 import re
 import shlex
+import symtable
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -95,6 +97,24 @@ def test_command_of_page_runs(page: Path, line: int, command: str, run: Run) -> 
     assert code == 0, f"{page_name(page)}:{line}: {command}\n{out}{err}"
 
 
+def undefined_names(code: str) -> set[str]:
+    """The global names that a program uses without importing or defining them."""
+    module = symtable.symtable(code, "example", "exec")
+    defined = {one.get_name() for one in module.get_symbols() if one.is_assigned() or one.is_imported()}
+    scopes, used = [module], set()
+    for scope in scopes:
+        scopes += scope.get_children()
+        used |= {one.get_name() for one in scope.get_symbols() if one.is_global() and one.is_referenced()}
+    return used - defined - set(dir(builtins))
+
+
+@pytest.mark.parametrize("page", [page for page in PAGES if python_blocks(page)], ids=page_name)
+def test_each_example_can_be_pasted_alone(page: Path) -> None:
+    found = {block.line: undefined_names(block.code) for block in python_blocks(page)}
+
+    assert {} == {line: names for line, names in found.items() if names}
+
+
 #: Blocks that other tests run or parse, by page; None stands for every page.
 CHECKED_ELSEWHERE = {
     "cron": None,
@@ -137,8 +157,9 @@ assert "17" == shop.test_client().post("/orders/17/ship").json["order"]
     "celery": """
 from celery.contrib.testing.worker import start_worker
 
-with start_worker(app, pool="solo", perform_ping_check=False):
+with start_worker(import_feed.app, pool="solo", perform_ping_check=False):
     assert import_feed.delay("prices").get(timeout=30).startswith("imported prices")
+with start_worker(report.app, pool="solo", perform_ping_check=False):
     assert "sent" == report.delay().get(timeout=30)
 """,
 }
@@ -221,6 +242,10 @@ def test_failing_block_is_reported_with_its_line(run: Run, tmp_path: Path) -> No
 
 def test_only_zkcoord_commands_are_taken_and_continued_lines_are_joined(tmp_path: Path) -> None:
     assert [(26, "zkcoord locks --json")] == zkcoord_commands(write(tmp_path, PAGE))
+
+
+def test_name_from_another_block_is_found() -> None:
+    assert {"lock", "os"} == undefined_names("import sys\ndef f(a):\n    print(a, sys, os)\nwith lock: f(1)")
 
 
 def test_exclusion_needs_a_reason_directly_above(tmp_path: Path) -> None:

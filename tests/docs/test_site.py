@@ -70,5 +70,12 @@ def test_search_knows_the_pages(site: Path) -> None:
     assert '"docs/howto/lock"' in (site / "searchindex.js").read_text("utf-8")
 
 
+def test_warnings_are_rendered_as_boxes(site: Path) -> None:
+    assert 'class="admonition warning"' in (site / "docs/howto/lock.html").read_text("utf-8")
+    assert [] == [
+        path.name for path in site.glob("docs/**/*.html") if "[!WARNING]" in path.read_text("utf-8")
+    ]
+
+
 def test_no_link_downloads_source_or_a_page(site: Path) -> None:
     assert [] == [path.name for path in site.glob("_downloads/*/*") if path.suffix in {".py", ".md"}]
