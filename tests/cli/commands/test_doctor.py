@@ -10,6 +10,8 @@ from kazoo.security import make_digest_acl
 
 from tests.cli.common.test_options import tree
 from tests.support.clock import FakeClock
+from tests.support.ensemble import Ensemble
+from tests.support.zookeeper import NoZooKeeperError, is_real_required
 from zkcoord import ZkLock
 from zkcoord.cli.commands.doctor import measure_latency
 from zkcoord.cli.common import exit_codes
@@ -102,3 +104,19 @@ def test_server_is_slow_only_if_that_lasts(slow_reads, expected_s):
         clock.now += next(slow, 0.001)
 
     assert pytest.approx(expected_s) == measure_latency(read, clock)
+
+
+@pytest.mark.system
+@pytest.mark.servers("embedded")
+def test_an_ensemble_with_only_local_sessions_is_a_fault(zkcoord):
+    try:
+        with Ensemble(tick_time_ms=2000, sync_limit=5, config={"localSessionsEnabled": "true"}) as ensemble:
+            code, out, _ = zkcoord("doctor", "--json", at=ensemble.hosts)
+    except NoZooKeeperError as error:
+        if is_real_required():
+            raise
+        pytest.skip(str(error))
+
+    found = by_check(out)
+    assert (exit_codes.FAILED, "fault") == (code, found["local sessions"]["level"])
+    assert "hosts" not in found

@@ -6,7 +6,13 @@ from dataclasses import replace
 
 import pytest
 
-from zkcoord.cli.commands.doctor_rules import Directory, Server, check_directories, check_servers
+from zkcoord.cli.commands.doctor_rules import (
+    Directory,
+    Server,
+    check_directories,
+    check_membership,
+    check_servers,
+)
 
 LEADER = Server("zk1:2181", None, 0.001, 15.0, "leader", "3.8.4", 2.0, 5)
 FOLLOWER = replace(LEADER, address="zk2:2181", mode="follower")
@@ -154,3 +160,31 @@ def test_clocks_and_acls_are_told_once():
     assert "1 of 2 lock directories" in found["acl"][1]
     assert "ok" == tree(Directory("/a", ("x-lock-0000000000",), (), False))["acl"][0]
     assert {} == tree()
+
+
+def test_local_sessions_without_upgrading_are_a_fault():
+    assert "fault" == levels([replace(LEADER, refuses_locks=True), *HEALTHY[1:]])["local sessions"]
+
+
+def config(*numbers):
+    return "".join(f"server.{at}=zk{at}:2888:3888:participant;0.0.0.0:2181\n" for at in numbers).encode()
+
+
+@pytest.mark.parametrize(
+    ("servers", "members", "removed"),
+    [
+        (HEALTHY, (1, 2, 3), []),
+        (HEALTHY, (1, 2, 3, 4, 5), []),
+        (HEALTHY, (), []),
+        (HEALTHY, (1, 2, 4), ["zk3:2181"]),
+        ([LEADER, FOLLOWER, Server("zk3:2181", error="no answer")], (1, 2, 4), ["zk3:2181"]),
+        ([replace(LEADER, address="balancer:2181")], (1, 2, 3), []),
+        ([replace(LEADER, address="10.0.0.1:2181", id=1)], (1, 2, 3), []),
+        ([replace(LEADER, id=1), replace(FOLLOWER, id=2)], (4, 5, 6), ["zk1:2181", "zk2:2181"]),
+    ],
+)
+def test_servers_that_reconfig_has_replaced_are_named(servers, members, removed):
+    findings = list(check_membership(servers, config(*members)))
+
+    assert removed == [finding.where for finding in findings]
+    assert all("zk4:2181" in finding.text for finding in findings)
