@@ -54,6 +54,13 @@ def cause_of(answers: Iterable[object]) -> Exception | None:
     return next(iter(causes or failures), None)
 
 
+def blamed(error: Exception, znode: str, permission: str) -> Exception:
+    """If an ACL has refused a request, note on the error which znode's it was, by its full path. Return the error."""
+    if isinstance(error, exceptions.NoAuthError) and not error.args:
+        error.args = (f"the ACL of {znode} denies {permission}",)
+    return error
+
+
 def full_path(client: KazooClient, path: str) -> str:
     """Return a path with the client's chroot, as the server knows it."""
     chroot: str = client.chroot or ""
