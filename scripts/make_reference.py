@@ -103,6 +103,8 @@ def commands() -> Iterator[str]:
     for name in cli.list_commands(root):
         command = cli.get_command(root, name)
         assert command is not None
+        if command.hidden:
+            continue
         own = copy.copy(command)
         own.params = [one for one in command.params if one.envvar not in connection]
         yield f"## zkcoord {name}\n\n```output\n{click.Context(own, root, name).get_help()}\n```\n"

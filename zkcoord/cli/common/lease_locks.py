@@ -86,6 +86,12 @@ class LeaseLook(BaseLook):
         paths = {name.removesuffix("/lock") for name in names if name.endswith("/lock")}
         return sorted(_under(root, paths | {root} - {"/"}))
 
+    def known_paths(self, root: str) -> set[str]:
+        held = self._ask(partial(self.server.records.held, prefix=root))
+        recorded = self._ask(partial(self.server.records.with_records, prefix=root))
+        jobs = {name for name in recorded if name.endswith("/lock")}
+        return set(_under(root, (held | recorded) - jobs | {name.removesuffix("/lock") for name in jobs}))
+
     def refresh(self, root: str, until: float = math.inf, *, is_repeated: bool = True) -> Iterator[object]:
         if (
             not is_repeated

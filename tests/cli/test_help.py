@@ -1,0 +1,64 @@
+"""``--help`` can be scanned."""
+
+import re
+
+import click
+import pytest
+
+from zkcoord.cli.app import cli, run
+
+
+@pytest.fixture
+def help_of(capsys, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "80")
+
+    def call(*words):
+        assert 0 == run([*words, "--help"])
+        return capsys.readouterr().out
+
+    return call
+
+
+def sections(text):
+    """Return the first word of each entry, by the title of its section."""
+    found = re.findall(r"^(\S.*):\n((?:  .*\n)+)", text, re.MULTILINE)
+    return {title: re.findall(r"^  (?:-\w, )?(\S+)", body, re.MULTILINE) for title, body in found}
+
+
+def test_first_line_names_all_kinds_of_store(help_of):
+    assert re.search("ZooKeeper.*Redis.*SQL", help_of().splitlines()[2])
+
+
+def test_each_command_is_listed_once_under_a_task_in_one_whole_line(help_of):
+    text = help_of()
+    groups = [names for names in sections(text).values() if not names[0].startswith("-")]
+
+    assert set(cli.list_commands(click.Context(cli))) - {"waiters"} == {
+        name for names in groups for name in names
+    }
+    assert len({*sum(groups, [])}) == sum(map(len, groups))
+    assert max(map(len, groups)) <= 6
+    assert all(re.search(rf"^  {name} +\S.*[^.]\.$", text, re.MULTILINE) for name in sum(groups, []))
+
+
+def test_options_of_run_are_grouped(help_of):
+    found = sections(help_of("run"))
+    flags = [max(one.opts, key=len) for one in cli.commands["run"].params if isinstance(one, click.Option)]
+
+    assert ["--help"] == found.pop("Options")
+    assert sorted(flags) == sorted(sum(found.values(), []))
+    assert "--wait" in found["Waiting for the lock"]
+
+
+def test_deprecated_names_are_hidden(help_of):
+    names = [name for name in cli.list_commands(click.Context(cli)) if name != "waiters"]
+    text = help_of() + "".join(map(help_of, names))
+
+    assert not re.search(r"(?i)deprecated|--allow-remote|older env|^  waiters  ", text, re.MULTILINE)
+
+
+def test_break_says_when_the_next_waiter_gets_the_lock_on_each_store(help_of):
+    text = " ".join(help_of("break").split())
+
+    assert "at once" not in text
+    assert "On Redis and SQL, the next waiter gets it when the lease expires" in text
