@@ -1,6 +1,7 @@
 """``--help`` can be scanned."""
 
 import re
+from itertools import chain
 
 import click
 import pytest
@@ -36,9 +37,9 @@ def test_each_command_is_listed_once_under_a_task_in_one_whole_line(help_of):
     assert set(cli.list_commands(click.Context(cli))) - {"waiters"} == {
         name for names in groups for name in names
     }
-    assert len({*sum(groups, [])}) == sum(map(len, groups))
+    assert len({*chain(*groups)}) == sum(map(len, groups))
     assert max(map(len, groups)) <= 6
-    assert all(re.search(rf"^  {name} +\S.*[^.]\.$", text, re.MULTILINE) for name in sum(groups, []))
+    assert all(re.search(rf"^  {name} +\S.*[^.]\.$", text, re.MULTILINE) for name in chain(*groups))
 
 
 def test_options_of_run_are_grouped(help_of):
@@ -46,7 +47,7 @@ def test_options_of_run_are_grouped(help_of):
     flags = [max(one.opts, key=len) for one in cli.commands["run"].params if isinstance(one, click.Option)]
 
     assert ["--help"] == found.pop("Options")
-    assert sorted(flags) == sorted(sum(found.values(), []))
+    assert sorted(flags) == sorted(chain(*found.values()))
     assert "--wait" in found["Waiting for the lock"]
 
 

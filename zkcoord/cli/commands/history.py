@@ -47,6 +47,7 @@ def history_view(events: Iterable[Entry], root: str) -> View:
         entries=events,
         empty=f"no events of locks under {path_text(root)}",
         wide_only=("TOKEN",),
+        spare=("TAKEN OVER BY", "HOLDER", "BY", "REASON"),
     )
 
 
@@ -92,7 +93,8 @@ def entry_of(path: str, fields: dict[str, object]) -> Entry:
         "token": token if isinstance(token, int) else None,
     }
     cells = {name.replace("_", " ").upper(): value for name, value in known.items()}
-    return Entry(cells | {"WHEN": views.since_text(at), "LOCK": path_text(path)}, known)
+    cells |= {"WHEN": views.since_text(at), "LOCK": path_text(path)}
+    return Entry(cells, known, views.short_times(cells, "WHEN"))
 
 
 def _who(value: object) -> str | None:

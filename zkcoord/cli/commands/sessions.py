@@ -98,6 +98,7 @@ def sessions_view(sessions: Iterable[Session], root: str, now: datetime) -> View
         entries=[_entry(session, now) for session in sessions],
         empty=f"no session has locks under {path_text(root)}",
         wide_only=("WHO", "TIMEOUT", "SERVER"),
+        spare=("CONNECTED", "OLDEST", "SILENT", "PID", "WAITS FOR"),
     )
 
 

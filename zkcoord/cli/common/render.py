@@ -4,18 +4,13 @@ import json
 import math
 import sys
 import textwrap
-from collections.abc import Callable, Container, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
-from itertools import zip_longest
-from typing import TYPE_CHECKING
 
 from rich.cells import cell_len, chop_cells, set_cell_size
 
 from zkcoord._runtime import clock
 from zkcoord.cli.common.views import Entry, View
-
-if TYPE_CHECKING:
-    from rich.console import Console
 
 #: Narrower terminals get fewer columns.
 _WIDE = 120
@@ -27,19 +22,24 @@ _FILE_WIDTH = 160
 _CHUNK = 500
 _CHUNK_S = 0.5
 
-#: A cell of more characters is rather cut than made room for.
-_LONG = 32
+#: A column is dropped rather than a cell cut below this width; for paths, below the second. One long label is thus no
+#: reason to drop whole columns.
+_LONG, _LONG_PATH = 20, 48
+
+#: When cells must be cut, other columns shrink to this width before any path is cut.
+_SHORT = 14
 
 #: Spaces between two columns of a table.
 GAP = 2
 
-#: Columns with paths. They are never wrapped, so that users can copy them.
-_UNBROKEN = frozenset(
-    ("LOCK", "HOLDS", "WAITS FOR", "AND THAT", "ELECTION", "JOB", "NODE", "PARENT", "WHERE")
-)
+#: Columns with paths. They are cut last, and keep their end.
+_PATHS = frozenset(("LOCK", "HOLDS", "WAITS FOR", "ELECTION", "JOB", "NODE", "PARENT"))
 
-#: Columns with numbers and times, which are never wrapped either.
-_WHOLE = frozenset(("PID", "TOKEN", "SESSION", "WHEN"))
+#: Cells that are repeated below the table if they are cut.
+_REPEATED = _PATHS | {"WHERE"}
+
+#: Columns with numbers and times, which are never cut.
+_WHOLE = frozenset(("PID", "TOKEN", "SESSION", "WHEN", "LAST", "BEGAN", "SINCE", "CREATED"))
 
 
 def show(
@@ -113,53 +113,100 @@ def _table(view: View, chunks: Iterable[list[Entry]]) -> int:
     from rich.text import Text
 
     console = Console(file=sys.stdout, width=None if sys.stdout.isatty() else _FILE_WIDTH)
-    if view.spare:
-        return _one_line_each(view, [entry for chunk in chunks for entry in chunk], console)
-    left_out = view.wide_only if console.width < _WIDE else ()
-    headings = [heading for heading in view.columns if heading not in left_out]
-    view = replace(view, columns=tuple(headings))
-    paths = [index for index, heading in enumerate(headings) if heading in _UNBROKEN]
-    count, layout = 0, _Layout([headings], console.width, paths)
-    for chunk in chunks:
-        rows = [view.row(entry) for entry in chunk]
-        if not count:
-            layout = _Layout([headings, *rows], console.width, paths)
-            console.print(Text(view.title, style="italic"), soft_wrap=True)
-            for line in layout.headings():
-                console.print(Text(line, style="bold"), soft_wrap=True)
-        # Not with rich, which needs a millisecond for each row.
-        sys.stdout.writelines(line + "\n" for row in rows for line in layout.lines(row))
-        sys.stdout.flush()
-        count += len(rows)
+    count, table = 0, _Table(view, console.width)
+    try:
+        for chunk in chunks:
+            if not count:
+                table.choose_columns(chunk)
+            headings, *lines = table.lines(chunk)
+            if not count:
+                console.print(Text(cut(view.title, console.width), style="italic"), soft_wrap=True)
+                console.print(Text(headings, style="bold"), soft_wrap=True)
+            # Not with rich, which needs a millisecond for each row.
+            sys.stdout.writelines(line + "\n" for line in lines)
+            sys.stdout.flush()
+            count += len(lines)
+    finally:
+        sys.stderr.writelines(note + "\n" for note in table.notes)
     return count
 
 
-def _one_line_each(view: View, entries: list[Entry], console: "Console") -> int:
-    """Print a table whose rows are never wrapped; see `View.spare`."""
+class _Table:
+    """
+    Lays out a view with one line for each entry. If that is too wide, it drops columns, and only then cuts cells.
 
-    def rows() -> list[list[str]]:
-        return [[*view.columns], *map(view.row, entries)]
+    Attributes:
+        notes: the lines to print below the table, with the paths and details that were cut.
+    """
 
-    def is_too_wide() -> bool:
-        # One long label is no reason to leave out whole columns.
-        return _total([min(width, _LONG) for width in fit(rows(), 2**31)]) > console.width
+    def __init__(self, view: View, width: int) -> None:
+        self._view = view
+        self._width = width
+        self._is_short = False
+        self._widest: list[str] = []  # the widest cell of each column so far
+        self.notes: list[str] = []
+        self._noted: set[str] = set()
 
-    if not entries:
-        return 0
-    if console.width < _WIDE and is_too_wide():
-        entries = [replace(entry, cells={**entry.cells, **entry.short}) for entry in entries]
-    for heading in view.spare:
-        if is_too_wide():
-            view = replace(view, columns=tuple(name for name in view.columns if name != heading))
-    headings, *texts = (text.rstrip() for text in cut_rows(rows(), console.width))
-    console.print(view.title, style="italic", soft_wrap=True, markup=False, highlight=False, emoji=False)
-    console.print(headings, style="bold", soft_wrap=True, highlight=False)
-    sys.stdout.writelines(text + "\n" for text in texts)
-    sys.stdout.flush()
-    paths = (str(entry.cells["LOCK"]) for entry in entries)
-    for path in dict.fromkeys(path for path, text in zip(paths, texts, strict=True) if path not in text):
-        print(f"in full: {path}", file=sys.stderr)  # for the user to copy
-    return len(texts)
+    def choose_columns(self, entries: list[Entry]) -> None:
+        """Drop as many columns as these entries require: see `View.wide_only` and `View.spare`."""
+        view = self._view
+        if self._width < _WIDE:
+            self._drop(*view.wide_only)
+        self._is_short = self._is_too_wide(entries)
+        widest = dict(zip(self._view.columns, _widest(self._rows(entries)), strict=True))
+        spare = [heading for heading in (*view.wide_only, *view.spare) if heading in widest]
+        for heading in sorted(spare, key=lambda heading: widest[heading] != "-"):  # empty columns go first
+            if self._is_too_wide(entries):
+                self._drop(heading)
+        while len(self._view.columns) > 1 and self._least_width(entries) > self._width:
+            self._drop(self._view.columns[-1])
+
+    def lines(self, entries: list[Entry]) -> list[str]:
+        """Return the headings, and a line for each entry. Columns never become narrower than in earlier calls."""
+        rows = self._rows(entries)
+        self._widest = _widest([*rows, self._widest] if self._widest else rows)
+        headings, _, *lines = cut_rows([[*self._view.columns], self._widest, *rows], self._width)
+        for entry, row, line in zip(entries, rows, lines, strict=True):
+            cells = zip(self._view.columns, row, strict=True)
+            self._note(entry, {heading: cell for heading, cell in cells if cell not in line})
+        return [line.rstrip() for line in (headings, *lines)]
+
+    def _note(self, entry: Entry, cut_cells: dict[str, str]) -> None:
+        if cut_cells and entry.details:
+            self.notes += ["", *wrap(entry.details, self._width)]
+        for path in (cell.strip() for heading, cell in cut_cells.items() if heading in _REPEATED):
+            if path not in self._noted:
+                self._noted.add(path)
+                self.notes.append(f"in full: {path}")
+
+    def _rows(self, entries: list[Entry]) -> list[list[str]]:
+        if self._is_short:
+            entries = [replace(entry, cells={**entry.cells, **entry.short}) for entry in entries]
+        return [*map(self._view.row, entries)]
+
+    def _drop(self, *headings: str) -> None:
+        self._view = replace(
+            self._view, columns=tuple(name for name in self._view.columns if name not in headings)
+        )
+
+    def _is_too_wide(self, entries: list[Entry]) -> bool:
+        return self._width_within(entries, _LONG, _LONG_PATH) > self._width
+
+    def _least_width(self, entries: list[Entry]) -> int:
+        return self._width_within(entries, 0, 0)
+
+    def _width_within(self, entries: list[Entry], text_limit: int, path_limit: int) -> int:
+        """Return the width of the table if cells are cut to these limits, but not below their headings."""
+        widths = []
+        for heading, cell in zip(self._view.columns, _widest(self._rows(entries)), strict=True):
+            limit = math.inf if heading in _WHOLE else path_limit if heading in _PATHS else text_limit
+            widths.append(max(cell_len(heading), int(min(cell_len(cell), limit))))
+        return _total(widths)
+
+
+def _widest(rows: list[list[str]]) -> list[str]:
+    """Return the widest cell of each column; "-" only if there is no other."""
+    return [max(cells, key=lambda cell: (cell_len(cell), cell != "-")) for cells in zip(*rows, strict=True)]
 
 
 def cut_rows(rows: list[list[str]], width: int) -> list[str]:
@@ -167,7 +214,7 @@ def cut_rows(rows: list[list[str]], width: int) -> list[str]:
     widths = fit(rows, width)
     return [
         (" " * GAP).join(
-            set_cell_size(cut(cell, size, keeps_end=heading == "LOCK"), size)
+            set_cell_size(cut(cell, size, keeps_end=heading in _PATHS), size)
             for cell, size, heading in zip(row, widths, rows[0], strict=True)
         )
         for row in rows
@@ -186,82 +233,8 @@ def cut(text: str, width: int, *, keeps_end: bool = False) -> str:
     return "…" + text
 
 
-class _Layout:
-    """
-    The layout of a table.
-
-    A row is one line if it fits. Otherwise its paths come on a line of their own above the other cells. If not even the
-    headings fit, each row is printed as a list of "HEADING: cell".
-
-    The widths are computed from the first `rows`, headings first. `paths` are the indexes of the columns with paths.
-    """
-
-    def __init__(self, rows: list[list[str]], width: int, paths: list[int]) -> None:
-        columns = range(len(rows[0]))
-        is_wide = _total(fit(rows, 2**31)) > width
-        has_paths = any(row[index] != "-" for row in rows[1:] for index in paths)
-        self._above = paths if is_wide and has_paths else []
-        self._rest = [index for index in columns if index not in self._above]
-        self._indent = " " * GAP if self._above else ""
-        self._widths = fit([[row[index] for index in self._rest] for row in rows], width - len(self._indent))
-        self._free = [place for place, index in enumerate(self._rest) if index in paths]
-        self._paths = fit([[row[index] for index in self._above] for row in rows], 2**31)
-        self._is_stacked = _total(self._paths) > width
-        self._headings = rows[0]
-        least = _total([cell_len(rows[0][index]) for index in self._rest]) + len(self._indent)
-        self._is_list = is_wide and least > width
-
-    def headings(self) -> Iterator[str]:
-        if self._is_list:
-            return
-        if self._above and self._is_stacked:
-            yield (" " * GAP).join(self._headings[index] for index in self._above)
-        elif self._above:
-            yield from self._beside(self._headings)
-        yield from self._below(self._headings)
-
-    def lines(self, row: list[str]) -> Iterator[str]:
-        if self._is_list:
-            yield from (
-                f"{name}: {cell}" for name, cell in zip(self._headings, row, strict=True) if cell != "-"
-            )
-            yield ""
-            return
-        if self._is_stacked:
-            yield from (row[index] for index in self._above if row[index] != "-")
-        elif any(row[index] != "-" for index in self._above):
-            yield from self._beside(row)
-        yield from self._below(row)
-
-    def _beside(self, row: list[str]) -> Iterator[str]:
-        cells = [row[index] for index in self._above]
-        return lines(cells, _widened(cells, self._paths, range(len(cells))))
-
-    def _below(self, row: list[str]) -> Iterator[str]:
-        cells = [row[index] for index in self._rest]
-        return (self._indent + line for line in lines(cells, _widened(cells, self._widths, self._free)))
-
-
 def _total(widths: list[int]) -> int:
     return sum(widths) + GAP * (len(widths) - 1)
-
-
-def _widened(cells: list[str], widths: list[int], paths: Container[int]) -> list[int]:
-    """Widen the columns with paths if a path is longer than those in the first rows."""
-    return [
-        max(width, cell_len(cells[place])) if place in paths else width for place, width in enumerate(widths)
-    ]
-
-
-def lines(row: list[str], widths: list[int]) -> Iterator[str]:
-    """Yield the lines of a row; cells that are too wide are wrapped."""
-    cells = [wrap(cell, width) for cell, width in zip(row, widths, strict=True)]
-    for parts in zip_longest(*cells, fillvalue=""):
-        yield (
-            (" " * GAP)
-            .join(part + " " * (width - cell_len(part)) for part, width in zip(parts, widths, strict=True))
-            .rstrip()
-        )
 
 
 def wrap(text: str, width: int) -> list[str]:
@@ -281,21 +254,29 @@ def fit(rows: list[list[str]], width: int) -> list[int]:
     """
     Return the width of each column so that the table fits into `width`. The first row has the headings.
 
-    Each column is as wide as its longest cell; if that is too much, the widest columns shrink. They become narrower
-    than their headings only as a last resort.
+    Each column is as wide as its longest cell. If that is too much, the widest columns shrink: first text, then paths.
+    They become narrower than their headings only as a last resort.
     """
-    widths = [min(width, max(cell_len(row[index]) for row in rows)) for index in range(len(rows[0]))]
-    for least in ([cell_len(heading) for heading in rows[0]], [1] * len(widths)):
-        while _total(widths) > width:
-            wide = [
-                index
-                for index, heading in enumerate(rows[0])
-                if heading not in _WHOLE and widths[index] > least[index]
-            ]
-            if not wide:
-                break
-            widths[max(wide, key=widths.__getitem__)] -= 1
+    headings = rows[0]
+    widths = [min(width, cell_len(cell)) for cell in _widest(rows)]
+    for text_least, path_least in ((_LONG, _LONG_PATH), (_SHORT, _LONG_PATH), (_SHORT, _SHORT), (0, 0)):
+        least = [max(cell_len(name), path_least if name in _PATHS else text_least) for name in headings]
+        _shrink(widths, least, headings, width)
+    _shrink(widths, [1] * len(widths), headings, width)
     return widths
+
+
+def _shrink(widths: list[int], least: list[int], headings: list[str], width: int) -> None:
+    """Narrow the widest columns until the table fits into `width`, or each has its `least` width."""
+    while _total(widths) > width:
+        wide = [
+            index
+            for index, name in enumerate(headings)
+            if name not in _WHOLE and widths[index] > least[index]
+        ]
+        if not wide:
+            return
+        widths[max(wide, key=widths.__getitem__)] -= 1
 
 
 def _chunks(entries: Iterable[Entry], *, is_quick: bool = False) -> Iterator[list[Entry]]:

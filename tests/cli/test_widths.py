@@ -1,0 +1,101 @@
+"""Every table of every command fits 80 columns, with one line for each row and whole paths."""
+
+import re
+import sys
+from contextlib import ExitStack
+
+import click
+import pytest
+
+from tests.leases.sites.test_on_call import deadlock, lock_at
+from tests.support.databases import Redis
+from zkcoord import ZkLock, close_connections
+from zkcoord.cli.app import cli, run
+from zkcoord.coordinator import _default
+from zkcoord.leases.server import forget_servers
+from zkcoord.recipes import LeaderElection, RunOnce
+from zkcoord.server import EmbeddedServer
+
+pytestmark = pytest.mark.system
+
+HOST, LABEL = "billing-worker-7d9f8c6b5d-x2x9q", "export of the monthly invoices"
+JOB, LOCK, POOL = "/jobs/billing/nightly-report", "/locks/orders/customer-123456", "/pools/gpu/training"
+
+#: The arguments of each command that prints a table.
+TABLES = {
+    "locks": [""],
+    "holders": [LOCK, POOL, "/locks/inventory/a"],
+    "waiters": ["/locks/inventory/a"],
+    "top": ["--once"],
+    "why": ["/locks/inventory/a", POOL],
+    "deadlocks": [""],
+    "elections": [""],
+    "jobs": ["", JOB, "--check"],
+    "doctor": [""],
+    "tree": [""],
+    "sessions": [""],
+    "gc": ["/old --older-than 0"],
+    "revoke": [LOCK],
+    "history": [""],
+    "break": [f"{LOCK} --yes --token TOKEN"],
+}
+OF_ZOOKEEPER = {"tree", "sessions", "gc", "revoke", "history"}
+WITHOUT_TABLE = "cron demo elect exporter forget lock-hold pause reschedule resize resume run serve".split()
+
+
+def test_no_command_is_left_out():
+    assert set(cli.list_commands(click.Context(cli))) == {*TABLES, *WITHOUT_TABLE}
+
+
+@pytest.fixture(params=["zookeeper", "redis"])
+def busy_store(request, monkeypatch):
+    """A store with something for each table. Gives its hosts, and the token of `LOCK`."""
+
+    def fail(grant):
+        raise RuntimeError("could not connect to the server of the accounting department")
+
+    monkeypatch.setattr("socket.gethostname", lambda: HOST)
+    with ExitStack() as stack:
+        if request.param == "redis":
+            hosts = f"redis://127.0.0.1:{stack.enter_context(Redis()).port}"
+        else:
+            hosts = stack.enter_context(EmbeddedServer()).hosts
+        _default.reset()
+        for reset in (forget_servers, close_connections, _default.reset):
+            stack.callback(reset)
+        monkeypatch.setenv("ZKCOORD_HOSTS", hosts)
+        with pytest.raises(RuntimeError):
+            RunOnce(JOB, keep_output=True).run(fail, slot="CRON_TZ=Europe/Berlin 30 1 * * 1-5")
+        RunOnce("/jobs/report").run(id, slot="30 1 * * *")
+        if request.param == "zookeeper":
+            ZkLock("/old/orders/customer-654321", dialect="kazoo", identifier="x").acquire().release()
+        grant = lock_at(hosts, LOCK, label=LABEL).acquire()
+        stack.callback(lambda: grant.lost.is_set() or grant.release())
+        stack.enter_context(lock_at(hosts, POOL, permits=4, label=LABEL))
+        stack.enter_context(deadlock(hosts, "/locks/inventory"))
+        stack.enter_context(LeaderElection("/services/scheduler/leader", name=LABEL).lead())
+        yield hosts, grant.token
+
+
+@pytest.mark.filterwarnings("ignore:zkcoord waiters")
+def test_every_table_fits_80_columns(busy_store, capsys, monkeypatch):
+    hosts, token = busy_store
+    monkeypatch.setenv("COLUMNS", "80")
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    for command, variants in TABLES.items():
+        for arguments in () if "://" in hosts and command in OF_ZOOKEEPER else variants:
+            words = [command, *arguments.replace("TOKEN", str(token)).split()]
+            run(words)
+            out, err = capsys.readouterr()
+            _title, _headings, *rows = lines = re.sub(r"\x1b\[[\d;]*m", "", out).splitlines()
+
+            assert rows, words
+            assert max(map(len, lines)) <= 80, out
+            assert command == "doctor" or "in full" not in err, out
+            if command not in (
+                "break",
+                "revoke",
+                "tree",
+            ):  # These change the store, or the store changes them.
+                run([*words, "-o", "plain"])
+                assert len(rows) == len(capsys.readouterr().out.splitlines()) - 1, out
