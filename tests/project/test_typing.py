@@ -18,7 +18,8 @@ pytestmark = [pytest.mark.system, pytest.mark.timeout(900)]  # mypy is much work
 
 SOURCE = """
 from zkcoord import AsyncGrant, AsyncZkReadWriteLock, Grant, ZkReadWriteLock, locked
-from zkcoord.recipes import once
+from zkcoord import AsyncSqlGrant, AsyncSqlLock, SqlGrant, SqlLock
+from zkcoord.recipes import AsyncScheduler, Scheduler, once
 
 @locked("/a/{order_id}")
 def plain(order_id: int, *, region: str = "eu") -> str:
@@ -75,7 +76,32 @@ def report(shop: int) -> str:
 async def report_too(shop: int) -> str:
     return "x"
 
+@once("/a", slot="hour", grant="grant", attempts=5)
+def fenced(*, grant: SqlGrant) -> str:
+    grant.fence(object())
+    return "x"
+
+@once("/a", slot="hour", slot_arg="slot", attempt="attempt")
+async def numbered(slot: str, attempt: int) -> str:
+    return slot
+
+class Command:
+    @once("/a", slot="hour", slot_arg="slot")
+    def handle(self, *args: str, slot: str) -> None: ...
+
+def write(grant: SqlGrant | AsyncSqlGrant) -> None:
+    grant.fence(object())
+
+Scheduler(fenced, Command().handle)
+AsyncScheduler(numbered)
+write(SqlLock("/a").acquire())
+reveal_type(fenced())  # -> str | None
+report()  # error
+once("/a", slot="hour", atempts=1)  # error
+
 async def main() -> None:
+    write(await AsyncSqlLock("/a").acquire())
+    reveal_type(await numbered())  # -> str | None
     reveal_type(await report_too(1))  # -> str | None
     reveal_type(await waiting(1))  # -> str
     reveal_type(await waiting_skipped(1))  # -> str | None
