@@ -184,6 +184,7 @@ class VirtualTime:
             (clock, "wall", lambda _: self.wall() + self.host.ahead_s),
             (clock, "wall_ns", lambda _: int(clock.wall() * 1e9)),
             (clock, "get", self._get),
+            (clock, "sleep", lambda _, seconds: self.sleep(seconds)),
             (time, "sleep", lambda _, seconds: self.sleep(seconds)),
             (threading.Thread, "start", self._start),
             (threading.Thread, "join", self._join),

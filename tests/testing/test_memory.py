@@ -4,6 +4,7 @@ import asyncio
 import os
 import sqlite3
 from contextlib import closing
+from functools import partial
 
 import pytest
 
@@ -123,3 +124,23 @@ def test_each_block_starts_empty_and_restores_the_environment(monkeypatch, hosts
         with fake_store() as store:
             assert store.url == job()
     assert hosts == os.environ.get("ZKCOORD_HOSTS")
+
+
+@pytest.mark.parametrize("decorate", [zkcoord.locked, partial(once, slot="1000d")], ids=["locked", "once"])
+@pytest.mark.parametrize("real", [no_database, REDIS], ids=["sql", "redis"])
+def test_a_grant_of_the_default_store_has_a_fence_where_the_real_one_has(zk_fake_store, decorate, real):
+    zkcoord.configure(client=real)
+    assert (real is no_database) == decorate("/a", grant="grant")(lambda *, grant: hasattr(grant, "fence"))()
+
+
+def test_a_fence_needs_a_transaction_as_on_a_database(zk_fake_store):
+    with closing(sqlite3.connect(":memory:", isolation_level=None)) as stock, LOCKS["SqlLock"] as grant:
+        with pytest.raises(ConfigError, match="begin a transaction"):
+            grant.fence(stock)
+        stock.execute("BEGIN")
+        grant.fence(stock)
+
+
+def test_it_is_no_decorator_which_would_hide_a_test_class():
+    with pytest.raises(TypeError, match="not callable"):
+        fake_store()(object)

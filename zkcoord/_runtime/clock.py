@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable
 from datetime import UTC, datetime
 from queue import Empty, SimpleQueue
+from types import BuiltinFunctionType
 from typing import TypeVar
 
 from zkcoord._platform import SIG_BLOCK, SIG_SETMASK, mask_signals, steady_clock
@@ -71,7 +72,10 @@ def local() -> datetime:
 
 def sleep(seconds: float) -> None:
     """Let the calling thread sleep."""
-    time.sleep(seconds)
+    if isinstance(time.sleep, BuiltinFunctionType) or green.is_on():
+        time.sleep(seconds)
+    else:  # A test has replaced it for its own code. With a mock, zkcoord's threads would spin or die.
+        threading.Event().wait(seconds)
 
 
 def deadline_in(limit_s: float | None) -> float:

@@ -2,7 +2,7 @@
 
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 
 from zkcoord._core.paths import normalize
 from zkcoord._core.status import LossReason
@@ -78,8 +78,7 @@ def standing_in() -> Iterator[FakeStore]:
         store._server.close(2.0)
 
 
-@contextmanager
-def fake_store() -> Iterator[FakeStore]:
+def fake_store() -> AbstractContextManager[FakeStore, None]:
     """
     Use an empty store in memory until the block ends, in place of Redis, SQL and the default store.
 
@@ -91,13 +90,30 @@ def fake_store() -> Iterator[FakeStore]:
     elections and `zkcoord.locked` without one. Enter it once for each test, so that no test finds the slots that
     another has done. Locks that are still held at the end are lost. With pytest, use the fixture ``zk_fake_store``.
 
+    A job's slot follows the date of freezegun or time-machine, but leases and timeouts run in real time. For
+    coroutines, give freezegun ``real_asyncio=True``, or no timeout of asyncio ever ends.
+
     Other processes cannot reach the store. ``ZKCOORD_HOSTS`` names it during the block, so a child process fails
     instead of using a real server.
 
     Safety: it applies to all threads of the process, so tests that use it must not run in parallel threads.
     """
-    with standing_in() as store, _hosts_variable(store.url), redirected(store.url):
-        yield store
+    return _FakeStoreBlock()
+
+
+class _FakeStoreBlock:
+    """Not a `contextmanager`, which can also decorate: it would hide a test class, and do nothing for a coroutine."""
+
+    def __enter__(self) -> FakeStore:
+        with ExitStack() as stack:
+            store = stack.enter_context(standing_in())
+            stack.enter_context(_hosts_variable(store.url))
+            stack.enter_context(redirected(store.url))
+            self._stack = stack.pop_all()
+        return store
+
+    def __exit__(self, *_: object) -> None:
+        self._stack.close()
 
 
 @contextmanager

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from zkcoord._runtime import configured
+from zkcoord.leases import sql
 from zkcoord.leases.driver import LeaseDriver
 
 if TYPE_CHECKING:
@@ -16,6 +18,12 @@ class MemoryDriver(LeaseDriver):
 
     name = "memory"
     example = "memory://…"
+
+    @property
+    def can_fence(self) -> bool:  # type: ignore[override]
+        """As the default store of a test, it has `fence` unless `configure` has named another kind than SQL."""
+        real = configured.current.options.get("hosts")
+        return configured.stand_in is not None and (real is None or sql.DRIVER.takes(real))
 
     def takes(self, client: object) -> bool:
         return isinstance(client, str) and client.startswith("memory://")

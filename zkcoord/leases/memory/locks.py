@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Generator
 from queue import Empty
 
+from zkcoord._lock.commit import open_transaction
 from zkcoord._runtime import clock
 from zkcoord.leases.backend import CHANNEL, LISTEN_S, NEWCOMER, TURN_S, Busy, Place
 from zkcoord.leases.memory.store import Claim, Entry, MemoryConnection, store_at
@@ -109,7 +110,8 @@ class MemoryBackend:
             return () if entry.holder is None else (entry.token, entry.holder.data)
 
     def fence(self, connection: object, name: str, owner: str, token: int) -> bool:
-        """Stand in for a database: only say whether the lock is still held."""
+        """Stand in for a database: require a transaction, and say whether the lock is still held."""
+        open_transaction(connection)
         with self._store.step(MemoryConnection(self._store, self._client), "fence"):
             return self._store.entry(name).is_held_by(owner)
 

@@ -77,11 +77,12 @@ class MemoryStore:
         self.listeners: dict[str, MemoryConnection] = {}
         self._mutex = Mutex()
         self._last_us = 0
+        self._epoch = clock.wall() - clock.now()
         _stores[name] = self
 
     def wall(self) -> float:
-        """Return the store's time of day."""
-        return clock.wall()
+        """Return the store's time of day. As on a server, it runs on while a test freezes or moves the date."""
+        return self._epoch + clock.now()
 
     def stamp_us(self) -> int:
         """Return that time in µs, but more than the last time. Tokens and tickets are made of it."""

@@ -38,12 +38,10 @@ import hashlib
 import json
 from collections.abc import Callable, Generator
 from contextlib import suppress
-from inspect import iscoroutinefunction
 from itertools import count, cycle, islice
 from typing import Any, NamedTuple
 
-from zkcoord._lock.commit import check_begun, commits_alone, default_connection
-from zkcoord.errors import ConfigError
+from zkcoord._lock.commit import open_transaction
 from zkcoord.leases.backend import CHANNEL, NEWCOMER, OLD_ID, RELEASED_S, TURN_S, Busy, Place
 from zkcoord.leases.sql.client import SqlClient, kind_of, next_row
 from zkcoord.leases.sql.errors import is_locked, is_missing_table
@@ -323,18 +321,7 @@ class SqlBackend(SqlClient):
 
     def fence(self, connection: Any, name: str, owner: str, token: int) -> bool | None:
         values = {"name": _stored(name), "owner": owner, "token": token, "prefix": self.prefix}
-        if iscoroutinefunction(getattr(connection, "commit", getattr(connection, "execute", None))):
-            raise ConfigError(
-                "fence() cannot use a connection for asyncio: use one of SQLAlchemy's, and write"
-                " `await connection.run_sync(grant.fence)`"
-            )
-        check_begun(connection)
-        if not hasattr(connection, "cursor") and callable(getattr(connection, "connection", None)):
-            connection = default_connection(connection)  # SQLAlchemy's Session
-        if not hasattr(connection, "exec_driver_sql"):
-            connection = getattr(connection, "connection", connection)  # Django's; None before its first use
-            if connection is None or commits_alone(connection):
-                raise ConfigError("no transaction is open: begin a transaction before fence()")
+        connection = open_transaction(connection)
         if self._has_stand_in:
             return True  # a test database in memory, which no other process can reach
         if kind_of(connection) not in _KINDS:
