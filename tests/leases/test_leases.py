@@ -379,7 +379,7 @@ def test_interrupt_before_a_release_is_sent_frees_the_lock_at_once(
     assert SqlLock("/a", client=connect, owner="another").acquire(timeout=PATIENCE_S).release()
 
 
-def interrupt(*_: object) -> None:
+def interrupt(*_: object, **__: object) -> None:
     raise KeyboardInterrupt
 
 

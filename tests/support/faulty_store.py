@@ -123,3 +123,16 @@ class FaultyStore(MemoryStore):
             records for since, records in self._past.get(name, ()) if since <= self._time.now - self.lag_s
         ]
         return seen[-1] if seen else {}
+
+
+#: The ways to make a lock that has one holder at a time.
+EXCLUSIVE_KINDS = ("plain", "permit", "write")
+
+
+def memory_lock(kind, path, *, is_async=False, permits=1, **options):
+    """Make a "plain" lock, a semaphore ("permit"), or the "read" or "write" side of a read/write lock."""
+    if kind == "plain":
+        return (AsyncMemoryLock if is_async else MemoryLock)(path, **options)
+    if kind == "permit":
+        return (AsyncMemorySemaphore if is_async else MemorySemaphore)(path, permits=permits, **options)
+    return getattr((AsyncMemoryReadWriteLock if is_async else MemoryReadWriteLock)(path, **options), kind)

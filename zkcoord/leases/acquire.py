@@ -1,8 +1,9 @@
 """
 `Acquire`: one call of a lock's `acquire` on Redis or SQL, from the call to the grant or the error.
 
-It runs in the caller's thread or task. It re-enters the owner's hold if there is one. Otherwise it asks the store for
-its `Lease` until that is granted. Between two requests it sleeps until a release notifies it or its next poll is due.
+It runs in the caller's thread or task. It re-enters the owner's hold if there is one. Otherwise it waits for its turn
+in the `LocalQueue`, and then asks the store for its `Lease` until that is granted. Between two requests it sleeps until
+a release notifies it or its next poll is due.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import json
 from contextlib import suppress
 from functools import partial
 from queue import SimpleQueue
+from typing import Any, cast
 
 from zkcoord._core.messages import Node, Stop, Won
 from zkcoord._lock import identity
@@ -29,7 +31,8 @@ from zkcoord.errors import (
     QueueConflictError,
 )
 from zkcoord.leases.backend import MISTAKES, NEWCOMER, SHARED, Busy, Place, describe
-from zkcoord.leases.lease import ASK_S, Lease, Renewer, hold_here
+from zkcoord.leases.lease import ASK_S, Lease, Renewer, hold_here, is_held_elsewhere
+from zkcoord.leases.local_queue import SILENT_S, LocalQueue
 from zkcoord.leases.pace import Pace
 from zkcoord.leases.refusals import QueuedError
 
@@ -66,9 +69,13 @@ class Acquire(Attempt):
     Attributes:
         lease: what it asks the store for. After the grant, the renewer takes care of it.
         is_next: whether it is the first waiter on the store.
+        is_exclusive, loop, began, until: see `Queued`.
     """
 
     is_next: bool = False
+    is_exclusive: bool = True
+    _queue: LocalQueue | None = None  # None if it skips the queue
+    _has_queued = False  # whether it has waited in this process
     _place = NEWCOMER
     _ahead = 0  # how many waiters were ahead at the last answer
     _notified: int | None = None  # the argument of `wake`, if that was called since the last request began
@@ -89,8 +96,10 @@ class Acquire(Attempt):
         self.renewer = renewer
         self.lease: Lease = self._new_lease(lease_s, pace.renew_s(lease_s))
         self._spares_connections = pace.spares_connections
-        self._began = self._waits_since = clock.now()
-        self._until = float("inf") if limit_s is None else self._began + (limit_s or _TRY_S)
+        self.loop: object = None if mailbox.__class__ is SimpleQueue else cast("Any", mailbox).loop
+        self.began: float = clock.now()
+        self._waits_since = self.began
+        self.until: float = float("inf") if limit_s is None else self.began + (limit_s or _TRY_S)
 
     def _new_lease(self, lease_s: float, renew_s: float) -> Lease:
         renewer = self.renewer
@@ -103,6 +112,8 @@ class Acquire(Attempt):
             return
         renewer, lease = self.renewer, self.lease
         try:
+            if not self.is_try and not self._join_local_queue():
+                yield from self._wait_in_process()
             renewer.waiters.all[lease.id] = lease.path, self
             token = yield from self._wait_on_store()
         except (AcquireTimeoutError, AcquireCancelledError):
@@ -123,6 +134,11 @@ class Acquire(Attempt):
         lease.hold = renewer.owners[key] = hold  # |
         self.claim = claim  # |
         self.settle()
+
+    def settle(self) -> None:
+        super().settle()
+        if self._queue is not None:
+            self._queue.leave(self)
 
     def undo(self, *_: object) -> None:
         """Release everything that this call took. For a call that ends with an exception; may be called again."""
@@ -145,13 +161,66 @@ class Acquire(Attempt):
 
     def next(self, until: float = float("inf")) -> Steps[None]:
         """Wait until then or for a message. Raises if the acquire's time is up, or it is cancelled."""
-        mail = yield min(until, self._until), 1
+        mail = yield min(until, self.until), 1
         if mail is not None and isinstance(mail[1], Stop):
             raise AcquireCancelledError(self.spec.path, "cancelled")
-        if clock.now() >= self._until and self.is_try and self.renewer.pool.is_waking:
-            self._until = min(clock.now() + _TRY_S, self._began + _WAKE_S)
-        if clock.now() >= self._until:
+        if clock.now() >= self.until and self.is_try and self.renewer.pool.is_waking:
+            self.until = min(clock.now() + _TRY_S, self.began + _WAKE_S)
+        if clock.now() >= self.until:
             raise self._timed_out()
+
+    # --- in this process
+
+    def _join_local_queue(self) -> bool:
+        """Return whether it may ask the store at once."""
+        queues, key = self.renewer.queues, self._queue_key()
+        queue = self._queue = queues.get(key) or queues.setdefault(key, LocalQueue(queues, key))
+        queue.join(self)
+        return self in queue.front
+
+    def _queue_key(self) -> object:
+        """Equal for the acquires that wait in one queue."""
+        return self.spec.path
+
+    def _wait_in_process(self) -> Steps[None]:
+        """Sleep until this acquire is in the front of the local queue, or has to skip it."""
+        queue, refresh_at = self._queue, self.until - 1.5 * SILENT_S
+        assert queue is not None
+        while self not in queue.front:
+            if self._must_skip(queue):
+                queue.leave(self)
+                self._queue = None
+                return
+            self._has_queued = True
+            # The error for a timeout has to say who holds the lock by then, or that the store has stopped answering.
+            if clock.now() >= refresh_at:
+                refresh_at = float("inf")
+                queue.refresh()
+            yield from self.next(refresh_at)
+        self._waits_since = clock.now()
+
+    def _must_skip(self, queue: LocalQueue) -> bool:
+        """Whether those in the queue may be waiting for this caller. The store's answer then raises the error."""
+        blocks_tasks = self.loop is None and self.task is not None
+        return blocks_tasks or is_held_elsewhere(
+            self.renewer, self.spec.path, self.spec.rule.peers, self.owner.key
+        )
+
+    def _tell_local_queue(self, answer: object, data: str, asked_at: float) -> None:
+        """Pass an answer on to the acquires that wait behind this one."""
+        queue = self._queue
+        assert queue is not None
+        if isinstance(answer, int):
+            if queue.rest or len(queue.front) > 1:
+                queue.note_answer(self, Busy(0.0, self.lease.id, data.encode()), asked_at, self._count_free())
+        elif isinstance(answer, Busy):
+            queue.note_answer(self, answer, asked_at, 0)
+        elif isinstance(answer, Exception):
+            queue.note_error(self, answer)
+
+    def _count_free(self) -> int:
+        """Return for how many more holders there was room beside this one's grant."""
+        return 0
 
     # --- on the store
 
@@ -160,7 +229,7 @@ class Acquire(Attempt):
         lease = self.lease
         self.renewer.leases[lease.id] = lease
         while True:
-            had_time = self._until - clock.now() > ASK_S / 2
+            had_time = self.until - clock.now() > ASK_S / 2
             answer = yield from self._ask()
             now = clock.now()
             # A lease that is nearly over already is no grant. The next request extends it.
@@ -168,7 +237,7 @@ class Acquire(Attempt):
                 return answer
             self._raise_if_final(answer)
             # If little time was left, a missing answer means little: keep reporting the holder that was last seen.
-            if isinstance(answer, Busy) or had_time or self._last is None:
+            if isinstance(answer, Busy) or had_time or (self._last is None and not self._has_queued):
                 self._last = answer
             if token := (yield from self._pause(answer, now)):
                 return token
@@ -184,15 +253,21 @@ class Acquire(Attempt):
         if not data.isascii():
             data = json.dumps(json.loads(data))  # any database can store ASCII
         sent: list[float] = []
-        take = partial(lease.take, data, not self.is_try, self._place, self._until, sent)
-        until = min(asked + ASK_S, self._until)
-        latest = float("inf") if self.is_try else self._until
+        take = partial(lease.take, data, not self.is_try, self._place, self.until, sent)
+        until = min(asked + ASK_S, self.until)
+        latest = float("inf") if self.is_try else self.until
+        if self._queue is not None:
+            self._queue.note_request(self, asked)
         answer = yield from self.renewer.call(self.mailbox, take, until, latest=latest, is_poll=is_poll)
         # The time in the pool's queue counts neither against the lease nor against a try.
         lease.lease_began_at = sent[0] if sent else asked
         if self.is_try and not isinstance(answer, Exception):
-            self._until += lease.lease_began_at - asked
-        return answer if isinstance(answer, QueuedError) else self.renewer.judge(answer)
+            self.until += lease.lease_began_at - asked
+        if not isinstance(answer, QueuedError):
+            answer = self.renewer.judge(answer)
+        if self._queue is not None:
+            self._tell_local_queue(answer, data, asked)
+        return answer
 
     def _raise_if_final(self, answer: object) -> None:
         """Raise if another request makes no sense after this answer."""
@@ -206,7 +281,8 @@ class Acquire(Attempt):
         if isinstance(answer, MISTAKES):
             raise answer
         if isinstance(answer, Busy) and answer.owner == SHARED:
-            raise QueueConflictError(self.spec.path, ("a semaphore or read/write lock",))
+            kind = "a semaphore" if b'"label":"semaphore"' in answer.data else "a read/write lock"
+            raise QueueConflictError(self.spec.path, (kind,))
         if isinstance(answer, Stop) or self.lease.is_over:
             raise AcquireCancelledError(self.spec.path, "cancelled")
 
@@ -283,7 +359,9 @@ class Acquire(Attempt):
 
     def _timed_out(self) -> Exception:
         """Return the error for a timeout: the lock is taken, or the store does not answer."""
-        path, waited_s, last = self.spec.path, clock.now() - self._began, self._last
+        path, waited_s, last, queue = self.spec.path, clock.now() - self.began, self._last, self._queue
+        if last is None and queue is not None:
+            last = queue.last_answer(self.began)
         if isinstance(last, QueuedError):
             return AcquireTimeoutError(path, waited_s, 1, None, str(last))
         if isinstance(last, Exception):
@@ -292,11 +370,18 @@ class Acquire(Attempt):
             error = ConnectionLostError(why, maybe_applied=True, note=f"{path}: {problem}")
             error.__cause__ = last
             return error
-        holder, why = None, "its `queue()` shows who holds it"
+        holder, why, ahead = None, "its `queue()` shows who holds it", 1
+        if isinstance(last, Busy):
+            is_local = queue is not None and self in queue.rest
+            waiters = max(last.ahead, queue.count_ahead(self)) if queue and is_local else last.ahead
+            ahead = max(1, self._count_holders(last) + waiters)
         if isinstance(last, Busy) and last.owner:
             holder = identity.describe("its holder", last.data)
         elif blocked := self.renewer.pool.blocked:
             why = blocked
         elif isinstance(last, Busy):
             why = "it has no holder, but an open transaction blocks it, or another client is next in line"
-        return AcquireTimeoutError(path, waited_s, 1, holder, why)
+        return AcquireTimeoutError(path, waited_s, ahead, holder, why)
+
+    def _count_holders(self, answer: Busy) -> int:
+        return int(bool(answer.owner))

@@ -11,8 +11,11 @@ from zkcoord._runtime import clock
 from zkcoord._runtime.mail import Steps
 from zkcoord.errors import AlreadyHeldError, GrantLostError
 from zkcoord.leases.acquire import Acquire
+from zkcoord.leases.backend import Busy
 from zkcoord.leases.lease import Lease, hold_here, lease_of
+from zkcoord.leases.local_queue import MOST_FREE, LocalQueue
 from zkcoord.leases.shared.membership import REFRESH_S, Behind, Membership, Refused
+from zkcoord.leases.shared.roster import match_of
 from zkcoord.leases.shared.stored_roster import stored_roster
 
 #: An acquire that ends within so many seconds asks who holds the lock, for its error. Longer than any pause.
@@ -36,11 +39,16 @@ class SharedAcquire(Acquire):
         return lease
 
     def run(self) -> Steps[None]:
-        if (
-            self.spec.rule.weight
-        ):  # each acquire of permits is an owner of its own, with the caller's description
-            self.keys = self.spec.keys(alone(self.owner).key)
-        return super().run()
+        spec = self.spec
+        self.is_exclusive = spec.rule.weight == spec.rule.limit if spec.rule.weight else not spec.is_shared
+        if spec.rule.weight:  # each acquire of permits is an owner of its own, with the caller's description
+            self.keys = spec.keys(alone(self.owner).key)
+        yield from super().run()
+        if spec.sibling is not None and not spec.is_shared:
+            # A reader of the same owner need not wait any longer.
+            reader = self.renewer.owners.get((spec.path, spec.sibling, self.owner.key))
+            if isinstance(reader, SharedAcquire):
+                reader.wake()
 
     def wake(self, token: int = 0) -> None:
         self._member.notified_with = token or self._member.notified_with
@@ -51,6 +59,22 @@ class SharedAcquire(Acquire):
             self.wake()  # the owner has become the writer, so this reader need not wait
         else:
             super().post(event)
+
+    def _queue_key(self) -> object:
+        # An acquire of another kind, or with another limit, gets its error from the store without waiting.
+        return self.spec.path, match_of(self.spec.rule)
+
+    def _must_skip(self, queue: LocalQueue) -> bool:
+        is_downgrade = bool(self.spec.others) and self.find_paired_hold() is not None
+        limit = queue.answer.limit if isinstance(queue.answer, Behind) else None
+        is_too_heavy = limit is not None and self.spec.rule.weight > limit
+        return is_downgrade or is_too_heavy or super()._must_skip(queue)
+
+    def _count_free(self) -> int:
+        return self._member.count_free(MOST_FREE)
+
+    def _count_holders(self, answer: Busy) -> int:
+        return len(answer.holders) if isinstance(answer, Behind) else super()._count_holders(answer)
 
     def _wait_on_store(self) -> Steps[int]:
         self._prepare(pairs=bool(self.spec.others))
@@ -70,7 +94,9 @@ class SharedAcquire(Acquire):
         if pairs:
             self._paired = self.find_paired_hold()
             self._member.paired = lease_of(self._paired).id if self._paired else ""
-        self._member.wants_holder = self._until < clock.now() + _ENDS_SOON_S
+        now, queue = clock.now(), self._queue
+        is_wanted_by_others = queue is not None and now < queue.refreshed_at + _ENDS_SOON_S
+        self._member.wants_holder = is_wanted_by_others or self.until < now + _ENDS_SOON_S
 
     def _refuse(self, answer: Refused) -> None:
         """Raise, unless another thread has just released the paired hold."""

@@ -211,6 +211,15 @@ class Membership:
             limit=roster.limit,
         )
 
+    def count_free(self, most: int) -> int:
+        """Return for how many more members the last roster had room, or `most` if it had only readers."""
+        roster = self._seen
+        if roster is None:
+            return 0
+        if roster.limit is None:
+            return most if roster.has_room_for("r") else 0
+        return max(0, roster.limit - sum(int(member.want) for member in roster.members))
+
     def renew(self, connection: object, name: str, owner: str, lease_s: float) -> bool:
         return bool(renew_members(connection, [self], lease_s))
 
