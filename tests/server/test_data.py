@@ -341,7 +341,7 @@ def test_files_of_another_user_are_not_called_damaged(
 def test_the_snapshots_own_folder_is_refused(tmp_path: Path) -> None:
     with EmbeddedServer(data=tmp_path):
         pass
-    with pytest.raises(ConfigError, match="use its parent folder"):
+    with pytest.raises(ConfigError, match="use its parent directory"):
         EmbeddedServer(data=tmp_path / "version-2").start()
 
 

@@ -146,7 +146,7 @@ def test_earlier_damage_stops_the_start(log_of: Callable[..., Path], number: int
     content[at] ^= 1
     path.write_bytes(content)
 
-    with pytest.raises(ConfigError, match=f"{path} is damaged at byte .*restore the folder from a backup"):
+    with pytest.raises(ConfigError, match=f"{path} is damaged at byte .*restore the directory from a backup"):
         reopened(path.parents[1])
     assert content == path.read_bytes()
 

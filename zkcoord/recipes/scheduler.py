@@ -2,11 +2,11 @@
 A scheduler for `once` functions: every process runs it, and one of them does each run.
 
 **Problem.** A periodic task runs once in each worker of a service. A single scheduler process avoids that, but it is a
-single point of failure, and a run that falls into a deployment is lost.
+single point of failure, and a run that is due during a deployment is missed.
 
-**Guarantee.** Each function is called at the planned times of its ``slot=``, and `once` lets one process do the work.
-No process leads, and no job waits for another. If no process was up at a planned time, the newest missed run is made
-up. Neither a failing job nor an outage of the store ends the scheduler.
+**Guarantee.** Each function is called at the scheduled times of its ``slot=``, and `once` lets one process do the work.
+No process leads, and no job waits for another. If no process was up at a scheduled time, the newest missed run is
+caught up. Neither a failing job nor an outage of the store stops the scheduler.
 
 **Cost.** One sleeping thread or task for all jobs, and one more for each job that is due. No requests between runs.
 
@@ -134,21 +134,21 @@ class _CoroutineEntry(AsyncEntry):
 
 class Scheduler:
     """
-    Calls `once` functions at the planned times of their slots, on threads of its own.
+    Calls `once` functions at the scheduled times of their slots, on threads of its own.
 
         with Scheduler(report, cleanup):    # in the background
             serve()
 
         Scheduler(report, cleanup).run()    # or until Ctrl-C or `stop`
 
-    Start it in each process, after any fork. A new job waits for its first planned time. Errors are logged to
+    Start it in each process, after any fork. A new job waits for its first scheduled time. Errors are logged to
     ``zkcoord.recipes.scheduler``.
 
     Args:
         functions: functions with `once` whose ``slot=`` is a schedule. They are called without arguments; use
             `functools.partial` or a bound method to give some.
-        catch_up: seconds after its planned time for which a missed run is still made up; 0 = never; None = until the
-            next one is due. Only the newest missed run is made up. Retries of a run that has begun are not limited.
+        catch_up: seconds after its scheduled time for which a missed run is caught up; 0 = never; None = until the
+            next one is due. Only the newest missed run is caught up. Retries of a run that has begun are not limited.
 
     Raises:
         ConfigError: a function has no schedule, needs arguments or is a coroutine function, or two are the same job.
@@ -191,7 +191,7 @@ class Scheduler:
             timeout: seconds to wait; None = no limit.
 
         Returns:
-            False if work is still running after `timeout`. It goes on for as long as the process does.
+            False if work is still running after `timeout`. It continues until the process exits.
         """
         timeout_s, timer = optional_seconds("timeout", timeout), self._timer
         self._stopped.set()

@@ -25,7 +25,7 @@ def stripe(path: str, key: str, stripes: int) -> str:
     Return the path of the lock for a key: one of `stripes` paths below `path`. No I/O.
 
     Raises:
-        ConfigError: `path` or `key` is not text, or `stripes` is not a number from 1 to 65,536.
+        ConfigError: `path` or `key` is not a string, or `stripes` is not a number from 1 to 65,536.
     """
     if not isinstance(key, str):
         raise ConfigError(f"key must be str, not {type(key).__name__}")

@@ -201,7 +201,7 @@ def _when_busy(on_busy: object, timeout: float | timedelta | None) -> Busy:
             return None
         if on_busy != "skip":
             raise ConfigError(
-                f"on_busy must be 'raise' or 'skip', not {on_busy!r:.80}; to return a text, give a function or catch"
+                f"on_busy must be 'raise' or 'skip', not {on_busy!r:.80}; to return a string, pass a function or catch"
                 " AcquireTimeoutError"
             )
     if timeout is None:

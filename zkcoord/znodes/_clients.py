@@ -20,7 +20,7 @@ def check_client(client: Client) -> Client:
 
 
 def has_ended(client: Client) -> bool:
-    """Return whether `client` is closed or stopped for good, or the process exits."""
+    """Return whether `client` is closed or permanently stopped, or the process exits."""
     if process.is_exiting() and threading.current_thread().daemon:
         return True  # coordinators are being closed, and a background thread must not open new ones
     try:

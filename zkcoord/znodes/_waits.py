@@ -33,7 +33,7 @@ def backoff(tries: int, *, timeout: Timeout = None) -> None:
 
 def wait_out(error: ZkCoordError, tries: int, *, timeout: Timeout = None) -> None:
     """
-    Sleep before the next try after an outage or a passing refusal, as `backoff` does. Log a refusal that lasts.
+    Sleep before a retry after an outage or a transient error, as `backoff` does. Log one that persists.
 
     Raises:
         ZkCoordError: `error` itself, at once, unless it is a `ConnectionLostError` or ``is_passing_refusal``.

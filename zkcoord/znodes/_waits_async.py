@@ -32,7 +32,7 @@ async def backoff_async(tries: int, *, timeout: Timeout = None) -> None:
 
 async def wait_out_async(error: ZkCoordError, tries: int, *, timeout: Timeout = None) -> None:
     """
-    Sleep before the next try after an outage or a passing refusal, as `backoff_async` does. Log a refusal that lasts.
+    Sleep before a retry after an outage or a transient error, as `backoff_async` does. Log one that persists.
 
     Raises:
         ZkCoordError: `error` itself, at once, unless it is a `ConnectionLostError` or ``is_passing_refusal``.

@@ -146,7 +146,7 @@ def test_it_keeps_its_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> N
         (["--ca", "ca.pem"], "--keyfile and --ca together"),
         (["--certfile", "no.crt", "--keyfile", "no.key", "--ca", "no.pem"], "'no.crt' cannot be read"),
         (["--tick-time", "0"], "tick-time"),
-        (["--data", ""], "is not a folder"),
+        (["--data", ""], "is not a directory"),
         (["--port", "99999"], "port"),
     ],
 )
