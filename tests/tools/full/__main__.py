@@ -411,7 +411,7 @@ RUNS = {
         "uses of each dependency in its lowest declared version",
     ),
     "types": Run(
-        "tests/project/test_typing.py",
+        "tests/project/test_typing.py tests/docs/test_types.py",
         "ZKCOORD_PYRIGHT",
         1,
         1,
