@@ -10,18 +10,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from django.db import IntegrityError, connection, connections, models, transaction
+from django.db import IntegrityError, connection, connections, transaction
 from kazoo.client import KazooClient
 
-import zkcoord
 from tests.support.django_site import database as database
 from tests.support.django_site import execute, in_stock
-from tests.support.doc_pages import read_blocks
 from tests.support.faults import members
 from tests.support.waiting import PATIENCE_S
 from zkcoord import ConfigError, Coordinator, GrantLostError, SqlLock, ZkLock, hold_until_commit
-
-PAGE = Path(__file__).parents[2] / "docs/howto/hold-until-commit.md"
 
 
 @pytest.fixture
@@ -129,34 +125,11 @@ def test_a_lock_in_the_same_database_can_be_taken_twice_in_a_test_case(tmp_path:
     assert [] == [text for _, text in result.errors + result.failures]
 
 
-def test_the_example_of_the_documentation(coordinator: Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:
-    class Stock(models.Model):
-        article = models.CharField(max_length=10, primary_key=True)
-        count = models.IntegerField()
-
-        class Meta:
-            app_label = "shop"
-
-    with connection.schema_editor() as editor:
-        editor.create_model(Stock)
-    Stock.objects.create(article="tea", count=5)
-    monkeypatch.setattr(zkcoord, "ZkLock", partial(ZkLock, client=coordinator))
-    code, _ = [block.code for block in read_blocks(PAGE) if "django" in block.code]
-    names: dict[str, Any] = {"Stock": Stock}
-    exec(code, names)
-
-    names["take"]("tea")
-
-    assert 4 == Stock.objects.get(article="tea").count
-
-
 def test_lock_on_connections_that_django_makes(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setitem(connections.settings["default"], "NAME", str(tmp_path / "shop.db"))
-    _, code = [block.code for block in read_blocks(PAGE) if "django" in block.code]
-    names: dict[str, Any] = {}
-    exec(code, names)
-    with names["lock"] as grant:
-        assert [grant.token] == [member.token for member in names["lock"].queue()]
+    lock = SqlLock("/locks/stock/tea", client=connection, timeout=PATIENCE_S)
+    with lock as grant:
+        assert [grant.token] == [member.token for member in lock.queue()]
 
 
 def test_django_is_not_imported_by_zkcoord(run_script: Callable[..., str]) -> None:

@@ -6,10 +6,11 @@ from django.db.models import Sum
 from django.utils import timezone
 from zkcoord.recipes import Scheduler, once
 
+from shop.alerts import alert
 from shop.models import Order, Report
 
 
-@once("/shop/jobs/report", slot="30 1 * * *", slot_arg="slot")
+@once("/shop/jobs/report", slot="30 1 * * *", slot_arg="slot", on_end=alert)
 def write_report(slot):
     revenue = Order.objects.aggregate(revenue=Sum("total", default=0))["revenue"]
     Report.objects.create(slot=slot, revenue=revenue)

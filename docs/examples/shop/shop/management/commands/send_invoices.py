@@ -8,6 +8,7 @@ from django.core.management.base import BaseCommand
 from django.db import transaction
 from zkcoord.recipes import once
 
+from shop.alerts import alert
 from shop.models import Invoice, Item
 
 
@@ -20,9 +21,9 @@ class Command(BaseCommand):
             self.stdout.write(f"{count} invoices")
 
 
-@once("/shop/jobs/invoices", slot="0 3 * * *", slot_arg="slot")
+@once("/shop/jobs/invoices", slot="0 3 * * *", slot_arg="slot", on_end=alert)
 def send_invoices(slot):
-    new_items = {}
+    new_items: dict[int, list[Item]] = {}
     for item in Item.objects.filter(invoice=None):
         new_items.setdefault(item.order_id, []).append(item)
     for order, items in new_items.items():

@@ -1,0 +1,62 @@
+"""The page on Django: its code is the shop's, and its commands work on the shop."""
+
+import shlex
+import shutil
+import sys
+
+import pytest
+
+from tests.support import cli, programs
+from tests.support.databases import Postgres
+from tests.support.doc_pages import read_blocks
+
+DOCS = programs.ROOT / "docs"
+BLOCKS = [*read_blocks(DOCS / "howto/django.md")]
+
+
+@pytest.mark.parametrize(
+    "block", [block for block in BLOCKS if block.language == "python"], ids=lambda block: block.not_run
+)
+def test_each_block_is_from_the_file_that_it_names(block):
+    assert block.code in (DOCS / block.not_run.removeprefix("from ")).read_text("utf-8")
+
+
+@pytest.mark.system
+def test_a_failed_job_is_mailed_found_and_run_again(tmp_path):
+    def run(line):
+        words = [sys.executable if word == "python" else word for word in shlex.split(line)]
+        words = [*cli.PROGRAM, *words[1:]] if words[0] == "zkcoord" else words
+        done = programs.run(words, cwd=shop, env=variables)
+        return done.returncode, done.stdout + done.stderr
+
+    check, invoices, report = (
+        block.code.removeprefix("$ ") for block in BLOCKS if block.language == "console"
+    )
+    shop = shutil.copytree(DOCS / "examples/shop", tmp_path / "shop")
+    with (shop / "shop/settings.py").open("a") as settings:
+        settings.write("ADMINS = [('', 'admin@example.com')]\n")
+        settings.write("EMAIL_BACKEND = 'django.core.mail.backends.console.EmailBackend'\n")
+    command = shop / "shop/management/commands/send_invoices.py"
+    command.write_text(command.read_text().replace("on_end=alert", "on_end=alert, retry_delay=0"))
+
+    with Postgres() as server:
+        database = {
+            "PGHOST": "127.0.0.1",
+            "PGPORT": str(server.port),
+            "PGUSER": "postgres",
+            "PGDATABASE": "postgres",
+        }
+        hosts = f"postgresql://postgres@127.0.0.1:{server.port}/postgres"
+        variables = cli.environment(hosts, TZ="America/Lima", **database)
+        variables.pop("DJANGO_SETTINGS_MODULE", None)
+
+        code, said = run("python manage.py send_invoices")  # its tables are missing
+        assert (1, 1) == (code, said.count("Subject: [Django] /shop/jobs/invoices has failed")), said
+        assert 1 == run(check)[0]
+
+        assert 0 == run("python manage.py migrate")[0]
+        assert (0, "0 invoices\n") == run(invoices)
+        assert 0 == (result := run(report))[0], result
+        assert 0 == (result := run(check))[0], result
+        with server.connect() as connection:
+            assert (1,) == connection.execute("SELECT count(*) FROM shop_report").fetchone()
