@@ -57,6 +57,8 @@ def test_reference_has_every_command_and_option():
     context = click.Context(cli)
 
     for name in cli.list_commands(context):
+        if cli.get_command(context, name).hidden:
+            continue
         options = [one for one in cli.get_command(context, name).params if isinstance(one, click.Option)]
         flags = [flag for one in options if not one.hidden for flag in one.opts]
         assert [] == [flag for flag in flags if flag not in helps[name] + helps["[OPTIONS]"]], name
