@@ -13,6 +13,7 @@ from zkcoord._lock.driver import Driver
 from zkcoord._lock.grant import Grant
 from zkcoord._lock.members import Member
 from zkcoord._lock.records import Format, Limit, Stored
+from zkcoord._runtime.deadline import Deadline
 
 
 class StoreLock(Protocol):
@@ -55,8 +56,8 @@ class Store(Protocol):
     def has_ended(self) -> bool:
         """Whether the client is closed or stopped, or the process exits."""
 
-    def lock(self, **options: Any) -> StoreLock:
-        """Return the lock, with options of `ZkLock`. No I/O."""
+    def lock(self, *, answer_by: Deadline | None = None, **options: Any) -> StoreLock:
+        """Return the lock, with options of `ZkLock`. Its tries wait for a server until `answer_by`. No I/O."""
 
     def changes(self) -> Changes:
         """Follow the lock, and the record at its path."""

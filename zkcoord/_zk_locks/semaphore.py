@@ -168,8 +168,9 @@ class ZkSemaphore(QueueLock):
             )
         first = copy.copy(self)
         first._spec = replace(self._spec, rule=replace(self._spec.rule, limit=limit))
+        first._answer_by = by
         with suppress(LimitMismatchError):  # another client was faster
-            if grant := first._try_by(by):
+            if grant := first.try_acquire():
                 grant.release()
 
     def _with_weight(self, permits: int) -> Self:

@@ -30,8 +30,10 @@ class ZkStore:
     def has_ended(self) -> bool:
         return znodes.has_ended(self._client)
 
-    def lock(self, **options: Any) -> ZkLock:
-        return ZkLock(self._path, client=self._client, **options)
+    def lock(self, *, answer_by: znodes.Deadline | None = None, **options: Any) -> ZkLock:
+        lock = ZkLock(self._path, client=self._client, **options)
+        lock._answer_by = answer_by
+        return lock
 
     def changes(self) -> Changes:
         return znodes.follow(self._path, "tree", client=self._client)

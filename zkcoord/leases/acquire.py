@@ -105,6 +105,10 @@ class Acquire(Attempt):
         renewer = self.renewer
         return Lease(renewer, renewer.store, self.spec.path, renewer.waiters.new_id(), lease_s, renew_s)
 
+    def wait_for_answer(self, until: float | None) -> None:
+        """Give a try until then for the store's first answer; None = no limit."""
+        self.until = float("inf") if until is None else max(self.until, until)
+
     def run(self) -> Steps[None]:
         """Re-enter the lock, or take it on the store; sets `claim`. After an exception, call `undo`."""
         yield from self.enter()
@@ -263,6 +267,8 @@ class Acquire(Attempt):
         lease.lease_began_at = sent[0] if sent else asked
         if self.is_try and not isinstance(answer, Exception):
             self.until += lease.lease_began_at - asked
+            if self._last is None or isinstance(self._last, Exception):
+                self.until = min(self.until, clock.now() + _TRY_S)  # the store is up; see `wait_for_answer`
         if not isinstance(answer, QueuedError):
             answer = self.renewer.judge(answer)
         if self._queue is not None:

@@ -23,6 +23,7 @@ from zkcoord.recipes._jobs.progress import RETRY_DELAY_S
 from zkcoord.recipes._jobs.slots import Slot, State
 from zkcoord.recipes.errors import SlotFailedError
 from zkcoord.stores.rerun_async import borrow_async
+from zkcoord.stores.work_async import end_on_revoke, end_work
 
 _log = logging.getLogger("zkcoord.recipes.scheduled")
 
@@ -176,11 +177,11 @@ class AsyncCall(AsyncLoop):
         try:
             value = await self.invoke(grant, {name: one for name, one in given if name})
         except BaseException as error:
-            ending = stopped_by(error, grant, options, grant._end_work())
+            ending = stopped_by(error, grant, options, end_work(grant))
             if not (self.has_caller or grant.loss_reason):
                 ending = without_caller(ending)
         else:
-            ending = Ending(0, value=value, is_whole=grant._end_work())
+            ending = Ending(0, value=value, is_whole=end_work(grant))
         if ending.state is State.DONE and grant.is_released and not grant.lost:
             why = (
                 "the function has released its grant, as hold_until_commit() does, so the slot is still open"
@@ -233,21 +234,23 @@ class AsyncOnceCall(AsyncCall):
 
     async def lock(self) -> AbstractAsyncContextManager[AsyncGrant]:
         patience_s = self.timeout and self.deadline.remaining()  # 0 = one try
-        lock = self.job.lock(self.slot, label=self.label, timeout=patience_s, max_hold=self.options.max_hold)
+        options = {"label": self.label, "timeout": patience_s, "max_hold": self.options.max_hold}
+        lock = self.job.lock(self.slot, answer_by=self.deadline, **options)
         self._lock = lock
         return lock
 
     def call_off(self) -> None:
         super().call_off()
-        if hasattr(self._lock, "cancel"):  # else a timer cancels the caller
-            self._lock.cancel()
+        if not ASYNC:  # noqa: SIM102 - a task is cancelled by its timer
+            if self._lock is not None:
+                self._lock.cancel()
 
     async def invoke(self, grant: AsyncGrant, keywords: dict[str, object]) -> Any:
         can_be_told = self.options.grant is not None  # else `revoke` says that the holder does not listen
         if ASYNC:
             can_be_told = True  # by a cancellation
         if can_be_told:
-            grant._end_on_revoke()
+            end_on_revoke(grant)
         worker = self.job.path, current()
         self._working.add(worker)
         try:

@@ -420,10 +420,7 @@ class AsyncJob:
 
     async def forget(self, timeout: float) -> None:
         """Delete the job and its slots, but nothing else below it. Raises `AcquireTimeoutError` if it is running."""
-        lock = self.lock(label="forget", timeout=0)
-        if hasattr(lock, "_answer_by"):
-            lock._answer_by = Deadline(timeout)  # one try, for whose answer a slow server has all the time
-        async with lock as grant:
+        async with self.lock(label="forget", timeout=0, answer_by=Deadline(timeout)) as grant:
             for path in await self._slot_paths(Deadline(timeout)):
                 grant.check()
                 await self.store.delete(path, None, Deadline(timeout))
