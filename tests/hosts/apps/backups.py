@@ -171,21 +171,29 @@ class Backups(Application):
             yield "jobs failed, " + checks.some(failed)
 
     def deploy(self, release):
-        """Replace the hosts while the backup runs, beginning with its own host."""
+        """Replace the hosts while the backup runs. Its host gets TERM first, and is replaced when it has ended."""
         busy = self._begin_backup()
         self._wait_for_housekeeping()
-        old_hosts, began = sorted(self.hosts, key=lambda host: host is not busy), time.monotonic()
-        for old in old_hosts:
-            old.process.terminate()
-            self.hosts[self.hosts.index(old)] = self._start(release)
-            self._wait_until_running()
-        if release == self.second:
-            time.sleep(max(0, began + FINISHING_S - time.monotonic()))
+        busy.process.terminate()
+        finished_at = time.monotonic() + FINISHING_S * (release == self.second)
+        for old in list(self.hosts):
+            if old is not busy:
+                old.process.terminate()
+                yield from self._replace(old, release)
+        time.sleep(max(0, finished_at - time.monotonic()))
         yield from self._finish_backup()
-        for old in old_hosts:
-            if (code := old.wait_for_exit()) != 0:
-                yield f"{old.name} ended with {code} after TERM"
+        # The last host comes minutes later. In real time, the others would by then have noticed that the old are gone.
+        yield from self._replace(busy, release, timedelta(minutes=5))
         self._time = (2, 30) if release == self.second else (1, 30)
+        schedule = f"{self._time[1]} {self._time[0]} * * *"
+        wait_until(lambda: schedule in [job["every"] for job in self.listing("jobs")], RECOVERY_S)
+
+    def _replace(self, old, release, after=timedelta()):
+        if (code := old.wait_for_exit()) != 0:
+            yield f"{old.name} ended with {code} after TERM"
+        self._clock.step(after)
+        self.hosts[self.hosts.index(old)] = self._start(release)
+        self._wait_until_running()
 
     def _wait_for_housekeeping(self):
         """A step over 04:00 makes the hosts catch that run up. Its commands would not survive a TERM."""

@@ -47,7 +47,7 @@ class Application(ExitStack):
 
     name: str
     usual: str
-    planned = "schedule has changed"
+    planned = "the schedule has changed|the job (keeps|has) the schedule .* of other hosts"
     zkcoord = ("zkcoord",)
 
     def __init__(self, directory, round_trip_s, scale):
