@@ -170,9 +170,10 @@ def test_server_with_too_few_connections_does_not_fill_the_log(
     def fail(_: object) -> None:
         raise OSError("too many connections")
 
-    renewer, answers = SqlLock("/a", client=connect)._renewer(), list[object]()
+    renewer, answers, done = SqlLock("/a", client=connect)._renewer(), list[object](), SimpleQueue[object]()
     for step in [fail, str] * 3:
-        renewer.pool._work(step, now() + PATIENCE_S, answers.append)
+        renewer.pool.start(step, now() + PATIENCE_S, done.put)
+        answers.append(done.get(timeout=PATIENCE_S))
     assert [True, False] * 3 == [isinstance(answer, OSError) for answer in answers]
     wait_logged(PATIENCE_S)
     assert 1 == caplog.text.count("too many connections")

@@ -63,6 +63,11 @@ class Callbacks:
         """Whether a callback is queued or running."""
         return self._under_way > 0
 
+    @property
+    def waiting(self) -> int:
+        """How many callbacks have not started yet."""
+        return self._queue.qsize()
+
     def close(self) -> None:
         """From now on, end each thread as soon as it has nothing to do. Does not wait for that."""
         with self._lock:

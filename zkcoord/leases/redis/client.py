@@ -62,6 +62,8 @@ class RedisClient:
                     _warn_of_eviction()
             if _has_slots(connection):
                 connection = Cluster(connection, address, self._nodes, partial(_open, self._settings))
+            else:
+                connection.zkcoord_batch = None  # see `zkcoord.leases.batch`
             return connection
         except BaseException as error:
             self._nodes.failed(address)

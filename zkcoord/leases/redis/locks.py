@@ -198,6 +198,8 @@ for i = 1, #ARGV[1] / 32 do
 end
 return table.concat(renewed)
 """
+#: The scripts after which a step sends nothing more.
+_WHOLE_STEPS = frozenset((_TAKE, _DROP, _RENEW))
 
 
 class RedisBackend(RedisClient):
@@ -236,8 +238,7 @@ class RedisBackend(RedisClient):
 
     def holder(self, connection: Any, name: str) -> tuple[int, bytes] | tuple[()]:
         def read(node: Any, keys: list[str]) -> Any:
-            node.send_command("MGET", *keys[:2])
-            return node.read_response()
+            return _ask(node, b"*3\r\n" + _pack("MGET", *keys[:2]))
 
         held, token = on_node(connection, name, read)
         return () if held is None else (int(token or 0), held[_OWNER:])
@@ -298,13 +299,35 @@ def _run(connection: Any, script: str, name: str, *values: str | int) -> Any:
 def _evaluate(connection: Any, script: str, count: int, keys: bytes, values: Sequence[str | int]) -> Any:
     rest, size = keys + _pack(*values), 3 + count + len(values)  # faster than redis-py's own packing
     try:
-        connection.send_packed_command([_head("EVALSHA", script, count, size) + rest], check_health=False)
-        return connection.read_response()
+        return _ask(connection, _head("EVALSHA", script, count, size) + rest, is_last=script in _WHOLE_STEPS)
     except Exception as error:
         if type(error).__name__ != "NoScriptError":
             raise
-    connection.send_packed_command([_head("EVAL", script, count, size) + rest], check_health=False)
+    return _ask(connection, _head("EVAL", script, count, size) + rest)
+
+
+def _ask(connection: Any, command: bytes, *, is_last: bool = False) -> Any:
+    """Send a packed command and return its answer. In a `Batch`, it shares the round trip with others."""
+    if (watch := getattr(connection, "zkcoord_watch", None)) is not None:
+        watch.check(connection)
+    if (batch := getattr(connection, "zkcoord_batch", None)) is not None:
+        return batch.ask(_send_together, command, is_last=is_last)
+    connection.send_packed_command([command], check_health=False)
     return connection.read_response()
+
+
+def _send_together(connection: Any, commands: list[bytes]) -> list[Any]:
+    """A `Send`: a pipeline."""
+    from redis.exceptions import ResponseError
+
+    connection.send_packed_command([b"".join(commands)], check_health=False)
+    answers = []
+    for _ in commands:
+        try:
+            answers.append(connection.read_response())
+        except ResponseError as error:
+            answers.append(error)
+    return answers
 
 
 @lru_cache(maxsize=1024)

@@ -47,7 +47,7 @@ from zkcoord.leases.sql.client import SqlClient, kind_of, next_row
 from zkcoord.leases.sql.errors import is_locked, is_missing_table
 from zkcoord.leases.sql.notifications import notifications
 from zkcoord.leases.sql.session import obstacle_of
-from zkcoord.leases.sql.statements import Statements, all_rows
+from zkcoord.leases.sql.statements import Statements, all_rows, if_made
 from zkcoord.leases.sql.tables import MAX_NAME, make_table
 
 #: Longest path in a holder's data, which can have 64 KB in MySQL.
@@ -288,7 +288,7 @@ class SqlBackend(SqlClient):
 
     def renew(self, connection: Any, name: str, owner: str, lease_s: float) -> bool:
         values = {"name": _stored(name), "owner": owner, "lease_s": lease_s}
-        return bool(_run_if_made(connection, "renew", values).rowcount)
+        return bool(if_made(_run, connection, "renew", values).rowcount)
 
     def renew_many(self, connection: Any, names: dict[str, str], lease_s: float) -> set[str]:
         try:
@@ -304,19 +304,19 @@ class SqlBackend(SqlClient):
 
     def drop(self, connection: Any, name: str, owner: str, is_overdue: bool = False) -> bool:
         values = {**_waiter(name, owner), "freed": 0.0 if is_overdue else -1.0}
-        if values["name"] in self._quiet and _run_if_made(connection, "quiet_drop", values).rowcount:
+        if values["name"] in self._quiet and if_made(_run, connection, "quiet_drop", values).rowcount:
             return True
         self._quiet.discard(values["name"])
-        if _run_if_made(connection, "drop", values).rowcount:
+        if if_made(_run, connection, "drop", values).rowcount:
             return True
-        has_waited = _run_if_made(connection, "quit", values).rowcount
-        _run_if_made(connection, "leave", values)
+        has_waited = if_made(_run, connection, "quit", values).rowcount
+        if_made(_run, connection, "leave", values)
         if has_waited and _KINDS[kind_of(connection)] is _POSTGRES:
             _run(connection, "call", values)
         return False
 
     def holder(self, connection: Any, name: str) -> tuple[int, bytes] | tuple[()]:
-        found = next_row(_run_if_made(connection, "look", {"name": _stored(name)}))
+        found = next_row(if_made(_run, connection, "look", {"name": _stored(name)}))
         return (found[1], found[2].encode()) if found and found[3] > 0 else ()
 
     def fence(self, connection: Any, name: str, owner: str, token: int) -> bool | None:
@@ -405,4 +405,3 @@ def _stored(name: str) -> str:
 
 _LOCKS = Statements(lambda kind, _: {**_STATEMENTS, **_KINDS[kind]})
 _run = _LOCKS.run
-_run_if_made = _LOCKS.run_if_made

@@ -14,7 +14,7 @@ from zkcoord._lock.records import Stored
 from zkcoord.leases.backend import Standing, Writer, escape, unescape
 from zkcoord.leases.sql.client import prefix_of
 from zkcoord.leases.sql.locks import _KINDS, _MYSQL, _POSTGRES, _stored, _waiter
-from zkcoord.leases.sql.statements import NO_TABLE, Statements, all_rows
+from zkcoord.leases.sql.statements import NO_TABLE, Statements, all_rows, if_made
 from zkcoord.leases.sql.tables import make_table
 
 _STATEMENTS = {
@@ -130,9 +130,9 @@ def _store(connection: Any, what: str, name: str, records: dict[str, bytes], **v
 
 
 def _run(connection: Any, what: str, name: str, paths: Collection[str] = (), **values: Any) -> Any:
-    """As `Statements.run_if_made`, for a statement about a lock and some of its records."""
+    """As `if_made`, for a statement about a lock and some of its records."""
     values |= {f"n{number}": _stored(path) for number, path in enumerate(paths)}
-    return _RECORDS.run_if_made(connection, what, {**values, "name": _stored(name)}, len(paths))
+    return if_made(_RECORDS.run, connection, what, {**values, "name": _stored(name)}, len(paths))
 
 
 def _parts(kind: str, size: int) -> dict[str, str]:

@@ -20,7 +20,7 @@ from zkcoord.leases.sql import locks
 from zkcoord.leases.sql.client import kind_of, next_row, prefix_of
 from zkcoord.leases.sql.errors import is_locked
 from zkcoord.leases.sql.session import obstacle_of
-from zkcoord.leases.sql.statements import NO_TABLE, Statements, all_rows
+from zkcoord.leases.sql.statements import NO_TABLE, Statements, all_rows, if_made
 from zkcoord.leases.sql.tables import make_table
 
 #: A statement that collides with another one is repeated for so many seconds.
@@ -211,11 +211,11 @@ def _has_changed(cursor: Any) -> bool:
 
 
 def _run(connection: Any, what: str, name: str, values: dict[str, Any], size: int = 0) -> Any:
-    """As `Statements.run_if_made`, for a statement about a lock and `size` members. Repeats it after a collision."""
+    """As `if_made`, for a statement about a lock and `size` members. Repeats it after a collision."""
     values, until = {**values, "name": locks._stored(name)}, clock.now() + _COLLIDE_S
     while True:
         try:
-            return _ROSTERS.run_if_made(connection, what, values, size)
+            return if_made(_ROSTERS.run, connection, what, values, size)
         except Exception as error:
             if not is_locked(error):
                 raise

@@ -13,8 +13,9 @@ from zkcoord.leases.sql.client import prefix_of
 from zkcoord.leases.sql.errors import is_missing_table
 from zkcoord.leases.sql.session import Result, Session, kind_of, next_row
 from zkcoord.leases.sql.tables import prefixed
+from zkcoord.leases.sql.together import send_together
 
-#: What `Statements.run_if_made` returns if a table is missing.
+#: The result of a statement whose table is missing: it has no rows.
 NO_TABLE = Result([])
 
 
@@ -42,6 +43,8 @@ class Statements:
             if (text := connection.texts.get((self, what, size))) is None:
                 text = prefixed(self.text(connection.kind, what, True, size), prefix_of(connection))
                 text = connection.texts[self, what, size] = connection.tag + text
+            if (batch := getattr(connection, "zkcoord_batch", None)) is not None:
+                return batch.ask(send_together, (text, values)) or connection.run(text, values)
             return connection.run(text, values)
         _check_file(connection)
         is_raw = not hasattr(connection, "exec_driver_sql")
@@ -53,15 +56,6 @@ class Statements:
         cursor.execute(text, values)
         return cursor
 
-    def run_if_made(self, connection: Any, what: str, values: dict[str, Any], size: int = 0) -> Any:
-        """As `run`, but return `NO_TABLE`, which has no rows, if a table is missing."""
-        try:
-            return self.run(connection, what, values, size)
-        except Exception as error:
-            if is_missing_table(error):
-                return NO_TABLE
-            raise
-
     def _spell(self, kind: str, what: str, is_raw: bool, size: int = 0) -> str:
         """Return a statement with the placeholders of its driver if `is_raw`, and else with those of SQLAlchemy."""
         parts = self._parts_of(kind, size)
@@ -71,6 +65,16 @@ class Statements:
         while "{" in text:
             text = text.format_map(parts)
         return re.sub(r":(\w+)", r"%(\1)s", text) if is_raw and kind != "sqlite3" else text
+
+
+def if_made(run: Callable[..., Any], *arguments: Any) -> Any:
+    """Call a `Statements.run`, but return `NO_TABLE` if a table is missing. Only a write creates its table."""
+    try:
+        return run(*arguments)
+    except Exception as error:
+        if is_missing_table(error):
+            return NO_TABLE
+        raise
 
 
 def all_rows(cursor: Any) -> list[Any]:

@@ -1,0 +1,149 @@
+"""
+`Backlog`: the requests that wait in this process for a thread of a `Pool`, and when each of them is late.
+
+A request's deadline limits the server's silence, not the time in this process. So each time that the server answers
+an earlier request, the deadlines of all that wait behind it begin again. If the server is silent, none of them moves,
+and all requests fail at their own deadlines, however many there are.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Hashable, Iterable
+from contextlib import suppress
+from typing import Any, Protocol
+
+from zkcoord._runtime import clock
+from zkcoord._runtime.log import EventLog, get_logger
+from zkcoord.leases.backend import Lane
+
+log: EventLog = get_logger("lease")
+
+#: A server that has answered within so many seconds is not to blame for a caller's timeout.
+_LATELY_S = 0.5
+
+#: While both kinds wait, polls get one turn after so many turns of others. Otherwise a busy process would never poll.
+_POLL_AFTER = 15
+
+
+class Progress(Protocol):
+    """What a request waits for: first the `Backlog`, and then the connection on which it runs."""
+
+    #: Until then, the time has passed in this process, and not in a wait for a silent server.
+    moved_at: float
+
+
+class Request:
+    """
+    One run of a step.
+
+    Attributes:
+        callback: gets the step's result or error.
+        latest: when its caller stops waiting, even if the server answers. It is not sent after that.
+        subject: what it is about, if a second request about the same is needless while this one waits.
+        is_repeated: whether it has failed in a batch, and now runs alone.
+    """
+
+    subject: Hashable = None
+    is_poll = False
+    is_repeated = False
+
+    def __init__(
+        self,
+        step: Callable[[Any], Any],
+        callback: Callable[[Any], object] | None,
+        backlog: Backlog,
+        deadline: float,
+        latest: float,
+    ) -> None:
+        self.step = step
+        self.callback = callback
+        self.backlog = backlog
+        self.progress: Progress = backlog
+        self.latest = latest
+        self._deadline = deadline
+        self._made_at = clock.now()
+
+    @property
+    def ends_at(self) -> float:
+        """When it fails, unless the server answers it or an earlier request before that."""
+        return min(self.latest, self._deadline + max(0.0, self.progress.moved_at - self._made_at))
+
+    def is_held_up_here(self, now: float) -> bool:
+        """Return whether its caller's time is up only because of the other requests of this process."""
+        moved_at = self.progress.moved_at
+        has_waited = self.progress is self.backlog or moved_at > self._made_at
+        return has_waited and self.backlog.is_answered and self.latest <= now < moved_at + _LATELY_S
+
+    def finish(self, answer: object) -> None:
+        """Hand over the step's result or error. Does not raise, since other requests wait for this thread."""
+        try:
+            if self.callback is not None:
+                self.callback(answer)
+        except Exception:
+            log.exception("callback.failed", callback=repr(self.callback))
+
+
+class Backlog:
+    """
+    The waiting requests of one lane. Thread-safe without a lock: each change is one operation of a deque or dict.
+
+    Attributes:
+        moved_at: as in `Progress`.
+        is_answered: False from a failed request until the next one that works.
+    """
+
+    def __init__(self, lane: Lane) -> None:
+        self.lane = lane
+        self.moved_at: float = float("-inf")
+        self.is_answered: bool = True
+        self._repeated: deque[Request] = deque()
+        self._urgent: deque[Request] = deque()
+        self._polls: deque[Request] = deque()
+        self._subjects: dict[Hashable, Request] = {}
+        self._since_poll = 0
+
+    def __len__(self) -> int:
+        return len(self._repeated) + len(self._urgent) + len(self._polls)
+
+    def add(self, request: Request) -> None:
+        """Queue a request, unless another one with its subject is still waiting."""
+        earlier = self._subjects.get(request.subject)
+        if earlier is not None and clock.now() < earlier.ends_at:
+            return
+        if request.subject is not None:
+            self._subjects[request.subject] = request
+        self.alike(request).append(request)
+
+    def repeat(self, requests: Iterable[Request]) -> None:
+        """Queue requests that a batch has not finished, before all others."""
+        for request in requests:
+            request.is_repeated = True
+            request.progress = self
+            self._repeated.append(request)
+
+    def alike(self, request: Request) -> deque[Request]:
+        """Return the requests that may share a batch with this one. In a batch, a poll would hold up the others."""
+        return self._polls if request.is_poll else self._urgent
+
+    def pop(self, like: Request | None = None) -> Request | None:
+        """Return the request whose turn it is, or None. With `like`, only one that is `alike`."""
+        if like is not None:
+            queues = [self.alike(like)]
+        elif self._since_poll < _POLL_AFTER:
+            queues = [self._repeated, self._urgent, self._polls]
+        else:
+            queues = [self._repeated, self._polls, self._urgent]
+        for queue in filter(None, queues):
+            with suppress(IndexError):  # another thread has taken the last one
+                request = queue.popleft()
+                if like is None:
+                    self._since_poll = 0 if request.is_poll or not self._polls else self._since_poll + 1
+                self._subjects.pop(request.subject, None)
+                return request
+        return None
+
+    def note_answer(self, now: float) -> None:
+        """Note that the server has answered a request."""
+        self.moved_at = now
+        self.is_answered = True

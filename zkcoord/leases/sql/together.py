@@ -1,0 +1,87 @@
+"""
+Sends the statements of a `Batch` to PostgreSQL in one round trip, with psycopg or psycopg2.
+
+They form one message, which the server runs as one transaction. It begins only when the whole message has arrived, so
+a client that is paused or cut off keeps no row locked. That would not hold for psycopg's pipeline mode.
+
+A driver may return only the last result of such a message. So each statement appends its rows to a setting of the
+transaction, as JSON, and the last statement reads that.
+
+The statements run in the order of their locks' names, so that two batches lock rows in the same order. A batch waits
+only briefly for a row. After that, it is halved until the blocked statement is found, whose step then runs alone.
+"""
+
+import json
+import re
+import sys
+from functools import lru_cache
+from typing import Any
+
+from zkcoord.leases.batch import RunAloneError
+from zkcoord.leases.refusals import Verdict
+from zkcoord.leases.sql.errors import classify, is_locked
+from zkcoord.leases.sql.session import Result, Session, next_row
+
+#: A statement's text, as for `Session.run`, and its values.
+Statement = tuple[str, dict[str, Any]]
+
+_BEGIN = "SET LOCAL lock_timeout = '100ms'; SET LOCAL zkcoord.answers = ''"
+_APPEND = (
+    "SELECT set_config('zkcoord.answers', concat(current_setting('zkcoord.answers'), ',',"
+    " coalesce(json_agg(answer), '[]')), true) IS NULL FROM answer"
+)
+_END = "SELECT current_setting('zkcoord.answers')"
+
+
+def send_together(session: Session, statements: list[Statement]) -> list[Result | RunAloneError | None]:
+    """A `Send`. The answer None means that nothing was changed, and that the step has to send its own statement."""
+    order = sorted(range(len(statements)), key=lambda number: statements[number][1]["name"])
+    answers = dict(zip(order, _send(session, [statements[number] for number in order]), strict=True))
+    return [answers[number] for number in range(len(statements))]
+
+
+def _send(session: Session, statements: list[Statement]) -> list[Result | RunAloneError | None]:
+    try:
+        return [*map(Result, _rows_of_each(session, statements))]
+    except Exception as error:
+        if not is_locked(error):
+            if classify(error) is Verdict.OUTAGE:
+                raise
+            return [None] * len(statements)  # such as a missing table: each step deals with its own error
+    if len(statements) == 1:
+        return [RunAloneError()]
+    half = len(statements) // 2
+    return _send(session, statements[:half]) + _send(session, statements[half:])
+
+
+def _rows_of_each(session: Session, statements: list[Statement]) -> list[list[Any]]:
+    is_psycopg2 = session.kind == "psycopg2"
+    cursor = session.raw.cursor() if is_psycopg2 else sys.modules["psycopg"].ClientCursor(session.raw)
+    texts = [
+        cursor.mogrify(_appending_rows(text.removeprefix(session.tag)), values) for text, values in statements
+    ]
+    if is_psycopg2:
+        texts = [text.decode() for text in texts]
+    cursor.execute(session.tag + ";".join([_BEGIN, *texts, _END]))
+    while not is_psycopg2 and cursor.nextset():
+        pass
+    answers = next_row(cursor)[0].removeprefix(",")
+    rows: list[list[Any]] = json.loads(f"[{answers}]", object_pairs_hook=_values)
+    return rows
+
+
+def _values(columns: list[tuple[str, Any]]) -> list[Any]:
+    return [value for _, value in columns]
+
+
+@lru_cache(maxsize=256)
+def _appending_rows(text: str) -> str:
+    """Rewrite a statement so that it appends its rows to the setting; a row for each change if it returns none."""
+    outline, count = text, 1
+    while count:  # Blank out all that stands in parentheses, to find where the statement's own WITH ends.
+        outline, count = re.subn(r"\([^()]*\)", lambda part: " " * len(part[0]), outline)
+    start = next(re.finditer(r"\b(SELECT|INSERT|UPDATE|DELETE)\b", outline)).start()
+    earlier, main = text[:start].strip(), text[start:]
+    if not main.startswith("SELECT") and "RETURNING" not in outline:
+        main += " RETURNING 1"
+    return f"{earlier + ',' if earlier else 'WITH'} answer AS ({main}) {_APPEND}"
