@@ -15,6 +15,7 @@ from zkcoord.leases.backend import describe, shut_down
 from zkcoord.leases.passwords import connecting
 from zkcoord.leases.redis import errors
 from zkcoord.leases.redis.cluster import Cluster, Nodes
+from zkcoord.leases.redis.failover import MasterWatch
 from zkcoord.leases.redis.sentinel import no_master
 from zkcoord.leases.redis.settings import Address, Settings, settings_of
 from zkcoord.leases.redis.tls import check_tls
@@ -38,6 +39,8 @@ class RedisClient:
     def __init__(self, client: object) -> None:
         self._settings = settings_of(client)
         self._nodes = Nodes(self._settings.nodes, self._settings.remap)
+        sentinels = self._settings.options.get("connection_pool")
+        self._watch = MasterWatch(sentinels) if getattr(sentinels, "is_master", False) else None
         #: Equal for clients with the same server and settings.
         self.key: str = self._settings.key
 
@@ -64,6 +67,8 @@ class RedisClient:
                 connection = Cluster(connection, address, self._nodes, partial(_open, self._settings))
             else:
                 connection.zkcoord_batch = None  # see `zkcoord.leases.batch`
+                if self._watch is not None:
+                    self._watch.attach(connection)
             return connection
         except BaseException as error:
             self._nodes.failed(address)
