@@ -44,6 +44,10 @@ class LeaseDriver(Driver):
         """Check the server's settings and this user's rights, for ``zkcoord doctor``."""
         return ()
 
+    def is_fixed_url(self, url: str) -> bool:
+        """Return whether a URL always leads to the same server, so that it need not be read again."""
+        return False
+
     def has_few_connections(self, client: object) -> bool:
         """Return whether the server allows so few connections that a waiting command should keep none."""
         return False

@@ -2,7 +2,7 @@
 Leases on Redis.
 
 `locks` and `records` have the steps, as Lua scripts. `client` makes the connections, with `settings`, `tls`,
-`sentinel` and `cluster`. `redlock` runs the same steps on a `majority` of several servers. `search`
+`sentinel`, `failover` and `cluster`. `redlock` runs the same steps on a `majority` of several servers. `search`
 finds the keys of all locks, and `health` checks a server.
 """
 
@@ -72,6 +72,9 @@ class RedisDriver(LeaseDriver):
         from zkcoord.leases.redis.health import examine
 
         return examine(connection, backend)
+
+    def is_fixed_url(self, url: str) -> bool:
+        return True
 
     def address(self, client: object) -> str:
         client = split_prefix(client)[0]

@@ -4,10 +4,11 @@ import inspect
 import os
 import re
 from collections.abc import Callable
-from dataclasses import dataclass, field
-from functools import cache, lru_cache
+from dataclasses import dataclass, field, replace
+from functools import cache, cached_property, lru_cache
 from typing import Any
 from urllib.parse import parse_qsl, urlsplit
+from weakref import WeakKeyDictionary
 
 from zkcoord.errors import ConfigError
 from zkcoord.leases.prefix import OPTION, one_prefix, split_prefix
@@ -58,7 +59,7 @@ class Settings:
     namespace: str = NAMESPACE
     has_worked: bool = False
 
-    @property
+    @cached_property
     def key(self) -> str:
         """Equal for clients with the same server and settings."""
         options = {name: value for name, value in self.options.items() if not _TUNING.fullmatch(name)}
@@ -94,6 +95,10 @@ class Settings:
                 raise ConfigError(f"the client's {name} is not the name of a file that this user can read")
 
 
+#: For each of the user's pools, the values that were read, and the settings that were made of them.
+_known_pools: WeakKeyDictionary[Any, tuple[list[object], Settings]] = WeakKeyDictionary()
+
+
 def settings_of(client: Any) -> Settings:
     """Return the settings of a URL, or of any client of redis-py."""
     client, prefix = split_prefix(client)
@@ -106,7 +111,7 @@ def settings_of(client: Any) -> Settings:
             raise ConfigError(
                 f"a prefix for Redis may have letters, digits and _-.:/@, but not the word zkcoord: {prefix!r:.60}"
             )
-        settings.namespace = f"{prefix}{':' * prefix[-1].isalnum()}{NAMESPACE}"
+        return replace(settings, namespace=f"{prefix}{':' * prefix[-1].isalnum()}{NAMESPACE}")
     return settings
 
 
@@ -126,10 +131,22 @@ def _of_client(client: Any) -> Settings:
         if hasattr(client, "master_for"):
             expected = "what Sentinel's master_for(name) returns"
         raise ConfigError(f"client must be {expected}, not {type(client).__name__}")
+    if not isinstance(pool, redis.SentinelConnectionPool | for_asyncio.SentinelConnectionPool):
+        return _of_pool(pool)
     settings = _copy(pool.connection_class, pool.connection_kwargs)
     if isinstance(pool, for_asyncio.SentinelConnectionPool):
         settings.options["connection_pool"] = _sentinels_for_threads(pool)
     return settings
+
+
+def _of_pool(pool: Any) -> Settings:
+    """Return the settings of a pool. They are read again only if they have changed: each new lock object asks."""
+    kind, given = pool.connection_class, pool.connection_kwargs
+    values = [kind, len(given), *map(given.get, _arguments(kind))]
+    known = _known_pools.get(pool)
+    if known is None or known[0] != values:
+        known = _known_pools[pool] = values, _copy(kind, given)
+    return known[1]
 
 
 def _of_url(text: str) -> Settings:

@@ -74,6 +74,9 @@ class SqlDriver(LeaseDriver):
         function = getattr(given, "func", given)  # the text of a `partial` has its arguments
         return f"the database of {getattr(function, '__name__', type(function).__name__)}()"
 
+    def is_fixed_url(self, url: str) -> bool:
+        return "lite" not in url.partition("://")[0].lower()  # the path of a SQLite file may be relative
+
     def has_few_connections(self, client: object) -> bool:
         return not self.address(client).startswith("sqlite")
 

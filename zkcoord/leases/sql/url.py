@@ -2,7 +2,6 @@
 
 import os
 import re
-from functools import cache
 from importlib.util import find_spec
 from typing import Any
 from urllib.parse import urlencode
@@ -51,6 +50,9 @@ _SEVERAL_HOSTS = re.compile(rf"([\w+]+://(?:[^/?]*@)?)({_HOST}(?:,{_HOST})+)(/[^
 
 _UNUSABLE = "client is not a URL that SQLAlchemy can use"
 
+#: The engines, by their URL and the working directory from which a relative path starts.
+_engines: dict[tuple[Any, str], Any] = {}
+
 
 def engine_of(url: Any) -> Any:
     """Return an engine for a text or SQLAlchemy's ``URL``, which is used only for its driver and settings."""
@@ -59,12 +61,12 @@ def engine_of(url: Any) -> Any:
             raise ConfigError("client is the URL of a Redis server, not of a database: use a RedisLock")
         url = clean(url)
     is_relative = re.match("sqlite[^:]*:///(?!/|:|file:)", str(url))
-    return _engine(url, os.getcwd() if is_relative else "")
+    key = url, os.getcwd() if is_relative else ""
+    # Threads that come at the same time may each make an engine, but all of them use the one that is stored first.
+    return _engines.get(key) or _engines.setdefault(key, _new_engine(url))
 
 
-@cache
-def _engine(given: Any, _directory: str) -> Any:
-    """The working directory is for the cache: in another one, a relative path leads to another file."""
+def _new_engine(given: Any) -> Any:
     try:
         from sqlalchemy import create_engine
 
