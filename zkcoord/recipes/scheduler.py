@@ -17,6 +17,7 @@ import asyncio
 import functools
 import inspect
 import logging
+import math
 import os
 from collections.abc import Callable
 from datetime import timedelta
@@ -30,9 +31,10 @@ from zkcoord._runtime.loops import off_loop
 from zkcoord._runtime.threads import OneShotEvent
 from zkcoord._runtime.user_code import user_call, user_call_async
 from zkcoord.recipes._jobs.endings import ending_of
+from zkcoord.recipes._jobs.entries import AsyncEntry, Entry
 from zkcoord.recipes._jobs.slot_names import SlotName
 from zkcoord.recipes._jobs.slots import Slot
-from zkcoord.recipes._jobs.timer import AsyncEntry, AsyncTimer, Entry, Timer
+from zkcoord.recipes._jobs.timer import AsyncTimer, Timer
 from zkcoord.recipes._jobs.timetable import Timetable, timetable_of
 from zkcoord.recipes.scheduled import Decorated
 
@@ -108,6 +110,7 @@ class _PlainEntry(Entry):
     def __init__(self, function: _Function, catch_up_s: float | None) -> None:
         super().__init__(function.job(), function.known.schedule, function.table, catch_up_s)
         self._function = function
+        self.unstoppable_after_s = function.known.options.max_hold or math.inf
 
     def take_part(self, slot: Slot, admit: Callable[[Any], None]) -> None:
         # Decorators above `once` may use the database, too.

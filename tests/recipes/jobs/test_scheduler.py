@@ -11,6 +11,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
+from tests.recipes.jobs.timer_hosts import Fleet
 from tests.support.waiting import PATIENCE_S
 from zkcoord import ConfigError
 from zkcoord._runtime import clock
@@ -18,67 +19,6 @@ from zkcoord._runtime.deadline import Deadline
 from zkcoord.cli.app import run
 from zkcoord.recipes import AsyncScheduler, Scheduler, SlotName, once
 from zkcoord.recipes._jobs.jobs import Job
-
-HOURLY = "CRON_TZ=UTC 0 * * * *"
-
-
-class Fleet:
-    """
-    Hosts that run schedulers.
-
-    Attributes:
-        runs: path, slot, host and true time of each call of a function.
-    """
-
-    def __init__(self, virtual, memory, is_async):
-        self.runs, self.virtual, self.memory, self.is_async = [], virtual, memory, is_async
-
-    def job(self, path="/a", slot=HOURLY, takes_s=0.0, fails=lambda attempt: False, **options):
-        """Return what makes the job's function on a host."""
-
-        def begin(name, attempt):
-            self.runs.append((path, name, self.virtual.host, self.virtual.wall()))
-            if fails(attempt):
-                raise ValueError("broken")
-
-        def plain(name, attempt):
-            begin(name, attempt)
-            clock.sleep(takes_s)
-
-        async def task(name, attempt):
-            begin(name, attempt)
-            await asyncio.sleep(takes_s)
-
-        return lambda: once(
-            path, slot=slot, client=self.memory.url_of(), slot_arg="name", attempt="attempt", **options
-        )(task if self.is_async else plain)
-
-    def start(self, *jobs, **options):
-        """Start a host. Its `stop` stops its scheduler, and waits for that."""
-        host, stops = self.virtual.new_host(), []
-
-        def serve():
-            scheduler = Scheduler(*(make() for make in jobs), **options)
-            stops.append(scheduler.stop)
-            scheduler.run()
-
-        async def serve_async():
-            scheduler = AsyncScheduler(*(make() for make in jobs), **options)
-            stops.append(scheduler.stop)  # not awaited, as by a signal handler
-            await scheduler.run()
-
-        call = host.run(lambda: asyncio.run(serve_async()) if self.is_async else serve())
-        host.stop = lambda: (stops[0](), call.result())
-        self.virtual.sleep(0.001)
-        return host
-
-    def until(self, time):
-        self.virtual.sleep_until(f"2027-01-04T{time}Z")
-
-    def times(self, path="/a"):
-        """Return the slot and the time of day of each run."""
-        found = [(name, datetime.fromtimestamp(at, UTC)) for one, name, _, at in self.runs if one == path]
-        return [(name[11:16], f"{at:%H:%M:%S}") for name, at in found]
 
 
 @pytest.fixture(params=["threads", "asyncio"])
@@ -213,14 +153,12 @@ def test_failing_job_is_logged_and_goes_on(fleet, caplog):
     assert ["failed"] * 2 == [end.outcome for end in ends]
 
 
-def test_job_with_another_schedule_is_logged_and_stops_no_other(fleet, caplog):
-    host = fleet.start(fleet.job(slot="5m"))
-    fleet.until("12:01")
-    host.stop()
+def test_job_that_cannot_be_scheduled_is_logged_and_stops_no_other(fleet, memory, caplog):
+    Job("/a", memory.url).store.put("/a", None, b"of another program", Deadline(1))
     fleet.start(fleet.job(), fleet.job("/b"))
     fleet.until("13:01")
     assert ["/b"] == [path for path, *_ in fleet.runs]
-    assert 2 == caplog.text.count("zkcoord reschedule")
+    assert 2 == caplog.text.count("data that no recipe has written")
 
 
 def test_stop_lets_the_work_finish_but_does_not_wait_for_another_host(fleet, virtual, memory):

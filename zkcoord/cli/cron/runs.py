@@ -25,10 +25,10 @@ from zkcoord.cli.cron.output import NamedOutput
 from zkcoord.cli.run.loop import Busy, Holding, say_later
 from zkcoord.cli.run.slots import SlotRun
 from zkcoord.recipes._jobs.endings import Ending, Result
+from zkcoord.recipes._jobs.entries import Entry, NotWaiting
 from zkcoord.recipes._jobs.jobs import Job, Turn
 from zkcoord.recipes._jobs.loop import Loop
 from zkcoord.recipes._jobs.slots import Slot
-from zkcoord.recipes._jobs.timer import Entry
 from zkcoord.recipes._jobs.timetable import timetable_of
 
 
@@ -123,6 +123,10 @@ class CronEntry(Entry):
         super().__init__(Job(job.path, access.client), schedule, table, orders[job.lines[0].number].catch_up)
         self._lines, self._orders, self._access, self._launcher = job, orders, access, launcher
         self._mailbox: RunMailbox | None = None
+        self.can_run_any_slot = all(
+            (line.command, line.variables) == (job.lines[0].command, job.lines[0].variables)
+            for line in job.lines
+        )
 
     def signal(self, number: int) -> None:
         """Pass a signal on to the run, if there is one."""
@@ -137,10 +141,10 @@ class CronEntry(Entry):
             run.variables, run.is_watched, run.say_of_hook = order.variables, False, output.say
             admit(run)
             try:
-                with suppress(
-                    Busy, Terminated
-                ):  # --wait 0 and another host is at it; or this process is to end
+                with suppress(Terminated):  # This process is to end.
                     run.exit_code()
+            except Busy:  # The job has --wait 0.
+                raise NotWaiting from None
             finally:
                 run.report()
 

@@ -5,5 +5,7 @@ What `once`, `RunOnce` and ``zkcoord run --slot`` share.
 - `endings` says how an attempt has ended, and `hooks` tells ``on_end=``.
 - `jobs` reads and writes a job's records. `slots`, `progress` and `turns` have their rules, without I/O.
 - `timetable`, `zones` and `slot_names` say which slot a moment belongs to.
+- `timer` starts jobs at their planned times (`agenda`), a few at a time (`pacing`); `entries` takes part in one slot.
+- `schedule_keeper` lets timers change a job's schedule. `disputes` has its rules, without I/O.
 - `old_slots` supports the records and the hosts of earlier releases.
 """

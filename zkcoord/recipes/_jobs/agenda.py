@@ -3,6 +3,7 @@
 import heapq
 import math
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from datetime import UTC, datetime
 
 from zkcoord.recipes._jobs.slots import History, Slot, State, slot_at
@@ -10,6 +11,22 @@ from zkcoord.recipes._jobs.timetable import Timetable
 
 #: A running timer may begin a run this many seconds late, however short `catch_up` is. No start is exact.
 ON_TIME_S = 5.0
+
+
+@dataclass(slots=True)
+class Due:
+    """A slot that waits for its run."""
+
+    slot: Slot
+    following: float  # the next planned time, in seconds since 1970
+    since: float  # when it began to wait, by the monotonic clock
+    is_retry: bool = False  # whether an attempt at it has been made
+    paced_s: float = 0.0  # for how long the timer itself has held it back
+
+    def note_wait(self, queued_at: float | None, now: float) -> None:
+        """Count the time for which its run, or the poll before that, has waited behind other jobs."""
+        if queued_at is not None:
+            self.paced_s += now - max(queued_at, self.since)
 
 
 class Agenda:
@@ -53,9 +70,15 @@ def planned_slot(schedule: str, planned: float) -> Slot:
     return slot_at(schedule, datetime.fromtimestamp(planned, UTC).astimezone())
 
 
-def latest_start(planned: float, following: float, catch_up_s: float | None) -> float:
-    """Return until when the first attempt at a planned time may begin. From `following` on, that one is the newest."""
-    return following if catch_up_s is None else min(following, planned + max(catch_up_s, ON_TIME_S))
+def latest_start(due: Due, catch_up_s: float | None) -> float:
+    """
+    Return until when the first attempt at a slot may begin. From the next planned time on, that one is the newest.
+
+    A run that has only waited behind other jobs is on time, however many there are.
+    """
+    if catch_up_s is None:
+        return due.following
+    return min(due.following, due.slot.asked + max(catch_up_s, ON_TIME_S + due.paced_s))
 
 
 def is_owed(slot: Slot, history: History) -> bool:

@@ -371,25 +371,17 @@ class AsyncJob:
             raise ConfigError(f"there is no job at {self.path}: `zkcoord jobs` lists them")
         return self._history(job)
 
-    async def announce(
-        self,
-        slot: Slot,
-        *,
-        tell: Callable[[str], None] = warn,
-        timeout: float | Deadline | None = DEFAULT_TIMEOUT_S,
-    ) -> History:
+    async def announce(self, slot: Slot, *, timeout: float | Deadline | None = DEFAULT_TIMEOUT_S) -> History:
         """
         Make the job and its schedule known without a run, and return its history, which has a plan.
 
         A job without a plan gets that of `slot`, the last planned time, so the run after it is the first that can be
-        missing. Raises `ConfigError` if the job has another schedule.
+        missing. A job that has a schedule keeps it.
         """
         deadline = Deadline.of(timeout)
         while True:
             job, _ = await self._read(slot, deadline)
             history = self._history(job)
-            if doubt := rules.check_schedule(self.path, slot, history):
-                tell(doubt)
             if history.plan:
                 return history
             known = replace(history, every=history.every or slot.every, plan=slot.plan)
@@ -411,12 +403,18 @@ class AsyncJob:
         if not (history.runs or history.plan):
             raise ConfigError(f"{self.path} has no schedule yet: its first run sets it")
         history, done = rules.rescheduled(history, schedule, now)
+        await self.set_schedule(grant, history, done, deadline)
+        return history
+
+    async def set_schedule(
+        self, grant: AsyncGrant, history: History, done: str | None, deadline: Deadline
+    ) -> None:
+        """Store a history with a new schedule, and mark the slot `done`. Call this while holding the lock."""
         writes = {self.path: self._record.encode(**history.fields())}
         if done is not None:
             await self._create(done, history, deadline)
             writes[self._slot_path(done)] = self._record.encode(outcome=State.DONE, attempt=1)
         await self._write(grant, writes, deadline)
-        return history
 
     async def forget(self, timeout: float) -> None:
         """Delete the job and its slots, but nothing else below it. Raises `AcquireTimeoutError` if it is running."""

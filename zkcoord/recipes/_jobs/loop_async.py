@@ -83,6 +83,9 @@ class AsyncLoop:
     #: Whether this call has begun an attempt, and whether it is to begin no more.
     has_worked = is_called_off = False
 
+    #: Whether the work of an attempt is running now.
+    is_working = False
+
     _busy_until = -math.inf
 
     def __init__(
@@ -94,6 +97,9 @@ class AsyncLoop:
         self.timeout = timeout
         self.deadline: Deadline = job.deadline(timeout)
         self._retry_delay_s = retry_delay
+        # A timer sets these two. They are called after each read of the slot, and before the work of each attempt.
+        self.on_answer: Callable[[], None] = lambda: None
+        self.on_work: Callable[[], None] = lambda: None
         self._id = uuid.uuid4().hex[:12]
         self._troubles = 0
         self._was_asked = False
@@ -249,6 +255,7 @@ class AsyncLoop:
         while True:
             is_first = not self._was_asked
             found = await self.ask(again=not is_first)
+            self.on_answer()
             self._was_asked, is_own = True, found.by == self._id
             if found.pause:  # it does not hide a failure here
                 return replace(self._failure or Result(State.SKIPPED), pause=found.pause)
@@ -282,7 +289,12 @@ class AsyncLoop:
         if self.is_called_off and not self.is_busy:  # the timer has given up waiting
             raise CalledOff
         self.has_worked, self._busy_until = True, math.inf
-        now.ending = ending = await self.work(grant, turn)
+        try:
+            self.is_working = True
+            self.on_work()
+            now.ending = ending = await self.work(grant, turn)
+        finally:
+            self.is_working = False
         self._busy_until = clock.now() + _RECORDS_S
         if not isinstance(ending.error, GeneratorExit):  # a caller that is being closed may not wait
             await self._record(grant, now, turn, ending)

@@ -337,27 +337,39 @@ def schedule_text(every: str | None, plan: Plan | None) -> str:
     return f"{every} ({plan.zone})" if plan and plan.zone else every or ""
 
 
+class OtherScheduleError(ConfigError):
+    """The job at `path` has another schedule than this host. A timer acts on this; other callers report it."""
+
+    def __init__(self, text: str, path: str) -> None:
+        super().__init__(text)
+        self.path = path
+
+
+def has_schedule_of(slot: Slot, history: History) -> bool:
+    """Return whether a job has the schedule of a slot, in any spelling. That is also so if either has none."""
+    if slot.every is None or slot.plan is None or history.every is None:
+        return True
+    zone = (history.plan or slot.plan).zone
+    if (slot.every, slot.plan.zone) == (history.every, zone):
+        return True
+    if slot.every in PERIODS_S or history.every in PERIODS_S:
+        return False
+    with suppress(ConfigError):  # This host cannot read the stored schedule.
+        own, stored = parse(slot.every), parse(history.every)
+        if own and stored:
+            return replace(own, zone=slot.plan.zone).agrees(replace(stored, zone=zone), slot.asked)
+    return False
+
+
 def check_schedule(path: str, slot: Slot, history: History) -> str | None:
     """
-    Raise `ConfigError` if a host has another schedule than its job: it would run the job a second time.
+    Raise `OtherScheduleError` if a host has another schedule than its job: it would run the job a second time.
 
     Released programs may mix "minute", "hour" and "day". For them, return the text as a warning.
     """
-    if slot.every is None or slot.plan is None or history.every is None:
-        return None
-    zone = (history.plan or slot.plan).zone
-    if (slot.every, slot.plan.zone) == (history.every, zone):
+    if slot.every is None or slot.plan is None or has_schedule_of(slot, history):
         return None
     simple = [every in PERIODS_S for every in (slot.every, history.every)]
-    if not any(simple):
-        with suppress(ConfigError):  # this host cannot read the stored one
-            own, stored = parse(slot.every), parse(history.every)
-            if (
-                own
-                and stored
-                and replace(own, zone=slot.plan.zone).agrees(replace(stored, zone=zone), slot.asked)
-            ):
-                return None
     wanted = f"CRON_TZ={slot.plan.zone} {slot.every}" if slot.plan.zone and not simple[0] else slot.every
     text = (
         f"{path} has the schedule {schedule_text(history.every, history.plan)}, but this host has"
@@ -371,7 +383,7 @@ def check_schedule(path: str, slot: Slot, history: History) -> str | None:
         )
     if all(simple) and (slot.every == history.every or not (history.plan and history.plan.is_fixed)):
         return text
-    raise ConfigError(f"not run: {text}")
+    raise OtherScheduleError(f"not run: {text}", path)
 
 
 def rescheduled(history: History, schedule: str, now: datetime) -> tuple[History, str | None]:

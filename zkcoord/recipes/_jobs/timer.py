@@ -2,90 +2,101 @@
 """
 The timer under `Scheduler` and ``zkcoord cron``: starts the loop of each job at its planned times.
 
-Every host has one, and none leads: the loop decides which host does the work. One task sleeps until the next planned
-time of any job. A job has a task of its own only while it takes part in a slot, so no job waits for another.
+Every host has one, and none leads: the loop decides which host does the work. One task, the ticker, sleeps until the
+next planned time of any job. It starts a worker for each run (`entries`), and for each poll of a job's schedule
+(`schedule_keeper`), at the pace that `pacing` allows. Only the ticker changes the state of the jobs; workers post their
+results to it.
 """
 
+import heapq
 import logging
+import math
+from collections import deque
 from collections.abc import Callable
 from functools import partial
+from itertools import count
 from typing import Any
 
-from zkcoord import AcquireTimeoutError, ZkCoordError
 from zkcoord._runtime import clock
-from zkcoord._runtime.mutex import Mutex
 from zkcoord._runtime.threads import OneShotEvent, current, spawn
 from zkcoord.errors import explain
-from zkcoord.recipes._jobs.agenda import Agenda, is_owed, latest_start, planned_slot
-from zkcoord.recipes._jobs.jobs import Job
-from zkcoord.recipes._jobs.loop import CalledOff, Loop, TooLate
-from zkcoord.recipes._jobs.slots import Slot
-from zkcoord.recipes._jobs.timer_async import AGAIN_S as AGAIN_S
+from zkcoord.recipes._jobs.agenda import Agenda, Due, is_owed, planned_slot
+from zkcoord.recipes._jobs.disputes import Rival
+from zkcoord.recipes._jobs.entries import AGAIN_S, Entry, Run, is_outage
+from zkcoord.recipes._jobs.pacing import Pace
+from zkcoord.recipes._jobs.schedule_keeper import ScheduleKeeper, Standing
+from zkcoord.recipes._jobs.slots import History, schedule_text
 from zkcoord.recipes._jobs.timer_async import LEAVE_S as LEAVE_S
 from zkcoord.recipes._jobs.timer_async import LOOK_S as LOOK_S
-from zkcoord.recipes._jobs.timer_async import SPREAD_S as SPREAD_S
+from zkcoord.recipes._jobs.timer_async import MOST_HUNG as MOST_HUNG
 from zkcoord.recipes._jobs.timer_async import STOP_LOOK_S as STOP_LOOK_S
-from zkcoord.recipes._jobs.timer_async import AsyncEntry as AsyncEntry
 from zkcoord.recipes._jobs.timer_async import AsyncTimer as AsyncTimer
-from zkcoord.recipes._jobs.timer_async import is_outage as is_outage
-from zkcoord.recipes._jobs.timetable import Timetable
 
 
-class Entry:
-    """
-    One job of a timer. A subclass says how it is run, and where messages go.
+class _JobState:
+    """What the timer knows of one job."""
 
-    Args:
-        job: its records.
-        schedule: the checked text of its slot.
-        table: its planned times.
-        catch_up_s: how late its first attempt at a slot may begin; None = until the next slot is due.
-    """
+    def __init__(self, entry: Entry) -> None:
+        self.entry = entry
+        self.keeper = ScheduleKeeper(entry.job, entry.schedule, entry.table, entry.tell)
+        self.is_known = False  # whether its first poll has ended
+        self.may_run = False  # whether the job had this timer's schedule at the last poll
+        self.is_in_outage = False
+        self.due: Due | None = None  # the newest planned time that waits
+        self.retry: Due | None = None  # an unfinished slot, which comes before `due`
+        self.left_to_others: Due | None = None  # the last planned time at which the job had another schedule
+        self.run: Run | None = None
+        self.hung: list[Run] = []
+        self.poller: Any = None
+        self.poll_at = math.inf
+        # Since when a run and a poll have waited for the pace; None = none is waiting.
+        self.run_queued_at: float | None = None
+        self.poll_queued_at: float | None = None
 
-    def __init__(self, job: Job, schedule: str, table: Timetable, catch_up_s: float | None) -> None:
-        self.job, self.schedule, self.table, self.catch_up_s = job, schedule, table, catch_up_s
-        self.is_known = False  # whether the store has been told of it
-        self.is_active = False  # whether it has a worker, or is about to get one
-        self.due: tuple[float, float] | None = None  # the newest planned time that waits for it, and the next
-        self.worker: Any = None
-        self.loop: Loop | None = None
 
-    def take_part(self, slot: Slot, admit: Callable[[Loop], None]) -> None:
-        """Run the job's loop for a slot. Give the loop to `admit` first."""
-        raise NotImplementedError
+class _Start:
+    """A run or a poll of a job, for the `Pace`."""
 
-    def tell(self, level: int, text: str, error: BaseException | None = None) -> None:
-        """Report something about this job. `error` is one whose traceback may help."""
-        raise NotImplementedError
+    def __init__(self, state: _JobState, *, is_poll: bool) -> None:
+        self.state = state
+        self.is_poll = is_poll
 
 
 class Timer:
     """Runs from `start` until `stop`, once."""
 
     def __init__(self, entries: list[Entry]) -> None:
-        self._entries = entries
-        self._mutex = Mutex()  # for `is_active` and `due` of the entries
+        self._states = [_JobState(entry) for entry in entries]
         self._stopped = OneShotEvent()
+        self._wakeup = OneShotEvent()
+        self._inbox: deque[Callable[[], None]] = deque()
+        self._pace: Pace[_Start] = Pace()
+        self._polls: list[tuple[float, int, _JobState]] = []  # a heap, by `poll_at`
+        self._poll_numbers = count()
+        self._next_hung_at = math.inf
+        self._no_threads_until = -math.inf
         self._began = clock.wall()
         self._ticker: Any = None
 
     def start(self) -> None:
-        self._ticker = spawn(self._tick, Agenda([one.table for one in self._entries], self._began))
+        self._ticker = spawn(self._tick, Agenda([state.entry.table for state in self._states], self._began))
+
+    # --- stopping, from any thread
 
     def call_off(self) -> None:
         """Begin no more work. Does not wait."""
         self._stopped.set()
-        for entry in self._entries:
-            if (loop := entry.loop) is not None:
-                loop.call_off()
+        self._wakeup.set()
+        for run in self._runs():
+            run.call_off()
 
     @property
     def is_busy(self) -> bool:
         """Whether a job is working or recording its end, other than the one that asks."""
-        return any(self._is_busy(one) and one.worker is not current() for one in self._entries)
+        return any(run.is_busy and run.worker is not current() for run in self._runs())
 
     def stop(self, timeout: float | None = None) -> bool:
-        """Begin no more work, and wait for that which has begun. Return whether it has ended."""
+        """Begin no more work, and wait for that which has begun and is not hung. Return whether all has ended."""
         until = clock.deadline_in(timeout)
         self.call_off()
         while self.is_busy:
@@ -96,128 +107,262 @@ class Timer:
         until = min(until, clock.now() + LEAVE_S)
         while self._others() and clock.now() < until:
             OneShotEvent().wait_until(clock.now() + STOP_LOOK_S / 10)
-        return True
+        return not any(run.is_hung and run.worker is not current() for run in self._runs())
+
+    def _runs(self) -> list[Run]:
+        return [run for state in self._states for run in (state.run, *state.hung) if run is not None]
 
     def _others(self) -> list[Any]:
-        workers = [self._ticker, *(one.worker for one in self._entries)]
+        pollers = (state.poller for state in self._states)
+        workers = [self._ticker, *pollers, *(run.worker for run in self._runs())]
         return [one for one in workers if one not in (None, current()) and one.is_alive()]
 
-    @staticmethod
-    def _is_busy(entry: Entry) -> bool:
-        loop = entry.loop
-        return loop is not None and loop.is_busy
+    # --- the workers
+
+    def _post(self, action: Callable[..., None], *arguments: object) -> None:
+        """Have the ticker call a method."""
+        self._inbox.append(partial(action, *arguments))
+        self._wakeup.set()
+
+    def _take_part(self, start: _Start, run: Run) -> None:
+        try:
+            run.take_part()
+        finally:
+            self._post(self._on_run_ended, start, run)
+
+    def _poll(self, start: _Start) -> None:
+        state = start.state
+        try:
+            standing = state.keeper.poll(clock.wall() if state.is_known else self._began)
+        except Exception as error:
+            self._post(self._on_poll_failed, start, error)
+        else:
+            self._post(self._on_polled, start, standing)
+
+    # --- the ticker
 
     def _tick(self, agenda: Agenda) -> None:
-        waiting = self._entries[::-1]  # for a worker, the first one last
+        for state in self._states:
+            self._queue_poll(state)
         while True:
+            wakeup = self._wakeup = OneShotEvent()
+            while self._inbox and not self._stopped.is_set():
+                self._inbox.popleft()()
+            if self._stopped.is_set():
+                return
             for number, planned, following in agenda.due(clock.wall()):
-                if not self._wake(self._entries[number], (planned, following)):
-                    waiting.append(self._entries[number])
-            pause_s = LOOK_S
-            if waiting:
-                pause_s = AGAIN_S
-                if self._wake(waiting[-1], None):
-                    pause_s = SPREAD_S
-                    waiting.pop()
-            if self._stopped.wait_until(clock.now() + min(pause_s, agenda.next_at - clock.wall())):
-                return
+                self._on_due(self._states[number], planned, following)
+            self._queue_due_polls()
+            if clock.now() >= self._next_hung_at:
+                self._leave_hung_runs()
+            while clock.now() >= self._no_threads_until and (start := self._pace.admit(clock.now())):
+                self._begin(start)
+            wakeup.wait_until(self._next_tick_at(agenda))
 
-    def _wake(self, entry: Entry, due: tuple[float, float] | None) -> bool:
-        """Give a job its newest planned time, and a worker unless it has one. False if there is no thread for that."""
-        with self._mutex:
-            entry.due = due or entry.due
-            if entry.is_active or (entry.is_known and entry.due is None):
-                return True
-            try:
-                entry.is_active = True
-                entry.worker = spawn(self._work, entry)
-            except RuntimeError as error:
-                entry.is_active = False
-                entry.tell(logging.WARNING, f"cannot start yet: {error}")
-            return entry.is_active
+    def _next_tick_at(self, agenda: Agenda) -> float:
+        return min(
+            clock.now() + min(LOOK_S, agenda.next_at - clock.wall()),
+            self._polls[0][0] if self._polls else math.inf,
+            self._next_hung_at,
+            self._no_threads_until if clock.now() < self._no_threads_until else self._pace.next_at,
+        )
 
-    def _work(self, entry: Entry) -> None:
-        """Take part in a job's slots until none is due."""
+    def _begin(self, start: _Start) -> None:
+        """Give a run or a poll its worker."""
+        state = start.state
         try:
-            if not entry.is_known:
-                self._announce(entry)
-            while due := self._take_due(entry):
-                self._take_part(entry, *due)
-        except BaseException:
-            entry.is_active = False
-            raise
+            self._begin_poll(start) if start.is_poll else self._begin_run(start)
+        except RuntimeError as error:
+            state.entry.tell(logging.WARNING, f"cannot start yet: {error}")
+            self._no_threads_until = clock.now() + AGAIN_S
+            self._pace.answered(start, clock.now())
+            self._pace.add(start, is_poll=start.is_poll)
 
-    def _take_due(self, entry: Entry) -> tuple[float, float] | None:
-        with self._mutex:
-            due, entry.due = None if self._stopped.is_set() else entry.due, None
-            if due is None:
-                entry.is_active, entry.worker = False, None
-            return due
+    # --- runs
 
-    def _announce(self, entry: Entry) -> None:
-        """Make a job known, and find out whether its last planned time before the start is to be made up."""
-        planned, following = entry.table.around(self._began)
-        slot, has_waited = planned_slot(entry.schedule, planned), False
-        while True:
+    def _on_due(self, state: _JobState, planned: float, following: float) -> None:
+        due = Due(planned_slot(state.entry.schedule, planned), following, clock.now())
+        if state.due is not None and state.due.slot.name != due.slot.name:
+            state.entry.tell(logging.WARNING, f"{state.due.slot.name} is skipped: {self._obstacle(state)}")
+        elif state.run is not None and state.run.is_working:
+            state.entry.tell(logging.WARNING, f"{due.slot.name} has to wait: {self._obstacle(state)}")
+        state.due = due
+        if state.may_run:
+            self._queue_run(state)
+        else:
+            self._queue_poll(state)
+
+    @staticmethod
+    def _obstacle(state: _JobState) -> str:
+        """Return why a planned time of a job has not begun."""
+        run = state.run
+        if run is not None and run.is_working:
+            return f"the run of {run.due.slot.name} is still going on, on this host"
+        if run is not None and run.is_answered:
+            return f"this host is still waiting for the run of {run.due.slot.name} to end"
+        if run is not None or state.poller is not None or state.is_in_outage:
+            return "the store has not answered"
+        return "more jobs are due than this host can start"
+
+    def _queue_run(self, state: _JobState) -> None:
+        if state.may_run and (state.retry or state.due) and state.run is None and state.run_queued_at is None:
+            state.run_queued_at = clock.now()
+            self._pace.add(_Start(state, is_poll=False), is_poll=False)
+
+    def _begin_run(self, start: _Start) -> None:
+        state = start.state
+        due = state.retry or state.due
+        if due is None or not state.may_run:  # A poll has found another schedule meanwhile.
+            state.run_queued_at = None
+            self._pace.answered(start, clock.now())
+            return
+        due.note_wait(state.run_queued_at, clock.now())
+        if len(state.hung) < MOST_HUNG:
+            run = Run(state.entry, due, self._stopped, partial(self._post, self._on_progress, start))
+            state.run = run  # Before the worker starts, so that `call_off` finds it.
             try:
-                history = entry.job.announce(slot, tell=partial(entry.tell, logging.WARNING))
-                break
-            except Exception as error:
-                if self._stopped.is_set():  # the client may have been closed since
-                    return
-                # Such as another schedule. Each planned time tries again, and says so.
-                if not is_outage(error):
-                    entry.is_known = True
-                    self._report(entry, "cannot be scheduled", error)
-                    return
-                if not has_waited:
-                    entry.tell(logging.WARNING, f"waits for its store: {explain(error)}")
-            has_waited = True
-            if self._stopped.wait_until(clock.now() + AGAIN_S):
-                return
-        entry.is_known = True
+                run.worker = spawn(self._take_part, start, run)
+            except RuntimeError:
+                state.run = None
+                raise
+        else:
+            why = f"{MOST_HUNG} earlier calls still hang. Restart this process, and give the function's I/O timeouts"
+            state.entry.tell(logging.ERROR, f"{due.slot.name} is skipped on this host: {why}")
+            self._pace.answered(start, clock.now())
+        if due is state.retry:
+            state.retry = None
+        else:
+            state.due = None
+        state.run_queued_at = None
+        self._queue_run(state)
+
+    def _on_progress(self, start: _Start, run: Run) -> None:
+        self._pace.answered(start, clock.now())
+        self._next_hung_at = min(self._next_hung_at, run.hung_at)
+
+    def _on_run_ended(self, start: _Start, run: Run) -> None:
+        state = start.state
+        self._pace.answered(start, clock.now())
+        if run is not state.run:
+            state.hung.remove(run)
+            state.entry.tell(logging.WARNING, f"the hung call for {run.due.slot.name} has returned")
+            return
+        state.run = None
+        if run.has_other_schedule:
+            state.may_run = False
+            if state.due is None and not run.due.is_retry:
+                state.due = run.due
+            self._queue_poll(state)
+        self._queue_run(state)
+
+    def _leave_hung_runs(self) -> None:
+        """Go on without the runs that ``max_hold`` could not stop, as another host would: first retry their slots."""
+        self._next_hung_at = math.inf
+        for state in self._states:
+            run = state.run
+            if run is None or not run.is_working:
+                continue
+            if not run.is_hung:
+                self._next_hung_at = min(self._next_hung_at, run.hung_at)
+                continue
+            run.call_off()
+            state.hung.append(run)
+            state.run = None
+            state.retry = Due(run.due.slot, run.due.following, clock.now(), is_retry=True)
+            state.entry.tell(
+                logging.ERROR,
+                f"the call for {run.due.slot.name} still runs after max_hold={state.entry.unstoppable_after_s:g}, and"
+                f" cannot be stopped: the job goes on without it (hung call {len(state.hung)} of at most {MOST_HUNG})",
+            )
+            self._queue_run(state)
+
+    # --- polls of the schedule
+
+    def _queue_poll(self, state: _JobState) -> None:
+        if state.poller is None and state.poll_queued_at is None:
+            state.poll_at = math.inf
+            state.poll_queued_at = clock.now()
+            self._pace.add(_Start(state, is_poll=True), is_poll=True)
+
+    def _queue_due_polls(self) -> None:
+        while self._polls and self._polls[0][0] <= clock.now():
+            poll_at, _, state = heapq.heappop(self._polls)
+            if poll_at == state.poll_at:  # Otherwise, a planned time has caused an earlier poll.
+                self._queue_poll(state)
+
+    def _begin_poll(self, start: _Start) -> None:
+        state = start.state
+        state.poller = spawn(self._poll, start)
+        if state.due is not None and not state.may_run:
+            state.due.note_wait(state.poll_queued_at, clock.now())
+        state.poll_queued_at = None
+
+    def _end_poll(self, start: _Start, again_s: float | None) -> None:
+        state = start.state
+        state.poller = None
+        self._pace.answered(start, clock.now())
+        if again_s is not None:
+            state.poll_at = clock.now() + again_s
+            heapq.heappush(self._polls, (state.poll_at, next(self._poll_numbers), state))
+
+    def _on_poll_failed(self, start: _Start, error: Exception) -> None:
+        state = start.state
+        if is_outage(error):
+            if not state.is_in_outage:
+                state.entry.tell(logging.WARNING, f"waits for its store: {explain(error)}")
+            state.is_in_outage = True
+            self._end_poll(start, AGAIN_S)
+            return
+        # Such as a path that another recipe uses. Each planned time tries again, and reports its own error.
+        state.entry.report("cannot be scheduled", error)
+        self._end_poll(start, None)
+        if state.is_known and not state.may_run:
+            state.due = None  # Its run would be refused again, and cause the same poll.
+        state.is_known = state.may_run = True
+        self._queue_run(state)
+
+    def _on_polled(self, start: _Start, standing: Standing) -> None:
+        state = start.state
+        self._end_poll(start, standing.again_s)
+        if not standing.is_own:
+            self._leave_to_others(state, standing.history)
+        elif standing.former is not None:
+            self._catch_up_after_change(state, standing, standing.former)
+        elif not state.is_known:
+            self._catch_up_after_start(state, standing.history)
+        state.is_known = True
+        state.is_in_outage = False
+        state.may_run = standing.is_own
+        self._queue_run(state)
+
+    @staticmethod
+    def _leave_to_others(state: _JobState, history: History) -> None:
+        if state.due is not None:
+            why = f"the job has the schedule {schedule_text(history.every, history.plan)} of other hosts"
+            state.entry.tell(logging.WARNING, f"{state.due.slot.name} is not run: {why}")
+            state.left_to_others = state.due
+        state.due = state.retry = None
+
+    @staticmethod
+    def _catch_up_after_change(state: _JobState, standing: Standing, former: Rival) -> None:
+        """Queue what the hosts with the former schedule have left undone."""
+        entry, now = state.entry, clock.wall()
+        missed, state.left_to_others = state.left_to_others, None
+        if missed and former.owes(missed.slot.asked, missed.following, standing.history, now):
+            state.due = state.due or missed
+        slot = standing.unfinished if entry.can_run_any_slot else None
+        if slot and (entry.catch_up_s is None or now <= slot.asked + entry.catch_up_s):
+            state.retry = Due(slot, entry.table.around(now)[1], clock.now(), is_retry=True)
+
+    def _catch_up_after_start(self, state: _JobState, history: History) -> None:
+        """Queue the last planned time before the start, if it has been missed."""
+        entry = state.entry
+        planned, following = entry.table.around(self._began)
+        slot = planned_slot(entry.schedule, planned)
         if not is_owed(slot, history):
             return
         if entry.catch_up_s is not None and self._began > planned + entry.catch_up_s:
             if not any(run.slot == slot.name for run in history.runs):
                 entry.tell(logging.WARNING, f"{slot.name} is not made up: it is too late for that")
             return
-        with self._mutex:
-            entry.due = entry.due or (planned, following)
-
-    def _take_part(self, entry: Entry, planned: float, following: float) -> None:
-        slot = planned_slot(entry.schedule, planned)
-        latest = latest_start(planned, following, entry.catch_up_s)
-
-        def admit(loop: Loop) -> None:
-            loop.latest_start, loop.has_caller, entry.loop = latest, False, loop
-            if self._stopped.is_set():
-                loop.call_off()
-
-        while True:
-            try:
-                return entry.take_part(slot, admit)
-            except CalledOff:
-                return
-            except TooLate:
-                entry.tell(logging.WARNING, f"{slot.name} is not made up: it is too late for that")
-                return
-            except (Exception, SystemExit) as error:
-                # The job's own time limit may have ended its wait, for another host or for the store.
-                has_only_waited = not (entry.loop and entry.loop.has_worked)
-                if has_only_waited and isinstance(error, AcquireTimeoutError):
-                    return
-                if not (has_only_waited and is_outage(error) and clock.wall() < latest):
-                    self._report(entry, f"{slot.name} has failed on this host", error)
-                    return
-            finally:
-                entry.loop = None
-            if self._stopped.wait_until(clock.now() + AGAIN_S):
-                return
-
-    @staticmethod
-    def _report(entry: Entry, what: str, error: BaseException) -> None:
-        if isinstance(error, ZkCoordError):
-            entry.tell(logging.ERROR, f"{what}: {explain(error)}")
-        else:
-            entry.tell(logging.ERROR, what, error)
+        state.due = state.due or Due(slot, following, clock.now())

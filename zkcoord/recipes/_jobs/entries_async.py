@@ -1,0 +1,180 @@
+"""A job of a timer, and its part in one slot."""
+
+import logging
+import math
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+from zkcoord import AcquireTimeoutError, ConnectionLostError, ZkCoordError
+from zkcoord._runtime import clock
+from zkcoord._runtime.tasks import OneShotEvent
+from zkcoord.errors import explain
+from zkcoord.recipes._jobs.agenda import Due, latest_start
+from zkcoord.recipes._jobs.jobs_async import MOMENT_S, AsyncJob
+from zkcoord.recipes._jobs.loop_async import AsyncLoop, CalledOff, TooLate
+from zkcoord.recipes._jobs.slots import OtherScheduleError, Slot, State
+from zkcoord.recipes._jobs.timetable import Timetable
+from zkcoord.znodes import Deadline
+
+#: Seconds until a store is asked again that has not answered, and until a job that has got no thread gets another try.
+AGAIN_S = 1.0
+
+#: Least seconds after ``max_hold`` in which a function can notice the loss of its lock, and return.
+_NOTICE_S = 1.0
+
+
+class NotWaiting(Exception):
+    """`Entry.take_part` has found the job's lock taken, and is not to wait for it."""
+
+
+class AsyncEntry:
+    """
+    One job of a timer. A subclass says how it is run, and where messages go.
+
+    Args:
+        job: its records.
+        schedule: the checked text of its slot.
+        table: its planned times.
+        catch_up_s: how late its first attempt at a slot may begin; None = until the next slot is due.
+    """
+
+    #: The ``max_hold`` of work that nothing can stop, which the timer then leaves behind.
+    unstoppable_after_s: float = math.inf
+
+    #: Whether its work does not depend on the planned time, so that it can retry a slot of a former schedule.
+    can_run_any_slot = True
+
+    def __init__(self, job: AsyncJob, schedule: str, table: Timetable, catch_up_s: float | None) -> None:
+        self.job = job
+        self.schedule = schedule
+        self.table = table
+        self.catch_up_s = catch_up_s
+
+    async def take_part(self, slot: Slot, admit: Callable[[AsyncLoop], None]) -> None:
+        """Run the job's loop for a slot. Give the loop to `admit` first."""
+        raise NotImplementedError
+
+    def tell(self, level: int, text: str, error: BaseException | None = None) -> None:
+        """Report something about this job. `error` is one whose traceback may help."""
+        raise NotImplementedError
+
+    def report(self, what: str, error: BaseException) -> None:
+        if isinstance(error, ZkCoordError):
+            self.tell(logging.ERROR, f"{what}: {explain(error)}")
+        else:
+            self.tell(logging.ERROR, what, error)
+
+
+class AsyncRun:
+    """
+    This host's part in one slot.
+
+    Args:
+        entry, due: the job and the slot.
+        stopped: set once the timer is to begin no more work.
+        on_progress: called with this run after the store's first answer, and whenever `hung_at` is set.
+    """
+
+    def __init__(
+        self, entry: AsyncEntry, due: Due, stopped: OneShotEvent, on_progress: Callable[["AsyncRun"], None]
+    ) -> None:
+        self.entry = entry
+        self.due = due
+        self.worker: Any = None  # the task that calls `take_part`
+        self.loop: AsyncLoop | None = None
+        self.is_answered = False
+        self.has_other_schedule = False  # the job has refused the slot for that reason
+        self.hung_at = math.inf  # when the current attempt counts as hung
+        self._stopped = stopped
+        self._on_progress = on_progress
+
+    @property
+    def is_working(self) -> bool:
+        loop = self.loop
+        return loop is not None and loop.is_working
+
+    @property
+    def is_hung(self) -> bool:
+        return self.is_working and clock.now() >= self.hung_at
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether it is working or recording its end, and worth waiting for."""
+        loop = self.loop
+        return loop is not None and loop.is_busy and not self.is_hung
+
+    def call_off(self) -> None:
+        if (loop := self.loop) is not None:
+            loop.call_off()
+
+    async def take_part(self) -> None:
+        """Return once the slot has ended, or this host has given up. Errors are reported."""
+        entry, slot = self.entry, self.due.slot
+        while True:
+            try:
+                return await entry.take_part(slot, self._admit)
+            except CalledOff:
+                return
+            except TooLate:
+                entry.tell(logging.WARNING, f"{slot.name} is not made up: it is too late for that")
+                return
+            except (Exception, SystemExit) as error:
+                if isinstance(error, OtherScheduleError) and error.path == entry.job.path:
+                    self.has_other_schedule = True
+                    return
+                # The job's own time limit may have ended its wait, for another host or for the store.
+                has_only_waited = not (self.loop and self.loop.has_worked)
+                if isinstance(error, NotWaiting) or (
+                    has_only_waited and isinstance(error, AcquireTimeoutError)
+                ):
+                    return await self._tell_if_blocked()
+                is_in_time = clock.wall() < latest_start(self.due, entry.catch_up_s)
+                if not (has_only_waited and is_outage(error) and is_in_time):
+                    entry.report(f"{slot.name} has failed on this host", error)
+                    return
+            finally:
+                self.loop = None
+            if await self._stopped.wait_until(clock.now() + AGAIN_S):
+                return
+
+    def _admit(self, loop: AsyncLoop) -> None:
+        loop.latest_start = latest_start(self.due, self.entry.catch_up_s)
+        loop.has_caller = False
+        loop.on_answer = self._on_answer
+        loop.on_work = self._on_work
+        self.loop = loop
+        if self._stopped.is_set():
+            loop.call_off()
+
+    def _on_answer(self) -> None:
+        self.hung_at = (
+            math.inf
+        )  # Each attempt comes after a read, and must not inherit the limit of the one before.
+        if not self.is_answered:
+            self.is_answered = True
+            self._on_progress(self)
+
+    def _on_work(self) -> None:
+        """An attempt counts as hung at the time at which it would be retried, had ``max_hold`` ended it."""
+        limit_s = self.entry.unstoppable_after_s
+        if self.loop is not None and limit_s < math.inf:
+            until_next_s = self.due.following - clock.wall() - limit_s
+            delay_s = min(self.loop.delay_s(is_own=True), until_next_s / 2)
+            self.hung_at = clock.now() + limit_s + max(_NOTICE_S, delay_s)
+            self._on_progress(self)
+
+    async def _tell_if_blocked(self) -> None:
+        """Report a slot for which this host has stopped waiting, if the lock is held for another slot."""
+        name = self.due.slot.name
+        with suppress(ZkCoordError):
+            runs = (await self.entry.job.read(Deadline(MOMENT_S))).runs
+            if runs and runs[-1].state is State.RUNNING and all(run.slot != name for run in runs):
+                why = f"the run of {runs[-1].slot} is still going on, on {runs[-1].host}"
+                self.entry.tell(logging.WARNING, f"{name} is skipped: {why}")
+
+
+def is_outage(error: BaseException) -> bool:
+    return isinstance(error, ZkCoordError) and (
+        isinstance(error, ConnectionLostError) or error.is_passing_refusal
+    )

@@ -1,0 +1,141 @@
+"""Makes a timer's schedule that of its job, or stands by while other hosts have another. `disputes` has the rules."""
+
+import logging
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+
+from zkcoord import AcquireTimeoutError, GrantLostError
+from zkcoord._lock.records import Stored
+from zkcoord._runtime import clock
+from zkcoord.recipes._jobs import disputes, pauses
+from zkcoord.recipes._jobs.agenda import planned_slot
+from zkcoord.recipes._jobs.disputes import Dispute, Rival, beat_for, dispute_of
+from zkcoord.recipes._jobs.jobs_async import AsyncJob
+from zkcoord.recipes._jobs.slots import RECIPE, History, Slot, has_schedule_of, history_of, schedule_text
+from zkcoord.recipes._jobs.timetable import Timetable
+from zkcoord.znodes import DEFAULT_TIMEOUT_S, Deadline, Record
+
+#: Most seconds until a timer tries again to replace the schedule of a job that is running.
+_BUSY_S = 5.0
+
+
+@dataclass(frozen=True, slots=True)
+class Standing:
+    """The result of a poll."""
+
+    is_own: bool  # whether the job has this timer's schedule
+    history: History
+    again_s: float | None = None  # until the next poll; None = none is needed
+    former: Rival | None = None  # what this timer saw of the former schedule, if the job has just got its own
+    unfinished: Slot | None = None  # a slot of the former schedule that may need a retry
+
+
+class AsyncScheduleKeeper:
+    """One timer's part in the schedule of one job. Only one `poll` runs at a time."""
+
+    def __init__(
+        self, job: AsyncJob, schedule: str, table: Timetable, tell: Callable[[int, str], None]
+    ) -> None:
+        self._job = job
+        self._schedule = schedule
+        self._table = table
+        self._tell = tell
+        self._record = Record(f"{job.path}/{disputes.NAME}", RECIPE)
+        self._is_starting = True
+        self._rival: Rival | None = None  # while the job has another schedule
+        self._warned_of: str | None = None
+
+    async def poll(self, known_since: float) -> Standing:
+        """Read the job's schedule, and act on it. A new job gets the first planned time after `known_since`."""
+        job, deadline = self._job, Deadline(DEFAULT_TIMEOUT_S)
+        paths = [job.path, self._record.path, f"{job.path}/{pauses.NAME}"]
+        record, found, paused = await job.store.read(paths, deadline, is_fresh=True)
+        history = history_of(Record(job.path, RECIPE).decode(record.data) if record else None)
+        if history.plan is None:
+            history = await job.announce(self._slots_around(known_since)[0], timeout=deadline)
+        dispute = dispute_of(self._record.decode(found.data) if found else None)
+        now = clock.wall()
+        last, upcoming = self._slots_around(now)
+        own, stored = schedule_text(last.every, last.plan), schedule_text(history.every, history.plan)
+        gap_s = upcoming.asked - last.asked
+
+        if has_schedule_of(last, history):
+            again_s = await self._send_heartbeat(found, dispute, stored, gap_s, deadline)
+            return self._own(history, again_s)
+
+        rival = self._rival = self._rival or Rival(is_starting=self._is_starting)
+        self._is_starting = False
+        expected = pauses.pauses_of(self._record.decode(paused.data) if paused else None).expected(history)
+        if rival.may_replace(own, stored, dispute, expected, now):
+            next_at = max(now, expected[0] if expected else 0.0)
+            stored_gap_s = history.plan.next_at - history.plan.asked if history.plan else gap_s
+            dispute = replace(dispute.with_rival(stored, next_at, stored_gap_s), rival=stored)
+            dispute = dispute.with_heartbeat(own, gap_s, now)
+            standing = await self._replace(found, dispute, last, upcoming, deadline)
+            return standing or Standing(False, history, min(_BUSY_S, dispute.beat_s))
+
+        if (noted := dispute.with_rival(own, upcoming.asked, gap_s)) != dispute:
+            await self._put(
+                found, noted, deadline
+            )  # If a heartbeat comes first, the next poll notes the rival.
+        if self._warned_of != stored:
+            self._warned_of = stored
+            self._tell(
+                logging.WARNING,
+                f"the job keeps the schedule {stored} of other hosts, but this host has {own}: it does not run the job"
+                " until those hosts are gone. Unless a deployment is under way, give all hosts the same schedule and"
+                " time zone",
+            )
+        return Standing(False, history, dispute.beat_s if dispute.holder == stored else beat_for(gap_s))
+
+    async def _send_heartbeat(
+        self, found: Stored | None, dispute: Dispute, stored: str, gap_s: float, deadline: Deadline
+    ) -> float | None:
+        """Return the seconds until the next heartbeat; None if there is no dispute, or it has ended now."""
+        if found is None:
+            return None
+        if dispute.is_over(clock.wall()):
+            await self._job.store.delete(self._record.path, found, deadline)
+            return None
+        dispute = dispute.with_heartbeat(stored, gap_s, clock.wall())
+        await self._put(found, dispute, deadline)  # A rare conflict costs one of several heartbeats.
+        return dispute.beat_s
+
+    async def _replace(
+        self, found: Stored | None, dispute: Dispute, last: Slot, upcoming: Slot, deadline: Deadline
+    ) -> Standing | None:
+        """Store this timer's schedule. Return None if the job is running, or the dispute has changed meanwhile."""
+        try:
+            async with self._job.lock(label="reschedule", timeout=0) as grant:
+                # The heartbeat comes first, so that no other timer finds the new schedule without one.
+                if not await self._put(found, dispute, deadline):
+                    return None
+                before = await self._job.read(deadline)
+                after, done = disputes.changed(before, last, upcoming)
+                await self._job.set_schedule(grant, after, done, deadline)
+        except (AcquireTimeoutError, GrantLostError):
+            return None
+        run = disputes.unfinished(before, clock.wall())
+        slot = None if run is None else replace(last, name=run.slot, due=run.due, asked=run.asked, former=())
+        return replace(self._own(after, dispute.beat_s), unfinished=slot)
+
+    def _own(self, history: History, again_s: float | None) -> Standing:
+        """Return the standing of a timer whose schedule the job has, and log it if that is new."""
+        former, self._rival = self._rival, None
+        if former is not None:
+            next_at = datetime.fromtimestamp(history.next_at() or 0.0, UTC)
+            change = f"from {former.stored} to {schedule_text(history.every, history.plan)}"
+            text = f"the schedule has changed {change}; the next run is at {next_at:%Y-%m-%d %H:%M:%SZ}"
+            self._tell(logging.WARNING, text)
+        self._is_starting = False
+        self._warned_of = None
+        return Standing(True, history, again_s, former)
+
+    async def _put(self, found: Stored | None, dispute: Dispute, deadline: Deadline) -> bool:
+        data = self._record.encode(**dispute.fields())
+        return await self._job.store.put(self._record.path, found, data, deadline)
+
+    def _slots_around(self, moment: float) -> tuple[Slot, Slot]:
+        planned, following = self._table.around(moment)
+        return planned_slot(self._schedule, planned), planned_slot(self._schedule, following)
