@@ -9,16 +9,21 @@ import os
 import re
 import subprocess
 import sysconfig
+import uuid
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from functools import cache
 from pathlib import Path
 
 import pytest
 
+from tests.leases.guest import ask
+from tests.leases.sites.test_sentinel import Sentinel
+from tests.leases.test_redis_clients import start_cluster
 from tests.releases.running import REPOSITORY, Host, check_out, install, install_release
 from tests.releases.samples import load, releases
 from tests.support import doc_pages
-from tests.support.databases import MariaDb, Postgres, Redis
+from tests.support.databases import MariaDb, NoServerError, Postgres, Redis
 from tests.support.waiting import PATIENCE_S
 from zkcoord.server import EmbeddedServer
 
@@ -132,12 +137,39 @@ def test_old_and_new_clients_share_each_kind_of_lock(release, place, first, old_
         assert re.fullmatch(f"done{refusal}", after["RunOnce"])
 
 
-@pytest.mark.parametrize("release", releases())
-@pytest.mark.parametrize("place", ["zookeeper"], indirect=True)
+WITH_PERMITS = [
+    (release, store) for release in releases("permits-sql.json") for store in ("sqlite", *SERVERS)
+]
+
+
+@pytest.mark.parametrize("first", ["old", "new"])
+@pytest.mark.parametrize(("release", "place"), WITH_PERMITS, indirect=["place"])
+def test_old_and_new_clients_share_permits_limits_and_read_write_locks(
+    release, place, first, old_python, new_python, tmp_path
+):
+    hosts, store = place
+    old, new = (Host(python, hosts, tmp_path) for python in (old_python(release), new_python))
+    holder, other = (old, new) if first == "old" else (new, old)
+
+    with holder.holding(store, "permits.hold"):
+        found = other.call("permits.look", store)
+        assert holder.call("permits.look", store) == found
+
+    recorded = load(release, "permits-sql")
+    for key in ("available", "is granted"):
+        assert {name: lock[key] for name, lock in recorded["read"].items()} == {
+            name: lock[key] for name, lock in found.items()
+        }
+    assert recorded["limits"] == other.call("permits.limits", store)
+
+
+@pytest.mark.parametrize(
+    ("release", "place"), [*((one, "zookeeper") for one in releases()), *WITH_PERMITS], indirect=["place"]
+)
 def test_old_and_new_waiters_share_a_busy_semaphore(release, place, old_python, new_python, tmp_path):
     with ThreadPoolExecutor() as pool:
         sides = [
-            pool.submit(Host(python, place[0], tmp_path).call, "sharing.crowd", side, 4, 5 * TURNS)
+            pool.submit(Host(python, place[0], tmp_path).call, "sharing.crowd", place[1], side, 4, 5 * TURNS)
             for side, python in enumerate((old_python(release), new_python))
         ]
 
@@ -160,17 +192,93 @@ def test_old_and_new_hosts_share_a_job(slot, old_python, new_python, started, tm
 
 
 @pytest.mark.parametrize("place", ["embedded", "redis", "postgres", "sqlite"], indirect=True)
-def test_hosts_of_the_third_release_and_new_ones_make_each_attempt_once(
-    place, old_python, new_python, tmp_path
-):
+@pytest.mark.parametrize("release", releases("records-sql.json"))
+def test_old_and_new_hosts_make_each_attempt_once(release, place, old_python, new_python, tmp_path):
     (hosts, store), count = place, 16
     with ThreadPoolExecutor() as pool:
         sides = [
             pool.submit(Host(python, hosts, tmp_path).call, "sharing.share_jobs", store, side, count)
-            for side, python in enumerate((old_python("ba0aef4c"), new_python))
+            for side, python in enumerate((old_python(release), new_python))
         ]
     old, new = (side.result() for side in sides)
 
     assert [[number, at + 1] for number in range(count) for at in range(1 + number % 2)] == sorted(old + new)
     assert old
     assert new
+
+
+#: The first release that takes each kind of ``client=``; see `programs.clients`.
+CLIENTS = {
+    "cdd79b4d": [
+        "Redis",
+        "master_for",
+        "function",
+        "Engine with connect_args",
+        "Engine with a creator",
+        *(f"Engine with a {event} listener" for event in ("do_connect", "connect", "checkout")),
+    ],
+    "ba0aef4c": [
+        "Redis for asyncio",
+        "ConnectionPool",
+        "RedisCluster",
+        "Redlock",
+        "URL with a schema",
+        "Django's connection",
+        *(
+            f"AsyncEngine of {driver} with a {event} listener"
+            for driver in ("psycopg", "asyncpg")
+            for event in ("connect", "checkout")
+        ),
+    ],
+    "5c2e749a": ["Sentinel's URL", "Prefixed Redis", "Prefixed Engine"],
+}
+
+
+def clients_of(release):
+    """Return the kinds that a release takes. 0.3.0 ran no ``checkout`` listeners, as the upgrade page says."""
+    order = ["ce55082", *CLIENTS]
+    earlier = order[: order.index(release) + 1] if release in order else order
+    kinds = [kind for one in earlier for kind in CLIENTS.get(one, ())]
+    return [kind for kind in kinds if not (release == "5c2e749a" and "checkout" in kind)]
+
+
+@pytest.fixture(scope="module")
+def servers():
+    """The database, and the ports of all servers."""
+    with ExitStack() as stack:
+
+        def start(kind, *arguments):
+            try:
+                return stack.enter_context(kind(*arguments))
+            except NoServerError as error:
+                pytest.skip(str(error))
+
+        postgres, redis = start(Postgres), start(Redis)
+        yield (
+            postgres,
+            {
+                "postgres": postgres.port,
+                "redis": redis.port,
+                "sentinel": start(Sentinel, f"sentinel monitor shop 127.0.0.1 {redis.port} 1").port,
+                "cluster": [node.port for node in start_cluster(start)],
+                "redlock": [start(Redis).port for _ in range(3)],
+            },
+        )
+
+
+@pytest.mark.parametrize("first", ["old", "new"])
+@pytest.mark.parametrize(("release", "kind"), [(one, kind) for one in releases() for kind in clients_of(one)])
+def test_old_and_new_clients_exclude_each_other_with_each_kind_of_client(
+    release, kind, first, servers, old_python, new_python, tmp_path
+):
+    postgres, ports = servers
+    where = ports | {"schema": f"s{uuid.uuid4().hex}"}
+    ask(postgres, f"CREATE SCHEMA {where['schema']}")
+    old, new = (Host(python, "", tmp_path) for python in (old_python(release), new_python))
+    holder, other = (old, new) if first == "old" else (new, old)
+
+    with holder.holding([kind, where], "clients.hold") as token:
+        assert [[token], False] == other.call("clients.holders", [kind, where])
+
+    assert [[], True] == other.call("clients.holders", [kind, where])
+    assert [] == ask(postgres, "SELECT tablename FROM pg_tables WHERE schemaname = 'public'")

@@ -103,4 +103,7 @@ def install_release(release, folder):
         "sqlalchemy",
         "psycopg[binary]",
         "pymysql",
+        "asyncpg",
+        "greenlet",
+        "django",
     )
