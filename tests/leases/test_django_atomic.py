@@ -1,9 +1,11 @@
 """A lock on Django's connection inside ``atomic``: refused on SQLite, and reported once on other databases."""
 
+import gc
 import unittest
 from contextlib import nullcontext
 
 import pytest
+from asgiref.sync import async_to_sync, sync_to_async
 from django.db import connection, connections, transaction
 from django.test import TestCase
 
@@ -27,6 +29,10 @@ def under(lock):
         sell()
 
 
+async def sell_async():
+    await sync_to_async(sell)()
+
+
 def by_default(use):
     zkcoord.configure(client=connection)
     use()
@@ -40,6 +46,8 @@ WRITERS = {
     "writer": lambda: under(SqlReadWriteLock("/a", client=connection).write),
     "locked": lambda: by_default(zkcoord.locked("/a")(sell)),
     "job": lambda: by_default(once("/a", slot="1000d")(sell)),
+    "locked coroutine": lambda: by_default(async_to_sync(zkcoord.locked("/a")(sell_async))),
+    "coroutine job": lambda: by_default(async_to_sync(once("/a", slot="1000d")(sell_async))),
 }
 each_writer = pytest.mark.parametrize("use", WRITERS.values(), ids=WRITERS)
 each_store = pytest.mark.parametrize("store", [nullcontext, fake_store], ids=["real", "fake"])
@@ -53,6 +61,7 @@ def _afresh(monkeypatch):
     _default.reset()
     forget_servers()
     zkcoord.close_connections()
+    gc.collect()  # After an error, async_to_sync leaves its thread to the collector.
 
 
 @pytest.fixture

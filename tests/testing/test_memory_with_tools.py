@@ -1,6 +1,7 @@
 """The fake store under the tools that tests commonly use: frozen and moving clocks, mocks, and unittest."""
 
 import asyncio
+import sys
 import unittest
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
@@ -9,6 +10,7 @@ from unittest import mock
 import pytest
 
 import zkcoord
+from tests.support import programs
 from tests.support.waiting import PATIENCE_S, in_thread
 from zkcoord import AcquireTimeoutError, GrantLostError, Status
 from zkcoord.recipes import AsyncLeaderElection, LeaderElection, RunOnce, once
@@ -22,7 +24,8 @@ NIGHT = datetime(2020, 3, 1, 1, 30, tzinfo=UTC)
 
 @contextmanager
 def frozen(**options):
-    with freezegun.freeze_time(NIGHT, **options) as clock:
+    # freezegun reads each attribute of each loaded module, and some of testcontainers' would connect to Docker.
+    with freezegun.freeze_time(NIGHT, ignore=["testcontainers"], **options) as clock:
         yield clock.move_to
 
 
@@ -200,3 +203,54 @@ def test_a_slot_that_an_earlier_test_has_done_is_reported(zk_fake_store, caplog,
         monkeypatch.delenv("PYTEST_CURRENT_TEST")
     call()  # as in production
     assert [0, 0, 1, 2, 2] == counts
+
+
+DJANGO = """
+import zkcoord
+from django.contrib.contenttypes.models import ContentType as Row
+from django.db import connection, transaction
+from django.test import TestCase
+from zkcoord.recipes import once
+from zkcoord.testing import fake_store
+
+zkcoord.configure(client=connection)
+
+@once("/write", slot="1000d", grant="grant")
+@transaction.atomic
+def write(grant):
+    grant.fence(connection)
+    return Row.objects.create(app_label="shop", model="a").model
+
+@once("/count", slot="1000d")
+async def count():
+    return await Row.objects.filter(app_label="shop").acount()
+
+class First(TestCase):
+    def setUp(self):
+        self.enterContext(fake_store())
+
+    def test_function(self):
+        assert ["a", None] == [write(), write()]
+
+    async def test_coroutine_is_in_the_tests_transaction(self):
+        await Row.objects.acreate(app_label="shop", model="b")
+        assert 1 == await count()
+
+class Second(First):
+    pass
+"""
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("workers", ["1", "2"])
+def test_under_djangos_runner(tmp_path, workers):
+    databases = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "shop.db"}}
+    (tmp_path / "settings.py").write_text(
+        f"INSTALLED_APPS = ['django.contrib.contenttypes']\nDATABASES = {databases}"
+    )
+    (tmp_path / "test_shop.py").write_text(DJANGO)
+    command = [sys.executable, "-m", "django", "test", "--settings=settings", "--parallel", workers]
+    done = programs.run(command, cwd=tmp_path)
+    assert (0, True, False) == (done.returncode, "Ran 4 tests" in done.stderr, "not run" in done.stderr), (
+        done.stderr
+    )

@@ -16,6 +16,7 @@ from zkcoord import _platform
 from zkcoord._core.names import Rule
 from zkcoord._lock import identity
 from zkcoord._lock.members import Member
+from zkcoord._lock.records import job_lock
 from zkcoord.errors import AcquireTimeoutError, AlreadyHeldError, ZkCoordError
 
 #: Names of the locks that the surrounding `run` commands hold, as a JSON list. Each name ends with the lock's path.
@@ -76,7 +77,7 @@ def rerun_of(job: str) -> Rerun | None:
     if variables.get(AGAIN_VARIABLE) != job:
         return None
     names = outer_locks()
-    if not names or not names[-1].endswith(f"{job}/lock"):
+    if not names or not names[-1].endswith(job_lock(job)):
         return None
     number, token = int(variables["ZKCOORD_ATTEMPT"]), int(variables["ZKCOORD_LOCK_TOKEN"])
     return Rerun(variables["ZKCOORD_SLOT"], number, token, names[-1])

@@ -76,7 +76,8 @@ async def user_call_async(*, has_caller: bool = True) -> AsyncIterator[None]:
         yield
         return
     asyncio = sys.modules["asyncio"]
-    thread = _CallersThread(asgiref) if _has_callers_thread(asgiref, has_caller) else _OwnThread(asgiref)
+    is_shared = is_under_async_to_sync() or (has_caller and _is_in_request(asgiref))
+    thread = _CallersThread(asgiref) if is_shared else _OwnThread(asgiref)
     is_stopped = False
     try:
         await thread.begin()
@@ -91,36 +92,45 @@ async def user_call_async(*, has_caller: bool = True) -> AsyncIterator[None]:
             await asyncio.shield(asyncio.wrap_future(closing))
 
 
-def _has_callers_thread(asgiref: Any, has_caller: bool) -> bool:
-    """Return whether ``sync_to_async`` leads to a thread that belongs to the caller, and that can take work."""
-    if getattr(asgiref.SyncToAsync.threadlocal, "main_event_loop", None) is not None:
-        return False  # This loop runs on such a thread, as with asyncio.run() in a view, and so blocks it.
-    if getattr(asgiref.AsyncToSync.executors, "current", None):
-        return True
+def is_under_async_to_sync() -> bool:
+    """Return whether a thread waits for this task in ``async_to_sync``, and runs its ``sync_to_async`` calls."""
+    asgiref: Any = sys.modules.get("asgiref.sync")
+    if asgiref is None or _blocks_worker(asgiref):
+        return False
+    return bool(getattr(asgiref.AsyncToSync.executors, "current", None))
+
+
+def _is_in_request(asgiref: Any) -> bool:
+    """Return whether this task belongs to an ASGI request, whose thread can take its ``sync_to_async`` calls."""
     context = asgiref.SyncToAsync.thread_sensitive_context.get(None)
-    return has_caller and context is not None and not isinstance(context, _OwnThread)
+    return context is not None and not hasattr(context, "is_zkcoords") and not _blocks_worker(asgiref)
+
+
+def _blocks_worker(asgiref: Any) -> bool:
+    """Return whether this event loop runs on a thread of ``sync_to_async``, as with ``asyncio.run`` in a view."""
+    return getattr(asgiref.SyncToAsync.threadlocal, "main_event_loop", None) is not None
 
 
 class _OwnThread:
     """
-    Stands where Django puts a ``ThreadSensitiveContext``: asgiref starts a thread for it on the first use.
+    Sets a ``ThreadSensitiveContext``, for which asgiref starts a thread on the first use.
 
-    That class itself does not serve, because it would adopt the thread of a request that has started the scheduler.
+    It is not entered with ``async with``, which would adopt the thread of a request that has started the scheduler.
     """
-
-    _exited = False  # asgiref asks each context for this
 
     def __init__(self, asgiref: Any) -> None:
         self._bridge = asgiref.SyncToAsync
+        self._context = asgiref.ThreadSensitiveContext()
+        self._context.is_zkcoords = True
 
     async def begin(self) -> None:
-        self._token = self._bridge.thread_sensitive_context.set(self)
+        self._token = self._bridge.thread_sensitive_context.set(self._context)
 
     def end(self) -> Any:
         """Have the thread close its connections and exit. Return the future of that; None if there is no thread."""
         with suppress(ValueError):  # The garbage collector is closing the coroutine, in another context.
             self._bridge.thread_sensitive_context.reset(self._token)
-        executor = self._bridge.context_to_thread_executor.pop(self, None)
+        executor = self._bridge.context_to_thread_executor.pop(self._context, None)
         if executor is None:
             return None
         try:
@@ -177,7 +187,13 @@ def _connections() -> Any:
 def _open_connections() -> list[Any]:
     """Return Django's open connections of this thread."""
     connections = _connections()
-    known = [] if connections is None else connections.all(initialized_only=True)
+    if connections is None:
+        return []
+    known = (
+        connections.all(initialized_only=True)
+        if sys.modules["django"].VERSION >= (4, 1)
+        else connections.all()
+    )
     return [connection for connection in known if connection.connection is not None]
 
 

@@ -10,6 +10,7 @@ import sys
 from typing import Any
 
 from zkcoord._runtime import configured
+from zkcoord._runtime.user_code import is_under_async_to_sync
 from zkcoord.errors import ConfigError
 from zkcoord.leases.prefix import unwrapped
 from zkcoord.leases.sql.django import alias_of
@@ -35,6 +36,16 @@ def connection_of(client: object) -> Any:
     alias = alias_of(unwrapped(client))
     connections = sys.modules["django.db"].connections
     return connections[alias] if alias is not None and alias in connections.settings else None
+
+
+async def connection_of_async(client: object) -> Any:
+    """The same for a task. It can only be inside an atomic block of a thread that waits in ``async_to_sync``."""
+    if not is_under_async_to_sync() or connection_of(client) is None:
+        return None
+    try:
+        return await sys.modules["asgiref.sync"].sync_to_async(connection_of)(client)
+    except RuntimeError:  # The ``async_to_sync`` that has started this task is over.
+        return None
 
 
 def check_can_write(connection: Any, path: str) -> None:
@@ -69,4 +80,4 @@ def warn_if_uncommitted(connection: Any, path: str) -> None:
 
 def _is_in_programs_block(connection: Any) -> bool:
     """Return whether an atomic block is open, other than those around a ``TestCase``."""
-    return any(not block._from_testcase for block in connection.atomic_blocks)
+    return any(not block._from_testcase for block in getattr(connection, "atomic_blocks", ()))
