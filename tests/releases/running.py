@@ -87,7 +87,7 @@ def install(folder, *requirements):
     venv.create(folder, symlinks=True)
     python = str(folder / "bin" / "python")
     subprocess.run(
-        [sys.executable, "-m", "pip", "--python", python, "install", "-q", "--no-compile", *requirements],
+        [sys.executable, "-m", "pip", "--python", python, "install", "-q", *requirements],
         check=True,
     )
     return python
