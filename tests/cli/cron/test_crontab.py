@@ -27,25 +27,14 @@ CRON_TZ=UTC
 """
 
 
-@pytest.fixture
-def check(virtual, tmp_path, capsys):
-    """Gives the exit code, stdout and stderr for a file's content."""
-
-    def call(content):
-        (tmp_path / "crontab").write_bytes(content.encode() if isinstance(content, str) else content)
-        code = run(["cron", "--check", str(tmp_path / "crontab")])
-        return code, *(text.replace(f"{tmp_path}/", "") for text in capsys.readouterr())
-
-    return call
-
-
 def test_check_prints_the_next_runs_of_each_job(check):
     code, out, err = check(CRONTAB)
     assert (0, "") == (code, err)
     assert [
         "/cron/backup\tCRON_TZ=Europe/Berlin 30 1 * * mon-fri; CRON_TZ=UTC 0 3 * * 6,0"
-        "\t2027-01-05 01:30+01:00\t2027-01-06 01:30+01:00\t2027-01-07 01:30+01:00",
-        "/cron/tidy\tCRON_TZ=UTC @daily\t2027-01-05 00:00+00:00\t2027-01-06 00:00+00:00\t2027-01-07 00:00+00:00",
+        "\t2027-01-05 01:30+01:00\t2027-01-06 01:30+01:00\t2027-01-07 01:30+01:00\t2 attempts",
+        "/cron/tidy\tCRON_TZ=UTC @daily"
+        "\t2027-01-05 00:00+00:00\t2027-01-06 00:00+00:00\t2027-01-07 00:00+00:00\t3 attempts",
     ] == out.splitlines()
 
 
@@ -94,6 +83,7 @@ NAMED = "# job: /a\n"
     ("text", "number", "cure"),
     [
         ("@daily true", 1, "write one above it, as '# job: /cron/backup'"),
+        ("@daily true", 1, "zkcoord cron --convert /cron FILE"),
         (NAMED + "@daily true\n@hourly true", 3, "has no name"),
         (NAMED + "#0 1 * * * old\n0 2 * * * other", 3, "has no name"),
         ("# job: backup\n@daily true", 1, "name is a path"),

@@ -2,6 +2,7 @@
 
 import os
 import signal
+import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from dataclasses import replace
@@ -11,6 +12,7 @@ from typing import cast
 import click
 
 from zkcoord import _platform
+from zkcoord._core.paths import normalize
 from zkcoord._runtime import clock
 from zkcoord.cli.common import exit_codes
 from zkcoord.cli.common.access import Access
@@ -18,7 +20,8 @@ from zkcoord.cli.common.options import Settings, connection_options, duration
 from zkcoord.cli.common.signals import ENDING, Mailbox
 from zkcoord.cli.common.stderr import say
 from zkcoord.cli.common.stores import access_to
-from zkcoord.cli.cron.crontab import CronJob, read_crontab
+from zkcoord.cli.cron.convert import converted
+from zkcoord.cli.cron.crontab import MOST_BYTES, CronJob, Crontab, parse_lines, read_crontab, read_lines
 from zkcoord.cli.cron.launcher import Launcher
 from zkcoord.cli.cron.orders import Order, comment_parser, order_of
 from zkcoord.cli.cron.runs import CronEntry
@@ -31,25 +34,33 @@ from zkcoord.recipes._jobs.zones import zone_named
 #: How many runs of each job ``--check`` shows.
 NEXT_RUNS = 3
 
-#: Seconds between two looks at the runs, once a signal has asked them to end.
+#: Seconds between two polls of the runs, once a signal has asked them to end.
 _ENDING_S = 0.05
 
 
 @click.command()
 @click.argument("file", type=click.Path(readable=False))
 @click.option(
-    "--check", is_flag=True, help="Check FILE, print each job's next runs, and exit. Needs no server."
+    "--check",
+    is_flag=True,
+    help="Check FILE, print each job's next runs and attempts, and exit. Needs no server.",
+)
+@click.option(
+    "--convert",
+    metavar="PREFIX",
+    help="Print the ordinary crontab FILE with a job name below PREFIX, such as /cron, for each line, and exit. Needs"
+    " no server.",
 )
 @click.option(
     "--catch-up",
     type=duration,
     metavar="TIME",
-    help="Make up the newest missed run only for this long after its planned time; 0 = never."
+    help="Catch up the newest missed run only for this long after its planned time; 0 = never."
     "  [default: until the next is due]",
 )
 @connection_options
 @click.pass_obj
-def cron(settings: Settings, /, file: str, check: bool, catch_up: float | None) -> int:
+def cron(settings: Settings, /, file: str, check: bool, convert: str | None, catch_up: float | None) -> int:
     """
     Run the crontab FILE. Start this command on every host: each run happens on one of them.
 
@@ -60,23 +71,36 @@ def cron(settings: Settings, /, file: str, check: bool, catch_up: float | None) 
       # job: /cron/backup --max-hold 2h
       30 1 * * * pg_dump shop | gzip > /backups/shop.gz
 
+    --convert adds these comments to a crontab that you already have:
+
+    \b
+      crontab -l | zkcoord cron --convert /cron - > crontab
+
     If a command fails or its host dies, another host takes over. If no host was up at a planned time, the newest missed
-    run is made up. A new job waits for its first planned time.
+    run is caught up. A new job waits for its first planned time.
 
     The command stays in the foreground, and prints each line of a job's output with the job's name. TERM and INT are
     passed on to the running commands and waited for; a second one kills them.
 
     \b
-    Exit code: 0 after a signal, 64 if FILE has a line that cannot be taken.
+    Exit code: 0 after a signal, 64 if FILE has an invalid line.
     """
+    if convert is not None:
+        if check:
+            raise click.UsageError(
+                "--convert and --check exclude each other: --convert checks what it prints"
+            )
+        return _convert(file, normalize(convert, "--convert"), settings)
     if _platform.IS_WINDOWS and not check:
         raise ConfigError(_platform.needs_posix("`zkcoord cron`"))
     with ExitStack() as stack:
         stack.callback(wait_said)
-        jobs = _checked(file, settings, catch_up, _Clients(stack))
+        jobs = _checked(file, read_crontab(file), settings, catch_up, _Clients(stack))
         if check:
-            for job, *_ in jobs:
-                print(job.path, job.schedule, *_next_runs(job), sep="\t")
+            for job, orders, _ in jobs:
+                attempts = max(order.options.attempts for order in orders.values())
+                limit = f"{attempts} attempt{'s' * (attempts != 1)}"
+                print(job.path, job.schedule, *_next_runs(job), limit, sep="\t")
             return exit_codes.OK
         for name in [*os.environ]:  # these options are not for a `run` or `cron` in a command
             if name.startswith(("ZKCOORD_RUN_", "ZKCOORD_CRON_")):
@@ -88,11 +112,28 @@ def cron(settings: Settings, /, file: str, check: bool, catch_up: float | None) 
         return _serve([CronEntry(*one, launcher) for one in jobs], mailbox, launcher)
 
 
+def _convert(file: str, prefix: str, settings: Settings) -> int:
+    """Print the converted file only if all of it is valid, so that no job is lost on the way."""
+    lines = converted(read_lines("/dev/stdin" if file == "-" else file), prefix)
+    with ExitStack() as stack:
+        stack.callback(wait_said)
+        _checked(file, parse_lines(lines), settings, None, _Clients(stack))
+    data = "".join(f"{text}\n" for _, text in lines).encode(errors="surrogateescape")
+    if len(data) > MOST_BYTES:
+        raise ConfigError(
+            f"with its job names, {file} would have more than {MOST_BYTES} bytes: split the file"
+        )
+    sys.stdout.buffer.write(data)
+    sys.stdout.buffer.flush()
+    return exit_codes.OK
+
+
 def _checked(
-    file: str, settings: Settings, catch_up: float | None, clients: "_Clients"
+    file: str, found: Crontab, settings: Settings, catch_up: float | None, clients: "_Clients"
 ) -> list[tuple[CronJob, dict[int, Order], Access]]:
     """Return each job of a file, its orders and its client. Prints warnings, and all bad lines before it exits."""
-    found, parser, jobs = read_crontab(file), comment_parser(), []
+    parser = comment_parser()
+    jobs = []
     for job in found.jobs.values():
         try:
             orders = {line.number: order_of(parser, job, line, settings, catch_up) for line in job.lines}

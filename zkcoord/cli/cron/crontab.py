@@ -33,6 +33,11 @@ _DAY = r"(?:mon|tue|wed|thu|fri|sat|sun)"
 _FIELD = re.compile(rf"[\d*?][\d*?,/#L-]*|{_DAY}(?:[,-]{_DAY})*", re.IGNORECASE)
 _DISABLED = re.compile(r"#+\s*(@[a-z]+|(?:[\d*][\d*,/-]*\s+){2}\S+\s+\S+\s+\S+)\s+\S")
 _FORM = "write five fields (minute, hour, day of month, month, day of week) or a word such as @daily, then the command"
+_NAME_FORM = "a job's name is a path, which comes before any option: write '# job: /cron/backup'"
+_CONVERT = "`zkcoord cron --convert /cron FILE` adds names to a whole file"
+
+#: The lines of a file, each with the number that messages give for it.
+NumberedLines = list[tuple[int, str]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,15 +83,25 @@ class CronJob:
 
 @dataclass
 class Crontab:
-    """What a file says. `problems` and `warnings` are pairs of a line's number and a text."""
+    """
+    What a file says. `problems` and `warnings` are pairs of a line's number and a message.
+
+    `names` has the path of each ``# job:`` comment. `unnamed` has the commands without one, by line number.
+    """
 
     jobs: dict[str, CronJob] = field(default_factory=dict)
     problems: list[tuple[int, str]] = field(default_factory=list)
     warnings: list[tuple[int, str]] = field(default_factory=list)
+    names: set[str] = field(default_factory=set)
+    unnamed: dict[int, str] = field(default_factory=dict)
 
 
 def read_crontab(file: str) -> Crontab:
     """Read a file. Raises `ConfigError` if it cannot be read at all; a bad line becomes one of the `problems`."""
+    return parse_lines(read_lines(file))
+
+
+def read_lines(file: str) -> NumberedLines:
     try:
         with open(file, "rb") as opened:
             data = opened.read(MOST_BYTES + 1)
@@ -96,8 +111,8 @@ def read_crontab(file: str) -> Crontab:
         raise ConfigError(f"{file} has more than {MOST_BYTES} bytes, which is the limit for a crontab")
     text = _decoded(data)
     if "\0" in text:
-        raise ConfigError(f"{file} is no text, or UTF-16 without a byte order mark: save it as UTF-8")
-    return parse_crontab(text)
+        raise ConfigError(f"{file} is binary, or UTF-16 without a byte order mark: save it as UTF-8")
+    return _split(text)
 
 
 def _decoded(data: bytes) -> str:
@@ -109,12 +124,23 @@ def _decoded(data: bytes) -> str:
     return data.decode("utf-8", "surrogateescape")
 
 
+def _split(text: str) -> NumberedLines:
+    # A line ends with LF and any CRs before it, or with a CR alone.
+    parts = text.rstrip("\x1a").removesuffix("\n").split("\n")
+    lines = (line for part in parts for line in part.rstrip("\r").split("\r"))
+    # Files that were joined have a byte order mark in the middle.
+    return list(enumerate((line.lstrip("\ufeff\u200b") for line in lines), 1))
+
+
 def parse_crontab(text: str) -> Crontab:
+    return parse_lines(_split(text))
+
+
+def parse_lines(lines: NumberedLines) -> Crontab:
     reader = _Reader()
-    for number, line in enumerate(re.split(r"\r*\n|\r", text.rstrip("\x1a")), 1):
+    for number, line in lines:
         try:
-            # Files that were joined have a byte order mark in the middle.
-            reader.take(number, line.lstrip("\ufeff\u200b").strip())
+            reader.take(number, line.strip())
         except ConfigError as error:
             reader.found.problems.append((number, str(error)))
         if reader.commands > MOST_COMMANDS:
@@ -132,26 +158,60 @@ class _Reader:
         self._variables: dict[str, str] = {}
         self._named: CronJob | None = None  # by a comment that waits for its line
         self._has_comment = False  # even one that was refused
+        self._prose_at = 0  # the number of a comment such as "# Job: clean up", while no name has followed it
 
     def take(self, number: int, text: str) -> None:
         if name := _NAME.fullmatch(text):
-            self._named, self._has_comment = None, True
-            _check_text(text)
-            self._named = _job(number, name[1])
+            self._name(number, text, name[1])
         elif _DISABLED.match(text):  # the name above it must not pass to the next line
-            self._named, self._has_comment = None, False
+            self._forget_name()
         elif variable := _VARIABLE.fullmatch(text):
             _check_text(text)
             self._set(number, variable[1], variable[2])
         elif text and not text.startswith("#"):
-            named, has_comment, self._named, self._has_comment = self._named, self._has_comment, None, False
             self.commands += 1
-            _check_text(text)
-            line = _line(number, text, self._variables)
-            if not has_comment:
-                raise ConfigError("this line has no name: write one above it, as '# job: /cron/backup'")
-            if named is not None:
-                self._add(named, line)
+            try:
+                self._command(number, text)
+            finally:
+                self._forget_name()
+
+    def _name(self, number: int, text: str, rest: str) -> None:
+        if not self._has_comment and not re.match(r"""\s*["']?/""", rest) and " --" not in rest:
+            self._prose_at = number
+            return
+        self._named, self._has_comment = None, True
+        _check_text(text)
+        self._named = _job(number, rest)
+        self.found.names.add(self._named.path)
+
+    def _forget_name(self) -> None:
+        self._named, self._has_comment, self._prose_at = None, False, 0
+
+    def _command(self, number: int, text: str) -> None:
+        fields = _COMMAND.fullmatch(text)
+        if not self._has_comment:
+            self.found.unnamed[number] = fields[2] if fields else ""
+        _check_text(text)
+        if fields is None or re.match(r"export\s+\w+=", text):
+            if text.startswith("export"):
+                raise ConfigError("a crontab is not a script: write NAME=value, without export")
+            raise ConfigError(f"this is neither NAME=value nor a job: {_FORM}")
+        times, command = " ".join(fields[1].split()), fields[2]
+        if problems := list(_problems(times, command, self._variables)):
+            self.found.problems += [(number, problem) for problem in problems]
+            return
+        zone = self._variables.get("CRON_TZ")
+        schedule = f"CRON_TZ={zone} {times}" if zone else times
+        line = Line(number, schedule, command.replace("\\%", "%"), self._variables)
+        line.timetable.located()  # this host's zone may have no name
+        if self._named is not None:
+            self._add(self._named, line)
+        elif self._prose_at and not self._has_comment:
+            self.found.problems.append((self._prose_at, f"{_NAME_FORM}; {_CONVERT}"))
+        elif not self._has_comment:
+            raise ConfigError(
+                f"this line has no name: write one above it, as '# job: /cron/backup'; {_CONVERT}"
+            )
 
     def _set(self, number: int, name: str, written: str) -> None:
         quoted = re.fullmatch(r"""(["'])(.*)\1""", written)
@@ -213,52 +273,38 @@ def _job(number: int, text: str) -> CronJob:
     except ValueError:
         raise ConfigError("a quote in this comment is not closed: close it") from None
     if not words or not words[0].startswith("/") or not words[0].strip("/"):
-        raise ConfigError(
-            "a job's name is a path, which comes before any option: write '# job: /cron/backup'"
-        )
+        raise ConfigError(_NAME_FORM)
     return CronJob(normalize(words[0]), number, tuple(words[1:]))
 
 
-def _line(number: int, text: str, variables: dict[str, str]) -> Line:
-    if re.match(r"export\s+\w+=", text):
-        raise ConfigError("a crontab is no script: write NAME=value, without export")
-    found = _COMMAND.fullmatch(text)
-    if found is None:
-        raise ConfigError(f"this is neither NAME=value nor a job: {_FORM}")
-    times, command = " ".join(found[1].split()), found[2]
-    if times.lower() == "@reboot":
-        raise ConfigError("@reboot has no time that all hosts share: run that command before `zkcoord cron`")
-    first = command.split()[0] if command else ""
+def _problems(times: str, command: str, variables: dict[str, str]) -> Iterator[str]:
+    """Yield all that is wrong with a line, so that one round of edits fixes it."""
+    first, *rest = command.split() or [""]
     if _FIELD.fullmatch(first) and not _is_program(first, variables):
-        raise ConfigError(f"{first!r} looks like a sixth field, but there are no seconds or years: {_FORM}")
-    try:
-        table = parse(times if times.startswith("@") else f"CRON_TZ=UTC {times}")  # so it is never a name
-    except ConfigError as error:
-        raise ConfigError(f"{str(error).removeprefix('slot ')}; {_FORM}") from None
-    if table is None or not (table.cron and table.is_exact):
-        raise ConfigError(f"{times!r:.80} is no schedule: {_FORM}")
-    _check_command(command, variables)
-    zone = variables.get("CRON_TZ")
-    line = Line(number, f"CRON_TZ={zone} {times}" if zone else times, command.replace("\\%", "%"), variables)
-    line.timetable.located()  # this host's zone may have no name
-    return line
-
-
-def _check_command(command: str, variables: dict[str, str]) -> None:
-    if not command or command.startswith("#"):
-        raise ConfigError(f"this line has no command: {_FORM}")
-    first, *rest = command.split()
+        yield f"{first!r} looks like a sixth field, but there are no seconds or years: {_FORM}"
+    elif problem := _schedule_problem(times):
+        yield problem
+    elif not command or command.startswith("#"):
+        yield f"this line has no command: {_FORM}"
     if rest and re.match(r"[\w/.\[({]", rest[0]) and _is_user(first) and not _is_program(first, variables):
-        raise ConfigError(
+        yield (
             f"{first!r} looks like the user field of /etc/crontab: remove it, since all commands run as the user of"
             " `zkcoord cron`; if it is a program, give its full path"
         )
     if re.search(r"(?<!\\)%", command):
-        raise ConfigError(
-            r"cron ends a command at %, and other programs do not: write \% for the sign, or a pipe for input"
-        )
+        yield r"cron ends a command at %, and other programs do not: write \% for the sign, or a pipe for input"
     if (len(command) - len(command.rstrip("\\"))) % 2:
-        raise ConfigError("a command cannot go on in the next line: join the lines, or use a script")
+        yield "a command cannot continue on the next line: join the lines, or use a script"
+
+
+def _schedule_problem(times: str) -> str | None:
+    if times.lower() == "@reboot":
+        return "@reboot has no time that all hosts share: run that command before `zkcoord cron`"
+    try:
+        table = parse(times if times.startswith("@") else f"CRON_TZ=UTC {times}")  # so it is never a name
+    except ConfigError as error:
+        return f"{str(error).removeprefix('slot ')}; {_FORM}"
+    return None if table and table.cron and table.is_exact else f"{times!r:.80} is no schedule: {_FORM}"
 
 
 def _is_program(word: str, variables: dict[str, str]) -> bool:

@@ -1,0 +1,93 @@
+"""``zkcoord cron --convert``."""
+
+import pytest
+
+from zkcoord.cli.cron.crontab import MOST_BYTES
+
+ORDINARY = """\
+# m h dom mon dow command
+PATH=/usr/bin:/bin
+
+# Job: remove old sessions
+30 1 * * *\tcd /srv/shop && ./manage.py clearsessions
+#0 2 * * * disabled
+  @daily backup --since $(date +\\%F)
+"""
+
+
+def names(out):
+    return [line.split()[2] for line in out.splitlines() if line.startswith("# job:")]
+
+
+def test_each_line_gets_a_name_and_one_attempt_and_all_lines_stay(convert, check):
+    code, out, err = convert(ORDINARY)
+    assert (0, "") == (code, err)
+    added = [line for line in out.splitlines() if line not in ORDINARY.splitlines()]
+    assert ORDINARY.splitlines() == [line for line in out.splitlines() if line not in added]
+    assert "is then retried" in added[-3]
+    assert ["# job: /cron/manage-clearsessions --attempts 1", "# job: /cron/backup --attempts 1"] == added[
+        -2:
+    ]
+    code, shown, err = check(out)
+    assert (0, "") == (code, err)
+    assert ["1 attempt"] * 2 == [line.split("\t")[-1] for line in shown.splitlines()]
+    assert (0, out, "") == convert(out)
+
+
+@pytest.mark.parametrize(
+    ("command", "name"),
+    [
+        ("/usr/local/bin/Nightly_Backup.sh > /dev/null 2>&1", "nightly-backup"),
+        ("cd /srv && . venv/bin/activate && python3 manage.py send_mail", "manage-send-mail"),
+        ("[ -x /usr/bin/certbot ] && certbot renew -q", "certbot-renew"),
+        ("if test -f on; then nice -n 19 php artisan schedule:run; fi", "artisan-schedule-run"),
+        ("sleep $((RANDOM / 99)); flock -n /tmp/a.lock -c './import.py all'", "import-all"),
+        ("(TOKEN=secret chronic-sync --password secret) | logger", "chronic-sync"),
+        ("curl -fsS https://example.com/ping/secret", "curl"),
+        ("./résumé.sh # a comment", "resume"),
+        ("./備份", "job"),
+        ("date >> log", "date"),
+        ("lock", "lock-2"),
+        ("x" * 500, "x" * 40),
+    ],
+    ids=lambda value: value[:20],
+)
+def test_name_says_what_the_line_runs_and_has_no_option(convert, command, name):
+    assert [f"/cron/{name}"] == names(convert(f"@daily {command}")[1])
+
+
+def test_names_are_unique_and_named_lines_keep_their_options(convert):
+    named = "# job: /cron/a --attempts 5\n@daily b\n# job: /cron/a-3/part\n@daily c\n"
+    code, out, _ = convert("@daily a\n@hourly a\n@daily ./a-2\n" + named)
+    assert (0, ["/cron/a-2", "/cron/a-4", "/cron/a-2-2", "/cron/a", "/cron/a-3/part"]) == (code, names(out))
+    assert out.endswith(named)
+
+
+@pytest.mark.parametrize(("prefix", "path"), [("cron/", "/cron/a"), ("/it's # a/b", "/it's # a/b/a")])
+def test_prefix_is_any_path(convert, check, prefix, path):
+    assert path == check(convert("@daily a", prefix)[1])[1].split("\t")[0]
+
+
+@pytest.mark.parametrize("prefix", ["", "/", "/a/../b", "/a\nb", "/a" * 500])
+def test_bad_prefix_is_refused(convert, prefix):
+    code, out, err = convert("@daily a", prefix)
+    assert (64, "") == (code, out)
+    assert "--convert" in err
+
+
+def test_all_that_cannot_be_converted_is_reported_by_its_line_in_the_original(convert):
+    code, out, err = convert("@daily fine\n@reboot root /bin/start\n@daily fine\n0 1 * * * root date +%F\n")
+    assert (64, "") == (code, out)
+    expected = [(2, "'root'"), (2, "@reboot"), (4, "'root'"), (4, "cron")]
+    assert expected == [(int(line.split()[3][:-1]), line.split()[4]) for line in err.splitlines()]
+
+
+def test_file_that_would_outgrow_the_limit_is_refused(convert):
+    code, out, err = convert("#" * (MOST_BYTES - 20) + "\n@daily a")
+    assert (64, "") == (code, out)
+    assert "split the file" in err
+
+
+def test_windows_file_is_printed_as_utf_8_and_a_comment_keeps_its_bytes(convert):
+    assert convert(ORDINARY) == convert(ORDINARY.replace("\n", "\r\n").encode("utf-16"))
+    assert convert(b"# Gr\xf6\xdfe\n@daily a")[1].startswith("# Gr\udcf6\udcdfe\n")

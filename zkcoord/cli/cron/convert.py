@@ -1,0 +1,105 @@
+"""``zkcoord cron --convert``: adds a comment with a job name above each line of an ordinary crontab that has none."""
+
+import re
+import shlex
+import unicodedata
+from collections import Counter
+from collections.abc import Iterator
+from itertools import takewhile
+
+from zkcoord._core.paths import normalize
+from zkcoord.cli.cron.crontab import LONGEST_LINE, NumberedLines, parse_lines
+from zkcoord.cli.run.labels import label_of
+
+_NOTE = (
+    "# Each '# job:' comment names the line below it. The job's history is stored under that name.",
+    "# With --attempts 1, a line runs at most once per scheduled time, as under cron. Remove it where",
+    "# the command is safe to repeat and exits with 0 on success: a run that fails or whose host dies",
+    "# is then retried, up to 3 attempts in all.",
+)
+
+#: Commands that prepare or guard a line's work, and so say little about it.
+_PREPARATION = re.compile(
+    r"\[+|[.:]|cd|command|date|echo|exit|export|false|fi|mkdir|printf|set|sleep|source|test|true|ulimit|umask|which"
+)
+
+#: Words in front of the command that does the work.
+_WRAPPER = re.compile(r"[!{]|if|then|else|do|exec|(.*/)?(chronic|cronic|run-one)")
+
+#: Longest name below the prefix, without the number that makes it unique.
+_LONGEST_NAME = 40
+
+
+def converted(lines: NumberedLines, prefix: str) -> NumberedLines:
+    """Return the lines with the new comments. Each comment has the number of the line below it, for messages."""
+    found = parse_lines(lines)
+    paths = _Paths(prefix, found.names)
+    note: tuple[str, ...] = _NOTE
+    result = []
+    for number, text in lines:
+        if number in found.unnamed:
+            path = paths.new(_name_of(found.unnamed[number][:LONGEST_LINE]))
+            result += [(number, comment) for comment in (*note, f"# job: {shlex.quote(path)} --attempts 1")]
+            note = ()
+        result.append((number, text))
+    return result
+
+
+class _Paths:
+    """Makes paths below a prefix. None is the path of another job, or a parent of one."""
+
+    def __init__(self, prefix: str, taken: set[str]) -> None:
+        self._prefix = prefix
+        below = (path.removeprefix(f"{prefix}/") for path in taken if path.startswith(f"{prefix}/"))
+        self._taken = {"lock", *(path.partition("/")[0] for path in below)}  # PATH/lock is a job's lock
+        self._counts: Counter[str] = Counter()
+
+    def new(self, name: str) -> str:
+        unique = name
+        while unique in self._taken:
+            self._counts[name] += 1
+            unique = f"{name}-{self._counts[name] + 1}"
+        self._taken.add(unique)
+        return normalize(f"{self._prefix}/{unique}", "--convert")
+
+
+def _name_of(command: str) -> str:
+    """Return a name such as "manage-clearsessions", from the first command of a line that does some work."""
+    names = [name for words in _simple_commands(command) if (name := _program_and_subcommand(words))]
+    chosen = next((name for name in names if not _PREPARATION.fullmatch(name[0])), names[-1] if names else [])
+    plain = unicodedata.normalize("NFKD", "-".join(chosen)).encode("ascii", "ignore").decode()
+    return "-".join(re.findall(r"[a-z0-9]+", plain.lower()))[:_LONGEST_NAME].rstrip("-") or "job"
+
+
+def _simple_commands(command: str) -> Iterator[list[str]]:
+    """Yield the words of each command of a shell line, up to its first redirection. A rough reading is enough."""
+    command = re.sub(r"\$\(\(?[^()]*\)+|`[^`]*`", "$_", command)
+    words: list[str] = []
+    is_redirected = False
+    for token in re.findall(r"""\d?[<>]+&?|[;&|()]+|(?:"[^"]*"|'[^']*'|[^\s;&|()<>])+""", command):
+        if token.startswith("#"):
+            break
+        if token[0] in ";&|()":
+            yield words
+            words, is_redirected = [], False
+        elif re.match(r"\d?[<>]", token):
+            is_redirected = True
+        elif not is_redirected:
+            words.append(re.sub("[\"']", "", token))
+    yield words
+
+
+def _program_and_subcommand(words: list[str]) -> list[str]:
+    """Options and whatever follows them are left out, because they may contain a secret."""
+    words = words[:20]
+    while words and _WRAPPER.fullmatch(words[0]):
+        words = words[1:]
+    if words and words[0].rpartition("/")[2] == "flock":
+        words = [word for word in words[1:] if not re.fullmatch(r"-.*|\d+", word)][1:]
+        words = words[0].split()[:20] if len(words) == 1 else words  # flock FILE -c 'COMMAND'
+    program = label_of(words)
+    if program is None:
+        return []
+    place = next((at for at, word in enumerate(words) if word.rpartition("/")[2] == program), len(words))
+    subcommand = takewhile(re.compile(r"[a-z][a-z_:-]*").fullmatch, words[place + 1 : place + 3])
+    return [re.sub(r"(?<=.)\.(sh|bash|py|pl|rb|php|js)$", "", program), *subcommand]
