@@ -167,7 +167,7 @@ class _CallersThread:
         call = user_call()
         call.__enter__()
         # Connections that a concurrent call has opened are not the caller's.
-        self._call: user_call = next((other._call for other in calls), call)
+        self._surrounding: user_call = next((other._surrounding for other in calls), call)
         calls.add(self)
 
     def _leave(self) -> None:
@@ -175,7 +175,7 @@ class _CallersThread:
         if self in calls:
             self._local.calls.remove(self)
             if not calls:
-                self._call.__exit__()
+                self._surrounding.__exit__()
 
 
 def _connections() -> Any:

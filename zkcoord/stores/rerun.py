@@ -14,7 +14,9 @@ from zkcoord._core.status import LossReason
 from zkcoord._lock.commit import ElsewhereError
 from zkcoord._lock.grant import Grant
 from zkcoord._lock.hold import Guard, Hold
-from zkcoord._lock.outer_runs import Rerun, is_outer_run
+from zkcoord._lock.outer_runs import Rerun as Rerun
+from zkcoord._lock.outer_runs import is_outer_run
+from zkcoord._lock.outer_runs import rerun_of as rerun_of
 from zkcoord._lock.spec import Spec
 from zkcoord._runtime.callbacks import Callbacks
 from zkcoord.errors import ConfigError

@@ -7,7 +7,6 @@ from dataclasses import replace
 from typing import Any, cast
 
 from zkcoord import AlreadyHeldError, Grant, NotHeldError
-from zkcoord._lock.outer_runs import Rerun, rerun_of
 from zkcoord._runtime.checks import check_result
 from zkcoord._runtime.threads import current
 from zkcoord._runtime.user_code import user_call
@@ -28,7 +27,7 @@ from zkcoord.recipes._jobs.jobs import Job, Turn
 from zkcoord.recipes._jobs.loop import Loop
 from zkcoord.recipes._jobs.slots import Slot, State
 from zkcoord.recipes.errors import SlotFailedError as SlotFailedError
-from zkcoord.stores.rerun import borrow
+from zkcoord.stores.rerun import Rerun, borrow, rerun_of
 from zkcoord.stores.work import end_on_revoke, end_work
 
 

@@ -10,7 +10,6 @@ from datetime import timedelta
 from typing import Any, cast
 
 from zkcoord import AlreadyHeldError, AsyncGrant, ConfigError, Grant, GrantLostError, NotHeldError
-from zkcoord._lock.outer_runs import Rerun, rerun_of
 from zkcoord._runtime.checks import check_result, optional_seconds, seconds
 from zkcoord._runtime.tasks import ASYNC, current
 from zkcoord._runtime.user_code import user_call_async
@@ -22,7 +21,7 @@ from zkcoord.recipes._jobs.loop_async import AsyncLoop
 from zkcoord.recipes._jobs.progress import RETRY_DELAY_S
 from zkcoord.recipes._jobs.slots import Slot, State
 from zkcoord.recipes.errors import SlotFailedError
-from zkcoord.stores.rerun_async import borrow_async
+from zkcoord.stores.rerun_async import Rerun, borrow_async, rerun_of
 from zkcoord.stores.work_async import end_on_revoke, end_work
 
 _log = logging.getLogger("zkcoord.recipes.scheduled")

@@ -3,9 +3,9 @@
 import os
 import shlex
 
-from zkcoord._lock.outer_runs import Rerun
 from zkcoord.recipes._jobs.slot_names import SlotName
 from zkcoord.recipes._jobs.slots import Slot
+from zkcoord.stores.rerun_async import Rerun
 
 #: The id of the call that is the attempt of the surrounding ``zkcoord run --again``, and whether it has done the work.
 claims: dict[Rerun, str] = {}
