@@ -26,13 +26,17 @@ from zkcoord._core.messages import (
     OwnGone,
     ParentMissing,
     ParentsMade,
+    Refused,
     Start,
     Stop,
     Stopped,
+    TimedOut,
     Unwatch,
     Up,
     Watch,
     Watched,
+    Withdraw,
+    Withdrawn,
     Won,
 )
 from zkcoord._core.names import EXCLUSIVE
@@ -367,8 +371,35 @@ def test_a_list_of_an_earlier_attempt_is_dropped():
 def test_a_try_that_is_not_first_gives_its_member_back():
     it = queued(is_try=True)
 
-    assert [Abandon(0, P1, node()), Finish(Busy())] == it.handle(Listed(P1, 0, [other(3), node().name]))
+    assert [Withdraw(P1, (node(),), 0, (other(3),))] == it.handle(Listed(P1, 0, [other(3), node().name]))
+    assert [Finish(Busy())] == it.handle(Withdrawn(P1, True))
     assert (1, other(3)) == (it.position, it.head)
+
+
+def withdrawing(*ahead):
+    it = queued(is_try=True)
+    it.handle(Listed(P1, 0, [*map(other, ahead), node().name]))
+    return it
+
+
+def test_a_try_wins_if_those_ahead_go_before_it_has_withdrawn():
+    it = withdrawing(3)
+    assert [List(P1, 0)] == it.handle(Withdrawn(P1, False))
+    assert [Confirm(P1)] == it.handle(Listed(P1, 0, [node().name]))
+
+
+def test_a_try_checks_the_holder_and_the_nearest_member_in_turns_but_not_for_ever():
+    it, commands = withdrawing(2, 3), []
+    while it.phase is not Phase.ENDED:
+        it.handle(Withdrawn(P1, False))
+        commands += it.handle(Listed(P1, 0, [other(2), other(3), node().name]))
+    assert [(other(3),), (other(2),)] == [command.blockers for command in commands[:2]]
+    assert [Abandon(0, P1, node()), Finish(Busy())] == commands[-2:]
+
+
+@pytest.mark.parametrize("event", [Stop(TimedOut()), Up(7), Up(8), Stop(Refused("/a", OSError()))])
+def test_a_try_whose_withdrawal_gets_no_answer_is_still_busy(event):
+    assert [Abandon(0, P1, node()), Finish(Busy())] == withdrawing(3).handle(event)
 
 
 def test_a_try_that_is_first_is_granted():

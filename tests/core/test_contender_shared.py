@@ -35,6 +35,8 @@ from zkcoord._core.messages import (
     Up,
     Watch,
     Watched,
+    Withdraw,
+    Withdrawn,
     Won,
 )
 from zkcoord._core.names import READ, WRITE, permits
@@ -158,9 +160,9 @@ def test_a_sole_reader_is_upgraded_and_gets_a_token_of_its_own():
 
 @pytest.mark.parametrize("ahead", [other("__READ__", 3), other("__READ__", 8), other("__WRIT__", 8)])
 def test_anybody_else_ahead_refuses_the_upgrade_and_leaves_nothing(ahead):
-    assert [Abandon(0, W1, UP), Finish(Busy())] == upgrade().handle(
-        Listed(W1, 0, [READER.name, ahead, UP.name])
-    )
+    it = upgrade()
+    assert [Withdraw(W1, (UP,), 0, (ahead,))] == it.handle(Listed(W1, 0, [READER.name, ahead, UP.name]))
+    assert [Finish(Busy())] == it.handle(Withdrawn(W1, True))
 
 
 def test_an_upgrade_whose_reader_is_gone_ends():
@@ -328,7 +330,9 @@ def test_a_missing_directory_without_a_limit_to_put_into_it_ends_it():
 def test_a_try_without_enough_permits_gives_its_member_back():
     children = [permit(1), permit(2), MINE.name]
 
-    assert [Abandon(0, P1, MINE), Finish(Busy())] == created(is_try=True).handle(Listed(P1, 0, children, 2))
+    assert [Withdraw(P1, (MINE,), 0, (permit(1), permit(2)))] == created(is_try=True).handle(
+        Listed(P1, 0, children, 2)
+    )
 
 
 def test_stop_takes_all_watches_back():

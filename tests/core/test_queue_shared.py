@@ -106,7 +106,9 @@ def test_what_curator_would_sort_behind_is_ignored(rule, bystander):
 
 def test_a_try_to_read_is_busy_only_where_a_writer_is():
     assert not is_busy([r(1), r(2)], READ["curator"])
-    assert is_busy([r(1), w(2)], READ["curator"])
+    assert is_busy([r(2), w(1)], READ["curator"])
+    assert is_busy([r(1), w(1)], READ["curator"])
+    assert not is_busy([r(1), w(2)], READ["curator"])  # that writer may be a try
     assert is_busy([r(1)], WRITE["curator"])
 
 

@@ -34,6 +34,8 @@ from zkcoord._core.messages import (
     Up,
     Watch,
     Watched,
+    Withdraw,
+    Withdrawn,
     Won,
 )
 from zkcoord._core.names import Rule, parse
@@ -121,6 +123,7 @@ class Client:
         self.open_deletes = []
         self.made = []  # every node the server made for it
         self.abandoned = []
+        self.withdrawn = []
         self.outcomes = []
         self.contender = Contender(places, self.new_uuid, is_try=is_try)
 
@@ -136,6 +139,8 @@ class Client:
         assert not self.outcomes, f"{command} after the end"
         match command:
             case Create() | List() | Find() | CatchUp() | MakeParents() | RecordLimit() | Look() | Tell():
+                self.send(command)
+            case Withdraw():
                 self.send(command)
             case Remind():
                 pass  # see `run_out`
@@ -198,6 +203,16 @@ class Client:
                 self.answers.append(self.listed(prefix, place))
             case Find(place, name):
                 self.answers.append(Found(place, name, self.stat(place, name)))
+            case Withdraw(prefix, nodes, place, blockers):
+                wanted = [(place, name) for name in blockers] + [
+                    (at, node.name) for at, node in enumerate(nodes)
+                ]
+                is_done = all(self.stat(*member) for member in wanted)
+                for node in nodes if is_done else ():
+                    self.tracked.pop(node.path, None)
+                    self.withdrawn.append(node.name)
+                    server.delete(node.directory, node.name)
+                self.answers.append(Withdrawn(prefix, is_done))
             case CatchUp():
                 pass
             case MakeParents():
@@ -383,7 +398,7 @@ class World:
         (outcome,) = client.outcomes
         kept = outcome.nodes if isinstance(outcome, Won) else ()
         for node in client.made:
-            named = any(
+            named = node.name in client.withdrawn or any(
                 gone.node.name == node.name if gone.node else node.name.startswith(gone.prefix)
                 for gone in client.abandoned
             )

@@ -151,6 +151,14 @@ class Confirmed(Message):
 
 
 @dataclass(eq=False, repr=False)
+class Withdrawn(Message):
+    """The answer to Withdraw. If it is not `is_done`, one of the members was gone, and nothing was deleted."""
+
+    prefix: str
+    is_done: bool
+
+
+@dataclass(eq=False, repr=False)
 class Stop(Message):
     """End without a grant. The outcome has the same `why`: one of the following classes, or an `AlreadyHeldError`."""
 
@@ -198,6 +206,7 @@ Event = (
     | Reminded
     | OwnGone
     | Confirmed
+    | Withdrawn
     | Stop
 )
 
@@ -315,6 +324,16 @@ class Abandon(Message):
 
 
 @dataclass(eq=False, repr=False)
+class Withdraw(Message):
+    """Delete the own members, but only if all the `blockers` in a place still exist; atomically. Report Withdrawn."""
+
+    prefix: str
+    nodes: tuple[Node, ...]
+    place: int
+    blockers: tuple[str, ...]
+
+
+@dataclass(eq=False, repr=False)
 class Finish(Message):
     """The acquire has ended. This is the last command."""
 
@@ -335,6 +354,7 @@ Command = (
     | RecordLimit
     | Confirm
     | Abandon
+    | Withdraw
     | Finish
 )
 

@@ -9,6 +9,7 @@ different order than this module, or if a child belongs to another library, both
 are reported as a conflict.
 """
 
+from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
@@ -33,6 +34,7 @@ class Wait:
         position: how many blockers are ahead, at least 1.
         others: more members to watch, for a semaphore. As long as all of them and `name` exist, it cannot be granted.
         waiters: how many of a semaphore's members ahead are waiting themselves.
+        oldest: for a semaphore, the oldest members that together leave too little room.
     """
 
     name: str
@@ -40,6 +42,7 @@ class Wait:
     position: int
     others: tuple[str, ...] = ()
     waiters: int = field(default=0, compare=False)
+    oldest: tuple[str, ...] = field(default=(), compare=False)
 
 
 class Gone(Message):
@@ -214,8 +217,10 @@ def decide_permits(children: Iterable[str], me: str, rule: Rule, limit: int) -> 
         enough += ahead[count][1]
         count += 1
     nearest, *others = (name for _, _, name in ahead[:count])
-    waiters = sum(taken > limit for taken in accumulate(weight for _, weight, _ in reversed(ahead)))
-    return Wait(nearest, ahead[-1][2], len(ahead), tuple(others), waiters)
+    taken = list(accumulate(weight for _, weight, _ in reversed(ahead)))
+    oldest = tuple(name for _, _, name in ahead[::-1][: bisect_right(taken, room) + 1])
+    waiters = len(taken) - bisect_right(taken, limit)
+    return Wait(nearest, oldest[0], len(ahead), tuple(others), waiters, oldest)
 
 
 def free_permits(children: Iterable[str], limit: int) -> int:
@@ -234,8 +239,12 @@ def free_permits(children: Iterable[str], limit: int) -> int:
 
 
 def is_busy(children: Iterable[str], rule: Rule) -> bool:
-    """Whether the queue has any blocker, so that a try can end without creating a member."""
-    return any(_marker(name, rule) in rule.blockers for name in children)
+    """Whether a holder is a blocker, so that a try can end without creating a member."""
+    # Only the oldest member counts, since a blocker behind it may be a try that is about to fail. A writer that also
+    # reads has two members with one number.
+    markers = [(name[-DIGITS:], marker) for name in children if (marker := _marker(name, rule))]
+    oldest = min(markers, default=("",))[0]
+    return any(number == oldest and marker in rule.blockers for number, marker in markers)
 
 
 def find_conflicts(names: Iterable[str], rule: Rule) -> tuple[str, ...]:
