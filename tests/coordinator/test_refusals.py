@@ -4,11 +4,13 @@ import asyncio
 import socketserver
 import struct
 import threading
+import time
 from contextlib import contextmanager, suppress
 
 import pytest
 from kazoo.client import KazooClient
 
+from tests.support.proxy import FaultProxy, Op
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import AsyncZkLock, Coordinator, ZkLock
 from zkcoord._engine import owned
@@ -176,3 +178,71 @@ def test_pauses_grow_whatever_the_server_answers(loop, answer, monkeypatch):
         wait_until(lambda: len(pauses) >= 5)
     assert sorted(pauses[:5]) == pauses[:5]
     assert pauses[4] > 0.25
+
+
+FAULTS = {
+    "answers are dropped": lambda proxy: proxy.black_hole(to_server=False),
+    "each request ends the connection": lambda proxy: [
+        proxy.cut_before(opcode, 10**6) for opcode in (Op.SYNC, Op.MULTI, Op.EXISTS, Op.GET_DATA, Op.DELETE)
+    ],
+    "the login fails": lambda proxy: proxy.cut_before(Op.AUTH, 10**6),
+}
+
+
+@contextmanager
+def connected(kind, hosts, timeout_s):
+    auth = [("digest", "user:password")]
+    if kind == "own":
+        with Coordinator(hosts, session_timeout=timeout_s, auth=auth) as coordinator:
+            yield coordinator
+        return
+    client = KazooClient(
+        hosts, timeout_s, auth_data=auth, connection_retry={"max_tries": -1, "max_delay": 0.1}
+    )
+    client.start(PATIENCE_S)
+    try:
+        with Coordinator(kazoo=client) as coordinator:
+            yield coordinator
+    finally:
+        client.stop()
+        client.close()
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.parametrize("kind", ["own", "borrowed"])
+def test_a_client_that_cannot_work_lets_its_session_expire(kind, fault, caplog):
+    with (
+        EmbeddedServer(tick_time=0.1) as server,
+        FaultProxy("127.0.0.1", server.port) as proxy,
+        connected(kind, proxy.hosts, 1.5) as broken,
+        Coordinator(server.hosts) as healthy,
+    ):
+        grant = ZkLock("/a", client=broken, owner="other").acquire(timeout=PATIENCE_S)
+        FAULTS[fault](proxy)
+        proxy.drop_connections()
+
+        with ZkLock("/a", client=healthy, timeout=PATIENCE_S):
+            assert grant.lost
+        wait_until(lambda: "session.abandoned" in caplog.text)
+
+        proxy.clear()
+        proxy.restore()
+        with ZkLock("/a", client=broken, timeout=PATIENCE_S) as again:
+            assert again.token > grant.token
+
+
+@pytest.mark.timing
+def test_a_session_is_resumed_after_an_outage_in_which_nothing_has_renewed_it(tmp_path):
+    with (
+        EmbeddedServer(tick_time=0.1, data=tmp_path) as server,
+        connected("own", server.hosts, 1.5) as one,
+    ):
+        client = one.connect(PATIENCE_S)
+        client.create("/mine", ephemeral=True)
+        before = one.session_id
+        server.stop()
+        time.sleep(2.0)
+        server.start()
+
+        assert before == one.connect(PATIENCE_S).exists("/mine").ephemeralOwner == one.session_id

@@ -3,6 +3,11 @@ Tells a server that turns a client away from one that is down, and paces the att
 
 kazoo pauses only while no server answers. One that grants a session and then closes the connection would be asked again
 at once, for ever.
+
+Each attempt that reaches a server renews the session, even if the login fails afterwards or the answer gets lost. A
+client that cannot work would so keep its locks for ever. So it gives up a session in which no request has been served
+for a session timeout, and the servers let that expire. Attempts that nothing accepts renew nothing and do not count:
+after an outage of all servers, the session is resumed.
 """
 
 import random
@@ -81,6 +86,11 @@ class Admission:
         self._brief = 0
         self._answered_at: float | None = None
         self._is_said = False
+        self._has_given_up = False  # whether a session was given up since the last served request
+        self._served_at: float | None = None  # the last answer in the current session
+        self._unserved_since: float | None = (
+            None  # None unless a fruitless attempt may have renewed the session
+        )
 
     @property
     def refusal(self) -> Refusal | None:
@@ -105,6 +115,8 @@ class Admission:
     def admit(self) -> None:
         """Note that a server has served a request."""
         self.was_admitted, self._refusals, self._count, self._is_said = True, {}, 0, False
+        self._served_at, self._unserved_since = now(), None
+        self._has_given_up = False
 
     def demand_login(self) -> None:
         """Note the error `LOGIN_REQUIRED`."""
@@ -130,24 +142,38 @@ class Admission:
             pause_s = min(most_s, _FIRST_PAUSE_S * 2 ** min(self._brief - _BY_CHANCE - 1, 16))
             kazoo_private.pause(client, pause_s * random.uniform(0.8, 1.0))
 
-    def connect(self, connection: Any, server: object, attempt: Callable[[], T]) -> T:
+    def connect(
+        self, connection: Any, server: object, timeout_s: float | None, attempt: Callable[[], T]
+    ) -> T:
         """
         Make one attempt to connect and log in, and note how a server refuses it.
 
         For zkcoord's own clients, a refusal is raised as `ConnectionDropped`. kazoo then tries the next server, instead
         of giving up the session and ending its thread.
+
+        Args:
+            timeout_s: the session timeout; None before the first connection.
+
+        Raises:
+            SessionExpiredError: also without an attempt, if the session is given up.
         """
         client = connection.client
         self._server, self._servers = server, len(client.hosts)
         is_own = isinstance(client.handler, Handler)
         if is_own and self._count and not self.was_admitted:
             kazoo_private.forget_session(client)  # the next server would only say that it has expired
+        if not kazoo_private.has_session(client):
+            self._served_at = self._unserved_since = None
+        self._give_up_if_unserved(client, timeout_s or kazoo_private.requested_timeout_s(client))
+        began = now()
         try:
             result = attempt()
         except SessionExpiredError:
             self._answered_at = now()
             raise
         except Exception as error:
+            if kazoo_private.has_socket(client):
+                self._note_renewal(began, is_certain=kazoo_private.is_live(client))
             if kazoo_private.is_live(client):  # it has a session
                 self._answered_at = now()
                 refusal = _of_login(error, connection.sasl_options, client)
@@ -161,7 +187,24 @@ class Admission:
                 raise
             raise ConnectionDropped(type(error).__name__) from error
         self._answered_at = now()
+        self._note_renewal(began, is_certain=True)
         return result
+
+    def _note_renewal(self, began: float, *, is_certain: bool) -> None:
+        """Note that an attempt has renewed the session, or may have. A server that is starting gives no answer."""
+        since = self._served_at if is_certain and self._served_at is not None else began
+        earlier = self._unserved_since
+        self._unserved_since = since if earlier is None else min(earlier, since)
+
+    def _give_up_if_unserved(self, client: Any, timeout_s: float) -> None:
+        since = self._unserved_since
+        if since is None or now() - since < timeout_s:
+            return
+        if self.was_admitted and not self._has_given_up:
+            self._has_given_up = True
+            hint = "no request was served for a session timeout; its locks are free once it has expired"
+            log_later(log, "session.abandoned", hint=hint)
+        raise SessionExpiredError("no request was served for a session timeout")
 
     def _note(self, refusal: Refusal) -> None:
         self._refusals[self._server] = refusal

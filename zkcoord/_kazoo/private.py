@@ -9,15 +9,67 @@ that also runs users' callbacks.
 
 import socket
 import threading
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from kazoo.client import KazooClient
+from kazoo.protocol.serialization import Sync
+from kazoo.protocol.states import KeeperState
 
 from zkcoord import _platform
+from zkcoord._kazoo.records import full_path
 from zkcoord._runtime import process
 
 #: Flags to send without blocking, and without a SIGPIPE: programs that may be piped into `head` let that end them.
 AT_ONCE: int = _platform.MSG_DONTWAIT | _platform.MSG_NOSIGNAL
+
+#: In these states, kazoo fails a new request at once.
+_REFUSING = (KeeperState.AUTH_FAILED, KeeperState.CLOSED, KeeperState.EXPIRED_SESSION)
+
+
+def replace_call(client: KazooClient, wake_later: Callable[[], object]) -> None:
+    """
+    Make the client queue all its requests as the locks do, unless its owner has replaced that method.
+
+    kazoo's ``_call`` wakes its thread inside a bare ``except:``, which swallows Ctrl-C. Its ``send`` also blocks once
+    some hundred requests wait, which lasts for a whole outage.
+
+    Args:
+        wake_later: has another thread call `wake` for one request, if that has failed or was interrupted here.
+    """
+    if getattr(client._call, "__globals__", {}).get("__name__") == "kazoo.client":
+        vars(client)["_call"] = partial(_enqueue, client, wake_later)
+
+
+def restore_call(client: KazooClient) -> None:
+    """Undo `replace_call`, and wake kazoo's thread for all requests that wait. Never blocks."""
+    if getattr(client._call, "func", None) is _enqueue:
+        del vars(client)["_call"]
+    if (count := len(client._queue)) and not wake(client, count):
+        thread = threading.Thread(target=_wake_surely, args=(client, count), name="zkcoord-wake", daemon=True)
+        process.start(thread)
+
+
+def _wake_surely(client: KazooClient, count: int) -> None:
+    wake_socket = client._connection._write_sock
+    if wake_socket is not None:
+        with suppress(OSError):  # The client was closed.
+            wake_socket.sendall(b"\0" * count)
+
+
+def _enqueue(client: KazooClient, wake_later: Callable[[], object], request: Any, answer: Any) -> object:
+    if client.client_state in _REFUSING:
+        return type(client)._call(client, request, answer)
+    is_woken = False
+    try:
+        client._queue.append((request, answer))
+        is_woken = wake(client)
+    finally:
+        if not is_woken:
+            wake_later()
+    return None
 
 
 def ask(client: KazooClient, request: Any) -> Any:
@@ -25,6 +77,19 @@ def ask(client: KazooClient, request: Any) -> Any:
     answer = client.handler.async_result()
     client._call(request, answer)
     return answer
+
+
+def sync(client: Any, path: str) -> Any:
+    """
+    As ``sync_async``, without the path in the answer.
+
+    That method passes its answer through a `queue.Queue`, which Ctrl-C can leave locked for all users of the client.
+    """
+    return (
+        ask(client, Sync(full_path(client, path)))
+        if isinstance(client, KazooClient)
+        else client.sync_async(path)
+    )
 
 
 def wake(client: KazooClient, count: int = 1) -> bool:
@@ -41,7 +106,9 @@ def wake(client: KazooClient, count: int = 1) -> bool:
         return wake_socket.send(b"\0" * count, AT_ONCE) in (count, None)  # None: see `zkcoord._engine.owned`
     except BlockingIOError:
         return False
-    except OSError:
+    except OSError as error:
+        if error.errno is None:  # A signal handler has raised it, such as the `TimeoutError` of an alarm.
+            raise
         return True
 
 
@@ -100,6 +167,11 @@ def pause(client: KazooClient, seconds: float) -> None:
 def has_socket(client: KazooClient) -> bool:
     """Whether a server has accepted the connection of the current attempt."""
     return client._connection._socket is not None
+
+
+def has_session(client: KazooClient) -> bool:
+    """Whether the next attempt to connect would resume a session."""
+    return client._session_id is not None
 
 
 def forget_session(client: KazooClient) -> None:

@@ -72,7 +72,8 @@ def zk(server: EmbeddedServer) -> Iterator[KazooClient]:
 class Strike:
     """Interrupts this thread at the n-th moment from here, and once more at the m-th call of a function after that."""
 
-    def __init__(self, first: int, second: int = 0) -> None:
+    def __init__(self, first: int, second: int = 0, kind: type[BaseException] = KeyboardInterrupt) -> None:
+        self._kind = kind
         self._left = first
         self._second = second
         self._runs: FrameType | None = None
@@ -85,7 +86,7 @@ class Strike:
         sys.setprofile(self._first_event)
         try:
             body()
-        except KeyboardInterrupt:
+        except self._kind:
             return True
         finally:
             sys.settrace(None)
@@ -102,7 +103,7 @@ class Strike:
             self.struck.append(moment(frame, event, arg))
             if self._second:
                 sys.settrace(self._call)
-            raise KeyboardInterrupt
+            raise self._kind
 
     def _call(self, frame: FrameType, event: str, arg: Any) -> None:
         # A generator that is thrown away is traced as if it were called, but Python looks for no signals there.
@@ -111,7 +112,7 @@ class Strike:
         self._second -= 1
         if not self._second:
             self.struck.append(moment(frame, event, arg))
-            raise KeyboardInterrupt
+            raise self._kind
 
     def _is_spared(self, frame: FrameType, event: str) -> bool:
         code = frame.f_code
