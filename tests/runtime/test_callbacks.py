@@ -136,6 +136,24 @@ def test_thread_whose_start_ctrl_c_has_interrupted_ends_too(monkeypatch):
     assert callbacks.run(lambda: None)
 
 
+def test_a_finalizer_on_a_thread_that_is_starting_may_run_a_callback(callbacks, monkeypatch):
+    """`start` waits for the new thread. Under the executor's lock, the two waited for each other."""
+    set_ident, called, finalizers = threading.Thread._set_ident, threading.Event(), [True]
+    starter = threading.Thread(target=lambda: go.wait(WAIT_S) and callbacks.run(lambda: None), daemon=True)
+    go = threading.Event()
+    starter.start()
+
+    def collect_first(thread):
+        set_ident(thread)
+        if thread.name.startswith("test-callback") and finalizers and finalizers.pop():
+            callbacks.run(called.set)
+
+    monkeypatch.setattr(threading.Thread, "_set_ident", collect_first)
+    go.set()
+
+    assert called.wait(WAIT_S)
+
+
 def test_close_lets_run_what_was_asked_for_and_ends_the_threads(monkeypatch):
     monkeypatch.setattr("zkcoord._runtime.callbacks._IDLE_S", threading.TIMEOUT_MAX / 2)
     callbacks = Callbacks("closing")

@@ -47,16 +47,28 @@ class Callbacks:
         with self._lock:
             self._under_way += 1
             self._queue.put(callback)
-            return self.go_on()
+        return self.go_on()
 
     def go_on(self) -> bool:
         """Start a thread if callbacks wait for one. Returns and raises as `run`."""
+        is_counted = is_started = False
+        try:
+            with self._lock:
+                if self._threads >= min(self._under_way, self.most):
+                    return self._threads > 0
+                self._threads += 1  # |
+                is_counted = True  # |
+            # Not under the lock: `start` waits for the new thread, on which a finalizer may run and call `run`.
+            name = f"{self._name}-callback-{next(self._names)}"
+            is_started = process.start(threading.Thread(target=self._work, name=name, daemon=True))
+        finally:
+            if is_counted and not is_started:
+                self._uncount()
+        return is_started or self._threads > 0
+
+    def _uncount(self) -> None:
         with self._lock:
-            if self._threads < min(self._under_way, self.most):
-                name = f"{self._name}-callback-{next(self._names)}"
-                thread = threading.Thread(target=self._work, name=name, daemon=True)
-                self._threads += process.start(thread)
-            return self._threads > 0
+            self._threads = max(0, self._threads - 1)
 
     @property
     def is_busy(self) -> bool:
@@ -86,7 +98,7 @@ class Callbacks:
                     if self._under_way >= self._threads and not self._queue.empty():
                         continue  # a callback was queued just now
                     # This thread was not counted if Ctrl-C has interrupted its start.
-                    self._threads = max(0, self._threads - 1)
+                    self._uncount()
                 return
             try:
                 callback()
