@@ -1,10 +1,12 @@
 """`locked` on generators, and with a function or a value as ``on_busy``."""
 
 import asyncio
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from zkcoord import AsyncZkLock, GrantLostError, ZkLock, locked
+from zkcoord import AsyncZkLock, GrantLostError, ZkLock, ZkReadWriteLock, locked
+from zkcoord._lock.generator_owner import advancing
 
 pytestmark = pytest.mark.usefixtures("zk_default")
 
@@ -79,3 +81,121 @@ def test_busy_call_returns_what_on_busy_says(zk_run):
         assert locked("/a", timeout=0, on_busy=False)(lambda: 1)() is False
         assert "/a" == zk_run(locked("/a", timeout=0, on_busy=path_of)(asyncio.sleep)(0))
         assert [] == list(locked("/a", timeout=0, on_busy="skip")(rows)())
+
+
+# --- a generator is the owner of its lock
+
+on_any_store = pytest.mark.fronts("threads")
+
+
+def exclusive(place, **options):
+    return locked(place.path, client=place.client, timeout=0, on_busy="skip", **options)
+
+
+def on_new_thread(function, *arguments):
+    with ThreadPoolExecutor(1) as pool:
+        return pool.submit(function, *arguments).result()
+
+
+@on_any_store
+def test_nothing_else_on_the_thread_of_a_pool_gets_into_a_generators_lock(place):
+    @exclusive(place)
+    def rows():
+        yield "row"
+
+    @exclusive(place)
+    def update():
+        return "updated"
+
+    first = rows()
+    assert "row" == next(first)
+    assert ([], None) == (list(rows()), update())
+    assert [] == on_new_thread(list, first)
+    assert (["row"], "updated") == (list(rows()), update())
+    assert {} == advancing
+
+
+@on_any_store
+def test_a_generator_re_enters_its_lock_on_whichever_thread_advances_it(place):
+    @exclusive(place)
+    def update():
+        return "updated"
+
+    @exclusive(place)
+    def inner():
+        yield update()
+
+    @exclusive(place)
+    def rows():
+        try:
+            yield update()
+            yield from inner()
+        except KeyError:
+            yield update()
+        finally:
+            at_end.append(update())
+
+    generator, at_end = rows(), []
+    steps = [on_new_thread(next, generator), next(generator), on_new_thread(generator.throw, KeyError())]
+    on_new_thread(generator.close)
+
+    assert ["updated"] * 4 == steps + at_end
+    assert place.is_free()
+
+
+@on_any_store
+def test_a_generator_re_enters_the_locks_of_the_code_that_runs_it(place):
+    @exclusive(place)
+    def rows():
+        with place.lock(f"{place.path}-other", timeout=0):
+            yield "row"
+
+    with place.lock(), place.lock(f"{place.path}-other"):
+        assert ["row"] == list(rows())
+
+
+def test_a_generator_upgrades_its_own_read_lock():
+    @locked("/a", lock=lambda path, **options: ZkReadWriteLock(path, **options).read)
+    def rows():
+        with ZkReadWriteLock("/a").try_upgrade():
+            yield "written"
+
+    assert ["written"] == list(rows())
+
+
+@pytest.mark.parametrize("options", [{"owner": "export"}, {"linger": 60}], ids=["owner", "linger"])
+def test_generators_follow_each_other_with(options):
+    @locked("/a", timeout=0, **options)
+    def rows():
+        yield "row"
+
+    assert ["row", "row"] == [*rows(), *rows()]
+
+
+def test_a_named_owner_lets_the_consumer_in():
+    @locked("/a", timeout=0, owner="export")
+    def rows():
+        yield "row"
+
+    assert ["ROW"] == [locked("/a", timeout=0, owner="export")(str.upper)(row) for row in rows()]
+
+
+def test_an_async_generator_lets_in_its_consumer_and_no_other_generator(zk_run):
+    @locked("/a", timeout=0, on_busy="skip")
+    async def update():
+        return "updated"
+
+    @locked("/a", timeout=0, on_busy="skip")
+    async def rows():
+        yield await update()
+
+    async def main():
+        async for row in rows():
+            assert ("updated", "updated") == (row, await update())
+            assert [] == [other async for other in rows()]
+            assert await asyncio.create_task(update()) is None
+        async with AsyncZkLock("/a"):
+            assert ["updated"] == [row async for row in rows()]
+
+    zk_run(main())
+    assert {} == advancing

@@ -117,7 +117,7 @@ def locked(
 
     Works for functions, methods, class methods, static methods (above or below ``@staticmethod``) and coroutine
     functions. The signature stays the same. A generator, also an asynchronous one, holds the lock from its first step
-    until it ends or is closed.
+    until it ends or is closed. The generator itself is the owner, whichever thread or task advances it.
 
     Args:
         key: the path of the lock. ``{name}`` stands for a parameter, ``{self.shop}`` for an attribute; each value is
@@ -183,6 +183,10 @@ def locked(
 
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             wrap = wrap_generator
+            if (
+                "owner" not in options
+            ):  # Each generator is a new owner, so none could use a lock that lingers.
+                make_lock.keywords.pop("linger", None)
         wrapper = functools.wraps(function)(wrap(function, lock_of, busy, grant))
         if grant is not None:
             wrapper.__signature__ = shown  # type: ignore[attr-defined]  # for inspect.signature

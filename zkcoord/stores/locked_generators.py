@@ -6,9 +6,35 @@ from contextlib import aclosing
 from functools import partial
 from typing import Any
 
+from zkcoord._lock.generator_owner import GeneratorOwner
+from zkcoord._lock.identity import current_task_owner, current_thread_owner, running_task
 from zkcoord.errors import AcquireTimeoutError
 
 Busy = Callable[[AcquireTimeoutError], object] | None
+
+
+class _Steps(Generator[object, object, object]):
+    """A generator whose owner joins the calling thread for each step."""
+
+    def __init__(self, generator: Generator[object, object, object], owner: GeneratorOwner) -> None:
+        self._generator = generator
+        self._owner = owner
+
+    def send(self, value: object) -> object:
+        return self._step(self._generator.send, value)
+
+    def throw(self, *error: Any) -> object:
+        return self._step(self._generator.throw, *error)
+
+    def close(self) -> None:
+        self._step(self._generator.close)
+
+    def _step(self, method: Callable[..., object], *arguments: object) -> object:
+        try:
+            self._owner.join(current_thread_owner())
+            return method(*arguments)
+        finally:
+            self._owner.leave()
 
 
 def wrap_generator(
@@ -20,21 +46,26 @@ def wrap_generator(
         return function(*arguments, **(keywords if grant is None else {**keywords, grant: held}))
 
     def for_threads(*arguments: object, **keywords: object) -> Generator[object, object, object]:
-        is_entered = False
+        owner = GeneratorOwner()
         try:
+            owner.join(current_thread_owner())
             with lock_of(arguments, keywords) as held:
-                is_entered = True
-                return (yield from start(arguments, keywords, held))
+                owner.is_acquiring = False
+                return (yield from _Steps(start(arguments, keywords, held), owner))
         except AcquireTimeoutError as error:
-            if is_entered or busy is None:
+            if not owner.is_acquiring or busy is None:
                 raise
+            owner.leave()
             return busy(error)
+        finally:
+            owner.leave()
 
     async def for_tasks(*arguments: object, **keywords: object) -> AsyncGenerator[object, object]:
-        is_entered = False
+        owner = GeneratorOwner()
         try:
+            owner.join(current_task_owner())
             async with lock_of(arguments, keywords) as held:
-                is_entered = True
+                owner.is_acquiring = False
                 cancels = bool(getattr(held, "_scopes", None))
                 async with aclosing(start(arguments, keywords, held)) as generator:
                     step = generator.__anext__
@@ -46,6 +77,7 @@ def wrap_generator(
                         # A loss cancels the task that waits for a value, never the consumer's own code.
                         if cancels:
                             held._scopes.pop().close(None)
+                        owner.is_suspended = True
                         try:
                             step = partial(generator.asend, (yield value))
                         except GeneratorExit:
@@ -55,12 +87,18 @@ def wrap_generator(
                         else:
                             if cancels and not held.is_released:
                                 held.check()
+                        finally:
+                            if running_task() is not None:  # The garbage collector may be closing it.
+                                owner.join(current_task_owner())
                         if cancels:
                             held._begin_scope()
         except AcquireTimeoutError as error:
-            if is_entered or busy is None:
+            if not owner.is_acquiring or busy is None:
                 raise
+            owner.leave()
             if inspect.isawaitable(result := busy(error)):
                 await result
+        finally:
+            owner.leave()
 
     return for_tasks if inspect.isasyncgenfunction(function) else for_threads
