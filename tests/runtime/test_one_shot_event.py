@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
+
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
-from zkcoord._runtime import clock
+from zkcoord._runtime import clock, tasks
 from zkcoord._runtime.threads import OneShotEvent
 
 
@@ -27,3 +29,22 @@ def test_what_is_set_does_not_sleep() -> None:
     signal.set()
     signal.set()
     assert signal.wait_until(None)
+
+
+def test_tasks_are_woken_although_the_loop_has_dropped_a_callback():
+    """An exception from a signal handler can do that. If it hit the start of the next round, all later waits hung."""
+
+    async def main():
+        loop, crowd, late = asyncio.get_running_loop(), tasks.OneShotEvent(), tasks.OneShotEvent()
+        events = [crowd] * tasks._WakeLimiter._MOST_IN_A_ROUND + [late]
+        waiting = [asyncio.create_task(event.wait_until(None)) for event in events]
+        await asyncio.sleep(0)
+        crowd.set()
+        (dropped,) = [handle for handle in loop._ready if "_WakeLimiter._begin" in repr(handle)]
+        loop._ready.remove(dropped)
+        del dropped
+        late.set()
+        async with asyncio.timeout(PATIENCE_S):
+            return await asyncio.gather(*waiting)
+
+    assert all(asyncio.run(main()))

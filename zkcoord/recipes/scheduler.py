@@ -254,7 +254,7 @@ class AsyncScheduler:
         async with self:
             await self._stopped.wait_until(None)
 
-    def _begin_stop(self) -> None:
+    def _begin_stop(self, timeout: object = None) -> None:
         self._stopped.set()
         for timer in self._timers or ():
             if timer is not None:

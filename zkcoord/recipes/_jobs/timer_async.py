@@ -17,6 +17,7 @@ from itertools import count
 from typing import Any
 
 from zkcoord._runtime import clock
+from zkcoord._runtime.blocks import end_task
 from zkcoord._runtime.tasks import ASYNC, OneShotEvent, current, spawn
 from zkcoord.errors import explain
 from zkcoord.recipes._jobs.agenda import Agenda, Due, is_owed, planned_slot
@@ -123,7 +124,7 @@ class AsyncTimer:
             runs = [run.worker for run in self._runs() if not (is_work_spared and run.is_busy)]
             for worker in (*runs, *(state.poller for state in self._states)):
                 if worker not in (None, current()):
-                    worker.cancel()
+                    end_task(worker, "its scheduler was stopped")
 
     def _runs(self) -> list[AsyncRun]:
         return [run for state in self._states for run in (state.run, *state.hung) if run is not None]

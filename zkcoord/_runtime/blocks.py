@@ -1,0 +1,267 @@
+"""
+The one rule by which zkcoord ends a block of a task: a lock's body, a leader's or shard's function, or a job.
+
+1. The block is cancelled once. If it is already cleaning up after another cancellation or after a `GrantLostError`,
+   this one waits until that cleanup is over, since it would cut the cleanup short.
+2. The block then has `CLEANUP_S` to end, or longer if the caller of ``stop`` allows that.
+3. After that, it is cancelled again and again, with one warning. Libraries can swallow a cancellation, as
+   `asyncio.wait_for` does on Python 3.11, and such a block looks the same as one that is cleaning up.
+"""
+
+import asyncio
+import gc
+import math
+import weakref
+from collections.abc import Iterator
+from typing import Any
+
+from zkcoord._runtime import clock
+from zkcoord._runtime.callbacks import log_later
+from zkcoord._runtime.log import get_logger
+from zkcoord.errors import GrantLostError
+
+log = get_logger("grant")
+
+#: Seconds that a cancelled block has for its cleanup.
+CLEANUP_S = 10.0
+
+#: Seconds between two cancellations of a block that is overdue.
+_AGAIN_S = 0.1
+
+#: Seconds between two checks whether an earlier cleanup is over.
+_POLL_S = 0.005
+
+#: The blocks of each task that have been told to end.
+_ending: "weakref.WeakKeyDictionary[asyncio.Task[Any], weakref.WeakSet[Block]]" = weakref.WeakKeyDictionary()
+
+
+class Block:
+    """
+    What a task runs from now until `close`. Use it only on the task's event loop.
+
+    This counts cancellations as `asyncio.timeout` does. `close` takes back those made here; if requests are left that
+    were not there before the block, another caller has cancelled the task, too. So a cancellation from outside is never
+    swallowed, even at the same moment.
+
+    Up to Python 3.12, a `TaskGroup` whose task fails can leave a request behind. So requests that were there before the
+    first one made here do not count if the error shows that only ours have interrupted the block.
+    """
+
+    # Most blocks are never told to end. With these defaults, they cost a free lock nothing.
+    _is_open = True
+    _messages: tuple[object, ...] = ()  # of the cancellations that count as this block's; empty until `end`
+    _requests = 0  # how many cancellations `close` has to take back
+    _spared_until = math.inf
+    _has_warned = False
+    _timer: asyncio.Handle | None = None
+
+    def __init__(self, task: asyncio.Task[Any]) -> None:
+        self._task = task
+        self._before = task.cancelling()
+
+    def end(self, message: object, spared_until: float = 0.0) -> None:
+        """
+        Make the block end, by the module's rule. Safe to call often.
+
+        Args:
+            message: of the cancellation; it names the cause in the warning.
+            spared_until: no second cancellation comes before this time (see `clock.now`). The earliest one counts.
+        """
+        if not self._is_open:
+            return
+        is_sooner = spared_until < self._spared_until
+        self._spared_until = min(self._spared_until, spared_until)
+        if not self._messages:
+            self._messages = (message,)
+            self._since = clock.now()
+            self._seen = self._stale = self._before
+            _ending.setdefault(self._task, weakref.WeakSet()).add(self)
+            self._go_on()
+        elif is_sooner and self._requests:
+            self._go_on()
+
+    def spare(self, *_: object) -> None:
+        """Do not cancel the task any more."""
+        self._is_open = False
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def close(self, error: BaseException | None) -> bool:
+        """Stop, and return whether `error`, which the block has raised, is only the cancellation made here."""
+        self._is_open = False
+        if not self._messages:
+            return False
+        self.spare()
+        _ending.get(self._task, weakref.WeakSet()).discard(self)
+        requests, self._requests = self._requests, 0
+        if not requests:
+            return False
+        # Another task may be leaving the block, and then the cancellation is its own.
+        is_cancelled = isinstance(error, asyncio.CancelledError) and _is_running(self._task)
+        if is_cancelled and (outer := self._waiting_outer()) is not None:
+            outer._take_over(self, requests)
+            return False
+        for _ in range(requests):
+            left = self._task.uncancel()
+        is_alone = left <= self._before or (left == self._stale and _is_only_cause(self._messages, error))
+        return is_alone and is_cancelled
+
+    def _on_cancel(self) -> None:
+        """Called before each cancellation."""
+
+    def _has_reported(self, error: GrantLostError) -> bool:
+        """Whether this error was raised within the block. A block can also begin in the handler of an earlier one."""
+        return True
+
+    def _go_on(self) -> None:
+        """Cancel the task if that is due, and schedule the next call."""
+        if self._timer is not None:
+            self._timer.cancel()
+        if not self._is_open or self._task.done():
+            return
+        loop = self._task.get_loop()
+        if clock.now() >= self._due():
+            self._warn()
+            self._cancel()
+            self._timer = loop.call_later(_AGAIN_S, self._go_on)
+            return
+        if not self._requests:
+            seen, self._seen = self._seen, self._task.cancelling()
+            if self._seen > seen:  # Another cancellation may be on its way: let the block see it first.
+                self._timer = loop.call_soon(self._go_on)
+                return
+            if self._is_cleaning_up():
+                self._timer = loop.call_later(_POLL_S, self._go_on)
+                return
+            self._since, self._stale = clock.now(), self._seen
+            self._cancel()
+        if self._due() < math.inf:
+            self._timer = loop.call_later(min(self._due() - clock.now(), 86_400.0), self._go_on)
+
+    def _due(self) -> float:
+        return max(self._since + CLEANUP_S, self._spared_until)
+
+    def _cancel(self) -> None:
+        self._on_cancel()
+        self._requests += self._task.cancel(self._messages[0])
+
+    def _warn(self) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            hint = "its cleanup takes too long, or a cancellation was swallowed; cancelling it until it ends"
+            log_later(log, "block.overdue", task=self._task.get_name(), cause=self._messages[0], hint=hint)
+
+    def _is_cleaning_up(self) -> bool:
+        handled = list(_handled_by(self._task))
+        if any(isinstance(error, GrantLostError) and self._has_reported(error) for error in handled):
+            return True
+        # The count alone does not tell, because a request can be left behind.
+        return self._task.cancelling() > self._before and (
+            any(block._requests for block in _ending[self._task])
+            or any(isinstance(error, asyncio.CancelledError) for error in handled)
+            or _has_passed_it_on(self._task)
+        )
+
+    def _waiting_outer(self) -> "Block | None":
+        """Return a block around this one that has to end, too, and has held back its cancellation for this one."""
+        waiting = (block for block in _ending[self._task] if block._is_open and not block._requests)
+        return next((block for block in waiting if block._before == self._before), None)
+
+    def _take_over(self, inner: "Block", requests: int) -> None:
+        """Let an inner block's cancellation go on as this one's. A new one would hit the cleanup between the two."""
+        self._on_cancel()
+        self._messages += inner._messages
+        self._requests, self._stale = requests, inner._stale
+
+
+class _WholeTask(Block):
+    """A task of zkcoord's own, from its start. Its cancellations end with it."""
+
+    def __init__(self, task: asyncio.Task[Any]) -> None:
+        super().__init__(task)
+        self._before = 0
+        task.add_done_callback(self.spare)
+
+
+def end_task(task: asyncio.Task[Any], message: str) -> None:
+    """Make a task of zkcoord's own end, by the module's rule. Safe to call often."""
+    if not any(isinstance(block, _WholeTask) for block in _ending.get(task, ())):
+        _WholeTask(task).end(message)
+
+
+class Relay(asyncio.Future[Any]):
+    """
+    The result of a task that does the work of the one that awaits this. A cancellation waits for the task's end.
+
+    The first cancellation is passed on by the module's rule, and later ones directly. anyio, however, repeats each one
+    in every iteration of the loop, and cannot see a shield in the other task. Its repetitions count as one.
+
+    The waiting task gets its `CancelledError` even if the other one has swallowed it.
+    """
+
+    _cancel_requested = False  # as in the future of `asyncio.gather`
+
+    def __init__(self, task: asyncio.Task[Any]) -> None:
+        super().__init__(loop=task.get_loop())
+        self._task = task
+        self._block = _WholeTask(task)
+        self._message: object = None
+        task.add_done_callback(self._finish)
+
+    def cancel(self, msg: object = None) -> bool:
+        if self.done():
+            return False
+        if not self._cancel_requested:
+            self._cancel_requested, self._message = True, msg
+            self._block.end(msg, spared_until=math.inf)
+        elif "cancel scope" in str(msg):
+            self._block.end(msg)
+        else:
+            self._task.cancel(msg)
+        return True
+
+    def _finish(self, task: asyncio.Task[Any]) -> None:
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self.set_exception(error)
+        elif task.cancelled() or self._cancel_requested:
+            super().cancel(self._message)
+        else:
+            self.set_result(task.result())
+
+
+def _is_running(task: asyncio.Task[Any]) -> bool:
+    return asyncio._get_running_loop() is not None and asyncio.current_task() is task
+
+
+def _handled_by(task: asyncio.Task[Any]) -> Iterator[object]:
+    """
+    Yield the exceptions in whose ``finally``, ``except`` or ``__aexit__`` a task is waiting, among other objects.
+
+    Python has no attribute for that, but the exception is the last object that a suspended coroutine refers to. If an
+    interpreter differs in this, such a cleanup is cancelled like any other code.
+    """
+    step: object = task.get_coro()
+    while step is not None:
+        referents = gc.get_referents(step)
+        yield from referents[-1:]
+        if type(step).__name__ in ("async_generator_asend", "async_generator_athrow", "coroutine_wrapper"):
+            step = referents[0]
+        else:
+            step = getattr(step, "cr_await", None) or getattr(step, "ag_await", None)
+
+
+def _has_passed_it_on(task: asyncio.Task[Any]) -> bool:
+    """Whether a task's cancellation has gone to the tasks that it awaits, and these have not ended yet."""
+    awaited = getattr(task, "_fut_waiter", None)
+    if isinstance(awaited, asyncio.Task):
+        return awaited.cancelling() > 0
+    return bool(getattr(awaited, "_cancel_requested", False))
+
+
+def _is_only_cause(messages: tuple[object, ...], error: BaseException | None) -> bool:
+    """Whether `error` comes from no other cancellation than those with these messages."""
+    while error is not None:
+        if isinstance(error, asyncio.CancelledError) and not (error.args and error.args[0] in messages):
+            return False
+        error = error.__context__
+    return True
