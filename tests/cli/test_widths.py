@@ -54,7 +54,7 @@ def busy_store(request, monkeypatch):
     def fail(grant):
         raise RuntimeError("could not connect to the server of the accounting department")
 
-    monkeypatch.setattr("socket.gethostname", lambda: HOST)
+    monkeypatch.setattr("zkcoord._lock.identity._host", lambda: HOST)
     with ExitStack() as stack:
         if request.param == "redis":
             hosts = f"redis://127.0.0.1:{stack.enter_context(Redis()).port}"

@@ -1,6 +1,9 @@
 """The recorded limit of a semaphore: ``{"v":1,"permits":n}`` as the data of its directory."""
 
 import json
+from collections import OrderedDict
+from collections.abc import Hashable
+from contextlib import suppress
 
 from zkcoord._core.names import Rule
 from zkcoord.errors import ConfigError, LimitMismatchError, ZkCoordError
@@ -10,6 +13,32 @@ MAX_PERMITS = 2**31 - 1
 
 #: Longer data cannot be a limit, and are not parsed.
 _MAX_BYTES = 4_096
+
+_MISSING = "no limit is recorded at "
+
+#: Most limits that `SeenLimits` remembers.
+_MOST_SEEN = 10_000
+
+
+class SeenLimits:
+    """The limits that this process has last seen on a store, to restore those that the store loses. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._limits: OrderedDict[Hashable, int] = OrderedDict()
+
+    def note(self, key: Hashable, limit: int) -> None:
+        """Remember a limit. The limit that was seen longest ago makes room for it, if necessary."""
+        self._limits[key] = limit
+        with suppress(KeyError):  # Another thread has just removed the entry.
+            self._limits.move_to_end(key)
+            if len(self._limits) > _MOST_SEEN:
+                self._limits.popitem(last=False)
+
+    def get(self, key: Hashable) -> int | None:
+        return self._limits.get(key)
+
+    def forget(self, key: Hashable) -> None:
+        self._limits.pop(key, None)
 
 
 def encode_limit(permits: int) -> bytes:
@@ -41,9 +70,14 @@ def bad_limit(directory: str, rule: Rule, recorded: int | None) -> ZkCoordError:
         )
     if recorded is None:
         return ConfigError(
-            f"no limit is recorded at {directory}: set one with resize() or `zkcoord resize`, or give permits= to the"
+            f"{_MISSING}{directory}: set one with resize() or `zkcoord resize`, or give permits= to the"
             " semaphore, or --permits K/N to `zkcoord run`"
         )
     if rule.limit not in (None, recorded):
         return LimitMismatchError(directory, rule.limit or 0, recorded)
     return ConfigError(f"permits={rule.weight} can never be granted by {directory}, which has {recorded}")
+
+
+def is_missing_limit(error: ConfigError) -> bool:
+    """Return whether this is the error of `bad_limit` for a semaphore without a recorded limit."""
+    return str(error).startswith(_MISSING)

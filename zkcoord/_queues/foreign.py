@@ -7,7 +7,7 @@ Reads what other programs hold without a queue in its directory, for operators.
 """
 
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 
 from kazoo.client import KazooClient
@@ -43,20 +43,31 @@ def read_any(client: KazooClient, path: str, deadline: Deadline) -> tuple[Member
 
 
 def iter_any(
-    client: KazooClient, root: str, deadline: Deadline, unreadable: list[str], *, with_waiters: bool
+    client: KazooClient,
+    root: str,
+    deadline: Deadline,
+    unreadable: list[str],
+    *,
+    with_waiters: bool,
+    idle_limits: Callable[[list[str]], Mapping[str, int]] = lambda _: {},
 ) -> Iterator[LockView]:
-    """As `iter_locks`, but also yield kazoo's semaphores, and keys."""
+    """
+    As `iter_locks`, but also yield kazoo's semaphores, keys, and semaphores without members.
 
-    def may_be_held(path: str, children: list[str]) -> bool:
-        if children:
-            return any(map(_LEASE_NAME.fullmatch, children))
-        return path == root != "/" or _KEY_NAME.search(path) is not None
+    `idle_limits` returns the limits that are stored in some znodes without children.
+    """
 
-    for batch in walk_batches(client, root, deadline, unreadable, also=may_be_held):
+    def may_be_listed(path: str, children: list[str]) -> bool:
+        return not children or any(map(_LEASE_NAME.fullmatch, children))
+
+    for batch in walk_batches(client, root, deadline, unreadable, also=may_be_listed):
+        leaves = [path for path in batch if not batch[path]]
+        keys = [path for path in leaves if path == root != "/" or _KEY_NAME.search(path)]
         found = [
             *locks_in(client, batch, deadline, with_waiters=with_waiters),
             *_kazoo_semaphores(client, batch, deadline),
-            *_keys(client, [path for path in batch if not batch[path]], deadline),
+            *_keys(client, keys, deadline),
+            *(LockView(path, "semaphore", (), 0, limit) for path, limit in idle_limits(leaves).items()),
         ]
         yield from sorted(found, key=lambda view: view.path.split("/"))
 

@@ -12,20 +12,26 @@ from typing import Never, Self
 
 from kazoo.security import ACL
 
-from zkcoord._core.limits import bad_limit, decode_limit, encode_limit
+from zkcoord._core.limits import bad_limit, decode_limit, encode_limit, is_missing_limit
 from zkcoord._core.names import parse
 from zkcoord._core.queue import find_conflicts, free_permits
 from zkcoord._kazoo.client import StockClient
 from zkcoord._lock.identity import Owner, alone
 from zkcoord._lock.spec import DEFAULT, Default
+from zkcoord._runtime import clock
 from zkcoord._runtime.checks import check_count, seconds
+from zkcoord._runtime.deadline import DEFAULT_TIMEOUT_S
+from zkcoord._runtime.log import get_logger
 from zkcoord._zk_locks.grant import ZkGrant
 from zkcoord._zk_locks.queue_lock import QueueLock
 from zkcoord._zk_locks.specs import semaphore_spec
 from zkcoord.coordinator import Coordinator
+from zkcoord.coordinator._waiting import session_of
 from zkcoord.errors import ConfigError, LimitMismatchError, QueueConflictError
 from zkcoord.znodes import Deadline
 from zkcoord.znodes import _calls as znodes
+
+log = get_logger("acquire")
 
 
 class ZkSemaphore(QueueLock):
@@ -115,6 +121,10 @@ class ZkSemaphore(QueueLock):
         by = Deadline(seconds("timeout", timeout, is_positive=True))
         found = znodes.get(self.path, client=self._coordinator(), timeout=by)
         limit = self._check_record(found.data if found else b"") or self._spec.rule.limit
+        if limit is None:
+            limit = self._restore_limit(by)
+        elif self._spec.rule.limit is None:
+            (session_of(self._coordinator())).limits.note(self.path, limit)
         children = znodes.children(self.path, client=self._coordinator(), timeout=by) or []
         if conflicts := find_conflicts(children, self._spec.rule):
             raise QueueConflictError(self.path, conflicts)
@@ -129,7 +139,8 @@ class ZkSemaphore(QueueLock):
         A semaphore that does not exist yet is created, so the first deployment can call this like any later one.
 
         Semaphore objects that were created with the old limit raise `LimitMismatchError` from then on; those with
-        ``permits=None`` follow the new one.
+        ``permits=None`` follow the new one. If the server loses the limit, they restore the one that their client has
+        last seen, and log a warning.
 
         After a shrink, holders above the new limit cannot be told apart from waiters: `queue`, `available`, `revoke`
         and `break_holder` treat them as waiters until enough permits are released. If you want to end such holders,
@@ -155,6 +166,25 @@ class ZkSemaphore(QueueLock):
             is_written = znodes.replace(
                 self.path, found, encode_limit(limit), client=self._coordinator(), timeout=by
             )
+        (session_of(self._coordinator())).limits.note(self.path, limit)
+
+    def _acquire(self, limit_s: float | None, into: list[ZkGrant], *, is_upgrade: bool = False) -> ZkGrant:
+        began = clock.now()
+        try:
+            return super()._acquire(limit_s, into)
+        except ConfigError as error:
+            if not is_missing_limit(error) or self._restore_limit(Deadline(DEFAULT_TIMEOUT_S)) is None:
+                raise
+        # A timeout must stay above 0, which would mean a try.
+        return super()._acquire(limit_s and max(0.1, began + limit_s - clock.now()), into)
+
+    def _restore_limit(self, by: Deadline) -> int | None:
+        """Store the limit that this client has last seen, since the server has lost it. None if it has seen none."""
+        limit = (session_of(self._coordinator())).limits.get(self.path)
+        if limit is not None:
+            self._create(limit, by)
+            log.warning("semaphore.limit_restored", path=self.path, permits=limit)
+        return limit
 
     def _create(self, limit: int, by: Deadline) -> None:
         """Try once to record a first limit. An acquire does that, with the right kind of znode and the right ACL."""

@@ -11,20 +11,26 @@ from typing import Literal, Never, Self
 
 from kazoo.security import ACL
 
-from zkcoord._core.limits import bad_limit, decode_limit, encode_limit
+from zkcoord._core.limits import bad_limit, decode_limit, encode_limit, is_missing_limit
 from zkcoord._core.names import parse
 from zkcoord._core.queue import find_conflicts, free_permits
 from zkcoord._kazoo.client import StockClient
 from zkcoord._lock.identity import Owner, alone
 from zkcoord._lock.spec import DEFAULT, Default, with_on_lost
+from zkcoord._runtime import clock
 from zkcoord._runtime.checks import check_count, seconds
+from zkcoord._runtime.deadline import DEFAULT_TIMEOUT_S
+from zkcoord._runtime.log import get_logger
 from zkcoord._zk_locks.grant_async import AsyncZkGrant
 from zkcoord._zk_locks.queue_lock_async import AsyncQueueLock
 from zkcoord._zk_locks.specs import semaphore_spec
 from zkcoord.coordinator import Coordinator
+from zkcoord.coordinator._waiting_async import session_of
 from zkcoord.errors import ConfigError, LimitMismatchError, QueueConflictError
 from zkcoord.znodes import Deadline
 from zkcoord.znodes import _calls_async as znodes
+
+log = get_logger("acquire")
 
 
 class AsyncZkSemaphore(AsyncQueueLock):
@@ -115,6 +121,10 @@ class AsyncZkSemaphore(AsyncQueueLock):
         by = Deadline(seconds("timeout", timeout, is_positive=True))
         found = await znodes.get_async(self.path, client=self._coordinator(), timeout=by)
         limit = self._check_record(found.data if found else b"") or self._spec.rule.limit
+        if limit is None:
+            limit = await self._restore_limit(by)
+        elif self._spec.rule.limit is None:
+            (await session_of(self._coordinator())).limits.note(self.path, limit)
         children = await znodes.children_async(self.path, client=self._coordinator(), timeout=by) or []
         if conflicts := find_conflicts(children, self._spec.rule):
             raise QueueConflictError(self.path, conflicts)
@@ -129,7 +139,8 @@ class AsyncZkSemaphore(AsyncQueueLock):
         A semaphore that does not exist yet is created, so the first deployment can call this like any later one.
 
         Semaphore objects that were created with the old limit raise `LimitMismatchError` from then on; those with
-        ``permits=None`` follow the new one.
+        ``permits=None`` follow the new one. If the server loses the limit, they restore the one that their client has
+        last seen, and log a warning.
 
         After a shrink, holders above the new limit cannot be told apart from waiters: `queue`, `available`, `revoke`
         and `break_holder` treat them as waiters until enough permits are released. If you want to end such holders,
@@ -155,6 +166,27 @@ class AsyncZkSemaphore(AsyncQueueLock):
             is_written = await znodes.replace_async(
                 self.path, found, encode_limit(limit), client=self._coordinator(), timeout=by
             )
+        (await session_of(self._coordinator())).limits.note(self.path, limit)
+
+    async def _acquire(
+        self, limit_s: float | None, into: list[AsyncZkGrant], *, is_upgrade: bool = False
+    ) -> AsyncZkGrant:
+        began = clock.now()
+        try:
+            return await super()._acquire(limit_s, into)
+        except ConfigError as error:
+            if not is_missing_limit(error) or await self._restore_limit(Deadline(DEFAULT_TIMEOUT_S)) is None:
+                raise
+        # A timeout must stay above 0, which would mean a try.
+        return await super()._acquire(limit_s and max(0.1, began + limit_s - clock.now()), into)
+
+    async def _restore_limit(self, by: Deadline) -> int | None:
+        """Store the limit that this client has last seen, since the server has lost it. None if it has seen none."""
+        limit = (await session_of(self._coordinator())).limits.get(self.path)
+        if limit is not None:
+            await self._create(limit, by)
+            log.warning("semaphore.limit_restored", path=self.path, permits=limit)
+        return limit
 
     async def _create(self, limit: int, by: Deadline) -> None:
         """Try once to record a first limit. An acquire does that, with the right kind of znode and the right ACL."""

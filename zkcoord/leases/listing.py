@@ -5,18 +5,19 @@ from dataclasses import replace
 
 from zkcoord._lock.members import LeaseClient, Member, json_object, server_time, sole_holder
 from zkcoord._runtime import clock
-from zkcoord.leases.backend import SHARED, Records, Standing, broken_at, broken_owner
+from zkcoord.leases.backend import SHARED, Listing, Records, Standing, broken_at, broken_owner
 from zkcoord.leases.lease import Renewer
-from zkcoord.leases.shared.stored_roster import stored_roster
+from zkcoord.leases.rosters import Snapshot
+from zkcoord.leases.shared.roster import Roster
+from zkcoord.leases.shared.stored_roster import standings_of, stored_roster
 
 
-def standings(connection: object, renewer: Renewer, records: Records, name: str) -> list[Standing]:
-    """As `Records.queue`, but also for a semaphore or read/write lock."""
-    found = records.queue(connection, name)
-    if not found or found[0].owner != SHARED:
-        return found
-    stored = stored_roster(renewer, name)
-    return stored.standings(connection, stored.read(connection))
+def unpack(name: str, listing: Listing) -> tuple[list[Standing], int | None]:
+    """Return the members of a lock of any kind, and the limit of a semaphore."""
+    if not listing.queue or listing.queue[0].owner != SHARED:
+        return listing.queue, None
+    roster = Roster(name, Snapshot(SHARED, listing.queue[0].data.decode(errors="replace"), listing.now_us))
+    return standings_of(roster, listing.descriptions), roster.limit
 
 
 def break_holder(connection: object, renewer: Renewer, records: Records, holder: Member) -> bool:
@@ -52,7 +53,9 @@ def _client(one: Standing) -> LeaseClient:
 def _member(path: str, place: int, one: Standing) -> Member:
     member = sole_holder(path, one.token, one.data)
     if one.ticket or one.kind != "exclusive":
-        member = replace(member, name=one.owner, sequence=place, kind=one.kind, weight=one.weight)
+        member = replace(
+            member, name=one.owner, sequence=place, kind=one.kind, weight=one.weight, limit=one.limit
+        )
     if one.ticket:
         return replace(member, holds=False, since=server_time(one.ticket // 1000))
     if at_ms := broken_at(one.owner):

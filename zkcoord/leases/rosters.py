@@ -22,6 +22,12 @@ END = '"}'
 NOBODY: Mapping[str, int] = MappingProxyType({})
 
 
+def owners_in(text: str) -> list[str]:
+    """Return the owners of a roster's members. Each entry begins with its owner."""
+    entries = text.removesuffix(END).rpartition('"')[2]
+    return [entry.partition(" ")[0] for entry in entries.split(";")[:-1]]
+
+
 class Snapshot(NamedTuple):
     """A path after a step."""
 

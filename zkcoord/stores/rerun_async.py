@@ -83,7 +83,8 @@ class _AsyncBorrowedSqlGrant(_AsyncBorrowedGrant):
         """As `SqlGrant.fence`."""
         self.check()
         server = self._server
-        standings = lease_store.ask(server, partial(server.records.queue, name=self.path), _READ_S)
+        listings = lease_store.ask(server, partial(server.records.queues, names=[self.path]), _READ_S)
+        standings = listings[self.path].queue
         owner = next((standing.owner for standing in standings if standing.token == self.token), None)
         if owner is None:
             raise self._lost_error(LossReason.DELETED)

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import threading
 from contextlib import ExitStack, closing, contextmanager
 
@@ -24,6 +25,7 @@ from zkcoord import (
 from zkcoord._lock.members import LeaseClient
 from zkcoord.cli.common.access import make_server
 from zkcoord.cli.common.lease_locks import LeaseLook
+from zkcoord.cli.common.looking import looking, watching
 from zkcoord.cli.common.options import Settings
 from zkcoord.cli.exporter.metrics import LockCollector
 from zkcoord.cli.exporter.scrape import Scraper
@@ -233,3 +235,56 @@ def test_live_view_shows_a_lock_on_a_url_and_breaks_it(hosts_of, path):
         os.write(terminal.fd, b"q")
         grant.release()
     assert 0 == terminal.finish()[0]
+
+
+def metrics_of(hosts, root):
+    with watching(Settings(hosts=hosts, timeout=PATIENCE_S), 15.0) as look:
+        registry = CollectorRegistry()
+        registry.register(LockCollector(Scraper(look, root, PATIENCE_S), root, None))
+        return generate_latest(registry).decode()
+
+
+@pytest.mark.parametrize("kind", ["job", "election", "kazoo election", "lock"])
+def test_exporter_counts_no_standby_host_as_a_waiter(anywhere, path, kind):
+    if kind == "kazoo election" and "://" in anywhere:
+        pytest.skip("only ZooKeeper has dialects")
+    may_end, queued = threading.Event(), lock_at(anywhere, f"{path}/lock" if kind == "job" else path)
+    dialect = "kazoo" if kind == "kazoo election" else "curator"
+    has_begun = threading.Event()
+
+    def work(*_):
+        has_begun.set()
+        may_end.wait(PATIENCE_S)
+
+    def host():
+        if kind == "job":
+            return RunOnce(path, busy="wait").run(work, slot="day")
+        with lock_at(anywhere, path) if kind == "lock" else LeaderElection(path, dialect=dialect).lead():
+            return work()
+
+    hosts = [in_thread(host) for _ in range(2)]
+    try:
+        wait_until(lambda: has_begun.is_set() and len(look_at(anywhere, queued.path)) == 2)
+        text = metrics_of(anywhere, path)
+    finally:
+        may_end.set()
+        for one in hosts:
+            one.result(PATIENCE_S)
+
+    assert (kind == "lock") == ("zkcoord_lock_wait_age_seconds{" in text)
+    assert [str(float(kind == "lock"))] == re.findall(r"^zkcoord_lock_waiters\{.*\} (.*)", text, re.MULTILINE)
+
+
+def look_at(hosts, path):
+    with looking(Settings(hosts=hosts, timeout=PATIENCE_S)) as look:
+        return look.members(path)
+
+
+def test_commands_on_a_url_ask_for_no_more_than_they_did(hosts_of, use, path, zkcoord, monkeypatch):
+    """A user of plain locks may lack the permissions for records, and for tracking keys."""
+    url = use(hosts_of("redis"))
+    monkeypatch.setattr("zkcoord.leases.redis.records.RedisRecords.read_many", None)
+    monkeypatch.setattr("zkcoord.leases.redis.search.TrackedLocks", None)
+
+    with lock_at(url, f"{path}/a"):
+        assert [0, 0] == [zkcoord(command, path)[0] for command in ("elections", "top")]

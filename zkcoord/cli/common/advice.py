@@ -23,6 +23,7 @@ PHRASES = {
     " or RunOnce.run(again=True)": "",
     " or SlotName()": "",
     " or late=": "",
+    "use a longer timeout": "give a longer --timeout",
 }
 
 #: An argument that has an option of the same name. Inside a path or URL, it is part of the user's own text.

@@ -9,18 +9,20 @@ from zkcoord._lock.members import LockView, Member
 from zkcoord._queues.deadlocks import Step, WaitGraph, is_standby
 from zkcoord._queues.table import Row
 from zkcoord._runtime import clock
+from zkcoord.cli.common.access import LeaseAccess
 from zkcoord.cli.common.look import BaseLook, Queue
 from zkcoord.cli.common.options import Settings
-from zkcoord.errors import ConfigError
+from zkcoord.errors import ConfigError, ConnectionLostError
 from zkcoord.leases.backend import Finder
-from zkcoord.leases.listing import members_with_leases, standings
+from zkcoord.leases.listing import members_with_leases, unpack
 from zkcoord.leases.server import LeaseServer
+from zkcoord.leases.shared.stored_roster import stored_roster
 from zkcoord.leases.store import ask, disown, queue
 
 T = TypeVar("T")
 
 #: Locks that one step reads.
-_BATCH = 100
+_BATCH = 450
 
 
 class LeaseLook(BaseLook):
@@ -32,11 +34,15 @@ class LeaseLook(BaseLook):
         self.server = server
         self.lease_store = server.driver.name
         self._finder: Finder | None = None
-        self._queues: list[Queue] = []  # at the last `refresh`
+        self._rows: tuple[Row, ...] = ()  # at the last `refresh`
 
     def connect(self) -> None:
         """Wait for the first answer. The reads then get all of ``--timeout``, since loading a driver can be slow."""
-        queue(self.server, "/", self._settings.timeout)
+        try:
+            queue(self.server, "/", self._settings.timeout)
+        except ConnectionLostError as error:
+            error.add_note(f"--timeout is {self._settings.timeout:g} s")
+            raise
         self.restart()
 
     @property
@@ -48,38 +54,40 @@ class LeaseLook(BaseLook):
         queue(self.server, "/", self._settings.timeout / 3)
         return clock.now() - began
 
+    def _probe(self, timeout_s: float) -> None:
+        queue(self.server, "/", timeout_s)
+
     def raise_if_misconfigured(self, error: Exception) -> None:
         if isinstance(error, ConfigError):
             raise error
 
     def members(self, path: str) -> tuple[Member, ...]:
-        return next(self._read([path]), ((), None))[0]
+        return next((row.members for row in self._read([path])), ())
+
+    def limit_of(self, path: str) -> int | None:
+        return next((row.limit for row in self._read([path])), None)
 
     def queues(self, root: str, least: int = 1) -> Iterator[Queue]:
-        names = self._ask(partial(self.server.records.held, prefix=root))
-        return (one for one in self._read(_under(root, names)) if len(one[0]) >= least)
+        return ((row.members, row.limit) for row in self._read_all(root) if len(row.members) >= least)
 
     def locks(self, root: str, *, with_waiters: bool) -> Iterator[LockView]:
-        for members, _ in self.queues(root):
-            yield LockView(members[0].path, self.lease_store, members, sum(not one.holds for one in members))
+        for row in self._read_all(root):
+            yield LockView(row.path, row.dialect, row.members, row.waiters, row.limit)
 
     def are_queued(self, members: Iterable[Member]) -> bool:
-        wanted = {(one.path, one.name, one.token) for one in members}
-        queues = self._read({path for path, _, _ in wanted})
-        return wanted <= {(one.path, one.name, one.token) for found, _ in queues for one in found}
+        wanted = {(member.path, member.name, member.token) for member in members}
+        rows = self._read({path for path, _, _ in wanted})
+        return wanted <= {(row.path, member.name, member.token) for row in rows for member in row.members}
 
     def in_use(self, locks: Iterable[str]) -> set[str]:
-        return {one.path for found, _ in self._read(locks) for one in found if not one.lost_since}
+        return {row.path for row in self._read(locks) if any(not member.lost_since for member in row.members)}
 
     def records(self, wanted: Mapping[str, list[str]]) -> dict[str, bytes]:
-        read = self.server.records.read
-        answers = self._for_each(wanted, lambda connection, lock: read(connection, lock, wanted[lock]))
-        return {
-            path: one.data
-            for lock, found in answers
-            for path, one in zip(wanted[lock], found, strict=True)
-            if one
-        }
+        found: dict[str, bytes] = {}
+        for locks in _batches(wanted):
+            read = partial(self.server.records.read_many, wanted={lock: wanted[lock] for lock in locks})
+            found |= {path: record.data for path, record in self._ask(read).items()}
+        return found
 
     def job_paths(self, root: str, *, is_repeated: bool) -> list[str]:
         names = self._ask(partial(self.server.records.with_records, prefix=root, is_repeated=is_repeated))
@@ -93,23 +101,25 @@ class LeaseLook(BaseLook):
         return set(_under(root, (held | recorded) - jobs | {name.removesuffix("/lock") for name in jobs}))
 
     def refresh(self, root: str, until: float = math.inf, *, is_repeated: bool = True) -> Iterator[object]:
-        if (
-            not is_repeated
-        ):  # A finder has the server track keys, which pays off only from the second refresh.
-            self._queues = list(self.queues(root))
-            return iter(())
-        if self._finder is None:
+        # A finder has the server track keys, which pays off only from the second refresh.
+        if is_repeated and self._finder is None:
             store = self.server.current_renewer().store
             self._finder = self.server.driver.finder(store, self.server.records, root)
-        self._queues = list(self._read(_under(root, self._ask(self._finder.held))))
+        self._rows = tuple(self._read_all(root))
         return iter(())
 
     def rows(self) -> tuple[Row, ...]:
-        return tuple(self._row(*one) for one in self._queues)
+        return self._rows
 
     def waits(self) -> tuple[WaitGraph, list[tuple[Step, ...]]]:
-        graph = WaitGraph(one for one in self._queues if len(one[0]) > 1)
+        graph = WaitGraph((row.members, row.limit) for row in self._rows if len(row.members) > 1)
         return graph, graph.cycles()
+
+    def semaphore(self, path: str) -> Any:
+        return LeaseAccess(self.server).semaphore(path, permits=None)
+
+    def remove_limit(self, path: str) -> bool:
+        return self._ask(stored_roster(self.server.current_renewer(), path).remove_limit)
 
     def act(self, verb: str, holder: Member, reason: str | None) -> bool:
         return disown(self.server, holder, self._settings.timeout)
@@ -121,29 +131,37 @@ class LeaseLook(BaseLook):
     def _ask(self, step: Callable[[Any], T]) -> T:
         return ask(self.server, step, self.deadline.remaining(), each_s=math.inf)
 
-    def _for_each(self, locks: Iterable[str], read: Callable[[Any, str], T]) -> Iterator[tuple[str, T]]:
-        """Yield each lock with what was read of it, by path."""
+    def _read_all(self, root: str) -> Iterator[Row]:
+        find = self._finder.held if self._finder else partial(self.server.records.held, prefix=root)
+        yield from self._read(_under(root, self._ask(find)))
 
-        def step(batch: list[str], connection: object) -> list[tuple[str, T]]:
-            return [(lock, read(connection, lock)) for lock in batch]
+    def _read(self, locks: Iterable[str]) -> Iterator[Row]:
+        """Yield those of the locks that have members or a limit, in the order of their paths."""
+        for names in _batches(locks):
+            for path, listing in self._ask(partial(self.server.records.queues, names=names)).items():
+                standings, limit = unpack(path, listing)
+                if standings or limit:
+                    yield self._row(path, members_with_leases(path, standings), limit)
 
-        ordered = sorted(locks)
-        for start in range(0, len(ordered), _BATCH):
-            yield from self._ask(partial(step, ordered[start : start + _BATCH]))
+    def _row(self, path: str, members: tuple[Member, ...], limit: int | None) -> Row:
+        held = [member.held_since or member.since for member in members if member.holds]
+        waiting = [member.since for member in members if not (member.holds or is_standby(member))]
+        return Row(
+            path,
+            self.lease_store,
+            holders=len(held),
+            waiters=len(members) - len(held),
+            held_since=min(filter(None, held), default=None),
+            waiting_since=min(filter(None, waiting), default=None),
+            sequences_left=None,
+            members=members,
+            limit=limit,
+        )
 
-    def _read(self, locks: Iterable[str]) -> Iterator[Queue]:
-        """Yield those of the queues that have members."""
-        renewer, records = self.server.current_renewer(), self.server.records
-        for path, found in self._for_each(locks, lambda link, lock: standings(link, renewer, records, lock)):
-            if found:
-                yield members_with_leases(path, found), found[0].limit
 
-    def _row(self, members: tuple[Member, ...], limit: int | None) -> Row:
-        held = [one.held_since or one.since for one in members if one.holds]
-        waiting = [one.since for one in members if not (one.holds or is_standby(one))]
-        oldest = [min(filter(None, times), default=None) for times in (held, waiting)]
-        counts = len(held), len(members) - len(held)
-        return Row(members[0].path, self.lease_store, *counts, oldest[0], oldest[1], None, members, limit)
+def _batches(paths: Iterable[str]) -> Iterator[list[str]]:
+    ordered = sorted(paths)
+    return (ordered[start : start + _BATCH] for start in range(0, len(ordered), _BATCH))
 
 
 def _under(root: str, paths: Iterable[str]) -> Iterator[str]:

@@ -20,7 +20,8 @@ def looking(settings: Settings) -> Iterator[BaseLook]:
 
     with patience(settings) as begin, closing(LeaseLook(settings, make_server(settings), begin)) as leases:
         leases.connect()
-        yield leases
+        with leases.explaining_timeout():
+            yield leases
 
 
 @contextmanager

@@ -152,8 +152,10 @@ class _Table:
         view = self._view
         if self._width < _WIDE:
             self._drop(*view.wide_only)
-        self._is_short = self._is_too_wide(entries)
         widest = dict(zip(self._view.columns, _widest(self._rows(entries)), strict=True))
+        if len(entries) < _CHUNK:  # Otherwise, later rows may need the column.
+            self._drop(*(heading for heading in view.optional if widest.get(heading) == "-"))
+        self._is_short = self._is_too_wide(entries)
         spare = [heading for heading in (*view.wide_only, *view.spare) if heading in widest]
         for heading in sorted(spare, key=lambda heading: widest[heading] != "-"):  # empty columns go first
             if self._is_too_wide(entries):

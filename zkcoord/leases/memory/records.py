@@ -1,11 +1,11 @@
 """`MemoryRecords`: records and listings in a `MemoryStore`."""
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from zkcoord._lock.records import Stored
 from zkcoord._runtime import clock
-from zkcoord.leases.backend import Standing, Writer
-from zkcoord.leases.memory.store import MemoryConnection
+from zkcoord.leases.backend import Listing, Standing, Writer
+from zkcoord.leases.memory.store import MemoryConnection, MemoryStore
 
 
 class MemoryRecords:
@@ -17,6 +17,15 @@ class MemoryRecords:
         with connection.store.step(connection, "read"):
             records = connection.store.entry(name).records if is_fresh else connection.store.readable(name)
             return list(map(records.get, paths))
+
+    def read_many(
+        self, connection: MemoryConnection, wanted: Mapping[str, Sequence[str]]
+    ) -> dict[str, Stored]:
+        with connection.store.step(connection, "read"):
+            found = (
+                (path, connection.store.readable(name).get(path)) for name in wanted for path in wanted[name]
+            )
+            return {path: record for path, record in found if record is not None}
 
     def paths(self, connection: MemoryConnection, name: str) -> list[str]:
         with connection.store.step(connection, "paths"):
@@ -55,15 +64,9 @@ class MemoryRecords:
                 entry.records.pop(path, None)
             return True
 
-    def queue(self, connection: MemoryConnection, name: str) -> list[Standing]:
+    def queues(self, connection: MemoryConnection, names: Sequence[str]) -> dict[str, Listing]:
         with connection.store.step(connection, "queue"):
-            entry = connection.store.entry(name)
-            holders = [entry.holder] if entry.holder else []
-            held = [
-                Standing(one.owner, one.data, entry.token, 0, left_s=one.ends - clock.now())
-                for one in holders
-            ]
-            return held + [Standing(one.owner, one.data, 0, one.ticket) for one in entry.waiting()]
+            return {name: _listing(connection.store, name) for name in names}
 
     def disown(self, connection: MemoryConnection, name: str, token: int, owner: str) -> bool:
         with connection.store.step(connection, "disown"):
@@ -82,6 +85,14 @@ class MemoryRecords:
         store = connection.store
         with store.step(connection, "with_records"):
             return {name for name, one in store.entries.items() if name.startswith(prefix) and one.records}
+
+
+def _listing(store: MemoryStore, name: str) -> Listing:
+    entry = store.entry(name)
+    queue = [Standing(waiter.owner, waiter.data, 0, waiter.ticket) for waiter in entry.waiting()]
+    if holder := entry.holder:
+        queue.insert(0, Standing(holder.owner, holder.data, entry.token, 0, left_s=holder.ends - clock.now()))
+    return Listing(queue, int(store.wall() * 1e6), {**entry.descriptions})
 
 
 def _version(records: dict[str, Stored], path: str) -> int:

@@ -130,6 +130,13 @@ class Cluster:
             self.current = self._open[address]
             yield self.current
 
+    def learn_slots(self) -> None:
+        """Ask which node has each slot, unless that is known. Otherwise, each slot would cost a redirect."""
+        if len(self._nodes.owners) < _SLOTS:
+            for first, last, (host, port, *_), *_ in self._tell("SLOTS") or ():
+                address = self._nodes.add(host.decode() if host else self.current.host, port)
+                self._nodes.owners |= dict.fromkeys(range(first, last + 1), address)
+
     def by_node(self, keys: Iterable[str]) -> list[list[str]]:
         """Group keys by the node that had them last. Leaves out those of nodes that have failed lately."""
         groups: dict[Address | None, list[str]] = {}

@@ -5,12 +5,12 @@ The records of the lock ``/a`` are the hash ``zkcoord:records:/a``, which does n
 lock's hash tag. A field is a path; its value is the version, the time in ms and the data, with spaces between them.
 """
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from zkcoord._lock.records import Stored
-from zkcoord.leases.backend import Standing, Writer, escape, unescape
-from zkcoord.leases.redis import search
+from zkcoord.leases.backend import Listing, Writer, escape, unescape
+from zkcoord.leases.redis import listing, search
 from zkcoord.leases.redis.client import on_node
 from zkcoord.leases.redis.locks import LINE, _evaluate, _pack
 
@@ -49,19 +49,6 @@ for i = 5, last, 2 do set(ARGV[i], ARGV[3], ARGV[i + 1]) end
 for i = last + 1, #ARGV do redis.call('hdel', records, ARGV[i]) end
 return 1
 """
-# List the holder with its token, and then each waiter whose place has not expired, with its ticket.
-_QUEUE = f"""{LINE}
-local found, holder = {{}}, redis.call('get', lock)
-if holder then
-  found[1] = {{string.sub(holder, 1, 32), string.sub(holder, 33), token(), 0, redis.call('pttl', lock)}}
-end
-local ids = redis.call('zrange', line, 0, -1, 'withscores')
-for i = 1, #ids, 2 do
-  local expires, data = string.match(redis.call('hget', waiters, ids[i]) or '', '^(%d+) %d+ %d+ (.*)')
-  if expires and tonumber(expires) > now then found[#found + 1] = {{ids[i], data, 0, tonumber(ids[i + 1]), 0}} end
-end
-return found
-"""
 # ARGV: a new id, and a token. If that token holds the lock, overwrite the id. SETRANGE keeps the expiry.
 _DISOWN = f"""{LINE}
 return redis.call('exists', lock) == 1 and digits(token()) == ARGV[2] and redis.call('setrange', lock, 0, me) or 0
@@ -74,8 +61,10 @@ class RedisRecords:
     def read(
         self, connection: Any, name: str, paths: Sequence[str], is_fresh: bool = False
     ) -> list[Stored | None]:
-        found = [one and one.decode().split(" ", 2) for one in _run(connection, _READ, name, *paths)]
-        return [Stored(unescape(one[2]), int(one[0]), int(one[1])) if one else None for one in found]
+        return [_stored(value) if value else None for value in _run(connection, _READ, name, *paths)]
+
+    def read_many(self, connection: Any, wanted: Mapping[str, Sequence[str]]) -> dict[str, Stored]:
+        return {path: _stored(value) for path, value in listing.records(connection, wanted).items()}
 
     def paths(self, connection: Any, name: str) -> list[str]:
         return [path.decode() for path in _run(connection, _PATHS, name)]
@@ -97,11 +86,8 @@ class RedisRecords:
         pairs = [word for path, data in values.items() for word in (path, escape(data))]
         return bool(_run(connection, _WRITE, name, *by, len(values), *pairs, *old))
 
-    def queue(self, connection: Any, name: str) -> list[Standing]:
-        return [
-            Standing(owner.decode(), data, token, ticket, left_s=left_ms / 1000 if left_ms >= 0 else None)
-            for owner, data, token, ticket, left_ms in _run(connection, _QUEUE, name)
-        ]
+    def queues(self, connection: Any, names: Sequence[str]) -> dict[str, Listing]:
+        return listing.queues(connection, names)
 
     def disown(self, connection: Any, name: str, token: int, owner: str) -> bool:
         return bool(_run(connection, _DISOWN, name, owner, token))
@@ -111,6 +97,11 @@ class RedisRecords:
 
     def with_records(self, connection: Any, prefix: str, is_repeated: bool = False) -> set[str]:
         return search.with_records(connection, prefix, is_repeated)
+
+
+def _stored(value: bytes) -> Stored:
+    version, changed_ms, data = value.decode().split(" ", 2)
+    return Stored(unescape(data), int(version), int(changed_ms))
 
 
 def _run(connection: Any, script: str, name: str, *values: str | int) -> Any:

@@ -160,6 +160,8 @@ class AsyncLeaseSemaphore(AsyncRosterLock):
 
         def read(stored: StoredRoster, connection: object) -> int | ZkCoordError:
             roster = stored.read(connection)
+            if rule.limit is None:
+                roster = stored.restore_limit(connection, roster)
             limit = roster.limit or rule.limit
             return roster.conflict(rule) or (
                 roster.free_permits(limit) if limit else bad_limit(self.path, rule, None)
@@ -173,6 +175,7 @@ class AsyncLeaseSemaphore(AsyncRosterLock):
 
         This limit stays on the server while nobody uses the semaphore, for 400 days. Semaphore objects that were
         created with another limit raise `LimitMismatchError` from then on; those with ``permits=None`` follow it.
+        If the store loses the limit, they restore the one that this process has last seen, and log a warning.
 
         Args:
             permits: the new limit.

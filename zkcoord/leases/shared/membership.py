@@ -109,6 +109,8 @@ class Membership:
             roster = self._stored.read(connection)
         for _ in range(_ROUNDS):
             roster = self._note(request, self._stored.tidy(connection, roster, but=self._owner))
+            if self._rule.weight and self._rule.limit is None:
+                roster = self._stored.restore_limit(connection, roster)
             me, error = roster.find(self._owner), roster.refusal(self._rule)
             if error or (self.paired and not _is_held(roster.find(self.paired))):
                 self._leave(connection)

@@ -4,7 +4,10 @@ import os
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from itertools import takewhile
 
+from zkcoord._core.limits import SeenLimits
 from zkcoord._core.names import Rule, permits
+from zkcoord._runtime.callbacks import log_later
+from zkcoord._runtime.log import EventLog, get_logger
 from zkcoord.errors import ZkCoordError
 from zkcoord.leases.backend import Standing, broken_owner
 from zkcoord.leases.lease import Renewer
@@ -29,15 +32,28 @@ KEPT_US = 400 * 86_400 * 1_000_000
 #: Most edits in one request. In SQL, each is a nested function call.
 _EDITS = 16
 
+log: EventLog = get_logger("lease")
+
+#: By store and path. They outlast lock objects and connections.
+_limits = SeenLimits()
+
 
 class StoredRoster:
     """Has no state. `waiters` are those of this process, which are woken without a request."""
 
-    def __init__(self, rosters: Rosters, waiters: Waiters, path: str) -> None:
+    def __init__(self, rosters: Rosters, waiters: Waiters, path: str, store_key: object = None) -> None:
         self.rosters, self._waiters, self.path = rosters, waiters, path
+        self._limit_key = store_key or rosters, path
+
+    def _seen(self, snapshot: Snapshot) -> Roster:
+        """Parse a roster, and remember a limit that `resize` has set."""
+        roster = Roster(self.path, snapshot)
+        if roster.is_kept and roster.limit:
+            _limits.note(self._limit_key, roster.limit)
+        return roster
 
     def read(self, connection: object) -> Roster:
-        return Roster(self.path, self.rosters.read(connection, self.path))
+        return self._seen(self.rosters.read(connection, self.path))
 
     def join(
         self, connection: object, entry: Edit, span_us: int, rule: Rule, head: str, room: Room = ANY_ROOM
@@ -45,7 +61,7 @@ class StoredRoster:
         snapshot = self.rosters.join(
             connection, self.path, entry, span_us, match=match_of(rule), head=head, room=room
         )
-        return Roster(self.path, snapshot)
+        return self._seen(snapshot)
 
     def swap(
         self, connection: object, edits: Sequence[Edit], span_us: int, notified: Mapping[str, int] = NOBODY
@@ -56,7 +72,7 @@ class StoredRoster:
             snapshot = self.rosters.swap(
                 connection, self.path, some, span_us, notified if is_last else NOBODY
             )
-        return Roster(self.path, snapshot)
+        return self._seen(snapshot)
 
     def remove(self, connection: object, seen: Roster, gone: Sequence[Entry]) -> Roster:
         """
@@ -114,8 +130,7 @@ class StoredRoster:
             if error := roster.conflict(rule):
                 return error
             if roster.limit is None:
-                nobody, head = Edit(os.urandom(16).hex(), ""), head_of(permits(1, limit), is_kept=True)
-                roster = self.join(connection, nobody, KEPT_US, rule, head)
+                roster = self._create(connection, limit)
             elif (found := limit_text(roster.limit, roster.is_kept)) == wanted:
                 self._notify(connection, _admitted((), roster.members, roster.limit, ()))
                 return None
@@ -125,25 +140,37 @@ class StoredRoster:
                 edits = [_with_state(one, HOLDS) for one in above if one.state == JOINED]
                 roster = self.swap(connection, [*edits, Edit("", found, wanted)], KEPT_US)
 
+    def restore_limit(self, connection: object, roster: Roster) -> Roster:
+        """If the path is free, but this process has seen a limit of `resize` there, store that limit again."""
+        if roster.snapshot.owner or not (limit := _limits.get(self._limit_key)):
+            return roster
+        roster = self._create(connection, limit)
+        if roster.limit == limit:
+            log_later(log, "semaphore.limit_restored", path=self.path, permits=limit)
+        return roster
+
+    def remove_limit(self, connection: object) -> bool:
+        """Delete the limit of a semaphore without members. Return whether the path has no limit now."""
+        while True:
+            roster = self.tidy(connection, self.read(connection))
+            if roster.limit is None:
+                _limits.forget(self._limit_key)
+                return True
+            if roster.members:
+                return False
+            self.rosters.close(connection, self.path, roster.snapshot.text, ())
+
+    def _create(self, connection: object, limit: int) -> Roster:
+        """Store a limit that outlasts the members, unless the path is in use."""
+        nobody, head = Edit(os.urandom(16).hex(), ""), head_of(permits(1, limit), is_kept=True)
+        return self.join(connection, nobody, KEPT_US, permits(1, None), head)
+
     def standings(self, connection: object, roster: Roster) -> list[Standing]:
-        """Return the living members, oldest first, as `Records.queue` does for a plain lock."""
-        living, holders = [one for one in roster.members if roster.left_s(one) > 0], roster.holders()
-        data = (
-            self.rosters.descriptions(connection, self.path, [one.owner for one in living]) if living else {}
+        """Return the living members, oldest first, with their descriptions."""
+        owners = [member.owner for member in roster.members]
+        return standings_of(
+            roster, self.rosters.descriptions(connection, self.path, owners) if owners else {}
         )
-        return [
-            Standing(
-                broken_owner(int(one.state.removeprefix(BROKEN))) if one.is_broken else one.owner,
-                data.get(one.owner, b""),
-                token=int(one.token) if one.owner in holders else 0,
-                ticket=0 if one.owner in holders else int(one.token),
-                kind=one.kind,
-                left_s=roster.left_s(one),
-                weight=rule_of(one.want).weight or 1,
-                limit=roster.limit,
-            )
-            for one in living
-        ]
 
     def disown(self, connection: object, token: int, at_ms: int) -> bool:
         """As `Records.disown`. A writer that also reads has two members with this token."""
@@ -159,7 +186,26 @@ class StoredRoster:
 
 def stored_roster(renewer: Renewer, path: str) -> StoredRoster:
     """Return the steps for a path. Raises `ConfigError` if the store has no rosters."""
-    return StoredRoster(renewer.rosters, renewer.waiters, path)
+    return StoredRoster(renewer.rosters, renewer.waiters, path, renewer.store.key)
+
+
+def standings_of(roster: Roster, descriptions: Mapping[str, bytes]) -> list[Standing]:
+    """Return the living members of a roster, oldest first."""
+    holders = roster.holders()
+    return [
+        Standing(
+            broken_owner(int(member.state.removeprefix(BROKEN))) if member.is_broken else member.owner,
+            descriptions.get(member.owner, b""),
+            token=int(member.token) if member.owner in holders else 0,
+            ticket=0 if member.owner in holders else int(member.token),
+            kind=member.kind,
+            left_s=roster.left_s(member),
+            weight=rule_of(member.want).weight or 1,
+            limit=roster.limit,
+        )
+        for member in roster.members
+        if roster.left_s(member) > 0
+    ]
 
 
 def _admitted(

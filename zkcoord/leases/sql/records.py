@@ -5,15 +5,16 @@ The key is `lock_name` and `name`, which are hashes if a path is long or not ASC
 listings. Each write is one statement: a client that is paused inside a transaction would block every takeover.
 """
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
 from zkcoord._lock import identity
 from zkcoord._lock.records import Stored
-from zkcoord.leases.backend import Standing, Writer, escape, unescape
+from zkcoord.leases.backend import Listing, Writer, escape, unescape
+from zkcoord.leases.sql import listing
 from zkcoord.leases.sql.client import prefix_of
-from zkcoord.leases.sql.locks import _KINDS, _MYSQL, _POSTGRES, _stored, _waiter
+from zkcoord.leases.sql.locks import _KINDS, _MYSQL, _POSTGRES, _stored
 from zkcoord.leases.sql.statements import NO_TABLE, Statements, all_rows, if_made
 from zkcoord.leases.sql.tables import make_table
 
@@ -35,8 +36,6 @@ _STATEMENTS = {
     "shared": "",
     "or_replace": "ON CONFLICT (lock_name, name) DO UPDATE"
     " SET data = excluded.data, version = :version, changed = {now}",
-    "queue": """SELECT owner, data, token, next_until, until - {now} AS left_us FROM zkcoord_locks
- WHERE (name = :name OR token = :line) AND until > {now} ORDER BY token DESC, next_until, owner""",
     "disown": "UPDATE zkcoord_locks SET owner = :owner WHERE name = :name AND token = :token AND until > {now}",
     "disowned": "SELECT 1 FROM zkcoord_locks WHERE name = :name AND token = :token AND owner = :owner",
     "held": "SELECT name, data FROM zkcoord_locks WHERE token > 0 AND until > {now}",
@@ -63,6 +62,9 @@ class SqlRecords:
         }
         return [found.get(_stored(path)) for path in paths]
 
+    def read_many(self, connection: Any, wanted: Mapping[str, Sequence[str]]) -> dict[str, Stored]:
+        return listing.records(connection, wanted)
+
     def paths(self, connection: Any, name: str) -> list[str]:
         return [unescape(path).decode() for (path,) in all_rows(_run(connection, "paths", name))]
 
@@ -87,14 +89,8 @@ class SqlRecords:
                 _run(connection, "remove", name, old, seen=0)
         return is_held
 
-    def queue(self, connection: Any, name: str) -> list[Standing]:
-        found: dict[str, Standing] = {}  # a new holder is still in line for a moment
-        for owner, data, token, ticket, left_us in all_rows(
-            _run(connection, "queue", name, line=_waiter(name, "")["line"])
-        ):
-            one = Standing(owner, data.encode(), max(token, 0), int(ticket) if token < 0 else 0)
-            found.setdefault(owner, one._replace(left_s=float(left_us) / 1e6))
-        return list(found.values())
+    def queues(self, connection: Any, names: Sequence[str]) -> dict[str, Listing]:
+        return listing.queues(connection, names)
 
     def disown(self, connection: Any, name: str, token: int, owner: str) -> bool:
         values: dict[str, Any] = {"token": token, "owner": owner}
