@@ -50,6 +50,7 @@ class Session:
         server_id: the id of the session, as the server's greeting has told it.
         texts: for callers of `run` to keep their statements in.
         prepares: whether the server plans a statement once, and not each time.
+        prepared: for batches, how to execute the statements that they have prepared.
         is_pooled: whether a pooler lends the server's session to other clients, too. Known only for PostgreSQL.
     """
 
@@ -61,6 +62,7 @@ class Session:
         self.is_pooled: bool = False
         self.prepares: bool = False
         self.texts: dict[object, str] = {}
+        self.prepared: dict[object, str] = {}
         self._cursor = raw.cursor()
         driver = getattr(raw, "driver_connection", raw)
         # mysqlclient 2.3 refuses to tell it during a statement.

@@ -12,6 +12,7 @@ only briefly for a row. After that, it is halved until the blocked statement is 
 """
 
 import json
+import os
 import re
 import sys
 from functools import lru_cache
@@ -19,7 +20,7 @@ from typing import Any
 
 from zkcoord.leases.batch import RunAloneError
 from zkcoord.leases.refusals import Verdict
-from zkcoord.leases.sql.errors import classify, is_locked
+from zkcoord.leases.sql.errors import classify, code_of, is_locked
 from zkcoord.leases.sql.session import Result, Session, next_row
 
 #: A statement's text, as for `Session.run`, and its values.
@@ -31,6 +32,12 @@ _APPEND = (
     " coalesce(json_agg(answer), '[]')), true) IS NULL FROM answer"
 )
 _END = "SELECT current_setting('zkcoord.answers')"
+
+_VALUE = re.compile(r"%\((\w+)\)s")
+_TYPES = {int: "bigint", float: "double precision"}
+
+#: Most statements that one session prepares for batches.
+_MOST_PREPARED = 64
 
 
 def send_together(session: Session, statements: list[Statement]) -> list[Result | RunAloneError | None]:
@@ -44,6 +51,8 @@ def _send(session: Session, statements: list[Statement]) -> list[Result | RunAlo
     try:
         return [*map(Result, _rows_of_each(session, statements))]
     except Exception as error:
+        if code_of(error) == "26000":  # psycopg deallocates all prepared statements after a rollback
+            session.prepared.clear()
         if not is_locked(error):
             if classify(error) is Verdict.OUTAGE:
                 raise
@@ -57,9 +66,7 @@ def _send(session: Session, statements: list[Statement]) -> list[Result | RunAlo
 def _rows_of_each(session: Session, statements: list[Statement]) -> list[list[Any]]:
     is_psycopg2 = session.kind == "psycopg2"
     cursor = session.raw.cursor() if is_psycopg2 else sys.modules["psycopg"].ClientCursor(session.raw)
-    texts = [
-        cursor.mogrify(_appending_rows(text.removeprefix(session.tag)), values) for text, values in statements
-    ]
+    texts = [cursor.mogrify(_for_batch(session, text, values), values) for text, values in statements]
     if is_psycopg2:
         texts = [text.decode() for text in texts]
     cursor.execute(session.tag + ";".join([_BEGIN, *texts, _END]))
@@ -68,6 +75,27 @@ def _rows_of_each(session: Session, statements: list[Statement]) -> list[list[An
     answers = next_row(cursor)[0].removeprefix(",")
     rows: list[list[Any]] = json.loads(f"[{answers}]", object_pairs_hook=_values)
     return rows
+
+
+def _for_batch(session: Session, text: str, values: dict[str, Any]) -> str:
+    """Return a statement as a batch sends it. It is prepared if the session allows: planning costs more than running."""
+    query = _appending_rows(text.removeprefix(session.tag))
+    if not session.prepares:
+        return query
+    key = text, *map(type, values.values())
+    if key not in session.prepared:
+        if len(session.prepared) >= _MOST_PREPARED:
+            return query
+        name, names = f"zkcoord_{os.urandom(6).hex()}", list(dict.fromkeys(_VALUE.findall(query)))
+        types = [_TYPES.get(type(values[value]), "unknown") for value in names]
+        numbered = _VALUE.sub(lambda value: f"${names.index(value[1]) + 1}", query)
+        session.rows(f"PREPARE {name} {_listed(types)} AS {numbered}")
+        session.prepared[key] = f"EXECUTE {name} {_listed([f'%({value})s' for value in names])}"
+    return session.prepared[key]
+
+
+def _listed(words: list[str]) -> str:
+    return f"({', '.join(words)})" if words else ""
 
 
 def _values(columns: list[tuple[str, Any]]) -> list[Any]:
