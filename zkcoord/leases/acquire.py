@@ -30,7 +30,7 @@ from zkcoord.errors import (
     ConnectionLostError,
     QueueConflictError,
 )
-from zkcoord.leases.backend import MISTAKES, NEWCOMER, SHARED, Busy, Place, describe
+from zkcoord.leases.backend import MISTAKES, NEWCOMER, SHARED, Busy, Place, Priority, describe
 from zkcoord.leases.lease import ASK_S, Lease, Renewer, hold_here, is_held_elsewhere
 from zkcoord.leases.local_queue import SILENT_S, LocalQueue
 from zkcoord.leases.pace import Pace
@@ -123,7 +123,9 @@ class Acquire(Attempt):
         except (AcquireTimeoutError, AcquireCancelledError):
             # Leave the queue before the error is raised, or a release would hand the lock to nobody.
             if self._place.ticket and not lease.unanswered:
-                yield from renewer.call(self.mailbox, lease.drop, clock.now() + _LEAVE_S)
+                yield from renewer.call(
+                    self.mailbox, lease.drop, clock.now() + _LEAVE_S, priority=Priority.RELEASE
+                )
             raise
         finally:
             if self._spares_connections:
@@ -250,6 +252,7 @@ class Acquire(Attempt):
         """Make one request for the lease. Return the token, `Busy`, an error, or a `Stop`."""
         lease = self.lease
         is_poll = bool(self._place.ticket) and self._notified is None and not self.is_next
+        priority = Priority.POLL if is_poll else Priority.NORMAL
         self._notified = None
         lease.lease_began_at = asked = clock.now()
         # The description says since when the lock is held, and lets operators tell a late renewal.
@@ -262,7 +265,7 @@ class Acquire(Attempt):
         latest = float("inf") if self.is_try else self.until
         if self._queue is not None:
             self._queue.note_request(self, asked)
-        answer = yield from self.renewer.call(self.mailbox, take, until, latest=latest, is_poll=is_poll)
+        answer = yield from self.renewer.call(self.mailbox, take, until, latest=latest, priority=priority)
         # The time in the pool's queue counts neither against the lease nor against a try.
         lease.lease_began_at = sent[0] if sent else asked
         if self.is_try and not isinstance(answer, Exception):

@@ -15,7 +15,7 @@ from typing import Any, Protocol
 
 from zkcoord._runtime import clock
 from zkcoord._runtime.log import EventLog, get_logger
-from zkcoord.leases.backend import Lane
+from zkcoord.leases.backend import Lane, Priority
 
 log: EventLog = get_logger("lease")
 
@@ -45,7 +45,7 @@ class Request:
     """
 
     subject: Hashable = None
-    is_poll = False
+    priority = Priority.NORMAL
     is_repeated = False
 
     def __init__(
@@ -98,13 +98,13 @@ class Backlog:
         self.moved_at: float = float("-inf")
         self.is_answered: bool = True
         self._repeated: deque[Request] = deque()
-        self._urgent: deque[Request] = deque()
-        self._polls: deque[Request] = deque()
+        self._queues: list[deque[Request]] = [deque() for _ in Priority]
+        *self._urgent, self._polls = self._queues
         self._subjects: dict[Hashable, Request] = {}
         self._since_poll = 0
 
     def __len__(self) -> int:
-        return len(self._repeated) + len(self._urgent) + len(self._polls)
+        return len(self._repeated) + sum(map(len, self._queues))
 
     def add(self, request: Request) -> None:
         """Queue a request, unless another one with its subject is still waiting."""
@@ -113,7 +113,7 @@ class Backlog:
             return
         if request.subject is not None:
             self._subjects[request.subject] = request
-        self.alike(request).append(request)
+        self._queues[request.priority.value].append(request)
 
     def repeat(self, requests: Iterable[Request]) -> None:
         """Queue requests that a batch has not finished, before all others."""
@@ -122,23 +122,23 @@ class Backlog:
             request.progress = self
             self._repeated.append(request)
 
-    def alike(self, request: Request) -> deque[Request]:
-        """Return the requests that may share a batch with this one. In a batch, a poll would hold up the others."""
-        return self._polls if request.is_poll else self._urgent
+    def alike(self, request: Request) -> list[deque[Request]]:
+        """Return the queues that may share a batch with this request. In a batch, a poll would hold up the others."""
+        return [self._polls] if request.priority is Priority.POLL else self._urgent
 
     def pop(self, like: Request | None = None) -> Request | None:
         """Return the request whose turn it is, or None. With `like`, only one that is `alike`."""
         if like is not None:
-            queues = [self.alike(like)]
+            queues = self.alike(like)
         elif self._since_poll < _POLL_AFTER:
-            queues = [self._repeated, self._urgent, self._polls]
+            queues = [self._repeated, *self._urgent, self._polls]
         else:
-            queues = [self._repeated, self._polls, self._urgent]
+            queues = [self._repeated, self._polls, *self._urgent]
         for queue in filter(None, queues):
             with suppress(IndexError):  # another thread has taken the last one
                 request = queue.popleft()
                 if like is None:
-                    self._since_poll = 0 if request.is_poll or not self._polls else self._since_poll + 1
+                    self._since_poll = 0 if queue is self._polls or not self._polls else self._since_poll + 1
                 self._subjects.pop(request.subject, None)
                 return request
         return None

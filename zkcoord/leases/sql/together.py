@@ -78,7 +78,7 @@ def _rows_of_each(session: Session, statements: list[Statement]) -> list[list[An
 
 
 def _for_batch(session: Session, text: str, values: dict[str, Any]) -> str:
-    """Return a statement as a batch sends it. It is prepared if the session allows: planning costs more than running."""
+    """Return a statement as a batch sends it: prepared if the session allows, since planning it costs most."""
     query = _appending_rows(text.removeprefix(session.tag))
     if not session.prepares:
         return query
