@@ -9,9 +9,10 @@ import pytest
 import redis
 
 from tests.support.databases import Redis, Sentinel
-from tests.support.waiting import PATIENCE_S, in_thread, wait_until
+from tests.support.link import Link
+from tests.support.waiting import PATIENCE_S, ROOM_S, in_thread, wait_until
 from tests.support.zookeeper import free_port
-from zkcoord import ConfigError, ConnectionLostError, RedisLock
+from zkcoord import ConfigError, ConnectionLostError, RedisLock, RedisReadWriteLock, RedisSemaphore, Status
 from zkcoord.leases.redis.settings import settings_of
 from zkcoord.leases.urls import without_password
 from zkcoord.recipes import once
@@ -182,3 +183,41 @@ def test_the_plain_url_of_a_sentinel_is_told_how_to_name_the_master(guarded):
         RedisLock("/a", client=f"redis://:of-sentinel@127.0.0.1:{guarded[1].port}").acquire(
             timeout=PATIENCE_S
         )
+
+
+@pytest.fixture
+def watched(hosts_of):
+    """A master and its sentinel, with Redis' default settings."""
+    hosts_of("redis")
+    with Redis() as master, Sentinel(f"sentinel monitor shop 127.0.0.1 {master.port} 1") as sentinel:
+        yield master, sentinel
+
+
+@pytest.mark.timing
+@pytest.mark.filterwarnings("ignore:.*dropped without release:ResourceWarning")
+def test_planned_failover_ends_stale_holders_within_a_third_of_the_lease(watched):
+    """The old master still takes writes. The new one has none of the locks, as if they were not replicated yet."""
+    _, sentinel = watched
+    options = {"client": f"redis+sentinel://127.0.0.1:{sentinel.port}/shop", "lease": 6}
+    with Redis() as new_master, sentinel.client() as admin:
+        grants = [
+            RedisLock("/plain", **options).acquire(),
+            RedisSemaphore("/permit", permits=1, **options).acquire(),
+            RedisReadWriteLock("/write", **options).write.acquire(),
+        ]
+        admin.execute_command("SENTINEL", "REMOVE", "shop")
+        admin.execute_command("SENTINEL", "MONITOR", "shop", "127.0.0.1", new_master.port, 1)
+        wait_until(lambda: all(grant.status is Status.LOST for grant in grants), timeout=6 / 3 + ROOM_S)
+        with RedisLock("/later", **options), new_master.client() as direct:
+            assert direct.exists("zkcoord:/later")
+
+
+@pytest.mark.timing
+def test_locks_are_renewed_while_the_sentinels_are_silent(watched):
+    _, sentinel = watched
+    with Link(sentinel.port) as link:
+        url = f"redis+sentinel://127.0.0.1:{link.port}/shop"
+        with RedisLock("/a", client=url, lease=2) as grant, link.black_holed():
+            began = grant._lease.lease_began_at
+            wait_until(lambda: grant._lease.lease_began_at > began + 2.5 or grant.status is Status.LOST)
+            grant.check()

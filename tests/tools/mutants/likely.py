@@ -54,6 +54,17 @@ ELSEWHERE = {
     "job: the delay outlasts the next run": (_JOB_LOOP, "next_run"),
     "job: the delay outlasts the timeout": (_JOB_LOOP, "within_the_timeout"),
     "job: a stopped host delays the next": (_JOB_LOOP, "is_stopped"),
+    "time in the pool's queue counts as the server's silence": ("tests/leases/test_backlog.py", "granted"),
+    "a release waits behind all acquires": ("tests/leases/test_backlog.py", "granted"),
+    "a step that fails in a batch is never answered": ("tests/leases/test_batch.py", "own_answers"),
+    "a holder stays on the old master after a planned failover": (
+        "tests/leases/sites/test_sentinel.py",
+        "planned",
+    ),
+    "a forked child closes the connections that its parent keeps": (
+        "tests/leases/test_registry.py",
+        "forked",
+    ),
 }
 
 
