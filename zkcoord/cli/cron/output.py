@@ -14,8 +14,9 @@ from zkcoord.cli.run.output import KEPT_BYTES, KEPT_LINES, write_all
 #: A longer line is passed on in parts of this many bytes, so that output without line ends does not fill the memory.
 LONGEST_LINE = 65_536
 
-#: Lines of different jobs must not run into each other, and a long write to a pipe is not atomic.
-_writing = threading.Lock()
+#: Lines of different jobs must not run into each other, and a long write to a pipe is not atomic. There is a lock for
+#: each file, so that a stalled reader of stdout does not hold up stderr.
+_writing: dict[tuple[int, int], threading.Lock] = {}
 
 
 class _Stream:
@@ -100,6 +101,13 @@ class NamedOutput:
             stream.rest = b""
         if stream.number == 2:
             self._errors.extend(lines)
-        with _writing, suppress(OSError):  # the reader has gone, or the disk is full: the job goes on
-            write_all(stream.number, b"".join(self._prefix + line + b"\n" for line in lines))
+        if lines:  # A job that prints nothing must not wait for a stalled reader.
+            _write(stream.number, b"".join(self._prefix + line + b"\n" for line in lines))
         return is_open
+
+
+def _write(descriptor: int, data: bytes) -> None:
+    with suppress(OSError):  # The reader has gone, or the disk is full: the job goes on.
+        file = os.fstat(descriptor)
+        with _writing.setdefault((file.st_dev, file.st_ino), threading.Lock()):
+            write_all(descriptor, data)
