@@ -1,6 +1,7 @@
 """`zkcoord cron` as a process. Its jobs have missed their last New Year, so they run at once, and only once."""
 
 import os
+import select
 import signal
 import subprocess
 import time
@@ -99,6 +100,44 @@ def test_output_is_live_and_term_is_passed_on_and_waited_for(cron):
     assert (0, "/0: tidied\n") == (code, out)
     assert ["done"] == cron.states()
     assert "has exited with 0 after the signal" in err
+
+
+WAITS = "echo begun; until [ -e go ]; do sleep 0.05; done"
+
+
+@pytest.mark.parametrize("name", ["USR1", "USR2"])
+def test_reload_signal_of_other_crons_kills_nothing_and_reaches_a_handler(cron, name):
+    cron.write(WAITS, f"trap 'touch go' {name}; {WAITS}")
+    process = cron.start()
+    assert all(process.stdout.readline().endswith("begun\n") for _ in range(2))
+    process.send_signal(signal.Signals[f"SIG{name}"])
+    wait_until(lambda: ["done"] == cron.states(0) == cron.states(1))
+    assert (
+        f"got {name}: passing it only to running commands that handle it; there is no" in cron.end(process)[2]
+    )
+
+
+@pytest.mark.parametrize("name", ["TERM", "HUP", "QUIT"])
+def test_signal_to_end_is_announced_and_a_command_that_finishes_is_done(cron, name):
+    (cron.folder / "work").write_text(f"trap 'touch go' {name}; {WAITS}; sleep 0.5; echo finished")
+    cron.write(("--quiet --grace 0.1", "sh work 2> /dev/null | cat"))
+    process = cron.start()
+    assert process.stdout.readline().endswith("begun\n")
+    process.send_signal(signal.Signals[f"SIG{name}"])
+    code, out, err = cli.finish(process)
+    assert (0, f"{cron.path}/0: finished\n", ["done"]) == (code, out, cron.states())
+    assert f"got {name}: passing it to the running commands, and exiting" in err
+
+
+def test_stalled_reader_of_stdout_holds_up_only_the_jobs_that_print_to_it(cron):
+    """The long line fills the pipe, which this test does not read."""
+    silent = "until [ -e go ]; do sleep 0.05; done"
+    cron.write("head -c 1000000 /dev/zero", silent, f"{silent}; echo said >&2")
+    process = cron.start()
+    assert select.select([process.stdout], [], [], cli.END_S)[0]
+    (cron.folder / "go").touch()
+    wait_until(lambda: ["done"] == cron.states(1) == cron.states(2))
+    assert ["running"] == cron.states(0)
 
 
 def test_first_signal_lets_the_hook_finish(cron):

@@ -17,7 +17,7 @@ from zkcoord._runtime import clock
 from zkcoord.cli.common import exit_codes
 from zkcoord.cli.common.access import Access
 from zkcoord.cli.common.options import Settings, connection_options, duration
-from zkcoord.cli.common.signals import ENDING, Mailbox
+from zkcoord.cli.common.signals import ENDING, USER_DEFINED, Mailbox
 from zkcoord.cli.common.stderr import say
 from zkcoord.cli.common.stores import access_to
 from zkcoord.cli.cron.convert import converted
@@ -79,8 +79,9 @@ def cron(settings: Settings, /, file: str, check: bool, convert: str | None, cat
     If a command fails or its host dies, another host takes over. If no host was up at a planned time, the newest missed
     run is caught up. A new job waits for its first planned time.
 
-    The command stays in the foreground, and prints each line of a job's output with the job's name. TERM and INT are
-    passed on to the running commands and waited for; a second one kills them.
+    The command stays in the foreground, and prints each line of a job's output with the job's name. TERM, INT, HUP
+    and QUIT are passed on to the running commands, which may take their time to finish; a second TERM or INT kills
+    them. There is no reload.
 
     \b
     Exit code: 0 after a signal, 64 if FILE has an invalid line.
@@ -106,7 +107,7 @@ def cron(settings: Settings, /, file: str, check: bool, convert: str | None, cat
             if name.startswith(("ZKCOORD_RUN_", "ZKCOORD_CRON_")):
                 del os.environ[name]
         launcher = stack.enter_context(Launcher())
-        mailbox = stack.enter_context(Mailbox(ENDING | _platform.signals("SIGUSR1", "SIGUSR2")))
+        mailbox = stack.enter_context(Mailbox(ENDING | USER_DEFINED))
         _allow_all_descriptors()
         say_later(f"running {file}: {len(jobs)} job{'s' * (len(jobs) != 1)}")
         return _serve([CronEntry(*one, launcher) for one in jobs], mailbox, launcher)
@@ -194,6 +195,19 @@ def _allow_all_descriptors() -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
 
 
+def _announcement(number: signal.Signals, *, is_ending: bool) -> str:
+    """Say what a signal does here, since other cron daemons reload their file on HUP, USR1 or USR2."""
+    if number in USER_DEFINED:
+        effect = "passing it only to running commands that handle it"
+    elif is_ending and number in (signal.SIGTERM, signal.SIGINT):
+        effect = "passing it to the running commands; a second TERM or INT kills them"
+    else:
+        effect = "passing it to the running commands, and exiting when they have finished"
+    is_reload = number in USER_DEFINED or number == signal.SIGHUP
+    hint = "; there is no reload, so restart `zkcoord cron` after an edit" if is_reload else ""
+    return f"got {number.name.removeprefix('SIG')}: {effect}{hint}"
+
+
 def _serve(entries: list[CronEntry], mailbox: Mailbox, launcher: Launcher) -> int:
     """Run the timer until a signal has come and all commands have ended."""
     timer, code = Timer([*entries]), None
@@ -201,8 +215,10 @@ def _serve(entries: list[CronEntry], mailbox: Mailbox, launcher: Launcher) -> in
     while code is None or timer.is_busy:
         watched = [launcher.socket] if code is None else []
         numbers, has_died = mailbox.wait(clock.HEED_S if code is None else _ENDING_S, *watched)
+        for number in numbers:
+            say_later(_announcement(signal.Signals(number), is_ending=code is not None))
         if has_died:
-            say_later("the process that starts the commands has ended unexpectedly: ending, too")
+            say_later("the process that starts the commands has exited unexpectedly: exiting too")
             code, numbers = exit_codes.INTERNAL, [signal.SIGTERM]
         if ENDING.intersection(numbers):
             code = code or exit_codes.OK

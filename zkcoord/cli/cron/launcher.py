@@ -98,6 +98,6 @@ def _supervise(descriptors: list[int], ignored: frozenset[int]) -> NoReturn:
         for number, stream in enumerate(streams, 1):
             os.dup2(stream, number)
             os.close(stream)
-        supervisor.Supervisor(socket.socket(fileno=link), os.getpgrp(), ignored).run()
+        supervisor.Supervisor(socket.socket(fileno=link), os.getpgrp(), ignored, needs_handler=True).run()
     finally:
         os._exit(exit_codes.INTERNAL)

@@ -19,6 +19,16 @@ class Process(NamedTuple):
     group: int
     session: int
     name: str = ""
+    began: int = 0  # in clock ticks; it tells a process from a later one with the same id
+    ignored: int = 0  # a bit for each signal
+    caught: int = 0
+    status: int = 0  # of a zombie, as `os.waitpid` will give it
+
+    def catches(self, number: int) -> bool:
+        return bool(self.caught >> (number - 1) & 1)
+
+    def ignores(self, number: int) -> bool:
+        return bool(self.ignored >> (number - 1) & 1)
 
 
 def group_lives(group: int) -> bool:
@@ -47,16 +57,41 @@ def descendants(pid: int) -> list[Process]:
     return found
 
 
+def reread(process: Process) -> Process | None:
+    """Return the current state of a process; None once it has exited and its parent has collected it."""
+    current = _read(f"/proc/{process.pid}/stat")
+    return current if current and current.began == process.began else None
+
+
+def arguments(pid: int) -> list[str]:
+    """Return the command line of a process; empty if it has exited."""
+    with suppress(OSError), open(f"/proc/{pid}/cmdline", "rb") as file:
+        return [os.fsdecode(word) for word in file.read().split(b"\0")[:-1]]
+    return []
+
+
+def pipe_of(pid: int, descriptor: int) -> str | None:
+    """Return a name for the pipe behind a descriptor, the same at both ends; None if it is no pipe, or is hidden."""
+    with suppress(OSError):
+        target = os.readlink(f"/proc/{pid}/fd/{descriptor}")
+        return target if target.startswith("pipe:") else None
+    return None
+
+
 def _processes() -> Iterator[Process]:
-    for path in glob.iglob("/proc/[0-9]*/stat"):
-        try:
-            with open(path, "rb") as file:
-                text = file.read()
-        except OSError:  # the process has ended
-            continue
-        # "pid (name) state parent group session …"; the name may contain anything, parentheses too.
-        fields = text.rpartition(b")")[2].split()
-        has_threads = int(fields[17]) > 1  # it lives, even if its first thread is a zombie
-        state, (parent, group, session) = "S" if has_threads else fields[0].decode(), map(int, fields[1:4])
-        name = text.rpartition(b")")[0].partition(b"(")[2].decode(errors="replace")
-        yield Process(int(text.split()[0]), state, parent, group, session, name)
+    return filter(None, map(_read, glob.iglob("/proc/[0-9]*/stat")))
+
+
+def _read(path: str) -> Process | None:
+    try:
+        with open(path, "rb") as file:
+            text = file.read()
+    except OSError:  # the process has ended
+        return None
+    # "pid (name) state parent group session …", see proc(5); the name may contain anything, parentheses too.
+    fields = text.rpartition(b")")[2].split()
+    has_threads = int(fields[17]) > 1  # it lives, even if its first thread is a zombie
+    state, (parent, group, session) = "S" if has_threads else fields[0].decode(), map(int, fields[1:4])
+    name = text.rpartition(b")")[0].partition(b"(")[2].decode(errors="replace")
+    began, ignored, caught, status = (int(fields[at]) if at < len(fields) else 0 for at in (19, 30, 31, 49))
+    return Process(int(text.split()[0]), state, parent, group, session, name, began, ignored, caught, status)

@@ -1,0 +1,214 @@
+"""
+Passes a signal to the commands of a shell command line as if there were no shell around them.
+
+A signal to the whole process group kills ``sh -c`` at once, so the command's exit code is lost, and kills the ``tee``
+that the command still writes to. `LineStop` does this instead:
+
+1. It suspends the line's shell and subshells. They start no further command, and each command that exits remains as a
+   zombie whose exit code can be read, even in the middle of a pipeline.
+2. It sends the signal to each command, but not to the *filters*: the last commands of a pipeline, if they have no
+   handler. It holds the filters' input open, so that none takes the output of a failed command for complete.
+3. If all commands exit with 0, the shells resume, and the line goes on to its own exit code. Otherwise the filters get
+   the signal, the rest of the line is dropped, and the exit code is that of the failed command.
+
+The whole group gets the signal if the shell has a trap for it or a loop that might never end, if the shell has replaced
+itself with the command, or if there is no ``/proc``. In each case, all processes that got the signal are waited for.
+"""
+
+import os
+import re
+import signal
+from contextlib import suppress
+from typing import NamedTuple
+
+from zkcoord._runtime import clock
+from zkcoord.cli.run.processes import Process, arguments, descendants, group_lives, pipe_of, reread, send
+
+#: Time for the filters to pass on the last output of a command that has failed.
+_DRAIN_S = 0.25
+
+#: Longest wait for the shells to be suspended, and the polling interval.
+_SUSPEND_S, _POLL_S = 1.0, 0.002
+
+_QUOTED = re.compile(r"""\\.|'[^']*'|"(?:\\.|[^"\\])*\"""")
+_LOOP = re.compile(r"(?:^|[;&\n])\s*do\s")
+
+
+class _Command(NamedTuple):
+    """A child of one of the line's shells. `stdin` and `stdout` name pipes; they are None for anything else."""
+
+    process: Process
+    stdin: str | None
+    stdout: str | None
+
+
+class LineStop:
+    """
+    Sends the signal `number` to the line that the process `pid` runs with `argv`. Call `poll` until it ends.
+
+    Attributes:
+        status: the wait status of the command that has failed, which replaces that of the shell; None if none has.
+    """
+
+    def __init__(self, pid: int, argv: list[str], number: int) -> None:
+        self.status: int | None = None
+        self._pid, self._argv, self._number = pid, argv, number
+        self._shells: list[Process] = []  # those that are suspended
+        self._commands: list[Process] = []  # those that got the signal, in the order of their start
+        self._filters: list[Process] = []  # with their descendants
+        self._held: list[int] = []  # descriptors that keep the input of the filters open
+        self._signaled: list[Process] = []
+        self._drop_at: float | None = None
+        self._is_blind = not os.path.exists(f"/proc/{pid}/stat")
+        if not self._signal_commands():
+            self._signal_group()
+            self._resume_shells()
+
+    def repeat(self, number: int) -> bool:
+        """Send another signal to the processes that got the first one. Return False if the line has gone on since."""
+        if not self._shells:
+            return False
+        self._signal([process for process in self._signaled if _lives(process)], number)
+        return True
+
+    def poll(self) -> bool:
+        """Take the next step, if it is due. Return whether a process that got the signal is still running."""
+        if self._shells and not any(map(_lives, self._commands)):
+            self._finish()
+        if self._is_blind:
+            return group_lives(self._pid)
+        return bool(self._shells) or any(map(_lives, self._signaled))
+
+    def close(self) -> None:
+        while self._held:
+            os.close(self._held.pop())
+
+    def _signal_group(self) -> None:
+        members = [process for process in descendants(os.getpid()) if process.group == self._pid]
+        self._signaled = [process for process in members if _heeds(process, self._number)]
+        with suppress(ProcessLookupError, PermissionError):
+            os.killpg(self._pid, self._number)
+
+    def _signal_commands(self) -> bool:
+        """Suspend the shells and signal their commands. Return False, with no signal sent, if that would be wrong."""
+        if self._is_blind or _LOOP.search(_QUOTED.sub("_", self._argv[-1])):
+            return False
+        processes = self._suspend_shells()
+        shells = {shell.pid for shell in self._shells}
+        if self._pid not in shells or any(map(self._has_trap, self._shells)):
+            return False
+        children = [
+            process for process in processes if process.parent in shells and process.pid not in shells
+        ]
+        commands = [_Command(child, pipe_of(child.pid, 0), pipe_of(child.pid, 1)) for child in children]
+        shell_outputs = {pipe_of(pid, 1) for pid in shells} - {None}
+        written = shell_outputs | {command.stdout for command in commands} - {None}
+        filters = self._filters_among(commands, written)
+        others = [command for command in commands if command not in filters]
+        if len(shells) > 1 and any(command.stdin in written for command in others):
+            return False  # A suspended subshell could keep this command waiting for the end of its input.
+        for command in filters:
+            with suppress(OSError):
+                self._held.append(os.open(f"/proc/{command.process.pid}/fd/0", os.O_WRONLY | os.O_NONBLOCK))
+            self._filters += _family(command.process, processes)
+        spared = shells | {process.pid for process in self._filters}
+        targets = [
+            process
+            for process in processes
+            # A command such as `timeout` has a group of its own, and passes the signal on to it.
+            if process.pid not in spared and (process.group == self._pid or process.parent in shells)
+        ]
+        self._commands = [command.process for command in others if _heeds(command.process, self._number)]
+        self._signaled = [process for process in targets if _heeds(process, self._number)]
+        self._signal(targets, self._number)
+        return True
+
+    def _suspend_shells(self) -> list[Process]:
+        """Suspend each shell that waits for a child. Return the line's processes, once the shells can start no more."""
+        until, suspended = clock.now() + _SUSPEND_S, set()
+        while True:
+            processes = sorted(descendants(os.getpid()), key=lambda process: (process.began, process.pid))
+            shells = [process for process in processes if arguments(process.pid) == self._argv]
+            if (
+                all(shell.pid in suspended and shell.state in "TtD" for shell in shells)
+                or clock.now() > until
+            ):
+                break
+            self._signal(shells, signal.SIGSTOP)
+            suspended |= {shell.pid for shell in shells}
+            clock.sleep(_POLL_S)
+        # A shell without a child runs a builtin or is about to become a command, so it counts as one.
+        parents = {process.parent for process in processes}
+        self._shells = [shell for shell in shells if shell.pid in parents]
+        for pid in suspended - {shell.pid for shell in self._shells}:
+            send(pid, signal.SIGCONT)
+        return processes
+
+    def _has_trap(self, shell: Process) -> bool:
+        """Shells catch INT even without a trap."""
+        return shell.catches(self._number) and (self._number != signal.SIGINT or "trap " in self._argv[-1])
+
+    def _filters_among(self, commands: list[_Command], written: set[str | None]) -> list[_Command]:
+        """Return the commands without a handler that read another's output, and write to no command but a filter."""
+        filters = [
+            command
+            for command in commands
+            if command.stdin in written and not command.process.catches(self._number)
+        ]
+        while True:
+            needed = {command.stdin for command in commands if command not in filters} - {None}
+            kept = [command for command in filters if command.stdout not in needed]
+            if kept == filters:
+                return filters
+            filters = kept
+
+    def _finish(self) -> None:
+        """All commands have exited: let the line go on, or drop the rest of it."""
+        if self._drop_at is None:
+            failures = [ended.status for ended in map(reread, self._commands) if ended and ended.status]
+            if not failures:
+                self._resume_shells()
+                return
+            # An exit code that a command has chosen says more than its neighbor's death by the signal.
+            self.status = next(filter(os.WIFEXITED, reversed(failures)), failures[-1])
+            self._drop_at = clock.now() + (_DRAIN_S if self._filters else 0.0)
+        if clock.now() >= self._drop_at:
+            self._signal([process for process in self._filters if _lives(process)], self._number)
+            self._signal(self._shells, signal.SIGKILL)
+            self._shells = []
+            self.close()
+
+    def _resume_shells(self) -> None:
+        self.close()
+        self._signal(self._shells, signal.SIGCONT)
+        self._shells = []
+
+    @staticmethod
+    def _signal(processes: list[Process], number: int) -> None:
+        for process in processes:
+            send(process.pid, number)
+
+
+def signal_handlers(group: int, number: int) -> bool:
+    """Send a signal to the processes of a group that have a handler for it. Return whether there are any."""
+    found = [
+        process for process in descendants(os.getpid()) if process.group == group and process.catches(number)
+    ]
+    for process in found:
+        send(process.pid, number)
+    return bool(found)
+
+
+def _heeds(process: Process, number: int) -> bool:
+    """A shell makes its background commands ignore INT and QUIT, so these would be waited for in vain."""
+    return not (number in (signal.SIGINT, signal.SIGQUIT) and process.ignores(number))
+
+
+def _lives(process: Process) -> bool:
+    current = reread(process)
+    return current is not None and current.state not in "ZX"
+
+
+def _family(parent: Process, processes: list[Process]) -> list[Process]:
+    children = (process for process in processes if process.parent == parent.pid)
+    return [parent, *(member for child in children for member in _family(child, processes))]
