@@ -77,7 +77,7 @@ class Admission:
     """
 
     def __init__(self) -> None:
-        self.was_admitted = False
+        self.was_admitted: bool = False
         self.on_final: Callable[[], object] = lambda: None
         self._refusals: dict[object, Refusal] = {}  # by server, since the last served request
         self._count = 0  # how many of them were certain, or about the login

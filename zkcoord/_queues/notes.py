@@ -38,6 +38,9 @@ from zkcoord._runtime.log import get_logger
 from zkcoord._runtime.mutex import Mutex
 from zkcoord.errors import ConfigError, ConnectionLostError, SessionFullError
 
+with suppress(ImportError):  # Windows has none. `getpass` would import it on the writer's thread.
+    import pwd  # noqa: F401
+
 log = get_logger("operator")
 
 #: The default of `state_path`, and the environment variable that changes it.

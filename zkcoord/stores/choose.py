@@ -31,6 +31,15 @@ def store_for(client: Any, lock_path: str, *, is_job: bool = False) -> Store:
     return LeaseStore(server, lock_path, JOB_LEASE_S if is_job else LEASE_S)
 
 
+def import_store(client: Any) -> None:
+    """Import all that the store of a client needs. Call this before starting threads that use it."""
+    store_for(client, "/")
+    if (server := server_of(client)) is not None:
+        server.driver.records(server.client)
+    else:
+        from zkcoord.znodes import follow, get  # noqa: F401
+
+
 def lock_for(path: str, *, client: object = None, **options: Any) -> StoreLock:
     """Return an exclusive lock on the store that `client` leads to."""
     return store_for(client, path).lock(**options)

@@ -31,6 +31,15 @@ def store_for_async(client: Any, lock_path: str, *, is_job: bool = False) -> Asy
     return AsyncLeaseStore(server, lock_path, JOB_LEASE_S if is_job else LEASE_S)
 
 
+def import_store_async(client: Any) -> None:
+    """Import all that the store of a client needs. Call this before starting threads that use it."""
+    store_for_async(client, "/")
+    if (server := server_of(client)) is not None:
+        server.driver.records(server.client)
+    else:
+        from zkcoord.znodes import follow_async, get_async  # noqa: F401
+
+
 def lock_for_async(path: str, *, client: object = None, **options: Any) -> AsyncStoreLock:
     """Return an exclusive lock on the store that `client` leads to."""
     return store_for_async(client, path).lock(**options)

@@ -11,6 +11,7 @@ _LINGER = "tests/zk_locks/test_linger.py"
 _AIO = "tests/zk_locks/test_aio.py"
 _JOB_LOOP = "tests/recipes/jobs/test_loop.py"
 _LOSS = "tests/zk_locks/test_aio_loss.py"
+_BLOCKS_END = "tests/promises/test_blocks_end.py"
 
 #: For mutants whose killer is not in the test file that is named like the changed one: a file, and pytest's ``-k``.
 ELSEWHERE = {
@@ -30,6 +31,10 @@ ELSEWHERE = {
     "our cancellation is never taken back": (_LOSS, "test"),
     "an outside cancellation is taken for ours": (_LOSS, "cancellation"),
     "a loss after the body cancels what comes next": (_LOSS, "test"),
+    "a lost block is cancelled only once": (_BLOCKS_END, "lock and goes_on"),
+    "a cancellation cuts an earlier cleanup short": (_BLOCKS_END, "lock and nested"),
+    "a generator's lock belongs to its thread": ("tests/stores/test_locked_generators.py", "pool and memory"),
+    "a session that is not served is resumed for ever": ("tests/coordinator/test_refusals.py", "cannot_work"),
     "a child task inherits": (_AIO, "children_do_not"),
     "a closed loop's grants stay held": (_AIO, "closed_loops"),
     "a deleted member is a good release on asyncio": (_OWN_NODE, "was_deleted_says_so"),

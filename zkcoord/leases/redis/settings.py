@@ -1,5 +1,8 @@
 """`Settings`: what a lock takes over from a Redis URL or from the user's client."""
 
+# redis-py would import these two with its first connection, on a background thread.
+import email.parser  # noqa: F401
+import encodings.idna  # noqa: F401
 import inspect
 import os
 import re

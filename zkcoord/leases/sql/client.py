@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import encodings.idna  # noqa: F401 - drivers would import it on a background thread
 import json
 import os
 import re
@@ -73,6 +74,8 @@ class SqlClient:
             )
         (sources.check_engine if is_engine else sources.check_function)(client)
         self._client, self._is_engine = client, is_engine
+        if is_engine and client.dialect.is_async:
+            _import_bridge()
         self._newest: object = None  # the last connection that `client` returned
         uses = sources.uses_of(client)
         #: Kept alive, so that their ids stay unique. Copies, since a loop may change a dictionary.
@@ -246,3 +249,11 @@ def _mark(one: object) -> str | int:
     if isinstance(one, dict):
         return json.dumps(one, default=_mark, skipkeys=True)
     return str(one) if isinstance(one, str | int | os.PathLike) else id(one)
+
+
+def _import_bridge() -> None:
+    """Import on the caller's thread what an engine for asyncio needs on the threads that connect."""
+    import zkcoord.leases.sql.bridge  # noqa: F401
+
+    with suppress(ImportError):  # SQLAlchemy explains that when it connects.
+        import greenlet  # noqa: F401

@@ -13,13 +13,14 @@ import logging
 import math
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from itertools import count
 from typing import Any
 
 from zkcoord._runtime import clock
 from zkcoord._runtime.threads import OneShotEvent, current, spawn
-from zkcoord.errors import explain
+from zkcoord.errors import ZkCoordError, explain
 from zkcoord.recipes._jobs.agenda import Agenda, Due, is_owed, planned_slot
 from zkcoord.recipes._jobs.disputes import Rival
 from zkcoord.recipes._jobs.entries import AGAIN_S, Entry, Run, is_outage
@@ -31,6 +32,7 @@ from zkcoord.recipes._jobs.timer_async import LOOK_S as LOOK_S
 from zkcoord.recipes._jobs.timer_async import MOST_HUNG as MOST_HUNG
 from zkcoord.recipes._jobs.timer_async import STOP_LOOK_S as STOP_LOOK_S
 from zkcoord.recipes._jobs.timer_async import AsyncTimer as AsyncTimer
+from zkcoord.stores.choose import import_store
 
 
 class _JobState:
@@ -79,6 +81,10 @@ class Timer:
         self._ticker: Any = None
 
     def start(self) -> None:
+        clients = [state.entry.job.client for state in self._states]
+        for client in {id(client): client for client in clients}.values():
+            with suppress(ZkCoordError):  # The job's first poll reports it.
+                import_store(client)
         self._ticker = spawn(self._tick, Agenda([state.entry.table for state in self._states], self._began))
 
     # --- stopping, from any thread

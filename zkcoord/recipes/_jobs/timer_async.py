@@ -12,6 +12,7 @@ import logging
 import math
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from itertools import count
 from typing import Any
@@ -19,13 +20,14 @@ from typing import Any
 from zkcoord._runtime import clock
 from zkcoord._runtime.blocks import end_task
 from zkcoord._runtime.tasks import ASYNC, OneShotEvent, current, spawn
-from zkcoord.errors import explain
+from zkcoord.errors import ZkCoordError, explain
 from zkcoord.recipes._jobs.agenda import Agenda, Due, is_owed, planned_slot
 from zkcoord.recipes._jobs.disputes import Rival
 from zkcoord.recipes._jobs.entries_async import AGAIN_S, AsyncEntry, AsyncRun, is_outage
 from zkcoord.recipes._jobs.pacing import Pace
 from zkcoord.recipes._jobs.schedule_keeper_async import AsyncScheduleKeeper, Standing
 from zkcoord.recipes._jobs.slots import History, schedule_text
+from zkcoord.stores.choose_async import import_store_async
 
 #: Longest sleep in seconds. A sleep neither counts a suspend nor notices a step of the time of day.
 LOOK_S = 5.0
@@ -83,6 +85,10 @@ class AsyncTimer:
         self._ticker: Any = None
 
     def start(self) -> None:
+        clients = [state.entry.job.client for state in self._states]
+        for client in {id(client): client for client in clients}.values():
+            with suppress(ZkCoordError):  # The job's first poll reports it.
+                import_store_async(client)
         self._ticker = spawn(self._tick, Agenda([state.entry.table for state in self._states], self._began))
 
     # --- stopping, from any thread

@@ -1,0 +1,199 @@
+"""Imports hang and stall nothing: zkcoord's own threads import nothing, and tools that follow imports find it all."""
+
+import ast
+import re
+from pathlib import Path
+
+import pytest
+
+import zkcoord
+from tests.leases.sites.conftest import hosts_of  # noqa: F401
+
+PACKAGE = Path(zkcoord.__file__).parent
+
+#: Prints each import on a thread of zkcoord or kazoo, except for the one thread that is there to import.
+SPY = """
+import logging, os, sys, threading, time
+
+class Spy:
+    def find_spec(self, name, *_):
+        if threading.current_thread().name not in ("MainThread", "zkcoord-structlog"):
+            print(name, threading.current_thread().name)
+
+sys.meta_path.insert(0, Spy())
+logging.basicConfig(level=logging.DEBUG, handlers=[logging.NullHandler()])
+import zkcoord
+from zkcoord import recipes
+zkcoord.configure(os.environ["STORE"] or HOSTS + ROOT)
+done = threading.Event()
+"""
+
+ON_ANY_STORE = {
+    "lost lock": """
+@zkcoord.locked("/lock", max_hold=0.05, grant="grant")
+def work(*, grant):
+    grant.on_lost(lambda *_: done.set())
+    assert done.wait(30)
+try:
+    work()
+except zkcoord.GrantLostError:
+    pass
+""",
+    "scheduler": """
+@recipes.once("/job", slot="1s", on_end=lambda end: done.set())
+def job():
+    pass
+@recipes.once("/cron", slot="CRON_TZ=Europe/Berlin 30 1 * * *")
+def nightly():
+    pass
+with recipes.Scheduler(job, nightly):
+    assert done.wait(30)
+""",
+    "election": """
+import asyncio
+election = recipes.AsyncLeaderElection("/leader")
+async def lead(term):
+    await term.proclaim("here")
+    await election.leader()
+    await election.stop()
+asyncio.run(election.run(lead))
+""",
+}
+
+ON_ZOOKEEPER = {
+    "partitioner": """
+partitioner = recipes.Partitioner("/shards", 1)
+partitioner.run(lambda shard: partitioner.stop())
+""",
+    "registry": """
+registry = recipes.ServiceRegistry("/services")
+with registry.register(recipes.ServiceInstance("shop", "host", 80)):
+    registry.instances("shop")
+""",
+    "config": """
+from zkcoord import znodes
+znodes.create("/config", b"{}")
+with recipes.ConfigWatch("/config") as watch:
+    watch.get()
+znodes.delete_later("/config", b"{}")
+while znodes.get("/config"):
+    time.sleep(0.01)
+""",
+    "queue": """
+queue = recipes.WorkQueue("/queue")
+queue.put(b"item")
+with queue.claim():
+    pass
+""",
+}
+
+
+@pytest.fixture
+def url(request, hosts_of):  # noqa: F811
+    return "" if request.param == "zookeeper" else hosts_of(request.param)
+
+
+@pytest.mark.servers("embedded")
+@pytest.mark.parametrize(
+    ("url", "program"),
+    [
+        (store, name)
+        for store in ("zookeeper", "sqlite", "redis", "postgres", "asyncpg")
+        for name in ON_ANY_STORE
+    ]
+    + [("zookeeper", name) for name in ON_ZOOKEEPER],
+    indirect=["url"],
+)
+def test_background_threads_import_nothing(url, program, run_script):
+    """A fork during such an import would leave the child a module that is half imported, and locked for ever."""
+    printed = run_script(SPY + (ON_ANY_STORE | ON_ZOOKEEPER)[program], STORE=url)
+
+    assert not printed, printed
+
+
+@pytest.mark.servers("embedded")
+def test_nothing_waits_for_the_import_of_structlog(run_script):
+    printed = run_script(
+        """
+import logging, os, sys, threading
+from importlib.machinery import ModuleSpec
+is_importing = threading.Event()
+
+class Stuck:
+    def find_spec(self, name, *_):
+        return ModuleSpec(name, self) if name == "structlog" else None
+
+    def create_module(self, spec):
+        is_importing.set()
+        threading.Event().wait()
+
+    exec_module = create_module
+
+sys.meta_path.insert(0, Stuck())
+logging.basicConfig(stream=sys.stdout, format="%(message)s")
+from zkcoord._runtime.log import get_logger
+get_logger("test").warning("first")
+assert is_importing.wait(30)
+from zkcoord import Coordinator, ZkLock
+if not (pid := os.fork()):
+    get_logger("test").warning("child")
+    os._exit(0)
+os.waitpid(pid, 0)
+with Coordinator(HOSTS + ROOT) as coordinator, ZkLock("/lock", client=coordinator):
+    get_logger("test").warning("held")
+"""
+    )
+    assert ["first", "child", "held"] == printed.split()
+
+
+@pytest.mark.servers("embedded")
+def test_threads_may_be_the_first_to_use_any_names_at_the_same_time(run_script):
+    printed = run_script(
+        """
+import sys, time
+from concurrent.futures import ThreadPoolExecutor
+import zkcoord, zkcoord.recipes
+
+class Slow:
+    def find_spec(self, name, *_):
+        time.sleep(0.001)
+
+sys.meta_path.insert(0, Slow())
+uses = [(package, name) for package in (zkcoord, zkcoord.recipes) for name in package.__all__]
+with ThreadPoolExecutor(len(uses)) as pool:
+    print(len(uses) - len(list(pool.map(lambda use: getattr(*use), uses))))
+"""
+    )
+    assert "0\n" == printed
+
+
+def imported_by(path):
+    nodes = list(ast.walk(ast.parse(path.read_bytes())))
+    modules = {alias.name for node in nodes if isinstance(node, ast.Import) for alias in node.names}
+    return modules | {node.module for node in nodes if isinstance(node, ast.ImportFrom)}
+
+
+def test_only_tables_and_aliases_import_by_a_string():
+    """PyInstaller, mypy and import-linter see only statements."""
+    by_string = re.compile(r"import_module\(|import_part\(|__import__\(")
+    found = {path.name for path in PACKAGE.rglob("*.py") if by_string.search(path.read_text("utf-8"))}
+
+    assert {"_moved.py", "app.py", "late_imports.py", "recipes.py"} == found
+
+
+@pytest.mark.parametrize("package", ["", "recipes", "testing", "znodes"])
+def test_each_lazy_name_has_an_import_statement(package):
+    path = PACKAGE / package / "__init__.py"
+    module = __import__(f"zkcoord.{package}".rstrip("."), fromlist=["__all__"])
+    nodes = [node for node in ast.walk(ast.parse(path.read_bytes())) if isinstance(node, ast.ImportFrom)]
+    stated = {alias.asname or alias.name for node in nodes for alias in node.names}
+    homes = {found for found in re.findall(r'"(zkcoord\.[\w.]+)"', path.read_text("utf-8"))}
+
+    assert set() == set(module.__all__) - stated
+    assert set() == homes - imported_by(path)
+
+
+def test_each_command_has_an_import_statement():
+    from zkcoord.cli.app import _MODULES
+
+    assert {f"zkcoord.cli.{name}" for name in _MODULES.values()} <= imported_by(PACKAGE / "cli" / "app.py")
