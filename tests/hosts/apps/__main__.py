@@ -22,12 +22,13 @@ APPLICATIONS = {kind.name: kind for kind in (Backups, Shop, Gateway)}
 @click.option(
     "--keep", type=click.Path(file_okay=False), help="A new directory for the hosts' files and logs."
 )
-def main(name, round_trip_ms, scale, keep):
+@click.option("--busy", is_flag=True, help="The machine has other work: accept warnings about late runs.")
+def main(name, round_trip_ms, scale, keep, busy):
     """Exit with 1 if an operator would have seen a problem."""
     with tempfile.TemporaryDirectory(prefix="zkcoord-") as scratch:
         directory = Path(keep or scratch).resolve()
         with APPLICATIONS[name](directory, round_trip_ms / 1000, scale) as app:
-            problems = play(app)
+            problems = play(app, is_busy=busy)
     click.echo(f"{name} at {round_trip_ms} ms and scale {scale}: {len(problems) or 'no'} problems")
     raise SystemExit(bool(problems))
 

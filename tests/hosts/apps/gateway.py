@@ -103,9 +103,9 @@ class Gateway(WebApplication):
             UPSTREAM=self.enter_context(Service(self._upstream)).url,
         )
 
-        edit(self.first / "gateway.py", '"15m"', f'"{PERIODS[0]}s"')
         shutil.copytree(self.first, self.second)
-        edit(self.second / "gateway.py", f'"{PERIODS[0]}s"', f'"{PERIODS[1]}s"')
+        for release, period_s in zip((self.first, self.second), PERIODS, strict=True):
+            edit(release / "gateway.py", "15m", f"{period_s}s")
         self.open_for_business()
 
     def _start_redis(self):
@@ -195,7 +195,7 @@ class Gateway(WebApplication):
         """Kill the leader, and start another host in its place, as an orchestrator does."""
         holder = self.listing("holders", "/gateway/relay")[0]
         (leader,) = (host for host in self.hosts if host.process.pid == holder["pid"])
-        self.steady_traffic()  # Right after a run, the host is unlikely to hold the job's lease of a minute, too.
+        self.wait_between_runs()
         leader.kill()
         self.replace(leader, self.first)
 

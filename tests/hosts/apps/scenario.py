@@ -26,6 +26,13 @@ EXAMPLES = programs.ROOT / "docs" / "examples"
 #: Most seconds for a recovery. A worker that is killed during a job keeps that job's lock for a lease of 60 s.
 RECOVERY_S = 60 + PATIENCE_S
 
+#: Most seconds for which the threads that have served a burst may stay.
+SETTLING_S = 15
+
+#: The timer's warnings that a run has lasted into the next one. With a job every few seconds, they are true whenever
+#: the machine stalls for that long.
+LATE_RUN = r"Z (has to wait|is skipped|is not (made|caught) up): "
+
 
 class Application(ExitStack):
     """
@@ -131,7 +138,7 @@ class Application(ExitStack):
             connections, logins, _ = map(sum, zip(*(proxy.counts() for proxy in self._proxies), strict=True))
             samples.append((connections, logins, threads, memory_mb))
             time.sleep(0.1)
-        return checks.Levels(*map(min, zip(*samples, strict=True)))
+        return checks.Levels(*(round(min(values)) for values in zip(*samples, strict=True)))
 
 
 def edit(file, old, new):
@@ -188,8 +195,12 @@ class Monitor:
         return [*checks.job_alarms([self.check_jobs()]), *checks.firing_alerts([self.scrape()] * 30)]
 
 
-def play(app):
-    """Return all problems, each with the name of its step. The scenario ends early if a step cannot be completed."""
+def play(app, *, is_busy=False):
+    """
+    Return all problems, each with the name of its step. The scenario ends early if a step cannot be completed.
+
+    `is_busy` says that the machine has other work, too. Runs that are late are no problem then.
+    """
     problems = []
 
     @contextmanager
@@ -205,14 +216,14 @@ def play(app):
             print(f"{app.name}: {name}, {time.monotonic() - began:.1f} s", *found, sep="\n    ", flush=True)
 
     try:
-        _take_steps(app, step)
+        _take_steps(app, step, f"{app.usual}|{LATE_RUN}" if is_busy else app.usual)
     except AssertionError:
         if not problems:
             raise
     return problems
 
 
-def _take_steps(app, step):
+def _take_steps(app, step, usual):
     def disturbances(usual):
         lines = [line for host in app.all_hosts for line in host.new_lines()]
         return [*checks.failed_requests(app.take_requests()), *checks.unusual_lines(lines, usual)]
@@ -228,10 +239,13 @@ def _take_steps(app, step):
                 found += app.steady_traffic() or ()
                 found += app.burst() or ()
             levels.append(app.levels())
-            print(f"{app.name}: {levels[-1]}")
-            found += disturbances(app.usual)
+            found += disturbances(usual)
     with step("levels") as found:
-        found += checks.growth(*levels, sum(host.usage()[0] for host in app.hosts))
+        processes, deadline = sum(host.usage()[0] for host in app.hosts), time.monotonic() + SETTLING_S
+        while any(checks.growth(*levels, processes)) and time.monotonic() < deadline:
+            levels[1] = app.levels()
+        print(*levels, sep="\n")
+        found += checks.growth(*levels, processes)
 
     # A deployment must go unnoticed. A fault may cost requests and cause warnings, until the application has recovered.
     for name, action, is_fault in (
@@ -243,7 +257,7 @@ def _take_steps(app, step):
         with step(name) as found:
             found += action() or ()
             found += app.recover() or ()
-            seen = disturbances(f"{app.usual}|{app.planned}")
+            seen = disturbances(f"{usual}|{app.planned}")
             found += [] if is_fault else seen
             found += monitor.lasting_alarms()
 

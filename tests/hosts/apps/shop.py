@@ -50,10 +50,10 @@ class Shop(WebApplication):
         self.operator_variables = environment(ZKCOORD_HOSTS=url)
         self._command_variables = variables_for(self.operators_port(port))
 
-        edit(self.first / "shop/jobs.py", "30 1 * * *", f"{PERIODS[0]}s")
-        edit(self.first / "shop/jobs.py", "*/15 * * * *", "2s")
+        edit(self.first / "shop/jobs.py", "*/15 * * * *", f"{PERIODS[0]}s")
         shutil.copytree(self.first, self.second)
-        edit(self.second / "shop/jobs.py", f'"{PERIODS[0]}s"', f'"{PERIODS[1]}s"')
+        for release, period_s in zip((self.first, self.second), PERIODS, strict=True):
+            edit(release / "shop/jobs.py", "30 1 * * *", f"{period_s}s")
 
         migrated = manage(self.first, variables_for(port), "migrate")
         assert 0 == migrated.returncode, migrated.stderr
@@ -101,7 +101,7 @@ class Shop(WebApplication):
             blocker.execute("SELECT FROM shop_order WHERE id = %s FOR NO KEY UPDATE", [DOOMED])
             request = in_thread(self.probe)
             (holder,) = wait_until(lambda: self.listing("holders", f"/shop/orders/{DOOMED}"))
-            self.steady_traffic()  # Right after a run, the worker is unlikely to hold a job's lease of a minute, too.
+            self.wait_between_runs()
             assert any(holder["pid"] in host.pids() for host in self.hosts)
             os.kill(holder["pid"], signal.SIGKILL)
         assert request.result(PATIENCE_S).problem

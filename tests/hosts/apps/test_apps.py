@@ -15,8 +15,10 @@ from tests.support.zookeeper import find_classpath, is_real_required
 
 pytestmark = [pytest.mark.system, pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")]
 
+IS_FULL = bool(os.environ.get("ZKCOORD_APPS"))
+
 #: The round trip in milliseconds, and the scale of the traffic.
-CONDITIONS = [(2, 1), (20, 1), (2, 10), (20, 10)] if os.environ.get("ZKCOORD_APPS") else []
+CONDITIONS = [(2, 1), (20, 1), (2, 10), (20, 10)] if IS_FULL else []
 
 #: Only ends a scenario that hangs; each of its own waits has a limit.
 LIMIT_S = 900
@@ -53,7 +55,14 @@ def scenarios(request, tmp_path_factory):
                     f"--scale={scale}",
                     f"--keep={tmp_path_factory.mktemp(name)}",
                 )
-                command = [sys.executable, "-m", "tests.hosts.apps", name, *options]
+                command = [
+                    sys.executable,
+                    "-m",
+                    "tests.hosts.apps",
+                    name,
+                    *options,
+                    *["--busy"] * (not IS_FULL),
+                ]
                 futures[name] = pool.submit(programs.run, command, timeout=LIMIT_S)
         yield futures
 

@@ -67,7 +67,7 @@ def test_a_check_names_its_fault(check, good, bad, words):
     ],
 )
 def test_a_warning_or_an_error_is_unusual_even_in_a_deployment(kind, line):
-    assert list(checks.unusual_lines([f"host-1: {line}"], f"{kind.usual}|{kind.planned}"))
+    assert list(checks.unusual_lines([f"host-1: {line}"], f"{kind.usual}|{kind.planned}|{scenario.LATE_RUN}"))
 
 
 @pytest.mark.system

@@ -165,6 +165,11 @@ class WebApplication(Application):
         runs = len(self.slots_done())
         wait_until(lambda: len(self.slots_done()) > runs)
 
+    def wait_between_runs(self):
+        """Wait until shortly before a run. A process that is killed now is unlikely to hold a job's lease of 60 s."""
+        self.steady_traffic()
+        time.sleep((-0.7 - time.time()) % self.period_s)
+
     def deploy(self, release):
         old_hosts = list(self.hosts)
         for old in old_hosts:
