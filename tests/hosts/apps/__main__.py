@@ -1,5 +1,6 @@
 """``python -m tests.hosts.apps shop``: take one application through the scenario, and print each step."""
 
+import signal
 import tempfile
 from pathlib import Path
 
@@ -25,6 +26,7 @@ APPLICATIONS = {kind.name: kind for kind in (Backups, Shop, Gateway)}
 @click.option("--busy", is_flag=True, help="The machine has other work: accept warnings about late runs.")
 def main(name, round_trip_ms, scale, keep, busy):
     """Exit with 1 if an operator would have seen a problem."""
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # Stop the hosts and servers then, too.
     with tempfile.TemporaryDirectory(prefix="zkcoord-") as scratch:
         directory = Path(keep or scratch).resolve()
         with APPLICATIONS[name](directory, round_trip_ms / 1000, scale) as app:
