@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import threading
 from functools import partial
 
@@ -63,3 +64,20 @@ def test_only_closed_loops_are_cleaned_up_after_and_once():
     assert [1, 0] == [finalizers.sweep(), finalizers.sweep()]
     assert [1] == done
     loops[0].close()
+
+
+def test_a_sweep_survives_changes_during_a_garbage_collection():
+    """A collection runs Python code, so other threads may add clean-ups even in the middle of ``list(items)``."""
+    finalizers = LoopFinalizers({object(): bool for _ in range(5_000)})
+
+    def add_one(phase, _):
+        finalizers[object()] = bool
+
+    thresholds = gc.get_threshold()
+    gc.callbacks.append(add_one)
+    gc.set_threshold(100)
+    try:
+        assert 0 == finalizers.sweep()
+    finally:
+        gc.set_threshold(*thresholds)
+        gc.callbacks.remove(add_one)

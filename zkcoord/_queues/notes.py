@@ -114,7 +114,7 @@ class BackgroundWriter:
     def _run(self) -> None:
         pause_s = _SOON_S
         while True:
-            for hold, fields in list(self._notes.items()):
+            for hold, fields in dict(self._notes).items():
                 if not self._try(partial(self._write_note, hold, fields)) and hold in self._notes:
                     self._written[hold] = b""  # try again
             while self._events and self._try(self._write_event):

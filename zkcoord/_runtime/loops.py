@@ -71,5 +71,6 @@ class LoopFinalizers(dict[Callable[[], object], Callable[[], bool]]):
 
     def sweep(self) -> int:
         """Run the clean-ups of all closed loops; return how many there were."""
-        due = [clean_up for clean_up, is_closed in list(self.items()) if is_closed()]
+        # Copying a dict is atomic. Listing its items is not: each pair may start a garbage collection.
+        due = [clean_up for clean_up, is_closed in dict(self).items() if is_closed()]
         return len([clean_up() for clean_up in due if self.pop(clean_up, None)])

@@ -111,7 +111,7 @@ class LocalQueue:
     def admit(self) -> None:
         """Move acquires to the front while there is room."""
         while self.rest:
-            now, front = clock.now(), list(self.front.items())
+            now, front = clock.now(), dict(self.front).items()
             # The tasks of an event loop that is blocked or stopped lose their turn, as they do on the store.
             active = {acquire.loop for acquire, active_at in front if now < active_at + NEWCOMER.keep_s}
             stalled = {acquire.loop for acquire, _ in front} - active - {None}

@@ -223,7 +223,7 @@ class Servers:
             f"server {number}: {describe(error) if error else 'silent'}" for number, error in errors.items()
         ]
         failure = NoMajorityError(f"no majority of {len(self._all)} Redis servers: {'; '.join(causes)}")
-        verdicts = [server.store.classify(error) for server, error in list(found.errors.items())]
+        verdicts = [server.store.classify(error) for server, error in dict(found.errors).items()]
         if verdicts.count(Verdict.UNKNOWN) > self.spare:
             failure.verdict = Verdict.UNKNOWN
         raise failure

@@ -183,7 +183,7 @@ class RedlockBackend:
         if confirmed is None:
             return Busy(0.0)  # the votes have expired: try again
         if owner.endswith("00"):  # each 256th acquire: a lease that has expired is not dropped
-            for other, held in list(self._held.items()):
+            for other, held in dict(self._held).items():
                 if held.until < clock.now():
                     self._held.pop(other, None)
         self._held[owner] = _Held(name, values, clock.now() + lease_s)
