@@ -18,9 +18,10 @@ from functools import partial
 from itertools import count
 from typing import Any
 
+from zkcoord import ZkCoordError
 from zkcoord._runtime import clock
 from zkcoord._runtime.threads import OneShotEvent, current, spawn
-from zkcoord.errors import ZkCoordError, explain
+from zkcoord.errors import explain
 from zkcoord.recipes._jobs.agenda import Agenda, Due, is_owed, planned_slot
 from zkcoord.recipes._jobs.disputes import Rival
 from zkcoord.recipes._jobs.entries import AGAIN_S, Entry, Run, is_outage

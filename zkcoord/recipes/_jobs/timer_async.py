@@ -17,10 +17,11 @@ from functools import partial
 from itertools import count
 from typing import Any
 
+from zkcoord import ZkCoordError
 from zkcoord._runtime import clock
 from zkcoord._runtime.blocks import end_task
 from zkcoord._runtime.tasks import ASYNC, OneShotEvent, current, spawn
-from zkcoord.errors import ZkCoordError, explain
+from zkcoord.errors import explain
 from zkcoord.recipes._jobs.agenda import Agenda, Due, is_owed, planned_slot
 from zkcoord.recipes._jobs.disputes import Rival
 from zkcoord.recipes._jobs.entries_async import AGAIN_S, AsyncEntry, AsyncRun, is_outage
