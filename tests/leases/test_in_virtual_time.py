@@ -1,13 +1,15 @@
 """What leases promise over time, whatever the store: renewal, loss, outages, and hosts that pause or die."""
 
 import asyncio
+from collections import Counter
 from itertools import pairwise
 
 import pytest
 
-from tests.support.faulty_store import AsyncMemoryLock, MemoryLock
+from tests.support.faulty_store import EXCLUSIVE_KINDS, memory_lock
+from tests.support.waiting import in_thread
 from zkcoord import AcquireTimeoutError, ConnectionLostError, GrantLostError, Status
-from zkcoord.leases.backend import TURN_S
+from zkcoord.leases.backend import NEWCOMER, TURN_S
 
 LEASE_S = 10.0
 
@@ -15,11 +17,20 @@ LEASE_S = 10.0
 pytestmark = pytest.mark.filterwarnings("ignore:.*dropped without release:ResourceWarning")
 
 
+#: The requests by which each kind of lock is taken, renewed and released.
+TAKES, RENEWALS, RELEASES = ("take", "join"), ("renew", "swap"), ("drop", "close")
+
+
+@pytest.fixture(params=EXCLUSIVE_KINDS)
+def kind(request):
+    return request.param
+
+
 @pytest.fixture
-def lock(memory):
-    """Makes a lock of the calling thread's host."""
-    return lambda path="/a", **options: MemoryLock(
-        path, client=memory.url_of(), **{"lease": LEASE_S, **options}
+def lock(memory, kind):
+    """Makes a lock of the calling thread's host: a plain one, a semaphore with one permit, or a write lock."""
+    return lambda path="/a", **options: memory_lock(
+        kind, path, client=memory.url_of(), **{"lease": LEASE_S, **options}
     )
 
 
@@ -36,17 +47,19 @@ def elsewhere(virtual, lock):
 
 def test_living_holder_keeps_the_lock_for_many_leases(virtual, memory, lock, elsewhere):
     with lock() as grant:
+        here, renewals = virtual.host, Counter()
+        memory.before = lambda step: step in RENEWALS and virtual.host is here and renewals.update([step])
         _, following = elsewhere()
         virtual.sleep(20 * LEASE_S)
         grant.check()
         assert not following.done()
-    assert 60 <= memory.steps["renew"] <= 75  # after each third of the lease
+    assert 60 <= renewals.total() <= 75  # after each third of the lease
     assert following.result(0.05).token > grant.token
 
 
-def test_blocked_event_loop_keeps_its_lock(virtual, memory):
+def test_blocked_event_loop_keeps_its_lock(virtual, lock):
     async def main():
-        async with AsyncMemoryLock("/a", client=memory.url, lease=LEASE_S) as grant:
+        async with lock(is_async=True) as grant:
             virtual.sleep(3 * LEASE_S)
             return grant.status
 
@@ -84,7 +97,7 @@ def test_holder_that_is_cut_off_is_told_before_the_next_one_starts(
     virtual, memory, elsewhere, latency_s, after_s
 ):
     """The lease counts from when its request was sent, not from the answer."""
-    memory.after = lambda kind: virtual.sleep(latency_s) if kind in ("take", "renew") else None
+    memory.after = lambda kind: virtual.sleep(latency_s) if kind in (*TAKES, *RENEWALS) else None
     host, call = elsewhere()
     grant = call.result()
     virtual.sleep(after_s)
@@ -120,14 +133,14 @@ def test_dead_holder_blocks_for_one_lease(virtual, lock, elsewhere):
         assert LEASE_S == pytest.approx(virtual.now - began, abs=0.1)
 
 
-def test_dead_waiter_blocks_for_one_turn(virtual, lock, elsewhere):
+def test_dead_waiter_blocks_for_one_turn(virtual, lock, elsewhere, kind):
     with lock():
         host, _ = elsewhere()
         virtual.sleep(1.0)
         _, following = elsewhere()
         virtual.sleep(1.0)
         host.kill()
-    assert following.result(TURN_S + 0.2).status is Status.HELD
+    assert following.result((TURN_S if kind == "plain" else NEWCOMER.keep_s) + 0.2).status is Status.HELD
 
 
 def test_waiters_keep_their_order_however_long_they_wait(virtual, lock):
@@ -161,18 +174,18 @@ def test_deleted_lock_is_noticed_and_does_not_come_back(virtual, memory, lock, o
 
 def test_grant_that_arrives_when_its_lease_is_nearly_over_is_asked_for_again(virtual, memory, lock):
     pauses = [1.7]
-    memory.after = lambda kind: virtual.sleep(pauses.pop()) if kind == "take" and pauses else None
+    memory.after = lambda kind: virtual.sleep(pauses.pop()) if kind in TAKES and pauses else None
     with lock(lease=2.0) as grant:
         assert grant.remaining() > 1.0
 
 
-@pytest.mark.parametrize("step", ["take", "renew", "drop"])
+@pytest.mark.parametrize("step", [TAKES, RENEWALS, RELEASES], ids=["take", "renew", "drop"])
 @pytest.mark.parametrize("hook", ["before", "after"], ids=["not applied", "answer lost"])
 def test_step_that_breaks_is_made_up_for(virtual, memory, lock, elsewhere, step, hook):
     broken = []
 
     def fail(kind):
-        if kind == step and len(broken) < 3:
+        if kind in step and len(broken) < 3:
             broken.append(kind)
             raise ConnectionResetError("cut")
 
@@ -186,7 +199,7 @@ def test_step_that_breaks_is_made_up_for(virtual, memory, lock, elsewhere, step,
 
 def test_given_up_acquire_whose_answer_was_lost_leaves_nothing(virtual, memory, lock, elsewhere):
     def mute(kind):
-        if kind == "take" and virtual.host is here:
+        if kind in TAKES and virtual.host is here:
             raise ConnectionResetError("cut")
 
     here, memory.after = virtual.host, mute
@@ -204,6 +217,25 @@ def test_timeout_is_kept_exactly(virtual, lock, elsewhere, is_silent):
     with pytest.raises(ConnectionLostError if is_silent else AcquireTimeoutError):
         lock().acquire(timeout=7.0)
     assert 7.0 == pytest.approx(virtual.now - began, abs=0.02)
+
+
+@pytest.mark.parametrize("round_trip_s", [0.11, 0.45, 0.9])
+def test_tries_work_at_a_distance(virtual, memory, lock, round_trip_s):
+    memory.latency_s = round_trip_s / 2
+    lock().queue()  # connects
+    for _ in range(3):
+        with lock().acquire(timeout=0):
+            assert None is in_thread(lock().try_acquire).result()
+
+
+@pytest.mark.parametrize("round_trip_s", [0.6, 1.9])
+def test_lock_is_taken_kept_and_handed_on_at_a_distance(virtual, memory, lock, elsewhere, round_trip_s):
+    memory.latency_s = round_trip_s / 2
+    with lock(lease=30.0).acquire(timeout=20.0) as grant:
+        _, following = elsewhere(lease=30.0)
+        virtual.sleep(60.0)
+        grant.check()
+    assert following.result(20.0).token > grant.token
 
 
 def test_longest_hold_ends_a_lease_that_could_be_renewed(virtual, lock, elsewhere):

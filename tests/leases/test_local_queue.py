@@ -126,17 +126,15 @@ def test_another_process_waits_only_for_a_few_of_a_crowd(virtual, lock, crowd, k
 
 
 @pytest.mark.parametrize(("kind", "options"), [("permit", {"permits": 200}), ("read", {})])
-def test_many_permits_and_readers_are_used_within_a_few_round_trips(virtual, memory, lock, kind, options):
+def test_free_permits_and_readers_let_many_ask_at_once(memory, lock, kind, options):
     async def main():
         locks = [lock(kind, is_async=True, **options) for _ in range(200)]
         return await asyncio.gather(*(one.acquire() for one in locks))
 
-    queue_sizes = []
-    memory.before = lambda _: queue_sizes.extend(len(queue.front) for queue in renewer.queues.values())
-    renewer = (kept := lock(kind, **options))._renewer()
+    renewer, front_sizes = lock(kind, **options)._renewer(), []
+    memory.before = lambda _: front_sizes.extend(len(queue.front) for queue in renewer.queues.values())
     assert 200 == len(asyncio.run(main()))
-    assert max(queue_sizes) > 100
-    del kept
+    assert max(front_sizes) > 100
 
 
 @pytest.mark.parametrize("is_weighted", [True, False], ids=["weight", "writer"])
@@ -226,6 +224,17 @@ def test_outage_that_is_over_is_not_reported(virtual, memory, lock, held_elsewhe
     crowd(kind)
     memory.go_down(3.0)
     assert None is lock(kind).try_acquire(timeout=6.0)
+
+
+@each_kind
+def test_requests_for_other_locks_make_no_outage(virtual, memory, lock, held_elsewhere, crowd, kind):
+    held_elsewhere(kind)
+    crowd(kind)
+    memory.latency_s = 0.05
+    for number in range(60):
+        in_thread(memory_lock("plain", f"/{number}", client=memory.url_of()).acquire)
+    virtual.sleep(0.3)
+    assert None is lock(kind).try_acquire(timeout=0.3)
 
 
 @each_kind
@@ -406,6 +415,7 @@ def test_random_faults_make_no_second_holder_and_leave_no_waiter_behind(virtual,
 # --- on real stores
 
 
+@pytest.mark.timing  # a waiter that misses its turn is overtaken
 @pytest.mark.fronts("threads", "asyncio")
 @pytest.mark.parametrize(
     "place", [kind for kind in KINDS if kind not in (*ZOOKEEPERS, "memory")], indirect=True

@@ -221,7 +221,7 @@ class Acquire(Attempt):
                 queue.note_answer(self, Busy(0.0, self.lease.id, data.encode()), asked_at, self._count_free())
         elif isinstance(answer, Busy):
             queue.note_answer(self, answer, asked_at, 0)
-        elif isinstance(answer, Exception):
+        elif isinstance(answer, Exception) and not isinstance(answer, QueuedError):
             queue.note_error(self, answer)
 
     def _count_free(self) -> int:
@@ -370,7 +370,7 @@ class Acquire(Attempt):
         """Return the error for a timeout: the lock is taken, or the store does not answer."""
         path, waited_s, last, queue = self.spec.path, clock.now() - self.began, self._last, self._queue
         if last is None and queue is not None:
-            last = queue.last_answer(self.began)
+            last = queue.last_answer(self.began, self.renewer.pool.heard_at)
         if isinstance(last, QueuedError):
             return AcquireTimeoutError(path, waited_s, 1, None, str(last))
         if isinstance(last, Exception):

@@ -32,6 +32,19 @@ class Progress(Protocol):
     #: Until then, the time has passed in this process, and not in a wait for a silent server.
     moved_at: float
 
+    #: When the server last answered one of the step's own requests; see `note_answer`.
+    answered_at: float
+
+
+#: Is told of each answer to the step that runs on a connection; by the id of that connection.
+answer_listeners: dict[int, Callable[[], None]] = {}
+
+
+def note_answer(connection: object) -> None:
+    """Give a step that needs several round trips its whole time again, since the server has answered one of them."""
+    if listener := answer_listeners.get(id(connection)):
+        listener()
+
 
 class Request:
     """
@@ -67,7 +80,8 @@ class Request:
     @property
     def ends_at(self) -> float:
         """When it fails, unless the server answers it or an earlier request before that."""
-        return min(self.latest, self._deadline + max(0.0, self.progress.moved_at - self._made_at))
+        heard_at = max(self.progress.moved_at, self.progress.answered_at, self._made_at)
+        return min(self.latest, self._deadline + (heard_at - self._made_at))
 
     def is_held_up_here(self, now: float) -> bool:
         """Return whether its caller's time is up only because of the other requests of this process."""
@@ -92,6 +106,8 @@ class Backlog:
         moved_at: as in `Progress`.
         is_answered: False from a failed request until the next one that works.
     """
+
+    answered_at: float = float("-inf")
 
     def __init__(self, lane: Lane) -> None:
         self.lane = lane

@@ -176,7 +176,10 @@ class LocalQueue:
         self._is_refreshing = False
         self.answer = answer
         self._free = free
-        self._joining.pop(acquire, None)
+        if (
+            answer.ticket or answer.owner
+        ):  # else a transaction has blocked the request, and the acquire has no place yet
+            self._joining.pop(acquire, None)
         self.admit()
 
     def note_error(self, acquire: Queued, error: Exception) -> None:
@@ -193,9 +196,15 @@ class LocalQueue:
             for acquire in list(self.front)[:1]:
                 acquire.wake()
 
-    def last_answer(self, began: float) -> Busy | Exception | None:
-        """Return what an acquire that was called at that time would know if it had asked the store itself."""
+    def last_answer(self, began: float, heard_at: float) -> Busy | Exception | None:
+        """
+        Return what an acquire would know if it had asked the store itself. It was called at the time `began`.
+
+        `heard_at` is when the store last answered this process about anything.
+        """
         since = self._silent_since
+        if self._error is None and heard_at >= max(began, clock.now() - SILENT_S):
+            return self.answer  # the store is up, and the front's requests only wait behind others
         if since is not None and (self._answered_at < began or clock.now() >= since + SILENT_S):
             return self._error or TimeoutError("no answer in time")
         return self.answer

@@ -1,9 +1,11 @@
 """`MemoryRosters`: semaphores and read/write locks in a `MemoryStore`."""
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 
 from zkcoord._runtime import clock
 from zkcoord.leases.backend import CHANNEL, SHARED
+from zkcoord.leases.backlog import note_answer
 from zkcoord.leases.memory.store import Claim, MemoryConnection, MemoryStore
 from zkcoord.leases.rosters import ANY_ROOM, END, EXPIRY, NEW_TOKEN, NOBODY, Edit, Room, Snapshot
 
@@ -22,7 +24,7 @@ class MemoryRosters:
         head: str,
         room: Room = ANY_ROOM,
     ) -> Snapshot:
-        with connection.store.step(connection, "join"):
+        with _request(connection, "join"):
             found = _snapshot(connection.store, name)
             may_append = match in found.text and entry.owner not in found.text and room.is_in(found.text)
             if not found.owner and head:
@@ -43,7 +45,7 @@ class MemoryRosters:
         span_us: int,
         notified: Mapping[str, int] = NOBODY,
     ) -> Snapshot:
-        with connection.store.step(connection, "swap"):
+        with _request(connection, "swap"):
             found = _snapshot(connection.store, name)
             text = found.text
             for edit in edits:
@@ -55,11 +57,11 @@ class MemoryRosters:
             return _save(connection.store, name, text, span_us)
 
     def read(self, connection: MemoryConnection, name: str) -> Snapshot:
-        with connection.store.step(connection, "look"):
+        with _request(connection, "look"):
             return _snapshot(connection.store, name)
 
     def close(self, connection: MemoryConnection, name: str, text: str, owners: Collection[str]) -> bool:
-        with connection.store.step(connection, "close"):
+        with _request(connection, "close"):
             is_same = _snapshot(connection.store, name)[:2] == (SHARED, text)
             if is_same:
                 entry = connection.store.entry(name)
@@ -69,12 +71,19 @@ class MemoryRosters:
     def descriptions(
         self, connection: MemoryConnection, name: str, owners: Sequence[str]
     ) -> Mapping[str, bytes]:
-        with connection.store.step(connection, "descriptions"):
+        with _request(connection, "descriptions"):
             return {**connection.store.entry(name).descriptions}
 
     def notify(self, connection: MemoryConnection, name: str, tokens: Mapping[str, int]) -> None:
-        with connection.store.step(connection, "call"):
+        with _request(connection, "call"):
             _notify(connection.store, tokens)
+
+
+@contextmanager
+def _request(connection: MemoryConnection, kind: str) -> Iterator[None]:
+    with connection.store.step(connection, kind):
+        yield
+    note_answer(connection)
 
 
 def _notify(store: MemoryStore, tokens: Mapping[str, int]) -> None:

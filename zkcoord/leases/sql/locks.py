@@ -362,7 +362,7 @@ def _take_or_wait(
         if found.ahead and (place.ticket or not waits):  # a newcomer has mostly just released the lock itself
             first = {"place": f"~{found.first}", "until": found.now + TURN_S * 1e6}
             _run(connection, "hurry", {**values, **first})
-    ticket = (ticket or int(found.now)) if waits else 0
+    ticket = (ticket or _later_ticket(int(found.now))) if waits else 0
     if waits and (found.kept is None or found.kept < max(place.keep_s - 1, place.keep_s / 2) * 1e6):
         _run(connection, "join", {**values, "ticket": float(ticket), "until": found.now + place.keep_s * 1e6})
     if waits and not place.ticket:
@@ -372,6 +372,16 @@ def _take_or_wait(
         left = 0 if found.kept is None or not place.ticket else left
     holder, data = ("", "") if is_free or found.holder == owner else (found.holder, found.data)
     return Busy(left / 1e6, holder, data.encode(), waits and is_next, found.ahead, ticket)
+
+
+def _later_ticket(now_us: int) -> int:
+    """Return the clock, but more than this process's last ticket: SQLite's clock has whole milliseconds."""
+    global _last_ticket
+    _last_ticket = ticket = _last_ticket + 1 if now_us <= _last_ticket < now_us + 1000 else now_us
+    return ticket
+
+
+_last_ticket = 0
 
 
 def _renew_many(connection: Any, names: dict[str, str], lease_s: float) -> set[str]:

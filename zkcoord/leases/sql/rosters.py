@@ -14,6 +14,7 @@ from typing import Any
 
 from zkcoord._runtime import clock
 from zkcoord.leases.backend import CHANNEL, SHARED
+from zkcoord.leases.backlog import note_answer
 from zkcoord.leases.refusals import BlockedError
 from zkcoord.leases.rosters import ANY_ROOM, END, EXPIRY, NEW_TOKEN, NOBODY, Edit, Room, Snapshot
 from zkcoord.leases.sql import locks
@@ -215,7 +216,9 @@ def _run(connection: Any, what: str, name: str, values: dict[str, Any], size: in
     values, until = {**values, "name": locks._stored(name)}, clock.now() + _COLLIDE_S
     while True:
         try:
-            return if_made(_ROSTERS.run, connection, what, values, size)
+            result = if_made(_ROSTERS.run, connection, what, values, size)
+            note_answer(connection)
+            return result
         except Exception as error:
             if not is_locked(error):
                 raise
