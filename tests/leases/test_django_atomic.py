@@ -83,6 +83,19 @@ def test_on_sqlite_it_is_refused_at_once(use, store):
     assert [(5,), (5,)] == in_stock()
 
 
+@each_store
+@pytest.mark.parametrize("kind", ["lock", "semaphore", "writer", "locked", "locked coroutine"])
+@pytest.mark.parametrize("journal", ["DELETE", "WAL"])
+def test_on_sqlite_it_works_if_the_transaction_has_not_used_the_file(kind, journal, store):
+    execute(f"PRAGMA journal_mode = {journal}")
+    connection.close()  # Each request has a new one.
+    with store():
+        with transaction.atomic():
+            WRITERS[kind]()
+        WRITERS[kind]()
+    assert [(5,), (5,)] == in_stock()
+
+
 def test_on_sqlite_a_held_lock_can_be_entered_again(caplog):
     with hold_until_commit(SqlLock("/a", client=connection), connection):
         WRITERS["lock"]()
@@ -92,6 +105,7 @@ def test_on_sqlite_a_held_lock_can_be_entered_again(caplog):
 def test_a_test_case_on_a_sqlite_file_is_sent_to_the_fake_store(caplog):
     class Sales(TestCase):
         def runTest(self):
+            sell()
             with pytest.raises(ConfigError, match="fake_store"):
                 WRITERS["lock"]()
             with fake_store():

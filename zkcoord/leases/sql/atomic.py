@@ -9,6 +9,7 @@ import logging
 import sys
 from typing import Any
 
+from zkcoord._lock.commit import has_used_file
 from zkcoord._runtime import configured
 from zkcoord._runtime.user_code import is_under_async_to_sync
 from zkcoord.errors import ConfigError
@@ -48,11 +49,24 @@ async def connection_of_async(client: object) -> Any:
         return None
 
 
-def check_can_write(connection: Any, path: str) -> None:
-    """Raise `ConfigError` if the lock's own connections would wait for the open transaction of `connection`."""
-    if connection is None or not connection.in_atomic_block or connection.vendor != "sqlite":
-        return
-    if connection.is_in_memory_db():  # The locks of a test database in memory are in a file of their own.
+def is_in_the_way(connection: Any) -> bool:
+    """Return whether a transaction of `connection` has read or written the SQLite file that has the locks."""
+    return _is_open_on_a_file(connection) and has_used_file(connection.connection)
+
+
+def _is_open_on_a_file(connection: Any) -> bool:
+    is_open = connection is not None and connection.in_atomic_block and connection.vendor == "sqlite"
+    # The locks of a test database in memory are in a file of their own.
+    return is_open and not connection.is_in_memory_db()
+
+
+def check_can_write(connection: Any, path: str, *, is_job: bool = False) -> None:
+    """
+    Raise `ConfigError` if the lock's own connections would wait for the open transaction of `connection`.
+
+    A job is also refused if the transaction has not used the file yet, since it must write again after its work.
+    """
+    if not (_is_open_on_a_file(connection) if is_job else is_in_the_way(connection)):
         return
     if _is_in_programs_block(connection):
         advice = _INSTEAD
