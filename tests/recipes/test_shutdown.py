@@ -15,11 +15,13 @@ from zkcoord.cli.app import run as command
 from zkcoord.recipes import (
     AsyncLeaderElection,
     AsyncPartitioner,
+    AsyncScheduler,
     AsyncWorkQueue,
     Group,
     LeaderElection,
     Partitioner,
     WorkQueue,
+    once,
     work_queue,
 )
 
@@ -99,6 +101,25 @@ def test_a_signal_handler_stops_it(coordinator, make_coordinator, zk, path, sign
         ahead.release()
     if state == "joining":
         assert twin.stop(PATIENCE_S)
+
+
+def test_stop_in_another_thread_takes_effect_although_its_result_is_kept(coordinator, path):
+    election = AsyncLeaderElection(path, client=coordinator)
+    kept = in_thread(election.stop).result(PATIENCE_S)
+    asyncio.run(election.run(pytest.fail))
+    assert asyncio.run(kept)
+
+
+def test_stop_of_a_scheduler_takes_effect_although_its_result_is_kept(coordinator, path):
+    async def main():
+        scheduler = AsyncScheduler(once(path, slot="@yearly", client=coordinator)(lambda: None))
+        running = asyncio.create_task(scheduler.run())
+        await asyncio.sleep(0)
+        kept = scheduler.stop()
+        await asyncio.wait_for(running, PATIENCE_S)
+        assert await kept
+
+    asyncio.run(main())
 
 
 def test_stop_needs_no_loop_and_still_gives_a_coroutine(coordinator, path):

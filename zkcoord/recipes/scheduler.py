@@ -260,12 +260,12 @@ class AsyncScheduler:
             if timer is not None:
                 timer.call_off()
 
-    @tasks.begins_with(_begin_stop)
+    @tasks.begins_with(_begin_stop, at_once=True)
     async def stop(self, timeout: float | timedelta | None = None) -> bool:
         """
         Begin no more runs, and wait for those that this process is doing. It can be started again afterwards.
 
-        Dropping the result, in any thread, also stops it, so ``loop.add_signal_handler`` can take this method.
+        The call itself takes effect, from any thread, so ``loop.add_signal_handler`` can take this method.
 
         After `timeout`, or if this call is cancelled, coroutine functions that still run are cancelled, so that
         another process takes over at once.
