@@ -45,6 +45,7 @@ class AsyncScheduleKeeper:
         self._is_starting = True
         self._rival: Rival | None = None  # while the job has another schedule
         self._warned_of: str | None = None
+        self._slots: tuple[Slot, Slot] | None = None
 
     async def poll(self, known_since: float) -> Standing:
         """Read the job's schedule, and act on it. A new job gets the first planned time after `known_since`."""
@@ -137,5 +138,8 @@ class AsyncScheduleKeeper:
         return await self._job.store.put(self._record.path, found, data, deadline)
 
     def _slots_around(self, moment: float) -> tuple[Slot, Slot]:
-        planned, following = self._table.around(moment)
-        return planned_slot(self._schedule, planned), planned_slot(self._schedule, following)
+        """Return the slots of the last planned time and the next. They are kept, since they cost more than a poll."""
+        if self._slots is None or not self._slots[0].asked <= moment < self._slots[1].asked:
+            planned, following = self._table.around(moment)
+            self._slots = planned_slot(self._schedule, planned), planned_slot(self._schedule, following)
+        return self._slots

@@ -27,7 +27,7 @@ from zkcoord.recipes._jobs.disputes import Rival
 from zkcoord.recipes._jobs.entries import AGAIN_S, Entry, Run, is_outage
 from zkcoord.recipes._jobs.pacing import Pace
 from zkcoord.recipes._jobs.schedule_keeper import ScheduleKeeper, Standing
-from zkcoord.recipes._jobs.slots import History, schedule_text
+from zkcoord.recipes._jobs.slots import History, Slot, schedule_text
 from zkcoord.recipes._jobs.timer_async import LEAVE_S as LEAVE_S
 from zkcoord.recipes._jobs.timer_async import LOOK_S as LOOK_S
 from zkcoord.recipes._jobs.timer_async import MOST_HUNG as MOST_HUNG
@@ -157,8 +157,7 @@ class Timer:
                 self._inbox.popleft()()
             if self._stopped.is_set():
                 return
-            for number, planned, following in agenda.due(clock.wall()):
-                self._on_due(self._states[number], planned, following)
+            self._queue_due_runs(agenda)
             self._queue_due_polls()
             if clock.now() >= self._next_hung_at:
                 self._leave_hung_runs()
@@ -187,8 +186,18 @@ class Timer:
 
     # --- runs
 
-    def _on_due(self, state: _JobState, planned: float, following: float) -> None:
-        due = Due(planned_slot(state.entry.schedule, planned), following, clock.now())
+    def _queue_due_runs(self, agenda: Agenda) -> None:
+        slots: dict[
+            str, Slot
+        ] = {}  # Thousands of jobs may share a schedule, and an event loop may be waiting.
+        for number, planned, following in agenda.due(clock.wall()):
+            state = self._states[number]
+            schedule = state.entry.schedule
+            if schedule not in slots:
+                slots[schedule] = planned_slot(schedule, planned)
+            self._on_due(state, Due(slots[schedule], following, clock.now()))
+
+    def _on_due(self, state: _JobState, due: Due) -> None:
         if state.due is not None and state.due.slot.name != due.slot.name:
             state.entry.tell(logging.WARNING, f"{state.due.slot.name} is skipped: {self._obstacle(state)}")
         elif state.run is not None and state.run.is_working:
