@@ -13,6 +13,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from tests.support import cli
+from tests.support.distant import Distant
 from tests.support.waiting import wait_until
 from tests.tools.bench.cases import QUICK, Case, figure
 from zkcoord import Coordinator
@@ -133,10 +134,23 @@ def together(lab, subjects, size):
     return found
 
 
+def crowd(lab, subjects, size):
+    found = {}
+    with Distant(int(lab.redis.hosts.rpartition(":")[2]), 0.002) as link:
+        for kind in ("Scheduler", "AsyncScheduler"):
+            for count in (50, 100 if size is QUICK else 5_000):
+                arguments = json.dumps([kind, f"redis://127.0.0.1:{link.port}", lab.path(), count])
+                command = [sys.executable, "-m", "tests.tools.bench.timer_crowd", arguments]
+                figures = json.loads(subprocess.check_output(command))
+                found[f"{kind}, {count:,} jobs"] = {name: figure([value]) for name, value in figures.items()}
+    return found
+
+
 CASES = {
     "timer-idle": Case("a timer with idle jobs", ("zkcoord",), idle),
     "timer-delay": Case("from a planned time to the work", ("zkcoord",), delay),
     "timer-together": Case("100 jobs that are due together", ("zkcoord",), together),
+    "timer-crowd": Case("5,000 jobs that are due together, on Redis at 2 ms", ("RedisLock",), crowd),
 }
 
 if __name__ == "__main__":
