@@ -240,11 +240,11 @@ RUNS = {
         "slots of a job on five hosts that die and whose clocks differ, while servers restart; and a year of days",
     ),
     "job-faults": Run(
-        "tests/recipes/jobs/test_simulation.py",
+        "tests/recipes/jobs/test_simulation.py tests/recipes/jobs/test_deployment_simulation.py",
         "ZKCOORD_JOB_SEEDS",
         2_000,
         2_000,
-        "seeds of a job in virtual time, whose hosts die and pause, whose records vanish and whose reads lag",
+        "seeds of a job in virtual time, whose hosts die, pause, lose records, read stale ones and are deployed",
     ),
     "children": Run(
         "tests/recipes/test_config_watch.py::test_many_children",
@@ -348,7 +348,7 @@ RUNS = {
         "pairs of runs of scripts/demo on three servers: a follower is frozen before one, and during the other",
     ),
     "releases": Run(
-        "tests/releases/from_git.py",
+        "tests/releases/from_git.py tests/releases/timers_from_git.py",
         "ZKCOORD_RELEASE_TURNS",
         10,
         10,
