@@ -6,9 +6,11 @@ single point of failure, and a run that is due during a deployment is missed.
 
 **Guarantee.** Each function is called at the scheduled times of its ``slot=``, and `once` lets one process do the work.
 No process leads, and no job waits for another. If no process was up at a scheduled time, the newest missed run is
-caught up. Neither a failing job nor an outage of the store stops the scheduler.
+caught up. Neither a failing job nor an outage of the store stops the scheduler. After an edit of ``slot=``, the job
+follows the processes that remain.
 
-**Cost.** One sleeping thread or task for all jobs, and one more for each job that is due. No requests between runs.
+**Cost.** One sleeping thread or task for all jobs, and one more for each job that is running. No requests between runs,
+except for heartbeats after a change of the schedule.
 
 **Not done.** Jobs cannot be added while it runs, take no stored arguments, and do not depend on each other.
 """
@@ -194,7 +196,8 @@ class Scheduler:
             timeout: seconds to wait; None = no limit.
 
         Returns:
-            False if work is still running after `timeout`. It continues until the process exits.
+            False if work is still running after `timeout`, or hangs after its ``max_hold``, which is not waited for.
+            It continues until the process exits.
         """
         timeout_s, timer = optional_seconds("timeout", timeout), self._timer
         self._stopped.set()

@@ -1,4 +1,4 @@
-"""The rules of a timer: which planned time is due, and which missed run is made up. No I/O and no clock."""
+"""The rules of a timer: which planned time is due, and which missed run is caught up. No I/O and no clock."""
 
 import heapq
 import math
