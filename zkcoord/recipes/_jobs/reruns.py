@@ -5,6 +5,7 @@ import shlex
 
 from zkcoord.recipes._jobs.slot_names import SlotName
 from zkcoord.recipes._jobs.slots import Slot
+from zkcoord.recipes._jobs.zones import intended_zone
 from zkcoord.stores.rerun_async import Rerun
 
 #: The id of the call that is the attempt of the surrounding ``zkcoord run --again``, and whether it has done the work.
@@ -21,6 +22,6 @@ def how_to_rerun(path: str, slot: Slot) -> str:
     elif zone and slot.every != "day":
         text = f"CRON_TZ={zone} {slot.every}"
     elif zone and os.environ.get("TZ"):  # The plan of a daily slot has only the offsets of its zone.
-        before = [f"TZ={os.environ['TZ']}"]
+        before = [f"TZ={intended_zone() or os.environ['TZ']}"]
     command = shlex.join([*before, "zkcoord", "run", option, text, "--again", path, "--", "COMMAND"])
     return f"to run it again, use `{command}` with the job's store in ZKCOORD_HOSTS; COMMAND is what starts the job"

@@ -10,6 +10,7 @@ from zkcoord import ConfigError
 from zkcoord.recipes._jobs import on_calendar
 from zkcoord.recipes._jobs.doubts import doubt
 from zkcoord.recipes._jobs.timetable import joined, parse
+from zkcoord.recipes._jobs.zones import tz_warning
 from zkcoord.recipes.errors import SlotWarning
 
 #: Maximum number of characters of a slot.
@@ -40,7 +41,7 @@ def warn(text: str) -> None:
 
 
 def check_slot(slot: object, tell: Callable[[str], None] = warn) -> str:
-    """Check a slot, and return it; several schedules become one text. `tell` gets the doubt about a name."""
+    """Check a slot, and return it; several schedules become one string. `tell` gets warnings about a name or TZ."""
     if isinstance(slot, list | tuple):
         if not 0 < len(slot) <= MOST_SCHEDULES:
             raise ConfigError(f"slot must have 1 to {MOST_SCHEDULES} schedules, not {len(slot)}")
@@ -48,16 +49,21 @@ def check_slot(slot: object, tell: Callable[[str], None] = warn) -> str:
             return check_slot(_text(slot[0]), tell)
         if names := [one for one in slot if isinstance(one, SlotName)]:
             raise ConfigError(f"slot {names[0]!r} is a name, so it cannot be one of several schedules")
-        return joined([_text(one) for one in slot])
-    text = _text(slot)
-    if not isinstance(text, SlotName) and parse(text) is None:
-        if why := doubt(text):
-            tell(f"slot {text!r} {why}, so it counts as a name and runs only once: {ADVICE}")
-        elif on_calendar.is_unread(text):
-            tell(
-                f"slot {text!r} counts as a name and runs only once: write an OnCalendar text with its date, as"
-                " 'Mon..Fri *-*-* 09:00'; if a name is meant, say so with --slot-name or SlotName()"
-            )
+        text = joined([_text(one) for one in slot])
+    else:
+        text = _text(slot)
+    if isinstance(text, SlotName):
+        return text
+    if table := parse(text):
+        if table.is_local and (warning := tz_warning()):
+            tell(warning)
+    elif why := doubt(text):
+        tell(f"slot {text!r} {why}, so it counts as a name and runs only once: {ADVICE}")
+    elif on_calendar.is_unread(text):
+        tell(
+            f"slot {text!r} counts as a name and runs only once: write an OnCalendar text with its date, as"
+            " 'Mon..Fri *-*-* 09:00'; if a name is meant, say so with --slot-name or SlotName()"
+        )
     return text
 
 

@@ -22,7 +22,7 @@ from typing import Any
 from zkcoord import ConfigError, quote, unquote
 from zkcoord.recipes._jobs.slot_names import LONGEST_SLOT, SlotName
 from zkcoord.recipes._jobs.timetable import PERIODS_S, parse
-from zkcoord.recipes._jobs.zones import offsets, zone_named
+from zkcoord.recipes._jobs.zones import intended_zone, offsets, zone_named
 
 #: This recipe's name in the data of its znodes, and the first part of the names of slot znodes.
 RECIPE, SLOT_PREFIX = "run-once", "slot-"
@@ -109,7 +109,7 @@ def slot_at(name: str, now: datetime) -> Slot:
         else []
     )
     former = tuple(text for text in texts if len(text) <= LONGEST_SLOT and not text.startswith("CRON_TZ="))
-    zone = table.zone or getattr(now.tzinfo, "key", None)
+    zone = table.zone or getattr(now.tzinfo, "key", None) or intended_zone()
     if table.text == "day":
         named = zone_named(zone) if zone else None
         day = datetime.fromtimestamp(asked + _EARLY_S, named or now.tzinfo)

@@ -47,6 +47,12 @@ class Timetable:
         needs_zone = self.cron or self.is_on_calendar or any(not part.zone for part in self.parts)
         return replace(self, zone=(self.zone or local_zone()) if needs_zone else None)
 
+    @property
+    def is_local(self) -> bool:
+        """Whether its times depend on this host's zone."""
+        has_clock_times = self.cron or self.is_on_calendar or self.text == "day"
+        return not self.zone and bool(has_clock_times or any(not part.zone for part in self.parts))
+
     def written(self) -> str:
         """Return the text with its zone."""
         return f"CRON_TZ={self.zone} {self.text}" if self.zone else self.text
@@ -211,6 +217,8 @@ def _expression(words: list[str]) -> Timetable:
         next(CronSim(cron, datetime(2000, 1, 1)))
     except CronSimError as error:
         raise ConfigError(f"slot {text!r} is no valid cron expression: {str(error).lower()}") from None
+    except ValueError:  # Python's limit on the digits of an integer
+        raise ConfigError(f"slot {text!r:.80} is no valid cron expression: a number is too large") from None
     except StopIteration:
         raise ConfigError(
             f"slot {text!r} is never due: no date has this day-of-month and day-of-week"

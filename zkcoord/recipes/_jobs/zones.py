@@ -1,14 +1,22 @@
 """The time zones of schedules."""
 
 import os
+import re
 import time
 from collections.abc import Iterator
 from contextlib import suppress
 from datetime import UTC, datetime, tzinfo
 from functools import lru_cache
 
-from zkcoord import ConfigError
+from zkcoord import ConfigError, _platform
 from zkcoord._runtime import clock
+from zkcoord._runtime.settings import clean
+
+#: Values of TZ that need no zone file: those that mean UTC without one, and rules such as CET-1CEST,M3.5.0,M10.5.0/3.
+_NEEDS_NO_FILE = re.compile(
+    r"|(Etc/)?(UTC|UCT|GMT|Universal|Zulu)|utc|/etc/localtime"
+    r"|([A-Za-z]{3,}|<[\w+-]+>)[+-]?\d[\d:]*(([A-Za-z]{3,}|<[\w+-]+>)[\d:+-]*(,[JM\d./:+-]+){0,2})?"
+)
 
 
 def zone_named(name: str, source: str = "CRON_TZ") -> tzinfo:
@@ -24,8 +32,38 @@ def zone_named(name: str, source: str = "CRON_TZ") -> tzinfo:
 
 
 def local_zone() -> str:
-    """Return the name of the zone that this process's clock follows."""
-    return _local_zone(os.environ.get("TZ"), time.tzname)
+    """Return the name of this process's time zone."""
+    return intended_zone() or _local_zone(os.environ.get("TZ"), time.tzname)
+
+
+def intended_zone() -> str | None:
+    """
+    Return the zone that TZ names, if the C library cannot read it and so uses UTC; otherwise None.
+
+    The value may have the quotes of an env file, or only the Python package tzdata may have the zone.
+    """
+    return _read_tz(os.environ.get("TZ", ""))[0]
+
+
+def tz_warning() -> str | None:
+    """Return the warning for a schedule in local time, if TZ names no zone that is known here."""
+    return _read_tz(os.environ.get("TZ", ""))[1]
+
+
+@lru_cache(maxsize=8)
+def _read_tz(value: str) -> tuple[str | None, str | None]:
+    plain = value.removeprefix(":")
+    file = os.path.join(os.environ.get("TZDIR") or "/usr/share/zoneinfo", plain)
+    if _platform.IS_WINDOWS or _NEEDS_NO_FILE.fullmatch(plain) or os.path.isfile(file):
+        return None, None
+    name = clean(value).removeprefix(":")
+    if re.fullmatch(r"|(Etc/)?UTC", name):
+        return None, None
+    try:
+        zone_named(name, "TZ")
+    except ConfigError as error:
+        return None, f"{error}; until then, schedules without a zone of their own use UTC"
+    return name, None
 
 
 def offsets(zone: tzinfo | None, year: int) -> str:
