@@ -48,6 +48,7 @@ def test_each_line_gets_a_name_and_one_attempt_and_all_lines_stay(convert, check
         ("./備份", "job"),
         ("date >> log", "date"),
         ("lock", "lock-2"),
+        ("env " * 2_000, "env"),
         ("x" * 500, "x" * 40),
     ],
     ids=lambda value: value[:20],

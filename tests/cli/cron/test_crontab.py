@@ -1,6 +1,8 @@
 """What `zkcoord cron` reads, through ``--check``. Virtual time begins on Monday, 4 January 2027, at 12:00 UTC."""
 
 import codecs
+import os
+from collections import Counter
 
 import pytest
 
@@ -8,6 +10,7 @@ from zkcoord.cli.app import run
 from zkcoord.cli.common.options import Settings
 from zkcoord.cli.cron.crontab import LONGEST_LINE, MOST_BYTES, MOST_COMMANDS, parse_crontab, read_crontab
 from zkcoord.cli.cron.orders import comment_parser, order_of
+from zkcoord.recipes._jobs.timetable import Timetable
 
 CRONTAB = """\
 # Größe
@@ -96,6 +99,8 @@ NAMED = "# job: /a\n"
         (NAMED + "0 1 * * * root /bin/true", 2, "user field"),
         (NAMED + "0 1 * * /bin/true now", 2, "five fields"),
         (NAMED + "61 1 * * * true", 2, "bad minute"),
+        (NAMED + "0," * 100 + "1 * * * * true", 2, "200 characters"),
+        (NAMED + "9" * 5_000 + " * * * * true", 2, "five fields"),
         (NAMED + "0 0 30 2 * true", 2, "five fields"),
         (NAMED + "0 1 * * *", 2, "has no command"),
         (NAMED + "@reboot true", 2, "before `zkcoord cron`"),
@@ -171,3 +176,82 @@ def test_variable_that_does_not_do_what_it_seems_to_gets_a_warning(check, line):
 @pytest.mark.parametrize("command", ["7z a x", "sync now", "A=1 true", "[ -f x ] && true", "true # 5 * *"])
 def test_command_is_not_taken_for_a_field(check, command):
     assert (0, "") == check(f"{NAMED}0 1 * * * {command}")[::2]
+
+
+@pytest.mark.parametrize(
+    ("text", "number", "warning"),
+    [
+        (NAMED + "0 7 * * * deployer /usr/bin/python3 /srv/report.py", 2, "user field"),
+        (NAMED + "0 7 * * * deployer cd /srv && make", 2, "user field"),
+        (NAMED + "@daily deployer php artisan inspire", 2, "user field"),
+        (NAMED + "@daily deployer TOKEN=1 report", 2, "user field"),
+        (NAMED + "0 7 * * * root $HOME/bin/report", 2, "user field"),
+        (NAMED + "0 7 * * * root ~/bin/report", 2, "user field"),
+        (NAMED + '0 7 * * * root "/opt/my app/report"', 2, "user field"),
+        ("HOME=/srv/shop\n" + NAMED + "@daily ./report", 1, "working directory"),
+        ("RANDOM_DELAY=5\n" + NAMED + "@daily true", 1, "does not change when"),
+        ("ZKCOORD_CRON_CATCH_UP=0\n" + NAMED + "@daily true", 1, "no effect in the file"),
+        ("A=1 0 7 * * * report\n" + NAMED + "@daily true", 1, "runs nothing"),
+        (NAMED + "@daily true\nCRON_TZ=Asia/Tokyo", 3, "no line uses this CRON_TZ"),
+        ("A=1\nA=2\n" + NAMED + "@daily true", 1, "line 2 sets it again"),
+        (NAMED + "@daily true\n# job: /b --attempts 1", 3, "no line uses the name /b"),
+        ("# job: /b\n" + NAMED + "@daily true", 1, "no line uses the name /b"),
+        (f"CRON_TZ=Europe/Berlin\n{NAMED}30 2 * * * one\n{NAMED}0 3 * * * other", 5, "daylight saving time"),
+    ],
+    ids=lambda value: repr(value)[:40],
+)
+def test_line_that_may_mean_something_else_under_cron_gets_a_warning(check, text, number, warning):
+    code, _, err = check(text)
+    assert (0, 1) == (code, err.count("\n"))
+    assert err.startswith(f"zkcoord: crontab, line {number}: warning: ")
+    assert warning in err
+
+
+@pytest.mark.parametrize(
+    "command", ["php /srv/artisan", "cd /srv && make", "not-here renew -q", "bundle exec rake", "ls /srv"]
+)
+def test_command_is_not_taken_for_a_user(check, command):
+    assert (0, "") == check(f"{NAMED}@daily {command}")[::2]
+
+
+@pytest.mark.parametrize(
+    ("one", "other", "is_refused"),
+    [
+        ("UTC 0 1 29 2 *", "UTC 0 1 * 2 1#5", True),  # in 2044
+        ("UTC 0 1 L * *", "UTC 0 1 28 2 *", True),
+        ("UTC 0 1 L * *", "UTC 0 1 28 3 *", False),
+        ("UTC 0 1 * * 1-5", "UTC 0 1 * * 6,7", False),
+        ("UTC */2 * * * *", "UTC 1-59/2 * * * *", False),
+        ("UTC 0 23 * * mon", "Asia/Tokyo 0 8 * * tue", True),
+        ("UTC 0 23 * * mon", "Asia/Tokyo 0 8 * * mon", False),
+        ("Asia/Kolkata 0 0 1 1 *", "America/Lima 30 13 31 12 *", True),
+        ("Europe/Berlin 0 12 * * *", "Europe/London 0 12 * * *", False),
+        ("Europe/Berlin 0 12 * * *", "America/New_York 0 7 * * *", True),  # while only one of them has DST
+        ("Europe/Berlin 0 12 * 7 *", "America/New_York 0 7 * * *", False),
+    ],
+)
+def test_lines_with_different_commands_are_refused_if_they_are_ever_due_together(
+    check, one, other, is_refused
+):
+    for pair in (one, other), (other, one):
+        lines = (text.split(" ", 1) for text in pair)
+        code, _, err = check(
+            "".join(f"CRON_TZ={zone}\n{NAMED}{times} echo {times}{zone}\n" for zone, times in lines)
+        )
+        assert ((64, True) if is_refused else (0, False)) == (code, "is due at the same time" in err)
+
+
+def test_work_of_check_grows_with_the_lines_and_not_with_their_pairs_or_variables(check, monkeypatch):
+    calls = Counter()
+
+    def counted(owner, name):
+        function = getattr(owner, name)
+        monkeypatch.setattr(owner, name, lambda *arguments: calls.update([name]) or function(*arguments))
+
+    counted(Timetable, "around")
+    counted(os, "putenv")
+    variables = "".join(f"V{number}=1\n" for number in range(1_000))
+    assert (
+        0 == check(variables + "".join(f"{NAMED}{number} * * * * echo {number}\n" for number in range(50)))[0]
+    )
+    assert 50 <= calls.total() < 200

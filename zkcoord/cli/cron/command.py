@@ -161,10 +161,12 @@ def _checked(
 
 def _next_runs(job: CronJob) -> Iterator[str]:
     """Yield the next planned times, each in the zone of its line."""
-    moment = clock.wall()
+    now = clock.wall()
+    upcoming = {line.timetable: line.timetable.around(now)[1] for line in job.lines}
     for _ in range(NEXT_RUNS):
-        moment = min(line.timetable.around(moment)[1] for line in job.lines)
-        zone = zone_named(job.line_at(moment).timetable.zone or "UTC")
+        first = min(upcoming, key=upcoming.__getitem__)
+        moment, zone = upcoming[first], zone_named(first.zone or "UTC")
+        upcoming |= {table: table.around(moment)[1] for table, due in upcoming.items() if due == moment}
         yield datetime.fromtimestamp(moment, zone).isoformat(" ", "minutes")
 
 

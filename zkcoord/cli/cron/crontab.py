@@ -9,22 +9,23 @@ import codecs
 import re
 import shlex
 import shutil
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from itertools import takewhile
 
 from zkcoord._core.paths import normalize
-from zkcoord._runtime import clock
+from zkcoord.cli.cron import pitfalls
+from zkcoord.cli.cron.overlaps import Times
+from zkcoord.cli.cron.pitfalls import is_program, is_user
+from zkcoord.cli.cron.variables import Variables
 from zkcoord.errors import ConfigError
-from zkcoord.recipes._jobs.slot_names import check_slot
+from zkcoord.recipes._jobs.slot_names import MOST_SCHEDULES, check_slot
 from zkcoord.recipes._jobs.timetable import Timetable, parse, timetable_of
-from zkcoord.recipes._jobs.zones import zone_named
+from zkcoord.recipes._jobs.zones import tz_warning, zone_named
 
 #: Most bytes of a file, most characters of a line, and most lines with a command.
 MOST_BYTES, LONGEST_LINE, MOST_COMMANDS = 2**20, 8_192, 2_000
-
-#: How many planned times are compared to find two lines that are due together.
-_COMPARED = 400
 
 _NAME = re.compile(r"#+\s*job\s*:(.*)", re.IGNORECASE)
 _VARIABLE = re.compile(r"([A-Za-z_]\w*)\s*=\s*(.*)", re.ASCII)
@@ -47,17 +48,12 @@ class Line:
     number: int
     schedule: str
     command: str
-    variables: dict[str, str]
+    variables: Mapping[str, str]
+    timetable: Timetable
 
     @property
     def shell(self) -> str:
         return self.variables.get("SHELL") or "/bin/sh"
-
-    @property
-    def timetable(self) -> Timetable:
-        table = timetable_of(self.schedule)
-        assert table is not None, "it was checked"
-        return table
 
     def is_due(self, moment: float) -> bool:
         return self.timetable.around(moment)[0] == moment
@@ -74,7 +70,9 @@ class CronJob:
 
     @property
     def schedule(self) -> str:
-        return check_slot([line.schedule for line in self.lines])
+        return check_slot(
+            [line.schedule for line in self.lines], tell=lambda _: None
+        )  # The reader has warned.
 
     def line_at(self, planned: float) -> Line:
         """Return the line whose command runs at a planned time of the job."""
@@ -146,6 +144,7 @@ def parse_lines(lines: NumberedLines) -> Crontab:
         if reader.commands > MOST_COMMANDS:
             why = f"a crontab can have at most {MOST_COMMANDS} lines with a command: split the file"
             return Crontab(problems=[(number, why)])
+    reader.finish()
     return reader.found
 
 
@@ -155,7 +154,10 @@ class _Reader:
     def __init__(self) -> None:
         self.found = Crontab()
         self.commands = 0
-        self._variables: dict[str, str] = {}
+        self._variables = Variables()
+        self._unused: dict[str, int] = {}  # the numbers of the variables that no command has followed yet
+        self._times: dict[Timetable, Times] = {}
+        self._tz_warning = tz_warning()  # until it is given
         self._named: CronJob | None = None  # by a comment that waits for its line
         self._has_comment = False  # even one that was refused
         self._prose_at = 0  # the number of a comment such as "# Job: clean up", while no name has followed it
@@ -175,10 +177,25 @@ class _Reader:
             finally:
                 self._forget_name()
 
+    def finish(self) -> None:
+        self._warn_of_unused_name()
+        for name, number in self._unused.items():
+            self._warn(number, f"no line uses this {name}: a variable applies only to the commands below it")
+
+    def _warn(self, number: int, *warnings: str) -> None:
+        self.found.warnings += [(number, warning) for warning in warnings]
+
+    def _warn_of_unused_name(self) -> None:
+        if self._named is not None:
+            self._warn(
+                self._named.number, f"no line uses the name {self._named.path}: put its command below it"
+            )
+
     def _name(self, number: int, text: str, rest: str) -> None:
         if not self._has_comment and not re.match(r"""\s*["']?/""", rest) and " --" not in rest:
             self._prose_at = number
             return
+        self._warn_of_unused_name()
         self._named, self._has_comment = None, True
         _check_text(text)
         self._named = _job(number, rest)
@@ -188,6 +205,7 @@ class _Reader:
         self._named, self._has_comment, self._prose_at = None, False, 0
 
     def _command(self, number: int, text: str) -> None:
+        self._unused.clear()
         fields = _COMMAND.fullmatch(text)
         if not self._has_comment:
             self.found.unnamed[number] = fields[2] if fields else ""
@@ -202,8 +220,13 @@ class _Reader:
             return
         zone = self._variables.get("CRON_TZ")
         schedule = f"CRON_TZ={zone} {times}" if zone else times
-        line = Line(number, schedule, command.replace("\\%", "%"), self._variables)
-        line.timetable.located()  # this host's zone may have no name
+        table = timetable_of(check_slot(schedule, tell=lambda _: None))
+        assert table is not None, "it was checked"
+        line = Line(number, schedule, command.replace("\\%", "%"), self._variables, table)
+        self._warn(number, *pitfalls.of_command(command, self._variables))
+        if self._tz_warning and not zone:
+            self._warn(number, self._tz_warning)
+            self._tz_warning = None
         if self._named is not None:
             self._add(self._named, line)
         elif self._prose_at and not self._has_comment:
@@ -224,39 +247,49 @@ class _Reader:
             zone_named(value)
         if name == "SHELL" and value and not shutil.which(value):
             raise ConfigError(f"SHELL: there is no program {value!r} here: name one, as SHELL=/bin/sh")
-        self._variables = {**self._variables, name: value}
-        self.found.warnings += [(number, doubt) for doubt in self._doubts(name, value, bool(quoted))]
-
-    def _doubts(self, name: str, value: str, is_quoted: bool) -> Iterator[str]:
-        if name == "MAILTO" and value:
-            yield "no mail is sent: output goes to stdout and stderr, and --on-end can report a failure"
-        if name == "TZ" and "CRON_TZ" not in self._variables:
-            yield "TZ is only passed to the commands: the zone of the schedules is set with CRON_TZ"
-        if re.search(r"\$\{?(PATH|HOME)\b", value):
-            yield f"as in cron, nothing is expanded in the value of {name}: write it out"
-        if not is_quoted and re.search(r"\s#", value):
-            yield f"as in cron, the text after # is part of the value of {name}: give a comment its own line"
+        if name in self._unused and self._variables[name] != value:
+            self._warn(self._unused[name], f"no line uses this {name}: line {number} sets it again")
+        self._unused[name] = number
+        self._variables = self._variables.updated(name, value)
+        self._warn(number, *pitfalls.of_variable(name, value, bool(quoted), self._variables))
 
     def _add(self, named: CronJob, line: Line) -> None:
         job = self.found.jobs.get(named.path, named)
-        inner = re.search(r"\bzkcoord\s(?:.*?\s)?run\s(.*?)(?:\s--\s|$)", line.command)
-        if inner and job.path in (word.strip("'\"").rstrip("/") for word in inner[1].split()):
+        if job.path in _words_of_inner_run(line.command):
             raise ConfigError(
                 f"`zkcoord cron` already runs this line as the job {job.path}, so a `zkcoord run` for it could never"
                 " start: keep only the command after --, and move the options except --slot into the comment"
             )
         if named.options and job.options and named.options != job.options:
             raise ConfigError(f"{job.path} has other options in line {job.number}: give them once")
+        if len(job.lines) == MOST_SCHEDULES:
+            raise ConfigError(f"a job has 1 to {MOST_SCHEDULES} lines: give this line a name of its own")
         for other in job.lines:
-            is_same = (other.command, other.variables) == (line.command, line.variables)
-            if not is_same and _coincide(other.timetable, line.timetable):
-                raise ConfigError(
-                    f"line {other.number} of {job.path} is due at the same time with another command or other"
-                    " variables, and only one would run: give this line a name of its own"
-                )
-        job = replace(job if job.options else named, lines=(*job.lines, line))
-        check_slot([one.schedule for one in job.lines])  # there may be too many
-        self.found.jobs[job.path] = job
+            if (other.command, other.variables) != (line.command, line.variables):
+                self._check_overlap(job, other, line)
+        self.found.jobs[job.path] = replace(job if job.options else named, lines=(*job.lines, line))
+
+    def _check_overlap(self, job: CronJob, other: Line, line: Line) -> None:
+        for table in (other.timetable, line.timetable):
+            if table not in self._times:
+                self._times[table] = Times(table)
+        earlier, times = self._times[other.timetable], self._times[line.timetable]
+        why = (
+            f"line {other.number} of {job.path} is due at the same time with another command or other variables,"
+            " and only one would run: give this line a name of its own"
+        )
+        if times.overlaps(earlier):
+            raise ConfigError(why)
+        if times.overlaps_at_dst(earlier):
+            self._warn(line.number, f"when daylight saving time starts, {why}")
+
+
+def _words_of_inner_run(command: str) -> list[str]:
+    """Return the words between ``zkcoord … run`` and ``--``."""
+    program = re.search(r"\bzkcoord(?=\s)", command)
+    words = command[program.end() :].split() if program else []
+    rest = words[words.index("run") + 1 :] if "run" in words else []
+    return [word.strip("'\"").rstrip("/") for word in takewhile("--".__ne__, rest)]
 
 
 def _check_text(text: str) -> None:
@@ -268,8 +301,10 @@ def _check_text(text: str) -> None:
 
 def _job(number: int, text: str) -> CronJob:
     """Read what follows ``# job:``."""
+    text = re.sub("[\u00a0\u202f]", " ", text)
+    remark = re.compile(r"\s#\s").search(text, max(text.rfind("'"), text.rfind('"')) + 1)
     try:
-        words = shlex.split(re.sub(r"""\s#\s[^'"]*$""", "", re.sub("[\u00a0\u202f]", " ", text)))
+        words = shlex.split(text[: remark.start()] if remark else text)
     except ValueError:
         raise ConfigError("a quote in this comment is not closed: close it") from None
     if not words or not words[0].startswith("/") or not words[0].strip("/"):
@@ -277,19 +312,19 @@ def _job(number: int, text: str) -> CronJob:
     return CronJob(normalize(words[0]), number, tuple(words[1:]))
 
 
-def _problems(times: str, command: str, variables: dict[str, str]) -> Iterator[str]:
+def _problems(times: str, command: str, variables: Mapping[str, str]) -> Iterator[str]:
     """Yield all that is wrong with a line, so that one round of edits fixes it."""
     first, *rest = command.split() or [""]
-    if _FIELD.fullmatch(first) and not _is_program(first, variables):
+    if _FIELD.fullmatch(first) and not is_program(first, variables):
         yield f"{first!r} looks like a sixth field, but there are no seconds or years: {_FORM}"
     elif problem := _schedule_problem(times):
         yield problem
     elif not command or command.startswith("#"):
         yield f"this line has no command: {_FORM}"
-    if rest and re.match(r"[\w/.\[({]", rest[0]) and _is_user(first) and not _is_program(first, variables):
+    if rest and re.match(r"[\w/.\[({]", rest[0]) and is_user(first) and not is_program(first, variables):
         yield (
-            f"{first!r} looks like the user field of /etc/crontab: remove it, since all commands run as the user of"
-            " `zkcoord cron`; if it is a program, give its full path"
+            f"{first!r} looks like the user field of /etc/crontab: {pitfalls.REMOVE_USER}; if it is a program, give its"
+            " full path"
         )
     if re.search(r"(?<!\\)%", command):
         yield r"cron ends a command at %, and other programs do not: write \% for the sign, or a pipe for input"
@@ -305,26 +340,3 @@ def _schedule_problem(times: str) -> str | None:
     except ConfigError as error:
         return f"{str(error).removeprefix('slot ')}; {_FORM}"
     return None if table and table.cron and table.is_exact else f"{times!r:.80} is no schedule: {_FORM}"
-
-
-def _is_program(word: str, variables: dict[str, str]) -> bool:
-    return shutil.which(word, path=variables.get("PATH")) is not None
-
-
-def _is_user(word: str) -> bool:
-    with suppress(ImportError, KeyError, ValueError):
-        import pwd
-
-        return bool(pwd.getpwnam(word))
-    return word in ("root", "www-data", "nobody")
-
-
-def _coincide(one: Timetable, other: Timetable) -> bool:
-    """Return whether two schedules have a planned time in common. Each in turn skips to the other's next time."""
-    moment = one.around(clock.wall())[1]
-    for _ in range(_COMPARED):
-        last, following = other.around(moment)
-        if last == moment:
-            return True
-        one, other, moment = other, one, following
-    return False

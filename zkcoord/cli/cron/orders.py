@@ -1,7 +1,7 @@
 """Turns the lines of a crontab into what ``zkcoord run --slot`` would be told, through that command's own parser."""
 
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 
@@ -10,7 +10,7 @@ import click
 from zkcoord.cli.common.options import Settings, duration, show_environment
 from zkcoord.cli.cron.crontab import CronJob, Line
 from zkcoord.cli.run.command import run, slot_order
-from zkcoord.cli.run.loop import Plan, inherited_environment
+from zkcoord.cli.run.loop import SECRETS, Plan, inherited_environment
 from zkcoord.cli.run.slots import SlotOptions
 from zkcoord.errors import ConfigError
 
@@ -26,14 +26,25 @@ _DECIDED = {
 
 @dataclass(frozen=True, slots=True)
 class Order:
-    """How one line is run. `variables` are added to the command's environment."""
+    """How one line is run. `replaced` has the variables that the command gets without their secrets, or not at all."""
 
     settings: Settings
     plan: Plan
     options: SlotOptions
     argv: list[str]
-    variables: dict[str, str]
     catch_up: float | None
+    written: Mapping[str, str]
+    replaced: dict[str, str | None]
+
+    @property
+    def variables(self) -> dict[str, str]:
+        """The variables that are added to the command's environment."""
+        values = {name: _native(text) for name, text in self.written.items()} | self.replaced
+        return {
+            name: text
+            for name, text in values.items()
+            if text is not None and not name.startswith("ZKCOORD_RUN_")
+        }
 
 
 def comment_parser() -> click.Command:
@@ -53,10 +64,13 @@ def order_of(
     Raises:
         ConfigError: `run` would refuse the options, or the ``ZKCOORD_…`` variables of the crontab.
     """
-    command, written = _native(line.command), {name: _native(text) for name, text in line.variables.items()}
+    command = _native(line.command)
+    read = {
+        name: _native(line.variables[name]) for name in _variables_read_by(parser) if name in line.variables
+    }
     settings = replace(given, given=dict(given.given))
     try:
-        with _environment(written):
+        with _environment(read):
             values = parser.make_context("run", list(map(_native, job.options)), obj=settings).params
             inherited = inherited_environment()
         for name, why in _DECIDED.items():
@@ -66,13 +80,16 @@ def order_of(
         plan, options = slot_order(settings, job.path, [command], values)
     except click.ClickException as error:
         raise ConfigError(f"{error.format_message()} (`zkcoord run --help` lists the options)") from None
-    variables = {
-        name: inherited[name]
-        for name in line.variables
-        if name in inherited and not name.startswith("ZKCOORD_RUN_")
-    }
+    replaced = {name: inherited.get(name) for name in read}
     argv = [_native(line.shell), "-c", command]
-    return Order(settings, plan, options, argv, variables, catch_up if own is None else own)
+    return Order(settings, plan, options, argv, catch_up if own is None else own, line.variables, replaced)
+
+
+def _variables_read_by(parser: click.Command) -> set[str]:
+    names = {"HOME", *SECRETS}  # HOME is for a ~ in the name of a file.
+    for option in parser.params:
+        names.update([option.envvar] if isinstance(option.envvar, str) else option.envvar or ())
+    return names
 
 
 def _native(text: str) -> str:

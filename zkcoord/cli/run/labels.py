@@ -52,6 +52,7 @@ def label_of(command: Sequence[str], *, is_shell: bool = False) -> str | None:
             words = [word for word in lexer if word not in "(`"]  # variables may follow, as in (TOKEN=… make)
         except ValueError:
             words = ["sh"]
+    words = words[:500]  # `_name` calls itself for each starter.
     return os.path.basename(_name(words))[:_LENGTH] or None
 
 

@@ -1,0 +1,129 @@
+"""
+Finds out whether two lines of a crontab are ever due in the same minute.
+
+Stepping through their planned times takes too long for the 1,225 pairs of a job with 50 lines. So a schedule becomes
+two sets of bits, its minutes of the day and its days, and the sets are intersected.
+"""
+
+import calendar
+from bisect import bisect_left
+from collections.abc import Iterator
+from datetime import UTC, date, datetime, time, timedelta
+from functools import cache, cached_property
+from itertools import islice, product
+
+from zkcoord._runtime import clock
+from zkcoord.recipes._jobs.timetable import Timetable
+from zkcoord.recipes._jobs.zones import zone_named
+
+#: The calendar repeats after this many years.
+_YEARS = 28
+
+#: Lines in different time zones are compared for this many days, which include a February 29.
+_DAYS_ACROSS_ZONES = 4 * 365 + 1
+
+_DAY_MINUTES = 1_440
+
+
+class Times:
+    """The planned times of a cron expression. Bit n of a set of days stands for n days after January 1 of this year."""
+
+    def __init__(self, table: Timetable) -> None:
+        from cronsim import CronSim
+
+        self._table = table
+        self._zone = table.zone or "UTC"
+        self._first = date(clock.utc().year, 1, 1)
+        self._fields = CronSim(table.cron, datetime(2000, 1, 1))
+        of_hour = sum(1 << minute for minute in self._fields.minutes)
+        self._minutes = sum(of_hour << 60 * hour for hour in self._fields.hours)
+
+    def overlaps(self, other: "Times") -> bool:
+        if self._zone == other._zone:
+            return bool(self._minutes & other._minutes and self._days & other._days)
+        # An offset is that of a whole day here, which is wrong for some hours when the clocks change.
+        return any(self._is_due(moment) and other._is_due(moment) for moment in self._shared_times(other))
+
+    def overlaps_at_dst(self, other: "Times") -> bool:
+        """Return whether both are due when DST starts, which moves the skipped hour's runs to its end."""
+        return self._zone == other._zone and self._is_due_at_dst and other._is_due_at_dst
+
+    def _is_due(self, moment: float) -> bool:
+        return self._table.around(moment)[0] == moment
+
+    @cached_property
+    def _is_due_at_dst(self) -> bool:
+        start = _dst_start(self._zone, clock.utc().date())
+        if start is None:
+            return False
+        day = datetime.fromtimestamp(start - 1, zone_named(self._zone)) + timedelta(seconds=1)
+        return day.month in self._fields.months and self._fields.match_day(day) and self._is_due(start)
+
+    @cached_property
+    def _days(self) -> int:
+        days, by_shape = 0, {}
+        for first, shape in _months(self._first.year):
+            if first.month in self._fields.months:
+                if shape not in by_shape:  # Months with the same first weekday and length have the same days.
+                    dates = (first.replace(day=day + 1) for day in range(shape[1]))
+                    by_shape[shape] = sum(1 << day.day - 1 for day in dates if self._fields.match_day(day))
+                days |= by_shape[shape] << (first - self._first).days
+        return days
+
+    def _shared_times(self, other: "Times") -> Iterator[float]:
+        """Yield a few common times for each pair of UTC offsets that the two zones have on the same day."""
+        offsets = product(
+            _offsets(self._zone, self._first).items(), _offsets(other._zone, self._first).items()
+        )
+        for (offset, in_force), (other_offset, other_in_force) in offsets:
+            whole_days, rest = divmod(other_offset - offset, _DAY_MINUTES)
+            # The later minutes of a day here are on the following day there.
+            for ahead, shift in ((whole_days, rest), (whole_days + 1, rest - _DAY_MINUTES)):
+                if minutes := self._minutes & _lowered(other._minutes, shift):
+                    days = self._days & in_force & _lowered(other._days & other_in_force, ahead)
+                    midnight = datetime.combine(self._first, time(), UTC).timestamp()
+                    for day in islice(_bits(days), 3):
+                        yield midnight + 60 * (day * _DAY_MINUTES + next(_bits(minutes)) - offset)
+
+
+@cache
+def _months(first_year: int) -> list[tuple[date, tuple[int, int]]]:
+    """Return the first day of each month, with its weekday and the month's length."""
+    months = product(range(first_year, first_year + _YEARS), range(1, 13))
+    return [(date(year, month, 1), calendar.monthrange(year, month)) for year, month in months]
+
+
+@cache
+def _offsets(zone: str, first: date) -> dict[int, int]:
+    """Return each UTC offset of a zone in minutes, with the set of days that have it at noon."""
+    found: dict[int, int] = {}
+    noon = datetime.combine(first, time(12), zone_named(zone))
+    for day in range(_DAYS_ACROSS_ZONES):
+        offset = ((noon + timedelta(day)).utcoffset() or timedelta()) // timedelta(minutes=1)
+        found[offset] = found.get(offset, 0) | 1 << day
+    return found
+
+
+@cache
+def _dst_start(zone: str, today: date) -> float | None:
+    """Return when the clocks next skip ahead; None if not within a year."""
+    named, midnight = zone_named(zone), int(datetime.combine(today, time(), UTC).timestamp())
+
+    def offset(moment: int) -> timedelta:
+        return datetime.fromtimestamp(moment, named).utcoffset() or timedelta()
+
+    for day in range(midnight, midnight + 372 * 86_400, 86_400):
+        if offset(day + 86_400) > offset(day):
+            return day + bisect_left(range(day, day + 86_400), offset(day + 86_400), key=offset)
+    return None
+
+
+def _lowered(bits: int, places: int) -> int:
+    return bits >> places if places >= 0 else bits << -places
+
+
+def _bits(bits: int) -> Iterator[int]:
+    """Yield the places of the bits that are set, from the lowest."""
+    while bits:
+        yield (bits & -bits).bit_length() - 1
+        bits &= bits - 1

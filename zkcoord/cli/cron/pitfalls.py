@@ -1,0 +1,78 @@
+"""Recognizes what is valid in a crontab, but probably does not do what its author expects."""
+
+import os
+import re
+import shutil
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from functools import lru_cache
+
+REMOVE_USER = "remove it, since all commands run as the user of `zkcoord cron`"
+
+#: Builtins of the shell, and programs that run other programs. The machine that checks a file may not have them.
+_RUNNER = re.compile(
+    r"\.|cd|command|eval|exec|export|for|if|set|source|test|time|umask|until|while|case"
+    r"|(ba|da|k|z)?sh|(python|pypy|php|perl|ruby|node)[\d.]*|java|Rscript|bundle|npm|npx|yarn|poetry|pipenv|uv|docker"
+    r"|chronic|cronic|flock|gosu|ionice|nice|run-parts|su-exec|sudo|timeout"
+)
+
+#: Variables that mean something to other cron daemons, and nothing here.
+_NO_EFFECT = ("RANDOM_DELAY", "START_HOURS_RANGE", "CRON_WITHIN")
+
+
+def of_variable(name: str, value: str, is_quoted: bool, variables: Mapping[str, str]) -> Iterator[str]:
+    """Yield the warnings about a line ``NAME=value``."""
+    if name == "MAILTO" and value:
+        yield "no mail is sent: output goes to stdout and stderr, and --on-end can report a failure"
+    if name == "TZ" and "CRON_TZ" not in variables:
+        yield "TZ is only passed to the commands: the zone of the schedules is set with CRON_TZ"
+    if name == "HOME":
+        yield (
+            "HOME is only passed to the commands: unlike under cron, they run in the working directory of"
+            ' `zkcoord cron`, so begin them with cd "$HOME" && if they use relative paths'
+        )
+    if name in _NO_EFFECT:
+        yield f"{name} is only passed to the commands: it does not change when they start"
+    if name.startswith("ZKCOORD_CRON_"):
+        yield f"{name} has no effect in the file: set it in the environment of `zkcoord cron`"
+    if re.search(r"\$\{?(PATH|HOME)\b", value):
+        yield f"as in cron, nothing is expanded in the value of {name}: write it out"
+    if not is_quoted and re.search(r"\s#", value):
+        yield f"as in cron, the text after # is part of the value of {name}: give a comment its own line"
+    if not is_quoted and re.match(r"\S+\s+(@[a-z]+|([\d*][\d*,/-]*\s+){3}\S+\s+\S+)\s+\S", value):
+        yield f"this whole line is the value of {name}, and runs nothing: give the variable a line of its own"
+
+
+def of_command(command: str, variables: Mapping[str, str]) -> Iterator[str]:
+    """Yield the warnings about a command. Its first word may be a user who exists only on another machine."""
+    first, second, *_ = *command.split(maxsplit=2), "", ""
+    if not second or not re.fullmatch(r"[A-Za-z_][\w.-]*", first) or _RUNNER.fullmatch(first):
+        return
+    if is_program(first, variables):
+        is_likely = is_user(first) and is_program(second, variables)  # as in "postgres psql"
+    else:
+        begins_command = re.match(r"""["']?([/~$]|\.\.?/)|[\[({]|\w+=|\w[\w.-]*/|\w+\.(sh|py)$""", second)
+        is_likely = bool(begins_command or _RUNNER.fullmatch(second) or is_program(second, variables))
+    if is_likely:
+        yield f"{first!r} is run as a program: if it is the user field of /etc/crontab, {REMOVE_USER}"
+
+
+def is_program(word: str, variables: Mapping[str, str]) -> bool:
+    path = variables.get("PATH")
+    return shutil.which(word, path=path and _existing(path)) is not None
+
+
+def is_user(word: str) -> bool:
+    with suppress(ImportError, KeyError, ValueError):
+        import pwd
+
+        return bool(pwd.getpwnam(word))
+    return word in ("root", "www-data", "nobody")
+
+
+@lru_cache(maxsize=8)
+def _existing(path: str) -> str:
+    """Return a search path without missing directories, which would be searched again for each line."""
+    return os.pathsep.join(
+        name for name in dict.fromkeys(path.split(os.pathsep)) if os.path.isdir(name or ".")
+    )

@@ -1,0 +1,40 @@
+"""The variables of a crontab. All lines share one record of them, so a line costs the same however many there are."""
+
+from bisect import bisect_right
+from collections.abc import Iterator, Mapping
+
+
+class Variables(Mapping[str, str]):
+    """The variables that are set above one line. Only the newest instance of a file may be `updated`."""
+
+    def __init__(self) -> None:
+        self._values: dict[str, list[tuple[int, str]]] = {}  # each value with the version that has set it
+        self._version = 0
+        self._digest = 0  # of all names and values, in any order
+
+    def updated(self, name: str, value: str) -> "Variables":
+        new = Variables()
+        new._values = self._values
+        new._version = self._version + 1
+        new._digest = self._digest ^ hash((name, value)) ^ (hash((name, self[name])) if name in self else 0)
+        self._values.setdefault(name, []).append((new._version, value))
+        return new
+
+    def __getitem__(self, name: str) -> str:
+        values = self._values[name]
+        count = bisect_right(values, self._version, key=lambda value: value[0])
+        if not count:
+            raise KeyError(name)
+        return values[count - 1][1]
+
+    def __iter__(self) -> Iterator[str]:
+        return (name for name, values in self._values.items() if values[0][0] <= self._version)
+
+    def __len__(self) -> int:
+        return sum(1 for _ in self)
+
+    def __hash__(self) -> int:
+        return self._digest
+
+    def __eq__(self, other: object) -> bool:
+        return self._digest == other._digest if isinstance(other, Variables) else super().__eq__(other)
