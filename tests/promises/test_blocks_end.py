@@ -135,7 +135,8 @@ def play(subject, body, ending):
             with suppress(asyncio.CancelledError):
                 await subject.task
         assert subject.task.cancelling() == (ending is cancel_then_loss), "each of zkcoord's is taken back"
-        assert subject.task.cancelled() == (ending is cancel_then_loss) or body is swallowing
+        if body not in (swallowing, swallowing_nearly_always):
+            assert subject.task.cancelled() == (ending is cancel_then_loss)
         return (subject.ended_at - began_at) / subject.unit
 
     return asyncio.run(main())
@@ -382,8 +383,20 @@ async def swallowing(subject):
     await subject.work()
 
 
+async def swallowing_nearly_always(subject):
+    subject.began.set()
+    while True:
+        with suppress(asyncio.CancelledError):
+            await subject.sleep(1)
+        await asyncio.sleep(0)
+
+
+async def hanging(subject):
+    await in_finally(subject, seconds=10**6)
+
+
 @each_ending
-@pytest.mark.parametrize("body", [swallowing, partial(in_finally, seconds=10**6)], ids=["swallowed", "hangs"])
+@pytest.mark.parametrize("body", [swallowing, swallowing_nearly_always, hanging])
 def test_a_block_that_goes_on_is_cancelled_again_after_ten_seconds(subject, to_scale, body, ending, caplog):
     lasted_s = play(subject, body, ending)
 

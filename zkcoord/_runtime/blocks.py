@@ -25,7 +25,11 @@ log = get_logger("grant")
 #: Seconds that a cancelled block has for its cleanup.
 CLEANUP_S = 10.0
 
-#: Seconds between two cancellations of a block that is overdue.
+#: An overdue block is cancelled in so many iterations of the loop in a row. A timer alone tends to fire in the same
+#: phase of a busy loop each time, which may be the one that swallows cancellations.
+_IN_A_ROW = 10
+
+#: Seconds between two such series.
 _AGAIN_S = 0.1
 
 #: Seconds between two checks whether an earlier cleanup is over.
@@ -52,7 +56,7 @@ class Block:
     _messages: tuple[object, ...] = ()  # of the cancellations that count as this block's; empty until `end`
     _requests = 0  # how many cancellations `close` has to take back
     _spared_until = math.inf
-    _has_warned = False
+    _repeats = 0
     _timer: asyncio.Handle | None = None
 
     def __init__(self, task: asyncio.Task[Any]) -> None:
@@ -121,9 +125,11 @@ class Block:
             return
         loop = self._task.get_loop()
         if clock.now() >= self._due():
-            self._warn()
+            if not self._repeats:
+                self._warn()
+            self._repeats += 1
             self._cancel()
-            self._timer = loop.call_later(_AGAIN_S, self._go_on)
+            self._timer = loop.call_later(0 if self._repeats % _IN_A_ROW else _AGAIN_S, self._go_on)
             return
         if not self._requests:
             seen, self._seen = self._seen, self._task.cancelling()
@@ -146,10 +152,8 @@ class Block:
         self._requests += self._task.cancel(self._messages[0])
 
     def _warn(self) -> None:
-        if not self._has_warned:
-            self._has_warned = True
-            hint = "its cleanup takes too long, or a cancellation was swallowed; cancelling it until it ends"
-            log_later(log, "block.overdue", task=self._task.get_name(), cause=self._messages[0], hint=hint)
+        hint = "its cleanup takes too long, or a cancellation was swallowed; cancelling it until it ends"
+        log_later(log, "block.overdue", task=self._task.get_name(), cause=self._messages[0], hint=hint)
 
     def _is_cleaning_up(self) -> bool:
         handled = list(_handled_by(self._task))
