@@ -28,6 +28,10 @@ AT_ONCE: int = _platform.MSG_DONTWAIT | _platform.MSG_NOSIGNAL
 #: In these states, kazoo fails a new request at once.
 _REFUSING = (KeeperState.AUTH_FAILED, KeeperState.CLOSED, KeeperState.EXPIRED_SESSION)
 
+#: Behind so many queued requests, wake-ups are sent in bulk. Some hundred single bytes fill kazoo's socket, and then
+#: its own ``stop()`` could block forever.
+_MOST_SINGLE_WAKES = 64
+
 
 def replace_call(client: KazooClient, wake_later: Callable[[], object]) -> None:
     """
@@ -37,7 +41,7 @@ def replace_call(client: KazooClient, wake_later: Callable[[], object]) -> None:
     some hundred requests wait, which lasts for a whole outage.
 
     Args:
-        wake_later: has another thread call `wake` for one request, if that has failed or was interrupted here.
+        wake_later: has another thread call `wake` for one request, if that was not done here.
     """
     if getattr(client._call, "__globals__", {}).get("__name__") == "kazoo.client":
         vars(client)["_call"] = partial(_enqueue, client, wake_later)
@@ -65,7 +69,7 @@ def _enqueue(client: KazooClient, wake_later: Callable[[], object], request: Any
     is_woken = False
     try:
         client._queue.append((request, answer))
-        is_woken = wake(client)
+        is_woken = len(client._queue) <= _MOST_SINGLE_WAKES and wake(client)
     finally:
         if not is_woken:
             wake_later()
