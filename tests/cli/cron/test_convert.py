@@ -48,13 +48,28 @@ def test_each_line_gets_a_name_and_one_attempt_and_all_lines_stay(convert, check
         ("./備份", "job"),
         ("date >> log", "date"),
         ("lock", "lock-2"),
-        ("env " * 2_000, "env"),
+        ("env " * 2_000, "env-env-env"),
+        ("/bin/bash -lc 'cd /srv && ./report daily' >> log", "report-daily"),
         ("x" * 500, "x" * 40),
     ],
     ids=lambda value: value[:20],
 )
 def test_name_says_what_the_line_runs_and_has_no_option(convert, command, name):
     assert [f"/cron/{name}"] == names(convert(f"@daily {command}")[1])
+
+
+@pytest.mark.parametrize(
+    ("command", "is_marked"),
+    [
+        ("[ -x a ] && a", True),
+        ("a 2>&1 | grep -v ok >> log", True),
+        ("test -x a && a || true", False),
+        ("a | grep -v ok | logger", False),
+        ("cd a && b", False),
+    ],
+)
+def test_line_that_exits_with_one_when_all_is_well_gets_a_comment(convert, command, is_marked):
+    assert is_marked == ("can exit with 1" in convert(f"@daily {command}")[1])
 
 
 def test_names_are_unique_and_named_lines_keep_their_options(convert):

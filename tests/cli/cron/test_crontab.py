@@ -111,6 +111,7 @@ NAMED = "# job: /a\n"
         (NAMED.encode() + "@daily echo Größe".encode("cp1252"), 2, "save the file as UTF-8"),
         (NAMED + "@daily /opt/bin/zkcoord run --slot @daily /a -- true", 2, "only the command after --"),
         (NAMED + "@daily cd / && zkcoord --hosts zk run '/a' true", 2, "only the command after --"),
+        ("\x1b[32m# a comment in five words\x1b[0m", 1, "color code"),
         ("export A=1", 1, "without export"),
         ('A="1" # one', 1, "a line of its own"),
         ("CRON_TZ=Berlin", 1, "Europe/Berlin"),

@@ -18,6 +18,11 @@ _NOTE = (
     "# is then retried, up to 3 attempts in all.",
 )
 
+_GUARD_NOTE = "# The next line can exit with 1 when all is well. That counts as a failed run, for alerts too."
+
+#: A test in front of the work, or a grep behind it.
+_GUARD = re.compile(r"^(\[\[?|test|command -v)\s(?!.*(;|\|\|)).*&&|\|\s*[ef]?grep\s[^|;]*$")
+
 #: Commands that prepare or guard a line's work, and so say little about it.
 _PREPARATION = re.compile(
     r"\[+|[.:]|cd|command|date|echo|exit|export|false|fi|mkdir|printf|set|sleep|source|test|true|ulimit|umask|which"
@@ -38,8 +43,10 @@ def converted(lines: NumberedLines, prefix: str) -> NumberedLines:
     result = []
     for number, text in lines:
         if number in found.unnamed:
-            path = paths.new(_name_of(found.unnamed[number][:LONGEST_LINE]))
-            result += [(number, comment) for comment in (*note, f"# job: {shlex.quote(path)} --attempts 1")]
+            command = found.unnamed[number][:LONGEST_LINE]
+            comments = [*note, _GUARD_NOTE] if _GUARD.search(command) else [*note]
+            comments.append(f"# job: {shlex.quote(paths.new(_name_of(command)))} --attempts 1")
+            result += [(number, comment) for comment in comments]
             note = ()
         result.append((number, text))
     return result
@@ -74,6 +81,7 @@ def _name_of(command: str) -> str:
 def _simple_commands(command: str) -> Iterator[list[str]]:
     """Yield the words of each command of a shell line, up to its first redirection. A rough reading is enough."""
     command = re.sub(r"\$\(\(?[^()]*\)+|`[^`]*`", "$_", command)
+    command = re.sub(r"""\S*\b(?:ba)?sh\s+-l?c\s+(?:'([^']*)'|"([^"]*)")""", r"\1\2", command[:1_000])
     words: list[str] = []
     is_redirected = False
     for token in re.findall(r"""\d?[<>]+&?|[;&|()]+|(?:"[^"]*"|'[^']*'|[^\s;&|()<>])+""", command):

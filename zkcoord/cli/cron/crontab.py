@@ -210,6 +210,8 @@ class _Reader:
         if not self._has_comment:
             self.found.unnamed[number] = fields[2] if fields else ""
         _check_text(text)
+        if text.startswith("\x1b["):
+            raise ConfigError("this line begins with a terminal's color code: save the file without colors")
         if fields is None or re.match(r"export\s+\w+=", text):
             if text.startswith("export"):
                 raise ConfigError("a crontab is not a script: write NAME=value, without export")
