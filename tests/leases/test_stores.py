@@ -25,30 +25,29 @@ from typing import Any
 
 import pytest
 
+import zkcoord
 from tests.support.databases import Database, MariaDb, NoServerError, Postgres, Redis
 from tests.support.link import Link
-from tests.support.stores import KINDS, LEASE_S, Apart
+from tests.support.stores import IS_FULL, KINDS, LEASE_S, Apart
 from tests.support.waiting import PATIENCE_S, ROOM_S, in_thread, wait_until
 from tests.support.zookeeper import is_real_required
 from zkcoord import (
     AcquireTimeoutError,
-    AsyncRedisLock,
-    AsyncSqlLock,
     ConfigError,
     ConnectionLostError,
-    RedisLock,
     SqlLock,
     Status,
 )
 from zkcoord._runtime.clock import now
 from zkcoord.leases.lease import ASK_S
 from zkcoord.leases.pool import MOST_CONNECTIONS
+from zkcoord.leases.shared.membership import Membership
 
 pytestmark = pytest.mark.system
 
 ROOT = Path(__file__).parents[2]
 MAKE = """
-from zkcoord import RedisLock, SqlLock
+import zkcoord
 def connect():
     if "{name}" == "MariaDb":
         import pymysql
@@ -56,19 +55,27 @@ def connect():
     import psycopg
     return psycopg.connect("host=127.0.0.1 port={port} user=postgres dbname=postgres")
 def make(lease):
-    if "{name}" == "Redis":
-        return RedisLock("/faults", client="redis://127.0.0.1:{port}", lease=lease)
-    return SqlLock("/faults", client=connect, lease=lease)
+    client = "redis://127.0.0.1:{port}" if "{name}" == "Redis" else connect
+    lock = zkcoord.{class_name}("/faults", client=client, lease=lease, **{options})
+    return getattr(lock, "write", lock)
 """
+
+#: The kinds of lock with one holder, and their options. Only the long run `stores` has all of them.
+LOCK_KINDS = {"Lock": {}, **({"Semaphore": {"permits": 1}, "ReadWriteLock": {}} if IS_FULL else {})}
 
 
 class Store:
     """A server of the test's own behind a link, and its locks."""
 
-    def __init__(self, server: Database) -> None:
+    def __init__(self, server: Database, kind: str) -> None:
         self.server = server
         self.link = Link(server.port)
-        self.lock_class: Any = RedisLock if isinstance(server, Redis) else SqlLock
+        self.kind = kind
+        self._class_name = ("Redis" if isinstance(server, Redis) else "Sql") + kind
+
+    def lock_class(self, path: str, front: str = "", **options: Any) -> Any:
+        lock = getattr(zkcoord, front + self._class_name)(path, **LOCK_KINDS[self.kind], **options)
+        return getattr(lock, "write", lock)
 
     def lock(self, path: str = "/faults", port: int | None = None, **options: Any) -> Any:
         """Make a lock of a process of its own, through the link unless told otherwise."""
@@ -78,8 +85,7 @@ class Store:
 
     def asyncio(self, **options: Any) -> Any:
         """Make a lock for asyncio."""
-        make = AsyncRedisLock if isinstance(self.server, Redis) else AsyncSqlLock
-        return make("/faults", client=self.client(self.link.port), **options)
+        return self.lock_class("/faults", "Async", client=self.client(self.link.port), **options)
 
     def client(self, port: int) -> Any:
         if isinstance(self.server, Redis):
@@ -92,15 +98,25 @@ class Store:
     def script(self, source: str) -> list[str]:
         """Return the command for a process that can ``make(lease)`` this lock."""
         name, port = type(self.server).__name__, self.server.port
-        return [sys.executable, "-c", MAKE.format(name=name, port=port) + source]
+        return [
+            sys.executable,
+            "-c",
+            MAKE.format(name=name, port=port, class_name=self._class_name, options=LOCK_KINDS[self.kind])
+            + source,
+        ]
 
     def beside(self, path: str = "/faults", **options: Any) -> Any:
         """Make a lock of another process, which no fault of the link touches."""
         return self.lock(path, self.server.port, **options)
 
 
+@pytest.fixture(scope="module", params=LOCK_KINDS)
+def kind(request: pytest.FixtureRequest) -> str:
+    return request.param
+
+
 @pytest.fixture(scope="module", params=[Redis, Postgres, *[MariaDb] * ("mariadb" in KINDS)])
-def server(request: pytest.FixtureRequest) -> Iterator[Database]:
+def server(request: pytest.FixtureRequest, kind: str) -> Iterator[Database]:
     try:
         with request.param() as started:
             yield started
@@ -111,9 +127,9 @@ def server(request: pytest.FixtureRequest) -> Iterator[Database]:
 
 
 @pytest.fixture
-def store(server: Database, monkeypatch: pytest.MonkeyPatch) -> Iterator[Store]:
+def store(server: Database, kind: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Store]:
     monkeypatch.setattr("zkcoord.leases.acquire._WAKE_S", 2.0)  # a silent server looks like one that wakes
-    found = Store(server)
+    found = Store(server, kind)
     yield found
     found.link.close()
 
@@ -251,8 +267,8 @@ def test_silent_server_delays_no_renewal_on_another(store: Store, tmp_path: Path
 
 
 def test_redis_remembers_the_token_for_as_long_as_the_lock_is_held(store: Store) -> None:
-    if not isinstance(store.server, Redis):
-        pytest.skip("in a database it stands beside the owner")
+    if not isinstance(store.server, Redis) or store.kind != "Lock":
+        pytest.skip("in a database or a roster it stands beside the owner")
     with store.lock() as grant, store.server.client() as client:
         client.expire("zkcoord:token:/faults", 3_600)  # as 23 hours later
         wait_until(lambda: client.ttl("zkcoord:token:/faults") > 3_600)
@@ -265,7 +281,8 @@ def test_step_that_breaks_once_is_made_up_for(
     store: Store, monkeypatch: pytest.MonkeyPatch, step: str, is_applied: bool
 ) -> None:
     lock = store.lock(lease=30.0)
-    real, broken = getattr(lock._renewer().store, step), []
+    steps = lock._renewer().store if store.kind == "Lock" else Membership
+    real, broken = getattr(steps, step), []
 
     def breaking(connection: Any, *arguments: Any, **keywords: Any) -> Any:
         if broken:
@@ -273,7 +290,7 @@ def test_step_that_breaks_once_is_made_up_for(
         broken.append(is_applied and real(connection, *arguments, **keywords))
         raise ConnectionResetError("cut")
 
-    monkeypatch.setattr(lock._renewer().store, step, breaking)
+    monkeypatch.setattr(steps, step, breaking)
     assert lock.acquire().release()
     assert broken
     assert store.beside(timeout=10.0).acquire().release()
@@ -284,16 +301,18 @@ def test_given_up_acquire_whose_answer_was_lost_leaves_nothing(
     store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lock = store.lock(lease=30.0)
-    take = lock._renewer().store.take
+    steps = lock._renewer().store if store.kind == "Lock" else Membership
+    take = steps.take
 
-    def mute(connection: Any, **values: Any) -> Any:
-        take(connection, **values)
+    def mute(*arguments: Any, **values: Any) -> Any:
+        take(*arguments, **values)
         raise ConnectionResetError("cut")
 
-    monkeypatch.setattr(lock._renewer().store, "take", mute)
+    monkeypatch.setattr(steps, "take", mute)
     with pytest.raises(ConnectionLostError) as caught:
         lock.acquire(timeout=0.1)
     assert caught.value.maybe_applied
+    monkeypatch.setattr(steps, "take", take)
     assert store.beside(timeout=10.0).acquire().release()
 
 

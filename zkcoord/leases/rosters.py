@@ -100,6 +100,9 @@ class Rosters(Protocol):
     ) -> Snapshot:
         """Make those of the edits that apply. If any does, also `notify`; in the same request, if the store can."""
 
+    def most_edits(self, connection: Any) -> int:
+        """Return how many edits one `swap` may have. No I/O."""
+
     def read(self, connection: Any, name: str) -> Snapshot:
         """Change nothing."""
 

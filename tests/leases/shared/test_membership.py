@@ -1,5 +1,6 @@
 """Each store's steps of a semaphore and of a read/write lock, one by one: what arrives late, twice or not at all."""
 
+import math
 import os
 from contextlib import closing
 from itertools import islice
@@ -33,6 +34,9 @@ class Network:
 
     def __init__(self, rosters):
         self.rosters, self.sent, self.fault = rosters, [], lambda send: send()
+
+    def most_edits(self, _):
+        return 16
 
     def __getattr__(self, name):
         def request(*given, **named):
@@ -280,6 +284,15 @@ def test_many_holders_are_renewed_together_and_each_by_itself(store):
     roster = store.read()
     assert all(roster.left_s(one) > LONG_S for one in roster.members)
     assert 18 == sum(bool(one.data) for one in store.stored.standings(store.connection, roster))
+
+
+@pytest.mark.slow
+def test_renewal_of_many_holders_fits_into_the_stores_requests(store):
+    members = [store.joined(READER) for _ in range(130)]
+    store.network.most_edits = store.network.rosters.most_edits
+    store.requests()
+    assert len(members) == len(renew_members(store.connection, members, LONG_S))
+    assert math.ceil(130 / store.network.most_edits(store.connection)) == store.requests().count("swap")
 
 
 def test_broken_holder_keeps_its_permit_until_its_lease_ends(store):

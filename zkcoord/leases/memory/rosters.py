@@ -56,6 +56,9 @@ class MemoryRosters:
             _notify(connection.store, notified)
             return _save(connection.store, name, text, span_us)
 
+    def most_edits(self, connection: MemoryConnection) -> int:
+        return 256
+
     def read(self, connection: MemoryConnection, name: str) -> Snapshot:
         with _request(connection, "look"):
             return _snapshot(connection.store, name)

@@ -127,6 +127,9 @@ class RedisRosters:
         words = [word for edit in edits for word in edit]
         return _snapshot(_run(connection, _SWAP, name, span_us, *words, _lines(connection, notified)))
 
+    def most_edits(self, connection: Any) -> int:
+        return 256  # the server serves nobody else meanwhile
+
     def read(self, connection: Any, name: str) -> Snapshot:
         return _snapshot(_run(connection, _SNAPSHOT, name))
 

@@ -29,8 +29,6 @@ from zkcoord.leases.waiters import Waiters
 #: A limit that `resize` has set is kept for so long after the last use: longer than a yearly job pauses.
 KEPT_US = 400 * 86_400 * 1_000_000
 
-#: Most edits in one request. In SQL, each is a nested function call.
-_EDITS = 16
 
 log: EventLog = get_logger("lease")
 
@@ -67,8 +65,9 @@ class StoredRoster:
         self, connection: object, edits: Sequence[Edit], span_us: int, notified: Mapping[str, int] = NOBODY
     ) -> Roster:
         """Make at least one edit, in their order. Return the roster after the last one."""
-        for start in range(0, len(edits), _EDITS):
-            some, is_last = edits[start : start + _EDITS], start + _EDITS >= len(edits)
+        most = self.rosters.most_edits(connection) if len(edits) > 1 else 1
+        for start in range(0, len(edits), most):
+            some, is_last = edits[start : start + most], start + most >= len(edits)
             snapshot = self.rosters.swap(
                 connection, self.path, some, span_us, notified if is_last else NOBODY
             )

@@ -154,6 +154,10 @@ class SqlRosters:
             self.notify(connection, name, notified)
         return snapshot or self.read(connection, name)
 
+    def most_edits(self, connection: Any) -> int:
+        # Each edit is a nested function call, and the parsers of MySQL and SQLite have small stacks.
+        return 128 if _is_postgres(connection) else 16
+
     def read(self, connection: Any, name: str) -> Snapshot:
         cursor = _run(connection, "look", name, {})
         return _snapshot(next_row(cursor), False)
