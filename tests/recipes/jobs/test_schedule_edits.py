@@ -317,3 +317,10 @@ def test_timer_is_idle_again_after_the_dispute(fleet, memory):
 @pytest.mark.parametrize("fields", [{"beat_at": "now"}, {"beat_s": 0}, {"rival_beat_s": None}, {"new": 1}])
 def test_unreadable_dispute_is_over(fields):
     assert disputes.Dispute() == disputes.dispute_of(fields)
+
+
+def test_rival_that_is_first_after_an_outage_waits_for_the_heartbeat():
+    dispute = disputes.Dispute(holder="2m", beat_at=1000.0, beat_s=25.0)
+    rival = disputes.Rival(is_starting=True)
+    polls = [rival.may_replace("5m", "2m", dispute, None, now) for now in (1001.0, 2000.0, 2025.0, 2050.0)]
+    assert [False, False, False, True] == polls
