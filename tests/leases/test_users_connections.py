@@ -5,8 +5,10 @@ import sqlite3
 import threading
 import uuid
 from contextlib import closing
+from contextvars import ContextVar
 from functools import partial
 
+import flask
 import psycopg
 import psycopg_pool
 import pytest
@@ -18,7 +20,14 @@ from sqlalchemy.orm import Session
 from tests.leases.guest import ask, url_of
 from tests.support.databases import Postgres
 from tests.support.waiting import PATIENCE_S
-from zkcoord import AsyncSqlLock, ConfigError, SqlLock, hold_until_commit, hold_until_commit_async
+from zkcoord import (
+    AsyncSqlLock,
+    ConfigError,
+    ConnectionLostError,
+    SqlLock,
+    hold_until_commit,
+    hold_until_commit_async,
+)
 from zkcoord.recipes import RunOnce
 
 
@@ -87,6 +96,59 @@ def test_listener_that_sets_up_each_connection_counts(postgres, driver, moment):
     assert use(engine)
     assert [("/a",)] == ask(postgres, f"SELECT name FROM {schema}.zkcoord_locks")
     assert engine.dialect.server_version_info is None
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("state", ["context_variable", "thread_local", "flask"])
+@pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
+def test_listener_that_needs_a_request_is_skipped(postgres, driver, state, caplog):
+    """All tenants share one table of locks, as in 0.3.0. The other listeners still apply."""
+    schema = f"{driver}_{state}"
+    ask(postgres, f"CREATE SCHEMA {schema}")
+    url = url_of(postgres, driver, "postgres")
+    engine = create_async_engine(url).sync_engine if driver == "asyncpg" else sqlalchemy.create_engine(url)
+    variable, local = ContextVar("tenant"), threading.local()
+    reads = {"context_variable": variable.get, "thread_local": lambda: local.tenant}
+    read_tenant = reads.get(state, lambda: flask.g.tenant)
+
+    @event.listens_for(engine, "checkout")
+    def choose_tenant(connection, *_):
+        connection.cursor().execute(f"SET search_path = {read_tenant()}")
+
+    @event.listens_for(engine, "checkout")
+    def choose_schema(connection, *_):
+        connection.cursor().execute(f"SELECT set_config('search_path', '{schema}', false)")
+
+    with flask.Flask("shop").app_context():
+        variable.set("acme")
+        local.tenant = flask.g.tenant = "acme"
+        assert use(engine)
+    assert [("/a",)] == ask(postgres, f"SELECT name FROM {schema}.zkcoord_locks")
+    assert (1, True) == (caplog.text.count("lease.listener_skipped"), "choose_tenant" in caplog.text)
+
+
+@pytest.mark.parametrize("error", [KeyError("schema"), AttributeError("schema"), RuntimeError("not ready")])
+def test_listener_with_another_error_is_not_skipped(tmp_path, error):
+    """It may work for the next connection, whose locks would then be somewhere else."""
+    engine = sqlalchemy.create_engine(f"sqlite:///{tmp_path}/shop.db")
+
+    @event.listens_for(engine, "checkout")
+    def choose_schema(*_):
+        raise error
+
+    with pytest.raises((KeyError, ConfigError, ConnectionLostError)):
+        SqlLock("/a", client=engine).acquire(timeout=0.2)
+
+
+def test_listener_can_reach_the_pool_through_its_proxy(tmp_path):
+    engine, seen = sqlalchemy.create_engine(f"sqlite:///{tmp_path}/shop.db"), []
+
+    @event.listens_for(engine, "checkout")
+    def measure(connection, record, proxy):
+        seen.append((proxy._pool, proxy._connection_record is record))
+
+    assert use(engine)
+    assert (engine.pool, True) == seen[0]
 
 
 def test_listeners_that_count_connections_learn_that_ours_do_not_return(tmp_path):

@@ -5,21 +5,33 @@ zkcoord changes its connections: they commit each statement, and their sockets a
 never get one that the user has, too, or that goes back to a pool. Such a connection is refused before it is touched.
 """
 
+import threading
 import weakref
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from contextvars import ContextVar
 from functools import partial
 from inspect import isawaitable
 from typing import Any
 
+from zkcoord._runtime.log import EventLog, get_logger
 from zkcoord.errors import ConfigError
 from zkcoord.leases.sql.session import DRIVERS, kind_of
+
+log: EventLog = get_logger("lease")
 
 _LENT = (
     "client takes its connections from a pool, but a lock needs its own, since they commit each statement: pass the"
     " database's URL, or a function that opens a new connection, such as `lambda: psycopg.connect(pool.conninfo)`"
 )
 SHARED = "client must return a new connection at each call, not the same one again"
+_NO_REQUEST = (
+    "this checkout listener reads the state of a request, but zkcoord's connections serve all requests, so it does not"
+    " apply to them: to avoid this warning, pass the database's URL as client="
+)
+
+#: The engines for which a skipped listener has been logged.
+_reported: weakref.WeakSet[Any] = weakref.WeakSet()
 
 #: The engines, and the code of the functions, that have returned two different connections; with their `key`.
 _checked: weakref.WeakKeyDictionary[Any, object] = weakref.WeakKeyDictionary()
@@ -89,7 +101,7 @@ def from_engine(engine: Any) -> Any:
         # These are the events of a connection that is taken out of the pool for good. Their listeners may set the
         # role or the search path.
         _notify(pool.dispatch.connect, connection, record)
-        _notify(pool.dispatch.checkout, connection, record, _Proxy(record))
+        _check_out(engine, record)
         _notify(pool.dispatch.detach, connection, record)
         connection.commit()  # a listener may have begun a transaction
     except BaseException:
@@ -99,12 +111,41 @@ def from_engine(engine: Any) -> Any:
     return connection
 
 
+def _check_out(engine: Any, record: Any) -> None:
+    """
+    Call an engine's ``checkout`` listeners, and go on without those that need a request, such as its tenant.
+
+    Any other error fails the connect. It may pass, and the next connection would then have its locks in another schema.
+    """
+    proxy = _Proxy(engine.pool, record)
+    for listener in list(engine.pool.dispatch.checkout):
+        try:
+            _notify([listener], record.dbapi_connection, record, proxy)
+        except Exception as error:
+            if not _needs_request(error):
+                raise
+            if engine not in _reported:
+                _reported.add(engine)
+                name = getattr(listener, "__qualname__", type(listener).__name__)
+                log.warning("lease.listener_skipped", listener=name, advice=_NO_REQUEST)
+
+
+def _needs_request(error: Exception) -> bool:
+    """Whether code has read a context variable, thread-local or context of Flask. zkcoord's threads never set one."""
+    if isinstance(error, LookupError):
+        return any(isinstance(argument, ContextVar) for argument in error.args)
+    if isinstance(error, AttributeError):
+        return isinstance(error.obj, threading.local)
+    return isinstance(error, RuntimeError) and str(error).startswith("Working outside of ")
+
+
 class _Proxy:
     """The third argument of a ``checkout`` listener. SQLAlchemy's own would put the connection into the pool."""
 
     is_valid, is_detached = True, False
 
-    def __init__(self, record: Any) -> None:
+    def __init__(self, pool: Any, record: Any) -> None:
+        self._pool, self._connection_record = pool, record  # private, but listeners for metrics read them
         self.dbapi_connection = self.connection = record.dbapi_connection
         self.driver_connection, self.info = record.driver_connection, record.info
         self.record_info = record.record_info
