@@ -71,6 +71,12 @@ def outer_locks() -> list[str]:
     return [name for name in names if isinstance(name, str)] if isinstance(names, list) else []
 
 
+def job_run_again() -> str | None:
+    """Return the path of the job that a surrounding ``zkcoord run --again`` was given, if there is one."""
+    job = os.environ.get(AGAIN_VARIABLE)
+    return job if job and outer_locks() else None
+
+
 def rerun_of(job: str) -> Rerun | None:
     """Return the attempt at this job that the surrounding ``zkcoord run --again`` has begun, if there is one."""
     variables = os.environ

@@ -16,6 +16,7 @@ from zkcoord._lock.grant import Grant
 from zkcoord._lock.hold import Guard, Hold
 from zkcoord._lock.outer_runs import Rerun as Rerun
 from zkcoord._lock.outer_runs import is_outer_run
+from zkcoord._lock.outer_runs import job_run_again as job_run_again
 from zkcoord._lock.outer_runs import rerun_of as rerun_of
 from zkcoord._lock.spec import Spec
 from zkcoord._runtime.callbacks import Callbacks

@@ -99,6 +99,18 @@ def test_without_again_the_function_is_refused(hosts_of, path):
     assert (1, "", True) == (code, out, "AlreadyHeldError: the `zkcoord run` around" in err), err
 
 
+@pytest.mark.system
+@pytest.mark.parametrize("is_async", ["", "1"])
+def test_again_with_another_path_says_that_the_function_has_not_run(hosts_of, use, path, is_async):
+    hosts = use(hosts_of("sqlite"))
+    assert once(path, slot=SLOT, late=400 * 86_400)(lambda: "billed")()
+    options = ["--slot", SLOT, "--again", f"{path}-in-crontab"]
+    code, out, err = under_run(hosts, options, JOB, JOB=path, ASYNC=is_async)
+    assert (0, "None\nNone\n") == (code, out), err
+    assert f"around this process is for {path}-in-crontab" in err
+    assert f"--again {path} -- COMMAND" in err
+
+
 def test_a_late_start_names_the_command_too(zk_fake_store, monkeypatch):
     job = once("/job", slot="CRON_TZ=UTC 0 0 1 1 *", attempts=1)(lambda: 1 / 0)
     monkeypatch.setattr(clock, "wall", lambda: 1_800_000_000.0)

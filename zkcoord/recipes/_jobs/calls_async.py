@@ -147,9 +147,14 @@ class AsyncCall(AsyncLoop):
             return result
         result = await super().run()
         is_skipped = not (self.has_worked or result.pause or result.is_settled_here)
-        if is_skipped and (text := under_test.left_by_earlier_test(self.job.path, self.slot.name)):
+        if is_skipped and (text := self._why_skip_is_suspect()):
             self.tell(text, result)
         return result
+
+    def _why_skip_is_suspect(self) -> str | None:
+        """Return a warning if the caller probably expected the function to run, although its slot has ended."""
+        mix_up = reruns.meant_for_another_job(self.job.path, self.slot)
+        return mix_up or under_test.left_by_earlier_test(self.job.path, self.slot.name)
 
     async def _run_as(self, rerun: Rerun) -> Result | None:
         """

@@ -6,11 +6,22 @@ import shlex
 from zkcoord.recipes._jobs.slot_names import SlotName
 from zkcoord.recipes._jobs.slots import Slot
 from zkcoord.recipes._jobs.zones import intended_zone
-from zkcoord.stores.rerun_async import Rerun
+from zkcoord.stores.rerun_async import Rerun, job_run_again
 
 #: The id of the call that is the attempt of the surrounding ``zkcoord run --again``, and whether it has done the work.
 claims: dict[Rerun, str] = {}
 done: set[Rerun] = set()
+
+
+def meant_for_another_job(path: str, slot: Slot) -> str | None:
+    """Return the warning for a skipped call under ``zkcoord run --again`` with another path, which reports success."""
+    job = job_run_again()
+    if job in (None, path) or claims:
+        return None
+    return (
+        f"not run: slot {slot.name} of {path} is already recorded, and the `zkcoord run --again` around this process is"
+        f" for {job}: {how_to_rerun(path, slot)}"
+    )
 
 
 def how_to_rerun(path: str, slot: Slot) -> str:
