@@ -8,7 +8,7 @@ from contextlib import suppress
 from datetime import UTC, datetime, tzinfo
 from functools import lru_cache
 
-from zkcoord import ConfigError, _platform
+from zkcoord import ConfigError
 from zkcoord._runtime import clock
 from zkcoord._runtime.settings import clean
 
@@ -54,7 +54,7 @@ def tz_warning() -> str | None:
 def _read_tz(value: str) -> tuple[str | None, str | None]:
     plain = value.removeprefix(":")
     file = os.path.join(os.environ.get("TZDIR") or "/usr/share/zoneinfo", plain)
-    if _platform.IS_WINDOWS or _NEEDS_NO_FILE.fullmatch(plain) or os.path.isfile(file):
+    if os.name != "posix" or _NEEDS_NO_FILE.fullmatch(plain) or os.path.isfile(file):
         return None, None
     name = clean(value).removeprefix(":")
     if re.fullmatch(r"|(Etc/)?UTC", name):
