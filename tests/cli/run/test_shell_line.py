@@ -103,7 +103,7 @@ def line(request, link, tmp_path):
         ("./work 0", 0, FINISHED),
         ("true && ./work 3 > out 2>&1", 3, FINISHED),
         ("(./work 0 > out; exit $?)", 0, FINISHED),
-        ("./work 0 2>&1 | cat | tee -a log", 0, [*FINISHED, "output"]),
+        ("./work 0 2>&1 | cat | tac >> log", 0, [*FINISHED, "output"]),
         ("{ ./work 0; echo rest; } | tac >> log", 0, [*FINISHED, "rest", "output"]),
         ("echo input | ./work 3", 3, FINISHED),
         ("sleep 600 | ./work 3", 3, FINISHED),
