@@ -14,13 +14,14 @@ from typing import Any
 import click
 
 from tests.tools.bench import cases as general
-from tests.tools.bench import listings, permits, stores, timers, usage
+from tests.tools.bench import bursts, listings, permits, stores, timers, usage
 from tests.tools.bench.cases import QUICK, Case, Size
 from tests.tools.bench.processes import Lab
 from tests.tools.bench.report import draw, table
 from tests.tools.bench.revisions import cases_against
 
 CASES = general.CASES | stores.CASES | permits.CASES | timers.CASES | usage.CASES | listings.CASES
+CASES |= bursts.CASES
 
 
 def _version(package: str) -> str:
