@@ -519,6 +519,14 @@ def test_release_that_its_own_repetition_overtakes_reports_no_loss(connect, monk
     assert repeated.wait(PATIENCE_S)
 
 
+def test_new_path_is_taken_in_one_step(connect: Any) -> None:
+    """With hundreds of new paths at once, sweeps deleted the new rows before their second steps, again and again."""
+    SqlLock("/a", client=connect).acquire().release()
+    store = SqlBackend(connect)
+    with contextlib.closing(store.connect()) as connection:
+        assert isinstance(store.take(connection, "/new", "me", 1.0, "{}", False), int)
+
+
 def test_table_that_somebody_drops_is_made_again(connect: Any) -> None:
     lock = SqlLock("/a", client=connect)
     lock.acquire().release()

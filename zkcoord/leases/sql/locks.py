@@ -344,7 +344,10 @@ def _take_or_wait(
     if row is None:
         sweep(connection)
         _run(connection, "make", values)
-        return Busy(0.0, ticket=ticket)  # the row exists now: try again
+        # At once, and not in a later step: the sweeps of other acquires delete a row that was never taken.
+        row = next_row(_run(connection, "survey", values))
+    if row is None:
+        return Busy(0.0, ticket=ticket)  # try again
     found = _Survey(*row)
     if waits and OLD_ID in found.holder and not found.ahead and not found.is_next(owner):
         _run(connection, "leave", {**values, "owner": found.next_owner})
