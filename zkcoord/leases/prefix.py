@@ -27,10 +27,11 @@ class Prefixed:
 
     Args:
         client: anything that `RedisLock` or `SqlLock` takes.
-        prefix: for Redis, letters, digits and ``_-.:/@``. For a database, up to 32 small letters, digits and ``_``.
+        prefix: for Redis, letters, digits and ``_-.:/@``. For a database, up to 32 lowercase letters, digits and
+            ``_``.
 
     Raises:
-        ConfigError: `prefix` is empty or no text. Its characters are checked when a lock or a job gets this client.
+        ConfigError: `prefix` is empty or no string. Its characters are checked when a lock or a job gets this client.
     """
 
     client: object = field(repr=False)  # a URL may have a password
@@ -38,7 +39,7 @@ class Prefixed:
 
     def __post_init__(self) -> None:
         if not (self.prefix and isinstance(self.prefix, str)):
-            raise ConfigError(f"prefix must be a text such as 'shop', not {self.prefix!r:.40}")
+            raise ConfigError(f"prefix must be a string such as 'shop', not {self.prefix!r:.40}")
 
 
 def unwrapped(client: object) -> object:

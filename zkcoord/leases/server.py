@@ -27,7 +27,7 @@ SHORTEST_S, LONGEST_S = 0.5, 86_400
 
 class LeaseServer:
     """
-    Checks the client, but does not connect. Keeps this process's connections open while it lives.
+    Checks the client, but does not connect.
 
     Attributes:
         hosts: the server for messages, with its prefix, but without password and other options.
@@ -82,7 +82,7 @@ def stand_in(server: LeaseServer) -> LeaseServer:
 
 
 def server_at(driver: LeaseDriver, client: object, lease_s: float | None) -> LeaseServer:
-    """Return a server that is kept, so that the next call of a job finds its connections open."""
+    """Return a server that is kept, so that the next call of a job need not read the client again."""
     return _kept(driver, _Key(client if isinstance(client, str) else id(client), client), lease_s)
 
 

@@ -115,8 +115,8 @@ def test_a_prefix_is_pickled_and_shows_no_password():
         (RedisLock, Prefixed("redis://localhost?zkcoord_prefix=a", "b"), "two prefixes"),
         (RedisLock, Prefixed([f"redis://localhost:{port}" for port in (1, 2, 3)], "a b"), "may have letters"),
         (SqlLock, "sqlite:///a.db?zkcoord_prefix=a&zkcoord_prefix=b", "two prefixes"),
-        (SqlLock, "sqlite:///a.db?zkcoord_prefix=Shop", "small letters"),
-        (SqlLock, Prefixed("sqlite:///a.db", "my-shop"), "small letters"),
+        (SqlLock, "sqlite:///a.db?zkcoord_prefix=Shop", "lowercase letters"),
+        (SqlLock, Prefixed("sqlite:///a.db", "my-shop"), "lowercase letters"),
         (SqlLock, Prefixed("sqlite:///a.db", "a" * 33), "up to 32"),
     ],
 )

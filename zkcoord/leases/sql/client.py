@@ -209,7 +209,7 @@ def _without_prefix(client: Any) -> tuple[Any, str]:
     # It stands in statements without quotes. PostgreSQL cuts names at 63 bytes, and ignores their case.
     if prefix and not re.fullmatch("[a-z_][a-z0-9_]{0,31}", prefix):
         raise ConfigError(
-            "a prefix for tables may have up to 32 small letters, digits and _, and begins with no digit:"
+            "a prefix for tables may have up to 32 lowercase letters, digits and _, and begins with no digit:"
             f" {prefix!r:.60}"
         )
     return client, prefix and f"{prefix.removesuffix('_')}_"
