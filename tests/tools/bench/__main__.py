@@ -13,8 +13,8 @@ from typing import Any
 
 import click
 
-from tests.tools.bench import cases as general
 from tests.tools.bench import bursts, listings, permits, stores, timers, usage
+from tests.tools.bench import cases as general
 from tests.tools.bench.cases import QUICK, Case, Size
 from tests.tools.bench.processes import Lab
 from tests.tools.bench.report import draw, table
