@@ -86,6 +86,7 @@ class Admission:
         self._brief = 0
         self._answered_at: float | None = None
         self._is_said = False
+        self._zxid = 0  # the newest one of a session that was just given up
         self._has_given_up = False  # whether a session was given up since the last served request
         self._served_at: float | None = None  # the last answer in the current session
         self._unserved_since: float | None = (
@@ -164,6 +165,8 @@ class Admission:
             kazoo_private.forget_session(client)  # the next server would only say that it has expired
         if not kazoo_private.has_session(client):
             self._served_at = self._unserved_since = None
+        # kazoo forgets its zxid with the session. A server that was restored from a backup must still refuse it.
+        client.last_zxid, self._zxid = max(client.last_zxid, self._zxid), 0
         self._give_up_if_unserved(client, timeout_s or kazoo_private.requested_timeout_s(client))
         began = now()
         try:
@@ -204,6 +207,7 @@ class Admission:
             self._has_given_up = True
             hint = "no request was served for a session timeout; its locks are free once it has expired"
             log_later(log, "session.abandoned", hint=hint)
+        self._zxid = client.last_zxid
         raise SessionExpiredError("no request was served for a session timeout")
 
     def _note(self, refusal: Refusal) -> None:
