@@ -75,6 +75,7 @@ class Acquire(Attempt):
     is_next: bool = False
     is_exclusive: bool = True
     _queue: LocalQueue | None = None  # None if it skips the queue
+    _is_alone = False  # whether it has yet to join the queue
     _has_queued = False  # whether it has waited in this process
     _place = NEWCOMER
     _ahead = 0  # how many waiters were ahead at the last answer
@@ -116,7 +117,9 @@ class Acquire(Attempt):
             return
         renewer, lease = self.renewer, self.lease
         try:
-            if not self.is_try and not self._join_local_queue():
+            # The only caller of a process needs no queue until it has to wait. Gathered tasks need it for their order.
+            self._is_alone = self.loop is None and not renewer.leases and not renewer.queues
+            if not (self.is_try or self._is_alone or self._join_local_queue()):
                 yield from self._wait_in_process()
             renewer.waiters.all[lease.id] = lease.path, self
             token = yield from self._wait_on_store()
@@ -177,11 +180,11 @@ class Acquire(Attempt):
 
     # --- in this process
 
-    def _join_local_queue(self) -> bool:
+    def _join_local_queue(self, *, is_first: bool = False) -> bool:
         """Return whether it may ask the store at once."""
         queues, key = self.renewer.queues, self._queue_key()
         queue = self._queue = queues.get(key) or queues.setdefault(key, LocalQueue(queues, key))
-        queue.join(self)
+        queue.join(self, is_first=is_first)
         return self in queue.front
 
     def _queue_key(self) -> object:
@@ -274,6 +277,9 @@ class Acquire(Attempt):
                 self.until = min(self.until, clock.now() + _TRY_S)  # the store is up; see `wait_for_answer`
         if not isinstance(answer, QueuedError):
             answer = self.renewer.judge(answer)
+        if self._is_alone and not self.is_try and not isinstance(answer, int):
+            self._is_alone = False
+            self._join_local_queue(is_first=True)
         if self._queue is not None:
             self._tell_local_queue(answer, data, asked)
         return answer

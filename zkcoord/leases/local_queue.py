@@ -83,9 +83,9 @@ class LocalQueue:
         self._queues = queues
         self._key = key
 
-    def join(self, acquire: Queued) -> None:
-        """Add an acquire. It may ask the store as soon as it is in `front`."""
-        if self.front or self.rest:
+    def join(self, acquire: Queued, *, is_first: bool = False) -> None:
+        """Add an acquire. It may ask the store as soon as it is in `front`. If it `is_first`, it has asked before."""
+        if not is_first and (self.front or self.rest):
             self.rest[acquire] = None
             self.admit()
         else:
@@ -185,6 +185,8 @@ class LocalQueue:
     def note_error(self, acquire: Queued, error: Exception) -> None:
         """Note that a request has failed."""
         self._error = error
+        if self._silent_since is None:
+            self._silent_since = clock.now()
         self._joining.pop(acquire, None)
         self.admit()
 
