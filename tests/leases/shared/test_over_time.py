@@ -48,6 +48,14 @@ def test_permit_outlasts_its_lease_and_the_waiter_is_woken(virtual, pool, elsewh
     assert Status.HELD is later.status
 
 
+def test_many_holders_of_one_process_are_renewed_together(virtual, memory, pool):
+    grants = [pool(50).acquire() for _ in range(50)]
+    memory.steps.clear()
+    virtual.sleep(LEASE_S)
+    assert {Status.HELD} == {grant.status for grant in grants}
+    assert memory.steps.total() < 25
+
+
 def test_only_the_dead_holders_permit_comes_back(virtual, pool, elsewhere):
     with pool(2) as living:
         dead, _ = elsewhere(2)

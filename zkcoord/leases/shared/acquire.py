@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
+from typing import cast
+
 from zkcoord._core.messages import Event, HasPairedHold, Stop
 from zkcoord._core.status import LossReason
 from zkcoord._lock.attempt import HELD_ELSEWHERE
@@ -14,7 +17,7 @@ from zkcoord.leases.acquire import Acquire
 from zkcoord.leases.backend import Busy
 from zkcoord.leases.lease import Lease, hold_here, lease_of
 from zkcoord.leases.local_queue import MOST_FREE, LocalQueue
-from zkcoord.leases.shared.membership import REFRESH_S, Behind, Membership, Refused
+from zkcoord.leases.shared.membership import REFRESH_S, Behind, Membership, Refused, renew_members
 from zkcoord.leases.shared.roster import match_of
 from zkcoord.leases.shared.stored_roster import stored_roster
 
@@ -24,6 +27,9 @@ _ENDS_SOON_S = 4.0
 
 class _MemberLease(Lease):
     """The members of one path are renewed together, by one change to its roster."""
+
+    def renew_all(self, batch: list[Lease], connection: object) -> Collection[str]:
+        return renew_members(connection, [cast("Membership", lease.store) for lease in batch], self.lease_s)
 
 
 class SharedAcquire(Acquire):
@@ -125,7 +131,6 @@ class SharedAcquire(Acquire):
             hold = hold_here(holder)
             if hold is None or hold.is_over or not hold.grants or hold.keys[0][-1] != self.owner.key:
                 continue
-            if (
-                lease_of(hold).renewer is not self.renewer
-            ):  # this owner holds the other side through another client
+            # This owner holds the other side of a read/write lock.
+            if lease_of(hold).renewer is not self.renewer:
                 raise AlreadyHeldError(self.spec.path, HELD_ELSEWHERE)
