@@ -211,6 +211,8 @@ def _admitted(
     gone: Sequence[Entry], members: list[Entry], limit: int | None, spared: Container[str]
 ) -> Iterator[tuple[str, int]]:
     """Yield owner and token of the members that may hold the lock without knowing it, now that others are gone."""
+    if limit is None and all(member.want == "r" for member in (*gone, *members)):
+        return  # readers never wait for each other
     had_room = {one.owner for one in granted([*gone, *members], limit)} if gone else ()
     for one in granted(members, limit):
         if one.state == JOINED and one.owner not in spared and one.owner not in had_room:
