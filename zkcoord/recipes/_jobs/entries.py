@@ -20,7 +20,7 @@ from zkcoord.recipes._jobs.entries_async import NotWaiting as NotWaiting
 from zkcoord.recipes._jobs.entries_async import is_outage as is_outage
 from zkcoord.recipes._jobs.jobs import MOMENT_S, Job
 from zkcoord.recipes._jobs.loop import CalledOff, Loop, TooLate
-from zkcoord.recipes._jobs.slots import OtherScheduleError, Slot, State
+from zkcoord.recipes._jobs.slots import Slot, State, is_other_schedule
 from zkcoord.recipes._jobs.timetable import Timetable
 from zkcoord.znodes import Deadline
 
@@ -117,7 +117,7 @@ class Run:
                 entry.tell(logging.WARNING, f"{slot.name} is not made up: it is too late for that")
                 return
             except (Exception, SystemExit) as error:
-                if isinstance(error, OtherScheduleError) and error.path == entry.job.path:
+                if is_other_schedule(error, entry.job.path):
                     self.has_other_schedule = True
                     return
                 # The job's own time limit may have ended its wait, for another host or for the store.

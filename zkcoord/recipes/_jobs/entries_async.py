@@ -13,7 +13,7 @@ from zkcoord.errors import explain
 from zkcoord.recipes._jobs.agenda import Due, latest_start
 from zkcoord.recipes._jobs.jobs_async import MOMENT_S, AsyncJob
 from zkcoord.recipes._jobs.loop_async import AsyncLoop, CalledOff, TooLate
-from zkcoord.recipes._jobs.slots import OtherScheduleError, Slot, State
+from zkcoord.recipes._jobs.slots import Slot, State, is_other_schedule
 from zkcoord.recipes._jobs.timetable import Timetable
 from zkcoord.znodes import Deadline
 
@@ -120,7 +120,7 @@ class AsyncRun:
                 entry.tell(logging.WARNING, f"{slot.name} is not made up: it is too late for that")
                 return
             except (Exception, SystemExit) as error:
-                if isinstance(error, OtherScheduleError) and error.path == entry.job.path:
+                if is_other_schedule(error, entry.job.path):
                     self.has_other_schedule = True
                     return
                 # The job's own time limit may have ended its wait, for another host or for the store.

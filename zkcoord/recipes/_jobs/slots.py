@@ -337,12 +337,9 @@ def schedule_text(every: str | None, plan: Plan | None) -> str:
     return f"{every} ({plan.zone})" if plan and plan.zone else every or ""
 
 
-class OtherScheduleError(ConfigError):
-    """The job at `path` has another schedule than this host. A timer acts on this; other callers report it."""
-
-    def __init__(self, text: str, path: str) -> None:
-        super().__init__(text)
-        self.path = path
+def is_other_schedule(error: BaseException, path: str) -> bool:
+    """Return whether `check_schedule` has raised an error for the job at `path`."""
+    return vars(error).get("_other_schedule_at") == path
 
 
 def has_schedule_of(slot: Slot, history: History) -> bool:
@@ -363,7 +360,7 @@ def has_schedule_of(slot: Slot, history: History) -> bool:
 
 def check_schedule(path: str, slot: Slot, history: History) -> str | None:
     """
-    Raise `OtherScheduleError` if a host has another schedule than its job: it would run the job a second time.
+    Raise `ConfigError` if a host has another schedule than its job: it would run the job a second time.
 
     Released programs may mix "minute", "hour" and "day". For them, return the text as a warning.
     """
@@ -383,7 +380,11 @@ def check_schedule(path: str, slot: Slot, history: History) -> str | None:
         )
     if all(simple) and (slot.every == history.every or not (history.plan and history.plan.is_fixed)):
         return text
-    raise OtherScheduleError(f"not run: {text}", path)
+    error = ConfigError(
+        f"not run: {text}"
+    )  # Not a subclass: programs and their logs see the name of the class.
+    vars(error)["_other_schedule_at"] = path
+    raise error
 
 
 def rescheduled(history: History, schedule: str, now: datetime) -> tuple[History, str | None]:
