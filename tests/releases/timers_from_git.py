@@ -32,7 +32,7 @@ class Timers(ExitStack):
 
     def start(self, release, schedule):
         host = self.host(release)
-        process = self.enter_context(host.start(host.python, "-I", PROGRAMS, "timers.serve"))
+        process = self.enter_context(host.start(host.python, "-I", PROGRAMS, "scheduling.serve"))
         print(json.dumps([self.store, schedule, f"{release}/{schedule}"]), file=process.stdin, flush=True)
         return process
 
