@@ -29,6 +29,7 @@ from zkcoord.errors import (
     ConfigError,
     ConnectionLostError,
     QueueConflictError,
+    how_to_look,
 )
 from zkcoord.leases.backend import MISTAKES, NEWCOMER, SHARED, Busy, Place, Priority, describe
 from zkcoord.leases.lease import ASK_S, Lease, Renewer, hold_here, is_held_elsewhere
@@ -385,7 +386,7 @@ class Acquire(Attempt):
             error = ConnectionLostError(why, maybe_applied=True, note=f"{path}: {problem}")
             error.__cause__ = last
             return error
-        holder, why, ahead = None, "its `queue()` shows who holds it", 1
+        holder, why, ahead = None, how_to_look(path), 1
         if isinstance(last, Busy):
             is_local = queue is not None and self in queue.rest
             waiters = max(last.ahead, queue.count_ahead(self)) if queue and is_local else last.ahead

@@ -8,9 +8,9 @@ import pytest
 from kazoo.security import make_digest_acl
 
 import zkcoord as package
-from tests.leases.sites.test_on_call import lock_at, members
+from tests.leases.sites.test_on_call import lock_at, look_at, members
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
-from zkcoord import ConfigError, Coordinator, ZkLock, ZkMultiLock, znodes
+from zkcoord import AcquireTimeoutError, ConfigError, Coordinator, ZkLock, ZkMultiLock, znodes
 from zkcoord.cli.common.advice import PHRASES, for_commands
 from zkcoord.errors import explain
 from zkcoord.recipes import RunOnce
@@ -43,6 +43,23 @@ def test_why_suggests_nothing_for_a_job_or_an_unlike_path(anywhere, path, zkcoor
 
     for asked in (f"{path}/a", "/quite/different"):
         assert "did you mean" not in zkcoord("why", asked)[2]
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("permits", [None, 1])
+def test_a_timeout_counts_all_who_are_ahead(anywhere, path, permits):
+    with lock_at(anywhere, path, permits=permits) as grant:
+        waiters = [
+            in_thread(lambda: lock_at(anywhere, path, permits=permits).acquire().release()) for _ in "ab"
+        ]
+        wait_until(lambda: len(look_at(anywhere, grant.path)) == 3)
+        with pytest.raises(AcquireTimeoutError) as caught:
+            lock_at(anywhere, path, permits=permits).acquire(timeout=1)
+    for waiter in waiters:
+        waiter.result(PATIENCE_S)
+
+    assert "3 ahead" in str(caught.value)
+    assert f"`zkcoord holders {path}`" in explain(caught.value)
 
 
 def test_no_session_or_token_is_made_up(url, path, zkcoord):

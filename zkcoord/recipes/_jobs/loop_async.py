@@ -326,9 +326,11 @@ class AsyncLoop:
 
     async def _retry_at(self, ending: Ending) -> float:
         """Return when some host will make the next attempt, so that monitoring waits for it; 0 if none is known to."""
-        if ending.is_stop:  # There is no time to ask. Monitoring sees a standby host in the lock's queue.
-            return 0.0
-        is_retried = self.can_retry and not self.is_called_off and self.patience_s(is_own=True) != 0
+        if ending.is_stop or self.is_called_off:
+            # There is no time to ask for standby hosts; monitoring sees them in the lock's queue. A timer that is
+            # stopped usually restarts, and then makes the next attempt.
+            return 0.0 if self.has_caller else round(clock.wall(), 3)
+        is_retried = self.can_retry and self.patience_s(is_own=True) != 0
         if not is_retried:
             with suppress(ZkCoordError):
                 is_retried = any(not member.holds for member in await self.job.lock().queue(timeout=MOMENT_S))
