@@ -3,6 +3,7 @@
 import re
 import sys
 from contextlib import ExitStack
+from itertools import takewhile
 
 import click
 import pytest
@@ -91,7 +92,8 @@ def test_every_table_fits_80_columns(busy_store, capsys, monkeypatch):
 
             assert rows, words
             assert max(map(len, lines)) <= 80, out
-            assert command == "doctor" or "in full" not in err, out
+            assert "in full" not in err, out
+            rows = list(takewhile(bool, rows))  # Long findings follow the table.
             if command not in (
                 "break",
                 "revoke",

@@ -2,7 +2,9 @@
 
 import pytest
 
+from zkcoord._core import limits
 from zkcoord._core.limits import MAX_PERMITS, bad_limit, decode_limit, encode_limit
+from zkcoord._core.names import permits
 from zkcoord._core.names import permits as rule_of
 from zkcoord.errors import ConfigError, LimitMismatchError
 
@@ -57,3 +59,19 @@ def test_a_limit_that_does_not_suit_has_an_error_that_says_why(weight, asked, re
     error = bad_limit("/s", rule_of(weight, asked), recorded)
 
     assert (kind, True) == (type(error), text in str(error))
+
+
+def test_the_limit_that_was_seen_longest_ago_makes_room(monkeypatch):
+    monkeypatch.setattr(limits, "_MOST_SEEN", 2)
+    seen = limits.SeenLimits()
+
+    for path, limit in (("/a", 1), ("/b", 2), ("/a", 3), ("/c", 4)):
+        seen.note(path, limit)
+    seen.forget("/c")
+
+    assert [3, None, None] == [seen.get(path) for path in ("/a", "/b", "/c")]
+
+
+def test_only_a_missing_limit_can_be_restored():
+    errors = [limits.bad_limit("/a", permits(2, None), recorded) for recorded in (None, 0, 1)]
+    assert [True, False, False] == [*map(limits.is_missing_limit, errors)]

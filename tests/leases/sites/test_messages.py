@@ -54,7 +54,7 @@ def test_a_timeout_counts_all_who_are_ahead(anywhere, path, permits):
         ]
         wait_until(lambda: len(look_at(anywhere, grant.path)) == 3)
         with pytest.raises(AcquireTimeoutError) as caught:
-            lock_at(anywhere, path, permits=permits).acquire(timeout=1)
+            in_thread(lambda: lock_at(anywhere, path, permits=permits).acquire(timeout=1)).result(PATIENCE_S)
     for waiter in waiters:
         waiter.result(PATIENCE_S)
 

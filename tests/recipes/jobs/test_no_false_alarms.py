@@ -9,6 +9,7 @@ from zkcoord.cli.common.lease_locks import LeaseLook
 from zkcoord.cli.common.options import Settings
 from zkcoord.leases.memory import DRIVER
 from zkcoord.leases.server import LeaseServer
+from zkcoord.recipes._jobs.loop import Loop
 
 pytestmark = pytest.mark.filterwarnings("ignore::ResourceWarning")  # hosts die with their grants
 
@@ -100,6 +101,22 @@ def test_a_retry_that_does_not_come_is_an_alarm(fleet, alarms, virtual):
     assert {False} == set(alarms(170, 10))
     virtual.sleep(10)
     assert {True} == set(alarms(60, 10))
+
+
+@pytest.mark.parametrize("is_timer", [True, False])
+def test_a_failure_during_a_stop_is_no_alarm_yet_if_a_timer_may_restart(fleet, alarms, monkeypatch, is_timer):
+    def stop(work):
+        work.code = 143
+        monkeypatch.setattr(Loop, "is_called_off", True)
+
+    monkeypatch.setattr(Loop, "has_caller", not is_timer)
+    fleet.script = stop
+    fleet.start("once")
+    fleet.virtual.sleep(5)
+
+    assert {not is_timer} == set(alarms(100, 10))
+    fleet.virtual.sleep(20)
+    assert {True} == set(alarms(30, 10))
 
 
 @pytest.mark.parametrize("caller", ["once", "command"])

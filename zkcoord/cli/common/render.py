@@ -10,7 +10,7 @@ from dataclasses import replace
 from rich.cells import cell_len, chop_cells, set_cell_size
 
 from zkcoord._runtime import clock
-from zkcoord.cli.common.views import Entry, View
+from zkcoord.cli.common.views import PATH_LIMIT, Entry, View
 
 #: Narrower terminals get fewer columns.
 _WIDE = 120
@@ -27,16 +27,13 @@ _CHUNK_S = 0.5
 _LONG, _LONG_PATH = 20, 48
 
 #: When cells must be cut, other columns shrink to this width before any path is cut.
-_SHORT = 14
+_SHORT = 10
 
 #: Spaces between two columns of a table.
 GAP = 2
 
-#: Columns with paths. They are cut last, and keep their end.
+#: Columns with paths. They are cut last, keep their end, and are repeated below the table for users to copy.
 _PATHS = frozenset(("LOCK", "HOLDS", "WAITS FOR", "ELECTION", "JOB", "NODE", "PARENT"))
-
-#: Cells that are repeated below the table if they are cut.
-_REPEATED = _PATHS | {"WHERE"}
 
 #: Columns with numbers and times, which are never cut.
 _WHOLE = frozenset(("PID", "TOKEN", "SESSION", "WHEN", "LAST", "BEGAN", "SINCE", "CREATED"))
@@ -127,7 +124,9 @@ def _table(view: View, chunks: Iterable[list[Entry]]) -> int:
             sys.stdout.flush()
             count += len(lines)
     finally:
-        sys.stderr.writelines(note + "\n" for note in table.notes)
+        sys.stdout.writelines(line + "\n" for line in table.details)
+        sys.stdout.flush()
+        sys.stderr.writelines(f"in full: {path}\n" for path in table.cut_paths)
     return count
 
 
@@ -136,7 +135,8 @@ class _Table:
     Lays out a view with one line for each entry. If that is too wide, it drops columns, and only then cuts cells.
 
     Attributes:
-        notes: the lines to print below the table, with the paths and details that were cut.
+        details: the lines of `Entry.details` of the entries that were cut.
+        cut_paths: the paths that were cut, as keys.
     """
 
     def __init__(self, view: View, width: int) -> None:
@@ -144,8 +144,8 @@ class _Table:
         self._width = width
         self._is_short = False
         self._widest: list[str] = []  # the widest cell of each column so far
-        self.notes: list[str] = []
-        self._noted: set[str] = set()
+        self.details: list[str] = []
+        self.cut_paths: dict[str, None] = {}
 
     def choose_columns(self, entries: list[Entry]) -> None:
         """Drop as many columns as these entries require: see `View.wide_only` and `View.spare`."""
@@ -175,11 +175,13 @@ class _Table:
 
     def _note(self, entry: Entry, cut_cells: dict[str, str]) -> None:
         if cut_cells and entry.details:
-            self.notes += ["", *wrap(entry.details, self._width)]
-        for path in (cell.strip() for heading, cell in cut_cells.items() if heading in _REPEATED):
-            if path not in self._noted:
-                self._noted.add(path)
-                self.notes.append(f"in full: {path}")
+            text, *places = entry.details.splitlines()
+            self.details += ["", *wrap(text, self._width), *places]
+        for heading, cell in cut_cells.items():
+            if (
+                heading in _PATHS and len(cell) < PATH_LIMIT
+            ):  # Beyond that, the cell is not the full path either.
+                self.cut_paths[cell.strip()] = None
 
     def _rows(self, entries: list[Entry]) -> list[list[str]]:
         if self._is_short:
