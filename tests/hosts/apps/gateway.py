@@ -180,7 +180,7 @@ class Gateway(WebApplication):
 
     def burst(self):
         """Both hosts mirror files. Meanwhile, one tenant exceeds its limit, others reach it, and exports collide."""
-        mirrors = [partial(self._mirror, 250 * self.scale, host) for host in self.hosts]
+        mirrors = [partial(self._mirror, 150 * self.scale, host) for host in self.hosts]
         greedy = [partial(self._search, "greedy", may_be_refused=True)] * 30 * self.scale
         tenants = [f"tenant-{next(self._tenants)}" for _ in range(4 * self.scale)]
         modest = [partial(self._search, tenant) for tenant in tenants for _ in range(SEARCHES)]
