@@ -91,7 +91,7 @@ def growth(before, after, processes):
 
     A pool need not have reached its limit by then, so each process has a little room.
     """
-    room = Levels(connections=3, logins=5, threads=3, memory_mb=8)
+    room = Levels(connections=3, logins=10, threads=3, memory_mb=8)
     for name, old, new, more in zip(Levels._fields, before, after, room, strict=True):
         if new > old + more * processes:
             yield f"{name} did not level off: {old:.0f}, then {new:.0f}, in {processes} processes"

@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.system, pytest.mark.skipif(sys.platform != "linux", re
 IS_FULL = bool(os.environ.get("ZKCOORD_APPS"))
 
 #: The round trip in milliseconds, and the scale of the traffic.
-CONDITIONS = [(2, 1), (20, 1), (2, 10), (20, 10)] if IS_FULL else []
+CONDITIONS = [(2, 1), (20, 1), (2, 10), (20, 10)] if IS_FULL else [(2, 1)]
 
 #: Only ends a scenario that hangs; each of its own waits has a limit.
 LIMIT_S = 900

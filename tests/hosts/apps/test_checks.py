@@ -38,7 +38,7 @@ CASES = [
     (checks.job_alarms, [[ended(0)]], [[ended(0), ended(1, "/backup missing")]], "/backup missing"),
     (checks.job_alarms, [[ended(0)]], [[ended(0, err="a warning")]], "a warning"),
     (checks.growth, [LEVELS, LEVELS, 2], [LEVELS, LEVELS._replace(connections=27), 2], "connections"),
-    (checks.growth, [LEVELS, LEVELS, 2], [LEVELS, LEVELS._replace(logins=41), 2], "logins"),
+    (checks.growth, [LEVELS, LEVELS, 2], [LEVELS, LEVELS._replace(logins=51), 2], "logins"),
     (checks.growth, [LEVELS, LEVELS, 2], [LEVELS, LEVELS._replace(threads=47), 2], "threads"),
     (checks.growth, [LEVELS, LEVELS, 2], [LEVELS, LEVELS._replace(memory_mb=217), 2], "memory"),
     (checks.lost_updates, [{1: 30}, {1: 30}], [{1: 20}, {1: 30}], "1 has 20, not 30"),
