@@ -1,16 +1,20 @@
 """The variable TZ, for every kind of schedule. Virtual time begins on Monday, 4 January 2027, at 12:00 UTC."""
 
 import os
+import shlex
 import time
 
 import pytest
 
+from tests.recipes.jobs.virtual_hosts import CALLERS, GAVE_UP, PATH, Fleet, prepare
 from zkcoord._runtime import clock
 from zkcoord.cli.app import run
 from zkcoord.recipes import SlotWarning, once
 from zkcoord.recipes._jobs import zones
+from zkcoord.recipes._jobs.jobs import Job
 from zkcoord.recipes._jobs.slot_names import check_slot
 from zkcoord.recipes._jobs.slots import slot_at
+from zkcoord.znodes import Deadline
 
 pytestmark = pytest.mark.skipif(os.name != "posix", reason="TZ is a variable of POSIX")
 
@@ -79,3 +83,75 @@ def test_decorator_and_commands_warn_once(set_tz, tmp_path, capsys):
     assert 0 == run(["cron", "--check", str(tmp_path / "crontab")])
     (warning,) = capsys.readouterr().err.splitlines()
     assert "line 6: warning: TZ: the time zone 'Europe/Stockhom' is unknown" in warning
+
+
+@pytest.fixture
+def fleet(virtual, memory, monkeypatch):
+    prepare(monkeypatch)
+    return Fleet(virtual, memory)
+
+
+@pytest.fixture
+def start(fleet, capsys, recwarn):
+    """``start(caller, slot)`` returns the exit code, the slots that have run, and the warnings."""
+
+    def call(caller, slot):
+        fleet.works.clear()
+        code = fleet.start(caller, slot).result()
+        told = [str(each.message) for each in recwarn if each.category is SlotWarning]
+        recwarn.clear()
+        return code, [work.slot for work in fleet.works], told + capsys.readouterr().out.splitlines()
+
+    return call
+
+
+@pytest.mark.parametrize("caller", CALLERS)
+@pytest.mark.parametrize(
+    ("slot", "in_utc", "in_zone"),
+    [
+        ("0 12 * * *", "2027-01-05T12:00Z", "2027-01-06T23:00Z"),
+        ("day", "2027-01-05", "2027-01-07"),
+        ("0 12 * * *; CRON_TZ=Asia/Tokyo 0 0 1 * *", "2027-01-05T12:00Z", "2027-01-06T23:00Z"),
+    ],
+)
+def test_job_stored_in_utc_keeps_running_under_a_quoted_tz_until_it_is_rescheduled(
+    set_tz, virtual, fleet, start, caller, slot, in_utc, in_zone
+):
+    set_tz("UTC")  # Releases before 0.4.0 took the quoted value for this.
+    start(caller, slot)
+    virtual.sleep(86_400)
+
+    set_tz('"Pacific/Auckland"')
+    code, slots, (warning,) = start(caller, slot)
+    assert (0, [in_utc]) == (code, slots)
+    set_tz("UTC")
+    assert (0, [], []) == start(caller, slot)
+
+    *command, schedule, path = shlex.split(warning.split("`")[1])
+    assert (["zkcoord", "reschedule", "--slot"], PATH) == (command, path)
+    job = Job(PATH, fleet._server())
+    with job.lock() as grant:
+        job.reschedule(grant, schedule, clock.local(), Deadline(5))
+    virtual.sleep(35 * 3_600)
+    set_tz('"Pacific/Auckland"')
+    assert (0, [in_zone], []) == start(caller, slot)
+
+
+@pytest.mark.parametrize(
+    ("tz", "slot"),
+    [
+        ("Pacific/Auckland", "0 12 * * *"),
+        ('"Pacific/Auckland"', "CRON_TZ=Pacific/Auckland 0 12 * * *"),
+        ('"Pacific/Auckland"', "0 11 * * *"),
+    ],
+)
+def test_any_other_difference_from_a_job_in_utc_is_still_refused(set_tz, start, tz, slot):
+    set_tz("UTC")
+    start("once", "0 12 * * *")
+    set_tz(tz)
+    assert (GAVE_UP, [], []) == start("once", slot)
+
+
+def test_new_job_gets_the_zone_of_a_quoted_tz(set_tz, start):
+    set_tz('"Pacific/Auckland"')
+    assert (0, ["2027-01-05"], []) == start("once", "day")

@@ -135,6 +135,9 @@ class Job:
         deadline = Deadline.of(timeout)
         job, found, paused = self._read(slot, deadline, self._pauses_path)
         history = self._history(job)
+        if not again and (kept := rules.kept_in_utc(self.path, slot, history)):
+            tell(kept[1])
+            return Progress(instead=kept[0])
         if not again and (doubt := rules.check_schedule(self.path, slot, history)):
             tell(doubt)
         fields = (self._record.decode(found.data) if found else None) or {}

@@ -255,6 +255,9 @@ class AsyncLoop:
         while True:
             is_first = not self._was_asked
             found = await self.ask(again=not is_first)
+            if found.instead:
+                self.slot = found.instead
+                continue
             self.on_answer()
             self._was_asked, is_own = True, found.by == self._id
             if found.pause:  # it does not hide a failure here

@@ -24,6 +24,7 @@ class Progress:
     by: object = None  # the id of the call that wrote the record
     last: Attempt | None = None  # its last attempt, while that is in the job's history
     pause: Pause | None = None  # keeps it from running
+    instead: Slot | None = None  # the slot to ask for in its place; nothing has been recorded
 
 
 def progress_of(

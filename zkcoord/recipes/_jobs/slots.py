@@ -88,9 +88,10 @@ class Slot:
     is_exact: bool = False  # whether its schedule plans the start for `due`, not for any time until the next
     former: tuple[str, ...] = ()  # the names that release ba0aef4c takes the text of its schedule for
     text: str = ""  # the schedule as the caller wrote it
+    in_utc: Slot | None = None  # the slot that releases before 0.4.0 take this start for; see `slot_of_start`
 
 
-def slot_at(name: str, now: datetime) -> Slot:
+def slot_at(name: str, now: datetime, local_zone: str | None = None) -> Slot:
     """
     Return the slot for a schedule or a name.
 
@@ -98,6 +99,7 @@ def slot_at(name: str, now: datetime) -> Slot:
         name: "minute" and "hour" are counted in UTC, so that none is lost when summer time ends. "day" is the local
             date: a UTC day would lose a run each spring. Text that is no schedule is the slot's own name.
         now: when the job was started, not when it got the lock; with the local time zone.
+        local_zone: replaces this host's time zone.
     """
     asked, table = now.timestamp(), None if isinstance(name, SlotName) else parse(name)
     if table is None:
@@ -109,7 +111,7 @@ def slot_at(name: str, now: datetime) -> Slot:
         else []
     )
     former = tuple(text for text in texts if len(text) <= LONGEST_SLOT and not text.startswith("CRON_TZ="))
-    zone = table.zone or getattr(now.tzinfo, "key", None) or intended_zone()
+    zone = table.zone or local_zone or getattr(now.tzinfo, "key", None) or intended_zone()
     if table.text == "day":
         named = zone_named(zone) if zone else None
         day = datetime.fromtimestamp(asked + _EARLY_S, named or now.tzinfo)
@@ -131,6 +133,19 @@ def slot_at(name: str, now: datetime) -> Slot:
         next_at, late_s = following, min(late_s, _LATE_EXACT_S, room_s)
     plan = Plan(name, due, asked, next_at, next_at + late_s, zone)
     return Slot(name, due, asked, table.text, gap_s, plan, is_exact=table.is_exact, former=former, text=text)
+
+
+def slot_of_start(name: str, now: datetime) -> Slot:
+    """
+    Return the slot of a start by another scheduler, as `slot_at`.
+
+    Releases before 0.4.0 used UTC if the C library cannot read TZ. On such a host, the slot also has its form in UTC,
+    so that a job which those releases have stored keeps running. A timer needs none: it changes the job's schedule.
+    """
+    slot = slot_at(name, now)
+    if intended_zone() and slot.every and (table := parse(name)) and table.is_local:
+        return replace(slot, in_utc=slot_at(name, now, "UTC"))
+    return slot
 
 
 def remembered_s(name: str, slot: Slot, longest_s: float) -> float:
@@ -356,6 +371,21 @@ def has_schedule_of(slot: Slot, history: History) -> bool:
         if own and stored:
             return replace(own, zone=slot.plan.zone).agrees(replace(stored, zone=zone), slot.asked)
     return False
+
+
+def kept_in_utc(path: str, slot: Slot, history: History) -> tuple[Slot, str] | None:
+    """Return the slot to run instead, and a warning, if the job has this host's schedule in UTC and not in its zone."""
+    if slot.in_utc is None or history.plan is None or has_schedule_of(slot, history):
+        return None
+    if not has_schedule_of(slot.in_utc, history):
+        return None
+    zone = intended_zone()
+    command = shlex.join(["zkcoord", "reschedule", "--slot", f"CRON_TZ={zone} {slot.every}", path])
+    warning = (
+        f"{path} keeps its schedule {slot.every} in UTC, although TZ names {zone}, which zkcoord could not read before"
+        f" 0.4.0: once all hosts are upgraded, move the job with `{command}`, or set TZ=UTC"
+    )
+    return replace(slot.in_utc, is_forced=slot.is_forced), warning
 
 
 def check_schedule(path: str, slot: Slot, history: History) -> str | None:
