@@ -2,6 +2,8 @@
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from contextvars import copy_context
 
 import pytest
 
@@ -97,8 +99,18 @@ def on_new_thread(function, *arguments):
         return pool.submit(function, *arguments).result()
 
 
+@pytest.fixture(params=["executor", "copied context"])
+def on_one_thread(request):
+    """Runs each call as a job of its own on the same thread, in the ways of thread pools."""
+    with ThreadPoolExecutor(1) as pool:
+        yield {
+            "executor": lambda *call: pool.submit(*call).result(),
+            "copied context": lambda *call: copy_context().run(*call),
+        }[request.param]
+
+
 @on_any_store
-def test_nothing_else_on_the_thread_of_a_pool_gets_into_a_generators_lock(place):
+def test_nothing_else_on_the_thread_of_a_pool_gets_into_a_generators_lock(place, on_one_thread):
     @exclusive(place)
     def rows():
         yield "row"
@@ -108,11 +120,30 @@ def test_nothing_else_on_the_thread_of_a_pool_gets_into_a_generators_lock(place)
         return "updated"
 
     first = rows()
-    assert "row" == next(first)
-    assert ([], None) == (list(rows()), update())
+    assert "row" == on_one_thread(next, first)
+    assert ([], None) == (on_one_thread(list, rows()), on_one_thread(update))
     assert [] == on_new_thread(list, first)
     assert (["row"], "updated") == (list(rows()), update())
     assert {} == advancing
+
+
+@on_any_store
+def test_a_generator_lets_in_its_consumer_and_no_other_generator(place, on_one_thread):
+    @exclusive(place)
+    def rows():
+        yield "row"
+
+    @exclusive(place)
+    def update():
+        return "updated"
+
+    def consume():
+        seen = [(update(), list(rows()), on_new_thread(update)) for _ in rows()]
+        with contextmanager(rows)():
+            return [*seen, update()]
+
+    assert [("updated", [], None), "updated"] == consume() == on_one_thread(consume)
+    assert place.is_free()
 
 
 @on_any_store

@@ -6,17 +6,27 @@ re-enter each other's locks. So the generator has a key of its own, and these ac
 
 - the generator's, if the code that starts it holds the lock already;
 - those within a step of the generator, on whichever thread or task that runs;
-- for an asynchronous generator, also those of the task that has taken its last value, except for other generators.
+- those of the code that has taken its last value, such as the body of a ``for`` loop, except for other generators.
+
+That consumer is a task, or one job of a thread. A pool's next job on the same thread is another one: it has a copy of
+the context, as under anyio and `asyncio.to_thread`, or it is another work item of an executor.
 
 All other locks within a step belong to the thread or task, as anywhere else.
 """
 
+import sys
+import weakref
 from collections.abc import Callable
+from contextvars import ContextVar
+from types import FrameType
 
 from zkcoord._lock.identity import Owner, new_key
 
 #: By the key of a thread or task: the generators whose locks it may re-enter now, the innermost last. Usually empty.
 advancing: dict[str, list["GeneratorOwner"]] = {}
+
+#: The plain generators whose last value was taken in this context, the newest first. Some may have gone on since.
+consumed: ContextVar[tuple["GeneratorOwner", ...]] = ContextVar("zkcoord_consumed", default=())
 
 
 class GeneratorOwner:
@@ -25,7 +35,7 @@ class GeneratorOwner:
 
     Attributes:
         is_acquiring: True until it has its lock.
-        is_suspended: whether it is an asynchronous generator whose consumer runs now.
+        is_suspended: whether its consumer runs now.
     """
 
     def __init__(self) -> None:
@@ -33,6 +43,7 @@ class GeneratorOwner:
         self.is_acquiring = True
         self.is_suspended = False
         self._runner = ""
+        self._work_item: object = None
 
     def join(self, runner: Owner) -> None:
         """Note that this thread or task runs a step of the generator."""
@@ -40,8 +51,19 @@ class GeneratorOwner:
         self._runner, self.is_suspended = runner.key, False
         advancing.setdefault(runner.key, []).append(self)
 
+    def suspend(self) -> None:
+        """Note that a plain generator has given a value to the calling code."""
+        self.leave()
+        consumed.set((self, *(other for other in consumed.get() if other.is_suspended)))
+        self.is_suspended, self._work_item = True, _current_work_item()
+
+    def is_consumed_by(self, runner: Owner) -> bool:
+        """Whether the calling code has taken the last value of this generator, which is among the `consumed`."""
+        return self.is_suspended and self._runner == runner.key and self._work_item == _current_work_item()
+
     def leave(self) -> None:
         """Undo `join`. Safe to call twice."""
+        self.is_suspended = False
         generators = advancing.get(self._runner, [])
         if self in generators:
             generators.remove(self)
@@ -49,9 +71,21 @@ class GeneratorOwner:
                 advancing.pop(self._runner, None)
 
 
+def _current_work_item() -> object:
+    """Return a reference to the job that this thread runs for a `ThreadPoolExecutor`, or None."""
+    executors = sys.modules.get("concurrent.futures.thread")
+    frame: FrameType | None = sys._getframe() if executors is not None else None
+    while frame is not None:
+        if frame.f_code.co_name == "run" and frame.f_globals is vars(executors):
+            return weakref.ref(frame.f_locals["self"])
+        frame = frame.f_back
+    return None
+
+
 def acting_owner(runner: Owner, holds: Callable[[str], bool]) -> Owner:
     """Return the owner for an acquire by a thread or task. `holds` tells whether a key's owner has the lock."""
     generators = advancing.get(runner.key, [])[::-1]
+    generators += [generator for generator in consumed.get() if generator.is_consumed_by(runner)]
     if not generators:
         return runner
     is_acquiring = generators[0].is_acquiring

@@ -32,9 +32,11 @@ class _Steps(Generator[object, object, object]):
     def _step(self, method: Callable[..., object], *arguments: object) -> object:
         try:
             self._owner.join(current_thread_owner())
-            return method(*arguments)
+            value = method(*arguments)
         finally:
             self._owner.leave()
+        self._owner.suspend()
+        return value
 
 
 def wrap_generator(
