@@ -75,7 +75,7 @@ def _listen() -> None:
     """Python cannot remove an audit hook, so it is added only for a test that needs it."""
 
     def hear(event: str, arguments: tuple[object, ...]) -> None:
-        if event in _EVENTS and _started is not None:
+        if _started is not None and event in _EVENTS:
             _started.append(f"{event} {arguments[1] if event == 'subprocess.Popen' else ''}"[:200].strip())
 
     def start(process: BaseProcess, start=BaseProcess.start) -> None:
