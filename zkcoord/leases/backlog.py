@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Hashable, Iterable
-from contextlib import suppress
 from typing import Any, Protocol
 
 from zkcoord._runtime import clock
@@ -122,6 +121,9 @@ class Backlog:
     def __len__(self) -> int:
         return len(self._repeated) + sum(map(len, self._queues))
 
+    def __bool__(self) -> bool:
+        return any(self._queues) or bool(self._repeated)
+
     def add(self, request: Request) -> None:
         """Queue a request, unless another one with its subject is still waiting."""
         earlier = self._subjects.get(request.subject)
@@ -151,12 +153,14 @@ class Backlog:
         else:
             queues = [self._repeated, self._polls, *self._urgent]
         for queue in filter(None, queues):
-            with suppress(IndexError):  # another thread has taken the last one
+            try:
                 request = queue.popleft()
-                if like is None:
-                    self._since_poll = 0 if queue is self._polls or not self._polls else self._since_poll + 1
-                self._subjects.pop(request.subject, None)
-                return request
+            except IndexError:  # another thread has taken the last one
+                continue
+            if like is None:
+                self._since_poll = 0 if queue is self._polls or not self._polls else self._since_poll + 1
+            self._subjects.pop(request.subject, None)
+            return request
         return None
 
     def note_answer(self, now: float) -> None:
