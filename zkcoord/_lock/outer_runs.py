@@ -22,6 +22,9 @@ from zkcoord.errors import AcquireTimeoutError, AlreadyHeldError, ZkCoordError
 #: Names of the locks that the surrounding `run` commands hold, as a JSON list. Each name ends with the lock's path.
 NAMES_VARIABLE = "ZKCOORD_LOCK_NAMES"
 
+#: Whether this process was started under a `run`. Reading the environment at each acquire would slow a free lock.
+IS_UNDER_RUN = NAMES_VARIABLE in os.environ
+
 #: The path of the job under ``zkcoord run --again``; empty under another ``run --slot``.
 AGAIN_VARIABLE = "ZKCOORD_AGAIN"
 

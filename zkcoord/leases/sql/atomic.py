@@ -82,7 +82,7 @@ def check_can_write(connection: Any, path: str, *, is_job: bool = False) -> None
 
 def warn_if_uncommitted(connection: Any, path: str) -> None:
     """Log a warning, once in a process, if a lock is being released before the transaction of `connection` commits."""
-    if connection is not None and _is_in_programs_block(connection) and connection.alias not in _warned:
+    if _is_in_programs_block(connection) and connection.alias not in _warned:
         _warned.add(connection.alias)
         log.warning(
             "%s is released inside an atomic block, before the commit, so its next holder can read old rows and"
