@@ -129,6 +129,25 @@ def test_command_gets_one_term_its_time_and_its_exit_code(line, text, code, log)
     assert (code, log) == line.end()
 
 
+@pytest.mark.skipif(not shutil.which("flock"), reason="flock is not installed")
+@pytest.mark.parametrize(
+    ("text", "code", "log"),
+    [
+        ("flock -n lock ./work 0", 0, FINISHED),
+        ("exec flock lock ./work 3", 3, FINISHED),
+        ("flock -n lock ./work 0 | tac >> log && exit 4", 4, [*FINISHED, "output"]),
+        ("flock lock ./work 3 | ./upload; echo next >> log", 3, FINISHED),
+        # A script's own flock is not suspended, or the script would wait for it forever.
+        ("sh -c 'trap : TERM; flock lock ./work 0; exit 5'", 5, FINISHED),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_flock_does_not_hide_the_exit_code_of_its_command(line, text, code, log):
+    line.start(text)
+    line.send()
+    assert (code, log) == line.end()
+
+
 @pytest.mark.parametrize("name", ["INT", "HUP", "QUIT", "USR1"])
 def test_other_signals_spare_the_shell_too(line, name):
     line.start("./work 0 | cat && exit 4")

@@ -128,7 +128,7 @@ class LineStop:
         until, suspended = clock.now() + _SUSPEND_S, set()
         while True:
             processes = sorted(descendants(os.getpid()), key=lambda process: (process.began, process.pid))
-            shells = [process for process in processes if arguments(process.pid) == self._argv]
+            shells = self._shells_among(processes)
             if (
                 all(shell.pid in suspended and shell.state in "TtD" for shell in shells)
                 or clock.now() > until
@@ -143,6 +143,20 @@ class LineStop:
         for pid in suspended - {shell.pid for shell in self._shells}:
             send(pid, signal.SIGCONT)
         return processes
+
+    def _shells_among(self, processes: list[Process]) -> list[Process]:
+        """
+        Return the line's shell and subshells, and each ``flock`` that the line itself has started.
+
+        Many crontabs have ``flock FILE COMMAND``. Like a shell, it would die of the signal and lose the exit code.
+        """
+        argvs = {process.pid: arguments(process.pid) for process in processes}
+
+        def is_flock(process: Process) -> bool:
+            is_of_line = process.pid == self._pid or argvs.get(process.parent) == self._argv
+            return is_of_line and any(os.path.basename(name) == "flock" for name in argvs[process.pid][:1])
+
+        return [process for process in processes if argvs[process.pid] == self._argv or is_flock(process)]
 
     def _has_trap(self, shell: Process) -> bool:
         """Shells catch INT even without a trap."""
