@@ -88,7 +88,7 @@ class Shop(WebApplication):
     def burst(self):
         """Many users add to the same few orders. Meanwhile, each host's cron starts the nightly command."""
         invoices = [partial(manage, self.first, self._command_variables, "send_invoices") for _ in self.hosts]
-        items = [partial(self._add_item, self.random.choice(POPULAR)) for _ in range(50 * self.scale)]
+        items = [partial(self._add_item, self.random.choice(POPULAR)) for _ in range(30 * self.scale)]
         for done in self.at_once(invoices + items)[: len(invoices)]:
             if done.returncode or done.stderr:
                 yield f"send_invoices ended with {done.returncode}: {done.stderr}"

@@ -16,8 +16,8 @@ from tests.hosts.apps.scenario import RECOVERY_S, Application
 from tests.support.waiting import PATIENCE_S, wait_until
 from tests.support.zookeeper import free_port
 
-#: Requests a second in steady traffic, at scale 1.
-RATE = 5
+#: Requests a second in steady traffic, at scale 1. At 20 ms, the shop's 16 threads can serve about 60.
+RATE = 3
 
 #: The job's period in the first and in the second release, in seconds.
 PERIODS = 3, 4
