@@ -396,7 +396,7 @@ class Acquire(Attempt):
         elif blocked := self.renewer.pool.blocked:
             why = blocked
         elif isinstance(last, Busy):
-            why = "it has no holder, but an open transaction blocks it, or another client is next in line"
+            why = "it has no holder, but an open transaction blocks it, or it is reserved for another waiter"
         return AcquireTimeoutError(path, waited_s, ahead, holder, why)
 
     def _count_holders(self, answer: Busy) -> int:

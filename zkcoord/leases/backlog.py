@@ -2,7 +2,7 @@
 `Backlog`: the requests that wait in this process for a thread of a `Pool`, and when each of them is late.
 
 A request's deadline limits the server's silence, not the time in this process. So each time that the server answers
-an earlier request, the deadlines of all that wait behind it begin again. If the server is silent, none of them moves,
+an earlier request, the deadlines of all that wait behind it begin again. If the server is unresponsive, none moves,
 and all requests fail at their own deadlines, however many there are.
 """
 

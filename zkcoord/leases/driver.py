@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 class LeaseDriver(Driver):
-    """The folder of each store has one, as ``DRIVER``. A `client` is a ``client=`` as the user gave it."""
+    """The package of each store has one, as ``DRIVER``. A `client` is a ``client=`` as the user gave it."""
 
     #: For messages: a URL that it takes.
     example: str
@@ -41,7 +41,7 @@ class LeaseDriver(Driver):
         return _AskAgain(records, prefix)
 
     def examine(self, connection: Any, backend: Backend[Any]) -> Iterable[Finding]:
-        """Check the server's settings and this user's rights, for ``zkcoord doctor``."""
+        """Check the server's settings and this user's privileges, for ``zkcoord doctor``."""
         return ()
 
     def is_fixed_url(self, url: str) -> bool:

@@ -1,4 +1,4 @@
-"""`Finding`: one result of ``zkcoord doctor``. The folder of each store has its checks."""
+"""`Finding`: one result of ``zkcoord doctor``. The package of each store has its checks."""
 
 from dataclasses import dataclass
 

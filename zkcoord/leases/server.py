@@ -32,7 +32,7 @@ class LeaseServer:
     Attributes:
         hosts: the server for messages, with its prefix, but without password and other options.
         lease_s: None = the default of each recipe.
-        spares_connections: whether a waiter closes its connection between two looks, unless it is next in line.
+        spares_connections: whether a waiter closes its connection between two polls, unless it is the next waiter.
             For processes with one lock, since databases allow few connections.
         steps: how often records and queues were asked for or written.
     """

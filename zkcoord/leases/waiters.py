@@ -27,7 +27,7 @@ _RETRY_S, _UNABLE_S = 1.0, 600.0
 
 
 class Waiter(Protocol):
-    """An acquire that stands in line."""
+    """An acquire that waits in the queue."""
 
     is_next: bool
 
@@ -52,11 +52,11 @@ class Waiters:
 
     @property
     def are_notified(self) -> bool:
-        """Whether a release can be expected to wake the next in line."""
+        """Whether a release can be expected to wake the next waiter."""
         return any(listener.is_listening for listener in list(self._listeners.values()))
 
     def new_id(self) -> str:
-        """Return the id for an acquire, which tells the store where to call it."""
+        """Return the id for an acquire, which tells the store where to notify it."""
         # New random numbers each time: AWS Lambda restores many processes from one snapshot.
         return f"{self._channel}{os.urandom(10).hex()}{next(self._numbers) % 256:02x}"
 
@@ -142,7 +142,7 @@ class _Listener:
                         found[1].wake(int(token or 0))
                 if clock.now() >= min(self._needed_until, heard_at + _SILENT_S):
                     return
-        self._rest(_UNABLE_S, "a pooler or a missing right keeps the server from calling this client")
+        self._rest(_UNABLE_S, "a pooler or a missing privilege keeps the server from notifying this client")
 
     def _rest(self, pause_s: float, why: str) -> None:
         self._not_before = clock.now() + pause_s

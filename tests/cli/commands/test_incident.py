@@ -137,7 +137,7 @@ def test_break_says_whether_the_holder_lives_and_who_is_next(server, monkeypatch
     assert state.startswith(
         ("export part 0 is alive: ", "export part 0 is frozen: ")
     )  # as busy as the machine is
-    assert following.startswith("next in line: export part 1 on export-1, pid 1")
+    assert following.startswith("next waiter: export part 1 on export-1, pid 1")
     assert "zkcoord: nothing was done" == nothing
 
 

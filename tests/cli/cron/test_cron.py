@@ -197,7 +197,7 @@ def test_new_job_and_one_beyond_catch_up_wait(cron):
         file.write(f"# job: {cron.path}/2 --catch-up 400d\n@yearly true\n")
     process = cron.start("--catch-up", "0")
     wait_until(lambda: ["done"] == cron.states(0) and cron.client.client.exists(f"{cron.path}/2"))
-    assert "is not made up" in cron.end(process)[2]
+    assert "is not caught up" in cron.end(process)[2]
     assert [] == cron.states(1) == cron.states(2)
 
 

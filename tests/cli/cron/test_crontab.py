@@ -104,7 +104,7 @@ NAMED = "# job: /a\n"
         (NAMED + "0 0 30 2 * true", 2, "five fields"),
         (NAMED + "0 1 * * *", 2, "has no command"),
         (NAMED + "@reboot true", 2, "before `zkcoord cron`"),
-        (NAMED + "@every 5m true", 2, "is no schedule"),
+        (NAMED + "@every 5m true", 2, "is not a schedule"),
         (NAMED + "@daily date +%F", 2, "write \\%"),
         (NAMED + "@daily true \\", 2, "join the lines"),
         (NAMED + "@daily " + "x" * LONGEST_LINE, 2, "into a script"),

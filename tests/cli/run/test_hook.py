@@ -39,7 +39,7 @@ def test_hook_knows_the_slot_and_no_password(start, path):
         (["no-such-program"], "--on-end failed with exit code 127"),
         (
             ["sleep 1000 & sleep 1000", "--on-end-timeout=0.2"],
-            "--on-end was ended: --on-end-timeout allows 0.2 s",
+            "--on-end was terminated: --on-end-timeout allows 0.2 s",
         ),
     ],
 )
@@ -55,7 +55,7 @@ def test_signal_ends_a_hook_that_ignores_it(start, tmp_path):
     wait_until((tmp_path / "began").exists)
     process.send_signal(signal.SIGTERM)
 
-    assert (0, "", "zkcoord: --on-end was ended: zkcoord got a signal\n") == cli.finish(process)
+    assert (0, "", "zkcoord: --on-end was terminated: zkcoord got a signal\n") == cli.finish(process)
 
 
 def test_every_host_exits_with_the_code_of_the_last_attempt(start):

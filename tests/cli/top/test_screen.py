@@ -231,7 +231,7 @@ def test_nothing_is_broken_before_the_user_has_seen_whether_the_holder_lives():
         "Break nightly on node-1, pid 123?",
         "it has held this for 1h00m: /a",
         "nightly is alive: its server heard from it 2 s ago",
-        "next in line: 在庫 on node-2, pid 123",
+        "next waiter: 在庫 on node-2, pid 123",
         "y yes  n no",
     ] == lines[-5:]
     for key in ("enter", "x", " "):
@@ -256,7 +256,7 @@ def test_next_in_line_is_said_to_be_dead_as_well():
     silent = {8: ("zk1:2181", Connection(8, "", 10.0, None, None, 7.0))}
     lines = console("x", rows=[lock("/a", 1)], connections=Connections(silent, is_complete=True))[1]
 
-    assert "next in line: 在庫 on node-2, pid 123, which is frozen" in lines
+    assert "next waiter: 在庫 on node-2, pid 123, which is frozen" in lines
 
 
 @pytest.mark.parametrize("label", ["nightly export " * 8, "長" * 119])

@@ -126,7 +126,7 @@ def test_the_slot_of_a_start_in_berlin(text, start, name):
         (["0 12 * * *", "5m"], "is a period"),
         (["0 12 * * *", "batch-1"], "is a name"),
         (["0 12 * * *", SlotName("daily")], "is a name"),
-        (["0 12 * * *", 5], "must be text"),
+        (["0 12 * * *", 5], "must be a string"),
         ([], "1 to 50 schedules"),
     ],
 )

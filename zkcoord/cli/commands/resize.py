@@ -16,7 +16,7 @@ from zkcoord.cli.common.views import path_text, permits_text
 @path_argument
 @click.argument("permits", type=click.IntRange(1, 2**31 - 1), required=False)
 @click.option(
-    "--remove", is_flag=True, help="Delete the stored limit, so that PATH is no semaphore any more."
+    "--remove", is_flag=True, help="Delete the stored limit, so that PATH is no longer a semaphore."
 )
 @connection_options
 @click.pass_obj

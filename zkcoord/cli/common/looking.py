@@ -35,7 +35,7 @@ def acting(settings: Settings) -> Iterator[BaseLook]:
 
 @contextmanager
 def watching(settings: Settings, session_s: float) -> Iterator[BaseLook]:
-    """Yield a look that counts its requests and is not connected yet, for a command that outlasts outages."""
+    """Yield a `BaseLook` that counts its requests and is not connected yet, for a command that outlasts outages."""
     if settings.driver.has_znodes:
         with make_coordinator(settings, session_timeout=session_s) as coordinator:
             look = Look(settings, coordinator)

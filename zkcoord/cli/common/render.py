@@ -226,7 +226,7 @@ def cut_rows(rows: list[list[str]], width: int) -> list[str]:
 
 
 def cut(text: str, width: int, *, keeps_end: bool = False) -> str:
-    """Cut a text that is too wide. `keeps_end` is for paths, whose end matters most."""
+    """Truncate a string that is too wide. `keeps_end` is for paths, whose end matters most."""
     if cell_len(text) <= width:
         return text
     if not keeps_end:
@@ -242,7 +242,7 @@ def _total(widths: list[int]) -> int:
 
 
 def wrap(text: str, width: int) -> list[str]:
-    """Wrap a text between words; break only words that are wider than `width`."""
+    """Wrap a string between words; break only words that are wider than `width`."""
     if cell_len(text) <= width:
         return [text]
     found: list[str] = []

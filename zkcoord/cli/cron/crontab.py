@@ -341,4 +341,4 @@ def _schedule_problem(times: str) -> str | None:
         table = parse(times if times.startswith("@") else f"CRON_TZ=UTC {times}")  # so it is never a name
     except ConfigError as error:
         return f"{str(error).removeprefix('slot ')}; {_FORM}"
-    return None if table and table.cron and table.is_exact else f"{times!r:.80} is no schedule: {_FORM}"
+    return None if table and table.cron and table.is_exact else f"{times!r:.80} is not a schedule: {_FORM}"

@@ -93,7 +93,7 @@ def _variables_read_by(parser: click.Command) -> set[str]:
 
 
 def _native(text: str) -> str:
-    """Return a text of the file so that a command gets its bytes, whatever this process's locale is."""
+    """Convert a string from the file so that a command gets its bytes, whatever this process's locale is."""
     return os.fsdecode(text.encode())
 
 

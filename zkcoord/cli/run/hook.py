@@ -48,6 +48,6 @@ def run_hook(
                 os.killpg(hook.pid, number)
             with suppress(subprocess.TimeoutExpired):
                 hook.wait(_GRACE_S)
-        say(f"--on-end was ended: {why}")
+        say(f"--on-end was terminated: {why}")
     elif code := hook.returncode:
         say(f"--on-end failed with exit code {code if code > 0 else 128 - code}")

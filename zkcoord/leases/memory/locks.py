@@ -133,7 +133,7 @@ class MemoryBackend:
                 del listeners[channel]
 
     def _call_next(self, entry: Entry) -> None:
-        """Keep a free lock for the first in line, and tell it. It leaves the line, so a dead one has only one turn."""
+        """Reserve a free lock for the first waiter, and notify it. It leaves the queue, so a dead one gets one turn."""
         if entry.holder is None and entry.turn is None and entry.line:
             first = entry.line.pop(entry.waiting()[0].owner)
             entry.turn = Claim(first.owner, first.data, clock.now() + TURN_S)

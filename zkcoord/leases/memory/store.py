@@ -23,7 +23,7 @@ from zkcoord.errors import ConfigError
 
 @dataclass
 class Claim:
-    """A hold, or a place in line. It counts until `ends`, a time of `clock.now`."""
+    """A hold, or a place in the queue. It counts until `ends`, a time of `clock.now`."""
 
     owner: str
     data: bytes
@@ -46,7 +46,7 @@ class Entry:
         return self.holder is not None and self.holder.owner == owner
 
     def waiting(self) -> list[Claim]:
-        """Return the line, the oldest first."""
+        """Return the queue, the oldest waiter first."""
         return sorted(self.line.values(), key=lambda one: one.ticket)
 
 

@@ -1,4 +1,4 @@
-"""Classifies the errors of Redis by their codes, and tells the administrator all that a user with few rights needs."""
+"""Classifies the errors of Redis by their codes, and lists the permissions that a restricted user needs."""
 
 import re
 
@@ -51,6 +51,6 @@ def missing_rights(user: str, namespace: str) -> str:
     """Return the commands that give a user all that zkcoord needs, and take nothing away."""
     rules = (" ".join(f"+{command}" for command in COMMANDS), f"~{namespace}*", f"&{namespace}*")
     return (
-        "A right is missing. Redis refuses the pattern for keys or channels if the user has them all, which does no"
+        "A permission is missing. Redis refuses the pattern for keys or channels if the user has them all, which does no"
         " harm; ask the administrator to run: " + "\n".join(f"ACL SETUSER {user} {rule}" for rule in rules)
     )

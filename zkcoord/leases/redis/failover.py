@@ -6,7 +6,7 @@ A client that stayed connected would renew its locks there, while others take th
 
 So each renewal asks the sentinels first, and other requests have them asked now and then. A connection that leads
 elsewhere than to the master that they have named fails, and the pool repeats the step on a new one. The sentinels are
-asked on a thread of their own: while they are down or silent, locks go on working with the master that was known.
+asked on a thread of their own: while they are down or unresponsive, locks keep using the last known master.
 """
 
 import threading

@@ -1,4 +1,4 @@
-"""What ``zkcoord doctor`` checks on Redis: eviction, persistence, replicas and rights. It changes nothing."""
+"""What ``zkcoord doctor`` checks on Redis: eviction, persistence, replicas and permissions. It changes nothing."""
 
 from collections.abc import Iterator, Mapping
 from dataclasses import replace

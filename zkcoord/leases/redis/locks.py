@@ -5,7 +5,7 @@ The lock ``/a`` uses these keys:
 
 * ``zkcoord:/a``: the holder's id and data; expires with the lease
 * ``zkcoord:token:/a``: the last fencing token; expires a day after the last renewal, or `RELEASED_S` after a release
-* ``zkcoord:next:/a``: the id of the next in line. Clients without the line know only this
+* ``zkcoord:next:/a``: the id of the next waiter. Clients without the queue know only this
 * ``zkcoord:line:/a``: the ids of the waiters, sorted by their tickets
 * ``zkcoord:waiters:/a``: by id, when its place expires, when it last asked, its lease and its data
 
@@ -15,7 +15,7 @@ there, so tokens rise even if the clock is set back.
 In a cluster, the path is a hash tag: ``zkcoord:{/a}``. A script cannot reach a floor in another slot, so there each
 token stays for a day.
 
-A release calls the next in line on the channel of its process, ``zkcoord:wake:…``.
+A release notifies the next waiter on the channel of its process, ``zkcoord:wake:…``.
 """
 
 from __future__ import annotations

@@ -220,7 +220,8 @@ class Servers:
             if isinstance(error, MISTAKES):
                 raise error
         causes = [
-            f"server {number}: {describe(error) if error else 'silent'}" for number, error in errors.items()
+            f"server {number}: {describe(error) if error else 'no answer'}"
+            for number, error in errors.items()
         ]
         failure = NoMajorityError(f"no majority of {len(self._all)} Redis servers: {'; '.join(causes)}")
         verdicts = [server.store.classify(error) for server, error in dict(found.errors).items()]

@@ -1,5 +1,5 @@
 """
-`RedlockBackend`: locks on a majority of independent Redis servers, with the keys and the line of `redis`.
+`RedlockBackend`: locks on a majority of independent Redis servers, with the keys and the queue of `redis`.
 
 An acquire has two rounds. First each server votes for its oldest waiter, and proposes a token. Then the winner writes
 the largest token back, which turns its votes into the lease. A server accepts only a token above its last one, and any

@@ -141,8 +141,8 @@ class TrackedLocks:
     """
     The `Finder` of Redis. It has one more connection to each node, on which the node reports changed keys.
 
-    The reports wait there until the next look. If a connection breaks, or the server closes it because too many have
-    piled up, the next look begins again with a scan. A server that refuses to report is scanned at each look.
+    The reports wait there until the next poll. If a connection breaks, or the server closes it because too many have
+    piled up, the next poll begins again with a scan. A server that refuses to report is scanned at each poll.
     """
 
     def __init__(self, backend: Backend[Any], prefix: str) -> None:

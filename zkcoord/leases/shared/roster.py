@@ -71,7 +71,7 @@ def want_of(rule: Rule) -> str:
 
 
 def match_of(rule: Rule) -> str:
-    """Return a text that stands only in those rosters that a member may join."""
+    """Return a string that occurs only in those rosters that a member may join."""
     if not rule.weight:
         return _READ_WRITE
     return _SEMAPHORE if rule.limit is None else f'{_SEMAPHORE}"permits":{rule.limit},'

@@ -88,7 +88,7 @@ class Bridge:
         self._heard.put(None)
 
     def close(self) -> None:
-        """Close the connection, also on a silent network."""
+        """Close the connection, even if the network is unresponsive."""
         closing = asyncio.run_coroutine_threadsafe(self._close(), self._loop)
         if threading.current_thread().name != _THREAD:  # a finalizer can run on any thread
             closing.result(_CLOSE_S)

@@ -1,5 +1,5 @@
 """
-Classifies the errors of PostgreSQL, MySQL and SQLite: by SQLSTATE or error number, since servers translate their texts.
+Classifies the errors of PostgreSQL, MySQL and SQLite: by SQLSTATE or error number, since servers translate messages.
 
 Text decides only where there is no telling code. libpq reports none for a failed connect, poolers use one code for all
 their errors, and drivers have none for the settings that they refuse themselves.

@@ -1,4 +1,4 @@
-"""What ``zkcoord doctor`` checks in a database: rights, persistence, poolers and connections. It changes nothing."""
+"""What ``zkcoord doctor`` checks in a database: privileges, persistence, poolers and connections. It changes nothing."""
 
 from collections.abc import Iterator
 from typing import Any
@@ -62,7 +62,7 @@ def _of_postgres(connection: Session) -> Iterator[Finding]:
         yield Finding(
             "note",
             "pooler",
-            "a pooler stands in between: locks are safe, but slower, and waiters poll instead of being woken",
+            "the connection goes through a pooler: locks are safe, but slower, and waiters poll instead of being woken",
         )
     else:
         yield Finding("ok", "pooler", "none: a release wakes the next waiter")
@@ -78,7 +78,9 @@ def _of_mysql(connection: Session) -> Iterator[Finding]:
     yield _persistence(["set innodb_flush_log_at_trx_commit = 1"] * (int(flush) in (0, 2)))
     if int(session) != connection.server_id:
         yield Finding(
-            "note", "pooler", "a proxy stands in between: it must send writes and locking reads to one server"
+            "note",
+            "pooler",
+            "the connection goes through a proxy: it must send writes and locking reads to one server",
         )
     else:
         yield Finding("ok", "pooler", "none was noticed")

@@ -7,9 +7,9 @@ Each statement is its own transaction, so any connection pooler works.
 PostgreSQL, a transaction that has read the row with ``FOR KEY SHARE`` therefore blocks new holders, but not renewals.
 It comes first in that index, so that old rows are found without reading the whole table.
 
-A waiter is a row, too, so that the line needs no other table or right. Its `name` is ``~`` and its id, `until` says
+A waiter is a row, too, so the queue needs no other table or privilege. Its `name` is ``~`` and its id, `until` says
 when it expires, and `next_until` is its ticket. Its `token` is a negative hash of the lock's name, by which the index
-finds the line. The line only decides whose turn it is: the lock's own row keeps holders apart.
+finds the queue. The queue only decides whose turn it is: the lock's own row keeps holders apart.
 
 An acquire, in statements that all databases have (`_take_or_wait`):
 
@@ -23,7 +23,7 @@ An acquire, in statements that all databases have (`_take_or_wait`):
    know only that column.
 
 PostgreSQL has shortcuts. ``grab`` does steps 1 and 2 for a newcomer in one statement, and ``claim`` for a waiter. If
-``grab`` fails, ``enter`` gets in line *before* the survey. A release notifies the first in line, and would notify
+``grab`` fails, ``enter`` joins the queue *before* the survey. A release notifies the first waiter, and would notify
 nobody if it came between a survey and a later ``join``. This way, either the release sees the waiter, or the survey
 sees the release.
 

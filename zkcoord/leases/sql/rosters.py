@@ -238,7 +238,7 @@ def _parts(kind: str, size: int) -> dict[str, str]:
         return f"concat({', '.join(parts)})" if own is _OF_MYSQL else f"({' || '.join(parts)})"
 
     def filled(text: str, token: str = "{new_token}") -> str:
-        """Return the expression for a text whose placeholders are replaced."""
+        """Return the expression for a string whose placeholders are replaced."""
         for mark, number in ((NEW_TOKEN, token), (EXPIRY, "{expiry}")):
             text = f"replace({text}, '{mark}', {number if own is _OF_MYSQL else f'CAST({number} AS TEXT)'})"
         return text

@@ -1,4 +1,4 @@
-"""zkcoord's tables: creates them, or tells the administrator all that a user with few rights needs."""
+"""zkcoord's tables: creates them, or lists the privileges that a restricted user needs."""
 
 import re
 from contextlib import suppress
@@ -98,7 +98,7 @@ def _grants(user: str, schema: str, prefix: str, is_postgres: bool) -> list[str]
 
 
 def _ask_for(statements: list[str]) -> str:
-    return "A right is missing, so ask the administrator to run: " + "\n".join(
+    return "A privilege is missing, so ask the administrator to run: " + "\n".join(
         f"{one};" for one in statements
     )
 

@@ -55,7 +55,7 @@ _engines: dict[tuple[Any, str], Any] = {}
 
 
 def engine_of(url: Any) -> Any:
-    """Return an engine for a text or SQLAlchemy's ``URL``, which is used only for its driver and settings."""
+    """Return an engine for a string or SQLAlchemy's ``URL``, which is used only for its driver and settings."""
     if isinstance(url, str):
         if store_of(url) == "redis":
             raise ConfigError("client is the URL of a Redis server, not of a database: use a RedisLock")

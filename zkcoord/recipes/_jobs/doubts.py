@@ -25,5 +25,5 @@ def doubt(name: str) -> str | None:
     rest, times = re.subn(_TIMES, "", text)
     is_of_time = times or re.search(_WORDS, rest) or difflib.get_close_matches(text, _PERIODS, cutoff=0.75)
     if re.search(_CRON, name.lower()) or (is_of_time and not re.search(r"\d", rest)):
-        return "looks like a schedule, but is none that zkcoord reads"
+        return "looks like a schedule, but zkcoord cannot parse it"
     return None

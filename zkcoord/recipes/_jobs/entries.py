@@ -114,7 +114,7 @@ class Run:
             except CalledOff:
                 return
             except TooLate:
-                entry.tell(logging.WARNING, f"{slot.name} is not made up: it is too late for that")
+                entry.tell(logging.WARNING, f"{slot.name} is not caught up: it is too late for that")
                 return
             except (Exception, SystemExit) as error:
                 if is_other_schedule(error, entry.job.path):

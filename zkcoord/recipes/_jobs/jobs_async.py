@@ -333,7 +333,7 @@ class AsyncJob:
         """
         Record that an attempt has failed, as `finish` does, but wait only briefly for a server that refuses.
 
-        `is_urgent`: the next attempt needs no delay. `is_brief`: do not wait for a server that is silent either.
+        `is_urgent`: the next attempt needs no delay. `is_brief`: do not wait for an unresponsive server either.
         """
         values = self._ended(turn, State.FAILED, error, urgent=is_urgent or None)
         try:

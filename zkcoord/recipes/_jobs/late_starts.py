@@ -24,7 +24,7 @@ def unexplained(path: str, slot: Slot, allowed_s: float, last: Attempt | None) -
     if last and abs(slot.asked - last.asked) <= punctual_s:
         return None
     schedule, zone = schedule_text(slot.every, slot.plan), os.environ.get("CRON_TZ")
-    doubt = "Has the timer other times, another time zone, or other numbers for weekdays (here, 1 is Monday)?"
+    doubt = "Does the timer use other times, another time zone, or other numbers for weekdays (here, 1 is Monday)?"
     if zone and slot.plan and zone != slot.plan.zone:
         doubt = f"If the timer follows the variable CRON_TZ, begin the slot with CRON_TZ={zone}."
     return (

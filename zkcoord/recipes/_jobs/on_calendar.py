@@ -1,4 +1,4 @@
-"""Reads systemd's ``OnCalendar`` texts, such as "Mon..Fri 07:00" or "daily". Times are in seconds since 1970."""
+"""Reads systemd's ``OnCalendar`` strings, such as "Mon..Fri 07:00" or "daily". Times are in seconds since 1970."""
 
 import re
 from datetime import UTC, datetime, tzinfo
@@ -22,9 +22,9 @@ _FAR = datetime(2150, 1, 1, tzinfo=UTC)
 
 def read(text: str) -> tuple[str, str | None] | None:
     """
-    Return a text without its zone, and the zone; None if the text is a name.
+    Return the expression without its zone, and the zone; None if `text` is a name.
 
-    Earlier releases took all these texts for names. A name that got no warning there stays a name.
+    Earlier releases took all these strings for names. A name that got no warning there stays a name.
     """
     if not doubt(text):
         return None
@@ -84,7 +84,7 @@ def _checked(text: str) -> tuple[str, str | None]:
     try:
         next(BaseIterator(written.removeprefix(_PREFIX).strip(), _FAR))
     except (OnCalendarError, ValueError) as error:
-        raise ConfigError(f"slot {text!r} is no valid OnCalendar text: {str(error).lower()}") from None
+        raise ConfigError(f"slot {text!r} is not a valid OnCalendar string: {str(error).lower()}") from None
     except StopIteration:
         raise ConfigError(
             f"slot {text!r} does not repeat: for a single run, give a name with --slot-name or SlotName()"

@@ -2,7 +2,7 @@
 The pauses of a job: which starts they stop, and when the job is expected again. No I/O.
 
 They have a record of their own, since the holder of the lock rewrites that of the job, and earlier releases drop the
-fields that they do not know. Pauses stay there after their end, so that their runs are neither missing nor made up.
+fields that they do not know. Pauses stay there after their end, so their runs are neither missing nor caught up.
 """
 
 import math

@@ -61,7 +61,7 @@ def check_slot(slot: object, tell: Callable[[str], None] = warn) -> str:
         tell(f"slot {text!r} {why}, so it counts as a name and runs only once: {ADVICE}")
     elif on_calendar.is_unread(text):
         tell(
-            f"slot {text!r} counts as a name and runs only once: write an OnCalendar text with its date, as"
+            f"slot {text!r} counts as a name and runs only once: write an OnCalendar string with its date, as"
             " 'Mon..Fri *-*-* 09:00'; if a name is meant, say so with --slot-name or SlotName()"
         )
     return text
@@ -69,7 +69,7 @@ def check_slot(slot: object, tell: Callable[[str], None] = warn) -> str:
 
 def _text(slot: object) -> str:
     if not isinstance(slot, str) or not slot or (len(slot) > LONGEST_SLOT and not _is_joined(slot)):
-        raise ConfigError(f"slot must be text of 1 to {LONGEST_SLOT} characters, not {slot!r:.80}")
+        raise ConfigError(f"slot must be a string of 1 to {LONGEST_SLOT} characters, not {slot!r:.80}")
     return slot
 
 

@@ -96,8 +96,8 @@ def slot_at(name: str, now: datetime, local_zone: str | None = None) -> Slot:
     Return the slot for a schedule or a name.
 
     Args:
-        name: "minute" and "hour" are counted in UTC, so that none is lost when summer time ends. "day" is the local
-            date: a UTC day would lose a run each spring. Text that is no schedule is the slot's own name.
+        name: "minute" and "hour" are counted in UTC, so that none is lost when DST ends. "day" is the local
+            date: a UTC day would lose a run each spring. Any other string is the slot's own name.
         now: when the job was started, not when it got the lock; with the local time zone.
         local_zone: replaces this host's time zone.
     """
@@ -336,7 +336,7 @@ def _plan_of(stored: Any) -> Plan | None:
 
 
 def _is_readable(run: Attempt) -> bool:
-    """Return whether texts are texts and times are in range: other programs may have written them."""
+    """Return whether the fields have valid types and ranges: other programs may have written them."""
     numbers: tuple[Any, ...] = run.due, run.asked, run.number, run.began, 0 if run.took is None else run.took
     numbers += run.late or 0, run.retry_at or 0
     texts: tuple[Any, ...] = run.slot, run.host, "" if run.error is None else run.error
@@ -428,7 +428,7 @@ def rescheduled(history: History, schedule: str, now: datetime) -> tuple[History
     is_owed = (history.next_at() or moment) < moment
     plan = slot_at(schedule, datetime.fromtimestamp(last.asked, now.tzinfo)).plan
     if table is None or plan is None:
-        raise ConfigError(f"{schedule!r} is no schedule: write one such as '30 1 * * *', 5m or day")
+        raise ConfigError(f"{schedule!r} is not a schedule: write one such as '30 1 * * *', 5m or day")
     if not is_owed and plan.next_at < moment:
         if table.is_exact:
             passed = replace(table, zone=plan.zone).around(moment)[0]

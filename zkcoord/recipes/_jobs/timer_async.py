@@ -399,6 +399,6 @@ class AsyncTimer:
             return
         if entry.catch_up_s is not None and self._began > planned + entry.catch_up_s:
             if not any(run.slot == slot.name for run in history.runs):
-                entry.tell(logging.WARNING, f"{slot.name} is not made up: it is too late for that")
+                entry.tell(logging.WARNING, f"{slot.name} is not caught up: it is too late for that")
             return
         state.due = state.due or Due(slot, following, clock.now())

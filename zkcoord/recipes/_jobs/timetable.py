@@ -103,7 +103,7 @@ class Timetable:
 
 
 def timetable_of(text: str) -> Timetable | None:
-    """Return the times at which the slots of a text begin on this host; None if the text is a name."""
+    """Return the times at which the slots of a schedule begin on this host; None if it is a name."""
     table = parse(text)
     if table and table.text == "day":
         table = replace(table, cron=_MACROS["@daily"], period_s=0.0)
@@ -126,7 +126,7 @@ def joined(texts: Iterable[str]) -> str:
 
 @lru_cache(maxsize=1_024)
 def parse(text: str) -> Timetable | None:
-    """Return the schedule that a text means; None if it is a name. Raises `ConfigError` for a malformed one."""
+    """Return the schedule that a string means; None if it is a name. Raises `ConfigError` for a malformed one."""
     return (_several(text) if ";" in text else None) or _single(text)
 
 
@@ -216,9 +216,11 @@ def _expression(words: list[str]) -> Timetable:
     try:
         next(CronSim(cron, datetime(2000, 1, 1)))
     except CronSimError as error:
-        raise ConfigError(f"slot {text!r} is no valid cron expression: {str(error).lower()}") from None
+        raise ConfigError(f"slot {text!r} is not a valid cron expression: {str(error).lower()}") from None
     except ValueError:  # Python's limit on the digits of an integer
-        raise ConfigError(f"slot {text!r:.80} is no valid cron expression: a number is too large") from None
+        raise ConfigError(
+            f"slot {text!r:.80} is not a valid cron expression: a number is too large"
+        ) from None
     except StopIteration:
         raise ConfigError(
             f"slot {text!r} is never due: no date has this day-of-month and day-of-week"
