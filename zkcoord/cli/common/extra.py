@@ -1,0 +1,13 @@
+"""Explains that a package of the extra ``cli`` is not installed."""
+
+from zkcoord.cli.common.stderr import say
+
+_PACKAGES = ("click", "rich")
+
+
+def report_missing_extra(error: Exception) -> bool:
+    """Say what to install if `error` is the failed import of one of these packages, and return whether it is."""
+    is_missing = isinstance(error, ModuleNotFoundError) and (error.name or "").partition(".")[0] in _PACKAGES
+    if is_missing:
+        say("the command line needs: pip install --upgrade click rich")
+    return is_missing
