@@ -86,12 +86,11 @@ class Admission:
         self._brief = 0
         self._answered_at: float | None = None
         self._is_said = False
-        self._zxid = 0  # the newest one of a session that was just given up
+        self._zxid = 0  # the newest zxid of a session that was just given up
         self._has_given_up = False  # whether a session was given up since the last served request
-        self._served_at: float | None = None  # the last answer in the current session
-        self._unserved_since: float | None = (
-            None  # None unless a fruitless attempt may have renewed the session
-        )
+        self._served_at: float | None = None  # the time of the last answer in the current session
+        # This is set only while a connection attempt without a served request may have renewed the session.
+        self._unserved_since: float | None = None
 
     @property
     def refusal(self) -> Refusal | None:

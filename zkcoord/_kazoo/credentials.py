@@ -98,7 +98,7 @@ def _acl(name: str, text: str) -> ACL:
         raise ConfigError(
             f"{name}: write SCHEME:ID:PERMISSIONS, as in digest:user:HASH:cdrwa; HASH is not the password"
         )
-    # Some commands do not need kazoo.
+    # This import is late because some commands do not need kazoo.
     from kazoo.security import make_acl
 
     identity = identity.lower() if scheme == "world" else identity

@@ -28,7 +28,7 @@ AT_ONCE: int = _platform.MSG_DONTWAIT | _platform.MSG_NOSIGNAL
 #: In these states, kazoo fails a new request at once.
 _REFUSING = (KeeperState.AUTH_FAILED, KeeperState.CLOSED, KeeperState.EXPIRED_SESSION)
 
-#: Behind so many queued requests, wake-ups are sent in bulk. Some hundred single bytes fill kazoo's socket, and then
+#: With this many requests queued, wake-ups are sent in bulk. A few hundred single bytes fill kazoo's socket, and then
 #: its own ``stop()`` could block forever.
 _MOST_SINGLE_WAKES = 64
 

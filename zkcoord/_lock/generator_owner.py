@@ -22,7 +22,7 @@ from types import FrameType
 
 from zkcoord._lock.identity import Owner, new_key
 
-#: By the key of a thread or task: the generators whose locks it may re-enter now, the innermost last. Usually empty.
+#: Maps each thread or task to the generators whose locks it may re-enter now, the innermost last. It is usually empty.
 advancing: dict[str, list["GeneratorOwner"]] = {}
 
 #: The plain generators whose last value was taken in this context, the newest first. Some may have gone on since.

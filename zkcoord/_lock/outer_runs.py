@@ -61,9 +61,8 @@ def deadlock(path: str, limit_s: float | None) -> AlreadyHeldError:
 
 def outer_locks() -> list[str]:
     """Return the locks of the surrounding `run` commands, outermost first; none in a daemon that outlives them."""
-    if (
-        NAMES_VARIABLE not in os.environ or _platform.IS_WINDOWS
-    ):  # Windows has no `run`, and signal 0 is Ctrl-C there.
+    # Windows has no `run`, and signal 0 is Ctrl-C there.
+    if NAMES_VARIABLE not in os.environ or _platform.IS_WINDOWS:
         return []
     try:
         with suppress(PermissionError):  # `run` belongs to another user

@@ -53,7 +53,8 @@ class Block:
 
     # Most blocks are never told to end. With these defaults, they cost a free lock nothing.
     _is_open = True
-    _messages: tuple[object, ...] = ()  # of the cancellations that count as this block's; empty until `end`
+    # The messages of the cancellations that count as this block's. There are none until `end` is called.
+    _messages: tuple[object, ...] = ()
     _requests = 0  # how many cancellations `close` has to take back
     _spared_until = math.inf
     _repeats = 0
@@ -159,7 +160,7 @@ class Block:
         handled = list(_handled_by(self._task))
         if any(isinstance(error, GrantLostError) and self._has_reported(error) for error in handled):
             return True
-        # The count alone does not tell, because a request can be left behind.
+        # The task's count of cancellations is not enough, because a `TaskGroup` can leave it too high.
         return self._task.cancelling() > self._before and (
             any(block._requests for block in _ending[self._task])
             or any(isinstance(error, asyncio.CancelledError) for error in handled)
@@ -203,7 +204,7 @@ class Relay(asyncio.Future[Any]):
     The waiting task gets its `CancelledError` even if the other one has swallowed it.
     """
 
-    _cancel_requested = False  # as in the future of `asyncio.gather`
+    _cancel_requested = False  # The future of `asyncio.gather` has the same attribute.
 
     def __init__(self, task: asyncio.Task[Any]) -> None:
         super().__init__(loop=task.get_loop())

@@ -58,7 +58,7 @@ class Callbacks:
                     return self._threads > 0
                 self._threads += 1  # |
                 is_counted = True  # |
-            # Not under the lock: `start` waits for the new thread, on which a finalizer may run and call `run`.
+            # Release the lock first: `start` waits for the new thread, on which a finalizer may call `run`.
             name = f"{self._name}-callback-{next(self._names)}"
             is_started = process.start(threading.Thread(target=self._work, name=name, daemon=True))
         finally:

@@ -74,7 +74,7 @@ def sleep(seconds: float) -> None:
     """Let the calling thread sleep."""
     if isinstance(time.sleep, BuiltinFunctionType) or green.is_on():
         time.sleep(seconds)
-    else:  # A test has replaced it for its own code. With a mock, zkcoord's threads would spin or die.
+    else:  # A test has replaced `time.sleep`. With a mock, zkcoord's threads would spin or die.
         threading.Event().wait(seconds)
 
 

@@ -38,7 +38,7 @@ class user_call:
     def __init__(self, *, has_caller: bool = True) -> None:
         self._has_caller = has_caller
         self._callers: set[str] = set()  # the aliases of the connections that were open before the call
-        self._untouched: set[str] = set()  # those of them with a transaction
+        self._untouched: set[str] = set()  # the aliases of those connections that are in a transaction
 
     def __enter__(self) -> None:
         for connection in _open_connections():
@@ -200,7 +200,7 @@ def _open_connections() -> list[Any]:
 def _is_usable(connection: Any) -> bool:
     try:
         return bool(connection.is_usable())
-    except Exception:  # Some backends of third parties cannot tell.
+    except Exception:  # Some third-party backends cannot check a connection.
         return not connection.errors_occurred
 
 

@@ -56,7 +56,7 @@ _BACKUP_POLL_S = 0.1
 #: Shortest and longest pause of a waiter that spares connections, in seconds.
 _SHORTEST_SPARING_S, _LONGEST_SPARING_S = 0.2, 3.0
 
-#: Longest wait of an acquire that gives up for the store to take it out of the queue, in seconds.
+#: An acquire that gives up waits at most this many seconds for the store to remove it from the queue.
 _LEAVE_S = 0.1
 
 #: Seconds until the next request after an error.
@@ -75,9 +75,9 @@ class Acquire(Attempt):
 
     is_next: bool = False
     is_exclusive: bool = True
-    _queue: LocalQueue | None = None  # None if it skips the queue
-    _is_alone = False  # whether it has yet to join the queue
-    _has_queued = False  # whether it has waited in this process
+    _queue: LocalQueue | None = None  # None if the acquire skips the local queue
+    _is_alone = False  # whether the acquire has put off joining the local queue
+    _has_queued = False  # whether the acquire has waited in the local queue
     _place = NEWCOMER
     _ahead = 0  # how many waiters were ahead at the last answer
     _notified: int | None = None  # the argument of `wake`, if that was called since the last request began
@@ -118,7 +118,7 @@ class Acquire(Attempt):
             return
         renewer, lease = self.renewer, self.lease
         try:
-            # The only caller of a process needs no queue until it has to wait. Gathered tasks need it for their order.
+            # A process's only caller needs no local queue until it has to wait. Tasks always join it, to keep order.
             self._is_alone = self.loop is None and not renewer.leases and not renewer.queues
             if not (self.is_try or self._is_alone or self._join_local_queue()):
                 yield from self._wait_in_process()
@@ -159,7 +159,7 @@ class Acquire(Attempt):
             renewer.give_back(self.claim[0], self.claim, None)
         elif lease.hold is None:
             lease.end()
-            # Others wait behind its place, so drop that now, and not at the renewer's next check.
+            # Others wait behind this acquire, so remove it from the queue now, not at the renewer's next check.
             if self._place.ticket and lease.id in renewer.leases:
                 with suppress(RuntimeError):  # the system has no thread left
                     lease.tend(clock.now())
@@ -242,7 +242,7 @@ class Acquire(Attempt):
             had_time = self.until - clock.now() > ASK_S / 2
             answer = yield from self._ask()
             now = clock.now()
-            # A lease that is nearly over already is no grant. The next request extends it.
+            # A lease that has nearly expired does not count as a grant. The next request extends it.
             if isinstance(answer, int) and lease.deadline - now > lease.lease_s / 3:
                 return answer
             self._raise_if_final(answer)
@@ -291,9 +291,8 @@ class Acquire(Attempt):
             self._last = self._last if isinstance(self._last, Busy) else answer
             raise self._timed_out()
         if isinstance(answer, ConfigError) and self._last is None:
-            self.lease.is_known = (
-                False  # the server has refused the first request, so there is nothing to drop
-            )
+            # The server has rejected the first request, so the release has nothing to drop.
+            self.lease.is_known = False
         if isinstance(answer, MISTAKES):
             raise answer
         if isinstance(answer, Busy) and answer.owner == SHARED:
@@ -315,7 +314,7 @@ class Acquire(Attempt):
             self._sparing_pause_s(answer, now) if self._spares_connections else self._pause_s(answer, now)
         )
         yield from self.next(now + pause_s if self._notified is None else now)
-        # A lease that was handed over after the last request has begun after `lease_began_at`.
+        # If a release has handed the lock over since the last request, that lease began after `lease_began_at`.
         token = self._notified
         is_fresh = clock.now() < lease.lease_began_at + lease.ask_s and not lease.is_over
         return token if token and is_fresh and isinstance(answer, Busy) and token > answer.newest else None
@@ -340,7 +339,7 @@ class Acquire(Attempt):
             pause_s = max(pause_s, _BACKUP_POLL_S)
         elif self.is_next:
             pause_s = min(pause_s, _BACKUP_POLL_S)
-        elif answer.ahead:  # those near the front of a long queue must not miss their turn
+        elif answer.ahead:  # Waiters near the front of a long queue must not miss their turn.
             crowd = min(crowd, 10 * answer.ahead * len({path for path, _ in waiting}))
         answer_s = now - self.lease.lease_began_at  # a slow store is asked less often
         return min(answer.left_s, max(pause_s, _PAUSE_EACH_S * crowd, answer_s))

@@ -21,21 +21,21 @@ log: EventLog = get_logger("lease")
 #: A server that has answered within so many seconds is not to blame for a caller's timeout.
 _LATELY_S = 0.5
 
-#: While both kinds wait, polls get one turn after so many turns of others. Otherwise a busy process would never poll.
+#: A waiting poll is sent after at most this many other requests. Otherwise a busy process would never poll.
 _POLL_AFTER = 15
 
 
 class Progress(Protocol):
     """What a request waits for: first the `Backlog`, and then the connection on which it runs."""
 
-    #: Until then, the time has passed in this process, and not in a wait for a silent server.
+    #: When the request last made progress. The time before that was spent in this process, not waiting for the server.
     moved_at: float
 
     #: When the server last answered one of the step's own requests; see `note_answer`.
     answered_at: float
 
 
-#: Is told of each answer to the step that runs on a connection; by the id of that connection.
+#: Maps the id of a connection to a function that is called for each answer to the step that runs on it.
 answer_listeners: dict[int, Callable[[], None]] = {}
 
 

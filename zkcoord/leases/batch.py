@@ -85,10 +85,10 @@ class Batch:
         self._room = MOST_STEPS - 1
         self._threads = 1
         self._steps_per_thread = math.ceil(min(1 + waiting, MOST_STEPS) / _THREADS)
-        self._steps_in_thread = 1  # of the thread that was started last
+        self._steps_in_thread = 1  # how many steps run on the thread that was started last
         self._send: Send | None = None
         self._unsent: list[_Question] = []
-        self._answered: deque[threading.Lock] = deque()  # the turns of steps that have their answers
+        self._answered: deque[threading.Lock] = deque()  # Releasing one resumes a step that has its answer.
         self._end = _closed_gate()
 
     def run(self, first: Request) -> None:
@@ -197,7 +197,7 @@ class _Worker:
             self.work()
             self.work = None
             _idle_workers[self] = True
-            # If it is no longer listed, a batch has just taken this worker, and is about to give it work.
+            # If this worker is no longer listed, a batch has just taken it, and is about to give it work.
             if not self.has_work.acquire(timeout=_IDLE_S) and not _idle_workers.pop(self, False):
                 self.has_work.acquire()
 
@@ -224,4 +224,4 @@ def _closed_gate() -> threading.Lock:
 
 
 _idle_workers: dict[_Worker, bool] = {}
-process.in_child(_idle_workers.clear)  # their threads are the parent's
+process.in_child(_idle_workers.clear)  # The workers' threads exist only in the parent.

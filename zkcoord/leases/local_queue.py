@@ -21,10 +21,10 @@ from zkcoord._runtime.mail import remove
 from zkcoord._runtime.mutex import exclusive
 from zkcoord.leases.backend import NEWCOMER, Busy
 
-#: So many acquires of a process wait on the store for one path.
+#: This many acquires of a process wait on the store for one path.
 FEW = 8
 
-#: Most acquires that ask at once in addition to those, while permits are free or only readers hold the lock.
+#: Up to this many more acquires may ask the store while permits are free or only readers hold the lock.
 MOST_FREE = 120
 
 #: A store that has not answered for so many seconds counts as unavailable.
@@ -70,16 +70,16 @@ class LocalQueue:
     answer: Busy | None = None
     refreshed_at: float = float("-inf")
     _is_refreshing = False
-    _free = 0  # for how many more holders the last answer has shown room
+    _free = 0  # how many more holders fit, according to the last answer
     _answer_s = 0.0  # how long the last answer took
     _answered_at = float("-inf")
-    _silent_since: float | None = None  # when the first request began that followed the last answer
-    _error: Exception | None = None  # the last one since the last answer
+    _silent_since: float | None = None  # when the first request after the last answer began
+    _error: Exception | None = None  # the newest error since the last answer
 
     def __init__(self, queues: dict[object, LocalQueue], key: object) -> None:
         self.front: dict[Queued, float] = {}
         self.rest: OrderedDict[Queued, None] = OrderedDict()
-        self._joining: dict[Queued, None] = {}  # those of the front whose first request has not ended
+        self._joining: dict[Queued, None] = {}  # the acquires whose first request has not ended
         self._queues = queues
         self._key = key
 
@@ -160,7 +160,7 @@ class LocalQueue:
             return len(self.front) + next((at for at, other in enumerate(self.rest) if other is acquire), 0)
         return len(self.front)
 
-    # --- what the front learns from the store, for the errors of the rest
+    # --- the store's answers, which also explain the timeouts of acquires that never asked
 
     def note_request(self, acquire: Queued, now: float) -> None:
         """Note that an acquire of the front is about to ask."""
@@ -176,9 +176,8 @@ class LocalQueue:
         self._is_refreshing = False
         self.answer = answer
         self._free = free
-        if (
-            answer.ticket or answer.owner
-        ):  # else a transaction has blocked the request, and the acquire has no place yet
+        # Without a ticket or a holder, a transaction has blocked the request, and the acquire has no place yet.
+        if answer.ticket or answer.owner:
             self._joining.pop(acquire, None)
         self.admit()
 

@@ -21,13 +21,13 @@ class Pace(NamedTuple):
         return min(lease_s / self.renewals, self.longest_renew_s)
 
 
-#: For the locks that users make.
+#: The pace of the locks that users create.
 USUAL = Pace(3)
 
-#: For jobs, leaders and commands, which hold and wait much longer. An outage finds most of a long lease left. A command
-#: gets TERM a third of the lease before its end, so an outage of a third of the lease ends none, with time to spare for
-#: the retry: 5 s for `elect`.
+#: Jobs, leaders and commands hold and wait much longer. They renew more often, so that most of the lease is left when
+#: an outage begins. A command gets TERM a third of the lease before it expires. It therefore survives an outage of a
+#: third of the lease (5 s for `elect`), with time to spare for the retry.
 LONG = Pace(6, 5.0)
 
-#: The same for a process with one lock, on a database that allows few connections.
+#: The same pace for a process with one lock, on a database that allows few connections.
 SPARING = LONG._replace(spares_connections=True)

@@ -78,9 +78,8 @@ class _Function:
 
     def tell(self, level: int, text: str, error: BaseException | None) -> None:
         if error is None or ending_of(error).code:  # not ``sys.exit(0)``
-            with user_call(
-                has_caller=False
-            ):  # Django's mail to the admins evaluates the querysets of a traceback.
+            # Logging may use the database: Django's mail to the admins evaluates the querysets of a traceback.
+            with user_call(has_caller=False):
                 log.log(level, "%s: %s", self.path, text, exc_info=error)
 
 

@@ -183,9 +183,8 @@ def locked(
 
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             wrap = wrap_generator
-            if (
-                "owner" not in options
-            ):  # Each generator is a new owner, so none could use a lock that lingers.
+            # Each generator is a new owner, so none could reuse a lingering lock.
+            if "owner" not in options:
                 make_lock.keywords.pop("linger", None)
         wrapper = functools.wraps(function)(wrap(function, lock_of, busy, grant))
         if grant is not None:

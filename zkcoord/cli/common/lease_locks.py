@@ -34,7 +34,7 @@ class LeaseLook(BaseLook):
         self.server = server
         self.lease_store = server.driver.name
         self._finder: Finder | None = None
-        self._rows: tuple[Row, ...] = ()  # at the last `refresh`
+        self._rows: tuple[Row, ...] = ()  # the result of the last `refresh`
 
     def connect(self) -> None:
         """Wait for the first answer. The reads then get all of ``--timeout``, since loading a driver can be slow."""

@@ -22,8 +22,8 @@ _FILE_WIDTH = 160
 _CHUNK = 500
 _CHUNK_S = 0.5
 
-#: A column is dropped rather than a cell cut below this width; for paths, below the second. One long label is thus no
-#: reason to drop whole columns.
+#: Cells are truncated to this width, and paths to the second, before any column is dropped. So one long label does
+#: not cost a whole column.
 _LONG, _LONG_PATH = 20, 48
 
 #: When cells must be cut, other columns shrink to this width before any path is cut.
@@ -178,9 +178,8 @@ class _Table:
             text, *places = entry.details.splitlines()
             self.details += ["", *wrap(text, self._width), *places]
         for heading, cell in cut_cells.items():
-            if (
-                heading in _PATHS and len(cell) < PATH_LIMIT
-            ):  # Beyond that, the cell is not the full path either.
+            # A cell of `PATH_LIMIT` characters was already truncated, so it has no full path to repeat.
+            if heading in _PATHS and len(cell) < PATH_LIMIT:
                 self.cut_paths[cell.strip()] = None
 
     def _rows(self, entries: list[Entry]) -> list[list[str]]:

@@ -20,7 +20,7 @@ _NOTE = (
 
 _GUARD_NOTE = "# The next line can exit with 1 when all is well. That counts as a failed run, for alerts too."
 
-#: A test in front of the work, or a grep behind it.
+#: Matches a line that begins with a test or ends in a grep, and so may exit with 1 when all is well.
 _GUARD = re.compile(r"^(\[\[?|test|command -v)\s(?!.*(;|\|\|)).*&&|\|\s*[ef]?grep\s[^|;]*$")
 
 #: Commands that prepare or guard a line's work, and so say little about it.

@@ -70,9 +70,8 @@ class CronJob:
 
     @property
     def schedule(self) -> str:
-        return check_slot(
-            [line.schedule for line in self.lines], tell=lambda _: None
-        )  # The reader has warned.
+        # Warnings are dropped here, because they were given when the file was read.
+        return check_slot([line.schedule for line in self.lines], tell=lambda _: None)
 
     def line_at(self, planned: float) -> Line:
         """Return the line whose command runs at a planned time of the job."""
@@ -157,7 +156,7 @@ class _Reader:
         self._variables = Variables()
         self._unused: dict[str, int] = {}  # the numbers of the variables that no command has followed yet
         self._times: dict[Timetable, Times] = {}
-        self._tz_warning = tz_warning()  # until it is given
+        self._tz_warning = tz_warning()  # It is cleared once it has been printed.
         self._named: CronJob | None = None  # by a comment that waits for its line
         self._has_comment = False  # even one that was refused
         self._prose_at = 0  # the number of a comment such as "# Job: clean up", while no name has followed it

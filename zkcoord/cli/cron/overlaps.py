@@ -41,7 +41,7 @@ class Times:
     def overlaps(self, other: "Times") -> bool:
         if self._zone == other._zone:
             return bool(self._minutes & other._minutes and self._days & other._days)
-        # An offset is that of a whole day here, which is wrong for some hours when the clocks change.
+        # This uses one UTC offset for the whole day, which is wrong for a few hours when DST starts or ends.
         return any(self._is_due(moment) and other._is_due(moment) for moment in self._shared_times(other))
 
     def overlaps_at_dst(self, other: "Times") -> bool:
@@ -77,7 +77,7 @@ class Times:
         )
         for (offset, in_force), (other_offset, other_in_force) in offsets:
             whole_days, rest = divmod(other_offset - offset, _DAY_MINUTES)
-            # The later minutes of a day here are on the following day there.
+            # The late minutes of a day in one zone fall on the next day in the other zone.
             for ahead, shift in ((whole_days, rest), (whole_days + 1, rest - _DAY_MINUTES)):
                 if minutes := self._minutes & _lowered(other._minutes, shift):
                     days = self._days & in_force & _lowered(other._days & other_in_force, ahead)

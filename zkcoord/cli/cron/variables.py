@@ -10,7 +10,7 @@ class Variables(Mapping[str, str]):
     def __init__(self) -> None:
         self._values: dict[str, list[tuple[int, str]]] = {}  # each value with the version that has set it
         self._version = 0
-        self._digest = 0  # of all names and values, in any order
+        self._digest = 0  # a hash of all names and values, independent of their order
 
     def updated(self, name: str, value: str) -> "Variables":
         new = Variables()

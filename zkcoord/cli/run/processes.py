@@ -19,10 +19,10 @@ class Process(NamedTuple):
     group: int
     session: int
     name: str = ""
-    began: int = 0  # in clock ticks; it tells a process from a later one with the same id
-    ignored: int = 0  # a bit for each signal
+    began: int = 0  # the start time in clock ticks, which tells a process from a later one with the same id
+    ignored: int = 0  # a bit for each signal that the process ignores
     caught: int = 0
-    status: int = 0  # of a zombie, as `os.waitpid` will give it
+    status: int = 0  # the exit status of a zombie, as `os.waitpid` will return it
 
     def catches(self, number: int) -> bool:
         return bool(self.caught >> (number - 1) & 1)

@@ -53,9 +53,9 @@ class LineStop:
     def __init__(self, pid: int, argv: list[str], number: int) -> None:
         self.status: int | None = None
         self._pid, self._argv, self._number = pid, argv, number
-        self._shells: list[Process] = []  # those that are suspended
-        self._commands: list[Process] = []  # those that got the signal, in the order of their start
-        self._filters: list[Process] = []  # with their descendants
+        self._shells: list[Process] = []  # the suspended shells
+        self._commands: list[Process] = []  # the commands that got the signal, oldest first
+        self._filters: list[Process] = []  # the filters and their descendants
         self._held: list[int] = []  # descriptors that keep the input of the filters open
         self._signaled: list[Process] = []
         self._drop_at: float | None = None

@@ -51,6 +51,7 @@ def missing_rights(user: str, namespace: str) -> str:
     """Return the commands that give a user all that zkcoord needs, and take nothing away."""
     rules = (" ".join(f"+{command}" for command in COMMANDS), f"~{namespace}*", f"&{namespace}*")
     return (
-        "A permission is missing. Redis refuses the pattern for keys or channels if the user has them all, which does no"
-        " harm; ask the administrator to run: " + "\n".join(f"ACL SETUSER {user} {rule}" for rule in rules)
+        "A permission is missing. Redis refuses the pattern for keys or channels if the user has them all, which is"
+        " harmless; ask the administrator to run: "
+        + "\n".join(f"ACL SETUSER {user} {rule}" for rule in rules)
     )

@@ -18,10 +18,10 @@ from zkcoord._runtime import clock
 from zkcoord._runtime.callbacks import Callbacks
 from zkcoord.leases.redis.settings import Address
 
-#: Most seconds between two questions to the sentinels, while requests are sent.
+#: While requests are sent, the sentinels are asked for the master at least this often, in seconds.
 _ASK_EVERY_S = 1.0
 
-#: An answer that is so many seconds old will do for a renewal. Many renewals may be due at once.
+#: A renewal reuses an answer that is at most this many seconds old. Many renewals may be due at once.
 _FRESH_S = 0.05
 
 #: Longest wait of a renewal for the sentinels: in seconds, and as a share of the time that the renewal has.
@@ -60,7 +60,7 @@ class MasterWatch:
         self._answered.wait(self._asked_at + min(_WAIT_S, allowed_s * _WAIT_SHARE) - clock.now())
 
     def _ask(self) -> None:
-        if self._answered.is_set():  # otherwise the last question is still open
+        if self._answered.is_set():  # Otherwise, the previous request to the sentinels is still running.
             self._asked_at = clock.now()
             self._answered = answered = threading.Event()
             is_asked = False

@@ -116,9 +116,8 @@ def _run_in_cluster(cluster: Cluster, script: str, requests: Sequence[_Request])
         for keys in cluster.by_node(by_key):
             found = cluster.on_node(keys[0], partial(_pipeline, script, [by_key[key] for key in keys]))
             answers |= {key: answer for key, answer in zip(keys, found, strict=True) if answer is not None}
-    for key in (
-        by_key.keys() - answers.keys()
-    ):  # This follows a slot that has moved, and raises any other error.
+    # Keys without an answer are read one by one, which follows a moved hash slot and raises any other error.
+    for key in by_key.keys() - answers.keys():
         answers[key] = cluster.on_node(key, partial(_run, script=script, requests=[by_key[key]]))
     return [answers[key][0] for key in by_key]
 

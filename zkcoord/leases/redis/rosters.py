@@ -60,7 +60,7 @@ end
 if data ~= '' then redis.call('hset', members, me, data) end
 return save()
 """
-# ARGV ends in notifications, one to a line: a channel, a space and the message. Users may lack that right, so `pcall`.
+# ARGV ends in notifications, one to a line: a channel, a space and the message. `pcall` ignores a missing permission.
 _NOTIFY = r"""
 for channel, message in string.gmatch(ARGV[#ARGV], '(%S+) ([^\n]+)') do redis.pcall('publish', channel, message) end
 """

@@ -1,5 +1,5 @@
 """
-Reads the URL of a Redis master that Sentinel watches. redis-py has no such URL, so other libraries have invented three::
+Reads the URL of a Redis master that Sentinel watches. redis-py has no such URL, so other libraries invented three::
 
     redis+sentinel://:password@s1:26379,s2:26379/mymaster/0          Prefect, Redis-Sentinel-Url
     redis-sentinel://:password@s1:26379,s2:26379/0#mymaster          Lettuce

@@ -32,7 +32,7 @@ KEPT_US = 400 * 86_400 * 1_000_000
 
 log: EventLog = get_logger("lease")
 
-#: By store and path. They outlast lock objects and connections.
+#: The limits that this process has seen, by store and path. They outlast lock objects and connections.
 _limits = SeenLimits()
 
 

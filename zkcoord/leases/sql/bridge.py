@@ -30,7 +30,7 @@ _TYPES = {str: "::text", int: "::bigint", float: "::float8", bytes: "::bytea", b
 #: By process. A child keeps its parent's, since closing it would disturb the parent.
 _loops: dict[int, asyncio.AbstractEventLoop] = {}
 
-#: Held while a loop starts. By process, so that no child inherits a lock that is held.
+#: A lock that is held while a loop starts. Each process has its own, so that no child inherits a held lock.
 _starting: dict[int, threading.Lock] = {}
 
 

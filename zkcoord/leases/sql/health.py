@@ -1,4 +1,4 @@
-"""What ``zkcoord doctor`` checks in a database: privileges, persistence, poolers and connections. It changes nothing."""
+"""What ``zkcoord doctor`` checks in a database: privileges, persistence, poolers and connections. Nothing changes."""
 
 from collections.abc import Iterator
 from typing import Any

@@ -344,7 +344,7 @@ def _take_or_wait(
     if row is None:
         sweep(connection)
         _run(connection, "make", values)
-        # At once, and not in a later step: the sweeps of other acquires delete a row that was never taken.
+        # Continue in this step, because the cleanup by other acquires deletes a row that was never taken.
         row = next_row(_run(connection, "survey", values))
     if row is None:
         return Busy(0.0, ticket=ticket)  # try again

@@ -56,7 +56,7 @@ def _send(session: Session, statements: list[Statement]) -> list[Result | RunAlo
         if not is_locked(error):
             if classify(error) is Verdict.OUTAGE:
                 raise
-            return [None] * len(statements)  # such as a missing table: each step deals with its own error
+            return [None] * len(statements)  # Each step handles its own error, such as a missing table.
     if len(statements) == 1:
         return [RunAloneError()]
     half = len(statements) // 2

@@ -19,9 +19,9 @@ class Due:
 
     slot: Slot
     following: float  # the next planned time, in seconds since 1970
-    since: float  # when it began to wait, by the monotonic clock
-    is_retry: bool = False  # whether an attempt at it has been made
-    paced_s: float = 0.0  # for how long the timer itself has held it back
+    since: float  # when the run began to wait, by the monotonic clock
+    is_retry: bool = False  # whether the run has had an attempt
+    paced_s: float = 0.0  # for how long the timer itself has delayed the run
 
     def note_wait(self, queued_at: float | None, now: float) -> None:
         """Count the time for which its run, or the poll before that, has waited behind other jobs."""

@@ -45,10 +45,10 @@ class Dispute:
 
     holder: str = ""  # the schedule whose hosts have sent the last heartbeat
     beat_at: float = 0.0
-    beat_s: float = LONGEST_BEAT_S  # until the next heartbeat
+    beat_s: float = LONGEST_BEAT_S  # the seconds until the next heartbeat
     rival: str = ""
     rival_at: float = 0.0  # the next planned time of the rival
-    rival_beat_s: float = LONGEST_BEAT_S  # the `beat_for` the rival
+    rival_beat_s: float = LONGEST_BEAT_S  # the seconds between the heartbeats of the rival schedule
 
     def is_over(self, now: float) -> bool:
         return now > self.rival_at + _LINGER_S
@@ -81,9 +81,9 @@ class Rival:
     """What one timer has seen of a schedule that is not its own."""
 
     def __init__(self, *, is_starting: bool) -> None:
-        self.stored = ""  # that schedule, at the last poll
+        self.stored = ""  # the job's schedule at the last poll
         self._is_starting = is_starting
-        self._beat_at = 0.0  # of the last heartbeat that it has seen
+        self._beat_at = 0.0  # the time of the last heartbeat that this timer has seen
         self._polled_at = 0.0
         self._silent_s = 0.0
         self._expected_at = 0.0  # when the stored schedule has its next run

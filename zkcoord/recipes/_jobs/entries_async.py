@@ -148,9 +148,8 @@ class AsyncRun:
             loop.call_off()
 
     def _on_answer(self) -> None:
-        self.hung_at = (
-            math.inf
-        )  # Each attempt comes after a read, and must not inherit the limit of the one before.
+        # Each attempt follows a read, and must not inherit the time limit of the previous attempt.
+        self.hung_at = math.inf
         if not self.is_answered:
             self.is_answered = True
             self._on_progress(self)

@@ -12,10 +12,10 @@ from typing import Generic, TypeVar
 
 T = TypeVar("T")
 
-#: Most starts that wait for their first answer.
+#: At most this many starting jobs wait for their store's first answer at a time.
 MOST_STARTING = 16
 
-#: If none of them is answered for this many seconds, others may start: those may have a store that does answer.
+#: If none of them gets an answer for this many seconds, more jobs may start, since those may use another store.
 STALLED_S = 1.0
 
 

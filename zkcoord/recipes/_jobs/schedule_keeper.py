@@ -31,7 +31,7 @@ class ScheduleKeeper:
         self._tell = tell
         self._record = Record(f"{job.path}/{disputes.NAME}", RECIPE)
         self._is_starting = True
-        self._rival: Rival | None = None  # while the job has another schedule
+        self._rival: Rival | None = None  # It is set while the job has another schedule.
         self._warned_of: str | None = None
         self._slots: tuple[Slot, Slot] | None = None
 
@@ -65,7 +65,8 @@ class ScheduleKeeper:
             return standing or Standing(False, history, min(_BUSY_S, dispute.beat_s))
 
         if (noted := dispute.with_rival(own, upcoming.asked, gap_s)) != dispute:
-            self._put(found, noted, deadline)  # If a heartbeat comes first, the next poll notes the rival.
+            # If a heartbeat overtakes this write, the next poll records the rival schedule.
+            self._put(found, noted, deadline)
         if self._warned_of != stored:
             self._warned_of = stored
             self._tell(

@@ -26,7 +26,7 @@ class Standing:
 
     is_own: bool  # whether the job has this timer's schedule
     history: History
-    again_s: float | None = None  # until the next poll; None = none is needed
+    again_s: float | None = None  # the seconds until the next poll; None = no poll is needed
     former: Rival | None = None  # what this timer saw of the former schedule, if the job has just got its own
     unfinished: Slot | None = None  # a slot of the former schedule that may need a retry
 
@@ -43,7 +43,7 @@ class AsyncScheduleKeeper:
         self._tell = tell
         self._record = Record(f"{job.path}/{disputes.NAME}", RECIPE)
         self._is_starting = True
-        self._rival: Rival | None = None  # while the job has another schedule
+        self._rival: Rival | None = None  # It is set while the job has another schedule.
         self._warned_of: str | None = None
         self._slots: tuple[Slot, Slot] | None = None
 
@@ -77,9 +77,8 @@ class AsyncScheduleKeeper:
             return standing or Standing(False, history, min(_BUSY_S, dispute.beat_s))
 
         if (noted := dispute.with_rival(own, upcoming.asked, gap_s)) != dispute:
-            await self._put(
-                found, noted, deadline
-            )  # If a heartbeat comes first, the next poll notes the rival.
+            # If a heartbeat overtakes this write, the next poll records the rival schedule.
+            await self._put(found, noted, deadline)
         if self._warned_of != stored:
             self._warned_of = stored
             self._tell(

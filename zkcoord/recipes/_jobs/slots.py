@@ -194,9 +194,8 @@ class Attempt:
     error: str | None = None  # its last lines, if the caller keeps them
     # The next two are for monitoring. Releases before 0.4.0 neither write nor keep them.
     late: float | None = None  # seconds by which its host starts late on purpose
-    retry_at: float | None = (
-        None  # after a failure; 0 = no host is waiting to retry, None = no attempt is left
-    )
+    # The time of the next attempt after a failure; 0 = no host is waiting to retry, None = no attempt is left.
+    retry_at: float | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -410,9 +409,8 @@ def check_schedule(path: str, slot: Slot, history: History) -> str | None:
         )
     if all(simple) and (slot.every == history.every or not (history.plan and history.plan.is_fixed)):
         return text
-    error = ConfigError(
-        f"not run: {text}"
-    )  # Not a subclass: programs and their logs see the name of the class.
+    # The error is not a subclass, because programs and their logs see the name of its class.
+    error = ConfigError(f"not run: {text}")
     vars(error)["_other_schedule_at"] = path
     raise error
 

@@ -52,7 +52,7 @@ class _JobState:
         self.hung: list[Run] = []
         self.poller: Any = None
         self.poll_at = math.inf
-        # Since when a run and a poll have waited for the pace; None = none is waiting.
+        # These say since when the limit on concurrent starts has delayed a run and a poll; None = not delayed.
         self.run_queued_at: float | None = None
         self.poll_queued_at: float | None = None
 
@@ -187,9 +187,8 @@ class Timer:
     # --- runs
 
     def _queue_due_runs(self, agenda: Agenda) -> None:
-        slots: dict[
-            str, Slot
-        ] = {}  # Thousands of jobs may share a schedule, and an event loop may be waiting.
+        # Each schedule's slot is computed once: thousands of jobs may share it, and an event loop may be waiting.
+        slots: dict[str, Slot] = {}
         for number, planned, following in agenda.due(clock.wall()):
             state = self._states[number]
             schedule = state.entry.schedule
@@ -235,7 +234,7 @@ class Timer:
         due.note_wait(state.run_queued_at, clock.now())
         if len(state.hung) < MOST_HUNG:
             run = Run(state.entry, due, self._stopped, partial(self._post, self._on_progress, start))
-            state.run = run  # Before the worker starts, so that `call_off` finds it.
+            state.run = run  # Set this before the worker starts, so that `call_off` finds the run.
             try:
                 run.worker = spawn(self._take_part, start, run)
             except RuntimeError:
@@ -329,7 +328,7 @@ class Timer:
             state.is_in_outage = True
             self._end_poll(start, AGAIN_S)
             return
-        # Such as a path that another recipe uses. Each planned time tries again, and reports its own error.
+        # Another recipe may use the path, for example. Each planned time tries again, and reports its own error.
         state.entry.report("cannot be scheduled", error)
         self._end_poll(start, None)
         if state.is_known and not state.may_run:
