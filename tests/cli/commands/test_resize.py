@@ -2,7 +2,7 @@
 
 import pytest
 
-from zkcoord import ZkLock, ZkSemaphore
+from zkcoord import SqlSemaphore, ZkLock, ZkSemaphore
 from zkcoord.cli.app import run
 from zkcoord.cli.common import exit_codes
 
@@ -26,3 +26,13 @@ def test_a_lock_does_not_become_a_semaphore(hosts, coordinator, path, capsys):
     with ZkLock(path, client=coordinator):
         assert exit_codes.USAGE == run(["resize", path, "2", "--hosts", hosts])
     assert "choose another path" in capsys.readouterr().err
+
+
+def test_first_deployment_creates_the_sqlite_file(tmp_path):
+    url = f"sqlite:///{tmp_path}/locks.db"
+
+    assert exit_codes.USAGE == run(["resize", "/pool", "--remove", "--hosts", url])
+    assert [] == list(tmp_path.iterdir())
+
+    assert exit_codes.OK == run(["resize", "/pool", "2", "--hosts", url])
+    assert 2 == SqlSemaphore("/pool", permits=None, client=url).available()

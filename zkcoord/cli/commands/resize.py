@@ -41,7 +41,7 @@ def resize(settings: Settings, path: str, permits: int | None, remove: bool) -> 
     """
     if remove == (permits is not None):
         raise click.UsageError("give either PERMITS or --remove")
-    with acting(settings) as look:
+    with acting(settings, may_create=not remove) as look:
         old = look.limit_of(path)
         if permits is None:
             return _remove(look, path, old)

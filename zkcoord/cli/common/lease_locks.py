@@ -28,9 +28,17 @@ _BATCH = 450
 class LeaseLook(BaseLook):
     """Does not connect before its first use. Close it after `refresh`."""
 
-    def __init__(self, settings: Settings, server: LeaseServer, begin: Callable[[], object] = bool) -> None:
+    def __init__(
+        self,
+        settings: Settings,
+        server: LeaseServer,
+        begin: Callable[[], object] = bool,
+        *,
+        may_create: bool = False,
+    ) -> None:
         super().__init__(settings, server, begin)
-        server.driver.check_exists(server.client)
+        if not may_create:
+            server.driver.check_exists(server.client)
         self.server = server
         self.lease_store = server.driver.name
         self._finder: Finder | None = None

@@ -10,24 +10,27 @@ from zkcoord.cli.common.options import Settings
 
 
 @contextmanager
-def looking(settings: Settings) -> Iterator[BaseLook]:
-    """As `reading`, for a command that works on every store."""
+def looking(settings: Settings, *, may_create: bool = False) -> Iterator[BaseLook]:
+    """As `reading`, for a command that works on every store. A missing SQLite file is an error unless `may_create`."""
     if settings.driver.has_znodes:
         with reading(settings) as look:
             yield look
         return
     from zkcoord.cli.common.lease_locks import LeaseLook
 
-    with patience(settings) as begin, closing(LeaseLook(settings, make_server(settings), begin)) as leases:
+    with (
+        patience(settings) as begin,
+        closing(LeaseLook(settings, make_server(settings), begin, may_create=may_create)) as leases,
+    ):
         leases.connect()
         with leases.explaining_timeout():
             yield leases
 
 
 @contextmanager
-def acting(settings: Settings) -> Iterator[BaseLook]:
+def acting(settings: Settings, *, may_create: bool = False) -> Iterator[BaseLook]:
     """As `looking`, for a command that may ask or print at any time. Connecting does not shorten its deadline."""
-    with looking(settings) as look:
+    with looking(settings, may_create=may_create) as look:
         look.begin()
         look.restart()
         yield look
