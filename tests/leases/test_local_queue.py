@@ -289,6 +289,51 @@ def test_tasks_of_a_stopped_loop_keep_no_thread_waiting(virtual, lock, kind):
         assert not any(task.done() for task in tasks)
 
 
+@each_kind
+def test_task_that_moves_up_as_its_loop_stops_keeps_no_thread_waiting(virtual, lock, kind):
+    """That task has not asked the store, so the process has no lease that would need the renewer."""
+
+    async def start():
+        tasks = [asyncio.create_task(lock(kind, is_async=True).acquire()) for _ in range(2)]
+        await asyncio.sleep(0)
+        tasks[0].cancel()
+        await asyncio.sleep(0)
+        asyncio.get_running_loop().stop()
+
+    with asyncio.Runner() as runner:
+        runner.get_loop().call_soon(runner.get_loop().create_task, start())
+        runner.get_loop().run_forever()
+        virtual.sleep(0.2)
+        assert lock(kind).acquire(timeout=20.0).release()
+
+
+@each_kind
+def test_waiter_whose_admission_is_interrupted_keeps_nobody_waiting(
+    virtual, lock, crowd, held_elsewhere, kind
+):
+    """Ctrl-C comes when the waiter is in the front, but has not been told."""
+    grant = held_elsewhere(kind)
+    first = lock(kind)
+    interrupted = in_thread(first.acquire)
+    virtual.sleep(0.01)
+    _, granted = crowd(kind)
+    (queue,) = first._renewer().queues.values()
+    following = next(iter(queue.rest))
+
+    def interrupt(event):
+        del following.post
+        raise KeyboardInterrupt
+
+    following.post = interrupt
+    first.cancel()
+    virtual.sleep(1.0)
+    with pytest.raises(KeyboardInterrupt):
+        interrupted.result(1.0)
+    grant.release()
+    virtual.sleep(20.0)
+    assert [*range(CROWD)] == granted
+
+
 # --- acquires that must not wait behind the others
 
 

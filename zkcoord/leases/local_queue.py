@@ -80,6 +80,7 @@ class LocalQueue:
         self.front: dict[Queued, float] = {}
         self.rest: OrderedDict[Queued, None] = OrderedDict()
         self._joining: dict[Queued, None] = {}  # the acquires whose first request has not ended
+        self._asleep: dict[Queued, None] = {}  # those that have moved up, and have not been told yet
         self._queues = queues
         self._key = key
 
@@ -110,6 +111,7 @@ class LocalQueue:
 
     def admit(self) -> None:
         """Move acquires to the front while there is room."""
+        self._tell_moved_up()  # Ctrl-C may have interrupted an earlier call
         while self.rest:
             now, front = clock.now(), dict(self.front).items()
             # The tasks of an event loop that is blocked or stopped lose their turn, as they do on the store.
@@ -126,7 +128,12 @@ class LocalQueue:
             if joining and any(acquire.is_exclusive for acquire in (following, *joining)):
                 return
             self._move_up(following, now)
-            following.post(None)
+            self._tell_moved_up()
+
+    def _tell_moved_up(self) -> None:
+        for acquire in list(self._asleep):
+            acquire.post(None)
+            self._asleep.pop(acquire, None)
 
     def _following(self, now: float, stalled: set[object]) -> Queued | None:
         """
@@ -151,6 +158,7 @@ class LocalQueue:
     def _move_up(self, acquire: Queued, now: float) -> None:
         if acquire in self.rest:  # |
             self._joining[acquire] = None  # |
+            self._asleep[acquire] = None  # |
             self.front[acquire] = now  # |
             del self.rest[acquire]  # |
 
