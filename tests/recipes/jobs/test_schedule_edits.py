@@ -121,6 +121,27 @@ def test_old_hosts_keep_their_run_if_a_deployment_is_withdrawn(fleet, old, new):
     assert ([f"{old}:00"], []) == (fleet.began(), alarms)
 
 
+@pytest.mark.parametrize("remedy", ["restart", "reschedule"])
+def test_operator_ends_the_alarm_after_a_deployment_that_ran_and_was_withdrawn(fleet, memory, remedy):
+    alarms, host = fleet.watch(60), fleet.host(daily(13))
+    fleet.until("12:01")
+    withdrawn = fleet.host("5m")
+    fleet.until("12:06")
+    withdrawn.stop()
+    fleet.until("12:15")
+    assert alarms  # The store looks as if all hosts had died.
+
+    if remedy == "restart":
+        host.stop()
+        fleet.host(daily(13))
+    else:
+        assert 0 == run(["--hosts", memory.url, "reschedule", "--slot", daily(13), "/a"])
+    fleet.until("12:16")
+    alarms.clear()
+    fleet.until("13:01")
+    assert (["12:05", "13:00"], []) == (fleet.began(), alarms)
+
+
 @pytest.mark.parametrize(("old", "new"), [(13, 14), (14, 13)])
 def test_old_host_that_restarts_during_a_deployment_costs_no_run(fleet, caplog, old, new):
     alarms, host = fleet.watch(600), fleet.host(daily(old))
