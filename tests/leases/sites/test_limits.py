@@ -113,3 +113,22 @@ def test_a_lost_limit_is_restored_by_a_process_that_has_seen_it(anywhere, path, 
 def test_a_limit_that_was_never_seen_is_not_made_up(anywhere, path):
     with pytest.raises(ConfigError, match="no limit is recorded"):
         semaphore(anywhere, path).acquire()
+
+
+def test_resize_names_the_holders_that_a_smaller_limit_hides(anywhere, path, zkcoord):
+    pool = semaphore(anywhere, path, 3)
+    with pool.acquire() as first:
+        second = in_thread(lambda: semaphore(anywhere, path).acquire()).result(PATIENCE_S)
+        fitting = zkcoord("resize", path, "2")[2]
+        code, _, err = zkcoord("resize", path, "1")
+        states = column(zkcoord("holders", path)[1], "STATE")
+        second.release()
+
+    assert (0, "zkcoord: the limit was 3, and is now 2\n") == (code, fitting)
+    if "://" in anywhere:
+        assert (["holds", "holds"], "zkcoord: the limit was 2, and is now 1\n") == (states, err)
+    else:
+        assert ["holds", "waits"] == states
+        assert f"(token {second.token})" in err
+        assert f"(token {first.token})" not in err
+        assert f"zkcoord resize {path} 2" in err

@@ -1,15 +1,21 @@
 """`zkcoord resize`: set or remove the limit of a semaphore."""
 
 import shlex
+from contextlib import suppress
 
 import click
 
+from zkcoord._lock.members import Member
 from zkcoord.cli.common import exit_codes
 from zkcoord.cli.common.look import BaseLook
 from zkcoord.cli.common.looking import acting
 from zkcoord.cli.common.options import Settings, connection_options, path_argument
 from zkcoord.cli.common.stderr import say
-from zkcoord.cli.common.views import path_text, permits_text
+from zkcoord.cli.common.views import holder_text, path_text, permits_text
+from zkcoord.errors import ConfigError, ConnectionLostError
+
+#: Most holders that one message names.
+_NAMED = 3
 
 
 @click.command()
@@ -31,7 +37,8 @@ def resize(settings: Settings, path: str, permits: int | None, remove: bool) -> 
     A semaphore that does not exist yet is created. The new limit is printed to stdout, and the old one to stderr.
 
     A larger limit wakes waiters, and a smaller one takes no permits away from holders. Programs that pass
-    `permits=None` follow the new limit; those that pass another number get an error from now on.
+    `permits=None` follow the new limit; those that pass another number get an error from now on. On ZooKeeper, holders
+    above a smaller limit are listed as waiters and cannot be broken, so break them first.
 
     Redis and SQL keep the limit until the semaphore has been unused for 400 days, and refuse other kinds of lock at
     PATH until then.
@@ -45,14 +52,35 @@ def resize(settings: Settings, path: str, permits: int | None, remove: bool) -> 
         old = look.limit_of(path)
         if permits is None:
             return _remove(look, path, old)
+        held = (
+            {member.name for member in _members(look, path) if member.holds} if permits < (old or 0) else ()
+        )
         look.semaphore(path).resize(permits, timeout=settings.timeout)
+        members = _members(look, path) if held else ()
+        hidden = [
+            member for member in members if member.name in held and not (member.holds or member.lost_since)
+        ]
     click.echo(f"{path_text(path)}: {permits_text(permits)}")
     if old is None:
         undo = f"zkcoord resize --remove {shlex.quote(path_text(path))}"
         say(f"created a new semaphore, since {path_text(path)} had no limit; to undo that: {undo}")
     else:
         say(f"the limit was {old}, and is {'still' if old == permits else 'now'} {permits}")
+    if hidden:
+        named = ", ".join(f"{holder_text(member)} (token {member.token})" for member in hidden[:_NAMED])
+        more = f" and {len(hidden) - _NAMED} more" if len(hidden) > _NAMED else ""
+        say(
+            f"holders above the new limit keep their permits, but are now listed as waiters: {named}{more}."
+            f" To break one, first restore the limit: zkcoord resize {shlex.quote(path_text(path))} {old}"
+        )
     return exit_codes.OK
+
+
+def _members(look: BaseLook, path: str) -> tuple[Member, ...]:
+    """Return the holders and waiters, or none if they cannot be read: they only serve a warning."""
+    with suppress(ConfigError, ConnectionLostError):
+        return look.members(path)
+    return ()
 
 
 def _remove(look: BaseLook, path: str, old: int | None) -> int:
