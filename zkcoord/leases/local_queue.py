@@ -80,7 +80,7 @@ class LocalQueue:
         self.front: dict[Queued, float] = {}
         self.rest: OrderedDict[Queued, None] = OrderedDict()
         self._joining: dict[Queued, None] = {}  # the acquires whose first request has not ended
-        self._asleep: dict[Queued, None] = {}  # those that have moved up, and have not been told yet
+        self._asleep: dict[Queued, None] = {}  # the acquires that have moved up, but are not notified yet
         self._queues = queues
         self._key = key
 

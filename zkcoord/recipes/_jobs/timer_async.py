@@ -207,7 +207,7 @@ class AsyncTimer:
     # --- runs
 
     def _queue_due_runs(self, agenda: Agenda) -> None:
-        # Each schedule's slot is computed once: thousands of jobs may share it, and an event loop may be waiting.
+        # Compute each schedule's slot only once, because thousands of jobs may share the schedule.
         slots: dict[str, Slot] = {}
         for number, planned, following in agenda.due(clock.wall()):
             state = self._states[number]
