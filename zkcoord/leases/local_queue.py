@@ -158,8 +158,8 @@ class LocalQueue:
     def _move_up(self, acquire: Queued, now: float) -> None:
         if acquire in self.rest:  # |
             self._joining[acquire] = None  # |
-            self._asleep[acquire] = None  # |
             self.front[acquire] = now  # |
+            self._asleep[acquire] = None  # |
             del self.rest[acquire]  # |
 
     def count_ahead(self, acquire: Queued) -> int:
