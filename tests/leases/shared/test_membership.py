@@ -322,8 +322,8 @@ def test_step_that_has_timed_out_writes_no_more(store):
         return snapshot
 
     store.network.fault = overtaken
-    with pytest.raises(TimeoutError):
-        store.take(member)
+    answer = store.take(member)  # an error would cost the connection, and be logged as an outage
+    assert ("", 0) == (answer.owner, answer.ticket)
     assert 1 == len(store.read().members)
 
 

@@ -40,6 +40,10 @@ class Refused(Busy):
     error: ZkCoordError | None = None  # None: the member with which this one is paired is gone
 
 
+class _OvertakenError(Exception):
+    """Ends a `take` beside which a later `take` or a `drop` has begun, as when its acquire is cancelled."""
+
+
 class Membership:
     """
     The `Holding` of one member.
@@ -86,6 +90,8 @@ class Membership:
             return self._take(connection, lease_s, place.keep_s if waits else 0.0)
         except BlockedError as error:
             return Busy(_SOON_S, blocked=error.obstacle)
+        except _OvertakenError:  # an answer, since the pool would take an error for an outage
+            return Busy(_SOON_S)
 
     def _take(self, connection: object, lease_s: float, keep_s: float) -> int | Busy:
         """
@@ -163,7 +169,7 @@ class Membership:
 
     def _note(self, request: object, roster: Roster) -> Roster:
         if request is not self._request:
-            raise TimeoutError("a later request has taken over")
+            raise _OvertakenError
         self._seen = roster
         return roster
 
