@@ -404,6 +404,30 @@ def test_a_block_that_goes_on_is_cancelled_again_after_ten_seconds(subject, to_s
     assert overdue(caplog)
 
 
+async def in_a_group(body, subject):
+    async with asyncio.TaskGroup() as group:
+        group.create_task(body(subject))
+
+
+async def in_a_gather(body, subject):
+    await asyncio.gather(body(subject))
+
+
+async def in_a_task(body, subject):
+    await asyncio.create_task(body(subject))
+
+
+@each_kind
+@pytest.mark.parametrize("around", [None, in_a_group, in_a_gather, in_a_task])
+def test_a_task_of_a_group_is_cancelled_again_too(subject, to_scale, around):
+    """A `TaskGroup` passes on only its first cancellation, and then waits for its tasks forever."""
+    body = partial(in_a_group, swallowing)
+
+    lasted_s = play(subject, partial(around, body) if around else body, loss)
+
+    assert 10 <= lasted_s < (13 if subject.unit == 1 else 10**6)
+
+
 @each_kind
 def test_the_warning_comes_once_and_names_the_lock(subject, to_scale, caplog):
     play(subject, swallowing, loss)

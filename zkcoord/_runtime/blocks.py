@@ -5,7 +5,8 @@ The one rule by which zkcoord ends a block of a task: a lock's body, a leader's 
    this one waits until that cleanup is over, since it would cut the cleanup short.
 2. The block then has `CLEANUP_S` to end, or longer if the caller of ``stop`` allows that.
 3. After that, it is cancelled again and again, with one warning. Libraries can swallow a cancellation, as
-   `asyncio.wait_for` does on Python 3.11, and such a block looks the same as one that is cleaning up.
+   `asyncio.wait_for` does on Python 3.11, and such a block looks the same as one that is cleaning up. A `TaskGroup`
+   passes on only its first cancellation, so its tasks get the later ones directly.
 """
 
 import asyncio
@@ -130,6 +131,8 @@ class Block:
                 self._warn()
             self._repeats += 1
             self._cancel()
+            for member in list(_group_members(self._task)):
+                member.cancel(self._messages[0])
             self._timer = loop.call_later(0 if self._repeats % _IN_A_ROW else _AGAIN_S, self._go_on)
             return
         if not self._requests:
@@ -245,12 +248,34 @@ def _handled_by(task: asyncio.Task[Any]) -> Iterator[object]:
     Python has no attribute for that, but the exception is the last object that a suspended coroutine refers to. If an
     interpreter differs in this, such a cleanup is cancelled like any other code.
     """
+    for step in _await_chain(task):
+        yield from gc.get_referents(step)[-1:]
+
+
+def _group_members(future: object) -> Iterator[asyncio.Task[Any]]:
+    """Yield the tasks of each `TaskGroup` whose end a task waits for, also through other tasks and ``gather``."""
+    if isinstance(future, Relay):
+        future = future._task
+    if not isinstance(future, asyncio.Task):
+        for child in getattr(future, "_children", ()):
+            yield from _group_members(child)
+        return
+    for step in _await_chain(future):
+        frame = getattr(step, "cr_frame", None)
+        if frame is not None and frame.f_code is asyncio.TaskGroup.__aexit__.__code__:
+            for member in getattr(frame.f_locals.get("self"), "_tasks", ()):
+                yield member
+                yield from _group_members(member)
+    yield from _group_members(getattr(future, "_fut_waiter", None))
+
+
+def _await_chain(task: asyncio.Task[Any]) -> Iterator[object]:
+    """Yield a task's coroutine, what that awaits, and so on."""
     step: object = task.get_coro()
     while step is not None:
-        referents = gc.get_referents(step)
-        yield from referents[-1:]
+        yield step
         if type(step).__name__ in ("async_generator_asend", "async_generator_athrow", "coroutine_wrapper"):
-            step = referents[0]
+            step = gc.get_referents(step)[0]
         else:
             step = getattr(step, "cr_await", None) or getattr(step, "ag_await", None)
 
