@@ -1,12 +1,12 @@
 """How an attempt and a call can end, in the terms of a command: exit code 0, another code, or a signal."""
 
 import re
-import signal
 import traceback
 from dataclasses import dataclass
 from typing import Any
 
 from zkcoord import GrantLostError, ZkCoordError
+from zkcoord._runtime.signals import is_from_handler
 from zkcoord.recipes._jobs.pauses import Pause
 from zkcoord.recipes._jobs.progress import Progress
 from zkcoord.recipes._jobs.slots import LONGEST_ERROR, Attempt, State
@@ -102,6 +102,4 @@ def is_interruption(error: BaseException) -> bool:
     """Return whether the function was stopped from outside. That includes ``sys.exit`` in a signal handler."""
     if not isinstance(error, SystemExit):
         return not isinstance(error, Exception)
-    handlers = (signal.getsignal(number) for number in signal.valid_signals())
-    codes = {getattr(getattr(handler, "func", handler), "__code__", None) for handler in handlers}
-    return any(frame.f_code in codes for frame, _ in traceback.walk_tb(error.__traceback__))
+    return is_from_handler(error)
