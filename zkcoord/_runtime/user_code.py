@@ -22,9 +22,13 @@ import threading
 import weakref
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
+from contextvars import ContextVar
 from typing import Any
 
 log: logging.Logger = logging.getLogger("zkcoord.callbacks")
+
+#: Within a hook that has a thread of its own: the thread that waits for the hook.
+hook_caller: ContextVar[object] = ContextVar("zkcoord_hook_caller", default=None)
 
 
 class user_call:

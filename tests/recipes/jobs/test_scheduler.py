@@ -331,6 +331,23 @@ def test_scheduler_can_be_stopped_by_its_job_and_started_again(virtual, memory):
         scheduler.start()
 
 
+def test_scheduler_can_be_stopped_by_the_hook_of_its_job(virtual, memory, caplog):
+    """The hook has a thread of its own, and waited for the job that waited for it."""
+    took_s = []
+
+    def stop(end):
+        began_at = virtual.wall()
+        assert scheduler.stop()
+        took_s.append(virtual.wall() - began_at)
+
+    scheduler = Scheduler(once("/a", slot="5m", client=memory.url, on_end=stop)(lambda: None))
+    scheduler.run()
+
+    assert 1 == len(took_s)
+    assert took_s[0] < 0.5
+    assert "on_end failed" not in caplog.text
+
+
 def test_cancellation_from_within_is_a_failure_like_any_other(fleet, caplog):
     def fails(attempt):
         raise asyncio.CancelledError  # as when it awaits a task that was cancelled

@@ -6,8 +6,8 @@ from contextvars import copy_context
 from typing import Any
 
 from zkcoord._runtime import clock, threads
-from zkcoord._runtime.threads import OneShotEvent
-from zkcoord._runtime.user_code import user_call
+from zkcoord._runtime.threads import OneShotEvent, current
+from zkcoord._runtime.user_code import hook_caller, user_call
 from zkcoord.recipes._jobs.hooks_async import ON_END_S as ON_END_S
 from zkcoord.recipes._jobs.hooks_async import SlotEnd as SlotEnd
 from zkcoord.recipes._jobs.hooks_async import call_hook_async as call_hook_async
@@ -31,7 +31,9 @@ def call_hook(hook: Callable[[SlotEnd], object], end: SlotEnd, limit_s: float) -
         is_over.set()
 
     try:
-        threads.spawn(copy_context().run, call)
+        context = copy_context()
+        context.run(hook_caller.set, current())
+        threads.spawn(context.run, call)
         if not is_over.wait_until(until):
             raise TimeoutError(f"it still runs after on_end_timeout={limit_s:g}")
     except (Exception, SystemExit) as error:

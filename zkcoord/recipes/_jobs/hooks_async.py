@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from typing import Any, Literal
 
 from zkcoord._runtime import clock, threads
-from zkcoord._runtime.tasks import ASYNC, OneShotEvent
-from zkcoord._runtime.user_code import user_call, user_call_async
+from zkcoord._runtime.tasks import ASYNC, OneShotEvent, current
+from zkcoord._runtime.user_code import hook_caller, user_call, user_call_async
 
 log: logging.Logger = logging.getLogger("zkcoord.recipes.jobs")
 
@@ -59,7 +59,10 @@ async def call_hook_async(hook: Callable[[SlotEnd], object], end: SlotEnd, limit
         if ASYNC and inspect.iscoroutinefunction(hook):
             call()
         else:
-            threads.spawn(copy_context().run, call)
+            context = copy_context()
+            if not ASYNC:
+                context.run(hook_caller.set, current())
+            threads.spawn(context.run, call)
         if not await is_over.wait_until(until):
             raise TimeoutError(f"it still runs after on_end_timeout={limit_s:g}")
         if ASYNC and results and inspect.isawaitable(results[0]):

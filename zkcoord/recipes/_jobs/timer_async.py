@@ -21,6 +21,7 @@ from zkcoord import ZkCoordError
 from zkcoord._runtime import clock
 from zkcoord._runtime.blocks import end_task
 from zkcoord._runtime.tasks import ASYNC, OneShotEvent, current, spawn
+from zkcoord._runtime.user_code import hook_caller
 from zkcoord.errors import explain
 from zkcoord.recipes._jobs.agenda import Agenda, Due, is_owed, planned_slot
 from zkcoord.recipes._jobs.disputes import Rival
@@ -104,7 +105,7 @@ class AsyncTimer:
     @property
     def is_busy(self) -> bool:
         """Whether a job is working or recording its end, other than the one that asks."""
-        return any(run.is_busy and run.worker is not current() for run in self._runs())
+        return any(run.is_busy and run.worker not in self._callers() for run in self._runs())
 
     async def stop(self, timeout: float | None = None) -> bool:
         """Begin no more work, and wait for that which has begun and is not hung. Return whether all has ended."""
@@ -122,7 +123,7 @@ class AsyncTimer:
         until = min(until, clock.now() + LEAVE_S)
         while self._others() and clock.now() < until:
             await OneShotEvent().wait_until(clock.now() + STOP_LOOK_S / 10)
-        return not any(run.is_hung and run.worker is not current() for run in self._runs())
+        return not any(run.is_hung and run.worker not in self._callers() for run in self._runs())
 
     if ASYNC:
 
@@ -133,6 +134,11 @@ class AsyncTimer:
                 if worker not in (None, current()):
                     end_task(worker, "its scheduler was stopped")
 
+    def _callers(self) -> list[Any]:
+        """Return the workers that the caller cannot wait for: itself and, in a hook, the worker of its job."""
+        waiting = hook_caller.get()
+        return [current()] if waiting is None else [current(), waiting]
+
     def _runs(self) -> list[AsyncRun]:
         return [run for state in self._states for run in (state.run, *state.hung) if run is not None]
 
@@ -140,9 +146,9 @@ class AsyncTimer:
         pollers = (state.poller for state in self._states)
         workers = [self._ticker, *pollers, *(run.worker for run in self._runs())]
         if ASYNC:
-            return [one for one in workers if one not in (None, current()) and not one.done()]
+            return [one for one in workers if one not in (None, *self._callers()) and not one.done()]
         else:
-            return [one for one in workers if one not in (None, current()) and one.is_alive()]
+            return [one for one in workers if one not in (None, *self._callers()) and one.is_alive()]
 
     # --- the workers
 
