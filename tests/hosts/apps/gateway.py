@@ -201,6 +201,9 @@ class Gateway(WebApplication):
 
     def maintain_store(self):
         """Let Sentinel fail over. The old master goes on accepting writes until Sentinel demotes it."""
+        # The failover may lose a release. In the middle of a run, that would block the job for its lease of 60 s.
+        self.steady_traffic()
+        time.sleep(JOB_S)
         began = time.monotonic()
         self._sentinel.execute_command("SENTINEL", "FAILOVER", "gateway")
         wait_until(lambda: self._sentinel.sentinel_master("gateway")["port"] == self._new_port)

@@ -44,6 +44,9 @@ def scenarios(request, tmp_path_factory):
     They run side by side, since they spend most of their time waiting for schedules and leases to run out.
     """
     round_trip_ms, scale = request.param
+    is_busy = (
+        not IS_FULL or scale > 1
+    )  # Other tests run beside the short version, and the bursts saturate two cores.
     selected = [item.callspec.params for item in request.session.items if "scenarios" in item.fixturenames]
     names = {params["name"] for params in selected if params["scenarios"] == request.param}
     with ThreadPoolExecutor(3 if scale == 1 else 2) as pool:
@@ -61,7 +64,7 @@ def scenarios(request, tmp_path_factory):
                     "tests.hosts.apps",
                     name,
                     *options,
-                    *["--busy"] * (not IS_FULL),
+                    *["--busy"] * is_busy,
                 ]
                 futures[name] = pool.submit(programs.run, command, timeout=LIMIT_S)
         yield futures

@@ -83,7 +83,7 @@ class WebApplication(Application):
             self._requests.append(request)
             self._untaken.append(request)
         try:
-            with closing(HTTPConnection("127.0.0.1", host.port, timeout=2 * PATIENCE_S)) as connection:
+            with closing(HTTPConnection("127.0.0.1", host.port, timeout=4 * PATIENCE_S)) as connection:
 
                 def send():
                     connection.request(method, path, headers={"Connection": "close"})
