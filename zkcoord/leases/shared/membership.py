@@ -90,7 +90,7 @@ class Membership:
             return self._take(connection, lease_s, place.keep_s if waits else 0.0)
         except BlockedError as error:
             return Busy(_SOON_S, blocked=error.obstacle)
-        except _OvertakenError:  # an answer, since the pool would take an error for an outage
+        except _OvertakenError:  # Return an answer, because the pool would take an error for an outage.
             return Busy(_SOON_S)
 
     def _take(self, connection: object, lease_s: float, keep_s: float) -> int | Busy:
