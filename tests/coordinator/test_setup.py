@@ -120,7 +120,7 @@ def test_wrong_credentials_are_an_error_that_says_what_to_do(
         for attempt in (lock.acquire, lock.try_acquire):
             with pytest.raises(ConfigError) as caught:
                 attempt()
-            assert f"{path} at {hosts}" in caught.value.__notes__
+            assert f"{path} at {hosts}: the ACL of {path} denies CREATE" in caught.value.__notes__
             assert "auth=" in str(caught.value)
             assert "secret" not in explain(caught.value)
             assert isinstance(caught.value.__cause__, NoAuthError)

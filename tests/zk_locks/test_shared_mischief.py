@@ -93,12 +93,8 @@ def test_a_directory_deleted_under_a_waiter_is_made_again_without_a_storm_of_req
         everything.delete(f"{path}/{name}")
     everything.delete(path)
     everything.commit()
-    if permits is None:  # the record went along: there is nothing to go by
-        with pytest.raises(ConfigError, match="no limit is recorded"):
-            waiting.result(PATIENCE_S)
-    else:
-        waiting.result(PATIENCE_S).release()
-        assert (b'{"v":1,"permits":2}', []) == (zk.get(path)[0], members(zk, path))
+    waiting.result(PATIENCE_S).release()  # Without `permits`, it restores the limit that it has seen.
+    assert (b'{"v":1,"permits":2}', []) == (zk.get(path)[0], members(zk, path))
     assert proxy.requests[Op.GET_DATA] + proxy.requests[Op.GET_CHILDREN] - before < 20
     assert held.lost.wait(PATIENCE_S)
 
