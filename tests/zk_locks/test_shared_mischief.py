@@ -12,7 +12,6 @@ from tests.support.proxy import FaultProxy, Op
 from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from zkcoord import (
     AcquireTimeoutError,
-    ConfigError,
     Coordinator,
     GrantLostError,
     ZkLock,

@@ -164,9 +164,10 @@ def _check_sasl(options: Any, auth: list[tuple[str, str]]) -> dict[str, Any] | N
             "sasl_options must be a dict: {'mechanism': 'DIGEST-MD5', 'username': 'user', 'password': '…'}"
         )
     try:
-        from puresasl.mechanisms import mechanisms as known
+        from puresasl import mechanisms
     except ImportError as error:
         raise ConfigError("SASL needs the package pure-sasl: pip install pure-sasl") from error
+    known = mechanisms.mechanisms
     mechanism = settings.clean(str(options["mechanism"])).upper()
     if mechanism == "GSSAPI" and mechanism not in known:
         raise ConfigError("Kerberos needs the package pykerberos: pip install pykerberos")

@@ -18,7 +18,7 @@ from queue import Empty, SimpleQueue
 from types import BuiltinFunctionType
 from typing import TypeVar
 
-from zkcoord._platform import SIG_BLOCK, SIG_SETMASK, mask_signals, steady_clock
+from zkcoord._platform import IS_WINDOWS, SIG_BLOCK, SIG_SETMASK, mask_signals, steady_clock
 from zkcoord._runtime import green
 
 T = TypeVar("T")
@@ -37,6 +37,10 @@ _LONGEST_S = HEED_S if _IS_TIMELY else 0.05
 _SIGNALS = [int(number) for number in signal.valid_signals()]
 
 now: Callable[[], float] = steady_clock()
+
+
+#: Whether the system looks up the variable ``TZ`` in its database of time zones.
+FOLLOWS_TZ = not IS_WINDOWS
 
 
 def _follow_gevent() -> None:

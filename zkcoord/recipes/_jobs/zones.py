@@ -54,7 +54,7 @@ def tz_warning() -> str | None:
 def _read_tz(value: str) -> tuple[str | None, str | None]:
     plain = value.removeprefix(":")
     file = os.path.join(os.environ.get("TZDIR") or "/usr/share/zoneinfo", plain)
-    if os.name != "posix" or _NEEDS_NO_FILE.fullmatch(plain) or os.path.isfile(file):
+    if not clock.FOLLOWS_TZ or _NEEDS_NO_FILE.fullmatch(plain) or os.path.isfile(file):
         return None, None
     name = clean(value).removeprefix(":")
     if re.fullmatch(r"|(Etc/)?UTC", name):
