@@ -388,6 +388,11 @@ def test_a_try_wins_if_those_ahead_go_before_it_has_withdrawn():
     assert [Confirm(P1)] == it.handle(Listed(P1, 0, [node().name]))
 
 
+def test_an_answer_to_no_withdrawal_is_dropped():
+    assert [] == withdrawing(3).handle(Withdrawn("another attempt", True))
+    assert [] == queued(is_try=True).handle(Withdrawn(P1, True))
+
+
 def test_a_try_checks_the_holder_and_the_nearest_member_in_turns_but_not_for_ever():
     it, commands = withdrawing(2, 3), []
     while it.phase is not Phase.ENDED:

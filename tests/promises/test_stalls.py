@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from tests.leases.test_stores import server, store  # noqa: F401
+from tests.leases.test_stores import kind, server, store  # noqa: F401
 from zkcoord.server import EmbeddedServer
 
 BUSY = """

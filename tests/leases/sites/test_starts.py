@@ -9,7 +9,6 @@ from datetime import UTC, datetime
 import pytest
 
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
-from zkcoord import ConfigError
 from zkcoord.recipes import AsyncRunOnce, RunOnce, SlotName, once
 from zkcoord.recipes._jobs.jobs import Job
 from zkcoord.recipes._jobs.slots import slot_at
@@ -174,8 +173,7 @@ def test_an_announced_job_is_new_and_then_missing(anywhere, at, start, shown, zk
         Job(path).announce(slot_at(NIGHTLY, moment_of(f"{day} 01:30")))
     assert [("new", "09T01:30"), ("missing", "09T01:30")] == [shown("08 14:00"), shown("09 14:00")]
     assert "missing" in zkcoord("jobs", path)[1]
-    with pytest.raises(ConfigError, match="has the schedule"):
-        Job(path).announce(slot_at("5m", moment_of("09 14:00")))
+    assert "30 1 * * *" == Job(path).announce(slot_at("5m", moment_of("09 14:00"))).every
     at("08 14:00")
     assert 0 == zkcoord("reschedule", "--slot", "CRON_TZ=UTC 0 3 * * *", path)[0]
     assert ("new", "09T03:00") == shown("08 14:00")
