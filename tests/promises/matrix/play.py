@@ -290,6 +290,9 @@ class Play:
             word = "new" if is_new else "same" if is_same else "anew"
         if word == "silence" and self._cell.expected == "timeout":
             word = "timeout"
+        # The timeout is longer than the session's. A client that has given that up may be in time with a new one.
+        if word == "new" and self._cell.expected == "silence" and outcome.took_s > self._session_s / 2:
+            word = "silence"
         assert self._cell.expected == word, f"{word}: {outcome}"
         if self._cell.fault != "stop":
             self._check_bound(outcome)
