@@ -516,7 +516,7 @@ def test_a_chroot_that_may_not_be_made_is_an_error_at_once(do: Front, server: Em
         client.set_acls("/", [make_digest_acl("admin", "secret", all=True)])
     with (
         Coordinator(f"{server.hosts}/closed/deep") as coordinator,
-        pytest.raises(ConfigError, match=r"may not do that.*\n/closed$"),
+        pytest.raises(ConfigError, match=r"may not do that.*\n/closed: the ACL of / denies CREATE$"),
     ):
         do("create", "/a", client=coordinator, timeout=None)
     with Coordinator(f"{server.hosts}/open/deep") as coordinator:
