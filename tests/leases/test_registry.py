@@ -44,7 +44,9 @@ def test_connections_close_after_a_minute_without_use(virtual, memory, keeps_loc
     assert MemoryLock("/a", client=memory.url).acquire().release()
 
 
-def test_close_connections_closes_those_of_lock_objects_that_are_gone(virtual, memory):
+def test_close_connections_closes_those_of_lock_objects_that_are_gone(virtual, memory, monkeypatch):
+    # The pools of earlier tests may still be busy with servers that are gone.
+    monkeypatch.setattr("zkcoord.leases.pool._pools", weakref.WeakValueDictionary())
     MemoryLock("/a", client=memory.url).acquire().release()
     virtual.sleep(1)
     assert 1 == open_connections(memory)
