@@ -152,6 +152,11 @@ def test_a_finalizer_on_a_thread_that_is_starting_may_run_a_callback(callbacks, 
     go.set()
 
     assert called.wait(WAIT_S)
+    starter.join(WAIT_S)
+    # The fixture cannot join a thread that is still starting.
+    wait_until(
+        lambda: all(thread.is_alive() for thread in threading.enumerate() if "test-callback" in thread.name)
+    )
 
 
 def test_close_lets_run_what_was_asked_for_and_ends_the_threads(monkeypatch):
