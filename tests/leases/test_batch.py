@@ -10,6 +10,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import cache, partial
 from queue import SimpleQueue
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
 
@@ -21,8 +22,10 @@ from tests.support.seeds import SEED
 from tests.support.waiting import PATIENCE_S, ROOM_S, in_thread, wait_until
 from zkcoord import ConnectionLostError, GrantLostError, close_connections
 from zkcoord._runtime.clock import now
+from zkcoord._runtime.tasks import Mailbox
 from zkcoord.leases import batch
 from zkcoord.leases.backend import Lane, Writer
+from zkcoord.leases.backlog import Request
 from zkcoord.leases.pool import MOST, MOST_CONNECTIONS, Pool
 from zkcoord.leases.refusals import Verdict
 
@@ -94,6 +97,25 @@ def test_each_step_gets_its_own_answers_once(seed, faults, has_threads, monkeypa
         if not (faults and isinstance(answer, ConnectionResetError)):
             assert (refused[0],) == answer.args if refused else plan == answer
     assert sum(isinstance(answer, ConnectionResetError) for _, answer in found) < 30
+
+
+def test_a_batch_interrupts_the_event_loop_once():
+    store, connection = EchoStore(random.Random(SEED), 0.0), EchoStore.connect(None)
+
+    async def main():
+        loop, mailboxes = asyncio.get_running_loop(), [Mailbox() for _ in range(20)]
+        steps = [partial(store.ask, command=str(number), is_last=True) for number in range(20)]
+        requests = [
+            Request(step, box.put, None, 0.0, 0.0) for step, box in zip(steps, mailboxes, strict=True)
+        ]
+        waiting = asyncio.gather(*(mailbox.next(None) for mailbox in mailboxes))
+        await asyncio.sleep(0)
+        together = batch.Batch(connection, 19, partial(next, iter(requests[1:]), None), lambda _: None)
+        with patch.object(loop, "call_soon_threadsafe", wraps=loop.call_soon_threadsafe) as interrupt:
+            in_thread(together.run, requests[0]).result(PATIENCE_S)
+        return interrupt.call_count, await waiting
+
+    assert (1, [str(number) for number in range(20)]) == asyncio.run(main())
 
 
 # --- on real servers

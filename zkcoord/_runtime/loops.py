@@ -40,6 +40,41 @@ def tell(loop: asyncio.AbstractEventLoop, callback: Callable[[Unpack[Ts]], objec
     return True
 
 
+class _Collected(threading.local):
+    """The wake-ups that this thread keeps until the end of `woken_together`, by event loop."""
+
+    wakes: dict[asyncio.AbstractEventLoop, list[Callable[[], object]]] | None = None
+
+
+_collected = _Collected()
+
+
+def wake(loop: asyncio.AbstractEventLoop, callback: Callable[[], object]) -> None:
+    """As `tell`, for a callback that only wakes a task. It may be put off until the end of `woken_together`."""
+    if (wakes := _collected.wakes) is None:
+        tell(loop, callback)
+    else:
+        wakes.setdefault(loop, []).append(callback)
+
+
+@contextmanager
+def woken_together() -> Iterator[None]:
+    """Interrupt each event loop once for all of the block's calls of `wake`: every interruption hands over the GIL."""
+    outer = _collected.wakes
+    wakes = _collected.wakes = {}
+    try:
+        yield
+    finally:
+        _collected.wakes = outer
+        for loop, callbacks in wakes.items():
+            tell(loop, _call_all, callbacks)
+
+
+def _call_all(callbacks: list[Callable[[], object]]) -> None:
+    for callback in callbacks:
+        callback()
+
+
 async def off_loop(function: Callable[[], T]) -> T:
     """
     Run a blocking function on a new daemon thread and return its result.

@@ -25,6 +25,7 @@ from functools import partial
 from typing import Any
 
 from zkcoord._runtime import process
+from zkcoord._runtime.loops import woken_together
 from zkcoord.leases.backlog import Request
 
 #: Most steps in one batch. Each takes about a dozen frames of a thread's stack.
@@ -89,6 +90,7 @@ class Batch:
         self._send: Send | None = None
         self._unsent: list[_Question] = []
         self._answered: deque[threading.Lock] = deque()  # Releasing one resumes a step that has its answer.
+        self._results: list[tuple[Request, object]] = []  # of steps that have ended, until `_hand_over`
         self._end = _closed_gate()
 
     def run(self, first: Request) -> None:
@@ -119,6 +121,8 @@ class Batch:
             question.turn = turn = _closed_gate()
             self._pass_turn()
             turn.acquire()
+        if not is_last:
+            self._hand_over()
         if isinstance(question.answer, Exception):
             raise question.answer
         return question.answer
@@ -134,6 +138,7 @@ class Batch:
         return request
 
     def _run_step(self, request: Request) -> None:
+        self._hand_over()
         try:
             answer = request.step(self._connection)
         except Exception as error:
@@ -141,7 +146,15 @@ class Batch:
             if self.error is None and not isinstance(error, RunAloneError):
                 self.error = error
         else:
-            request.finish(answer)
+            self._results.append((request, answer))
+
+    def _hand_over(self) -> None:
+        """Give the steps' results to their callers. Called before anything that may take time."""
+        if self._results:
+            results, self._results = self._results, []
+            with woken_together():
+                for request, answer in results:
+                    request.finish(answer)
 
     def _run_and_pass_turn(self, request: Request) -> None:
         try:
@@ -151,6 +164,7 @@ class Batch:
 
     def _pass_turn(self) -> None:
         """Let the next thread run: a new one until the first round trip, and then those that have their answers."""
+        self._hand_over()
         if self._threads < _THREADS and (request := self._admit()) is not None:
             self._threads += 1
             self._steps_in_thread = 1
