@@ -82,11 +82,19 @@ def test_url_is_read_once(monkeypatch):
     assert first._renewer() is RedisLock("/b", client="redis://127.0.0.1:1/7")._renewer()
 
 
-def test_client_whose_settings_are_changed_leads_to_the_new_place():
+def test_client_is_not_read_for_each_lock_object(monkeypatch):
     client = redis.Redis("127.0.0.1", 1)
-    before = RedisLock("/a", client=client)
-    client.connection_pool.connection_kwargs["db"] = 5
-    assert before._renewer() is not RedisLock("/a", client=client)._renewer()
+    first, _ = (RedisLock("/a", client=client) for _ in range(2))
+    monkeypatch.setattr(redis_store.DRIVER, "backend", None)
+    assert first._renewer() is RedisLock("/b", client=client)._renewer()
+
+
+@pytest.mark.parametrize("change", [{"db": 5}, {"zkcoord_prefix": "shop"}, {"zkcoord_prefix": "blog"}])
+def test_client_whose_settings_are_changed_leads_to_the_new_place(change):
+    client = redis.Redis.from_url("redis://127.0.0.1:1" + "?zkcoord_prefix=old" * ("blog" in change.values()))
+    before = [RedisLock("/a", client=client) for _ in range(2)]
+    client.connection_pool.connection_kwargs.update(change)
+    assert before[0]._renewer() is not RedisLock("/a", client=client)._renewer()
 
 
 @pytest.fixture(scope="module")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Iterable
+from collections.abc import Hashable, Iterable
 from typing import TYPE_CHECKING, Any
 
 from zkcoord._lock.driver import Driver
@@ -44,9 +44,9 @@ class LeaseDriver(Driver):
         """Check the server's settings and this user's privileges, for ``zkcoord doctor``."""
         return ()
 
-    def is_fixed_url(self, url: str) -> bool:
-        """Return whether a URL always leads to the same server, so that it need not be read again."""
-        return False
+    def cache_key(self, client: object) -> Hashable:
+        """Return a value that is cheap to get, and only equal for clients with the same `backend`; None if unknown."""
+        return None
 
     def has_few_connections(self, client: object) -> bool:
         """Return whether the server allows so few connections that a waiting command should keep none."""

@@ -45,7 +45,7 @@ class Registry(Generic[R]):
     def __init__(self, make: Callable[[LeaseDriver, Backend[Any]], R]) -> None:
         self._make = make
         self._by_key: weakref.WeakValueDictionary[object, R] = weakref.WeakValueDictionary()
-        self._by_url: weakref.WeakValueDictionary[object, R] = weakref.WeakValueDictionary()
+        self._by_cache_key: weakref.WeakValueDictionary[object, R] = weakref.WeakValueDictionary()
         self._making = Mutex()
         #: Renewers of the parent process. Kept alive, since closing their connections would close the parent's.
         self.inherited: list[R] = []
@@ -53,8 +53,8 @@ class Registry(Generic[R]):
 
     def renewer_for(self, driver: LeaseDriver, client: object) -> R:
         """Return this process's renewer for a client. Clients with the same server and settings share one."""
-        url = (driver, client) if isinstance(client, str) and driver.is_fixed_url(client) else None
-        if url is not None and (renewer := self._by_url.get(url)) is not None:
+        cache_key = driver.cache_key(client)
+        if (renewer := self._by_cache_key.get((driver, cache_key))) is not None:
             return renewer
         store = driver.backend(client)
         with self._making:
@@ -64,8 +64,8 @@ class Registry(Generic[R]):
                 renewer.pool.on_connect = partial(kept.add, weakref.ref(renewer), driver.address(client))
                 renewer.pool.on_disconnect = partial(kept.discard, weakref.ref(renewer))
                 self._by_key[store.key] = renewer
-            if url is not None:
-                self._by_url[url] = renewer
+            if cache_key is not None:
+                self._by_cache_key[driver, cache_key] = renewer
             return renewer
 
     def all(self) -> list[R]:
@@ -75,7 +75,7 @@ class Registry(Generic[R]):
     def _in_child(self) -> None:
         self._making = Mutex()  # a thread of the parent may have held the old one
         self._by_key.clear()
-        self._by_url.clear()
+        self._by_cache_key.clear()
 
 
 class KeptRenewers:

@@ -9,7 +9,7 @@ finds the keys of all locks, and `health` checks a server.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Hashable, Iterable
 from typing import TYPE_CHECKING, Any
 
 from zkcoord._lock.driver import comes_from
@@ -73,8 +73,12 @@ class RedisDriver(LeaseDriver):
 
         return examine(connection, backend)
 
-    def is_fixed_url(self, url: str) -> bool:
-        return True
+    def cache_key(self, client: object) -> Hashable:
+        if isinstance(client, str):
+            return client
+        from zkcoord.leases.redis.settings import known_key
+
+        return known_key(client)
 
     def address(self, client: object) -> str:
         client = split_prefix(client)[0]

@@ -6,7 +6,7 @@ import encodings.idna  # noqa: F401
 import inspect
 import os
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field, replace
 from functools import cache, cached_property, lru_cache
 from typing import Any
@@ -144,12 +144,25 @@ def _of_client(client: Any) -> Settings:
 
 def _of_pool(pool: Any) -> Settings:
     """Return the settings of a pool. They are read again only if they have changed: each new lock object asks."""
-    kind, given = pool.connection_class, pool.connection_kwargs
-    values = [kind, len(given), *map(given.get, _arguments(kind))]
-    known = _known_pools.get(pool)
+    values, known = _values_of(pool), _known_pools.get(pool)
     if known is None or known[0] != values:
-        known = _known_pools[pool] = values, _copy(kind, given)
+        known = _known_pools[pool] = values, _copy(pool.connection_class, pool.connection_kwargs)
     return known[1]
+
+
+def known_key(client: Any) -> Hashable:
+    """Return the key and prefix of a client whose pool was read before, and has not changed; else None."""
+    try:
+        pool = client.connection_pool
+        values, settings = _known_pools[pool]
+    except (AttributeError, KeyError, TypeError):
+        return None
+    return (settings.key, repr(pool.connection_kwargs.get(OPTION))) if values == _values_of(pool) else None
+
+
+def _values_of(pool: Any) -> list[object]:
+    kind, given = pool.connection_class, pool.connection_kwargs
+    return [kind, len(given), *map(given.get, _arguments(kind))]
 
 
 def _of_url(text: str) -> Settings:

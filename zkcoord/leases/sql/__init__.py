@@ -10,7 +10,7 @@ checks a server.
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
+from collections.abc import Hashable, Iterable
 from typing import TYPE_CHECKING, Any
 
 from zkcoord._lock.driver import comes_from
@@ -74,8 +74,10 @@ class SqlDriver(LeaseDriver):
         function = getattr(given, "func", given)  # the text of a `partial` has its arguments
         return f"the database of {getattr(function, '__name__', type(function).__name__)}()"
 
-    def is_fixed_url(self, url: str) -> bool:
-        return "lite" not in url.partition("://")[0].lower()  # the path of a SQLite file may be relative
+    def cache_key(self, client: object) -> Hashable:
+        # The path of a SQLite file may be relative.
+        is_fixed = isinstance(client, str) and "lite" not in client.partition("://")[0].lower()
+        return client if is_fixed else None
 
     def has_few_connections(self, client: object) -> bool:
         return not self.address(client).startswith("sqlite")
