@@ -88,6 +88,16 @@ def test_timeout_that_ends_in_the_queue_does_not_blame_the_server(at_once, kind)
     assert max(took_s for _, took_s in outcomes) < 0.7
 
 
+def test_read_whose_timeout_ends_in_the_queue_does_not_blame_the_server(at_once):
+    async def read(lock):
+        try:
+            return await lock.queue(timeout=0.5)
+        except ConnectionLostError as error:
+            return str(error).startswith("the server answers, but")
+
+    assert {(), True} == {result for result, _ in at_once("plain", 300, read)}
+
+
 @pytest.fixture
 def renewer(virtual, memory):
     """A renewer all of whose threads for callers are busy for the next 0.1 s."""
