@@ -343,3 +343,52 @@ def test_stop_takes_all_watches_back():
         Abandon(0, P1, MINE),
         Finish(Stopped("x", 3)),
     ] == waiting().handle(Stop("x"))
+
+
+# --- heavy tries: for a write lock, or for several permits
+
+
+def heavy(rule):
+    it = Contender([("/a", rule)], uuids(), is_try=True, is_heavy=True)
+    assert [CatchUp(), List("", 0)] == it.handle(Start(7))
+    return it
+
+
+@pytest.mark.parametrize(
+    ("rule", "markers", "limit"),
+    [
+        (WRITE["curator"], ["__READ__", "__READ__"], None),
+        (WRITE["kazoo"], ["__rlock__", "__lock__"], None),
+        (permits(2, None), ["permit-", "permit-"], 3),
+    ],
+)
+def test_a_heavy_try_without_room_creates_no_member(rule, markers, limit):
+    it, children = heavy(rule), [other(marker, number) for number, marker in enumerate(markers)]
+
+    assert [Finish(Busy())] == it.handle(Listed("", 0, children, limit))
+    assert (2, children[0]) == (it.position, it.head)
+
+
+@pytest.mark.parametrize(
+    ("rule", "markers", "limit"),
+    [
+        (WRITE["curator"], [], None),
+        (WRITE["kazoo"], ["__lock__"], None),  # it may linger until another member appears
+        (WRITE["curator"], ["__READ__", "lock-"], None),  # a conflict, which the second list reports
+        (permits(2, None), ["permit-"], 3),
+        (permits(2, None), ["permit-", "permit3-"], 3),  # the second may be a try that is about to fail
+        (permits(2, 3), ["permit-", "permit-"], 2),  # a wrong limit
+        (permits(2, 3), [], None),
+    ],
+)
+def test_a_heavy_try_joins_the_queue_in_other_cases(rule, markers, limit):
+    children, prefix = [other(marker, number) for number, marker in enumerate(markers)], prefix_of(rule, "u1")
+
+    assert [Create(prefix), List(prefix, 0)] == heavy(rule).handle(Listed("", 0, children, limit))
+
+
+def test_a_heavy_try_lists_first_after_a_connect_too():
+    it = Contender([("/a", WRITE["curator"])], uuids(), is_try=True, is_heavy=True)
+    it.handle(Start(None))
+
+    assert [CatchUp(), List("", 0)] == it.handle(Up(7))

@@ -5,7 +5,6 @@ from threading import Event
 
 import pytest
 
-from tests.support.stores import KINDS, ZOOKEEPERS
 from tests.support.waiting import PATIENCE_S, in_thread
 
 pytestmark = pytest.mark.fronts("threads")
@@ -41,10 +40,8 @@ def test_each_refusal_overlaps_with_a_grant(place, kind):
     ]
 
 
-@pytest.mark.parametrize("place", [kind for kind in KINDS if kind not in ZOOKEEPERS], indirect=True)
 @pytest.mark.parametrize("kind", ["permits", "read/write"])
 def test_heavy_tries_that_fail_keep_no_light_one_out(place, kind):
-    """On ZooKeeper, a heavy try is in the queue for one round trip of its client."""
     is_over = Event()
 
     def try_once(client, is_heavy):
