@@ -12,6 +12,9 @@ _AIO = "tests/zk_locks/test_aio.py"
 _JOB_LOOP = "tests/recipes/jobs/test_loop.py"
 _LOSS = "tests/zk_locks/test_aio_loss.py"
 _BLOCKS_END = "tests/promises/test_blocks_end.py"
+_UNDER_RUN = "tests/leases/sites/test_under_run.py"
+_LOCAL_QUEUE = "tests/leases/test_local_queue.py"
+_EDITS = "tests/recipes/jobs/test_schedule_edits.py"
 
 #: For mutants whose killer is not in the test file that is named like the changed one: a file, and pytest's ``-k``.
 ELSEWHERE = {
@@ -70,6 +73,35 @@ ELSEWHERE = {
         "tests/leases/test_registry.py",
         "forked",
     ),
+    "a function borrows the lock of a run on another store": (_UNDER_RUN, "another_address"),
+    "each call in a process is the attempt of run --again": (_UNDER_RUN, "function_again and redis"),
+    "a task group shields a lost block": (_BLOCKS_END, "task_of_a_group"),
+    "a request swallows the exception of a signal handler": ("tests/leases/sites/test_signals.py", "arrives"),
+    "a heavy try joins the queue without room": ("tests/lock/test_any_try.py", "heavy"),
+    "a heavy try believes a server that lags": ("tests/core/test_contender_shared.py", "heavy"),
+    "members are renewed one by one": ("tests/leases/shared/test_over_time.py", "together"),
+    "all waiters queue on the store": (_LOCAL_QUEUE, "only_a_few"),
+    "free permits admit no more waiters": (_LOCAL_QUEUE, "many_ask"),
+    "waiters without time fill the front": (_LOCAL_QUEUE, "overload"),
+    "a stopped loop keeps its turn": (_LOCAL_QUEUE, "stopped_loop"),
+    "an interrupted admission is not repeated": (_LOCAL_QUEUE, "admission"),
+    "local queues are scanned only while there are leases": (_LOCAL_QUEUE, "loop_stops or admission"),
+    "a local waiter takes an outage for a busy lock": (_LOCAL_QUEUE, "outage"),
+    "a downgrade waits in the local queue": (_LOCAL_QUEUE, "downgrades"),
+    "timer: hung calls pile up": ("tests/recipes/jobs/test_hung_and_crowded.py", "few_threads"),
+    "job: a quoted TZ moves a job that is stored in UTC": (
+        "tests/recipes/jobs/test_zones.py",
+        "stored_in_utc",
+    ),
+    "job: the last failed attempt counts as one that is retried": (
+        "tests/recipes/jobs/test_no_false_alarms.py",
+        "last_failed",
+    ),
+    "sql: any checkout listener that fails is skipped": (
+        "tests/leases/test_users_connections.py",
+        "another_error",
+    ),
+    "semaphore: a limit is removed under its holders": ("tests/leases/sites/test_limits.py", "in_use"),
 }
 
 
@@ -80,8 +112,10 @@ def likely(mutant: Mutant) -> list[str]:
         return [file, "-k", words]
     if mutant.name.startswith("job: "):
         return [_JOB_LOOP]
+    if mutant.name.startswith("timer: "):
+        return [_EDITS]
     if mutant.edits[0][0].startswith("zkcoord/leases/shared/"):
-        ordered = [f"tests/leases/shared/test_{name}.py" for name in ("roster", "seat", "over_time")]
+        ordered = [f"tests/leases/shared/test_{name}.py" for name in ("roster", "membership", "over_time")]
         return [*ordered, "-k", "not redis and not postgres and not sqlite"]
     if mutant.edits[0][0].startswith("zkcoord/leases/"):
         return ["tests/leases/test_in_virtual_time.py"]

@@ -9,7 +9,7 @@ import pytest
 
 from tests.tools.mutants.faults import MUTANTS, Mutant
 from tests.tools.mutants.kill import ROOT, mutate
-from tests.tools.mutants.likely import ELSEWHERE
+from tests.tools.mutants.likely import ELSEWHERE, likely
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
@@ -34,6 +34,11 @@ def test_mutant_that_does_not_apply_is_an_error(tmp_path: Path) -> None:
 
 def test_guesses_are_for_mutants_that_exist() -> None:
     assert ELSEWHERE.keys() <= {mutant.name for mutant in MUTANTS}
+
+
+def test_guesses_name_files_that_exist() -> None:
+    files = {word for mutant in MUTANTS for word in likely(mutant) if word.endswith(".py")}
+    assert [] == [file for file in files if not (ROOT / file).exists()]
 
 
 def test_names_are_unique() -> None:
