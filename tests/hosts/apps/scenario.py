@@ -54,7 +54,8 @@ class Application(ExitStack):
 
     name: str
     usual: str
-    planned = "the schedule has changed|the job (keeps|has) the schedule .* of other hosts"
+    # After a change of the schedule, a missed time is caught up at any moment, so the next one may have to wait for it.
+    planned = "the schedule has changed|the job (keeps|has) the schedule .* of other hosts|Z has to wait: the run of"
     zkcoord = ("zkcoord",)
 
     def __init__(self, directory, round_trip_s, scale):
