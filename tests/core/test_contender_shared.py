@@ -19,6 +19,7 @@ from zkcoord._core.messages import (
     Finish,
     Fired,
     Found,
+    Knock,
     List,
     Listed,
     MakeParents,
@@ -358,6 +359,7 @@ def heavy(rule):
     ("rule", "markers", "limit"),
     [
         (WRITE["curator"], ["__READ__", "__READ__"], None),
+        (WRITE["curator"], ["__WRIT__", "__READ__"], None),
         (WRITE["kazoo"], ["__rlock__", "__lock__"], None),
         (permits(2, None), ["permit-", "permit-"], 3),
     ],
@@ -373,7 +375,6 @@ def test_a_heavy_try_without_room_creates_no_member(rule, markers, limit):
     ("rule", "markers", "limit"),
     [
         (WRITE["curator"], [], None),
-        (WRITE["kazoo"], ["__lock__"], None),  # it may linger until another member appears
         (WRITE["curator"], ["__READ__", "lock-"], None),  # a conflict, which the second list reports
         (permits(2, None), ["permit-"], 3),
         (permits(2, None), ["permit-", "permit3-"], 3),  # the second may be a try that is about to fail
@@ -385,6 +386,14 @@ def test_a_heavy_try_joins_the_queue_in_other_cases(rule, markers, limit):
     children, prefix = [other(marker, number) for number, marker in enumerate(markers)], prefix_of(rule, "u1")
 
     assert [Create(prefix), List(prefix, 0)] == heavy(rule).handle(Listed("", 0, children, limit))
+
+
+def test_a_heavy_try_knocks_where_a_holder_may_linger():
+    it = Contender([("/a", READ["kazoo"]), ("/b", WRITE["kazoo"])], uuids(), is_try=True, is_heavy=True)
+    it.handle(Start(7))
+
+    assert [] == it.handle(Listed("", 0, [other("__rlock__", 1)]))
+    assert [Knock(1), Finish(Busy())] == it.handle(Listed("", 1, [other("__lock__", 1)]))
 
 
 def test_a_heavy_try_lists_first_after_a_connect_too():

@@ -193,6 +193,17 @@ def test_who_only_tries_gets_it_as_well(
     assert got[-1].release()
 
 
+def test_a_multi_lock_that_only_tries_gets_it_as_well(coordinator, make_coordinator, zk, path):
+    both = ZkMultiLock([path, f"{path}-other"], client=make_coordinator())
+    with ZkLock(path, client=coordinator, linger=LONG_S):
+        pass
+
+    assert None is both.try_acquire()
+
+    wait_until(lambda: not members(zk, path))
+    assert ZkMultiLock([path, f"{path}-other"], client=coordinator).try_acquire().release()
+
+
 def test_it_goes_when_its_time_is_over(coordinator: Coordinator, zk: KazooClient, path: str) -> None:
     with ZkLock(path, client=coordinator, linger=0.2):
         pass

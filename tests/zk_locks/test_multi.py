@@ -386,3 +386,13 @@ def test_a_session_that_ends_while_waiting_queues_again_on_all_paths(
     zk.delete(ahead)
     waiting.result(PATIENCE_S).release()
     assert is_clean(zk, paths)
+
+
+def test_a_try_that_fails_never_shows_in_its_free_paths(coordinator, make_coordinator, zk, paths):
+    free, taken, _ = paths
+    zk.ensure_path(free)
+    with ZkLock(taken, client=make_coordinator()):
+        assert None is ZkMultiLock([free, taken], client=coordinator).try_acquire()
+
+    zk.sync(free)
+    assert 0 == zk.exists(free).cversion

@@ -271,6 +271,13 @@ class Tell(Message):
 
 
 @dataclass(eq=False, repr=False)
+class Knock(Message):
+    """Fire the watches on a place's children, and leave the children as they are. Nothing to report."""
+
+    place: int
+
+
+@dataclass(eq=False, repr=False)
 class Find(Message):
     """Read the stat of the acquire's own member. Report Found."""
 
@@ -348,6 +355,7 @@ Command = (
     | Look
     | Remind
     | Tell
+    | Knock
     | Find
     | Watch
     | Unwatch

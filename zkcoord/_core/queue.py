@@ -104,20 +104,16 @@ class Place:
             return BadLimit(self.directory, recorded)
         return None
 
-    def behind_lighter_holders(self, children: Sequence[str], limit: int | None) -> Wait | None:
-        """Return where a new member would wait if readers, or the holders of permits, leave it no room; else None."""
+    def behind_holders(self, children: Sequence[str], limit: int | None) -> Wait | None:
+        """Return where a new member would wait if the holders leave it no room. None if they do, or on a conflict."""
         rule = self.rule
         last = f"{rule.marker}{MAX_SEQUENCE}"
-        if rule.weight:
-            if limit is None or self.bad_limit(limit) or free_permits(children, limit) >= rule.weight:
-                return None
+        decision: Decision | None = None
+        if not rule.weight:
+            decision = decide([*children, last], last, rule) if is_busy(children, rule) else None
+        elif limit is not None and not self.bad_limit(limit) and free_permits(children, limit) < rule.weight:
             decision = decide_permits([*children, last], last, rule, limit)
-            return decision if isinstance(decision, Wait) else None
-        decision = decide([*children, last], last, rule)
-        # Behind a writer, nobody else has room either.
-        if isinstance(decision, Wait) and _marker(decision.head, rule) != rule.marker:
-            return decision
-        return None
+        return decision if isinstance(decision, Wait) else None
 
     def decide(self, children: Sequence[str], paired_node: Node | None, is_paired_read: bool) -> Decision:
         """Return the decision for a list of children. If there is a paired node, it must be in the list."""
