@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+import signal
 import threading
 import time
 import uuid
@@ -13,8 +14,10 @@ from types import SimpleNamespace
 from unittest.mock import patch
 
 import pytest
+import redis
 
 import zkcoord
+from tests.leases.test_redis_clients import start_cluster, tell
 from tests.support.databases import PgBouncer, Postgres, Redis
 from tests.support.distant import Distant
 from tests.support.link import Link
@@ -125,6 +128,7 @@ def test_a_batch_interrupts_the_event_loop_once():
 def server_of(started):
     shared = cache(started)
     ways = {"redis": lambda: shared(Redis), "pgbouncer": lambda: shared(PgBouncer, shared(Postgres))}
+    ways["asyncpg behind pgbouncer"] = ways["pgbouncer"]
     return lambda store: ways.get(store, lambda: shared(Postgres))()
 
 
@@ -135,13 +139,13 @@ class Site:
         self.store, self.server, self.root = store, server, f"/{uuid.uuid4().hex}"
 
     def url(self, port=None):
-        if self.store == "redis":
+        if self.store in ("redis", "cluster"):
             return f"redis://127.0.0.1:{port or self.server.port}"
-        driver = "psycopg2" if self.store == "psycopg2" else "psycopg"
+        driver = "psycopg" if self.store in ("postgres", "pgbouncer") else self.store.split()[0]
         return f"postgresql+{driver}://postgres@127.0.0.1:{port or self.server.port}/postgres"
 
     def lock(self, kind, name, port=None, **options):
-        prefix = "AsyncRedis" if self.store == "redis" else "AsyncSql"
+        prefix = "AsyncRedis" if self.store in ("redis", "cluster") else "AsyncSql"
         path, options = f"{self.root}/{name}", {"client": self.url(port), **options}
         if kind == "plain":
             return getattr(zkcoord, f"{prefix}Lock")(path, **options)
@@ -161,7 +165,17 @@ class Site:
         return lock._renewer()
 
 
-@pytest.fixture(params=["redis", "postgres", "pgbouncer", "psycopg2"])
+@pytest.fixture(
+    params=[
+        "redis",
+        "postgres",
+        "pgbouncer",
+        "psycopg2",
+        "asyncpg",
+        "asyncpg behind pgbouncer",
+        "psycopg_async",
+    ]
+)
 def site(request, server_of):
     if request.param == "psycopg2":
         pytest.importorskip("psycopg2")
@@ -257,8 +271,9 @@ def test_records_share_round_trips(site):
 
 
 @pytest.mark.system
-def test_blocked_row_does_not_hold_up_its_batch(server_of):
-    site = Site("postgres", server_of("postgres"))
+@pytest.mark.parametrize("store", ["postgres", "asyncpg", "psycopg_async"])
+def test_blocked_row_does_not_hold_up_its_batch(server_of, store):
+    site = Site(store, server_of(store))
     renewer, names = site.renewer(), [f"{site.root}/{number}" for number in range(10)]
     store, done = renewer.store, SimpleQueue()
     steps_as_one_batch(
@@ -354,3 +369,62 @@ def test_holders_exclude_each_other_while_connections_break_at_random(site):
         running.result(PATIENCE_S)
         close_connections(PATIENCE_S)
     assert dict.fromkeys(range(12), 12) == cycles
+
+
+# --- on a Redis Cluster
+
+
+@pytest.fixture
+def nodes(started):
+    yield start_cluster(started)
+    close_connections(PATIENCE_S)
+
+
+@pytest.mark.system
+def test_requests_share_one_packet_for_each_node_and_follow_a_slot_that_has_moved(nodes):
+    async def cycle(kind, names):
+        locks = [site.lock(kind, name, owner="me") for name in names]
+        grants = await as_one_batch(pool, [lock.acquire(timeout=PATIENCE_S) for lock in locks])
+        assert all(await as_one_batch(pool, [grant.release() for grant in grants]))
+
+    site, send = Site("cluster", nodes[0]), redis.Connection.send_packed_command
+    pool = site.renewer().pool
+    for kind in KINDS:
+        asyncio.run(cycle(kind, [f"{kind}/loads/{number}" for number in range(30)]))
+        with patch.object(redis.Connection, "send_packed_command", autospec=True, side_effect=send) as sent:
+            asyncio.run(cycle(kind, [f"{kind}/{number}" for number in range(30)]))
+        assert sent.call_count <= 30  # alone, they need at least 60
+
+    slot = tell(nodes[0], "KEYSLOT", f"{site.root}/moved")
+    old, new = nodes[slot // 5462], nodes[slot // 5462 - 1]
+    old.client().flushall()
+    for node in (new, *nodes):
+        tell(node, "SETSLOT", slot, "NODE", tell(new, "MYID"))
+    asyncio.run(cycle("plain", ["moved", *range(10)]))
+    assert new.client().exists(f"zkcoord:token:{{{site.root}/moved}}")
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGSTOP])
+def test_dead_node_fails_only_its_own_requests_of_a_batch(nodes, how):
+    async def cycle(name):
+        with suppress(ConnectionLostError):
+            async with site.lock("plain", name, timeout=PATIENCE_S if is_elsewhere[name] else 1):
+                return True
+        return False
+
+    async def main():
+        with held_back(pool):
+            tasks = [asyncio.ensure_future(cycle(name)) for name in range(12)]
+            await asyncio.sleep(0)
+        return await asyncio.gather(*tasks)
+
+    site = Site("cluster", nodes[0])
+    pool = site.renewer().pool
+    is_elsewhere = [tell(nodes[0], "KEYSLOT", f"{site.root}/{name}") < 2 * 5462 for name in range(12)]
+    steps_as_one_batch(pool, [partial(pool._store.holder, name=f"{site.root}/{name}") for name in range(12)])
+    nodes[2].signal(how)
+    try:
+        assert is_elsewhere == asyncio.run(main())
+    finally:
+        nodes[2].kill()

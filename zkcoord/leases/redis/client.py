@@ -115,7 +115,7 @@ def on_node(connection: Any, name: str, ask: Callable[[Any, list[str]], T]) -> T
         return ask(connection, _keys(connection.zkcoord_namespace, name))
     # A hash tag. Elsewhere, earlier releases use the keys without one.
     keys = key_names(connection, f"{{{name}}}")
-    return connection.on_node(keys[0], lambda node: ask(node, keys))
+    return connection.on_node(keys[0], lambda node: ask(node, keys), may_share=True)
 
 
 def any_node(connection: Any) -> Any:

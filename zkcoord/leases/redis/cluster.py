@@ -90,6 +90,9 @@ class Cluster:
     #: For `Pool`: a step may have to connect, which cannot be aborted.
     connects_late: bool = True
 
+    zkcoord_batch: object = None  # see `zkcoord.leases.batch`
+    _has_asked_for_slots = False
+
     def __init__(
         self, first: Any, address: Address | None, nodes: Nodes, connect: Callable[[Address | None], Any]
     ) -> None:
@@ -144,8 +147,12 @@ class Cluster:
             groups.setdefault(self._nodes.owners.get(slot_of(key)), []).append(key)
         return [group for address, group in groups.items() if address not in self._nodes.suspects]
 
-    def on_node(self, key: str, ask: Callable[[Any], T]) -> T:
-        """Call `ask`, which sends one command and reads its answer, with a connection to the node that has a key."""
+    def on_node(self, key: str, ask: Callable[[Any], T], *, may_share: bool = False) -> T:
+        """
+        Call `ask`, which sends one command and reads its answer, with a connection to the node that has a key.
+
+        With `may_share`, that connection takes part in the running batch, unless its node has failed lately.
+        """
         slot, nodes = slot_of(key), self._nodes
         address, is_moving = nodes.owners.get(slot), False
         if slot not in nodes.owners or address in nodes.suspects:
@@ -155,11 +162,13 @@ class Cluster:
                 with nodes.using(address):
                     if address not in self._open:
                         self._open[address] = self._connect(address)
-                    self.current = self._open[address]
+                    self.current = node = self._open[address]
                     if is_moving:
-                        self.current.send_command("ASKING")
-                        self.current.read_response()
-                    answer = ask(self.current)
+                        node.send_command("ASKING")
+                        node.read_response()
+                    is_alone = is_moving or address in nodes.suspects or not may_share
+                    node.zkcoord_batch = None if is_alone else self.zkcoord_batch
+                    answer = ask(node)
                 if not is_moving:
                     nodes.owners[slot] = address
                 return answer
@@ -172,12 +181,42 @@ class Cluster:
                 address = nodes.add(redirect["host"] or self.current.host, int(redirect["port"]))
                 is_moving = redirect["kind"].lower() == "ask"
                 if not is_moving:
-                    nodes.owners[slot] = address
+                    self._note_moved(slot, address)
             except (self._errors.ConnectionError, self._errors.TimeoutError):
                 nodes.failed(address)
                 self._open.pop(address, None)  # redis-py has closed it
                 raise
         raise ConnectionError("the nodes of the cluster disagree on which of them has the lock")
+
+    def _note_moved(self, slot: int, address: Address) -> None:
+        """Note a redirect. In a batch, many more would follow, each with a round trip of its own."""
+        if self.zkcoord_batch is not None and not self._has_asked_for_slots:
+            self._has_asked_for_slots = True
+            self.learn_slots()
+        self._nodes.owners[slot] = address
+
+    def send_together(self, commands: list[tuple[Any, bytes]]) -> list[Any]:
+        """Send each packed command over its connection, and only then read the answers. Errors of Redis are answers."""
+        packets: dict[Any, list[bytes]] = {}
+        for node, command in commands:
+            packets.setdefault(node, []).append(command)
+        try:
+            for node, parts in packets.items():
+                self.current = node
+                node.send_packed_command([b"".join(parts)], check_health=False)
+            return [self._read_answer(node) for node, _ in commands]
+        except (self._errors.ConnectionError, self._errors.TimeoutError):
+            for address, node in self._open.items():
+                if node is self.current:
+                    self._nodes.failed(address)
+            raise
+
+    def _read_answer(self, node: Any) -> Any:
+        self.current = node
+        try:
+            return node.read_response()
+        except self._errors.ResponseError as error:
+            return error
 
     def disconnect(self) -> None:
         """Close all connections."""

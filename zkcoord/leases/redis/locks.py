@@ -311,13 +311,20 @@ def _ask(connection: Any, command: bytes, *, is_last: bool = False) -> Any:
     if (watch := getattr(connection, "zkcoord_watch", None)) is not None:
         watch.check(connection)
     if (batch := getattr(connection, "zkcoord_batch", None)) is not None:
-        return batch.ask(_send_together, command, is_last=is_last)
+        return batch.ask(_send_batch, (connection, command), is_last=is_last)
     connection.send_packed_command([command], check_health=False)
     return connection.read_response()
 
 
+def _send_batch(connection: Any, commands: list[tuple[Any, bytes]]) -> list[Any]:
+    """A `Send`. Each command comes with the connection to its node."""
+    if isinstance(connection, Cluster):
+        return connection.send_together(commands)
+    return _send_together(connection, [command for _, command in commands])
+
+
 def _send_together(connection: Any, commands: list[bytes]) -> list[Any]:
-    """A `Send`: a pipeline."""
+    """Send a pipeline, and return the answers. Errors of Redis are answers."""
     from redis.exceptions import ResponseError
 
     connection.send_packed_command([b"".join(commands)], check_health=False)

@@ -66,6 +66,10 @@ class Bridge:
         count, rows = self._wait(self._spawn(self._run, text, values))
         return count, rows
 
+    def run_script(self, text: str) -> list[str]:
+        """Send statements to PostgreSQL as one message, and return the notices that the server has sent meanwhile."""
+        return self._wait(self._run_script(text))
+
     def listen(self, channel: str) -> Iterator[str]:
         """As `Announcer.listen`, with asyncpg."""
         self._wait(self.driver_connection.add_listener(channel, lambda *event: self._heard.put(event[-1])))
@@ -120,6 +124,23 @@ class Bridge:
         rows = await statement.fetch(*map(values.get, names))
         count = statement.get_statusmsg().rpartition(" ")[2]
         return int(count) if count.isdigit() else -1, list(map(tuple, rows))
+
+    async def _run_script(self, text: str) -> list[str]:
+        connection, notices = self.driver_connection, list[str]()
+        if self._driver == "asyncpg":
+            add, remove = connection.add_log_listener, connection.remove_log_listener
+        else:
+            add, remove = connection.add_notice_handler, connection.remove_notice_handler
+
+        def note(*event: Any) -> None:
+            notices.append(event[-1].message if self._driver == "asyncpg" else event[-1].message_primary)
+
+        add(note)
+        try:
+            await connection.execute(text)
+        finally:
+            remove(note)
+        return notices
 
     async def _close(self) -> None:
         connection = self.driver_connection

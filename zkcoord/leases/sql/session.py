@@ -71,8 +71,7 @@ class Session:
             self.server_id: int = driver.thread_id()
             self.rows("SET SESSION innodb_lock_wait_timeout = 1, lock_wait_timeout = 1")
             return
-        if self.kind in ("psycopg", "psycopg2"):
-            self.zkcoord_batch: object = None  # see `zkcoord.leases.batch`
+        self.zkcoord_batch: object = None  # see `zkcoord.leases.batch`
         self.server_id = driver.get_server_pid() if kind_of(driver) == "asyncpg" else driver.info.backend_pid
         # Behind a pooler, a setting or a prepared statement would stay on a session that others get next.
         threshold = getattr(driver, "prepare_threshold", None)

@@ -1,11 +1,12 @@
 """
-Sends the statements of a `Batch` to PostgreSQL in one round trip, with psycopg or psycopg2.
+Sends the statements of a `Batch` to PostgreSQL in one round trip.
 
 They form one message, which the server runs as one transaction. It begins only when the whole message has arrived, so
 a client that is paused or cut off keeps no row locked. That would not hold for psycopg's pipeline mode.
 
 A driver may return only the last result of such a message. So each statement appends its rows to a setting of the
-transaction, as JSON, and the last statement reads that.
+transaction, as JSON, and the last statement reads that. asyncpg returns no rows at all, so with drivers for
+asyncio that statement sends them as a notice.
 
 The statements run in the order of their locks' names, so that two batches lock rows in the same order. A batch waits
 only briefly for a row. After that, it is halved until the blocked statement is found, whose step then runs alone.
@@ -32,6 +33,7 @@ _APPEND = (
     " coalesce(json_agg(answer), '[]')), true) IS NULL FROM answer"
 )
 _END = "SELECT current_setting('zkcoord.answers')"
+_END_AS_NOTICE = "DO $$ BEGIN RAISE INFO 'zkcoord%', current_setting('zkcoord.answers'); END $$"
 
 _VALUE = re.compile(r"%\((\w+)\)s")
 _TYPES = {int: "bigint", float: "double precision"}
@@ -64,17 +66,41 @@ def _send(session: Session, statements: list[Statement]) -> list[Result | RunAlo
 
 
 def _rows_of_each(session: Session, statements: list[Statement]) -> list[list[Any]]:
+    statements = [(_for_batch(session, text, values), values) for text, values in statements]
+    run = _run_on_bridge if hasattr(session.raw, "bridged_dialect") else _run_on_cursor
+    answers = run(session, statements).removeprefix(",")
+    rows: list[list[Any]] = json.loads(f"[{answers}]", object_pairs_hook=_values)
+    return rows
+
+
+def _run_on_cursor(session: Session, statements: list[Statement]) -> str:
+    """Run the statements with psycopg or psycopg2, and return the setting."""
     is_psycopg2 = session.kind == "psycopg2"
     cursor = session.raw.cursor() if is_psycopg2 else sys.modules["psycopg"].ClientCursor(session.raw)
-    texts = [cursor.mogrify(_for_batch(session, text, values), values) for text, values in statements]
+    texts = [cursor.mogrify(text, values) for text, values in statements]
     if is_psycopg2:
         texts = [text.decode() for text in texts]
     cursor.execute(session.tag + ";".join([_BEGIN, *texts, _END]))
     while not is_psycopg2 and cursor.nextset():
         pass
-    answers = next_row(cursor)[0].removeprefix(",")
-    rows: list[list[Any]] = json.loads(f"[{answers}]", object_pairs_hook=_values)
-    return rows
+    return str(next_row(cursor)[0])
+
+
+def _run_on_bridge(session: Session, statements: list[Statement]) -> str:
+    """Run the statements with a driver for asyncio, and return the setting."""
+    texts = [text % {name: _literal(value) for name, value in values.items()} for text, values in statements]
+    notices = session.raw.run_script(session.tag + ";".join([_BEGIN, *texts, _END_AS_NOTICE]))
+    for notice in notices:
+        if notice.startswith("zkcoord,"):
+            return str(notice.removeprefix("zkcoord"))
+    raise ConnectionError("a proxy has dropped the notice with the answers")
+
+
+def _literal(value: object) -> str:
+    """Return text or a number in SQL. With ``E``, a backslash means the same under any setting of the server."""
+    if isinstance(value, str):
+        return "CAST(E'" + value.replace("\\", "\\\\").replace("'", "''") + "' AS text)"
+    return f"CAST('{value!r}' AS {_TYPES[type(value)]})"
 
 
 def _for_batch(session: Session, text: str, values: dict[str, Any]) -> str:
