@@ -24,7 +24,9 @@ from tests.support.fixtures import MakeCoordinator
 from tests.support.proxy import FaultProxy
 from tests.support.waiting import PATIENCE_S, ROOM_S, coordinator_threads, in_thread, wait_until
 from zkcoord import AcquireCancelledError, ConfigError, Coordinator, Grant, GrantLostError, Status, ZkLock
+from zkcoord._core.messages import Cancelled, Stop
 from zkcoord._engine import owned as loop
+from zkcoord._engine.acquire import Acquire
 from zkcoord._runtime import callbacks
 
 
@@ -347,6 +349,23 @@ def test_close_races_with_acquires(make_coordinator: MakeCoordinator, zk: KazooC
             assert one.result(PATIENCE_S) in (AcquireCancelledError, ConfigError)
         assert time.monotonic() - began < 5.0 + ROOM_S
         wait_until(lambda: not zk.get_children(path), timeout=2.0)
+
+
+@pytest.mark.parametrize("is_borrowed", [False, True])
+def test_grant_that_is_made_during_a_close_is_lost(
+    make_coordinator, make_client, zk, path, monkeypatch, is_borrowed
+):
+    coordinator, win = Coordinator.of(make_client()) if is_borrowed else make_coordinator(), Acquire._win
+
+    def close_first(acquire, outcome):
+        in_thread(acquire.session.close, Stop(Cancelled("closed"))).result(PATIENCE_S)
+        win(acquire, outcome)
+
+    monkeypatch.setattr(Acquire, "_win", close_first)
+
+    assert "closed" == loss(ZkLock(path, client=coordinator).acquire())
+    coordinator.close()
+    wait_until(lambda: not members(zk, path))
 
 
 # --- threads
