@@ -140,7 +140,9 @@ def test_fixtures_of_pytest_can_drop_their_databases(postgres, tmp_path):
 FORK = """
 import gc, os, sys, psycopg
 from tests.support.processes import fork_without_hooks
+from tests.support.waiting import wait_until
 from zkcoord import SqlLock
+from zkcoord.leases.registry import kept
 
 url = "postgresql://postgres@127.0.0.1:{port}/postgres?application_name=parent"
 
@@ -150,6 +152,8 @@ def sessions_after_a_lock():
         return admin.execute("SELECT pid FROM pg_stat_activity WHERE application_name = 'parent'").fetchall()
 
 before = sessions_after_a_lock()
+# A thread that still works for the lock would keep the connection alive in the child, too.
+wait_until(lambda: not any(one._clock.is_busy or one.pool.is_running for one in kept._servers))
 for fork in (os.fork, fork_without_hooks):
     if not (child := fork()):
         gc.collect()
