@@ -215,7 +215,9 @@ def test_lock_follows_its_slot_to_another_shard(cluster):
     with lock_of(old.client(), "/moved", lease=6) as grant:
         tell(new, "SETSLOT", slot, "IMPORTING", tell(old, "MYID"))
         tell(old, "SETSLOT", slot, "MIGRATING", tell(new, "MYID"))
+        until_renewed([grant])
         old.client().migrate("127.0.0.1", new.port, tell(old, "GETKEYSINSLOT", slot, 99), 0, 9000)
+        until_renewed([grant])
         for node in (new, *cluster):
             tell(node, "SETSLOT", slot, "NODE", tell(new, "MYID"))
         until_renewed([grant])

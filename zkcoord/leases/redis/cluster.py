@@ -166,6 +166,7 @@ class Cluster:
                     if is_moving:
                         node.send_command("ASKING")
                         node.read_response()
+                    node.zkcoord_has_one_command = is_moving  # ASKING covers only the next one
                     is_alone = is_moving or address in nodes.suspects or not may_share
                     node.zkcoord_batch = None if is_alone else self.zkcoord_batch
                     answer = ask(node)

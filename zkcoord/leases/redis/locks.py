@@ -224,7 +224,11 @@ class RedisBackend(RedisClient):
         return answer if isinstance(answer, int) else busy(*answer)
 
     def renew(self, connection: Any, name: str, owner: str, lease_s: float) -> bool:
-        return bool(_run(connection, _RENEW, name, owner, int(lease_s * 1000)) == b"1")
+        def ask(node: Any, keys: list[str]) -> Any:
+            # Only keys that exist: while a cluster migrates a slot, it refuses a script that names a missing one.
+            return _evaluate(node, _RENEW, 2, _pack_again(*keys[:2]), (owner, int(lease_s * 1000)))
+
+        return bool(on_node(connection, name, ask) == b"1")
 
     def renew_many(self, connection: Any, names: dict[str, str], lease_s: float) -> set[str]:
         if isinstance(connection, Cluster):
@@ -299,7 +303,9 @@ def _run(connection: Any, script: str, name: str, *values: str | int) -> Any:
 def _evaluate(connection: Any, script: str, count: int, keys: bytes, values: Sequence[str | int]) -> Any:
     rest, size = keys + _pack(*values), 3 + count + len(values)  # faster than redis-py's own packing
     try:
-        return _ask(connection, _head("EVALSHA", script, count, size) + rest, is_last=script in _WHOLE_STEPS)
+        if not getattr(connection, "zkcoord_has_one_command", False):
+            command = _head("EVALSHA", script, count, size) + rest
+            return _ask(connection, command, is_last=script in _WHOLE_STEPS)
     except Exception as error:
         if type(error).__name__ != "NoScriptError":
             raise
