@@ -40,7 +40,7 @@ def test_each_refusal_overlaps_with_a_grant(place, kind):
     ]
 
 
-@pytest.mark.parametrize("kind", ["permits", "read/write"])
+@pytest.mark.parametrize("kind", ["permits", "read/write", "upgrade"])
 def test_heavy_tries_that_fail_keep_no_light_one_out(place, kind):
     is_over = Event()
 
@@ -48,6 +48,9 @@ def test_heavy_tries_that_fail_keep_no_light_one_out(place, kind):
         if kind == "permits":
             return place.semaphore(3, client=client).try_acquire(permits=3 if is_heavy else 1)
         sides = place.read_write(client=client)
+        if kind == "upgrade" and is_heavy:
+            with sides.read:
+                return sides.try_upgrade()
         return (sides.write if is_heavy else sides.read).try_acquire()
 
     def keep_failing(client):

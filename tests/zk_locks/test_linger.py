@@ -194,14 +194,15 @@ def test_who_only_tries_gets_it_as_well(
 
 
 def test_a_multi_lock_that_only_tries_gets_it_as_well(coordinator, make_coordinator, zk, path):
-    both = ZkMultiLock([path, f"{path}-other"], client=make_coordinator())
-    with ZkLock(path, client=coordinator, linger=LONG_S):
-        pass
+    paths = [f"{path}-{number}" for number in range(3)]
+    for one in paths:
+        with ZkLock(one, client=coordinator, linger=LONG_S):
+            pass
 
-    assert None is both.try_acquire()
+    assert None is ZkMultiLock(paths, client=make_coordinator()).try_acquire()
 
-    wait_until(lambda: not members(zk, path))
-    assert ZkMultiLock([path, f"{path}-other"], client=coordinator).try_acquire().release()
+    wait_until(lambda: not any(members(zk, one) for one in paths))
+    assert ZkMultiLock(paths, client=make_coordinator()).try_acquire().release()
 
 
 def test_it_goes_when_its_time_is_over(coordinator: Coordinator, zk: KazooClient, path: str) -> None:
