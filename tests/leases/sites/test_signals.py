@@ -31,6 +31,8 @@ def lock(url, path, monkeypatch):
     monkeypatch.setattr("zkcoord.leases.pool._HERE_S", PATIENCE_S)
     lock = (RedisLock if url.startswith("redis") else SqlLock)(path, timeout=PATIENCE_S)
     lock.acquire().release()
+    if not lock._renewer().pool._runs_here:
+        pytest.skip("requests to a Redis Cluster never run in the caller's thread")
     return lock
 
 
