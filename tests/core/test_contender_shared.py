@@ -401,3 +401,18 @@ def test_a_heavy_try_lists_first_after_a_connect_too():
     it.handle(Start(None))
 
     assert [CatchUp(), List("", 0)] == it.handle(Up(7))
+
+
+@pytest.mark.parametrize(
+    ("children", "commands"),
+    [
+        ([READER.name], [Create(W1), List(W1, 0)]),
+        ([READER.name, other("__READ__", 6)], [Finish(Busy())]),
+        ([other("__READ__", 6)], [Finish(PairedNodeGone())]),
+    ],
+)
+def test_an_upgrade_joins_the_queue_only_if_its_owner_is_the_sole_reader(children, commands):
+    it = Contender([("/a", WRITE["curator"])], uuids(), is_try=True, is_heavy=True, paired_node=READER)
+    it.handle(Start(7))
+
+    assert commands == it.handle(Listed("", 0, children))
