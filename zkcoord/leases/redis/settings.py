@@ -143,7 +143,7 @@ def _of_client(client: Any) -> Settings:
 
 
 def _of_pool(pool: Any) -> Settings:
-    """Return the settings of a pool. They are read again only if they have changed: each new lock object asks."""
+    """Return the settings of a pool. They are read again only if they have changed."""
     values, known = _values_of(pool), _known_pools.get(pool)
     if known is None or known[0] != values:
         known = _known_pools[pool] = values, _copy(pool.connection_class, pool.connection_kwargs)
