@@ -11,13 +11,13 @@ from tests.leases.sites.conftest import hosts_of  # noqa: F401
 
 PACKAGE = Path(zkcoord.__file__).parent
 
-#: Prints each import on a thread of zkcoord or kazoo, except for the one thread that is there to import.
+#: Prints each import on a thread of zkcoord or kazoo.
 SPY = """
 import logging, os, sys, threading, time
 
 class Spy:
     def find_spec(self, name, *_):
-        if threading.current_thread().name not in ("MainThread", "zkcoord-structlog"):
+        if threading.current_thread().name != "MainThread":
             print(name, threading.current_thread().name)
 
 sys.meta_path.insert(0, Spy())
@@ -109,41 +109,6 @@ def test_background_threads_import_nothing(url, program, run_script):
     printed = run_script(SPY + (ON_ANY_STORE | ON_ZOOKEEPER)[program], STORE=url)
 
     assert not printed, printed
-
-
-@pytest.mark.servers("embedded")
-def test_nothing_waits_for_the_import_of_structlog(run_script):
-    printed = run_script(
-        """
-import logging, os, sys, threading
-from importlib.machinery import ModuleSpec
-is_importing = threading.Event()
-
-class Stuck:
-    def find_spec(self, name, *_):
-        return ModuleSpec(name, self) if name == "structlog" else None
-
-    def create_module(self, spec):
-        is_importing.set()
-        threading.Event().wait()
-
-    exec_module = create_module
-
-sys.meta_path.insert(0, Stuck())
-logging.basicConfig(stream=sys.stdout, format="%(message)s")
-from zkcoord._runtime.log import get_logger
-get_logger("test").warning("first")
-assert is_importing.wait(30)
-from zkcoord import Coordinator, ZkLock
-if not (pid := os.fork()):
-    get_logger("test").warning("child")
-    os._exit(0)
-os.waitpid(pid, 0)
-with Coordinator(HOSTS + ROOT) as coordinator, ZkLock("/lock", client=coordinator):
-    get_logger("test").warning("held")
-"""
-    )
-    assert ["first", "child", "held"] == printed.split()
 
 
 @pytest.mark.servers("embedded")

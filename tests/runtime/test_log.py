@@ -3,22 +3,23 @@
 import logging
 import subprocess
 import sys
+from types import ModuleType
 
 import pytest
+import structlog
 
 from tests.support.waiting import PATIENCE_S, in_thread
 from zkcoord._kazoo.log import KazooLog
-from zkcoord._runtime import log
 from zkcoord._runtime.log import get_logger
 from zkcoord.coordinator import Coordinator
 
 
-@pytest.fixture(params=["with structlog", "during its import"])
+@pytest.fixture(params=["with structlog", "without it", "during its import"])
 def either_way(request, monkeypatch):
-    log._import_structlog()
-    if request.param == "during its import":
-        monkeypatch.setattr(log, "_bind", None)
-        monkeypatch.setattr(log, "_has_import_begun", True)
+    if request.param == "without it":
+        monkeypatch.delitem(sys.modules, "structlog")
+    elif request.param == "during its import":
+        monkeypatch.setitem(sys.modules, "structlog", ModuleType(structlog.__name__))
 
 
 def test_events_reach_the_stdlib_logger_as_text_and_as_fields(caplog, either_way):
@@ -69,8 +70,7 @@ def test_an_applications_own_structlog_set_up_does_not_matter():
     code = """
 import structlog
 structlog.configure(processors=[lambda *args: 1 / 0], logger_factory=structlog.PrintLoggerFactory())
-from zkcoord._runtime.log import _import_structlog, get_logger
-_import_structlog()
+from zkcoord._runtime.log import get_logger
 get_logger("x").warning("event", a=1)
 """
     run = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
