@@ -10,7 +10,7 @@ import structlog
 
 from tests.support.waiting import PATIENCE_S, in_thread
 from zkcoord._kazoo.log import KazooLog
-from zkcoord._runtime.log import get_logger
+from zkcoord._runtime.log import as_event, get_logger
 from zkcoord.coordinator import Coordinator
 
 
@@ -39,6 +39,14 @@ def test_per_cent_signs_of_quoted_paths_stay_as_they_are(caplog, either_way):
     get_logger("test").warning("acquire.queued", path="/a%2Fb %s %d")
 
     assert "acquire.queued path='/a%2Fb %s %d'" == caplog.messages[0]
+
+
+def test_a_record_with_its_own_text_has_an_event_and_fields_too(caplog):
+    logging.getLogger("zkcoord.test").warning("%s is late", "/a", extra=as_event("job.late", path="/a"))
+
+    (record,) = caplog.records
+    assert "/a is late" == record.getMessage()
+    assert ("job.late", {"path": "/a"}) == (record.zkcoord_event, record.zkcoord_fields)
 
 
 def test_what_is_below_the_level_is_dropped(caplog):
