@@ -10,7 +10,7 @@ from typing import Any, Self, cast
 from zkcoord._core.messages import Node, Won
 from zkcoord._core.names import EXCLUSIVE
 from zkcoord._core.status import LossReason
-from zkcoord._lock.commit import ElsewhereError
+from zkcoord._lock.fence import ElsewhereError
 from zkcoord._lock.grant_async import AsyncGrant
 from zkcoord._lock.hold import Guard, Hold
 from zkcoord._lock.outer_runs import Rerun as Rerun

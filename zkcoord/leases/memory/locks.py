@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Generator
 from queue import Empty
 
-from zkcoord._lock.commit import open_transaction
+from zkcoord._lock.connections import open_transaction
 from zkcoord._runtime import clock
 from zkcoord.leases.backend import CHANNEL, LISTEN_S, NEWCOMER, TURN_S, Busy, Place
 from zkcoord.leases.memory.store import Claim, Entry, MemoryConnection, store_at

@@ -9,7 +9,7 @@ import logging
 import sys
 from typing import Any
 
-from zkcoord._lock.commit import has_used_file
+from zkcoord._lock.connections import has_used_file
 from zkcoord._runtime import configured
 from zkcoord._runtime.user_code import is_under_async_to_sync
 from zkcoord.errors import ConfigError

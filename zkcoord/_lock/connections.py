@@ -1,0 +1,156 @@
+"""
+The state of a user's database connection: whether it has a transaction, and whether it commits each statement.
+
+This module imports neither SQLAlchemy nor a driver: a caller that passes their objects has done that.
+"""
+
+import inspect
+import sys
+from contextlib import suppress
+from typing import Any, Protocol
+
+from zkcoord.errors import ConfigError
+
+
+class _Connection(Protocol):
+    """A DB-API connection, or a SQLAlchemy session or connection."""
+
+    def commit(self) -> object:
+        """Make the changes permanent."""
+
+    def rollback(self) -> object:
+        """Drop the changes."""
+
+
+class _Proxy(Protocol):
+    """Django's ``connection``. Type checkers do not see its methods."""
+
+    def __getattr__(self, name: str, /) -> Any: ...
+
+
+Transactional = _Connection | _Proxy
+
+
+def open_transaction(connection: Any) -> Any:
+    """Return the connection that runs a fence in the caller's transaction. Raises `ConfigError` if there is none."""
+    if inspect.iscoroutinefunction(getattr(connection, "commit", getattr(connection, "execute", None))):
+        raise ConfigError(
+            "fence() cannot use a connection for asyncio: use one of SQLAlchemy's, and write"
+            " `await connection.run_sync(grant.fence)`"
+        )
+    check_begun(connection)
+    if not hasattr(connection, "cursor") and callable(getattr(connection, "connection", None)):
+        connection = default_connection(connection)  # SQLAlchemy's Session
+    if not hasattr(connection, "exec_driver_sql"):
+        connection = getattr(connection, "connection", connection)  # Django's; None before its first use
+        if connection is None or commits_alone(connection):
+            raise ConfigError("no transaction is open: begin a transaction before fence()")
+    return connection
+
+
+def check_idle(connection: object) -> None:
+    """Reject a connection that has an open transaction or commits each statement."""
+    if getattr(connection, "autocommit", None) is True:
+        raise ConfigError("the connection commits each statement: turn its autocommit off")
+    if _is_begun(connection):
+        raise ConfigError(
+            "a transaction is open already, and may have read data before the lock was acquired: commit or roll it back"
+            " first; for a SQLAlchemy session that a caller commits, use release_after_commit()"
+        )
+
+
+def has_used_file(connection: Any) -> bool:
+    """Whether the transaction of a SQLite connection has read or written: only then is a checkpoint refused."""
+    with suppress(Exception):
+        connection.execute("PRAGMA wal_checkpoint").close()
+        return False
+    return True
+
+
+def _is_begun(connection: object) -> bool:
+    """Whether a transaction is open. Works with SQLite, SQLAlchemy, PostgreSQL and MySQL drivers."""
+    # Without autocommit, Python 3.12 has always begun a transaction.
+    is_always_open = _is_sqlite(connection) and getattr(connection, "autocommit", None) is False
+    if is_always_open and not has_used_file(connection):
+        return False
+    is_open = getattr(connection, "in_transaction", False)
+    if is_open() if callable(is_open) else is_open:
+        return True
+    status = getattr(getattr(connection, "info", None), "transaction_status", 0)
+    if hasattr(connection, "get_autocommit") and not hasattr(connection, "server_status"):  # mysqlclient
+        try:
+            # Refused in a transaction; otherwise, it changes nothing.
+            connection.query("SET TRANSACTION READ WRITE")  # type: ignore[attr-defined]
+        except Exception as error:
+            return 1568 in error.args
+    return status in (1, 2, 3) or bool(getattr(connection, "server_status", 0) & 1)  # 4: it is broken
+
+
+def begin_transaction(connection: object) -> None:
+    begin = getattr(connection, "begin", None)
+    if callable(begin):
+        begin()
+    elif _is_sqlite(connection) and not connection.in_transaction:  # type: ignore[attr-defined]
+        connection.execute("BEGIN")  # type: ignore[attr-defined]
+    if hasattr(connection, "expire_all"):
+        connection.expire_all()  # else SQLAlchemy's objects may keep the data from before the lock
+
+
+def check_begun(connection: Any) -> None:
+    """
+    Reject a SQLAlchemy session or connection whose engine has the isolation level AUTOCOMMIT.
+
+    SQLAlchemy's `begin` silently does nothing then, so this asks the driver's connection.
+    """
+    sqlalchemy: Any = sys.modules.get("sqlalchemy")
+    orm = sys.modules.get("sqlalchemy.orm")
+    if orm is not None and isinstance(connection, orm.Session | orm.scoped_session):
+        try:
+            connection = connection.connection()
+        except sqlalchemy.exc.UnboundExecutionError:
+            return  # the session chooses a database for each statement
+    if sqlalchemy is None or not isinstance(connection, sqlalchemy.Connection):
+        return
+    if commits_alone(connection.connection.dbapi_connection):
+        raise ConfigError(
+            "the engine's isolation level is AUTOCOMMIT, which commits each statement: use another one, as in"
+            ' engine.execution_options(isolation_level="SERIALIZABLE")'
+        )
+
+
+def default_connection(session: Any) -> Any:
+    """Return the connection of a SQLAlchemy session to its default database."""
+    try:
+        return session.connection()
+    except sys.modules["sqlalchemy"].exc.UnboundExecutionError as error:
+        raise ConfigError(
+            "the session chooses a database for each statement, so the lock cannot be tied to its transaction: give it"
+            " the lock's database as the default, as in Session(engine, binds=…)"
+        ) from error
+
+
+def commits_alone(driver: Any) -> bool:
+    """Whether a driver's connection commits each statement now."""
+    if _is_sqlite(driver) or type(driver).__name__ == "AsyncAdapt_aiosqlite_connection":
+        driver = getattr(driver, "driver_connection", driver)
+        is_auto = driver.isolation_level is None or getattr(driver, "autocommit", None) is True
+    elif hasattr(driver, "get_autocommit"):  # mysqlclient and PyMySQL
+        is_auto = driver.get_autocommit()
+    else:
+        is_auto = getattr(driver, "autocommit", None) is True
+    return bool(is_auto) and not _is_begun(driver)
+
+
+def is_on_sqlite(connection: Any) -> bool:
+    """Whether a connection or session of any kind uses SQLite."""
+    if hasattr(connection, "get_bind"):
+        connection = default_connection(connection)
+    dialect = getattr(connection, "dialect", None)  # SQLAlchemy's; Django has a vendor
+    names = getattr(dialect, "name", ""), getattr(connection, "vendor", "")
+    return _is_sqlite(connection) or "sqlite" in names
+
+
+def _is_sqlite(connection: object) -> bool:
+    """Whether this is a connection of the `sqlite3` module, which is not imported for this check."""
+    sqlite3 = sys.modules.get("sqlite3")
+    return sqlite3 is not None and isinstance(connection, sqlite3.Connection)

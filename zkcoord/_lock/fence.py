@@ -1,0 +1,34 @@
+"""Ties a user's transaction to a `SqlLock` in the same database, so that it cannot commit without the lock."""
+
+from typing import Any
+
+from zkcoord._lock.connections import begin_transaction, check_begun, is_on_sqlite
+from zkcoord.errors import ConfigError
+
+
+class ElsewhereError(ConfigError):
+    """The connection and the lock use different databases."""
+
+
+def begin_under(connection: object, grant: object) -> None:
+    """Begin a transaction of SQLAlchemy that a grant protects."""
+    begin_transaction(connection)
+    check_begun(connection)
+    fence_early(grant, connection)
+
+
+def fence_early(grant: object, connection: object) -> None:
+    """Fence before the body reads: SQLite rejects a write if another client has written since the first read."""
+    if hasattr(grant, "fence") and is_on_sqlite(connection):
+        fence(grant, connection)
+
+
+def fence(grant: Any, connection: object) -> None:
+    """For a `SqlLock` in the same database, make the commit fail if the lock is lost."""
+    # Inside a block of Django's TestCase, which never commits, the lock's row would stay locked until the test ends.
+    is_test = len(getattr(connection, "atomic_blocks", ())) > 1
+    if hasattr(grant, "fence") and not is_test:
+        try:
+            grant.fence(connection)
+        except ElsewhereError:
+            grant._report_unfenced(connection)
