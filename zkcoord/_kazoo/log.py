@@ -5,6 +5,7 @@ from collections.abc import Callable
 from functools import partial
 
 from zkcoord._kazoo.tls import problem_of
+from zkcoord._runtime.log import as_event
 
 
 class KazooLog:
@@ -40,5 +41,6 @@ class KazooLog:
             # Reconnecting is normal, so this is no warning; zkcoord logs lost locks itself.
             record.levelno, record.levelname = logging.INFO, "INFO"
         if self._named.isEnabledFor(record.levelno):
+            vars(record).update(as_event("kazoo.message"))
             self._write(partial(self.logger.callHandlers, record))
         return False

@@ -25,6 +25,8 @@ from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar
 from typing import Any
 
+from zkcoord._runtime.log import as_event
+
 log: logging.Logger = logging.getLogger("zkcoord.callbacks")
 
 #: Within a hook that has a thread of its own: the thread that waits for the hook.
@@ -213,4 +215,5 @@ def _close(connection: Any) -> None:
     try:
         connection.close()
     except Exception:
-        log.warning("closing Django's connection %r has failed", connection.alias, exc_info=True)
+        event = as_event("django.close_failed", alias=connection.alias)
+        log.warning("closing Django's connection %r has failed", connection.alias, exc_info=True, extra=event)

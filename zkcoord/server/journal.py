@@ -7,7 +7,6 @@ is noticed before a transaction needs the space, and a sync is faster because th
 
 import errno
 import fcntl
-import logging
 import os
 import subprocess
 import sys
@@ -26,11 +25,10 @@ from zkcoord.server.data_folder import (
     sync_folder,
     write_snapshot,
 )
+from zkcoord.server.log import as_event, log
 from zkcoord.server.state import State
 from zkcoord.server.transactions import Change, JournalError, Transaction, needs_room
 from zkcoord.server.txn_log import encode_entry, encode_file_header
-
-log: logging.Logger = logging.getLogger("zkcoord.server")
 
 # Replaying a transaction takes about 25 µs, so this many add half a second to a start.
 SNAPSHOT_EVERY = 25_000
@@ -104,9 +102,11 @@ class Journal:
             self._reserve_room()
         was_full, self._is_full = self._is_full, self._room() < self._reserve
         if self._is_full and not was_full:
-            log.error("the disk of %s is full: creates and changes are refused", self._folder)
+            event = as_event("disk.full", directory=str(self._folder))
+            log.error("the disk of %s is full: creates and changes are refused", self._folder, extra=event)
         elif was_full and not self._is_full:
-            log.warning("the disk of %s has room again", self._folder)
+            event = as_event("disk.has_room", directory=str(self._folder))
+            log.warning("the disk of %s has room again", self._folder, extra=event)
         return self._room() >= (self._reserve if needs_room(change) else LAST_BYTES)
 
     def append(self, transaction: Transaction) -> None:
@@ -144,7 +144,8 @@ class Journal:
             try:
                 self._start_snapshot()
             except OSError as error:  # for example, too many processes: continue with the old log
-                log.error("cannot write a snapshot of %s now: %s", self._folder, error)
+                event = as_event("snapshot.delayed", directory=str(self._folder), error=str(error))
+                log.error("cannot write a snapshot of %s now: %s", self._folder, error, extra=event)
                 self._snapshot_at = time.monotonic() + SNAPSHOT_RETRY_S
 
     def close(self) -> None:
@@ -227,7 +228,8 @@ class Journal:
             if code is None:
                 return
             if code:
-                log.error("writing a snapshot of %s failed with code %d", self._folder, code)
+                event = as_event("snapshot.failed", directory=str(self._folder), code=code)
+                log.error("writing a snapshot of %s failed with code %d", self._folder, code, extra=event)
             else:
                 purge(self._folder)
             self._snapshots = None

@@ -11,6 +11,7 @@ from typing import Any
 
 from zkcoord._lock.connections import has_used_file
 from zkcoord._runtime import configured
+from zkcoord._runtime.log import as_event
 from zkcoord._runtime.user_code import is_under_async_to_sync
 from zkcoord.errors import ConfigError
 from zkcoord.leases.prefix import unwrapped
@@ -89,6 +90,7 @@ def warn_if_uncommitted(connection: Any, path: str) -> None:
             " overwrite this update: %s",
             path,
             _INSTEAD,
+            extra=as_event("release.before_commit", path=path, advice=_INSTEAD),
         )
 
 
