@@ -183,6 +183,7 @@ class VirtualTime:
         for owner, name, virtual in (
             (clock, "wall", lambda _: self.wall() + self.host.ahead_s),
             (clock, "wall_ns", lambda _: int(clock.wall() * 1e9)),
+            (clock, "thread_cpu_s", lambda _: 0.0),  # computing takes no virtual time
             (clock, "get", self._get),
             (clock, "sleep", lambda _, seconds: self.sleep(seconds)),
             (time, "sleep", lambda _, seconds: self.sleep(seconds)),

@@ -74,6 +74,16 @@ def local() -> datetime:
     return utc().astimezone()
 
 
+def thread_cpu_s() -> float:
+    """Return the processor time that the calling thread has used, in seconds."""
+    return time.thread_time()
+
+
+def other_threads_cpu_s() -> float:
+    """Return the processor time that all other threads of this process have used, in seconds."""
+    return time.process_time() - time.thread_time()
+
+
 def sleep(seconds: float) -> None:
     """Let the calling thread sleep."""
     if isinstance(time.sleep, BuiltinFunctionType) or green.is_on():

@@ -7,6 +7,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, TypeVar, TypeVarTuple, Unpack
 
+from zkcoord._runtime.busy_loops import give_way
+
 if TYPE_CHECKING:
     import asyncio
 
@@ -94,6 +96,7 @@ async def off_loop(function: Callable[[], T]) -> T:
             done.set_exception(error)
 
     threading.Thread(target=work, name="zkcoord-off-loop", daemon=True).start()
+    give_way(asyncio.get_running_loop())
     return await asyncio.wrap_future(done)
 
 
@@ -103,6 +106,11 @@ class LoopFinalizers(dict[Callable[[], object], Callable[[], bool]]):
 
     A task of a closed loop never runs again, so it cannot release its locks or leave their queues itself.
     """
+
+    def add(self, clean_up: Callable[[], object], loop: asyncio.AbstractEventLoop) -> None:
+        """Add the clean-up of a lock that the running loop holds or wants. Meanwhile, it gives way to threads."""
+        self[clean_up] = loop.is_closed
+        give_way(loop, self)
 
     def sweep(self) -> int:
         """Run the clean-ups of all closed loops; return how many there were."""

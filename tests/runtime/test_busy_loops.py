@@ -1,0 +1,130 @@
+"""
+A busy event loop gives way to other threads. Starvation itself needs an idle core, so the benchmark measures that.
+
+Here the loop's thread reports a made-up processor time, and its pauses are recorded.
+"""
+
+import asyncio
+import gc
+import threading
+import weakref
+
+import pytest
+
+from tests.support.fronts import lock_class
+from tests.support.loops import loops
+from tests.support.waiting import PATIENCE_S
+from zkcoord._runtime import busy_loops, clock
+from zkcoord._runtime.loops import off_loop
+from zkcoord._runtime.mutex import HAS_GIL
+from zkcoord._runtime.tasks import OneShotEvent
+
+pytestmark = pytest.mark.skipif(not HAS_GIL, reason="without a GIL, no loop starves a thread")
+
+
+class Machine:
+    """Stands in for the clock of `busy_loops`. Each check finds that 10 ms have passed."""
+
+    def __init__(self):
+        self.load = 1.0
+        self.others_load = 0.0
+        self.checks = 0
+        self.pauses = []
+        self._now = self._used_s = self._others_s = 0.0
+
+    def now(self):
+        return self._now
+
+    def thread_cpu_s(self):
+        return self._used_s
+
+    def other_threads_cpu_s(self):
+        return self._others_s
+
+    def sleep(self, seconds):
+        self.pauses.append(threading.current_thread())
+        self._now += seconds
+        self._others_s += seconds * self.others_load
+
+    def work(self):
+        self.checks += 1
+        self._now += 0.01
+        self._used_s += 0.01 * self.load
+
+
+@pytest.fixture
+def machine(monkeypatch):
+    machine, check = Machine(), busy_loops._Checks._check
+    monkeypatch.setattr(busy_loops, "clock", machine)
+    monkeypatch.setattr(busy_loops._Checks, "_check", lambda self: (machine.work(), check(self)))
+    return machine
+
+
+async def until(condition):
+    async with asyncio.timeout(PATIENCE_S):
+        while not condition():
+            await asyncio.sleep(0.001)
+
+
+def is_checked():
+    return id(asyncio.get_running_loop()) in busy_loops._checks
+
+
+@pytest.mark.parametrize("new_loop", list(loops()))
+@pytest.mark.parametrize(
+    ("load", "others_load", "pauses"),
+    [(0.5, 1.0, [0]), (1.0, 0.0, [1]), (1.0, 1.0, [10, 11])],
+    ids=["a loop with spare time", "no thread wants to run", "threads get a fifth at most"],
+)
+def test_pauses_of_a_check(machine, new_loop, load, others_load, pauses):
+    async def main():
+        busy_loops.give_way(asyncio.get_running_loop())
+        await until(lambda: machine.checks >= 3)
+
+    machine.load, machine.others_load = load, others_load
+    with asyncio.Runner(loop_factory=new_loop) as runner:
+        runner.run(main())
+
+    assert min(pauses) <= len(machine.pauses) / machine.checks <= max(pauses)
+
+
+@pytest.mark.parametrize(
+    "wait",
+    [lambda: off_loop(int), lambda: OneShotEvent().wait_until(clock.now() + 1.0)],
+    ids=["thread", "mail"],
+)
+def test_a_loop_gives_way_for_a_while_after_it_has_begun_to_wait(machine, monkeypatch, wait):
+    async def main():
+        waiting = asyncio.create_task(wait())
+        await until(lambda: machine.pauses)
+        waiting.cancel()
+        await until(lambda: not is_checked())
+
+    monkeypatch.setattr(busy_loops, "_LASTS_S", 0.05)
+    asyncio.run(main())
+
+    assert {threading.current_thread()} == set(machine.pauses)
+
+
+@pytest.mark.fronts("threads")
+def test_a_loop_gives_way_for_as_long_as_it_holds_a_lock(machine, monkeypatch, place):
+    async def main():
+        async with place.lock():
+            pauses = len(machine.pauses)
+            await until(lambda: len(machine.pauses) > pauses + 5)
+        await until(lambda: not is_checked())
+
+    place.locks = {place.cls: lock_class(f"Async{place.cls}")}
+    monkeypatch.setattr(busy_loops, "_LASTS_S", 0.01)
+    asyncio.run(main())
+
+
+def test_the_checks_keep_no_closed_loop_alive():
+    async def main():
+        busy_loops.give_way(asyncio.get_running_loop(), ["a lock"])
+        return weakref.ref(asyncio.get_running_loop())
+
+    loop = asyncio.run(main())
+    gc.collect()
+
+    assert loop() is None

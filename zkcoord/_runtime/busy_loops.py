@@ -1,0 +1,93 @@
+"""
+Makes a busy event loop give the GIL to the threads that keep its locks alive.
+
+A thread gets the GIL by force only after it has waited 5 ms without the GIL being dropped. A loop at full load drops it
+in each iteration, to poll its sockets, and takes it back before a thread on another core has woken up. That thread then
+starts its 5 ms anew, and may not run for many seconds. It cannot help itself, so the loop has to.
+
+While a loop has a lock, or has lately begun to wait for zkcoord, a timer checks how much processor time its thread
+uses. If that is nearly all, the timer sleeps for a moment, and for longer if other threads make use of the pause.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Sized
+from contextvars import Context
+from typing import TYPE_CHECKING
+
+from zkcoord._runtime import clock, green
+from zkcoord._runtime.mutex import HAS_GIL
+
+if TYPE_CHECKING:
+    from asyncio import AbstractEventLoop
+
+#: Seconds between two checks of a loop that has work, and of one that is nearly idle.
+_BUSY_CHECK_S, _IDLE_CHECK_S = 0.01, 0.1
+
+#: The share of a core from which a loop has work, and from which it may starve other threads.
+_WORKING, _SATURATED = 0.2, 0.8
+
+#: One pause, in seconds: long enough for a thread on another core to wake up.
+_PAUSE_S = 0.0002
+
+#: The pauses of one check take at most this share of the time since the last one, and at most so many seconds.
+_MOST_SHARE, _MOST_S = 1 / 5, 0.005
+
+#: Other threads have made use of a pause if they have run for so many seconds.
+_USED_S = 0.00002
+
+#: The checks go on for so many seconds after a task has begun to wait. Longer than a connect or a request may take.
+_LASTS_S = 15.0
+
+
+class _Checks:
+    """The checks of one loop. Only their timer keeps them alive, so they end when the loop is closed."""
+
+    def __init__(self, loop: AbstractEventLoop) -> None:
+        self.is_wanted = True
+        self.locks: dict[int, Sized] = {}
+        self._loop = loop
+        self._until = float("inf")
+        self._context = Context()  # not that of the first caller, whose variables would stay alive
+        self._began, self._used_s = clock.now(), clock.thread_cpu_s()
+        loop.call_later(_BUSY_CHECK_S, self._check, context=self._context)
+
+    def _check(self) -> None:
+        now = clock.now()
+        if self.is_wanted:
+            self.is_wanted, self._until = False, now + _LASTS_S
+        self.locks = {key: locks for key, locks in self.locks.items() if locks}
+        if now >= self._until and not self.locks:
+            _checks.pop(id(self._loop), None)
+            return
+        passed_s, used_s = now - self._began, clock.thread_cpu_s() - self._used_s
+        next_s = _BUSY_CHECK_S if used_s > _WORKING * passed_s else _IDLE_CHECK_S
+        self._loop.call_later(next_s, self._check, context=self._context)
+        if used_s > _SATURATED * passed_s:
+            _pause(now + min(_MOST_SHARE * passed_s, _MOST_S))
+        self._began, self._used_s = clock.now(), clock.thread_cpu_s()
+
+
+def _pause(latest: float) -> None:
+    """Sleep once, and again for as long as other threads make use of it."""
+    while True:
+        before_s = clock.other_threads_cpu_s()
+        clock.sleep(_PAUSE_S)
+        if clock.other_threads_cpu_s() < before_s + _USED_S or clock.now() >= latest:
+            return
+
+
+_checks = weakref.WeakValueDictionary[int, _Checks]()
+
+
+def give_way(loop: AbstractEventLoop, locks: Sized | None = None) -> None:
+    """Have the running loop let other threads run: for `_LASTS_S`, and for as long as `locks` is not empty."""
+    checks = _checks.get(id(loop))
+    if checks is None:
+        if not HAS_GIL or green.is_on():
+            return
+        checks = _checks[id(loop)] = _Checks(loop)
+    checks.is_wanted = True
+    if locks is not None:
+        checks.locks[id(locks)] = locks
