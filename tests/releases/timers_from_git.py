@@ -1,4 +1,4 @@
-"""Part of the long run ``python -m tests.tools.full releases``: timers of 0.3.0 share a job with today's."""
+"""Part of the long run ``python -m tests.tools.full releases``: timers of each release share a job with today's."""
 
 import json
 import subprocess
@@ -10,6 +10,7 @@ import pytest
 
 from tests.releases.from_git import new_python, old_python, place  # noqa: F401 (fixtures)
 from tests.releases.running import PROGRAMS, Host
+from tests.releases.samples import releases
 from tests.support.waiting import PATIENCE_S, wait_until
 
 pytestmark = [
@@ -17,7 +18,7 @@ pytestmark = [
     pytest.mark.parametrize("place", ["embedded", "redis", "postgres", "sqlite"], indirect=True),
 ]
 
-FIRST_WITH_A_TIMER, WITH_SCHEDULES = "5c2e749a", "ba0aef4c"
+FIRST_WITH_A_TIMER = "5c2e749a"
 
 
 class Timers(ExitStack):
@@ -75,15 +76,16 @@ def timers(place, old_python, new_python, tmp_path):  # noqa: F811
         yield made
 
 
-def test_old_and_new_timers_do_each_run_once(timers):
-    old, new = f"{FIRST_WITH_A_TIMER}/1s", "new/1s"
-    first = timers.start(FIRST_WITH_A_TIMER, "1s")
+@pytest.mark.parametrize("release", releases("timers-sql.json"))
+def test_old_and_new_timers_do_each_run_once(timers, release):
+    old, new = f"{release}/1s", "new/1s"
+    first = timers.start(release, "1s")
     timers.wait_for(1, old)
     second = timers.start("new", "1s")
     timers.wait_for(8, old, new)
     stop(first)
     timers.wait_for(2, new)
-    timers.start(FIRST_WITH_A_TIMER, "1s")
+    timers.start(release, "1s")
     timers.wait_for(4, old, new)
     stop(second)
     timers.wait_for(2, old)
@@ -104,7 +106,7 @@ def test_upgrade_may_edit_the_schedule_and_old_releases_read_the_result(timers):
     assert {new} == {name for _, name in timers.runs()[changed_at:]}
 
     stop(second)
-    for release in (WITH_SCHEDULES, FIRST_WITH_A_TIMER, "new"):
+    for release in (*releases("records-sql.json"), "new"):
         [job] = json.loads(timers.command(release, "jobs", "--json", "/shared"))
         assert ("/shared/timed", "2s") == (job["path"], job["every"])
         assert min(10, len(timers.runs())) == len(job["runs"])
@@ -112,4 +114,23 @@ def test_upgrade_may_edit_the_schedule_and_old_releases_read_the_result(timers):
     # A rollback to 0.3.0 needs the second step of that release.
     timers.command(FIRST_WITH_A_TIMER, "reschedule", "--slot", "1s", "/shared/timed")
     timers.wait_for(2, old)
+    assert [] == timers.doubled()
+
+
+@pytest.mark.parametrize("first", ["old", "new"])
+@pytest.mark.parametrize("release", releases("deployments-sql.json"))
+def test_old_and_new_timers_agree_on_an_edit_and_its_rollback(timers, release, first):
+    before, after = (release, "new") if first == "old" else ("new", release)
+    original = timers.start(before, "1s")
+    timers.wait_for(2, f"{before}/1s")
+    edited = timers.start(after, "2s")
+    timers.wait_for(1, f"{after}/2s")
+    changed_at = len(timers.runs())
+    stop(original)
+    timers.start(before, "1s")  # A host with the former schedule restarts during the deployment.
+    timers.wait_for(3, f"{after}/2s")
+    assert {f"{after}/2s"} == {name for _, name in timers.runs()[changed_at:]}
+
+    stop(edited)
+    timers.wait_for(2, f"{before}/1s")
     assert [] == timers.doubled()

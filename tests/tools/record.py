@@ -66,7 +66,9 @@ def record(python, folder):
     if "zkcoord cron" in lists["commands"]:  # since 0.3.0
         _record_permits(python, save)
         _record_floor(python, save)
-        _record_timers(python, save)
+        _record_timers(python, save, "timers")
+    if "zkcoord.testing:fake_store" in lists["names"]:  # since 0.4.0
+        _record_timers(python, save, "deployments")
 
 
 def _record_permits(python, save):
@@ -95,18 +97,18 @@ def _record_floor(python, save):
             save("floor-redis", {"stored": dump_keys(redis)})
 
 
-def _record_timers(python, save):
+def _record_timers(python, save, program):
     def timers(store, dump):
-        host.call("timers.write", store)
+        host.call(f"{program}.write", store)
         stored, at = dump(), time.time()
-        return {"at": at, "stored": stored, "read": _without_errors(host.call("timers.read", store, at))}
+        return {"at": at, "stored": stored, "read": _without_errors(host.call(f"{program}.read", store, at))}
 
     with fresh_host(python) as host:
-        save("timers-zookeeper", timers("zookeeper", lambda: dump_znodes(host.hosts)))
+        save(f"{program}-zookeeper", timers("zookeeper", lambda: dump_znodes(host.hosts)))
         with closing(sqlite3.connect(host.folder / "locks.db")) as database:
-            save("timers-sql", timers("sqlite:///locks.db", lambda: list(database.iterdump())))
+            save(f"{program}-sql", timers("sqlite:///locks.db", lambda: list(database.iterdump())))
         with redis_servers(1) as (store, [redis]):
-            save("timers-redis", timers(store, lambda: dump_keys(redis)))
+            save(f"{program}-redis", timers(store, lambda: dump_keys(redis)))
 
 
 def _record_records(python, save):
