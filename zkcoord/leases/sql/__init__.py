@@ -2,9 +2,9 @@
 Leases in PostgreSQL, MySQL and SQLite.
 
 `locks`, `rosters` and `records` have the steps, as `statements` on the `tables`. `client` makes the connections: from a
-`url`, from `django`, from the user's `sources`, or through the `bridge` to a driver for asyncio. Each is a `session`.
-`errors` classifies what goes wrong, and `notifications` receives PostgreSQL's NOTIFY for the next waiter. `health`
-checks a server.
+`url`, from `django`, from `engines`, from the user's other `sources`, or through the `bridge` to a driver for asyncio.
+Each is a `session`. `errors` classifies what goes wrong, and `notifications` receives PostgreSQL's NOTIFY for the next
+waiter. `health` checks a server.
 """
 
 from __future__ import annotations

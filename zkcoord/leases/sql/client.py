@@ -22,7 +22,7 @@ from zkcoord.leases.passwords import connecting, passwords_in
 from zkcoord.leases.prefix import OPTION, one_prefix, split_prefix
 from zkcoord.leases.refusals import Verdict, rejected
 from zkcoord.leases.sql import django as sql_django
-from zkcoord.leases.sql import errors, sources
+from zkcoord.leases.sql import engines, errors, sources
 from zkcoord.leases.sql.session import DRIVERS, Session, why_blocked
 from zkcoord.leases.sql.session import kind_of as kind_of
 from zkcoord.leases.sql.session import next_row as next_row
@@ -72,7 +72,7 @@ class SqlClient:
                 f" connection, not {type(client).__name__}: other clients would see the lock only after your"
                 " transaction commits"
             )
-        (sources.check_engine if is_engine else sources.check_function)(client)
+        (engines.check_engine if is_engine else sources.check_function)(client)
         self._client, self._is_engine = client, is_engine
         if is_engine and client.dialect.is_async:
             _import_bridge()
@@ -126,7 +126,7 @@ class SqlClient:
         if not self._is_engine:
             return sources.from_function(self._client, self.key)
         if not self._client.dialect.is_async:
-            return sources.from_engine(self._client)
+            return engines.from_engine(self._client)
         from zkcoord.leases.sql.bridge import Bridge
 
         return Bridge(self._client)
