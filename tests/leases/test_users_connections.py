@@ -4,7 +4,7 @@ import asyncio
 import sqlite3
 import threading
 import uuid
-from contextlib import closing
+from contextlib import ExitStack, closing, nullcontext
 from contextvars import ContextVar
 from functools import partial
 
@@ -23,11 +23,12 @@ from tests.support.waiting import PATIENCE_S
 from zkcoord import (
     AsyncSqlLock,
     ConfigError,
-    ConnectionLostError,
     SqlLock,
+    close_connections,
     hold_until_commit,
     hold_until_commit_async,
 )
+from zkcoord.leases.sql import DRIVER
 from zkcoord.recipes import RunOnce
 
 
@@ -47,8 +48,8 @@ def test_engine_is_initialised_by_its_own_first_connection(tmp_path):
     def note(name):
         return lambda *_: seen.append((name, threading.current_thread()))
 
-    for name in ("first_connect", "checkin"):
-        event.listen(engine, name, note(name))
+    event.listen(engine, "first_connect", note("first_connect"))
+    event.listen(engine, "checkin", note("checkin"), once=True)
     event.listen(engine, "connect", note("once"), once=True)
     event.listen(engine, "checkout", note("checkout"), once=True)
     assert use(engine)
@@ -136,8 +137,82 @@ def test_listener_with_another_error_is_not_skipped(tmp_path, error):
     def choose_schema(*_):
         raise error
 
-    with pytest.raises((KeyError, ConfigError, ConnectionLostError)):
-        SqlLock("/a", client=engine).acquire(timeout=0.2)
+    with pytest.raises(
+        ConfigError, match=r"^the engine's checkout listener \S+choose_schema .* URL"
+    ) as caught:
+        use(engine)
+    assert error is caught.value.__cause__
+
+
+@pytest.mark.parametrize(
+    "error", [sqlite3.OperationalError("gone"), sqlalchemy.exc.DisconnectionError(), ConnectionResetError()]
+)
+def test_listener_that_meets_an_outage_is_called_again(tmp_path, error):
+    engine, errors = sqlalchemy.create_engine(f"sqlite:///{tmp_path}/shop.db"), [error]
+
+    @event.listens_for(engine, "checkout")
+    def ping(*_):
+        if errors:
+            raise errors.pop()
+
+    assert use(engine)
+    assert not errors
+
+
+@pytest.fixture
+def listen_to_all():
+    """A function that registers a listener for a class, until the end of the test."""
+
+    def listen(*arguments):
+        event.listen(*arguments)
+        stack.callback(event.remove, *arguments)
+
+    with ExitStack() as stack:
+        yield listen
+
+
+def test_url_gets_the_listeners_of_classes_except_those_for_checkouts(tmp_path, listen_to_all):
+    seen = []
+
+    def choose_file(dialect, record, arguments, options):
+        record.info["file"] = arguments[0] = str(tmp_path / "chosen.db")
+
+    listen_to_all(sqlalchemy.Engine, "do_connect", choose_file)
+    listen_to_all(sqlalchemy.Pool, "connect", lambda _, record: seen.append(record.info["file"]))
+    for name in ("checkout", "checkin"):
+        listen_to_all(sqlalchemy.Pool, name, lambda *_, name=name: seen.append(name))
+
+    assert use(url := f"sqlite:///{tmp_path}/shop.db")
+    assert "" == DRIVER.doubt(url)
+    assert {str(tmp_path / "chosen.db")} == set(seen)
+    assert not (tmp_path / "shop.db").exists()
+
+
+@pytest.mark.parametrize("fails", [False, True])
+@pytest.mark.parametrize("ends", ["checkin", "detach", "checkin detach"])
+def test_gauge_of_the_pool_returns_to_zero(tmp_path, ends, fails):
+    engine, changes = sqlalchemy.create_engine(f"sqlite:///{tmp_path}/shop.db"), []
+    event.listen(engine, "checkout", lambda *_: 1 / (not fails))
+    event.listen(engine, "checkout", lambda *_: changes.append(1))
+    for name in ends.split():
+        event.listen(engine, name, lambda *_: changes.append(-1))
+
+    with pytest.raises(ConfigError) if fails else nullcontext():
+        use(engine)
+    close_connections()
+    assert (True, 0) == (bool(changes), sum(changes))
+
+
+@pytest.mark.system
+def test_checkin_listener_cannot_undo_the_schema(postgres, caplog):
+    ask(postgres, "CREATE SCHEMA undone")
+    engine = sqlalchemy.create_engine(url_of(postgres, "psycopg", "postgres"))
+    event.listen(engine, "checkout", lambda connection, *_: connection.execute("SET search_path = undone"))
+    event.listen(engine, "checkin", lambda connection, _: connection.execute("RESET search_path"))
+
+    assert use(engine)
+    assert [("/a",)] == ask(postgres, "SELECT name FROM undone.zkcoord_locks")
+    assert "checkin listener has failed" in caplog.text
 
 
 def test_listener_can_reach_the_pool_through_its_proxy(tmp_path):

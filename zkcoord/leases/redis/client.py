@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 
 from zkcoord._runtime.callbacks import log_later
 from zkcoord._runtime.log import EventLog, get_logger
+from zkcoord._runtime.private_names import warn_missing
 from zkcoord.errors import ConfigError
 from zkcoord.leases.backend import describe, shut_down
 from zkcoord.leases.passwords import connecting
@@ -149,6 +150,8 @@ def _open(settings: Settings, address: Address | None) -> Any:
                 check_tls((connection.host, connection.port), hasattr(connection, "cert_reqs"), error)
             raise
     settings.has_worked = True
+    if not hasattr(connection, "_sock"):
+        warn_missing("redis", "Connection._sock", "abort a late request")
     connection.zkcoord_namespace = settings.namespace
     return connection
 

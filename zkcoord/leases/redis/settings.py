@@ -13,6 +13,7 @@ from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 from weakref import WeakKeyDictionary
 
+from zkcoord._runtime.private_names import warn_missing
 from zkcoord.errors import ConfigError
 from zkcoord.leases.prefix import OPTION, one_prefix, split_prefix
 from zkcoord.leases.redis import sentinel
@@ -250,6 +251,10 @@ def _sentinels_for_threads(pool: Any) -> Any:
     import redis
 
     theirs = pool.sentinel_manager
+    if "force_master_ip" in inspect.signature(redis.Sentinel).parameters and not hasattr(
+        theirs, "_force_master_ip"
+    ):
+        warn_missing("redis", "Sentinel._force_master_ip", "follow force_master_ip of a client for asyncio")
     ip = getattr(theirs, "_force_master_ip", None)
     ours = redis.Sentinel([], theirs.min_other_sentinels, **({"force_master_ip": ip} if ip else {}))
     for one in theirs.sentinels:

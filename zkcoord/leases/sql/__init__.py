@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Hashable, Iterable
+from contextlib import closing
 from typing import TYPE_CHECKING, Any
 
 from zkcoord._lock.driver import comes_from
@@ -92,21 +93,17 @@ class SqlDriver(LeaseDriver):
             raise ConfigError(f"there is no database {file}")
 
     def doubt(self, client: object) -> str:
-        from sqlalchemy import inspect
-
+        from zkcoord.leases.sql.errors import is_missing_table
         from zkcoord.leases.sql.locks import SqlBackend
-        from zkcoord.leases.sql.url import engine_of
 
-        engine = engine_of(split_prefix(client)[0])
-        is_used = engine.dialect.is_async or inspect(engine).has_table(
-            f"{SqlBackend(client).prefix}zkcoord_locks"
-        )
-        engine.dispose()
-        return (
-            ""
-            if is_used
-            else "no SqlLock was ever used there: is it the right database, and the right schema?"
-        )
+        backend = SqlBackend(client)
+        with closing(backend.connect()) as connection:
+            try:
+                connection.cursor().execute(f"SELECT 1 FROM {backend.prefix}zkcoord_locks WHERE 1 = 0")
+            except Exception as error:
+                if is_missing_table(error):
+                    return "no SqlLock was ever used there: is it the right database, and the right schema?"
+        return ""
 
 
 DRIVER = SqlDriver()

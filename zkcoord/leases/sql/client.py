@@ -96,6 +96,8 @@ class SqlClient:
                 raise ConfigError(
                     "a file in the client's settings, such as ssl_ca, cannot be read"
                 ) from error
+            except ConfigError:
+                raise
             except (TypeError, AttributeError, ValueError, ImportError) as error:
                 if self._url is None and self._alias is None:
                     raise  # a bug in the user's function

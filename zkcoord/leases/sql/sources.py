@@ -5,13 +5,16 @@ zkcoord changes its connections: they commit each statement, and their sockets a
 never get one that the user has, too, or that goes back to a pool. Such a connection is refused before it is touched.
 """
 
+import sys
 import weakref
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from inspect import isawaitable
+from types import SimpleNamespace
 from typing import Any
 
+from zkcoord._runtime.private_names import missing_error, warn_missing
 from zkcoord.errors import ConfigError
 from zkcoord.leases.sql.session import DRIVERS, kind_of
 
@@ -20,6 +23,7 @@ _LENT = (
     " database's URL, or a function that opens a new connection, such as `lambda: psycopg.connect(pool.conninfo)`"
 )
 SHARED = "client must return a new connection at each call, not the same one again"
+_REFUSE = "tell a connection that a pool has lent from a new one"
 
 #: The engines, and the code of the functions, that have returned two different connections; with their `key`.
 _checked: weakref.WeakKeyDictionary[Any, object] = weakref.WeakKeyDictionary()
@@ -98,6 +102,32 @@ def _lender(connection: Any, uses: Iterable[Any]) -> Any:
     pool = getattr(getattr(connection, "_holder", connection), "_pool", None)
     if hasattr(pool, "putconn") or hasattr(pool, "release"):
         return pool
+    if isinstance(connection, _loaded_class("asyncpg.pool", "PoolConnectionProxy")):
+        raise missing_error("asyncpg", "PoolConnectionProxy._holder._pool", _REFUSE)
+    if "psycopg_pool" in sys.modules and not _psycopg_marks_connections():
+        warn_missing("psycopg_pool", "Connection._pool", _REFUSE)
     # psycopg2 does not mark the connection, so ask the pools that the function refers to.
-    pools = (one for one in uses if hasattr(type(one), "_putconn"))
-    return next((one for one in pools if id(connection) in getattr(one, "_rused", ())), None)
+    for one in uses:
+        if issubclass(type(one), _loaded_class("psycopg2.pool", "AbstractConnectionPool")):
+            if not hasattr(one, "_rused"):
+                warn_missing("psycopg2", "AbstractConnectionPool._rused", _REFUSE)
+            elif id(connection) in one._rused:
+                return one
+    return None
+
+
+def _loaded_class(module: str, name: str) -> Any:
+    """Return a class for `isinstance`, or an empty tuple if its module is not in use."""
+    return getattr(sys.modules.get(module), name, ())
+
+
+@cache
+def _psycopg_marks_connections() -> bool:
+    """Whether a pool of psycopg still knows its connections by their attribute ``_pool``."""
+    with suppress(Exception):  # the pool has accepted the dummy, and fails to close it
+        pool = sys.modules["psycopg_pool"].ConnectionPool(name="zkcoord", open=False)
+        try:
+            pool.putconn(SimpleNamespace(_pool=pool))
+        except ValueError:
+            return False
+    return True

@@ -8,6 +8,7 @@ from urllib.parse import urlencode
 
 from zkcoord.errors import ConfigError
 from zkcoord.leases.passwords import hide, passwords_in
+from zkcoord.leases.sql.engines import make_engine
 from zkcoord.leases.unknown_options import warn_of_options
 from zkcoord.leases.urls import ESCAPE, clean, store_of
 
@@ -68,8 +69,6 @@ def engine_of(url: Any) -> Any:
 
 def _new_engine(given: Any) -> Any:
     try:
-        from sqlalchemy import create_engine
-
         url = _with_driver(_parse(given))
         options = {name: value for name, value in url.query.items() if name not in _OF_POOLS}
         arguments = {}
@@ -80,7 +79,7 @@ def _new_engine(given: Any) -> Any:
         elif url.get_backend_name() == "sqlite" and "uri" not in options:
             warn_of_options([name for name in options if name not in _OF_SQLITE], "SQLite")
             options = {name: value for name, value in options.items() if name in _OF_SQLITE}
-        return create_engine(url.set(query=options), connect_args=arguments)
+        return make_engine(url.set(query=options), arguments)
     except ConfigError:
         raise
     except ModuleNotFoundError as error:
