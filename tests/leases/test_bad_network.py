@@ -27,7 +27,7 @@ def test_one_silent_connection_takes_the_idle_ones_with_it(virtual, memory, monk
     for thread in [in_thread(lambda lock=lock: lock.acquire().release()) for lock in locks * 3]:
         thread.result()
     grant, travel = locks[0].acquire(), memory._travel
-    silent = [connection for connection, _ in grant._renewer.pool._free]
+    silent = [connection for connection, _ in grant._renewer.pool.connections.free]
     assert len(silent) >= 3
 
     def swallow(connection):
@@ -56,7 +56,8 @@ def test_server_that_has_only_taken_connections_for_long_is_used_again(virtual, 
         return [None] * len(aborted)
 
     take = MemoryBackend.take
-    monkeypatch.setattr(MemoryBackend, "end_statements", end_statements, raising=False)
+    monkeypatch.setattr(MemoryBackend, "statements_wait", True)
+    monkeypatch.setattr(MemoryBackend, "end_statements", end_statements)
     monkeypatch.setattr(
         MemoryBackend, "take", lambda self, link, **more: hang(link) or take(self, link, **more)
     )

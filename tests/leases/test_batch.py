@@ -27,9 +27,10 @@ from zkcoord import ConnectionLostError, GrantLostError, close_connections
 from zkcoord._runtime.clock import now
 from zkcoord._runtime.tasks import Mailbox
 from zkcoord.leases import batch
-from zkcoord.leases.backend import Lane, Writer
+from zkcoord.leases.backend import Lane, Pooled, Writer
 from zkcoord.leases.backlog import Request
-from zkcoord.leases.pool import MOST, MOST_CONNECTIONS, Pool
+from zkcoord.leases.connections import MOST_CONNECTIONS
+from zkcoord.leases.pool import MOST, Pool
 from zkcoord.leases.refusals import Verdict
 
 KINDS = ("plain", "permit", "read", "write")
@@ -37,7 +38,7 @@ KINDS = ("plain", "permit", "read", "write")
 # --- on a store that echoes
 
 
-class EchoStore:
+class EchoStore(Pooled):
     """Answers each command with itself. A round trip breaks its connection with the probability `faults`."""
 
     def __init__(self, chance, faults):
@@ -62,6 +63,9 @@ class EchoStore:
         if isinstance(answer, Exception):
             raise answer
         return answer
+
+    def can_batch(self, connection):
+        return True
 
     def classify(self, error):
         return Verdict.OUTAGE
@@ -299,7 +303,7 @@ def test_batches_go_on_after_their_prepared_statements_are_gone(server_of):
     for _ in range(3):
         assert [()] * 5 == steps_as_one_batch(renewer.pool, [partial(renewer.store.holder, name="/free")] * 5)
         wait_until(lambda: not renewer.pool.is_running)
-        for session, _ in renewer.pool._free:
+        for session, _ in renewer.pool.connections.free:
             session.rows("DEALLOCATE ALL")
 
 

@@ -560,7 +560,7 @@ def test_connections_that_were_idle_for_long_are_not_used_again(
     before = len(made)
     lock.acquire().release()
     assert before == len(made)
-    monkeypatch.setattr("zkcoord.leases.pool._IDLE_S", 0.0)
+    monkeypatch.setattr("zkcoord.leases.connections.IDLE_S", 0.0)
     lock.acquire().release()
     assert before < len(made)
 
@@ -604,7 +604,7 @@ def test_what_is_held_is_renewed_while_others_wait_to_be_served(connect: Any) ->
     renewer, done, gate = Renewer(sql.DRIVER, SqlBackend(connect)), list[str](), threading.Event()
     for _ in range(MOST + 1):
         renewer.pool.start(lambda _: gate.wait(PATIENCE_S), float("inf"), done.append)
-    wait_until(lambda: len(renewer.pool._running) == MOST)
+    wait_until(lambda: len(renewer.pool.connections.running) == MOST)
     renewer.pool.start(lambda _: done.append("renewal"), float("inf"), lane=Lane.RENEWALS)
     wait_until(lambda: ["renewal"] == done)
     gate.set()
@@ -744,7 +744,7 @@ def test_owner_does_not_wait_for_itself_through_another_client(connect: Any, own
 
 def test_logging_handler_that_blocks_delays_no_lock(connect: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """Such as one that writes to a pipe that nobody reads."""
-    monkeypatch.setattr("zkcoord.leases.pool._LOG_EVERY_S", 0.0)
+    monkeypatch.setattr("zkcoord.leases.diagnosis._LOG_EVERY_S", 0.0)
     gate, failed = threading.Event(), SimpleQueue[object]()
     handler = Mock(level=0, handle=lambda _: gate.wait(PATIENCE_S))
     logger = logging.getLogger("zkcoord.lease")

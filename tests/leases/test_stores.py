@@ -39,8 +39,8 @@ from zkcoord import (
     Status,
 )
 from zkcoord._runtime.clock import now
+from zkcoord.leases.connections import MOST_CONNECTIONS
 from zkcoord.leases.lease import ASK_S
-from zkcoord.leases.pool import MOST_CONNECTIONS
 from zkcoord.leases.shared.membership import Membership
 
 pytestmark = pytest.mark.system

@@ -133,7 +133,7 @@ class Acquire(Attempt):
             raise
         finally:
             if self._spares_connections:
-                renewer.pool.keeps_connections = True
+                renewer.pool.connections.are_kept = True
         renewer.waiters.all.pop(lease.id, None)
         won = Won((Node(lease.path, lease.id, token),), 0)
         hold = Hold(renewer, lease, self.keys, won, self.spec.max_hold_s, running_task(self.keys))
@@ -346,18 +346,18 @@ class Acquire(Attempt):
 
     def _sparing_pause_s(self, answer: object, now: float) -> float:
         """As `_pause_s`, but close the connection while other waiters are ahead."""
-        pool = self.renewer.pool
+        connections = self.renewer.pool.connections
         if not isinstance(answer, Busy):
             return _SHORTEST_SPARING_S
-        pool.keeps_connections = answer.is_next or not (answer.ticket and answer.ahead)
-        if pool.keeps_connections:
+        connections.are_kept = answer.is_next or not (answer.ticket and answer.ahead)
+        if connections.are_kept:
             return self._pause_s(answer, now)
         if answer.ahead != self._ahead or not answer.owner:
             self._waits_since = now
         self.is_next = False
         self._ahead = answer.ahead
         self._place = Place(answer.ticket, 3 * _LONGEST_SPARING_S)
-        pool.disconnect(now)
+        connections.disconnect(now)
         return min(_LONGEST_SPARING_S, max(_SHORTEST_SPARING_S, now - self._waits_since))
 
     # --- errors
@@ -381,7 +381,7 @@ class Acquire(Attempt):
             return AcquireTimeoutError(path, waited_s, 1, None, str(last))
         if isinstance(last, Exception):
             why = f"the server was unavailable for {waited_s:.2f} s"
-            problem = self.renewer.pool.blocked or describe(last)
+            problem = self.renewer.pool.diagnosis.blocked or describe(last)
             error = ConnectionLostError(why, maybe_applied=True, note=f"{path}: {problem}")
             error.__cause__ = last
             return error
@@ -392,7 +392,7 @@ class Acquire(Attempt):
             ahead = max(1, self._count_holders(last) + waiters)
         if isinstance(last, Busy) and last.owner:
             holder = identity.describe("its holder", last.data)
-        elif blocked := self.renewer.pool.blocked:
+        elif blocked := self.renewer.pool.diagnosis.blocked:
             why = blocked
         elif isinstance(last, Busy):
             why = "it has no holder, but an open transaction blocks it, or it is reserved for another waiter"

@@ -31,18 +31,8 @@ class Progress(Protocol):
     #: When the request last made progress. The time before that was spent in this process, not waiting for the server.
     moved_at: float
 
-    #: When the server last answered one of the step's own requests; see `note_answer`.
+    #: When the server last answered one of the step's own requests; see `Pooled.begin`.
     answered_at: float
-
-
-#: Maps the id of a connection to a function that is called for each answer to the step that runs on it.
-answer_listeners: dict[int, Callable[[], None]] = {}
-
-
-def note_answer(connection: object) -> None:
-    """Give a step that needs several round trips its whole time again, since the server has answered one of them."""
-    if listener := answer_listeners.get(id(connection)):
-        listener()
 
 
 class Request:

@@ -11,7 +11,7 @@ only one runs at a time, until it has to wait for an answer or has no steps left
 
 No command is on the wire while a step runs. So a step may also use the connection directly, as it does alone.
 
-A store takes part by giving its connections the attribute ``zkcoord_batch``. That is None unless a batch is running.
+A store takes part through `Pooled.can_batch`. A connection's ``zkcoord_batch`` is None unless a batch is running.
 """
 
 from __future__ import annotations

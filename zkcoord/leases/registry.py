@@ -61,8 +61,9 @@ class Registry(Generic[R]):
             renewer = self._by_key.get(store.key)
             if renewer is None:
                 renewer = self._make(driver, store)
-                renewer.pool.on_connect = partial(kept.add, weakref.ref(renewer), driver.address(client))
-                renewer.pool.on_disconnect = partial(kept.discard, weakref.ref(renewer))
+                connections = renewer.pool.connections
+                connections.on_connect = partial(kept.add, weakref.ref(renewer), driver.address(client))
+                connections.on_disconnect = partial(kept.discard, weakref.ref(renewer))
                 self._by_key[store.key] = renewer
             if cache_key is not None:
                 self._by_cache_key[driver, cache_key] = renewer
@@ -121,7 +122,7 @@ class KeptRenewers:
         if os.getpid() == process.pid:  # after a fork without hooks, the connections are the parent's
             for renewer in list(self._servers):
                 if not renewer.is_in_use:
-                    renewer.pool.disconnect(clock.now())
+                    renewer.pool.connections.disconnect(clock.now())
 
     def _in_child(self) -> None:
         self._inherited += self._servers  # closing their connections would close the parent's

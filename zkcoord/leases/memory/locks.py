@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from queue import Empty
 
 from zkcoord._lock.connections import open_transaction
 from zkcoord._runtime import clock
-from zkcoord.leases.backend import CHANNEL, LISTEN_S, NEWCOMER, TURN_S, Busy, Place
+from zkcoord.leases.backend import CHANNEL, LISTEN_S, NEWCOMER, TURN_S, Busy, Lane, Place, Pooled
 from zkcoord.leases.memory.store import Claim, Entry, MemoryConnection, store_at
 from zkcoord.leases.refusals import Verdict
 
 
-class MemoryBackend:
+class MemoryBackend(Pooled[MemoryConnection]):
     """The `Backend` for a `MemoryStore`, given by its URL."""
 
     def __init__(self, url: object) -> None:
@@ -27,6 +27,11 @@ class MemoryBackend:
         connection = MemoryConnection(self._store, self._client)
         with self._store.step(connection, "connect"):
             return connection
+
+    def begin(
+        self, connection: MemoryConnection, lane: Lane, deadline: float, on_answer: Callable[[], None]
+    ) -> None:
+        connection.on_answer = on_answer
 
     def classify(self, error: Exception) -> Verdict:
         return Verdict.OUTAGE  # it refuses nobody

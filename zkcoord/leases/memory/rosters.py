@@ -5,7 +5,6 @@ from contextlib import contextmanager
 
 from zkcoord._runtime import clock
 from zkcoord.leases.backend import CHANNEL, SHARED
-from zkcoord.leases.backlog import note_answer
 from zkcoord.leases.memory.store import Claim, MemoryConnection, MemoryStore
 from zkcoord.leases.rosters import ANY_ROOM, END, EXPIRY, NEW_TOKEN, NOBODY, Edit, Room, Snapshot
 
@@ -86,7 +85,7 @@ class MemoryRosters:
 def _request(connection: MemoryConnection, kind: str) -> Iterator[None]:
     with connection.store.step(connection, kind):
         yield
-    note_answer(connection)
+    connection.on_answer()
 
 
 def _notify(store: MemoryStore, tokens: Mapping[str, int]) -> None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import os
 import weakref
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from queue import SimpleQueue
@@ -19,6 +19,7 @@ from zkcoord._lock.records import Stored
 from zkcoord._runtime import clock, process
 from zkcoord._runtime.mutex import Mutex
 from zkcoord.errors import ConfigError
+from zkcoord.leases.backend import do_nothing
 
 
 @dataclass
@@ -58,6 +59,7 @@ class MemoryConnection:
     client: str
     is_broken: bool = False
     calls: SimpleQueue[str] = field(default_factory=SimpleQueue)
+    on_answer: Callable[[], None] = do_nothing
 
 
 class MemoryStore:

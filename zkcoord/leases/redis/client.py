@@ -8,11 +8,12 @@ from collections.abc import Callable
 from functools import cache, lru_cache, partial
 from typing import Any, TypeVar
 
+from zkcoord._runtime import clock
 from zkcoord._runtime.callbacks import log_later
 from zkcoord._runtime.log import EventLog, get_logger
 from zkcoord._runtime.private_names import warn_missing
 from zkcoord.errors import ConfigError
-from zkcoord.leases.backend import describe, shut_down
+from zkcoord.leases.backend import Lane, Pooled, describe, do_nothing, shut_down
 from zkcoord.leases.passwords import connecting
 from zkcoord.leases.redis import errors
 from zkcoord.leases.redis.cluster import Cluster, Nodes
@@ -34,7 +35,7 @@ _warn_of_eviction = cache(
 _SILENT_S = 5.0
 
 
-class RedisClient:
+class RedisClient(Pooled[Any]):
     """The half of the `Backend` for Redis that connects."""
 
     def __init__(self, client: object) -> None:
@@ -68,6 +69,7 @@ class RedisClient:
                 connection = Cluster(connection, address, self._nodes, partial(_open, self._settings))
             else:
                 connection.zkcoord_batch = None  # see `zkcoord.leases.batch`
+                connection.zkcoord_on_answer = do_nothing
                 if self._watch is not None:
                     self._watch.attach(connection)
             return connection
@@ -78,6 +80,17 @@ class RedisClient:
             if not isinstance(error, redis.RedisError) or self._nodes.best() in self._nodes.suspects:
                 raise
         return self.connect()  # to another node of the cluster
+
+    def connects_late(self, connection: Any) -> bool:
+        return isinstance(connection, Cluster)  # a step may have to connect to another node
+
+    def can_batch(self, connection: Any) -> bool:
+        return True
+
+    def begin(self, connection: Any, lane: Lane, deadline: float, on_answer: Callable[[], None]) -> None:
+        connection.zkcoord_on_answer = on_answer
+        if lane is Lane.RENEWALS and self._watch is not None and not isinstance(connection, Cluster):
+            self._watch.refresh(deadline - clock.now())
 
     def classify(self, error: Exception) -> Verdict:
         return errors.classify(error)

@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from typing import Any, TypeVar
 
 from zkcoord._runtime import clock
-from zkcoord.leases.backend import describe
+from zkcoord.leases.backend import describe, do_nothing
 from zkcoord.leases.redis.settings import Address
 
 T = TypeVar("T")
@@ -87,9 +87,6 @@ class Cluster:
         current: the connection that was used last.
     """
 
-    #: For `Pool`: a step may have to connect, which cannot be aborted.
-    connects_late: bool = True
-
     zkcoord_batch: object = None  # see `zkcoord.leases.batch`
     _has_asked_for_slots = False
 
@@ -99,6 +96,7 @@ class Cluster:
         import redis
 
         self.current = first
+        self.zkcoord_on_answer: Callable[[], None] = do_nothing
         self._nodes = nodes
         self._connect = connect
         self._errors = redis.exceptions

@@ -44,7 +44,6 @@ class MasterWatch:
         """Watch a connection that was just made, to the master that the sentinels have just named."""
         self._master = connection.host, connection.port
         connection.zkcoord_watch = self
-        connection.zkcoord_before_renewal = self._refresh
 
     def check(self, connection: Any) -> None:
         """Raise if the sentinels have named another master. Does not wait for them."""
@@ -53,7 +52,7 @@ class MasterWatch:
         if (connection.host, connection.port) != self._master:
             raise ConnectionError("the sentinels have named another master")
 
-    def _refresh(self, allowed_s: float) -> None:
+    def refresh(self, allowed_s: float) -> None:
         """Ask the sentinels, and wait a part of `allowed_s` for them."""
         if clock.now() >= self._asked_at + _FRESH_S:
             self._ask()

@@ -45,16 +45,11 @@ class NoMajorityError(ConnectionError):
 
 
 class Caller:
-    """Stands for a connection: a `Relay`, which also lets `Pool` abort the wait for a round."""
+    """Stands for a connection. It has its step's lane and deadline, and lets `Pool` abort the wait for a round."""
 
-    #: For `Pool`: other threads do the work anyway, and a slow server must not be given up early.
-    connects_late: bool = True
     round: Round[Any] | None = None
     lane: Lane = Lane.CALLERS
     deadline: float = float("inf")
-
-    def begin(self, lane: Lane, deadline: float) -> None:
-        self.lane, self.deadline = lane, deadline
 
 
 class Server:

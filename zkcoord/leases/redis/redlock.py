@@ -13,14 +13,14 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from random import SystemRandom
 from typing import Any
 
 from zkcoord._runtime import clock
 from zkcoord.errors import ConfigError
-from zkcoord.leases.backend import NEWCOMER, Backend, Busy, Place
+from zkcoord.leases.backend import NEWCOMER, Backend, Busy, Lane, Place, Pooled
 from zkcoord.leases.prefix import Prefixed, split_prefix
 from zkcoord.leases.redis.cluster import Cluster
 from zkcoord.leases.redis.locks import LINE, TOKENS, RedisBackend, _run, busy
@@ -133,7 +133,7 @@ class _Independent(RedisBackend):
         return "a replica" if b"role:slave" in state else ""
 
 
-class RedlockBackend:
+class RedlockBackend(Pooled[Caller]):
     """The `Backend` for several independent Redis servers."""
 
     def __init__(self, clients: Sequence[object]) -> None:
@@ -148,11 +148,17 @@ class RedlockBackend:
         if len(self.key) < len(clients):
             raise ConfigError("client lists one server twice: a majority needs independent Redis servers")
         self._servers = Servers(self.announcers)
-        self.pools: Sequence[object] = self._servers.pools  # for `Pool`; see `Relay`
+        self.pools = self._servers.pools
         self._held: dict[str, _Held] = {}  # by owner
 
     def connect(self) -> Caller:
         return Caller()
+
+    def connects_late(self, connection: Caller) -> bool:
+        return True  # other threads do the work anyway, and a slow server must not be given up early
+
+    def begin(self, connection: Caller, lane: Lane, deadline: float, on_answer: Callable[[], None]) -> None:
+        connection.lane, connection.deadline = lane, deadline  # for the steps on each server's pool
 
     def take(
         self,

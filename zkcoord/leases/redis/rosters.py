@@ -10,7 +10,6 @@ from functools import lru_cache
 from typing import Any
 
 from zkcoord.leases.backend import CHANNEL, SHARED
-from zkcoord.leases.backlog import note_answer
 from zkcoord.leases.redis.client import namespace, on_node
 from zkcoord.leases.redis.locks import _evaluate, _pack
 from zkcoord.leases.rosters import ANY_ROOM, END, EXPIRY, NEW_TOKEN, NOBODY, Edit, Room, Snapshot
@@ -156,7 +155,7 @@ def _run(connection: Any, script: str, name: str, *values: str | int) -> Any:
     answer = on_node(
         connection, name, lambda node, keys: _evaluate(node, script, 3, _keys(*keys[:2]), values)
     )
-    note_answer(connection)
+    connection.zkcoord_on_answer()
     return answer
 
 

@@ -17,7 +17,7 @@ from weakref import WeakKeyDictionary
 from zkcoord._lock.connections import default_connection
 from zkcoord._runtime.log import EventLog, get_logger
 from zkcoord.errors import ConfigError
-from zkcoord.leases.backend import describe
+from zkcoord.leases.backend import Lane, Pooled, describe, do_nothing
 from zkcoord.leases.passwords import connecting, passwords_in
 from zkcoord.leases.prefix import OPTION, one_prefix, split_prefix
 from zkcoord.leases.refusals import Verdict, rejected
@@ -41,8 +41,10 @@ _UNFENCED = (
 _prefixes: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
 
 
-class SqlClient:
+class SqlClient(Pooled[Any]):
     """The half of the `Backend` for SQL databases that connects."""
+
+    statements_wait = True
 
     #: Whether the locks are in a file that stands in for a test database of Django.
     _has_stand_in = False
@@ -113,6 +115,7 @@ class SqlClient:
         self._newest, self._address = connection, _address_of(connection)
         try:
             connection = _prepare(connection, self._stand_in)
+            connection.on_answer = do_nothing
             if self.prefix:
                 _prefixes[connection] = self.prefix
         except BaseException as error:
@@ -166,6 +169,12 @@ class SqlClient:
                 return True
             connection = connection.connection.driver_connection
         return self._address is not None and _address_of(connection) == self._address
+
+    def can_batch(self, connection: Any) -> bool:
+        return isinstance(connection, Session) and connection.is_postgres
+
+    def begin(self, connection: Any, lane: Lane, deadline: float, on_answer: Callable[[], None]) -> None:
+        connection.on_answer = on_answer
 
     def classify(self, error: Exception) -> Verdict:
         return errors.classify(error)

@@ -14,7 +14,6 @@ from typing import Any
 
 from zkcoord._runtime import clock
 from zkcoord.leases.backend import CHANNEL, SHARED
-from zkcoord.leases.backlog import note_answer
 from zkcoord.leases.refusals import BlockedError
 from zkcoord.leases.rosters import ANY_ROOM, END, EXPIRY, NEW_TOKEN, NOBODY, Edit, Room, Snapshot
 from zkcoord.leases.sql import locks
@@ -221,7 +220,7 @@ def _run(connection: Any, what: str, name: str, values: dict[str, Any], size: in
     while True:
         try:
             result = if_made(_ROSTERS.run, connection, what, values, size)
-            note_answer(connection)
+            connection.on_answer()
             return result
         except Exception as error:
             if not is_locked(error):
