@@ -3,7 +3,7 @@
 
 from typing import Any
 
-from zkcoord._lock.outer_runs import deadlock, outer_locks, would_wait_for_run
+from zkcoord._lock.outer_runs import deadlock, locks_held_for_us, would_wait_for_run
 from zkcoord._lock.spec import Spec
 
 #: Longest wait for the list of the lock's members, in seconds.
@@ -12,7 +12,7 @@ _READ_S = 10.0
 
 def check_nested(lock: Any, spec: Spec, limit_s: float | None) -> None:
     """Raise `AlreadyHeldError` if it would. This asks the store only if a surrounding `run` holds the same path."""
-    names = outer_locks()
+    names = locks_held_for_us()
     if not names or limit_s == 0 or not any(name.endswith(path) for path, _ in spec.places for name in names):
         return
     timeout = _READ_S if limit_s is None else min(_READ_S, max(limit_s, 1.0))

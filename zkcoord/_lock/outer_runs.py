@@ -22,6 +22,9 @@ from zkcoord.errors import AcquireTimeoutError, AlreadyHeldError, ZkCoordError
 #: Names of the locks that the surrounding `run` commands hold, as a JSON list. Each name ends with the lock's path.
 NAMES_VARIABLE = "ZKCOORD_LOCK_NAMES"
 
+#: The POSIX session in which the innermost `run` has started its command.
+SESSION_VARIABLE = "ZKCOORD_LOCK_SID"
+
 #: Whether this process was started under a `run`. Reading the environment at each acquire would slow a free lock.
 IS_UNDER_RUN = NAMES_VARIABLE in os.environ
 
@@ -71,6 +74,18 @@ def outer_locks() -> list[str]:
     except (ProcessLookupError, ValueError):
         return []
     return [name for name in names if isinstance(name, str)] if isinstance(names, list) else []
+
+
+def locks_held_for_us() -> list[str]:
+    """Return the outer locks that stay held until this process ends. A daemon, in another session, has none."""
+    if not (names := outer_locks()):
+        return []
+    try:
+        # Older releases do not set the variable.
+        session = int(os.environ.get(SESSION_VARIABLE) or os.getsid([0, *identity.outer_runs()][-1]))
+    except (OSError, ValueError):
+        return []
+    return names if session == os.getsid(0) else []
 
 
 def job_run_again() -> str | None:

@@ -2,6 +2,7 @@
 
 import os
 import select
+import shlex
 import signal
 import subprocess
 import time
@@ -80,6 +81,13 @@ def test_each_line_runs_on_one_host_with_its_variables_and_named_output(cron, st
     assert ["/0: hello bash 1", "/0: hello done", "/1: other"] == sorted("".join(outs).splitlines())
     assert "/0: rest\n" in "".join(errs)
     assert 2 == "".join(errs).count("is done after")
+
+
+def test_command_that_would_wait_for_the_lock_of_its_own_job_is_refused(cron):
+    inner = f"{shlex.join(cli.PROGRAM)} run {cron.path}/0/lock true"
+    cron.write(f"{inner}; echo $? > code")
+    cron.start()
+    assert ["64"] == wait_until(lambda: cron.lines("code"))
 
 
 def test_command_gets_the_bytes_of_the_file_in_any_locale(cron):

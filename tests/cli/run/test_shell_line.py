@@ -6,6 +6,7 @@ import signal
 import socket
 import subprocess
 import sys
+from contextlib import contextmanager
 
 import pytest
 
@@ -48,9 +49,15 @@ Supervisor(socket.socket(fileno=int(sys.argv[1])), 0, frozenset()).run()
 
 @pytest.fixture(scope="module")
 def link():
+    with supervised() as started:
+        yield started
+
+
+@contextmanager
+def supervised(preamble="", wrapper=()):
     ours, theirs = socket.socketpair()
     ours.settimeout(PATIENCE_S)
-    command = [sys.executable, "-c", SUPERVISOR, str(theirs.fileno())]
+    command = [*wrapper, sys.executable, "-c", preamble + SUPERVISOR, str(theirs.fileno())]
     options = {"stdin": subprocess.DEVNULL, "pass_fds": [theirs.fileno()], "env": programs.environment()}
     with theirs, subprocess.Popen(command, **options), ours:
         yield supervisor._Link(ours)
@@ -67,10 +74,11 @@ class Line:
         for name in ("work", "script", "upload"):
             (folder / name).chmod(0o755)
 
-    def start(self, text):
+    def start(self, text, **more):
         argv = [self.shell, "-c", f"cd {self.folder}; {text}"]
         env = {"PATH": os.environ["PATH"]}
-        self.link.tell(do="spawn", argv=argv, is_shell=True, env=env, until=clock.now() + 600, grace=0.05)
+        until = clock.now() + 600
+        self.link.tell(do="spawn", argv=argv, is_shell=True, env=env, until=until, grace=0.05, **more)
         self.pid = self.event("started")["pid"]
         wait_until((self.folder / "ready").exists)
 
@@ -191,3 +199,91 @@ def test_run_with_shell_exits_with_the_code_of_its_command(tmp_path):
         process.terminate()
         assert (3, "output\n", "") == cli.finish(process)
     assert FINISHED == line.log()
+
+
+@pytest.mark.parametrize(
+    ("text", "code", "log"),
+    [
+        ("./work 0 && exec sleep 600", 0, FINISHED),
+        ("./work 0 | tac >> log; echo next >> log", 0, [*FINISHED, "output"]),
+        ("{ ./work 0; echo rest; } | tac >> log", 0, [*FINISHED, "output"]),
+        ("./work 3; exec sleep 600", 3, FINISHED),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_line_of_a_leader_starts_nothing_further(line, text, code, log):
+    line.start(text, is_leader=True)
+    line.send()
+    assert (code, log) == line.end()
+
+
+def test_elect_ends_after_term_although_its_command_exits_with_zero(tmp_path):
+    line = Line(None, None, tmp_path)
+    words = "elect", "--shell", "/a", f"cd {tmp_path}; ./work 0 && echo next >> log"
+    with cli.start(f"sqlite:///{tmp_path}/locks.db", *words) as process:
+        wait_until((tmp_path / "ready").exists)
+        process.terminate()
+        assert (0, FINISHED) == (cli.finish(process)[0], line.log())
+
+
+def test_cont_after_term_does_not_let_the_line_go_on(line):
+    line.start("./work 3; echo next >> log")
+    line.send()
+    line.send(signal.SIGCONT)
+    assert (3, FINISHED) == line.end()
+
+
+KILLED = "sh -c 'touch ready; exec sleep 600'"
+
+SLOW_SCAN = """\
+import time
+from zkcoord.cli.run import shell_line
+scan, shell_line._SUSPEND_S = shell_line.descendants, 0.01
+shell_line.descendants = lambda pid: time.sleep(0.05) or scan(pid)
+"""
+NO_STOP = """\
+import signal
+from zkcoord.cli.run import shell_line
+send, shell_line._SUSPEND_S = shell_line.send, 0.01
+shell_line.send = lambda pid, number: number == signal.SIGSTOP or send(pid, number)
+"""
+
+
+@pytest.mark.parametrize("trouble", [SLOW_SCAN, NO_STOP], ids=["slow scan", "shell does not stop"])
+def test_killed_work_has_failed_on_an_overloaded_host(tmp_path, trouble):
+    with supervised(trouble) as link:
+        line = Line(link, "/bin/sh", tmp_path)
+        line.start(f"{KILLED}; echo next >> log")
+        line.send()
+        assert (143, []) == line.end()
+
+
+NOBODY = "setpriv --reuid=65534 --regid=65534 --clear-groups"
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        f"{NOBODY} sh -c 'echo >&3; exec sleep 600' 3> fifo; echo next >> log",
+        f"{NOBODY} sh -c 'echo >&3; exec sleep 600' 3> fifo | ./upload",
+        f"""sh -c 'trap "exec {NOBODY} false" TERM; echo > fifo; while :; do sleep 0.05; done'; echo next >> log""",
+    ],
+    ids=["list", "pipeline", "after the signal"],
+)
+def test_killed_work_of_another_user_has_failed(tmp_path, text):
+    """Without SYS_PTRACE, as in a container, /proc shows the exit status 0 for it."""
+    container = ["setpriv", "--bounding-set=-sys_ptrace"]
+    if not shutil.which("setpriv") or subprocess.run([*container, *NOBODY.split(), "true"]).returncode:
+        pytest.skip("needs root and setpriv")
+    os.mkfifo(tmp_path / "fifo")
+    with supervised(wrapper=container) as link:
+        line = Line(link, "/bin/sh", tmp_path)
+        line.start(f"setsid -f sh -c 'read _ < fifo; touch ready'; {text}")
+        line.send()
+        assert (143, []) == line.end()
+
+
+def test_status_of_a_process_that_is_gone_is_unknown():
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as child:
+        (process,) = (one for one in processes.descendants(os.getpid()) if one.pid == child.pid)
+    assert processes.exit_status(process) is None

@@ -2,6 +2,8 @@
 
 import re
 import shlex
+import shutil
+import subprocess
 import sys
 import time
 import uuid
@@ -9,6 +11,8 @@ import uuid
 import pytest
 
 from tests.support import cli
+from tests.support.waiting import wait_until
+from zkcoord import ZkLock
 from zkcoord._runtime import clock
 from zkcoord.recipes import SlotFailedError, SlotName, once
 from zkcoord.recipes._jobs.reruns import how_to_rerun
@@ -218,3 +222,25 @@ def test_an_acquire_that_would_wait_for_the_command_raises_at_once(
     variables = {"STORE": store, "CALLS": "\n".join(calls), "OTHER": f"sqlite:///{tmp_path}/other.db"}
     code, out, err = under_run(hosts_of(kind), [*options.split(), path], LOCKS, **variables)
     assert (0, [*calls.values()]) == (code, out.splitlines()), err
+
+
+WAITERS = {
+    "threads": "import sys, zkcoord\nwith zkcoord.ZkLock(sys.argv[1], timeout=60): pass",
+    "asyncio": "import asyncio, sys, zkcoord\nasync def main():\n"
+    "    async with zkcoord.AsyncZkLock(sys.argv[1], timeout=60): pass\nasyncio.run(main())",
+    "command": "import sys\nfrom zkcoord.cli import app\nsys.exit(app.run(['run', '-q', sys.argv[1], 'true']))",
+}
+
+
+@pytest.mark.system
+@pytest.mark.skipif(not shutil.which("setsid"), reason="setsid is not installed")
+@pytest.mark.parametrize("front", WAITERS)
+def test_daemon_may_wait_for_the_lock_of_the_run_that_has_started_it(front, hosts_of, use, path, tmp_path):
+    hosts, code = use(hosts_of("zookeeper")), tmp_path / "code"
+    daemon = f"{shlex.join([sys.executable, '-c', WAITERS[front], path])}; echo $? > {code}"
+    script = f"setsid sh -c {shlex.quote(daemon)} > /dev/null 2>&1 & read _"
+    with cli.start(hosts, "run", "--shell", path, script, stdin=subprocess.PIPE) as process:
+        wait_until(lambda: code.exists() or 2 == len(ZkLock(path).queue()))
+        assert not code.exists()
+        cli.finish(process)
+    assert "0\n" == wait_until(lambda: code.exists() and code.read_text())

@@ -22,7 +22,10 @@ class Process(NamedTuple):
     began: int = 0  # the start time in clock ticks, which tells a process from a later one with the same id
     ignored: int = 0  # a bit for each signal that the process ignores
     caught: int = 0
-    status: int = 0  # the exit status of a zombie, as `os.waitpid` will return it
+    status: int = 0  # the exit status of a zombie; see `exit_status`
+    is_hidden: bool = (
+        False  # of a living process: /proc withholds its details, so its `status` will always be 0
+    )
 
     def catches(self, number: int) -> bool:
         return bool(self.caught >> (number - 1) & 1)
@@ -63,6 +66,18 @@ def reread(process: Process) -> Process | None:
     return current if current and current.began == process.began else None
 
 
+def exit_status(process: Process) -> int | None:
+    """Return the status of a process that has exited, as `os.waitpid` will return it; None if that is not certain."""
+    try:
+        os.readlink(f"/proc/{process.pid}/exe")
+    except PermissionError:  # The same check hides the status, as of a process that has changed its user.
+        return None
+    except OSError:
+        pass
+    zombie = reread(process)
+    return zombie.status if zombie and zombie.state == "Z" else None
+
+
 def arguments(pid: int) -> list[str]:
     """Return the command line of a process; empty if it has exited."""
     with suppress(OSError), open(f"/proc/{pid}/cmdline", "rb") as file:
@@ -93,5 +108,8 @@ def _read(path: str) -> Process | None:
     has_threads = int(fields[17]) > 1  # it lives, even if its first thread is a zombie
     state, (parent, group, session) = "S" if has_threads else fields[0].decode(), map(int, fields[1:4])
     name = text.rpartition(b")")[0].partition(b"(")[2].decode(errors="replace")
-    began, ignored, caught, status = (int(fields[at]) if at < len(fields) else 0 for at in (19, 30, 31, 49))
-    return Process(int(text.split()[0]), state, parent, group, session, name, began, ignored, caught, status)
+    began, ignored, caught, env_end, status = (
+        int(fields[at]) if at < len(fields) else 0 for at in (19, 30, 31, 48, 49)
+    )
+    pid = int(text.split()[0])
+    return Process(pid, state, parent, group, session, name, began, ignored, caught, status, not env_end)

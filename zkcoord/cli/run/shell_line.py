@@ -9,12 +9,15 @@ that the command still writes to. `LineStop` does this instead:
 2. It sends the signal to each command, but not to the *filters*: the last commands of a pipeline, if they have no
    handler. It holds the filters' input open, so that none takes the output of a failed command for complete.
 3. If all commands exit with 0, the shells resume, and the line goes on to its own exit code. Otherwise the filters get
-   the signal, the rest of the line is dropped, and the exit code is that of the failed command.
+   the signal, the rest of the line is dropped, and the exit code is that of the failed command. A command whose exit
+   code cannot be read counts as killed by the signal. A leader's line never goes on, since it might start a server.
 
 The whole group gets the signal if the shell has a trap for it or a loop that might never end, if the shell has replaced
-itself with the command, or if there is no ``/proc``. In each case, all processes that got the signal are waited for.
+itself with the command, if the shells cannot be suspended in time, or if ``/proc`` would not show a command's exit
+code. In each case, all processes that got the signal are waited for.
 """
 
+import math
 import os
 import re
 import signal
@@ -22,12 +25,21 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from zkcoord._runtime import clock
-from zkcoord.cli.run.processes import Process, arguments, descendants, group_lives, pipe_of, reread, send
+from zkcoord.cli.run.processes import (
+    Process,
+    arguments,
+    descendants,
+    exit_status,
+    group_lives,
+    pipe_of,
+    reread,
+    send,
+)
 
 #: Time for the filters to pass on the last output of a command that has failed.
 _DRAIN_S = 0.25
 
-#: Longest wait for the shells to be suspended, and the polling interval.
+#: Longest wait for the shells to obey the first SIGSTOP, and the polling interval.
 _SUSPEND_S, _POLL_S = 1.0, 0.002
 
 _QUOTED = re.compile(r"""\\.|'[^']*'|"(?:\\.|[^"\\])*\"""")
@@ -47,11 +59,12 @@ class LineStop:
     Sends the signal `number` to the line that the process `pid` runs with `argv`. Call `poll` until it ends.
 
     Attributes:
-        status: the wait status of the command that has failed, which replaces that of the shell; None if none has.
+        status: the wait status that replaces that of the shell, once the rest of the line is dropped; else None.
     """
 
-    def __init__(self, pid: int, argv: list[str], number: int) -> None:
+    def __init__(self, pid: int, argv: list[str], number: int, *, may_go_on: bool) -> None:
         self.status: int | None = None
+        self._may_go_on = may_go_on
         self._pid, self._argv, self._number = pid, argv, number
         self._shells: list[Process] = []  # the suspended shells
         self._commands: list[Process] = []  # the commands that got the signal, oldest first
@@ -70,6 +83,11 @@ class LineStop:
             return False
         self._signal([process for process in self._signaled if _lives(process)], number)
         return True
+
+    @property
+    def suspended(self) -> set[int]:
+        """The ids of the shells, which nothing else may resume."""
+        return {shell.pid for shell in self._shells}
 
     def poll(self) -> bool:
         """Take the next step, if it is due. Return whether a process that got the signal is still running."""
@@ -94,12 +112,14 @@ class LineStop:
         if self._is_blind or _LOOP.search(_QUOTED.sub("_", self._argv[-1])):
             return False
         processes = self._suspend_shells()
-        shells = {shell.pid for shell in self._shells}
-        if self._pid not in shells or any(map(self._has_trap, self._shells)):
+        shells = self.suspended
+        if processes is None or self._pid not in shells or any(map(self._has_trap, self._shells)):
             return False
         children = [
             process for process in processes if process.parent in shells and process.pid not in shells
         ]
+        if any(child.is_hidden for child in children):
+            return False
         commands = [_Command(child, pipe_of(child.pid, 0), pipe_of(child.pid, 1)) for child in children]
         shell_outputs = {pipe_of(pid, 1) for pid in shells} - {None}
         written = shell_outputs | {command.stdout for command in commands} - {None}
@@ -123,26 +143,25 @@ class LineStop:
         self._signal(targets, self._number)
         return True
 
-    def _suspend_shells(self) -> list[Process]:
-        """Suspend each shell that waits for a child. Return the line's processes, once the shells can start no more."""
-        until, suspended = clock.now() + _SUSPEND_S, set()
+    def _suspend_shells(self) -> list[Process] | None:
+        """Suspend each shell that waits for a child. Return the line's processes, or None if a shell may start more."""
+        until, suspended = math.inf, set()
         while True:
             processes = sorted(descendants(os.getpid()), key=lambda process: (process.began, process.pid))
             shells = self._shells_among(processes)
-            if (
-                all(shell.pid in suspended and shell.state in "TtD" for shell in shells)
-                or clock.now() > until
-            ):
+            is_still = all(shell.pid in suspended and shell.state in "TtD" for shell in shells)
+            if is_still or clock.now() > until:
                 break
             self._signal(shells, signal.SIGSTOP)
             suspended |= {shell.pid for shell in shells}
+            until = min(until, clock.now() + _SUSPEND_S)
             clock.sleep(_POLL_S)
         # A shell without a child runs a builtin or is about to become a command, so it counts as one.
         parents = {process.parent for process in processes}
         self._shells = [shell for shell in shells if shell.pid in parents]
-        for pid in suspended - {shell.pid for shell in self._shells}:
+        for pid in suspended - self.suspended:
             send(pid, signal.SIGCONT)
-        return processes
+        return processes if is_still else None
 
     def _shells_among(self, processes: list[Process]) -> list[Process]:
         """
@@ -179,18 +198,29 @@ class LineStop:
     def _finish(self) -> None:
         """All commands have exited: let the line go on, or drop the rest of it."""
         if self._drop_at is None:
-            failures = [ended.status for ended in map(reread, self._commands) if ended and ended.status]
-            if not failures:
+            statuses = (
+                self._number if status is None else status for status in map(exit_status, self._commands)
+            )
+            failures = [status for status in statuses if status]
+            if not failures and self._may_go_on:
                 self._resume_shells()
+                return
+            if not failures:  # The filters' input is complete, so they end by themselves.
+                self.status = 0
+                self._signaled += self._filters
+                self._kill_shells()
                 return
             # An exit code that a command has chosen says more than its neighbor's death by the signal.
             self.status = next(filter(os.WIFEXITED, reversed(failures)), failures[-1])
             self._drop_at = clock.now() + (_DRAIN_S if self._filters else 0.0)
         if clock.now() >= self._drop_at:
             self._signal([process for process in self._filters if _lives(process)], self._number)
-            self._signal(self._shells, signal.SIGKILL)
-            self._shells = []
-            self.close()
+            self._kill_shells()
+
+    def _kill_shells(self) -> None:
+        self._signal(self._shells, signal.SIGKILL)
+        self._shells = []
+        self.close()
 
     def _resume_shells(self) -> None:
         self.close()
