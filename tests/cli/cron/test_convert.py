@@ -24,7 +24,8 @@ def test_each_line_gets_a_name_and_one_attempt_and_all_lines_stay(convert, check
     assert (0, "") == (code, err)
     added = [line for line in out.splitlines() if line not in ORDINARY.splitlines()]
     assert ORDINARY.splitlines() == [line for line in out.splitlines() if line not in added]
-    assert "is then retried" in added[-3]
+    assert "is then retried" in added[-5]
+    assert "ZKCOORD_RUN_LET_FINISH=1" == added[-3]
     assert ["# job: /cron/manage-clearsessions --attempts 1", "# job: /cron/backup --attempts 1"] == added[
         -2:
     ]
@@ -77,6 +78,18 @@ def test_names_are_unique_and_named_lines_keep_their_options(convert):
     code, out, _ = convert("@daily a\n@hourly a\n@daily ./a-2\n" + named)
     assert (0, ["/cron/a-2", "/cron/a-4", "/cron/a-2-2", "/cron/a", "/cron/a-3/part"]) == (code, names(out))
     assert out.endswith(named)
+
+
+def test_only_the_new_jobs_get_let_finish(convert):
+    out = convert("@daily a\n# job: /cron/b\n@daily b\n@daily c\n@daily d\n")[1]
+    assert [
+        "# job: /cron/a --attempts 1 --let-finish",
+        "# job: /cron/b",
+        "ZKCOORD_RUN_LET_FINISH=1",
+        "# job: /cron/c --attempts 1",
+        "# job: /cron/d --attempts 1",
+    ] == [line for line in out.splitlines() if line.startswith(("# job:", "ZKCOORD"))]
+    assert 1 == convert("ZKCOORD_RUN_LET_FINISH=0\n@daily a\n")[1].upper().count("FINISH")
 
 
 @pytest.mark.parametrize(("prefix", "path"), [("cron/", "/cron/a"), ("/it's # a/b", "/it's # a/b/a")])

@@ -137,6 +137,38 @@ def test_signal_to_end_is_announced_and_a_command_that_finishes_is_done(cron, na
     assert f"got {name}: passing it to the running commands, and exiting" in err
 
 
+@pytest.mark.parametrize(
+    ("of_job", "of_cron", "top", "name"),
+    [
+        ("--let-finish", [], "", "TERM"),
+        ("", ["--let-finish"], "", "INT"),
+        ("", [], "ZKCOORD_RUN_LET_FINISH=1", "HUP"),
+    ],
+    ids=["job", "cron", "variable"],
+)
+def test_let_finish_keeps_the_first_signal_from_an_ordinary_line(cron, of_job, of_cron, top, name):
+    cron.write((f"{of_job} --on-end 'echo $ZKCOORD_OUTCOME'", f"{WAITS}; echo finished"), top=top)
+    process = cron.start(*of_cron)
+    assert process.stdout.readline().endswith("begun\n")
+    process.send_signal(signal.Signals[f"SIG{name}"])
+    assert any("letting the command finish" in line for line in process.stderr)
+    (cron.folder / "go").touch()
+    code, out, err = cli.finish(process)
+    assert (0, "/0: finished\n/0: done\n", ["done"]) == (code, out.replace(cron.path, ""), cron.states())
+    assert "after the signal" not in err
+
+
+def test_let_finish_is_only_for_its_job_and_a_second_signal_ends_that(cron):
+    cron.write(("--let-finish", WAITS), WAITS)
+    process = cron.start()
+    assert all(process.stdout.readline().endswith("begun\n") for _ in range(2))
+    process.terminate()
+    wait_until(lambda: ["failed"] == cron.states(1))
+    time.sleep(0.5)  # two signals at once count as one
+    assert ["running"] == cron.states(0)
+    assert (0, ["failed"]) == (cron.end(process)[0], cron.states(0))
+
+
 def test_stalled_reader_of_stdout_holds_up_only_the_jobs_that_print_to_it(cron):
     """The long line fills the pipe, which this test does not read."""
     silent = "until [ -e go ]; do sleep 0.05; done"

@@ -59,7 +59,7 @@ class Clock:
 class Backups(Application):
     name = "backups"
     usual = r"running jobs\.cron: \d+ jobs$|Z begins$|Z is done after "
-    planned = Application.planned + "|: got TERM: |Z counts as done after "
+    planned = Application.planned + "|: got TERM: "
     zkcoord = ("./start.sh",)
 
     def start(self):

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from datetime import datetime
-from typing import cast
+from typing import Any, cast
 
 import click
 
@@ -23,7 +23,7 @@ from zkcoord.cli.common.stores import access_to
 from zkcoord.cli.cron.convert import converted
 from zkcoord.cli.cron.crontab import MOST_BYTES, CronJob, Crontab, parse_lines, read_crontab, read_lines
 from zkcoord.cli.cron.launcher import Launcher
-from zkcoord.cli.cron.orders import Order, comment_parser, order_of
+from zkcoord.cli.cron.orders import Defaults, Order, comment_parser, order_of
 from zkcoord.cli.cron.runs import CronEntry
 from zkcoord.cli.run.loop import SESSION_TIMEOUT_S, Holding, say_later, wait_said
 from zkcoord.errors import ConfigError
@@ -58,9 +58,14 @@ _ENDING_S = 0.05
     help="Catch up the newest missed run only for this long after its planned time; 0 = never."
     "  [default: until the next is due]",
 )
+@click.option(
+    "--let-finish",
+    is_flag=True,
+    help="Give each job this option: at the first signal, its running command may finish, and gets no signal.",
+)
 @connection_options
 @click.pass_obj
-def cron(settings: Settings, /, file: str, check: bool, convert: str | None, catch_up: float | None) -> int:
+def cron(settings: Settings, /, file: str, check: bool, convert: str | None, **defaults: Any) -> int:
     """
     Run the crontab FILE. Start this command on every host: each run happens on one of them.
 
@@ -81,7 +86,7 @@ def cron(settings: Settings, /, file: str, check: bool, convert: str | None, cat
 
     The command stays in the foreground, and prints each line of a job's output with the job's name. TERM, INT, HUP
     and QUIT are passed on to the running commands, which may take their time to finish; a second TERM or INT kills
-    them. There is no reload.
+    them. Most commands die of TERM, so use --let-finish unless yours handle it. There is no reload.
 
     \b
     Exit code: 0 after a signal, 64 if FILE has an invalid line.
@@ -96,7 +101,7 @@ def cron(settings: Settings, /, file: str, check: bool, convert: str | None, cat
         raise ConfigError(_platform.needs_posix("`zkcoord cron`"))
     with ExitStack() as stack:
         stack.callback(wait_said)
-        jobs = _checked(file, read_crontab(file), settings, catch_up, _Clients(stack))
+        jobs = _checked(file, read_crontab(file), settings, Defaults(**defaults), _Clients(stack))
         if check:
             for job, orders, _ in jobs:
                 attempts = max(order.options.attempts for order in orders.values())
@@ -110,7 +115,8 @@ def cron(settings: Settings, /, file: str, check: bool, convert: str | None, cat
         mailbox = stack.enter_context(Mailbox(ENDING | USER_DEFINED))
         _allow_all_descriptors()
         say_later(f"running {file}: {len(jobs)} job{'s' * (len(jobs) != 1)}")
-        return _serve([CronEntry(*one, launcher) for one in jobs], mailbox, launcher)
+        lets_finish = any(order.plan.let_finish for _, orders, _ in jobs for order in orders.values())
+        return _serve([CronEntry(*one, launcher) for one in jobs], mailbox, launcher, lets_finish=lets_finish)
 
 
 def _convert(file: str, prefix: str, settings: Settings) -> int:
@@ -118,7 +124,7 @@ def _convert(file: str, prefix: str, settings: Settings) -> int:
     lines = converted(read_lines("/dev/stdin" if file == "-" else file), prefix)
     with ExitStack() as stack:
         stack.callback(wait_said)
-        _checked(file, parse_lines(lines), settings, None, _Clients(stack))
+        _checked(file, parse_lines(lines), settings, Defaults(), _Clients(stack))
     data = "".join(f"{text}\n" for _, text in lines).encode(errors="surrogateescape")
     if len(data) > MOST_BYTES:
         raise ConfigError(
@@ -130,14 +136,14 @@ def _convert(file: str, prefix: str, settings: Settings) -> int:
 
 
 def _checked(
-    file: str, found: Crontab, settings: Settings, catch_up: float | None, clients: "_Clients"
+    file: str, found: Crontab, settings: Settings, defaults: Defaults, clients: "_Clients"
 ) -> list[tuple[CronJob, dict[int, Order], Access]]:
     """Return each job of a file, its orders and its client. Prints warnings, and all bad lines before it exits."""
     parser = comment_parser()
     jobs = []
     for job in found.jobs.values():
         try:
-            orders = {line.number: order_of(parser, job, line, settings, catch_up) for line in job.lines}
+            orders = {line.number: order_of(parser, job, line, settings, defaults) for line in job.lines}
             first, *others = orders.values()
             if any(other.settings != first.settings for other in others):
                 raise ConfigError(
@@ -197,10 +203,16 @@ def _allow_all_descriptors() -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
 
 
-def _announcement(number: signal.Signals, *, is_ending: bool) -> str:
+def _announcement(number: signal.Signals, *, is_ending: bool, lets_finish: bool) -> str:
     """Say what a signal does here, since other cron daemons reload their file on HUP, USR1 or USR2."""
     if number in USER_DEFINED:
         effect = "passing it only to running commands that handle it"
+    elif lets_finish and not is_ending:
+        effect = (
+            "passing it only to running commands without --let-finish, and exiting when all have finished"
+        )
+    elif lets_finish:
+        effect = "exiting when the running commands have ended; a second TERM or INT terminates them"
     elif is_ending and number in (signal.SIGTERM, signal.SIGINT):
         effect = "passing it to the running commands; a second TERM or INT kills them"
     else:
@@ -210,7 +222,7 @@ def _announcement(number: signal.Signals, *, is_ending: bool) -> str:
     return f"got {number.name.removeprefix('SIG')}: {effect}{hint}"
 
 
-def _serve(entries: list[CronEntry], mailbox: Mailbox, launcher: Launcher) -> int:
+def _serve(entries: list[CronEntry], mailbox: Mailbox, launcher: Launcher, *, lets_finish: bool) -> int:
     """Run the timer until a signal has come and all commands have ended."""
     timer, code = Timer([*entries]), None
     timer.start()
@@ -218,7 +230,9 @@ def _serve(entries: list[CronEntry], mailbox: Mailbox, launcher: Launcher) -> in
         watched = [launcher.socket] if code is None else []
         numbers, has_died = mailbox.wait(clock.HEED_S if code is None else _ENDING_S, *watched)
         for number in numbers:
-            say_later(_announcement(signal.Signals(number), is_ending=code is not None))
+            say_later(
+                _announcement(signal.Signals(number), is_ending=code is not None, lets_finish=lets_finish)
+            )
         if has_died:
             say_later("the process that starts the commands has exited unexpectedly: exiting too")
             code, numbers = exit_codes.INTERNAL, [signal.SIGTERM]

@@ -18,6 +18,12 @@ _NOTE = (
     "# is then retried, up to 3 attempts in all.",
 )
 
+#: A variable and not the option itself, because hosts of earlier releases refuse an option that they do not know.
+_LET_FINISH = (
+    "# As --let-finish for the lines below: when `zkcoord cron` is stopped, it waits for their commands.",
+    "ZKCOORD_RUN_LET_FINISH=1",
+)
+
 _GUARD_NOTE = "# The next line can exit with 1 when all is well. That counts as a failed run, for alerts too."
 
 #: Matches a line that begins with a test or ends in a grep, and so may exit with 1 when all is well.
@@ -39,15 +45,22 @@ def converted(lines: NumberedLines, prefix: str) -> NumberedLines:
     """Return the lines with the new comments. Each comment has the number of the line below it, for messages."""
     found = parse_lines(lines)
     paths = _Paths(prefix, found.names)
+    last_named = max((line.number for job in found.jobs.values() for line in job.lines), default=0)
     note: tuple[str, ...] = _NOTE
+    has_variable = False
     result = []
     for number, text in lines:
+        has_variable = has_variable or bool(re.match(r"\s*ZKCOORD_RUN_LET_FINISH\s*=", text))
         if number in found.unnamed:
-            command = found.unnamed[number][:LONGEST_LINE]
-            comments = [*note, _GUARD_NOTE] if _GUARD.search(command) else [*note]
-            comments.append(f"# job: {shlex.quote(paths.new(_name_of(command)))} --attempts 1")
-            result += [(number, comment) for comment in comments]
-            note = ()
+            command, added, note = found.unnamed[number][:LONGEST_LINE], [*note], ()
+            if not has_variable and number > last_named:  # Jobs that have their names keep their options.
+                added += _LET_FINISH
+                has_variable = True
+            if _GUARD.search(command):
+                added.append(_GUARD_NOTE)
+            options = "--attempts 1" if has_variable else "--attempts 1 --let-finish"
+            added.append(f"# job: {shlex.quote(paths.new(_name_of(command)))} {options}")
+            result += [(number, line) for line in added]
         result.append((number, text))
     return result
 

@@ -47,6 +47,14 @@ class Order:
         }
 
 
+@dataclass(frozen=True, slots=True)
+class Defaults:
+    """The options of ``cron`` that apply to all its jobs."""
+
+    catch_up: float | None = None
+    let_finish: bool = False
+
+
 def comment_parser() -> click.Command:
     """Return a command with the options of `run`, and ``--catch-up``."""
     show_environment(run)
@@ -55,11 +63,9 @@ def comment_parser() -> click.Command:
     return click.Command("run", params=[*options, catch_up], add_help_option=False)
 
 
-def order_of(
-    parser: click.Command, job: CronJob, line: Line, given: Settings, catch_up: float | None
-) -> Order:
+def order_of(parser: click.Command, job: CronJob, line: Line, given: Settings, defaults: Defaults) -> Order:
     """
-    Return the order for a line. `given` and `catch_up` are from the command line of ``cron``.
+    Return the order for a line. `given` and `defaults` are from the command line of ``cron``.
 
     Raises:
         ConfigError: `run` would refuse the options, or the ``ZKCOORD_…`` variables of the crontab.
@@ -77,12 +83,14 @@ def order_of(
             if values.pop(name):
                 raise ConfigError(f"leave out --{name.replace('_', '-')}: {why}")
         own = values.pop("catch_up")
+        values["let_finish"] |= defaults.let_finish
         plan, options = slot_order(settings, job.path, [command], values)
     except click.ClickException as error:
         raise ConfigError(f"{error.format_message()} (`zkcoord run --help` lists the options)") from None
     replaced = {name: inherited.get(name) for name in read}
     argv = [_native(line.shell), "-c", command]
-    return Order(settings, plan, options, argv, catch_up if own is None else own, line.variables, replaced)
+    catch_up = defaults.catch_up if own is None else own
+    return Order(settings, plan, options, argv, catch_up, line.variables, replaced)
 
 
 def _variables_read_by(parser: click.Command) -> set[str]:

@@ -92,7 +92,7 @@ class _Run(SlotRun):
                 self.output.say(
                     f"attempt {number} of {self.options.attempts} at {name} failed with exit code {code}"
                 )
-            elif self.holding.is_asked_to_end:  # it may have finished its work, or only tidied up
+            elif self.was_signaled:  # it may have finished its work, or only tidied up
                 self.output.say(
                     f"{name} counts as done after {took_s:.1f} s, since the command has exited with 0 after the"
                     " signal: if it stops early, it must exit with another code for another host to take over"
@@ -104,7 +104,8 @@ class _Run(SlotRun):
         self.report()
         if self.options.on_end is not None:
             # No other host would send the message, so only a second signal ends the hook.
-            cast("RunMailbox", self.holding.mailbox).is_spared = not self.holding.is_asked_to_end
+            is_handled = self.holding.is_asked_to_end or self.holding.plan.let_finish
+            cast("RunMailbox", self.holding.mailbox).is_spared = not is_handled
             with self.output.ends() as self.hook_streams:
                 super().on_end(result)
 

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from zkcoord._runtime import clock
-from zkcoord.cli.common.signals import ENDING, Mailbox
-from zkcoord.cli.run.loop import inherited_environment
+from zkcoord.cli.common.signals import ENDING
+from zkcoord.cli.run.loop import Holding, inherited_environment
 
 #: Seconds from TERM to KILL, and between two looks at the process.
 _GRACE_S, _LOOK_S = 2.0, 0.02
@@ -18,7 +18,7 @@ def run_hook(
     line: str,
     variables: dict[str, str],
     limit_s: float,
-    mailbox: Mailbox,
+    holding: Holding,
     streams: tuple[int, int],
     say: Callable[[str], None],
 ) -> None:
@@ -38,7 +38,7 @@ def run_hook(
         return
     until, why = clock.deadline_in(limit_s), None
     while why is None and hook.poll() is None:
-        if ENDING.intersection(mailbox.wait(_LOOK_S)[0]):
+        if not all(map(holding.spares, ENDING.intersection(holding.mailbox.wait(_LOOK_S)[0]))):
             why = "zkcoord got a signal"
         elif clock.now() >= until:
             why = f"--on-end-timeout allows {limit_s:g} s"
