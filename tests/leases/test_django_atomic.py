@@ -1,8 +1,9 @@
 """A lock on Django's connection inside ``atomic``: refused on SQLite, and reported once on other databases."""
 
 import gc
+import sqlite3
 import unittest
-from contextlib import nullcontext
+from contextlib import closing, nullcontext
 
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
@@ -94,6 +95,72 @@ def test_on_sqlite_it_works_if_the_transaction_has_not_used_the_file(kind, journ
             WRITERS[kind]()
         WRITERS[kind]()
     assert [(5,), (5,)] == in_stock()
+
+
+def read_under(wrap, seen):
+    zkcoord.configure(client=connection)
+    wrap(lambda: seen.append(execute("SELECT count FROM stock")))()
+
+
+def as_coroutine(wrap):
+    def wrap_async(function):
+        async def call():
+            await sync_to_async(function)()
+
+        return async_to_sync(wrap(call))
+
+    return wrap_async
+
+
+WRAPS = {"lock": zkcoord.locked("/a"), "job": once("/a", slot="1000d")}
+WRAPS |= {f"coroutine {kind}": as_coroutine(wrap) for kind, wrap in WRAPS.items()}
+each_wrap = pytest.mark.parametrize("wrap", WRAPS.values(), ids=WRAPS)
+
+
+@each_store
+@each_wrap
+def test_under_wal_it_works_in_a_block_that_only_reads(wrap, store, caplog):
+    execute("PRAGMA journal_mode = WAL")
+    sell()
+    seen = []
+    with store(), transaction.atomic():
+        execute("SELECT * FROM stock")
+        read_under(wrap, seen)
+        assert () == SqlLock("/a").queue()
+    assert ([[(5,)]], []) == (seen, caplog.messages)
+
+
+@each_wrap
+@pytest.mark.parametrize(
+    ("journal", "statement"),
+    [("DELETE", "SELECT * FROM stock"), ("WAL", "DELETE FROM stock"), ("WAL", "CREATE TABLE shelf (id)")],
+)
+def test_on_sqlite_it_is_refused_after_what_blocks_writers(wrap, journal, statement):
+    execute(f"PRAGMA journal_mode = {journal}")
+    seen = []
+    with transaction.atomic():
+        execute(statement)
+        with pytest.raises(ConfigError, match="on SQLite"):
+            read_under(wrap, seen)
+    assert [] == seen
+
+
+def test_under_wal_another_writer_is_not_taken_for_the_own_transaction(tmp_path):
+    execute("PRAGMA journal_mode = WAL")
+    with transaction.atomic(), closing(sqlite3.connect(tmp_path / "stock.db")) as other:
+        execute("SELECT * FROM stock")
+        other.execute("BEGIN IMMEDIATE")
+        assert not atomic.is_in_the_way(connection)
+
+
+@pytest.mark.parametrize("kind", ["job", "coroutine job"])
+@pytest.mark.parametrize("journal", ["DELETE", "WAL"])
+def test_on_sqlite_a_job_that_writes_in_its_callers_block_is_an_error(kind, journal):
+    execute(f"PRAGMA journal_mode = {journal}")
+    connection.close()  # Each request has a new one.
+    with pytest.raises(ConfigError, match="cannot be recorded inside an atomic block"), transaction.atomic():
+        WRITERS[kind]()
+    assert [] == in_stock()
 
 
 def test_on_sqlite_a_held_lock_can_be_entered_again(caplog):

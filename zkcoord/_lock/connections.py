@@ -6,7 +6,7 @@ This module imports neither SQLAlchemy nor a driver: a caller that passes their 
 
 import inspect
 import sys
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import Any, Protocol
 
 from zkcoord.errors import ConfigError
@@ -65,6 +65,20 @@ def has_used_file(connection: Any) -> bool:
         connection.execute("PRAGMA wal_checkpoint").close()
         return False
     return True
+
+
+def has_written_file(connection: Any) -> bool:
+    """Whether the transaction of a SQLite connection has the write lock: only then is a backup of it refused."""
+    sqlite3 = sys.modules["sqlite3"]
+    statuses: list[int] = []
+
+    def stop(status: int, *_: int) -> None:
+        statuses.append(status)
+        raise InterruptedError  # else Python copies the other pages, or retries forever
+
+    with closing(sqlite3.connect(":memory:")) as copy, suppress(InterruptedError):
+        connection.backup(copy, pages=1, progress=stop)
+    return statuses[0] in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED)
 
 
 def _is_begun(connection: object) -> bool:

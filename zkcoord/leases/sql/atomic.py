@@ -9,7 +9,7 @@ import logging
 import sys
 from typing import Any
 
-from zkcoord._lock.connections import has_used_file
+from zkcoord._lock.connections import has_used_file, has_written_file
 from zkcoord._runtime import configured
 from zkcoord._runtime.log import as_event
 from zkcoord._runtime.user_code import is_under_async_to_sync
@@ -51,8 +51,14 @@ async def connection_of_async(client: object) -> Any:
 
 
 def is_in_the_way(connection: Any) -> bool:
-    """Return whether a transaction of `connection` has read or written the SQLite file that has the locks."""
-    return _is_open_on_a_file(connection) and has_used_file(connection.connection)
+    """Return whether a transaction of `connection` blocks other writers of the SQLite file that has the locks."""
+    if not _is_open_on_a_file(connection) or connection.closed_in_transaction:
+        return False
+    driver = connection.connection
+    if not has_used_file(driver):
+        return False
+    is_wal = driver.execute("PRAGMA journal_mode").fetchall()[0][0] == "wal"
+    return not is_wal or has_written_file(driver)  # under WAL, a reader blocks no writer
 
 
 def _is_open_on_a_file(connection: Any) -> bool:
@@ -61,13 +67,9 @@ def _is_open_on_a_file(connection: Any) -> bool:
     return is_open and not connection.is_in_memory_db()
 
 
-def check_can_write(connection: Any, path: str, *, is_job: bool = False) -> None:
-    """
-    Raise `ConfigError` if the lock's own connections would wait for the open transaction of `connection`.
-
-    A job is also refused if the transaction has not used the file yet, since it must write again after its work.
-    """
-    if not (_is_open_on_a_file(connection) if is_job else is_in_the_way(connection)):
+def check_can_write(connection: Any, path: str, what: str = "locked") -> None:
+    """Raise `ConfigError` if the lock's own connections would wait for the open transaction of `connection`."""
+    if not is_in_the_way(connection):
         return
     if _is_in_programs_block(connection):
         advice = _INSTEAD
@@ -76,14 +78,16 @@ def check_can_write(connection: Any, path: str, *, is_job: bool = False) -> None
     else:
         return
     raise ConfigError(
-        f"on SQLite, {path} cannot be locked inside an atomic block, because the lock would wait for that transaction:"
+        f"on SQLite, {path} cannot be {what} inside an atomic block, because the lock would wait for that transaction:"
         f" {advice}"
     )
 
 
 def warn_if_uncommitted(connection: Any, path: str) -> None:
     """Log a warning, once in a process, if a lock is being released before the transaction of `connection` commits."""
-    if _is_in_programs_block(connection) and connection.alias not in _warned:
+    if not _is_in_programs_block(connection) or connection.alias in _warned:
+        return
+    if not _is_open_on_a_file(connection) or is_in_the_way(connection):  # else it has written nothing
         _warned.add(connection.alias)
         log.warning(
             "%s is released inside an atomic block, before the commit, so its next holder can read old rows and"
