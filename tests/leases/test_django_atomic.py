@@ -13,6 +13,7 @@ from django.test import TestCase
 import zkcoord
 from tests.support.django_site import database as database
 from tests.support.django_site import execute, in_stock
+from tests.support.waiting import PATIENCE_S
 from zkcoord import ConfigError, SqlLock, SqlReadWriteLock, SqlSemaphore, hold_until_commit
 from zkcoord.coordinator import _default
 from zkcoord.leases.server import forget_servers
@@ -161,6 +162,7 @@ def test_on_sqlite_a_job_that_writes_in_its_callers_block_is_an_error(kind, jour
     with pytest.raises(ConfigError, match="cannot be recorded inside an atomic block"), transaction.atomic():
         WRITERS[kind]()
     assert [] == in_stock()
+    assert SqlLock("/a").acquire(timeout=PATIENCE_S).release()
 
 
 def test_on_sqlite_a_held_lock_can_be_entered_again(caplog):

@@ -6,6 +6,7 @@ This module imports neither SQLAlchemy nor a driver: a caller that passes their 
 
 import inspect
 import sys
+from collections.abc import Callable
 from contextlib import closing, suppress
 from typing import Any, Protocol
 
@@ -92,12 +93,37 @@ def _is_begun(connection: object) -> bool:
         return True
     status = getattr(getattr(connection, "info", None), "transaction_status", 0)
     if hasattr(connection, "get_autocommit") and not hasattr(connection, "server_status"):  # mysqlclient
-        try:
-            # Refused in a transaction; otherwise, it changes nothing.
-            connection.query("SET TRANSACTION READ WRITE")  # type: ignore[attr-defined]
-        except Exception as error:
-            return 1568 in error.args
+        return _is_begun_on_mysql(connection.query)  # type: ignore[attr-defined]
     return status in (1, 2, 3) or bool(getattr(connection, "server_status", 0) & 1)  # 4: it is broken
+
+
+def _is_begun_on_mysql(execute: Callable[[str], object]) -> bool:
+    try:
+        execute("SET TRANSACTION READ WRITE")  # refused in a transaction; otherwise, it changes nothing
+    except Exception as error:
+        return 1568 in error.args
+    return False
+
+
+def has_snapshot(driver: Any, vendor: str) -> bool:
+    """
+    Whether a driver's transaction may not see later commits: it has run a statement above READ COMMITTED.
+
+    No database tells whether that statement has read anything.
+    """
+    if vendor not in ("postgresql", "mysql", "mariadb"):
+        return False
+    with closing(driver.cursor()) as cursor:
+        if vendor == "postgresql":
+            is_begun, question = _is_begun(driver), "SHOW transaction_isolation"
+        else:  # PyMySQL's own status misses a transaction that has only read
+            is_begun = _is_begun_on_mysql(cursor.execute)
+            question = "SHOW VARIABLES WHERE variable_name IN ('transaction_isolation', 'tx_isolation')"
+        if not is_begun:
+            return False
+        cursor.execute(question)
+        level = str(cursor.fetchall()).lower()  # rows may be tuples or dictionaries
+    return "committed" not in level
 
 
 def begin_transaction(connection: object) -> None:

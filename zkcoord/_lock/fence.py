@@ -1,5 +1,6 @@
 """Ties a user's transaction to a `SqlLock` in the same database, so that it cannot commit without the lock."""
 
+from collections.abc import Iterable
 from typing import Any
 
 from zkcoord._lock.connections import begin_transaction, check_begun, is_on_sqlite
@@ -32,3 +33,9 @@ def fence(grant: Any, connection: object) -> None:
             grant.fence(connection)
         except ElsewhereError:
             grant._report_unfenced(connection)
+
+
+def fence_all(grants: Iterable[Any], connection: object) -> None:
+    """As `fence`, once for each lock: a transaction may have entered one many times."""
+    for grant in {id(grant._hold): grant for grant in grants}.values():
+        fence(grant, connection)

@@ -9,6 +9,7 @@ import logging
 import sys
 from typing import Any
 
+from zkcoord._lock.commit_django import is_in_programs_block
 from zkcoord._lock.connections import has_used_file, has_written_file
 from zkcoord._runtime import configured
 from zkcoord._runtime.log import as_event
@@ -22,6 +23,10 @@ log: logging.Logger = logging.getLogger("zkcoord.lease")
 _INSTEAD = (
     "write `with hold_until_commit(lock, connection):` in place of the atomic block, and add"
     " @transaction.non_atomic_requests to a view under ATOMIC_REQUESTS; for a job, open the block inside its function"
+)
+_INSIDE = (
+    "write `with hold_until_commit(lock, connection):`, which keeps the lock until the outermost block ends; for a job,"
+    " open the block inside its function"
 )
 
 #: The aliases of the databases for which an early release has been reported.
@@ -71,7 +76,7 @@ def check_can_write(connection: Any, path: str, what: str = "locked") -> None:
     """Raise `ConfigError` if the lock's own connections would wait for the open transaction of `connection`."""
     if not is_in_the_way(connection):
         return
-    if _is_in_programs_block(connection):
+    if is_in_programs_block(connection):
         advice = _INSTEAD
     elif configured.stand_in is None:
         advice = "in a TestCase, which is one such block, use zkcoord.testing.fake_store()"
@@ -85,19 +90,20 @@ def check_can_write(connection: Any, path: str, what: str = "locked") -> None:
 
 def warn_if_uncommitted(connection: Any, path: str) -> None:
     """Log a warning, once in a process, if a lock is being released before the transaction of `connection` commits."""
-    if not _is_in_programs_block(connection) or connection.alias in _warned:
+    if (
+        not is_in_programs_block(connection)
+        or connection.closed_in_transaction
+        or connection.alias in _warned
+    ):
         return
     if not _is_open_on_a_file(connection) or is_in_the_way(connection):  # else it has written nothing
         _warned.add(connection.alias)
+        advice = _INSTEAD if connection.vendor == "sqlite" else _INSIDE
         log.warning(
             "%s is released inside an atomic block, before the commit, so its next holder can read old rows and"
-            " overwrite this update: %s",
+            " overwrite this update; if that holder waits for a row of this transaction, acquiring the lock again here"
+            " hangs: %s",
             path,
-            _INSTEAD,
-            extra=as_event("release.before_commit", path=path, advice=_INSTEAD),
+            advice,
+            extra=as_event("release.before_commit", path=path, advice=advice),
         )
-
-
-def _is_in_programs_block(connection: Any) -> bool:
-    """Return whether an atomic block is open, other than those around a ``TestCase``."""
-    return any(not block._from_testcase for block in getattr(connection, "atomic_blocks", ()))
