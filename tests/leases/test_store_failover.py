@@ -108,7 +108,7 @@ def test_promoted_standby_that_had_every_commit_still_knows_the_holder() -> None
 @pytest.mark.timeout(600)
 def test_comparison_finds_no_holder_of_ours_that_is_not_told() -> None:
     """
-    What `docs/concepts/choosing.md` shows. `python -m tests.tools.full compare` plays all faults, in limited time.
+    What `docs/concepts/comparison.md` shows. `python -m tests.tools.full compare` plays all faults, in limited time.
     """
     limit_s = int(os.environ.get("ZKCOORD_COMPARED_S", "0"))
     faults = [] if limit_s else ["--fault", "paused", "--fault", "partitioned"]

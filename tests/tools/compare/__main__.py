@@ -25,7 +25,7 @@ from tests.support.zookeeper import NoZooKeeperError, ZooKeeperServer
 from tests.tools.compare import faults
 from tests.tools.compare.faults import Servers, clocked, make_clock, step
 from tests.tools.compare.ordinary import ORDINARY
-from tests.tools.compare.subjects import LEASE_S, SUBJECTS, postgres
+from tests.tools.compare.subjects import LEASE_S, SUBJECTS, OursOnMariaDb, postgres
 
 FAULTS = {**faults.FAULTS, **ORDINARY}
 
@@ -108,6 +108,9 @@ def start(stack: contextlib.ExitStack, stores: set[str]) -> Servers:
             servers.database = server
             with postgres(server.port) as connection:
                 connection.execute("CREATE TABLE writes (n INTEGER)")
+        if isinstance(server, MariaDb):
+            with OursOnMariaDb(server.port).connect() as connection:
+                connection.cursor().execute("CREATE TABLE writes (n INTEGER)")
     if "redlock" in stores:
         try:
             three = [stack.enter_context(clocked(Redis(), clock)) for clock in (servers.clock, None, None)]
@@ -128,7 +131,7 @@ def start(stack: contextlib.ExitStack, stores: set[str]) -> Servers:
 
 
 def tables(results: dict[str, dict[str, str]]) -> str:
-    """Return the tables of docs/concepts/choosing.md, which are narrow enough to read."""
+    """Return the tables of docs/concepts/comparison.md, which are narrow enough to read."""
     groups = ({fault: results[fault] for fault in columns if fault in results} for columns in TABLES)
     return "\n\n".join(table(group) for group in groups if group)
 

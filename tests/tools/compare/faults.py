@@ -18,7 +18,7 @@ from tests.support.databases import NoServerError, PgBouncer, Postgres, Redis
 from tests.support.ensemble import Ensemble
 from tests.support.link import Link
 from tests.support.waiting import in_thread, wait_until
-from tests.tools.compare.subjects import LEASE_S, SUBJECTS, Subject, postgres
+from tests.tools.compare.subjects import LEASE_S, SUBJECTS, Advisory, Subject, postgres
 
 ROOT = Path(__file__).parents[3]
 
@@ -114,11 +114,9 @@ def overlap(holder: Holder, following: tuple[float, int] | None) -> str:
         return "**two holders, unnoticed**"
     both_s = told[0] - following[0]
     rises = "; token increases" if following[1] > holder.token else ""
-    return (
-        f"notified {-both_s:.1f} s before handover"
-        if both_s <= 0
-        else f"two holders for {both_s:.1f} s{rises}"
-    )
+    if both_s <= 0:
+        return f"notified {-both_s:.1f} s before handover"
+    return f"two holders for {both_s:.1f} s{rises}"
 
 
 def paused(name: str, servers: Servers) -> dict[str, str]:
@@ -135,7 +133,7 @@ def paused(name: str, servers: Servers) -> dict[str, str]:
         is_told = "notified on resume" if "told" in holder.said else "**continues unaware**"
         late = "–"
         if servers.database:
-            late = "rejected by the database"
+            late = "rolled back"
             if holder.write():
                 late = "accepted unless tokens are checked" if holder.token else "**accepted**"
         return {"paused": is_told, "late write": late}
@@ -250,8 +248,12 @@ def pooled(name: str, servers: Servers) -> dict[str, str]:
         with contextlib.suppress(TimeoutError):
             for one in [in_thread(turns) for _ in range(4)]:
                 one.result(NEVER_S)
-        with postgres(servers.database.port) as connection:  # what is stuck must not disturb the other faults
-            connection.execute("SELECT pg_terminate_backend(pid) FROM pg_locks WHERE locktype = 'advisory'")
+        if SUBJECTS[name] is Advisory:  # its stuck locks must not disturb the other faults
+            with postgres(servers.database.port) as connection:
+                connection.execute(
+                    "SELECT pg_terminate_backend(pid) FROM pg_locks"
+                    " WHERE locktype = 'advisory' AND objid = hashtext('pooled')::oid"
+                )
     result = f"{twice} double grants and {stuck} failed releases in 40 turns"
     return {"pgbouncer": f"**{result}**" if stuck or twice else result}
 

@@ -9,6 +9,7 @@ With ``LEASE [HOSTS]`` behind that, it works inside the lock for two leases when
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import os
 import sys
@@ -62,7 +63,7 @@ class Subject:
 
     def write(self, database: Any) -> None:
         """Write what the lock protects, as late as it may be."""
-        database.execute("INSERT INTO writes VALUES (1)")
+        database.cursor().execute("INSERT INTO writes VALUES (1)")
 
 
 class RedisPy(Subject):
@@ -86,6 +87,48 @@ class PythonRedisLock(Subject):
         return 0
 
 
+class Pottery(Subject):
+    """Its port is a string with three of them."""
+
+    store = "redlock"
+
+    def acquire(self, name: str) -> int:
+        import pottery
+        import redis
+
+        masters = {redis.Redis(port=int(port)) for port in str(self.port).split()}
+        self.held = pottery.Redlock(key=name, masters=masters, auto_release_time=self.lease_s)
+        self.held.acquire()
+        return 0
+
+
+class Portalocker(Subject):
+    def options(self) -> dict[str, Any]:
+        return {"redis_kwargs": {"port": self.port}}
+
+    def acquire(self, name: str) -> int:
+        import portalocker
+
+        self.held = portalocker.RedisLock(
+            f"{type(self).__name__}-{name}",
+            timeout=600.0,
+            interrupt_on_lost=False,
+            **self.options(),
+        )
+        self.held.acquire()
+        return self.held.fence_token or 0
+
+    def believes(self) -> bool:
+        return not self.held.lost
+
+
+class CheckingPortalocker(Portalocker):
+    def options(self) -> dict[str, Any]:
+        # Without these, a self-check in a partition waits for redis-py's timeouts and retries.
+        client = {"port": self.port, "socket_timeout": self.lease_s / 3, "retry": None}
+        return {"redis_kwargs": client, "self_check_interval": self.lease_s / 3, "fencing": True}
+
+
 class Advisory(Subject):
     store = "postgres"
 
@@ -97,6 +140,19 @@ class Advisory(Subject):
 
     def release(self) -> object:
         return self.held.execute("SELECT pg_advisory_unlock(hashtext(%s))", [self.name]).fetchone()[0]
+
+
+class TransactionAdvisory(Subject):
+    store = "postgres"
+
+    def acquire(self, name: str) -> int:
+        self.held = postgres(self.port, prepare_threshold=None)
+        self.held.execute("SELECT pg_advisory_xact_lock(hashtext(%s))", [f"transaction-{name}"])
+        return 0
+
+    def release(self) -> object:
+        self.held.commit()
+        return True
 
 
 class Kazoo(Subject):
@@ -148,18 +204,13 @@ class Redlock(Ours):
 class OursOnSql(Ours):
     store = "postgres"
 
+    def connect(self) -> Any:
+        return postgres(self.port, prepare_threshold=None)
+
     def lock(self, name: str) -> Any:
         from zkcoord import SqlLock
 
         return SqlLock(name, client=Apart(postgres, self.port, prepare_threshold=None), lease=self.lease_s)
-
-    def write(self, database: Any) -> None:
-        # What `fence` asks the database, without the look at the grant before it, which may be older than the pause.
-        grant = self.held
-        values = {"name": grant.path, "owner": grant._lease.id, "token": grant.token}
-        if not grant._renewer.store.fence(database, **values):
-            raise PermissionError("not held")
-        database.cursor().execute("INSERT INTO writes VALUES (1)")
 
 
 class OursOnMariaDb(OursOnSql):
@@ -175,9 +226,36 @@ class OursOnMariaDb(OursOnSql):
 
         return SqlLock(name, client=self.connect, lease=self.lease_s)
 
+
+class UntilCommit(OursOnSql):
+    """The holder is inside ``with hold_until_commit(lock, connection)``, and writes on that connection."""
+
+    def acquire(self, name: str) -> int:
+        from zkcoord import hold_until_commit
+
+        self.connection, self.block = self.connect(), contextlib.ExitStack()
+        self.held = self.block.enter_context(hold_until_commit(self.lock(f"commit-{name}"), self.connection))
+        return int(self.held.token)
+
+    def release(self) -> object:
+        self.block.close()
+        return True
+
+    def inside(self, name: str, body: Callable[[], None]) -> None:
+        Subject.inside(self, name, body)
+
     def write(self, database: Any) -> None:
-        with self.connect() as own:
-            super().write(own)
+        from zkcoord import GrantLostError
+
+        try:
+            with self.block:
+                super().write(self.connection)
+        except GrantLostError as error:
+            raise PermissionError("not held") from error
+
+
+class UntilCommitOnMariaDb(UntilCommit, OursOnMariaDb):
+    pass
 
 
 class OursOnZooKeeper(Ours):
@@ -192,11 +270,17 @@ class OursOnZooKeeper(Ours):
 SUBJECTS: dict[str, type[Subject]] = {
     "redis-py Lock": RedisPy,
     "python-redis-lock": PythonRedisLock,
+    "pottery Redlock": Pottery,
+    "portalocker RedisLock": Portalocker,
+    "portalocker, self-check and fencing": CheckingPortalocker,
     "RedisLock": Ours,
     "Redlock": Redlock,
-    "advisory lock": Advisory,
+    "advisory lock, session": Advisory,
+    "advisory lock, transaction": TransactionAdvisory,
     "SqlLock": OursOnSql,
     "SqlLock, MariaDB": OursOnMariaDb,
+    "SqlLock, hold_until_commit": UntilCommit,
+    "SqlLock, hold_until_commit, MariaDB": UntilCommitOnMariaDb,
     "kazoo Lock": Kazoo,
     "ZkLock": OursOnZooKeeper,
 }
