@@ -33,7 +33,7 @@ HEADS = {
 
 The names of `zkcoord`. Durations are seconds or a `timedelta`. [Errors](../errors.md) says what to do about each error.
 
-A class that begins with `Async` has the methods of the class above it, for [asyncio](../../howto/asyncio.md).
+A class that begins with `Async` has the methods of the class above it, for [asyncio](../../howto/lock.md#asyncio).
 """,
     "zkcoord.recipes": """# Recipes
 
@@ -48,12 +48,12 @@ The names of `zkcoord.compat`. [Migrate from kazoo](../../howto/migrate-from-kaz
 """,
     "zkcoord.testing": """# Test helpers
 
-The names of `zkcoord.testing`. The [pytest fixtures](../../howto/test-your-kazoo-code.md) are built on them.
+The names of `zkcoord.testing`. The [pytest fixtures](../fixtures.md) are built on them.
 """,
     "zkcoord.znodes": """# Znodes
 
 The names of `zkcoord.znodes`, which read, write and follow znodes under a deadline, for \
-[recipes of your own](../../howto/write-a-recipe.md).
+[recipes of your own](../recipes.md#write-a-recipe).
 """,
 }
 COMMANDS = """# Commands and options

@@ -1,4 +1,4 @@
-"""Crontabs and manifests on the pages: the first one as cron starts it on two hosts; the others parse."""
+"""Crontabs and manifests on the pages: one as cron starts it on two hosts; the others parse."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ ROOT = Path(__file__).resolve().parents[2]
 
 
 @pytest.mark.system
-def test_the_first_block_is_a_crontab_that_runs_once_on_two_hosts(hosts, root, tmp_path):
-    first = next(iter(read_blocks(ROOT / "docs/howto/run-a-job-once.md")))
+def test_the_line_for_cron_runs_once_on_two_hosts(hosts, root, tmp_path):
+    (first,) = [one for one in read_blocks(ROOT / "docs/howto/cron.md") if one.code.startswith("ZKCOORD_")]
     setting, line = first.code.splitlines()
     job = line.split(maxsplit=5)[5]
     zkcoord, backup, log = tmp_path / "zkcoord", tmp_path / "backup", tmp_path / "log"
@@ -61,9 +61,7 @@ def test_commands_in_crontabs_and_manifests_parse():
 @pytest.mark.system
 @pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="needs systemd")
 def test_systemd_accepts_the_units_and_the_slot_repeats_the_timer(tmp_path):
-    units = [
-        one.code for one in read_blocks(ROOT / "docs/howto/run-a-job-once.md") if one.language == "systemd"
-    ]
+    units = [one.code for one in read_blocks(ROOT / "docs/howto/cron.md") if one.language == "systemd"]
     for code in units:
         name = code.partition("\n")[0].rpartition("/")[2]
         (tmp_path / name).write_text(code.replace("/opt/zkcoord/bin/zkcoord", sys.executable))

@@ -1,4 +1,4 @@
-"""The examples of the scheduler's page that need a file or a server."""
+"""The examples of the scheduler's pages that need a file or a server."""
 
 import os
 import signal
@@ -16,7 +16,7 @@ from zkcoord._runtime.deadline import Deadline
 from zkcoord.cli.app import run
 from zkcoord.recipes._jobs.jobs import Job
 
-PAGE = Path(__file__).parents[2] / "docs/howto/scheduler.md"
+PAGES = [Path(__file__).parents[2] / "docs/howto" / name for name in ("scheduler.md", "cron.md")]
 
 # In place of the example's work: the first attempt of all hangs until its worker is killed.
 WORK = """
@@ -31,7 +31,7 @@ async def fetch_rates():
 
 
 def block_with(text):
-    (code,) = [block.code for block in read_blocks(PAGE) if text in block.code]
+    (code,) = [block.code for page in PAGES for block in read_blocks(page) if text in block.code]
     return code
 
 

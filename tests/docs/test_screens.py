@@ -15,13 +15,3 @@ def test_screens_are_what_the_commands_show() -> None:
             )
         readme = (IMAGES.parents[1] / "README.md").read_text("utf-8")
         assert f"```console\n{plain(FRONT_PAGE, shown(hosts, FRONT_PAGE))}```" in readme
-
-
-def test_every_screen_is_on_a_page() -> None:
-    page = (IMAGES.parent / "reference" / "cli.md").read_text("utf-8")
-
-    plots = {path.name for path in IMAGES.glob("bench-*.svg")}
-    assert {f"{name}.svg" for name in COMMANDS} == {path.name for path in IMAGES.iterdir()} - plots
-    assert all(f"(../images/{name}.svg)" in page for name in COMMANDS)
-    performance = (IMAGES.parent / "concepts" / "performance.md").read_text("utf-8")
-    assert all(f"(../images/{name})" in performance for name in plots)

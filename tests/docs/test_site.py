@@ -71,10 +71,10 @@ def test_search_knows_the_pages(site: Path) -> None:
 
 
 def test_warnings_are_rendered_as_boxes(site: Path) -> None:
-    assert 'class="admonition warning"' in (site / "docs/howto/lock.html").read_text("utf-8")
-    assert [] == [
-        path.name for path in site.glob("docs/**/*.html") if "[!WARNING]" in path.read_text("utf-8")
-    ]
+    text = "".join(path.read_text("utf-8") for path in site.glob("docs/**/*.html"))
+
+    assert 'class="admonition warning"' in text
+    assert [] == [mark for mark in ("[!WARNING]", "[!NOTE]") if mark in text]
 
 
 def test_no_link_downloads_source_or_a_page(site: Path) -> None:

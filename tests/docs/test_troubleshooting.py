@@ -16,7 +16,8 @@ OF_SERVERS = {"permission denied", "NOPERM"}
 
 def quoted_messages():
     """Return the code spans in the headings under "Error messages", and in the first column of its table."""
-    section = (DOCS / "howto/troubleshooting.md").read_text("utf-8").split("\n## ")[1]
+    section = (DOCS / "howto/troubleshooting.md").read_text("utf-8").split("\n## Error messages")[1]
+    section = section.partition("\n## ")[0]
     cells = re.findall(r"^(?:### |\| )([^|\n]*)", section, re.MULTILINE)
     return [message for cell in cells for message in re.findall(r"`([^`]+)`", cell)]
 

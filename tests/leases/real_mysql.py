@@ -96,7 +96,7 @@ def zkcoord(mysql, *words):
 def test_backup_that_outlasts_its_lease(mysql, is_of_manual):
     rows = "SELECT repeat('x', 1000) FROM information_schema.columns"
     ask(mysql, "DROP TABLE IF EXISTS orders", "CREATE TABLE orders (note TEXT)", f"INSERT INTO orders {rows}")
-    page = (ROOT / "docs/howto/operate-redis-and-sql.md").read_text()
+    page = (ROOT / "docs/howto/operate-sql.md").read_text()
     (options,) = re.findall(r"-- mysqldump (--\S+)", page)
     program = find_program(str(Path(mysql.program).with_name("mysqldump"))) or find_program("mysqldump")
     dump = f"{program} --no-defaults {options * is_of_manual} -h127.0.0.1 -P{mysql.port} -uroot shop"

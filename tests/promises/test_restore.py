@@ -1,4 +1,4 @@
-"""What a restore from a backup does to locks, as docs/howto/upgrade-and-back-up.md says."""
+"""What a restore from a backup does to locks, as docs/howto/run-an-ensemble.md says."""
 
 from __future__ import annotations
 

@@ -328,7 +328,7 @@ def test_a_fresh_environment_needs_only_the_extra(tmp_path: Path) -> None:
 
 
 def test_examples_of_the_docs_pass(pytester: pytest.Pytester) -> None:
-    page = (ROOT / "docs" / "howto" / "test-your-kazoo-code.md").read_text()
+    page = (ROOT / "docs" / "reference" / "fixtures.md").read_text()
     first, coroutines = (piece.split("```")[0] for piece in page.split("```python\n")[1:3])
     pytester.makepyfile(first + coroutines)
     pytester.runpytest_subprocess("-W", "error").assert_outcomes(passed=4)

@@ -1,4 +1,4 @@
-"""Tokens rise over a restore of three servers whose epochs are kept, as docs/howto/upgrade-and-back-up.md says."""
+"""Tokens rise over a restore of three servers whose epochs are kept, as docs/howto/run-an-ensemble.md says."""
 
 from __future__ import annotations
 

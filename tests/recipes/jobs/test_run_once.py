@@ -140,7 +140,7 @@ def test_work_is_done_once_as_the_page_recommends_though_its_host_dies_before_th
     make_coordinator, hosts, path
 ):
     """A fencing token would not help: the second run has the larger one."""
-    page = Path(__file__).resolve().parents[3] / "docs/howto/run-a-job-once.md"
+    page = Path(__file__).resolve().parents[3] / "docs/howto/scheduler.md"
     section = page.read_text("utf-8").partition("## Work that must not happen twice")[2]
     recommended = section.partition("```python\n")[2].partition("billing = ")[0]
     names = {}

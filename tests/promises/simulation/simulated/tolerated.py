@@ -1,4 +1,4 @@
-"""Plans whose faults stay within what ``docs/concepts/session-loss.md`` says is tolerated: no grant may be lost."""
+"""Plans whose faults stay within what ``docs/reference/loss.md`` says is tolerated: no grant may be lost."""
 
 from __future__ import annotations
 
