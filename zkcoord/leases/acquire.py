@@ -263,7 +263,7 @@ class Acquire(Attempt):
         data = identity.encode(self.owner, self.spec.label, (lease.lease_s, lease.renew_s)).decode()
         if not data.isascii():
             data = json.dumps(json.loads(data))  # any database can store ASCII
-        sent: list[float] = []
+        sent = lease.newest = list[float]()
         take = partial(lease.take, data, not self.is_try, self._place, self.until, sent)
         until = min(asked + ASK_S, self.until)
         latest = float("inf") if self.is_try else self.until

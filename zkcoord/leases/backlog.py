@@ -72,6 +72,15 @@ class Request:
         heard_at = max(self.progress.moved_at, self.progress.answered_at, self._made_at)
         return min(self.latest, self._deadline + (heard_at - self._made_at))
 
+    @property
+    def is_wanted(self) -> bool:
+        """Whether it may still be sent."""
+        return clock.now() < self.latest
+
+    def give_up(self) -> None:
+        """Keep it from being sent. Its caller may ask again, and act on that answer."""
+        self.latest = float("-inf")
+
     def is_held_up_here(self, now: float) -> bool:
         """Return whether its caller's time is up only because of the other requests of this process."""
         moved_at = self.progress.moved_at

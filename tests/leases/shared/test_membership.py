@@ -66,8 +66,8 @@ class Store:
         self.take(member := self.member(rule), lease_s)
         return member
 
-    def take(self, member, lease_s=LONG_S, waits=True):
-        return member.take(self.connection, "", "", lease_s, '{"v":1}', waits)
+    def take(self, member, lease_s=LONG_S, waits=True, **more):
+        return member.take(self.connection, "", "", lease_s, '{"v":1}', waits, **more)
 
     def renew(self, member, lease_s=LONG_S):
         return member.renew(self.connection, "", "", lease_s)
@@ -318,13 +318,32 @@ def test_step_that_has_timed_out_writes_no_more(store):
 
     def overtaken(send):
         store.network.fault, snapshot = lambda send: send(), send()
+        wanted.clear()
         store.drop(member)
         return snapshot
 
-    store.network.fault = overtaken
-    answer = store.take(member)  # an error would cost the connection, and be logged as an outage
+    wanted, store.network.fault = [True], overtaken
+    # An error would cost the connection, and be logged as an outage.
+    answer = store.take(member, is_wanted=lambda: wanted)
     assert ("", 0) == (answer.owner, answer.ticket)
     assert 1 == len(store.read().members)
+
+
+def test_try_that_has_timed_out_does_not_remove_the_grant_of_the_next_request(store):
+    holder, member = store.joined(ONE), store.joined(ONE)
+    member.wants_holder = True
+
+    def overtaken(send):
+        if store.network.sent[-1][0] == "descriptions":  # the last request before the try leaves
+            store.network.fault = lambda send: send()
+            wanted.clear()
+            store.drop(holder)
+            assert isinstance(store.take(member), int)
+        return send()
+
+    wanted, store.network.fault = [True], overtaken
+    store.take(member, waits=False, is_wanted=lambda: wanted)
+    assert ([], True) == (wanted, store.renew(member))
 
 
 @pytest.mark.parametrize("rules", [[permits(1, 3), permits(2, 3), permits(3, 3)], [READER, READER, WRITER]])

@@ -1,5 +1,6 @@
 """
-Seeded hosts of all callers share a job, while hosts die, pause and are cut off, records vanish, and reads lag.
+Seeded hosts of all callers share a job, while hosts die, pause and are cut off, records vanish, reads lag,
+connects are slow, and requests arrive late.
 
 ``ZKCOORD_JOB_SEEDS=5000`` runs more seeds.
 """
@@ -12,6 +13,7 @@ import pytest
 
 from tests.recipes.jobs.virtual_hosts import CALLERS, Fleet, prepare
 from tests.support.faulty_store import FaultyStore
+from tests.support.late_network import LateNetwork
 from tests.support.virtual import VirtualTime
 from zkcoord import quote
 from zkcoord._runtime import clock
@@ -26,7 +28,7 @@ pytestmark = pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore::zkco
 
 
 class Simulation:
-    def __init__(self, virtual):
+    def __init__(self, virtual, network):
         self.virtual, self.random = virtual, virtual.random
         self.memory = FaultyStore(virtual)
         self.fleet = Fleet(virtual, self.memory, self.script)
@@ -38,6 +40,15 @@ class Simulation:
         self.failing, self.at_step = pick((0, 0.3, 0.9)), pick((0, 0.01, 0.05))
         self.memory.lag_s, self.memory.latency_s = pick((0, 0.2, 30)), pick((0.001, 0.05))
         self.memory.before = self.memory.after = self.step
+        self.wire, late = network.wire, pick((0, 0, 0.1))
+        network.connect_s = lambda: self.delay_s("slow connect", late)
+        network.delay_s = lambda _: self.delay_s("late request", late)
+
+    def delay_s(self, kind, chance):
+        if self.random.random() >= chance:
+            return 0.0
+        self.faults[kind] += 1
+        return self.random.choice((0.1, 0.6, 2.1, 3.3))
 
     def script(self, work):
         # A host cannot know at once that its lock has vanished, so it may begin what it had been about to.
@@ -47,8 +58,12 @@ class Simulation:
         work.code = 3 * (self.random.random() < self.failing)
 
     def step(self, kind):
-        self.recorded |= {name for name, one in self.fleet.records().items() if one["outcome"] == "done"}
-        if kind in ("read", "put", "write") and self.random.random() < self.at_step:
+        outcomes = {name: one["outcome"] for name, one in self.fleet.records().items()}
+        if undone := [name for name in self.recorded if outcomes.get(name) == "running"]:
+            self.problems.append(f"{undone} was done, and is running again")
+        self.recorded |= {name for name, outcome in outcomes.items() if outcome == "done"}
+        is_of_host = self.virtual.host is not self.wire
+        if kind in ("read", "put", "write") and is_of_host and self.random.random() < self.at_step:
             self.fault(self.virtual.host)
 
     def fault(self, host):
@@ -123,9 +138,9 @@ def test_no_slot_is_lost_in_silence_or_run_after_its_record(batch, monkeypatch, 
     caplog.set_level(logging.CRITICAL, "zkcoord")
     faults = Counter()
     for seed in range(batch, SEEDS, BATCHES):
-        with VirtualTime(seed=seed) as virtual:
+        with VirtualTime(seed=seed) as virtual, LateNetwork(virtual) as network:
             monkeypatch.setattr("zkcoord.znodes._waits_async._random", virtual.random)
-            simulation = Simulation(virtual)
+            simulation = Simulation(virtual, network)
             try:
                 problems = [*simulation.run()]  # now: threads that are ended may add more
             except Exception as error:

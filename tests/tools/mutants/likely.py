@@ -14,10 +14,14 @@ _LOSS = "tests/zk_locks/test_aio_loss.py"
 _BLOCKS_END = "tests/promises/test_blocks_end.py"
 _UNDER_RUN = "tests/leases/sites/test_under_run.py"
 _LOCAL_QUEUE = "tests/leases/test_local_queue.py"
+_LATE = "tests/leases/test_late_requests.py"
 _EDITS = "tests/recipes/jobs/test_schedule_edits.py"
 
 #: For mutants whose killer is not in the test file that is named like the changed one: a file, and pytest's ``-k``.
 ELSEWHERE = {
+    "an abandoned acquire is sent after its slow connect": (_LATE, "random"),
+    "a step is sent after its caller has left": (_LATE, "has_left"),
+    "a late write undoes a later one": (_LATE, "late_start"),
     "granted without a proof that lasts": ("tests/promises/simulation/test_found.py", "test"),
     "grants outlive their session": ("tests/coordinator/test_borrowed_client.py", "lost_at_once"),
     "what is bounded takes up what is not": (_LINGER, "bounded_hold"),

@@ -59,7 +59,9 @@ class MemoryRecords:
             entry, now_ms = connection.store.entry(name), int(connection.store.wall() * 1000)
             if not (entry.is_held_by(by.owner) if by.owner else entry.token == by.token):
                 return any(_version(entry.records, path) == by.version for path in values)  # a repetition
-            entry.records.update({path: Stored(data, by.version, now_ms) for path, data in values.items()})
+            for path, data in values.items():
+                if not by.is_overtaken_by(_version(entry.records, path)):
+                    entry.records[path] = Stored(data, by.version, now_ms)
             for path in old:
                 entry.records.pop(path, None)
             return True

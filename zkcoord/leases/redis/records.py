@@ -9,7 +9,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from zkcoord._lock.records import Stored
-from zkcoord.leases.backend import Listing, Writer, escape, unescape
+from zkcoord.leases.backend import LATER_WRITES, Listing, Writer, escape, unescape
 from zkcoord.leases.redis import listing, search
 from zkcoord.leases.redis.client import on_node
 from zkcoord.leases.redis.locks import LINE, _evaluate, _pack
@@ -39,13 +39,16 @@ return version_of(ARGV[1]) == '0' and 1 or 0
 #
 # 1. Check that the writer holds the lock; or, without an owner, that its token is still the last.
 # 2. If not, write nothing. The step has worked all the same if the first record has its version: it is a repetition.
-# 3. Otherwise write the records, and delete the old ones.
+# 3. Otherwise write the records that no later write of this hold has set, and delete the old ones.
 _WRITE = f"""{_RECORDS}
 if me == '' and digits(token()) ~= ARGV[2] or me ~= '' and redis.call('getrange', lock, 0, 31) ~= me then
   return version_of(ARGV[5] or '') == ARGV[3] and 1 or 0
 end
 local last = 4 + 2 * ARGV[4]
-for i = 5, last, 2 do set(ARGV[i], ARGV[3], ARGV[i + 1]) end
+for i = 5, last, 2 do
+  local later = version_of(ARGV[i]) - ARGV[3]
+  if later <= 0 or later > {LATER_WRITES} then set(ARGV[i], ARGV[3], ARGV[i + 1]) end
+end
 for i = last + 1, #ARGV do redis.call('hdel', records, ARGV[i]) end
 return 1
 """

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
+from functools import partial
 from typing import cast
 
 from zkcoord._core.messages import Event, HasPairedHold, Stop
@@ -27,6 +28,9 @@ _ENDS_SOON_S = 4.0
 
 class _MemberLease(Lease):
     """The members of one path are renewed together, by one change to its roster."""
+
+    def _store_take(self, is_wanted: Callable[[], bool]) -> Callable[..., int | Busy]:
+        return partial(cast("Membership", self.store).take, is_wanted=is_wanted)
 
     def renew_all(self, batch: list[Lease], connection: object) -> Collection[str]:
         return renew_members(connection, [cast("Membership", lease.store) for lease in batch], self.lease_s)

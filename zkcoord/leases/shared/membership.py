@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import count
 
@@ -41,7 +41,11 @@ class Refused(Busy):
 
 
 class _OvertakenError(Exception):
-    """Ends a `take` beside which a later `take` or a `drop` has begun, as when its acquire is cancelled."""
+    """Ends a `take` whose acquire has asked again or has ended."""
+
+
+def _always() -> bool:
+    return True
 
 
 class Membership:
@@ -50,7 +54,8 @@ class Membership:
 
     Each write replaces the member's entry as it was last seen, and gives it a new serial number. So a write that
     arrives late does nothing, and the member knows from which write its lease counts. A `take` that has timed out may
-    still run beside the next one; it ends before it writes again.
+    still run beside the next one, or after the grant. So it checks that it `is_wanted` between each read and the write
+    that rests on it: it can only replace an entry from before the next `take`.
 
     Attributes:
         paired: the id of the same owner's member on the other side of a read/write lock; empty without one.
@@ -66,7 +71,6 @@ class Membership:
     _data = ""
     _written_at = float("-inf")
     _holder = "", b""
-    _request: object = None  # identifies the `take` that may write
 
     def __init__(self, stored: StoredRoster, rule: Rule, owner: str) -> None:
         self._stored, self._rule, self._owner = stored, rule, owner
@@ -82,27 +86,32 @@ class Membership:
         data: str,
         waits: bool,
         place: Place = NEWCOMER,
+        is_wanted: Callable[[], bool] = _always,
     ) -> int | Busy:
-        self._request, self._data = object(), data
+        self._data = data
         try:
             if self.paired and self._want == "r":
-                return self._read_under_writer(connection, lease_s)
-            return self._take(connection, lease_s, place.keep_s if waits else 0.0)
+                return self._read_under_writer(connection, lease_s, is_wanted)
+            return self._take(connection, lease_s, place.keep_s if waits else 0.0, is_wanted)
         except BlockedError as error:
             return Busy(_SOON_S, blocked=error.obstacle)
         except _OvertakenError:  # Return an answer, because the pool would take an error for an outage.
             return Busy(_SOON_S)
 
-    def _take(self, connection: object, lease_s: float, keep_s: float) -> int | Busy:
+    def _take(
+        self, connection: object, lease_s: float, keep_s: float, is_wanted: Callable[[], bool]
+    ) -> int | Busy:
         """
         Make one request, and then more until the roster shows this member as a holder or as a waiter.
 
         `keep_s` is how long a waiter's place lasts. It is 0 for a try, which joins only a roster that has room for it.
         So a try that fails writes nothing, and keeps nobody else out.
         """
-        request, is_try = self._request, not keep_s
+        is_try = not keep_s
         notified_with, self.notified_with = self.notified_with, 0
         me = self._seen and self._seen.find(self._owner)
+        if not is_wanted():
+            raise _OvertakenError
         leased = 0  # the serial number of a write in this call that has asked for a whole lease
         if not me:
             roster, leased = self._join(connection, lease_s, None, is_try=is_try)
@@ -114,12 +123,12 @@ class Membership:
         else:
             roster = self._stored.read(connection)
         for _ in range(_ROUNDS):
-            roster = self._note(request, self._stored.tidy(connection, roster, but=self._owner))
+            roster = self._note(is_wanted, self._stored.tidy(connection, roster, but=self._owner))
             if self._rule.weight and self._rule.limit is None:
                 roster = self._stored.restore_limit(connection, roster)
             me, error = roster.find(self._owner), roster.refusal(self._rule)
             if error or (self.paired and not _is_held(roster.find(self.paired))):
-                self._leave(connection)
+                self._leave(connection, is_wanted)
                 return Refused(0.0, error=error)
             if me is None and is_try and not roster.has_room_for(self._want, beside=self.paired):
                 return self._behind(connection, roster, None, waits=False)
@@ -136,7 +145,7 @@ class Membership:
                 roster, leased = self._write(connection, me, HOLDS, lease_s)
             elif is_try:  # the limit has shrunk since the join, or the join had no condition
                 answer = self._behind(connection, roster, me, waits=False)
-                self._leave(connection)
+                self._leave(connection, is_wanted)
                 return answer
             elif me.state == JOINED and keep_s - 2 * REFRESH_S < roster.left_s(me) < keep_s + REFRESH_S:
                 return self._behind(connection, roster, me, waits=True)
@@ -144,13 +153,15 @@ class Membership:
                 roster, _ = self._write(connection, me, JOINED, keep_s)
         return Busy(REFRESH_S)
 
-    def _read_under_writer(self, connection: object, lease_s: float) -> int | Busy:
+    def _read_under_writer(
+        self, connection: object, lease_s: float, is_wanted: Callable[[], bool]
+    ) -> int | Busy:
         """Stand right behind the owner's write member, with its token, so that no other writer gets in between."""
-        request, roster, leased = self._request, self._stored.read(connection), 0
+        roster, leased = self._stored.read(connection), 0
         for _ in range(_ROUNDS):
-            me, writer = self._note(request, roster).find(self._owner), roster.find(self.paired)
+            me, writer = self._note(is_wanted, roster).find(self._owner), roster.find(self.paired)
             if writer is None or writer.is_broken:
-                self._leave(connection)
+                self._leave(connection, is_wanted)
                 return Refused(0.0)
             if me and me.serial == leased:
                 self._token = int(me.token)
@@ -167,8 +178,8 @@ class Membership:
             )
         return Busy(REFRESH_S)
 
-    def _note(self, request: object, roster: Roster) -> Roster:
-        if request is not self._request:
+    def _note(self, is_wanted: Callable[[], bool], roster: Roster) -> Roster:
+        if not is_wanted():
             raise _OvertakenError
         self._seen = roster
         return roster
@@ -232,15 +243,16 @@ class Membership:
         return bool(renew_members(connection, [self], lease_s))
 
     def drop(self, connection: object, name: str, owner: str, is_overdue: bool = False) -> bool:
-        self._request = None
-        return self._leave(connection)
+        return self._leave(connection, _always)
 
-    def _leave(self, connection: object) -> bool:
+    def _leave(self, connection: object, is_wanted: Callable[[], bool]) -> bool:
         """Return whether it was there. A broken member stays until its lease ends, as the holder of a plain lock."""
         roster = self._seen
         if roster is None or roster.find(self._owner) is None:
             roster = self._stored.read(connection)
         while (me := roster.find(self._owner)) and not me.is_broken:
+            if not is_wanted():
+                raise _OvertakenError
             roster = self._stored.remove(connection, roster, [me])
             if roster.snapshot.is_changed:
                 self._seen = None

@@ -11,7 +11,7 @@ from typing import Any
 
 from zkcoord._lock import identity
 from zkcoord._lock.records import Stored
-from zkcoord.leases.backend import Listing, Writer, escape, unescape
+from zkcoord.leases.backend import LATER_WRITES, Listing, Writer, escape, unescape
 from zkcoord.leases.sql import listing
 from zkcoord.leases.sql.client import prefix_of
 from zkcoord.leases.sql.locks import _KINDS, _MYSQL, _POSTGRES, _stored
@@ -35,7 +35,8 @@ _STATEMENTS = {
  {or_replace}""",
     "shared": "",
     "or_replace": "ON CONFLICT (lock_name, name) DO UPDATE"
-    " SET data = excluded.data, version = :version, changed = {now}",
+    " SET data = excluded.data, version = :version, changed = {now} WHERE NOT {is_overtaken}",
+    "is_overtaken": f"zkcoord_records.version - :version BETWEEN 1 AND {LATER_WRITES}",  # see `Writer`
     "disown": "UPDATE zkcoord_locks SET owner = :owner WHERE name = :name AND token = :token AND until > {now}",
     "disowned": "SELECT 1 FROM zkcoord_locks WHERE name = :name AND token = :token AND owner = :owner",
     "held": "SELECT name, data FROM zkcoord_locks WHERE token > 0 AND until > {now}",
@@ -46,7 +47,9 @@ _OF_MYSQL = {
     "or_keep": "ON DUPLICATE KEY UPDATE version = version",
     "on_primary": "FOR UPDATE",
     "shared": "LOCK IN SHARE MODE",
-    "or_replace": "ON DUPLICATE KEY UPDATE data = VALUES(data), version = :version, changed = {now}",
+    # MySQL assigns from left to right, so `version` comes last.
+    "or_replace": """ON DUPLICATE KEY UPDATE data = IF({is_overtaken}, zkcoord_records.data, VALUES(data)),
+ changed = IF({is_overtaken}, changed, {now}), version = IF({is_overtaken}, version, :version)""",
 }
 
 
@@ -81,9 +84,9 @@ class SqlRecords:
         self, connection: Any, name: str, by: Writer, values: dict[str, bytes], old: Collection[str]
     ) -> bool:
         is_held: bool = _store(connection, "write", name, values, **by._asdict()).rowcount > 0
-        if not is_held:  # but it may have been when this step was first sent
+        if not is_held:  # but it may have been when this step was first sent, or a later write was faster
             (found,) = self.read(connection, name, [next(iter(values))])
-            return found is not None and found.version == by.version
+            return found is not None and (found.version == by.version or by.is_overtaken_by(found.version))
         if old:
             with suppress(Exception):  # a later run will do it
                 _run(connection, "remove", name, old, seen=0)
