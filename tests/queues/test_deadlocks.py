@@ -240,3 +240,62 @@ def test_why_does_not_blame_the_next_in_line_for_a_permit_of_kazoos():
     assert [("/pool-__lock__", "waits for a permit of /pool")] == why(
         queue("/pool-__lock__", (1, "__lock__"))
     )
+
+
+def of_runners(path, *entries, marker="-lock-", limit=None):
+    """A queue from (runner, owner) or (runner, owner, fields). A runner is a task's name; "name#2" another task's."""
+    names = {f"{UUID}{marker}{number:010}": entry for number, entry in enumerate(entries)}
+    held = holding(ordered(names), limit)
+
+    def made(name, runner, owner, fields=()):
+        key = (f"name:{owner}" if owner else runner) + "/1" * ("permit" in marker)
+        data = {"v": 1, "host": "h", "boot": "b", "pid": 1, "thread": {"id": 1, "key": key}, "owner": owner}
+        data |= {"task": runner.partition("#")[0], **dict(fields)}
+        raw = json.dumps(data, separators=(",", ":")).encode()
+        return member(path, name, parse(name), name in held, raw, Stat(1, 1))
+
+    return tuple(made(name, *entry) for name, entry in names.items()), limit
+
+
+@pytest.mark.parametrize(("holds", "waits"), [("one", None), (None, "one"), ("one", "two")])
+def test_runner_links_its_owners_but_only_possibly(holds, waits):
+    queues = of_runners("/a", ("x", holds), ("y", None)), of_runners("/b", ("y", None), ("x", waits))
+
+    assert [({"/a", "/b"}, False)] == cycles(*queues)
+
+
+@pytest.mark.parametrize(
+    "fields", [{"pid": 2}, {"host": "other"}, {"lingering_since": "2026-01-01T00:00:00Z"}], ids=str
+)
+def test_holder_in_another_process_or_one_that_lingers_is_not_linked(fields):
+    queues = of_runners("/a", ("x", "one", fields), ("y", None)), of_runners("/b", ("y", None), ("x", None))
+
+    assert [] == cycles(*queues)
+
+
+def test_tasks_that_share_a_name_are_not_linked():
+    a = of_runners("/a", ("x", "one"), ("y", None))
+
+    assert [] == cycles(a, of_runners("/b", ("y", None), ("x#2", None), ("x#3", None)))
+    assert [] == cycles(
+        of_runners("/a", ("x", None), ("y", None)), of_runners("/b", ("y", None), ("x#2", None))
+    )
+
+
+def test_links_of_runners_neither_hide_nor_make_a_certain_deadlock():
+    certain = of_runners("/b", ("x", None), ("y", None)), of_runners("/c", ("y", None), ("x", None))
+    permits = of_runners("/s", ("x", None), ("z", "one"), ("y", None), marker="-permit-", limit=2)
+
+    assert [({"/b", "/c"}, True)] == cycles(of_runners("/a", ("x", "one"), ("z", None)), *certain)
+    assert {False} == {
+        is_certain
+        for _, is_certain in cycles(permits, of_runners("/b", ("y", None), ("x", None), ("z", None)))
+    }
+
+
+def test_why_does_not_blame_a_job_of_cron_while_one_of_its_commands_waits():
+    jobs = of_runners("/a", ("a", None)), of_runners("/b", ("b", None))
+    data = of_runners("/data", ("x", None, {"pid": 5}), ("y", None, {"pid": 11, "under": [1]}))
+
+    assert [("/a", "cannot be followed: its process waits for /data")] == why(*jobs, data)
+    assert ("/a", "may wait for /data") == why(jobs[0], data)[0]

@@ -1,0 +1,97 @@
+"""
+Relates the holder of a lock to the waits of its thread or task, where their owners differ. No I/O.
+
+Jobs, leaders and shards hold their locks under a generated owner, and programs may name their own. The locks that their
+work waits for have another owner. But each member also records its *runner*: the process, and the thread or task, that
+has acquired it.
+
+A link by the runner is only possible, never certain: a thread may acquire a lock for a named owner, and leave the work
+and the release to another thread.
+"""
+
+from collections.abc import Iterable
+from functools import lru_cache
+from typing import NamedTuple
+
+from zkcoord._lock.members import ELECTION_OWNER, Member, json_object, runs_around
+
+#: Size of the caches for parsed names and data: enough for ten thousand locks.
+KEPT = 65_536
+
+#: Host, boot and process id.
+Process = tuple[str, ...]
+
+
+class Runner(NamedTuple):
+    """The thread or task that has made a member. Greenlets share a thread's id, so its name counts too."""
+
+    process: Process
+    thread: tuple[str, str]
+    task: str | None
+
+
+class Runners:
+    """The waiting members of many queues, by their runners. Each comes with the key of its owner."""
+
+    def __init__(self, waiters: Iterable[tuple[Member, object]]) -> None:
+        self._by_runner: dict[Runner, list[Member]] = {}
+        self._by_process: dict[Process, list[Member]] = {}
+        self._under: dict[Process, list[Member]] = {}  # by the `zkcoord run` or `cron` around them
+        self._recipes: dict[Runner, list[Runner]] = {}  # the tasks that recipes have started, by their thread
+        # A runner waits for one owner at a time. Several mean that tasks share a name, as they do under anyio.
+        self._shared: set[Runner] = set()
+        owners: dict[Runner, object] = {}
+        for waiter, owner in waiters:
+            if (runner := _runner(waiter.raw)) is None:
+                continue
+            if owners.setdefault(runner, owner) != owner:
+                self._shared.add(runner)
+            if runner not in self._by_runner and (runner.task or "").startswith("zkcoord"):
+                self._recipes.setdefault(runner._replace(task=None), []).append(runner)
+            self._by_runner.setdefault(runner, []).append(waiter)
+            self._by_process.setdefault(runner.process, []).append(waiter)
+            for pid in runs_around(waiter.raw):
+                self._under.setdefault((*runner.process[:2], str(pid)), []).append(waiter)
+
+    def linked(self, holder: Member) -> list[Member]:
+        """
+        Return the members through which a holder's runner waits for other locks, under another owner.
+
+        A wait for the holder's own lock does not count: that is how a dispatcher takes a lock for its next worker.
+        """
+        return [waiter for waiter in self._of_runner(holder) if waiter.path != holder.path]
+
+    def waits_for_itself(self, holder: Member) -> bool:
+        """Return whether a holder's runner waits for the same lock, under another owner."""
+        return any(waiter.path == holder.path for waiter in self._of_runner(holder))
+
+    def nearby(self, holder: Member) -> list[Member]:
+        """Return the waiters that may be doing a holder's work, although nothing links them to it."""
+        runner = _runner(holder.raw)
+        if runner is None or holder.lingering_since:
+            return []
+        own = self._by_process.get(runner.process, []) if holder.owner else []
+        return [*own, *self._under.get(runner.process, [])]
+
+    def _of_runner(self, holder: Member) -> list[Member]:
+        runner = _runner(holder.raw)
+        if runner is None or runner in self._shared or holder.lingering_since or not holder.holds:
+            return []
+        waiters = self._by_runner.get(runner, [])
+        if (holder.owner or "").startswith(ELECTION_OWNER):
+            # With asyncio, the function of a leader or shard has a task of its own, which is named after the path.
+            for task in self._recipes.get(runner._replace(task=None), []):
+                if task != runner and (task.task or "").endswith(f" {holder.path}"):
+                    waiters = self._by_runner[task]
+        return [waiter for waiter in waiters if waiter.owner != holder.owner]
+
+
+@lru_cache(maxsize=KEPT)
+def _runner(raw: bytes) -> Runner | None:
+    """Return the runner that a zkcoord member records; None for other members."""
+    fields = json_object(raw) or {}
+    thread, task = fields.get("thread"), fields.get("task")
+    if fields.get("v") != 1 or not isinstance(thread, dict) or "id" not in thread:
+        return None
+    process = tuple(str(fields.get(name))[:200] for name in ("host", "boot", "pid"))
+    return Runner(process, (str(thread["id"]), str(thread.get("name"))), None if task is None else str(task))
