@@ -12,7 +12,8 @@ from tests.cli.common.test_options import tree
 from tests.support.clock import FakeClock
 from tests.support.ensemble import Ensemble
 from tests.support.zookeeper import NoZooKeeperError, is_real_required
-from zkcoord import ZkLock
+from zkcoord import ConnectionLostError, ZkLock
+from zkcoord._queues.requests import walk_batches
 from zkcoord.cli.commands.doctor import measure_latency
 from zkcoord.cli.common import exit_codes
 
@@ -120,3 +121,60 @@ def test_an_ensemble_with_only_local_sessions_is_a_fault(zkcoord):
     found = by_check(out)
     assert (exit_codes.FAILED, "fault") == (code, found["local sessions"]["level"])
     assert "hosts" not in found
+
+
+def leave_directories(zk, paths, *, was_used=True, data=b""):
+    """Create directories, each of which has had a member, as a released lock leaves them."""
+    for start in range(0, len(paths), 500):
+        transaction = zk.transaction()
+        for path in paths[start : start + 500]:
+            transaction.create(path, data)
+            if was_used:
+                transaction.create(f"{path}/member")
+                transaction.delete(f"{path}/member")
+        assert not any(isinstance(result, Exception) for result in transaction.commit())
+
+
+@pytest.mark.servers("embedded")
+@pytest.mark.parametrize("suffix", ["", "/lock"])
+def test_unused_paths_that_pile_up_are_found(zkcoord, zk, root, suffix, monkeypatch):
+    zk.ensure_path(f"{root}/shop/orders")
+    orders = [f"{root}/shop/orders/{number}" for number in range(1_200)]
+    if suffix:
+        leave_directories(zk, orders, was_used=False)
+    leave_directories(zk, [order + suffix for order in orders])
+
+    code, out, _err = zkcoord("doctor", root, "--json")
+    monkeypatch.setattr("zkcoord.cli.commands.doctor_unused._REMOVED_A_MINUTE", 1_100)
+    above_the_limit = by_check(zkcoord("doctor", root, "--json")[1])["unused paths"]
+
+    found = by_check(out)["unused paths"]
+    assert (exit_codes.OK, "note", f"{root}/shop/orders") == (code, found["level"], found["where"])
+    assert found["text"].startswith("about 1,200 empty directories")
+    assert "167 a second" in found["text"]
+    assert "znode.container.maxPerMinute" in found["text"]
+    assert "warning" == above_the_limit["level"]
+
+
+@pytest.mark.servers("embedded")
+@pytest.mark.parametrize("options", [{"was_used": False}, {"data": b"a record"}], ids=str)
+def test_many_znodes_of_another_use_are_no_unused_paths(zkcoord, zk, root, options):
+    zk.ensure_path(root)
+    leave_directories(zk, [f"{root}/{number}" for number in range(1_200)], **options)
+
+    assert "unused paths" not in by_check(zkcoord("doctor", root, "--json")[1])
+
+
+@pytest.mark.servers("embedded")
+def test_unused_paths_are_reported_if_the_walk_runs_out_of_time(zkcoord, zk, root, monkeypatch):
+    def walk_that_times_out(*arguments, **options):
+        yield from walk_batches(*arguments, **options)
+        raise ConnectionLostError("no answer in time")
+
+    zk.ensure_path(root)
+    leave_directories(zk, [f"{root}/{number}" for number in range(1_200)])
+    monkeypatch.setattr("zkcoord.cli.commands.doctor.walk_batches", walk_that_times_out)
+
+    code, out, _err = zkcoord("doctor", root, "--json")
+
+    assert (exit_codes.UNAVAILABLE, root) == (code, by_check(out)["unused paths"]["where"])
