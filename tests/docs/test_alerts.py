@@ -203,3 +203,18 @@ def test_each_alert_is_quiet_on_a_healthy_history(fires, name):
 def test_no_alert_is_without_a_test():
     shipped = set(re.findall(r"- alert: (\w+)", ALERTS.read_text("utf-8")))
     assert shipped == {*OTHERS, "JobFailed", "JobDidNotRun"} == set(HEALTHY)
+
+
+@pytest.mark.parametrize("dialect", ["redis", "sql"])
+def test_long_queue_of_which_the_store_sees_only_the_front_fires(fires, dialect):
+    series = {
+        f'zkcoord_lock_waiters{{path="/a",dialect="{dialect}"}}': "16x40",
+        'zkcoord_waiters{instance="web-1"}': "50x9 51x30",
+        'zkcoord_waiters{instance="web-2"}': "50x40",
+    }
+    fires(series, {19: "", 20: "LockQueueIsLong"})
+
+
+def test_standby_hosts_that_report_themselves_as_waiters_are_quiet(fires):
+    series = {'zkcoord_lock_waiters{path="/leader",dialect="redis"}': "0x30", "zkcoord_waiters": "150x30"}
+    fires(series, {30: ""})

@@ -26,7 +26,7 @@ HOWTO = Path(__file__).resolve().parents[2] / "docs" / "howto"
 METRIC = re.compile(r"zkcoord_[a-z_]+[a-z]")
 
 #: From the processes themselves, by way of OpenTelemetry (docs/howto/prometheus.md).
-OF_PROCESSES = {"zkcoord_losses_total", "zkcoord_reason"}
+OF_PROCESSES = {"zkcoord_losses_total", "zkcoord_reason", "zkcoord_waiters"}
 
 
 class Scraper:
@@ -72,7 +72,7 @@ def test_alerts_ask_for_metrics_that_there_are() -> None:
 
     assert text.count("- alert:") == text.count("expr:") == text.count("summary:") == text.count("action:")
     assert asked
-    assert asked <= metrics()
+    assert asked <= metrics() | OF_PROCESSES
 
 
 def test_alerts_name_commands_that_there_are() -> None:
