@@ -75,6 +75,7 @@ class Acquire(Attempt):
 
     is_next: bool = False
     is_exclusive: bool = True
+    first_position: int | None = None
     _queue: LocalQueue | None = None  # None if the acquire skips the local queue
     _is_alone = False  # whether the acquire has put off joining the local queue
     _has_queued = False  # whether the acquire has waited in the local queue
@@ -196,6 +197,9 @@ class Acquire(Attempt):
         """Sleep until this acquire is in the front of the local queue, or has to skip it."""
         queue, refresh_at = self._queue, self.until - 1.5 * SILENT_S
         assert queue is not None
+        known = queue.answer or Busy(0.0)
+        ahead = max(known.ahead, len(queue.front)) + len(queue.rest) - 1
+        self.first_position = max(1, self._count_holders(known) + ahead)
         while self not in queue.front:
             if self._must_skip(queue):
                 queue.leave(self)
@@ -246,6 +250,8 @@ class Acquire(Attempt):
             if isinstance(answer, int) and lease.deadline - now > lease.lease_s / 3:
                 return answer
             self._raise_if_final(answer)
+            if self.first_position is None and isinstance(answer, Busy):
+                self.first_position = self._count_holders(answer) + answer.ahead or None
             # If little time was left, a missing answer means little: keep reporting the holder that was last seen.
             if isinstance(answer, Busy) or had_time or (self._last is None and not self._has_queued):
                 self._last = answer
