@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from functools import lru_cache
 from typing import NamedTuple
 
-from zkcoord._lock.members import ELECTION_OWNER, Member, json_object, runs_around
+from zkcoord._lock.members import ELECTION_OWNER, Member, json_object, leader_task, runs_around
 
 #: Size of the caches for parsed names and data: enough for ten thousand locks.
 KEPT = 65_536
@@ -37,7 +37,6 @@ class Runners:
         self._by_runner: dict[Runner, list[Member]] = {}
         self._by_process: dict[Process, list[Member]] = {}
         self._under: dict[Process, list[Member]] = {}  # by the `zkcoord run` or `cron` around them
-        self._recipes: dict[Runner, list[Runner]] = {}  # the tasks that recipes have started, by their thread
         # A runner waits for one owner at a time. Several mean that tasks share a name, as they do under anyio.
         self._shared: set[Runner] = set()
         owners: dict[Runner, object] = {}
@@ -46,8 +45,6 @@ class Runners:
                 continue
             if owners.setdefault(runner, owner) != owner:
                 self._shared.add(runner)
-            if runner not in self._by_runner and (runner.task or "").startswith("zkcoord"):
-                self._recipes.setdefault(runner._replace(task=None), []).append(runner)
             self._by_runner.setdefault(runner, []).append(waiter)
             self._by_process.setdefault(runner.process, []).append(waiter)
             for pid in runs_around(waiter.raw):
@@ -75,14 +72,12 @@ class Runners:
 
     def _of_runner(self, holder: Member) -> list[Member]:
         runner = _runner(holder.raw)
-        if runner is None or runner in self._shared or holder.lingering_since or not holder.holds:
+        if runner is None or holder.lingering_since or not holder.holds:
             return []
-        waiters = self._by_runner.get(runner, [])
+        runners = {runner}
         if (holder.owner or "").startswith(ELECTION_OWNER):
-            # With asyncio, the function of a leader or shard has a task of its own, which is named after the path.
-            for task in self._recipes.get(runner._replace(task=None), []):
-                if task != runner and (task.task or "").endswith(f" {holder.path}"):
-                    waiters = self._by_runner[task]
+            runners.add(runner._replace(task=leader_task(holder.path)))
+        waiters = (waiter for one in runners - self._shared for waiter in self._by_runner.get(one, []))
         return [waiter for waiter in waiters if waiter.owner != holder.owner]
 
 
