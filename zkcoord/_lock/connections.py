@@ -158,6 +158,12 @@ def check_begun(connection: Any) -> None:
         )
 
 
+def unscoped(connection: Any) -> Any:
+    """Return the current ``Session`` of a ``scoped_session``, such as Flask-SQLAlchemy's; else the argument."""
+    orm = sys.modules.get("sqlalchemy.orm")
+    return connection() if orm is not None and isinstance(connection, orm.scoped_session) else connection
+
+
 def default_connection(session: Any) -> Any:
     """Return the connection of a SQLAlchemy session to its default database."""
     try:

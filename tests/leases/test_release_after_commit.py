@@ -1,0 +1,229 @@
+"""A `SqlLock` and a session in the same database, alike for a ``Session`` and for Flask-SQLAlchemy's ``db.session``."""
+
+from contextlib import closing
+
+import pytest
+from flask import Flask
+from flask_sqlalchemy import SQLAlchemy
+from sqlalchemy import ForeignKey, NullPool, create_engine, event, orm, select, text
+from sqlalchemy.orm import Mapped, Session, mapped_column
+from sqlalchemy.orm.exc import StaleDataError
+
+import zkcoord
+from tests.support.databases import MariaDb, Postgres
+from tests.support.waiting import PATIENCE_S
+from zkcoord import ConfigError, GrantLostError, SqlLock, hold_until_commit, release_after_commit
+
+pytestmark = pytest.mark.system
+
+
+class Base(orm.DeclarativeBase):
+    pass
+
+
+class Account(Base):
+    __tablename__ = "account"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    balance: Mapped[int] = mapped_column(default=0)
+    limit: Mapped[int] = mapped_column(default=0)
+    cards: Mapped[list["Card"]] = orm.relationship(cascade="all")
+
+
+class Card(Base):
+    __tablename__ = "card"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    account: Mapped[int] = mapped_column(ForeignKey("account.id"))
+    pin: Mapped[int]
+    version: Mapped[int] = mapped_column()
+    __mapper_args__ = {"version_id_col": version}  # noqa: RUF012
+
+
+@pytest.fixture(scope="module", params=["postgres", "mariadb", "sqlite"])
+def url(request, started, tmp_path_factory):
+    if request.param == "postgres":
+        return f"postgresql+psycopg://postgres@127.0.0.1:{started(Postgres).port}/postgres"
+    if request.param == "mariadb":
+        return f"mysql+pymysql://root@127.0.0.1:{started(MariaDb).port}/shop"
+    return f"sqlite:///{tmp_path_factory.mktemp('bank')}/bank.db"
+
+
+@pytest.fixture
+def options(url):
+    return {"poolclass": NullPool} | (
+        {} if url.startswith("sqlite") else {"isolation_level": "READ COMMITTED"}
+    )
+
+
+@pytest.fixture
+def engine(url, options):
+    engine = create_engine(url, **options)
+    Base.metadata.drop_all(engine)
+    Base.metadata.create_all(engine)
+    with Session(engine) as session, session.begin():
+        session.add(Account(id=1, cards=[Card(id=1, pin=0)]))
+    yield engine
+    zkcoord.close_connections()
+
+
+@pytest.fixture(params=["Session", "db.session"])
+def session(request, engine, url, options):
+    if request.param == "Session":
+        with Session(engine) as session:
+            yield session
+        return
+    app = Flask(__name__)
+    app.config.update(SQLALCHEMY_DATABASE_URI=url, SQLALCHEMY_ENGINE_OPTIONS=options)
+    db = SQLAlchemy(app)
+    with app.app_context():
+        yield db.session
+
+
+@pytest.fixture
+def lock(engine):
+    return SqlLock("/accounts/1", client=engine, lease=600, timeout=PATIENCE_S)
+
+
+@pytest.fixture
+def on_server(url):
+    if url.startswith("sqlite"):
+        pytest.skip("SQLite has one writer, no users and one isolation level")
+
+
+def balance(engine):
+    with Session(engine) as session:
+        return session.get_one(Account, 1).balance
+
+
+def deposit(engine, amount):
+    with Session(engine) as session, session.begin():
+        session.get_one(Account, 1).balance += amount
+
+
+@pytest.mark.parametrize("read", ["attribute", "get", "select"])
+def test_rows_from_before_the_lock_are_read_again(session, engine, lock, read, caplog):
+    account = session.get(Account, 1)
+    deposit(engine, 100)
+    release_after_commit(lock.acquire(), session)
+    if read != "attribute":
+        account = session.get(Account, 1) if read == "get" else session.scalars(select(Account)).one()
+    account.balance += 1
+    session.commit()
+    assert (101, (), []) == (balance(engine), lock.queue(), caplog.messages)
+
+
+def test_changes_from_before_the_lock_stay_and_are_not_flushed(session, engine, lock):
+    account = session.get(Account, 1)
+    (card,) = account.cards
+    account.limit, card.pin = 50, 1234
+    account.cards.append(incomplete := Card(id=2))
+    deposit(engine, 100)
+    release_after_commit(lock.acquire(), session)
+    incomplete.pin = 7
+    account.balance += 1
+    session.commit()
+    assert (101, 50, {1234, 7}) == (account.balance, account.limit, {card.pin for card in account.cards})
+
+
+def test_a_version_counter_still_notices_a_stale_change(session, engine, lock):
+    card = session.get(Card, 1)
+    card.pin += 1
+    with Session(engine) as other, other.begin():
+        other.get(Card, 1).pin += 100
+    release_after_commit(lock.acquire(), session)
+    with pytest.raises(StaleDataError):
+        session.commit()
+    session.rollback()
+
+
+def test_it_can_be_called_during_a_flush(engine, lock):
+    with Session(engine) as session, session.begin():
+        event.listen(session, "before_flush", lambda *_: release_after_commit(lock.acquire(), session))
+        session.get(Account, 1).balance += 1
+    assert (1, ()) == (balance(engine), lock.queue())
+
+
+def test_the_database_refuses_the_commit_of_an_earlier_holder(session, engine, lock):
+    release_after_commit(grant := lock.acquire(), session)
+    session.get(Account, 1).balance += 1
+    grant.token -= 1
+    with pytest.raises(GrantLostError):
+        session.commit()
+    session.rollback()
+    assert (0, ()) == (balance(engine), lock.queue())
+
+
+def test_two_locks_are_fenced_once_each_and_not_at_a_savepoint(session, engine, lock, caplog):
+    for one in (lock, SqlLock("/accounts/2", client=engine, timeout=PATIENCE_S), lock):
+        release_after_commit(one.acquire(), session)
+    statements = []
+    event.listen(session.get_bind(), "before_cursor_execute", lambda *given: statements.append(given[2]))
+    with session.begin_nested():
+        session.get(Account, 1).balance += 1
+    assert not [one for one in statements if "zkcoord" in one]
+    session.get(Account, 1).limit += 1
+    session.commit()
+    assert (2, 1, []) == (sum("token =" in one for one in statements), balance(engine), caplog.messages)
+
+
+def test_a_snapshot_from_before_the_lock_is_reported_once(on_server, engine, url, lock, caplog):
+    with Session(create_engine(url, poolclass=NullPool, isolation_level="REPEATABLE READ")) as session:
+        for is_read_first, warnings in [(False, 0), (True, 1), (True, 1)]:
+            if is_read_first:
+                session.get(Account, 1)
+            release_after_commit(lock.acquire(), session)
+            session.get(Account, 1).balance += 1
+            release_after_commit(lock.acquire(), session)
+            session.commit()
+            assert warnings == caplog.text.count("commit.stale_snapshot")
+    assert 3 == balance(engine)
+
+
+def test_a_test_suites_outer_transaction_does_not_keep_the_lock(on_server, engine, lock):
+    with engine.connect() as outer, outer.begin() as transaction:
+        with Session(outer, join_transaction_mode="create_savepoint") as session:
+            for _ in range(2):
+                release_after_commit(lock.acquire(), session)
+                session.get(Account, 1).balance += 1
+                session.commit()
+            assert 2 == session.get(Account, 1).balance
+        transaction.rollback()
+
+
+def test_a_session_without_a_default_database_commits_with_a_warning(engine, lock, caplog):
+    with type("Routing", (Session,), {})(binds={Base: engine}) as session, session.begin():
+        release_after_commit(lock.acquire(), session)
+        session.get(Account, 1).balance += 1
+    assert (1, 1) == (balance(engine), caplog.text.count("commit.unfenced"))
+
+
+def test_a_user_that_may_not_read_the_locks_commits_with_a_warning(on_server, engine, lock, caplog):
+    with engine.begin() as admin:
+        admin.execute(text("CREATE USER teller"))
+        admin.execute(text("GRANT SELECT, UPDATE ON account TO teller"))
+    with Session(create_engine(engine.url.set(username="teller"), poolclass=NullPool)) as session:
+        release_after_commit(lock.acquire(), session)
+        session.get(Account, 1).balance += 1
+        session.commit()
+    assert (1, 1) == (balance(engine), caplog.text.count("commit.unfenced"))
+
+
+def test_a_read_only_transaction_commits(on_server, engine, lock):
+    with closing(Session(engine)) as session:
+        session.execute(text(f"{'SET' if engine.name == 'postgresql' else 'START'} TRANSACTION READ ONLY"))
+        release_after_commit(lock.acquire(), session)
+        assert 0 == session.get(Account, 1).balance
+        session.commit()
+    assert () == lock.queue()
+
+
+def test_hold_until_commit_takes_either_session(session, engine, lock):
+    with hold_until_commit(lock, session) as grant:
+        session.get(Account, 1).balance += 1
+        grant.fence(session)
+    with pytest.raises(GrantLostError), hold_until_commit(lock, session) as grant:  # noqa: PT012
+        session.get(Account, 1).balance += 1
+        grant.token -= 1
+    session.get(Account, 1)
+    with pytest.raises(ConfigError, match="release_after_commit"), hold_until_commit(lock, session):
+        raise AssertionError("the session has read before the lock")
+    assert (1, ()) == (balance(engine), lock.queue())
