@@ -36,6 +36,10 @@ class LeaseDriver(Driver):
     def address(self, client: object) -> str:
         """Return what messages call the client's server. It shows no password."""
 
+    def is_same_store(self, client: object, other: object) -> bool:
+        """Return whether the settings of two clients lead to the same locks. Does not connect."""
+        return self.backend(client).key == self.backend(other).key
+
     def finder(self, backend: Backend[Any], records: Records, prefix: str) -> Finder:
         """Return what lists the locks that begin with `prefix` again and again."""
         return _AskAgain(records, prefix)

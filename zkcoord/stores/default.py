@@ -45,6 +45,9 @@ def configure(hosts: object = None, *, client: object = None, **options: Any) ->
         configure(hosts="zk1:2181,zk2:2181,zk3:2181")
         configure(client=engine)
 
+    A later call may give another client for the same Redis server or database, as an application factory does. Its
+    host, port, user, database, schema and prefix must be spelt as before, and the other arguments must be the same.
+
     To change ZooKeeper's options later, first close the default coordinator: ``Coordinator.of().close()``.
 
     This does not connect. Forked children inherit the options. Those that `multiprocessing` starts by "spawn" or
@@ -65,8 +68,15 @@ def configure(hosts: object = None, *, client: object = None, **options: Any) ->
         default = configured.current
         is_in_use = default.is_used or (default.coordinator is not None and not default.coordinator.is_closed)
         if is_in_use and wanted != default.options:  # a notebook may run it again
-            hint = "" if default.is_used else "or first release all such locks, with Coordinator.of().close()"
-            raise ConfigError("call configure() before the first use of a lock without client=", hint)
+            if not (default.is_used and _is_same_store(wanted, default.options)):
+                hint = (
+                    ""
+                    if default.is_used
+                    else "or first release all such locks, with Coordinator.of().close()"
+                )
+                raise ConfigError("call configure() before the first use of a lock without client=", hint)
+            if _url_of(wanted) == _url_of(default.options):
+                return  # The first client stays, so that the locks that are held through it can be re-entered.
         if wanted.keys() - {"hosts", "session_timeout"} and (unknown := options.keys() - _defaults().keys()):
             raise ConfigError(f"configure() does not know {', '.join(sorted(unknown))}")
         if _server_with(configured.hosts_in(wanted), wanted) is None:
@@ -135,6 +145,27 @@ def _arguments(hosts: object, client: object, options: dict[str, Any]) -> dict[s
             " default coordinator, give the arguments of Coordinator"
         )
     return {"hosts": client, **options}
+
+
+def _is_same_store(options: dict[str, Any], others: dict[str, Any]) -> bool:
+    """Whether two sets of arguments differ only in their clients, which lead to the same Redis server or database."""
+    client, other = configured.hosts_in(options), configured.hosts_in(others)
+    driver = driver_for(client)
+    if (
+        driver.has_znodes
+        or driver is not driver_for(other)
+        or options | {"hosts": None} != others | {"hosts": None}
+    ):
+        return False
+    return cast("LeaseDriver", driver).is_same_store(client, other)
+
+
+def _url_of(options: dict[str, Any]) -> object:
+    """Return the URL of the client, with its password; None if it has none."""
+    from zkcoord.leases.prefix import unwrapped
+
+    client = unwrapped(configured.hosts_in(options))
+    return client if isinstance(client, str) else getattr(client, "url", None)
 
 
 def _server_with(client: object, options: dict[str, Any]) -> LeaseServer | None:

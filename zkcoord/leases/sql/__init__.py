@@ -48,6 +48,11 @@ class SqlDriver(LeaseDriver):
 
         return SqlBackend(client)
 
+    def is_same_store(self, client: object, other: object) -> bool:
+        from zkcoord.leases.sql.client import SqlClient
+
+        return SqlClient(client).destination() == SqlClient(other).destination()
+
     def records(self, client: object) -> Records:
         from zkcoord.leases.sql.records import SqlRecords
 

@@ -23,6 +23,7 @@ from zkcoord.leases.prefix import OPTION, one_prefix, split_prefix
 from zkcoord.leases.refusals import Verdict, rejected
 from zkcoord.leases.sql import django as sql_django
 from zkcoord.leases.sql import engines, errors, sources
+from zkcoord.leases.sql.destination import destination_of
 from zkcoord.leases.sql.session import DRIVERS, Session, why_blocked
 from zkcoord.leases.sql.session import kind_of as kind_of
 from zkcoord.leases.sql.session import next_row as next_row
@@ -84,6 +85,10 @@ class SqlClient(Pooled[Any]):
         self._uses = [{**one} if isinstance(one, dict) else one for one in uses]
         #: Equal for clients with the same database and settings, also if each lock gets a new function.
         self.key: object = (self.prefix, *map(_mark, self._uses))
+
+    def destination(self) -> object:
+        """Return a value that is equal for clients with the same tables, as far as their settings tell."""
+        return (self.prefix, destination_of(self._client)) if self._is_engine else self.key
 
     def connect(self) -> Any:
         """Return a new connection, not one of the user's pool."""
