@@ -7,7 +7,7 @@ from contextvars import copy_context
 
 import pytest
 
-from zkcoord import AsyncZkLock, GrantLostError, ZkLock, ZkReadWriteLock, locked
+from zkcoord import AsyncZkLock, ConfigError, GrantLostError, ZkLock, ZkReadWriteLock, locked
 from zkcoord._lock.generator_owner import advancing
 
 pytestmark = pytest.mark.usefixtures("zk_default")
@@ -128,7 +128,7 @@ def test_nothing_else_on_the_thread_of_a_pool_gets_into_a_generators_lock(place,
 
 
 @on_any_store
-def test_a_generator_lets_in_its_consumer_and_no_other_generator(place, on_one_thread):
+def test_a_generator_lets_in_its_consumer_and_the_generators_of_that(place, on_one_thread):
     @exclusive(place)
     def rows():
         yield "row"
@@ -139,11 +139,36 @@ def test_a_generator_lets_in_its_consumer_and_no_other_generator(place, on_one_t
 
     def consume():
         seen = [(update(), list(rows()), on_new_thread(update)) for _ in rows()]
-        with contextmanager(rows)():
+        with contextmanager(rows)(), contextmanager(rows)():
             return [*seen, update()]
 
-    assert [("updated", [], None), "updated"] == consume() == on_one_thread(consume)
+    assert [("updated", ["row"], None), "updated"] == consume() == on_one_thread(consume)
     assert place.is_free()
+
+
+@on_any_store
+def test_a_nested_generator_keeps_the_lock_when_the_outer_one_ends_first(place):
+    @exclusive(place)
+    def update():
+        return "updated"
+
+    @exclusive(place)
+    def rows():
+        yield update()
+        yield update()
+
+    outer, inner = rows(), rows()
+    assert ["updated"] * 3 == [next(outer), next(inner), *outer]
+    assert ("updated", None) == (update(), on_new_thread(update))
+    assert ["updated"] == on_new_thread(list, inner)
+    assert place.is_free()
+
+
+def test_a_python_whose_pools_cannot_be_recognized_is_refused(monkeypatch):
+    monkeypatch.delattr("concurrent.futures.thread._WorkItem")
+    with pytest.raises(ConfigError, match=r"with Python 3\.\S+, which has no _WorkItem\.run"):
+        list(locked("/a")(lambda: (yield))())
+    assert not ZkLock("/a").queue()
 
 
 @on_any_store
@@ -211,7 +236,7 @@ def test_a_named_owner_lets_the_consumer_in():
     assert ["ROW"] == [locked("/a", timeout=0, owner="export")(str.upper)(row) for row in rows()]
 
 
-def test_an_async_generator_lets_in_its_consumer_and_no_other_generator(zk_run):
+def test_an_async_generator_lets_in_its_consumer_and_no_other_task(zk_run):
     @locked("/a", timeout=0, on_busy="skip")
     async def update():
         return "updated"
@@ -220,10 +245,13 @@ def test_an_async_generator_lets_in_its_consumer_and_no_other_generator(zk_run):
     async def rows():
         yield await update()
 
+    async def stream():
+        return [row async for row in rows()]
+
     async def main():
         async for row in rows():
             assert ("updated", "updated") == (row, await update())
-            assert [] == [other async for other in rows()]
+            assert (["updated"], []) == (await stream(), await asyncio.create_task(stream()))
             assert await asyncio.create_task(update()) is None
         async with AsyncZkLock("/a"):
             assert ["updated"] == [row async for row in rows()]

@@ -6,7 +6,8 @@ re-enter each other's locks. So the generator has a key of its own, and these ac
 
 - the generator's, if the code that starts it holds the lock already;
 - those within a step of the generator, on whichever thread or task that runs;
-- those of the code that has taken its last value, such as the body of a ``for`` loop, except for other generators.
+- those of the code that has taken its last value, such as the body of a ``for`` loop, and of the generators that
+  this code starts. These share the first generator's key from then on, since they may outlast it.
 
 That consumer is a task, or one job of a thread. A pool's next job on the same thread is another one: it has a copy of
 the context, as under anyio and `asyncio.to_thread`, or it is another work item of an executor.
@@ -19,8 +20,10 @@ import weakref
 from collections.abc import Callable
 from contextvars import ContextVar
 from types import FrameType
+from typing import Any
 
 from zkcoord._lock.identity import Owner, new_key
+from zkcoord._runtime.private_names import missing_error
 
 #: Maps each thread or task to the generators whose locks it may re-enter now, the innermost last. It is usually empty.
 advancing: dict[str, list["GeneratorOwner"]] = {}
@@ -35,7 +38,7 @@ class GeneratorOwner:
 
     Attributes:
         is_acquiring: True until it has its lock.
-        is_suspended: whether its consumer runs now.
+        is_suspended: whether the consumer of a plain generator runs now.
     """
 
     def __init__(self) -> None:
@@ -73,10 +76,18 @@ class GeneratorOwner:
 
 def _current_work_item() -> object:
     """Return a reference to the job that this thread runs for a `ThreadPoolExecutor`, or None."""
-    executors = sys.modules.get("concurrent.futures.thread")
-    frame: FrameType | None = sys._getframe() if executors is not None else None
+    executors: Any = sys.modules.get("concurrent.futures.thread")
+    if executors is None or "ThreadPoolExecutor" not in vars(executors):  # another thread may be importing it
+        return None
+    try:
+        run = executors._WorkItem.run.__code__
+    except AttributeError:
+        raise missing_error(
+            "concurrent", "_WorkItem.run", "keep a pool's jobs out of a generator's lock"
+        ) from None
+    frame: FrameType | None = sys._getframe()
     while frame is not None:
-        if frame.f_code.co_name == "run" and frame.f_globals is vars(executors):
+        if frame.f_code is run:
             return weakref.ref(frame.f_locals["self"])
         frame = frame.f_back
     return None
@@ -90,6 +101,8 @@ def acting_owner(runner: Owner, holds: Callable[[str], bool]) -> Owner:
         return runner
     is_acquiring = generators[0].is_acquiring
     for generator in generators:
-        if not (is_acquiring and generator.is_suspended) and holds(generator.key):
+        if holds(generator.key):
+            if is_acquiring:
+                generators[0].key = generator.key
             return runner._replace(key=generator.key)
     return runner._replace(key=generators[0].key) if is_acquiring and not holds(runner.key) else runner

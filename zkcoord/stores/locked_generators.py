@@ -79,7 +79,6 @@ def wrap_generator(
                         # A loss cancels the task that waits for a value, never the consumer's own code.
                         if cancels:
                             held._scopes.pop().close(None)
-                        owner.is_suspended = True
                         try:
                             step = partial(generator.asend, (yield value))
                         except GeneratorExit:
