@@ -2,10 +2,12 @@
 
 import asyncio
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 
+import asgiref
 import pytest
-from asgiref.sync import ThreadSensitiveContext, async_to_sync, sync_to_async
+from asgiref.sync import SyncToAsync, ThreadSensitiveContext, async_to_sync, sync_to_async
 from django.db import connection, connections, transaction
 
 import zkcoord
@@ -14,7 +16,15 @@ from tests.support.django_site import database as database
 from tests.support.django_site import execute, in_stock
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import compat, recipes, znodes
+from zkcoord._runtime import private_names, user_code
 from zkcoord.recipes import once
+
+
+@pytest.fixture(autouse=True)
+def _asgirefs_thread_ends_with_the_test(monkeypatch):
+    with ThreadPoolExecutor(1) as executor:
+        monkeypatch.setattr(SyncToAsync, "single_thread_executor", executor)
+        yield
 
 
 class Orm:
@@ -279,6 +289,73 @@ def test_a_cancellation_does_not_wait_for_a_query(zk_fake_store):
     wait_until(orm.are_closed)
 
 
+async def thread_of_the_orm(*_):
+    return await sync_to_async(threading.current_thread)()
+
+
+@pytest.mark.parametrize("kind", ["once", "AsyncRunOnce", "on_end"])
+def test_a_direct_call_keeps_its_callers_thread(zk_fake_store, kind):
+    threads = []
+
+    async def note(*_):
+        threads.append(await thread_of_the_orm())
+
+    async def main():
+        await note()
+        await {
+            "once": job(note, None, "/job"),
+            "AsyncRunOnce": lambda: recipes.AsyncRunOnce("/job").run(note),
+            "on_end": job(nothing_async, None, "/job", on_end=note),
+        }[kind]()
+
+    async_to_sync(thread_of_the_orm)()  # which leaves traces on this thread
+    asyncio.run(main())
+    assert [threads[0]] * 2 == threads
+
+
+def test_a_term_has_a_thread_of_its_own_which_its_direct_calls_keep(zk_fake_store):
+    threads = []
+
+    async def lead(term):
+        threads.extend([await thread_of_the_orm(), await job(thread_of_the_orm, None, "/job")()])
+        await election.stop()
+
+    election = recipes.AsyncLeaderElection("/leader")
+    asyncio.run(election.run(lead))
+    assert threads[0] == threads[1] != asyncio.run(thread_of_the_orm())
+
+
+@pytest.mark.parametrize("is_busy_first", [True, False])
+def test_a_direct_call_does_not_wait_for_another_tasks_query(zk_fake_store, monkeypatch, is_busy_first):
+    monkeypatch.setattr(user_code._BorrowedThread, "close_s", 0.01)
+    may_end, others = threading.Event(), []
+
+    async def occupy():
+        await thread_of_the_orm()
+        others.append(asyncio.create_task(sync_to_async(may_end.wait)(PATIENCE_S)))
+        await asyncio.sleep(0)
+
+    async def main():
+        if is_busy_first:
+            await occupy()
+        await job(nothing_async if is_busy_first else occupy, None, "/job")()
+        may_end.set()
+        assert await others[0]
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("name", user_code._OF_ASGIREF)
+def test_without_a_private_name_of_asgiref_a_job_runs_with_a_warning(
+    zk_fake_store, monkeypatch, caplog, name
+):
+    monkeypatch.setattr(private_names, "_warned", set())
+    monkeypatch.delattr(f"asgiref.sync.{name}")
+
+    assert "done" == asyncio.run(job(asyncio.sleep, None, "/job")(0, "done"))
+    assert [True] == [f"'asgiref {asgiref.__version__}' missing='{name}'" in one for one in caplog.messages]
+
+
 def test_an_error_in_closing_does_not_fail_the_job(zk_fake_store, monkeypatch, caplog):
     with monkeypatch.context() as patch:
         patch.setattr(connections["default"], "close", lambda: 1 / 0)
@@ -333,10 +410,16 @@ async def ask_async(alias):
 def job(name, function, **options):
     return once(f"/{name}", slot="1s", client=connection, **options)(function)
 
+async def direct():
+    await sync_to_async(ask)("default", f"SELECT pg_terminate_backend({await ask_async('kept')}, 20000)")
+    await sync_to_async(lambda: connection.close())()
+    print("asgiref's thread has lost its connection:", await job("direct", ask_async, attempts=1)("kept") > 0)
+
 for call in job("plain", ask, attempts=1), async_to_sync(job("coroutine", ask_async, attempts=1)):
     ask("default", f"SELECT pg_terminate_backend({ask('kept')}, 20000)")
     print("the server has dropped the caller's connection:", call("kept") > 0)
 connection.close()
+asyncio.run(direct())
 
 ended = threading.Semaphore(0)
 
@@ -361,4 +444,4 @@ connection.close_pool()
 def test_broken_connections_and_djangos_pool_on_postgresql(run_script):
     with Postgres() as server:
         lines = run_script(ON_POSTGRES, PORT=str(server.port)).splitlines()
-    assert ["True"] * 3 == [line.rpartition(" ")[2] for line in lines], lines
+    assert ["True"] * 4 == [line.rpartition(" ")[2] for line in lines], lines

@@ -7,9 +7,9 @@ So every attempt, hook and callback that zkcoord starts runs inside `user_call` 
 A call can run in its caller's thread. The caller's connections then stay open, because a query may still be read from
 them, and are only replaced if they are broken. A connection with an open transaction is not touched at all.
 
-A coroutine reaches the ORM through ``sync_to_async``. Like a request under ASGI, it gets a thread of its own for that,
-so that closing its connections disturbs no other task. Within a request or ``async_to_sync``, it keeps the caller's
-thread, which may have a transaction open.
+A coroutine reaches the ORM through ``sync_to_async``. A direct call keeps its caller's thread for that, which may have
+a transaction open, or objects that work on no other thread. A scheduled run or a term is like a request under ASGI: it
+gets a thread of its own, so that neither its queries nor closing its connections disturb another task.
 
 Django is never imported here. In a program without it, these context managers do nothing.
 """
@@ -23,14 +23,26 @@ import weakref
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar
+from functools import partial
+from operator import attrgetter
 from typing import Any
 
 from zkcoord._runtime.log import as_event
+from zkcoord._runtime.private_names import warn_missing
 
 log: logging.Logger = logging.getLogger("zkcoord.callbacks")
 
 #: Within a hook that has a thread of its own: the thread that waits for the hook.
 hook_caller: ContextVar[object] = ContextVar("zkcoord_hook_caller", default=None)
+
+#: What is used here of ``asgiref.sync``, and not documented.
+_OF_ASGIREF = (
+    "AsyncToSync.executors",
+    "SyncToAsync.context_to_thread_executor",
+    "SyncToAsync.single_thread_executor",
+    "SyncToAsync.thread_sensitive_context",
+    "SyncToAsync.threadlocal",
+)
 
 
 class user_call:
@@ -75,15 +87,20 @@ def call_on_own_thread(callback: Callable[[], object]) -> None:
 
 
 @asynccontextmanager
-async def user_call_async(*, has_caller: bool = True) -> AsyncIterator[None]:
-    """Surround one call of a coroutine function. `has_caller` is False in a task of zkcoord's own."""
-    asgiref: Any = sys.modules.get("asgiref.sync")
-    if _connections() is None or asgiref is None:
+async def user_call_async(*, has_caller: bool = True, is_term: bool = False) -> AsyncIterator[None]:
+    """
+    Surround one call of a coroutine function.
+
+    Args:
+        has_caller: False in a task of zkcoord's own.
+        is_term: True for a leader's function, which keeps only the thread of a request or of ``async_to_sync``.
+    """
+    asgiref = None if _connections() is None else _asgiref()
+    if asgiref is None:
         yield
         return
     asyncio = sys.modules["asyncio"]
-    is_shared = is_under_async_to_sync() or (has_caller and _is_in_request(asgiref))
-    thread = _CallersThread(asgiref) if is_shared else _OwnThread(asgiref)
+    thread = _thread_for(asgiref, has_caller, is_term)
     is_stopped = False
     try:
         await thread.begin()
@@ -95,26 +112,54 @@ async def user_call_async(*, has_caller: bool = True) -> AsyncIterator[None]:
         closing = thread.end()
         # After a cancellation, the thread may still be in a long query. It closes the connections after that.
         if closing is not None and not is_stopped:
-            await asyncio.shield(asyncio.wrap_future(closing))
+            await asyncio.wait([asyncio.wrap_future(closing)], timeout=thread.close_s)
+
+
+#: Surround the function of a leader or shard.
+term_call, term_call_async = user_call, partial(user_call_async, is_term=True)
 
 
 def is_under_async_to_sync() -> bool:
     """Return whether a thread waits for this task in ``async_to_sync``, and runs its ``sync_to_async`` calls."""
-    asgiref: Any = sys.modules.get("asgiref.sync")
+    asgiref = _asgiref()
     if asgiref is None or _blocks_worker(asgiref):
         return False
     return bool(getattr(asgiref.AsyncToSync.executors, "current", None))
 
 
-def _is_in_request(asgiref: Any) -> bool:
-    """Return whether this task belongs to an ASGI request, whose thread can take its ``sync_to_async`` calls."""
+def _asgiref() -> Any:
+    """Return ``asgiref.sync``; None if the program has not imported it, or if it lacks a name that is used here."""
+    asgiref = sys.modules.get("asgiref.sync")
+    if asgiref is None or "sync_to_async" not in vars(asgiref):  # another thread may be importing it
+        return None
+    for name in _OF_ASGIREF:
+        try:
+            attrgetter(name)(asgiref)
+        except AttributeError:
+            warn_missing("asgiref", name, "close Django's connections or see its transactions in coroutines")
+            return None
+    return asgiref
+
+
+def _thread_for(asgiref: Any, has_caller: bool, is_term: bool) -> _OwnThread | _CallersThread:
+    """Choose the thread for a call's ``sync_to_async``."""
+    if is_under_async_to_sync():
+        return _CallersThread(asgiref)
+    if not has_caller or _blocks_worker(asgiref):
+        return _OwnThread(asgiref, has_caller)
     context = asgiref.SyncToAsync.thread_sensitive_context.get(None)
-    return context is not None and not hasattr(context, "is_zkcoords") and not _blocks_worker(asgiref)
+    if context is not None and not hasattr(context, "zkcoord_has_caller"):  # a request under ASGI
+        return _CallersThread(asgiref)
+    # Each attempt of a scheduled run gets a new thread, since the last one may still be in a query.
+    if is_term or (context is not None and not context.zkcoord_has_caller):
+        return _OwnThread(asgiref, has_caller)
+    return _BorrowedThread(asgiref, context)
 
 
 def _blocks_worker(asgiref: Any) -> bool:
     """Return whether this event loop runs on a thread of ``sync_to_async``, as with ``asyncio.run`` in a view."""
-    return getattr(asgiref.SyncToAsync.threadlocal, "main_event_loop", None) is not None
+    loop = getattr(asgiref.SyncToAsync.threadlocal, "main_event_loop", None)
+    return loop is not None and loop.is_running()  # asgiref leaves it there after ``async_to_sync``
 
 
 class _OwnThread:
@@ -124,18 +169,20 @@ class _OwnThread:
     It is not entered with ``async with``, which would adopt the thread of a request that has started the scheduler.
     """
 
-    def __init__(self, asgiref: Any) -> None:
+    #: Longest wait for the connections to be closed, in seconds.
+    close_s: float | None = None
+
+    def __init__(self, asgiref: Any, has_caller: bool) -> None:
         self._bridge = asgiref.SyncToAsync
         self._context = asgiref.ThreadSensitiveContext()
-        self._context.is_zkcoords = True
+        self._context.zkcoord_has_caller = has_caller
 
     async def begin(self) -> None:
         self._token = self._bridge.thread_sensitive_context.set(self._context)
 
     def end(self) -> Any:
         """Have the thread close its connections and exit. Return the future of that; None if there is no thread."""
-        with suppress(ValueError):  # The garbage collector is closing the coroutine, in another context.
-            self._bridge.thread_sensitive_context.reset(self._token)
+        self._reset()
         executor = self._bridge.context_to_thread_executor.pop(self._context, None)
         if executor is None:
             return None
@@ -146,10 +193,61 @@ class _OwnThread:
         finally:
             executor.shutdown(wait=False)
 
+    def _reset(self) -> None:
+        with suppress(ValueError):  # The garbage collector is closing the coroutine, in another context.
+            self._bridge.thread_sensitive_context.reset(self._token)
+
+
+class _BorrowedThread(_OwnThread):
+    """
+    Passes a direct call's work on to the thread that its caller uses outside a request.
+
+    Other tasks may keep that thread busy for any time, so a call that has no work for it does not touch it.
+    """
+
+    close_s = 5.0
+
+    def __init__(self, asgiref: Any, callers_context: object) -> None:
+        super().__init__(asgiref, has_caller=True)
+        executors = self._bridge.context_to_thread_executor
+        if callers_context is None:
+            executor = self._bridge.single_thread_executor
+        else:  # as asgiref does; the thread starts with its first work
+            pool = sys.modules["concurrent.futures"].ThreadPoolExecutor(max_workers=1)
+            executor = executors.setdefault(callers_context, pool)
+        self._executor = executors[self._context] = _JoiningExecutor(executor, _CallersThread(asgiref))
+
+    def end(self) -> Any:
+        self._reset()
+        return self._executor.leave()
+
+
+class _JoiningExecutor:
+    """Has an executor's thread check its connections before the first work. Tasks may use it after the call, too."""
+
+    def __init__(self, executor: Any, thread: _CallersThread) -> None:
+        self._executor = executor
+        self._thread = thread
+        self._may_join = True
+
+    def submit(self, *work: object) -> Any:
+        if self._may_join:
+            self._may_join = False
+            self._executor.submit(self._thread.join)
+        return self._executor.submit(*work)
+
+    def leave(self) -> Any:
+        """Have the thread close the connections. Return the future of that; None if there was no work."""
+        has_joined, self._may_join = not self._may_join, False
+        with suppress(RuntimeError):  # The interpreter is exiting, or the caller's thread has ended.
+            return self._executor.submit(self._thread.leave) if has_joined else None
+        return None
+
 
 class _CallersThread:
     """Concurrent calls can share this thread, so the last of them closes the connections."""
 
+    close_s = None
     _local = threading.local()
 
     def __init__(self, asgiref: Any) -> None:
@@ -157,7 +255,7 @@ class _CallersThread:
 
     async def begin(self) -> None:
         with suppress(RuntimeError):  # The ``async_to_sync`` that has started this task is over.
-            await self._sync_to_async(self._join)()
+            await self._sync_to_async(self.join)()
 
     def end(self) -> Any:
         """Have the thread close the connections. Return the task that waits for that; None without an event loop."""
@@ -166,9 +264,9 @@ class _CallersThread:
 
     async def _end(self) -> None:
         with suppress(RuntimeError):
-            await self._sync_to_async(self._leave)()
+            await self._sync_to_async(self.leave)()
 
-    def _join(self) -> None:
+    def join(self) -> None:
         calls = vars(self._local).setdefault("calls", weakref.WeakSet())
         call = user_call()
         call.__enter__()
@@ -176,7 +274,7 @@ class _CallersThread:
         self._surrounding: user_call = next((other._surrounding for other in calls), call)
         calls.add(self)
 
-    def _leave(self) -> None:
+    def leave(self) -> None:
         calls = getattr(self._local, "calls", ())
         if self in calls:
             self._local.calls.remove(self)
