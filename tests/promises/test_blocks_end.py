@@ -36,7 +36,7 @@ class Subject:
         self.kind, self.client, self.unit, self.path = kind, client, unit, path
         self.lock = lambda name: lock(f"{path}/{name}", client=client)
         self.began, self.ended = asyncio.Event(), asyncio.Event()
-        self.is_clean = False
+        self.is_clean, self.cleanup_s = False, 4
         self.others = []  # grants of further locks in the block, which are lost with its own
 
     async def run(self, body):
@@ -76,8 +76,8 @@ class Subject:
         self.began.set()
         await asyncio.Event().wait()
 
-    async def clean_up(self, seconds=4):
-        await self.sleep(seconds)
+    async def clean_up(self, seconds=None):
+        await self.sleep(seconds or self.cleanup_s)
         self.is_clean = True
 
     async def sleep(self, seconds):
@@ -131,7 +131,7 @@ def play(subject, body, ending):
             await ending(subject)
             await subject.ended.wait()
             if subject.kind != "lock":
-                await subject.stop(0)
+                await subject.stop(None if ending in (plain_stop, signal_handler) else 0)
             with suppress(asyncio.CancelledError):
                 await subject.task
         assert subject.task.cancelling() == (ending is cancel_then_loss), "each of zkcoord's is taken back"
@@ -204,7 +204,7 @@ each_ending = pytest.mark.parametrize(
 # --- how users protect their cleanup
 
 
-async def in_finally(subject, seconds=4):
+async def in_finally(subject, seconds=None):
     try:
         await subject.work()
     finally:
@@ -428,6 +428,83 @@ def test_a_task_of_a_group_is_cancelled_again_too(subject, to_scale, around):
     assert 10 <= lasted_s < (13 if subject.unit == 1 else 10**6)
 
 
+# --- without a timeout, a leader or shard that holds its lock has no limit for its cleanup
+
+each_recipe = pytest.mark.parametrize("subject", ["election", "partitioner"], indirect=True)
+
+
+async def plain_stop(subject):
+    await subject.stop()
+
+
+async def signal_handler(subject):
+    subject.stop()
+
+
+async def retrying(subject):
+    try:
+        await subject.work()
+    finally:
+        try:
+            raise OSError
+        except OSError:
+            await subject.clean_up()
+
+
+async def with_helpers(subject):
+    try:
+        await subject.work()
+    finally:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(asyncio.wait_for(subject.clean_up(), 10**6))
+
+
+@each_recipe
+@pytest.mark.parametrize("ending", [plain_stop, signal_handler])
+@pytest.mark.parametrize(
+    "body", [*(one for one in PROTECTIONS if one is not after_except), retrying, with_helpers]
+)
+def test_stop_without_a_timeout_waits_for_any_cleanup(subject, to_scale, body, ending, caplog):
+    subject.cleanup_s = 30
+    play(subject, body, ending)
+
+    assert subject.is_clean
+    assert [] == overdue(caplog)
+
+
+@each_recipe
+@pytest.mark.parametrize("around", [None, in_a_group, in_a_gather, in_a_task])
+@pytest.mark.parametrize("body", [swallowing, swallowing_nearly_always])
+def test_stop_without_a_timeout_ends_a_block_that_has_swallowed_it(subject, to_scale, body, around, caplog):
+    lasted_s = play(subject, partial(around, body) if around else body, signal_handler)
+
+    assert 10 <= lasted_s < (13 if subject.unit == 1 else 10**6)
+    assert overdue(caplog)
+
+
+@each_recipe
+def test_a_task_that_has_swallowed_it_does_not_cost_another_its_cleanup(subject, to_scale):
+    async def body(subject):
+        async with asyncio.TaskGroup() as group:
+            group.create_task(swallowing(subject))
+            group.create_task(in_finally(subject, seconds=40))
+
+    play(subject, body, signal_handler)
+
+    assert subject.is_clean
+
+
+@each_recipe
+@pytest.mark.parametrize("then", [loss, stop])
+def test_a_loss_or_a_timeout_limits_that_cleanup_again(subject, to_scale, then):
+    async def ending(subject):
+        subject.stop()
+        await subject.sleep(20)
+        await then(subject)
+
+    assert 20 <= play(subject, hanging, ending) < (33 if subject.unit == 1 else 10**6)
+
+
 @each_kind
 def test_the_warning_comes_once_and_names_the_lock(subject, to_scale, caplog):
     play(subject, swallowing, loss)
@@ -436,11 +513,19 @@ def test_the_warning_comes_once_and_names_the_lock(subject, to_scale, caplog):
     assert f"{subject.grant.path} is lost" in warning.message
 
 
-def test_a_shard_that_moves_ends_too(embedded_server, monkeypatch):
+@pytest.mark.parametrize("is_deaf", [True, False])
+def test_a_shard_that_moves_ends_too_but_may_clean_up(embedded_server, monkeypatch, is_deaf):
     monkeypatch.setattr(blocks, "CLEANUP_S", 0.1)
 
     async def main(client):
-        taken_over = asyncio.Event()
+        taken_over, flushed = asyncio.Event(), asyncio.Event()
+
+        async def flushing(shard):
+            try:
+                await asyncio.Event().wait()
+            finally:
+                await asyncio.sleep(0.4)
+                flushed.set()
 
         async def deaf(shard):
             with suppress(asyncio.CancelledError):
@@ -453,11 +538,12 @@ def test_a_shard_that_moves_ends_too(embedded_server, monkeypatch):
 
         first, second = (AsyncPartitioner("/moving", 2, client=client) for _ in range(2))
         async with asyncio.timeout(PATIENCE_S), asyncio.TaskGroup() as group:
-            group.create_task(first.run(deaf))
+            group.create_task(first.run(deaf if is_deaf else flushing))
             while len(first.owned()) < 2:
                 await asyncio.sleep(0.01)
             group.create_task(second.run(newcomer))
             await taken_over.wait()
+            assert is_deaf or flushed.is_set()
             await asyncio.gather(first.stop(0), second.stop(0))
 
     with Coordinator(embedded_server.hosts) as coordinator:

@@ -5,8 +5,10 @@ The one rule by which zkcoord ends a block of a task: a lock's body, a leader's 
    this one waits until that cleanup is over, since it would cut the cleanup short.
 2. The block then has `CLEANUP_S` to end, or longer if the caller of ``stop`` allows that.
 3. After that, it is cancelled again and again, with one warning. Libraries can swallow a cancellation, as
-   `asyncio.wait_for` does on Python 3.11, and such a block looks the same as one that is cleaning up. A `TaskGroup`
-   passes on only its first cancellation, so its tasks get the later ones directly.
+   `asyncio.wait_for` does on Python 3.11. A `TaskGroup` passes on only its first cancellation, so its tasks get the
+   later ones directly.
+4. A block that still holds its lock, and was given no timeout, has no limit for its cleanup. Then only those of its
+   tasks are cancelled again that have left the ``finally``, ``except`` or ``__aexit__`` of their cancellation.
 """
 
 import asyncio
@@ -58,6 +60,7 @@ class Block:
     _messages: tuple[object, ...] = ()
     _requests = 0  # how many cancellations `close` has to take back
     _spared_until = math.inf
+    _spares_only_cleanup = False
     _repeats = 0
     _timer: asyncio.Handle | None = None
 
@@ -65,18 +68,22 @@ class Block:
         self._task = task
         self._before = task.cancelling()
 
-    def end(self, message: object, spared_until: float = 0.0) -> None:
+    def end(self, message: object, spared_until: float | None = 0.0) -> None:
         """
         Make the block end, by the module's rule. Safe to call often.
 
         Args:
             message: of the cancellation; it names the cause in the warning.
             spared_until: no second cancellation comes before this time (see `clock.now`). The earliest one counts.
+                None spares the cleanup for as long as it takes, but nothing else.
         """
         if not self._is_open:
             return
-        is_sooner = spared_until < self._spared_until
-        self._spared_until = min(self._spared_until, spared_until)
+        if spared_until is None:
+            is_sooner, self._spares_only_cleanup = not self._spares_only_cleanup, True
+        else:
+            is_sooner = spared_until < self._spared_until
+            self._spared_until = min(self._spared_until, spared_until)
         if not self._messages:
             self._messages = (message,)
             self._since = clock.now()
@@ -126,13 +133,15 @@ class Block:
         if not self._is_open or self._task.done():
             return
         loop = self._task.get_loop()
-        if clock.now() >= self._due():
+        if overdue := self._overdue_tasks():
             if not self._repeats:
                 self._warn()
             self._repeats += 1
-            self._cancel()
-            for member in list(_group_members(self._task)):
-                member.cancel(self._messages[0])
+            for task in overdue:
+                if task is self._task:
+                    self._cancel()
+                else:
+                    task.cancel(self._messages[0])
             self._timer = loop.call_later(0 if self._repeats % _IN_A_ROW else _AGAIN_S, self._go_on)
             return
         if not self._requests:
@@ -145,11 +154,19 @@ class Block:
                 return
             self._since, self._stale = clock.now(), self._seen
             self._cancel()
-        if self._due() < math.inf:
-            self._timer = loop.call_later(min(self._due() - clock.now(), 86_400.0), self._go_on)
+        if self._spares_only_cleanup:
+            self._timer = loop.call_later(max(self._since + CLEANUP_S - clock.now(), _AGAIN_S), self._go_on)
+        elif self._spared_until < math.inf:
+            due = max(self._since + CLEANUP_S, self._spared_until)
+            self._timer = loop.call_later(min(due - clock.now(), 86_400.0), self._go_on)
 
-    def _due(self) -> float:
-        return max(self._since + CLEANUP_S, self._spared_until)
+    def _overdue_tasks(self) -> list[asyncio.Task[Any]]:
+        """Return the tasks to cancel again now."""
+        if clock.now() < self._since + CLEANUP_S:
+            return []
+        if clock.now() >= self._spared_until:
+            return [self._task, *_group_members(self._task)]
+        return list(_swallowers(self._task)) if self._spares_only_cleanup else []
 
     def _cancel(self) -> None:
         self._on_cancel()
@@ -252,21 +269,56 @@ def _handled_by(task: asyncio.Task[Any]) -> Iterator[object]:
         yield from gc.get_referents(step)[-1:]
 
 
-def _group_members(future: object) -> Iterator[asyncio.Task[Any]]:
+def _swallowers(task: asyncio.Task[Any]) -> Iterator[asyncio.Task[Any]]:
+    """Yield the tasks that go on despite a cancellation: this one, or those that it has passed it on to."""
+    awaited = [*_own_members(task), *_tasks_behind(_awaited_by(task))]
+    if cancelled := [other for other in awaited if other.cancelling()]:
+        for other in cancelled:
+            yield from _swallowers(other)
+    elif not task.done() and not any(map(_is_reason_to_clean_up, _handled_by(task))):
+        yield task
+
+
+def _is_reason_to_clean_up(error: object) -> bool:
+    """Whether this is a cancellation or a loss, or an error that was raised while one was handled."""
+    while isinstance(error, BaseException):
+        if isinstance(error, asyncio.CancelledError | GrantLostError):
+            return True
+        error = error.__context__
+    return False
+
+
+def _group_members(task: asyncio.Task[Any]) -> Iterator[asyncio.Task[Any]]:
     """Yield the tasks of each `TaskGroup` whose end a task waits for, also through other tasks and ``gather``."""
-    if isinstance(future, Relay):
-        future = future._task
-    if not isinstance(future, asyncio.Task):
-        for child in getattr(future, "_children", ()):
-            yield from _group_members(child)
-        return
-    for step in _await_chain(future):
+    for member in _own_members(task):
+        yield member
+        yield from _group_members(member)
+    for other in _tasks_behind(_awaited_by(task)):
+        yield from _group_members(other)
+
+
+def _own_members(task: asyncio.Task[Any]) -> Iterator[asyncio.Task[Any]]:
+    """Yield the tasks of the `TaskGroup` in whose ``__aexit__`` this very task waits."""
+    for step in _await_chain(task):
         frame = getattr(step, "cr_frame", None)
         if frame is not None and frame.f_code is asyncio.TaskGroup.__aexit__.__code__:
-            for member in getattr(frame.f_locals.get("self"), "_tasks", ()):
-                yield member
-                yield from _group_members(member)
-    yield from _group_members(getattr(future, "_fut_waiter", None))
+            yield from getattr(frame.f_locals.get("self"), "_tasks", ())
+
+
+def _awaited_by(task: asyncio.Task[Any]) -> object:
+    """Return the future that a task waits for, or None."""
+    return getattr(task, "_fut_waiter", None)
+
+
+def _tasks_behind(future: object) -> Iterator[asyncio.Task[Any]]:
+    """Yield a task itself, the task of a `Relay`, or those of ``gather``."""
+    if isinstance(future, asyncio.Task):
+        yield future
+    elif isinstance(future, Relay):
+        yield future._task
+    else:
+        for child in getattr(future, "_children", ()):
+            yield from _tasks_behind(child)
 
 
 def _await_chain(task: asyncio.Task[Any]) -> Iterator[object]:
@@ -282,7 +334,7 @@ def _await_chain(task: asyncio.Task[Any]) -> Iterator[object]:
 
 def _has_passed_it_on(task: asyncio.Task[Any]) -> bool:
     """Whether a task's cancellation has gone to the tasks that it awaits, and these have not ended yet."""
-    awaited = getattr(task, "_fut_waiter", None)
+    awaited = _awaited_by(task)
     if isinstance(awaited, asyncio.Task):
         return awaited.cancelling() > 0
     return bool(getattr(awaited, "_cancel_requested", False))
