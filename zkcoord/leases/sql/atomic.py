@@ -55,6 +55,12 @@ async def connection_of_async(client: object) -> Any:
         return None
 
 
+def is_on_djangos_sqlite(client: object) -> bool:
+    """Return whether a ``client=`` leads to a SQLite connection of Django."""
+    connection = connection_of(client)
+    return connection is not None and connection.vendor == "sqlite"
+
+
 def is_in_the_way(connection: Any) -> bool:
     """Return whether a transaction of `connection` blocks other writers of the SQLite file that has the locks."""
     if not _is_open_on_a_file(connection) or connection.closed_in_transaction:
