@@ -7,6 +7,7 @@ from itertools import pairwise
 import pytest
 
 from tests.support.faulty_store import EXCLUSIVE_KINDS, memory_lock
+from tests.support.memory_wire import add_wires, lock_on_the_loop
 from tests.support.waiting import in_thread
 from zkcoord import AcquireTimeoutError, ConnectionLostError, GrantLostError, Status
 from zkcoord.leases.backend import NEWCOMER, TURN_S
@@ -21,17 +22,32 @@ pytestmark = pytest.mark.filterwarnings("ignore:.*dropped without release:Resour
 TAKES, RENEWALS, RELEASES = ("take", "join"), ("renew", "swap"), ("drop", "close")
 
 
-@pytest.fixture(params=EXCLUSIVE_KINDS)
-def kind(request):
+ON_THE_LOOP = "plain, on the loop"
+
+
+@pytest.fixture(params=[*EXCLUSIVE_KINDS, ON_THE_LOOP])
+def variant(request):
     return request.param
 
 
 @pytest.fixture
-def lock(memory, kind):
+def kind(variant):
+    return "plain" if variant == ON_THE_LOOP else variant
+
+
+@pytest.fixture
+def lock(memory, variant, kind, monkeypatch):
     """Makes a lock of the calling thread's host: a plain one, a semaphore with one permit, or a write lock."""
-    return lambda path="/a", **options: memory_lock(
-        kind, path, client=memory.url_of(), **{"lease": LEASE_S, **options}
-    )
+
+    def make(path="/a", **options):
+        options = {"client": memory.url_of(), "lease": LEASE_S, **options}
+        if variant == ON_THE_LOOP and "is_async" not in options:
+            return lock_on_the_loop(memory, path, **options)
+        return memory_lock(kind, path, **options)
+
+    if variant == ON_THE_LOOP:
+        add_wires(monkeypatch)
+    return make
 
 
 @pytest.fixture

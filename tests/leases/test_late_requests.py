@@ -17,6 +17,7 @@ from tests.leases import test_line
 from tests.leases.test_line import on
 from tests.support.faulty_store import FaultyStore, MemoryLock, memory_lock
 from tests.support.late_network import LateNetwork
+from tests.support.memory_wire import add_wires
 from tests.support.virtual import VirtualTime
 from zkcoord import ConnectionLostError, GrantLostError
 from zkcoord.leases.backend import LATER_WRITES, SHARED, Writer
@@ -113,7 +114,7 @@ def test_take_that_begins_after_a_later_one_does_nothing(memory, kind):
     with memory_lock(kind, "/a", client=memory.url) as grant:
         connection = grant._renewer.store.connect()
         memory.steps.clear()
-        assert None is grant._lease.take("{}", True, None, 0.0, [], connection)
+        assert None is grant._lease.take("{}", True, None, 0.0, [])(connection)
         assert not memory.steps
 
 
@@ -166,7 +167,17 @@ def test_random_slow_connects_and_late_requests_change_no_grant(kinds, caplog):
             assert [] == play(virtual, network, kinds), f"seed {seed}"
 
 
-def play(virtual, network, kinds):
+@pytest.mark.slow
+def test_random_late_requests_on_the_loop_change_no_grant(caplog, monkeypatch):
+    caplog.set_level(logging.CRITICAL, "zkcoord")
+    answered = add_wires(monkeypatch)
+    for seed in range(SEEDS):
+        with VirtualTime(seed=seed) as virtual, LateNetwork(virtual) as network:
+            assert [] == play(virtual, network, ("plain",), tasks=3), f"seed {seed}"
+    assert answered
+
+
+def play(virtual, network, kinds, tasks=1):
     """Let threads and tasks of three hosts use one path. Return what was wrong."""
     memory, random, end = FaultyStore(virtual), virtual.random, virtual.now + 90.0
     held, grants, wrong = set(), [], []
@@ -194,7 +205,7 @@ def play(virtual, network, kinds):
     memory.latency_s, memory.after = 0.02, check
     network.connect_s = lambda: random.uniform(2, 4.5) if random.random() < 0.4 else 0.0
     network.delay_s = lambda _: random.uniform(0, 5) if virtual.now < end and random.random() < 0.08 else 0.0
-    for call in [virtual.new_host().run(asyncio.run, work(number == 0)) for number in range(3)]:
+    for call in [virtual.new_host().run(asyncio.run, work(number < tasks)) for number in range(3)]:
         call.result(200.0)
     virtual.sleep(30)
     assert (None, {}) == (memory.entry("/a").holder, memory.entry("/a").line)

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import json
 from contextlib import suppress
-from functools import partial
 from queue import SimpleQueue
 from typing import Any, cast
 
@@ -270,7 +269,7 @@ class Acquire(Attempt):
         if not data.isascii():
             data = json.dumps(json.loads(data))  # any database can store ASCII
         sent = lease.newest = list[float]()
-        take = partial(lease.take, data, not self.is_try, self._place, self.until, sent)
+        take = lease.take(data, not self.is_try, self._place, self.until, sent)
         until = min(asked + ASK_S, self.until)
         latest = float("inf") if self.is_try else self.until
         if self._queue is not None:

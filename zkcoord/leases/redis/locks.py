@@ -21,15 +21,30 @@ A release notifies the next waiter on the channel of its process, ``zkcoord:wake
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Generator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import cache, lru_cache, partial
-from typing import Any
+from typing import Any, Generic, TypeVar
 
 from zkcoord._lock import identity
-from zkcoord.leases.backend import CHANNEL, LISTEN_S, NEWCOMER, OLD_ID, RELEASED_S, TURN_S, Busy, Place
+from zkcoord.leases.backend import (
+    CHANNEL,
+    LISTEN_S,
+    NEWCOMER,
+    OLD_ID,
+    RELEASED_S,
+    TURN_S,
+    Busy,
+    Place,
+    Question,
+    Take,
+)
 from zkcoord.leases.redis.client import RedisClient, any_node, key_names, namespace, on_node
 from zkcoord.leases.redis.cluster import Cluster
+from zkcoord.leases.redis.wire import RedisWire, wire_of
+
+T = TypeVar("T")
 
 #: Length of the owner's id, which precedes its data.
 _OWNER = 32
@@ -202,6 +217,43 @@ return table.concat(renewed)
 _WHOLE_STEPS = frozenset((_TAKE, _DROP, _RENEW))
 
 
+@dataclass(slots=True)
+class _Call(Generic[T]):
+    """A run of a script for one lock, and what its answer means. A thread can `run` it; a `RedisWire` sends it."""
+
+    script: str
+    name: str
+    values: tuple[str | int, ...]
+    meaning: Callable[[Any], T]
+
+    def run(self, connection: Any) -> T:
+        return self.meaning(_run(connection, self.script, self.name, *self.values))
+
+    def packed(self, connection: Any, command: str) -> bytes:
+        keys = key_names(connection, self.name)
+        head = _head(command, self.script, len(keys), 3 + len(keys) + len(self.values))
+        return head + _pack_again(*keys) + _pack(*self.values)
+
+
+def _take(name: str, owner: str, lease_s: float, data: str, waits: bool, place: Place) -> _Call[int | Busy]:
+    values = owner, data, int(lease_s * 1000), int(waits), place.ticket, int(place.keep_s * 1000)
+    return _Call(_TAKE, name, values, _token_or_busy)
+
+
+def _token_or_busy(answer: Any) -> int | Busy:
+    return answer if isinstance(answer, int) else busy(*answer)
+
+
+def _drop(name: str, owner: str, is_overdue: bool) -> _Call[bool]:
+    return _Call(_DROP, name, (owner, identity.stamp(), int(is_overdue)), bool)
+
+
+def _call_of(asked: Question) -> _Call[Any]:
+    if isinstance(asked, Take):
+        return _take(asked.name, asked.owner, asked.lease_s, asked.data, asked.waits, asked.place)
+    return _drop(asked.name, asked.owner, asked.is_overdue)
+
+
 class RedisBackend(RedisClient):
     """The `Backend` for Redis. Each step is one script or command."""
 
@@ -219,9 +271,7 @@ class RedisBackend(RedisClient):
         waits: bool,
         place: Place = NEWCOMER,
     ) -> int | Busy:
-        lease_ms, keep_ms = int(lease_s * 1000), int(place.keep_s * 1000)
-        answer = _run(connection, _TAKE, name, owner, data, lease_ms, int(waits), place.ticket, keep_ms)
-        return answer if isinstance(answer, int) else busy(*answer)
+        return _take(name, owner, lease_s, data, waits, place).run(connection)
 
     def renew(self, connection: Any, name: str, owner: str, lease_s: float) -> bool:
         def ask(node: Any, keys: list[str]) -> Any:
@@ -238,7 +288,10 @@ class RedisBackend(RedisClient):
         return {owner for owner, digit in zip(names, answer.decode(), strict=True) if digit == "1"}
 
     def drop(self, connection: Any, name: str, owner: str, is_overdue: bool = False) -> bool:
-        return bool(_run(connection, _DROP, name, owner, identity.stamp(), int(is_overdue)))
+        return _drop(name, owner, is_overdue).run(connection)
+
+    def wire(self, connection: Any) -> RedisWire | None:
+        return wire_of(connection, _call_of)
 
     def holder(self, connection: Any, name: str) -> tuple[int, bytes] | tuple[()]:
         def read(node: Any, keys: list[str]) -> Any:
