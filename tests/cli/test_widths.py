@@ -1,5 +1,6 @@
 """Every table of every command fits 80 columns, with one line for each row and whole paths."""
 
+import os
 import re
 import sys
 from contextlib import ExitStack
@@ -10,7 +11,7 @@ import pytest
 
 from tests.leases.sites.test_on_call import deadlock, lock_at
 from tests.support.databases import Redis
-from zkcoord import ZkLock, close_connections
+from zkcoord import RedisReadWriteLock, ZkLock, ZkReadWriteLock, close_connections
 from zkcoord.cli.app import cli, run
 from zkcoord.coordinator import _default
 from zkcoord.leases.server import forget_servers
@@ -101,3 +102,21 @@ def test_every_table_fits_80_columns(busy_store, capsys, monkeypatch):
             ):  # These change the store, or the store changes them.
                 run([*words, "-o", "plain"])
                 assert len(rows) == len(capsys.readouterr().out.splitlines()) - 1, out
+
+
+def test_top_keeps_read_or_write_and_why_the_process_id(busy_store, capsys, monkeypatch):
+    def table(*words):
+        run(words)
+        return [
+            line.split() for line in re.sub(r"\x1b\[[\d;]*m", "", capsys.readouterr().out).splitlines()[1:]
+        ]
+
+    kind = RedisReadWriteLock if "://" in busy_store[0] else ZkReadWriteLock
+    monkeypatch.setenv("COLUMNS", "80")
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    with kind("/locks/catalog/prices", label=LABEL).read, kind("/locks/catalog/stock", label=LABEL).write:
+        top = {row[0]: row[1] for row in table("top", "--once")}
+
+    assert ("read", "write") == (top["/locks/catalog/prices"], top["/locks/catalog/stock"])
+    for path in ("/locks/inventory/a", POOL, LOCK):
+        assert all(str(os.getpid()) in row for row in table("why", path)[1:])

@@ -356,3 +356,14 @@ def test_full_lines_are_shown_to_their_last_character(style):
     terminal.draw([Line("exclusive!", style), Line("short"), Line("x")])
 
     assert ["exclusive!", "short", "x"] == xterm(out.getvalue(), 10, 3)
+
+
+@pytest.mark.parametrize("pressed", [(), ("enter",)], ids=["locks", "queue"])
+def test_narrow_screen_keeps_read_or_write_and_drops_empty_columns(pressed):
+    row = replace(lock(), members=(replace(HOLDER, kind="write"),))
+    _, lines = console(*pressed, rows=[row], connections=Connections())
+
+    headings, cells = lines[-3].split(), lines[-2].split()
+    assert "write" in cells
+    assert "-" not in cells
+    assert "KIND" in headings

@@ -156,6 +156,8 @@ class _Table:
         if len(entries) < _CHUNK:  # Otherwise, later rows may need the column.
             self._drop(*(heading for heading in view.optional if widest.get(heading) == "-"))
         self._is_short = self._is_too_wide(entries)
+        if self._is_short and len(entries) < _CHUNK:
+            self._drop(*empty_columns(view, entries))
         spare = [heading for heading in (*view.wide_only, *view.spare) if heading in widest]
         for heading in sorted(spare, key=lambda heading: widest[heading] != "-"):  # empty columns go first
             if self._is_too_wide(entries):
@@ -205,6 +207,12 @@ class _Table:
             limit = math.inf if heading in _WHOLE else path_limit if heading in _PATHS else text_limit
             widths.append(max(cell_len(heading), int(min(cell_len(cell), limit))))
         return _total(widths)
+
+
+def empty_columns(view: View, entries: Iterable[Entry]) -> list[str]:
+    """Return the headings, except the first, of the columns that are empty in these entries; none without entries."""
+    cells = _widest([*map(view.row, entries)])
+    return [heading for heading, cell in zip(view.columns[1:], cells[1:], strict=False) if cell == "-"]
 
 
 def _widest(rows: list[list[str]]) -> list[str]:
