@@ -13,6 +13,9 @@ from zkcoord.errors import ConfigError, ForeignProcessError, ZkCoordError
 from zkcoord.znodes._clients import Client, is_over
 from zkcoord.znodes._waits import backoff
 
+#: Paths that were given to `discard`, and whose znodes may still exist.
+discarded: set[str] = set()
+
 
 def unwatch(path: str, watch: Callable[[], object], *, client: Client = None) -> None:
     """
@@ -42,6 +45,16 @@ def delete_later(path: str, data: bytes, *, client: Client = None) -> None:
     touch_and_delete_later(path, data, client)
 
 
+def discard(path: str, client: Client) -> None:
+    """
+    As `delete_later`, for an empty znode whose path is never used again.
+
+    It is also deleted if it belongs to a session that the client has given up, and the servers have not expired yet.
+    """
+    discarded.add(path)
+    touch_and_delete_later(path, b"", client)
+
+
 def touch_and_delete_later(path: str, data: bytes, client: Client, touched: str = "") -> None:
     """As `delete_later`. If the znode is there, first try once to raise the version of the znode `touched`."""
 
@@ -56,13 +69,14 @@ def touch_and_delete_later(path: str, data: bytes, client: Client, touched: str 
                 znodes.transaction(lambda writes: writes.check(path, -1), client=coordinator)
                 found = znodes.get(path, client=coordinator)
                 if found is None or found.data != data:
-                    return
+                    return discarded.discard(path)
                 other, touched = touched, ""
                 if other and (node := znodes.get(other, client=coordinator)):
                     znodes.replace(other, node, node.data, client=coordinator)
-                session = found.stat.ephemeralOwner or -1  # if that ends, another client may create this path
+                # If the znode's session ends, another client may create this path.
+                session = -1 if path in discarded else found.stat.ephemeralOwner or -1
                 if znodes.delete(path, session=session, client=coordinator):
-                    return
+                    return discarded.discard(path)
             tries += 1
             backoff(tries)
         # If the coordinator borrowed its client, the session may live on.
