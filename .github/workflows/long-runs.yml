@@ -64,7 +64,7 @@ jobs:
         run: |
           sudo apt-get install -y --no-install-recommends libmariadb-dev pkg-config
           python -m pip install aiomysql mysqlclient psycopg2-binary
-      - if: matrix.name == 'windows' || matrix.name == 'mysql'
+      - if: matrix.name == 'windows' || matrix.name == 'mysql' || matrix.name == 'pythons'
         uses: mamba-org/setup-micromamba@v2
       - run: python -m tests.tools.full "$NAME"
         env:
