@@ -354,6 +354,13 @@ RUNS = {
         10,
         "turns of old and new clients at each kind of lock on each store; the examples of the old manuals",
     ),
+    "pythons": Run(
+        "tests/tools/full/pythons.py",
+        "ZKCOORD_PYTHONS",
+        1,
+        1,
+        "rounds of the quick and timing runs on each declared version of Python, from conda-forge if need be",
+    ),
     "kazoo": Run(
         "-p tests.tools.full.kazoo_suite -W ignore --pyargs kazoo.tests",
         "ZKCOORD_KAZOO_SUITE",
