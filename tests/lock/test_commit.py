@@ -8,6 +8,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -350,7 +351,13 @@ def test_session_reads_again_what_it_has_read_before_the_lock(
     assert 98 == in_stock(database)
 
 
-def test_wrong_use_says_what_to_do(lock: ZkLock, database: str) -> None:
+@pytest.fixture
+def sqlite(database: str) -> Iterator[sqlite3.Connection]:
+    with closing(sqlite3.connect(database)) as made:
+        yield made
+
+
+def test_wrong_use_says_what_to_do(lock: ZkLock, sqlite: sqlite3.Connection) -> None:
     class Coroutines:
         async def commit(self) -> None: ...
 
@@ -360,9 +367,9 @@ def test_wrong_use_says_what_to_do(lock: ZkLock, database: str) -> None:
         autocommit = True
 
     with pytest.raises(ConfigError, match="must be a lock or a grant, not str"):
-        hold_until_commit("/locks/a", sqlite3.connect(database))  # type: ignore[arg-type]
+        hold_until_commit("/locks/a", sqlite)  # type: ignore[arg-type]
     with pytest.raises(ConfigError, match="not ZkReadWriteLock: pass its `write`"):
-        hold_until_commit(ZkReadWriteLock("/a"), sqlite3.connect(database))  # type: ignore[arg-type]
+        hold_until_commit(ZkReadWriteLock("/a"), sqlite)  # type: ignore[arg-type]
     with pytest.raises(ConfigError, match=r"must have commit\(\) and rollback"):
         hold_until_commit(lock, object())  # type: ignore[arg-type]
     with pytest.raises(ConfigError, match=r"has no commit\(\) that a thread can call"):
@@ -373,7 +380,7 @@ def test_wrong_use_says_what_to_do(lock: ZkLock, database: str) -> None:
     ):
         raise AssertionError("nothing could be rolled back")
     with pytest.warns(ResourceWarning, match="never entered, so nothing was locked"):  # noqa: PT031
-        hold_until_commit(lock, sqlite3.connect(database))
+        hold_until_commit(lock, sqlite)
         gc.collect()
     once = hold_until_commit(lock, orm.Session())
     with once:
@@ -571,12 +578,14 @@ def test_scoped_session_follows_its_own_thread(
     assert 96 == in_stock(database)
 
 
-def test_other_things_than_sessions_are_refused(lock: ZkLock, database: str, session: orm.Session) -> None:
+def test_other_things_than_sessions_are_refused(
+    lock: ZkLock, sqlite: sqlite3.Connection, session: orm.Session
+) -> None:
     with lock as grant:
         with pytest.raises(
             ConfigError, match=r"not Connection; .*with hold_until_commit\(lock, connection\)"
         ):
-            release_after_commit(grant, sqlite3.connect(database))
+            release_after_commit(grant, sqlite)
         with pytest.raises(ConfigError, match="grant must be a Grant"):
             release_after_commit(lock, session)  # type: ignore[arg-type]
     with pytest.raises(NotHeldError):
