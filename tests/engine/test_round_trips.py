@@ -78,7 +78,7 @@ def test_a_directory_that_stays_is_not_created_again_and_again(proxy, client, zk
 @pytest.mark.parametrize(
     "lacking", [[Op.CREATE_CONTAINER], [Op.CREATE2], [Op.CREATE_CONTAINER, Op.CREATE2]], ids=str
 )
-def test_a_server_that_closes_the_connection_at_a_newer_create(proxy, client, zk, root, lacking):
+def test_a_server_that_closes_the_connection_at_a_newer_create(proxy, client, zk, root, lacking, caplog):
     rules = [proxy.cut_before(opcode, 1000) for opcode in lacking]
 
     with ZkLock(f"{root}/a", client=client, timeout=PATIENCE_S) as grant:
@@ -88,6 +88,7 @@ def test_a_server_that_closes_the_connection_at_a_newer_create(proxy, client, zk
         cycle(proxy, make(f"{root}/{kind}/b", client))
 
     assert all(0 < rule.struck <= 2 * CLOSINGS for rule in rules)
+    wait_until(lambda: "which the network may have caused" in caplog.text)
 
 
 @pytest.mark.timing

@@ -18,6 +18,7 @@ Read = Callable[[int, bytes, int], Any]
 
 #: After so many closed connections, an operation counts as lacking.
 CLOSINGS = 3
+_GUESSED = f"; it was assumed after {CLOSINGS} closed connections, which the network may have caused instead"
 
 #: The name of each operation, and what it means to do without.
 _OPTIONAL = {
@@ -51,13 +52,13 @@ class Operations:
             elif at and operation not in self._answered:
                 self._blamed.setdefault(connection, operation)
                 if list(self._blamed.values()).count(operation) >= CLOSINGS:
-                    self._give_up(operation)
+                    self._give_up(operation, _GUESSED)
             return read(code, data, at)
 
         return learn
 
-    def _give_up(self, operation: int) -> None:
+    def _give_up(self, operation: int, doubt: str = "") -> None:
         if operation not in self.lacking:
             self.lacking.add(operation)
             name, hint = _OPTIONAL[operation]
-            log_later(log, "session.operation_lacking", operation=name, hint=hint)
+            log_later(log, "session.operation_lacking", operation=name, hint=hint + doubt)
