@@ -22,6 +22,7 @@ from zkcoord import (
     RedisLock,
     UpgradeError,
 )
+from zkcoord.leases.acquire import Acquire
 from zkcoord.leases.local_queue import FEW
 
 CROWD = FEW + 6
@@ -511,3 +512,49 @@ def test_forked_child_does_not_wait_for_its_parents_local_queue(place):
             finally:
                 os._exit(2)
     assert (0, {True}) == (os.waitpid(child, 0)[1], {call.result(PATIENCE_S) for call in calls})
+
+
+# --- crowds
+
+
+@each_kind
+def test_each_timeout_of_a_crowd_costs_the_same(virtual, memory, lock, held_elsewhere, kind, monkeypatch):
+    def looks_for_each(size):
+        async def request():
+            with pytest.raises(AcquireTimeoutError):
+                await lock(kind, is_async=True).acquire(timeout=1.0)
+
+        async def main():
+            await asyncio.gather(*(request() for _ in range(size)))
+
+        looks.clear()
+        asyncio.run(main())
+        return len(looks) / size
+
+    def until(acquire):
+        looks.append(None)
+        return vars(acquire)["until"]
+
+    looks, _held = [], held_elsewhere(kind)
+    counted = property(until, lambda acquire, value: vars(acquire).update(until=value))
+    monkeypatch.setattr(Acquire, "until", counted, raising=False)
+    assert looks_for_each(1000) < 1.5 * looks_for_each(200)
+
+
+@pytest.mark.slow
+@each_kind
+def test_dead_waiters_of_many_paths_block_nobody_for_more_than_a_lease(virtual, memory, kind, monkeypatch):
+    monkeypatch.setattr("zkcoord.leases.acquire._PAUSE_EACH_S", 0.5)  # each waiter stands for a hundred
+    paths, crawler = [f"/{number}" for number in range(5)], virtual.new_host()
+    held = [memory_lock(kind, path, client=memory.url).acquire() for path in paths]
+    for path in paths * FEW:
+        crawler.run(lambda path: memory_lock(kind, path, client=memory.url_of()).acquire(), path)
+    virtual.sleep(30)
+    waiting = [len(entry.line) or len(entry.descriptions) - 1 for entry in map(memory.entry, paths)]
+    assert [FEW] * len(paths) == waiting  # a living waiter keeps its place
+    crawler.kill()
+    for grant in held:
+        grant.release()
+
+    virtual.sleep(10)
+    assert all(memory_lock(kind, path, client=memory.url).try_acquire().release() for path in paths)

@@ -318,6 +318,7 @@ class Acquire(Attempt):
         pause_s = (
             self._sparing_pause_s(answer, now) if self._spares_connections else self._pause_s(answer, now)
         )
+        pause_s = min(pause_s, self._place.keep_s / 2)  # or the place would expire
         yield from self.next(now + pause_s if self._notified is None else now)
         # If a release has handed the lock over since the last request, that lease began after `lease_began_at`.
         token = self._notified
@@ -332,22 +333,26 @@ class Acquire(Attempt):
         is_notified = bool(answer.ticket) and waiters.are_notified
         if answer.ticket:
             waiters.listen()
-            self._place = Place(answer.ticket, NEWCOMER.keep_s + 2 * _PAUSE_EACH_S * len(waiters.all))
+            self._keep_place(answer, NEWCOMER.keep_s + 2 * _PAUSE_EACH_S * len(waiters.all))
         if (answer.is_next and not self.is_next) or (answer.ahead < self._ahead and not is_notified):
             self._waits_since = now
         self.is_next = answer.is_next
         self._ahead = answer.ahead
         pause_s = min((now - self._waits_since) / 20, _LONGEST_PAUSE_S)
-        waiting = list(waiters.all.values())
-        crowd = sum(waiter.is_next == self.is_next for _, waiter in waiting)
+        waiting = waiters.crowd()
+        crowd = waiting.first if self.is_next else waiting.others
         if is_notified:
             pause_s = max(pause_s, _BACKUP_POLL_S)
         elif self.is_next:
             pause_s = min(pause_s, _BACKUP_POLL_S)
         elif answer.ahead:  # Waiters near the front of a long queue must not miss their turn.
-            crowd = min(crowd, 10 * answer.ahead * len({path for path, _ in waiting}))
+            crowd = min(crowd, 10 * answer.ahead * waiting.paths)
         answer_s = now - self.lease.lease_began_at  # a slow store is asked less often
         return min(answer.left_s, max(pause_s, _PAUSE_EACH_S * crowd, answer_s))
+
+    def _keep_place(self, answer: Busy, wanted_s: float) -> None:
+        """Note the place for the next request. If this process dies, it must not block others for more than a lease."""
+        self._place = Place(answer.ticket, min(wanted_s, max(self.lease.lease_s, NEWCOMER.keep_s)))
 
     def _sparing_pause_s(self, answer: object, now: float) -> float:
         """As `_pause_s`, but close the connection while other waiters are ahead."""
@@ -361,7 +366,7 @@ class Acquire(Attempt):
             self._waits_since = now
         self.is_next = False
         self._ahead = answer.ahead
-        self._place = Place(answer.ticket, 3 * _LONGEST_SPARING_S)
+        self._keep_place(answer, 3 * _LONGEST_SPARING_S)
         connections.disconnect(now)
         return min(_LONGEST_SPARING_S, max(_SHORTEST_SPARING_S, now - self._waits_since))
 

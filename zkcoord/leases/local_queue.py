@@ -13,6 +13,8 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from contextlib import suppress
+from itertools import chain, islice
+from operator import indexOf
 from typing import Protocol
 
 from zkcoord._core.messages import Cancelled, Stop
@@ -32,6 +34,9 @@ SILENT_S = 1.0
 
 #: An acquire needs time for about so many requests to join the store's queue, move up, and take the lock.
 _REQUESTS = 6
+
+#: If so many of the oldest acquires have no time left, the newest is next. A crowd may time out all at once.
+_MOST_SKIPPED = 64
 
 
 class Queued(Protocol):
@@ -88,7 +93,7 @@ class LocalQueue:
         """Add an acquire. It may ask the store as soon as it is in `front`. If it `is_first`, it has asked before."""
         if not is_first and (self.front or self.rest):
             self.rest[acquire] = None
-            self.admit()
+            self.admit(acquire.loop)
         else:
             self._joining[acquire] = None
             self.front[acquire] = acquire.began
@@ -99,7 +104,7 @@ class LocalQueue:
         self.front.pop(acquire, None)
         self._joining.pop(acquire, None)
         if self.rest:
-            self.admit()
+            self.admit(acquire.loop)
         elif not self.front:
             remove(self._queues, self._key, self)
 
@@ -109,14 +114,14 @@ class LocalQueue:
             while True:
                 self.rest.popitem()[0].post(Stop(Cancelled("cancelled")))
 
-    def admit(self) -> None:
-        """Move acquires to the front while there is room."""
+    def admit(self, running_loop: object = None) -> None:
+        """Move acquires to the front while there is room. `running_loop` is not stalled, however far behind it is."""
         self._tell_moved_up()  # Ctrl-C may have interrupted an earlier call
         while self.rest:
             now, front = clock.now(), dict(self.front).items()
             # The tasks of an event loop that is blocked or stopped lose their turn, as they do on the store.
             active = {acquire.loop for acquire, active_at in front if now < active_at + NEWCOMER.keep_s}
-            stalled = {acquire.loop for acquire, _ in front} - active - {None}
+            stalled = {acquire.loop for acquire, _ in front} - active - {None, running_loop}
             running = [acquire for acquire, _ in front if acquire.loop not in stalled]
             if len(running) >= FEW + min(self._free, MOST_FREE):
                 return
@@ -137,7 +142,7 @@ class LocalQueue:
 
     def _following(self, now: float, stalled: set[object]) -> Queued | None:
         """
-        Return the oldest acquire that has time enough to get the lock; or else the oldest.
+        Return the oldest acquire that has time enough to get the lock; or else the oldest. See `_MOST_SKIPPED`.
 
         If many wait with one timeout, the oldest is always about to give up. With only those in the front, nobody would
         get the lock.
@@ -145,9 +150,9 @@ class LocalQueue:
         while True:
             with suppress(RuntimeError, KeyError):  # another thread has changed the queue
                 oldest = None
-                for acquire in self.rest:
-                    if acquire.loop in stalled:
-                        continue
+                from_oldest = (one for one in self.rest if one.loop not in stalled)
+                from_newest = (one for one in reversed(self.rest) if one.loop not in stalled)
+                for acquire in chain(islice(from_oldest, _MOST_SKIPPED), islice(from_newest, 1)):
                     needed_s = min(_REQUESTS * self._answer_s, (acquire.until - acquire.began) / 2)
                     if now + needed_s <= acquire.until:
                         return acquire
@@ -164,8 +169,8 @@ class LocalQueue:
 
     def count_ahead(self, acquire: Queued) -> int:
         """Return how many acquires of this process are ahead of one in `rest`."""
-        with suppress(RuntimeError, KeyError):  # another thread has changed the queue
-            return len(self.front) + next((at for at, other in enumerate(self.rest) if other is acquire), 0)
+        with suppress(RuntimeError, KeyError, ValueError):  # another thread has changed the queue
+            return len(self.front) + indexOf(self.rest, acquire)
         return len(self.front)
 
     # --- the store's answers, which also explain the timeouts of acquires that never asked
@@ -187,7 +192,7 @@ class LocalQueue:
         # Without a ticket or a holder, a transaction has blocked the request, and the acquire has no place yet.
         if answer.ticket or answer.owner:
             self._joining.pop(acquire, None)
-        self.admit()
+        self.admit(acquire.loop)
 
     def note_error(self, acquire: Queued, error: Exception) -> None:
         """Note that a request has failed."""
@@ -195,7 +200,7 @@ class LocalQueue:
         if self._silent_since is None:
             self._silent_since = clock.now()
         self._joining.pop(acquire, None)
-        self.admit()
+        self.admit(acquire.loop)
 
     def refresh(self) -> None:
         """Have the front ask the store now, so that `last_answer` is current."""

@@ -6,7 +6,7 @@ import logging
 import os
 from contextlib import closing, suppress
 from itertools import count
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from zkcoord._runtime import clock
 from zkcoord._runtime.callbacks import Callbacks, log_later
@@ -25,6 +25,9 @@ _SILENT_S = 60.0
 #: Seconds until the next attempt to listen: after an error, and if the server cannot call this client.
 _RETRY_S, _UNABLE_S = 1.0, 600.0
 
+#: Each poll pays for counting at most this many waiters. In a larger crowd, polls share a count.
+_COUNTED_PER_POLL = 16
+
 
 class Waiter(Protocol):
     """An acquire that waits in the queue."""
@@ -33,6 +36,14 @@ class Waiter(Protocol):
 
     def wake(self, token: int = 0) -> None:
         """Have it ask again; with a token, tell it that the lock was handed over to it."""
+
+
+class Crowd(NamedTuple):
+    """How many acquires of this process wait on the store."""
+
+    first: int = 0  # those that are the next of their path
+    others: int = 0
+    paths: int = 0
 
 
 class Waiters:
@@ -48,12 +59,23 @@ class Waiters:
         self._store = store
         self._channel = os.urandom(CHANNEL // 2).hex()
         self._numbers = count()
+        self._crowd = Crowd()
+        self._polls_since_count = 0
         self._listeners: dict[Announcer[Any], _Listener] = {}
 
     @property
     def are_notified(self) -> bool:
         """Whether a release can be expected to wake the next waiter."""
         return any(listener.is_listening for listener in list(self._listeners.values()))
+
+    def crowd(self) -> Crowd:
+        """Count the waiters, for the pause after a poll. The cost does not grow with their number."""
+        self._polls_since_count += 1
+        if self._polls_since_count * _COUNTED_PER_POLL >= len(self.all):
+            self._polls_since_count, waiting = 0, list(self.all.values())
+            first = sum(waiter.is_next for _, waiter in waiting)
+            self._crowd = Crowd(first, len(waiting) - first, len({path for path, _ in waiting}))
+        return self._crowd
 
     def new_id(self) -> str:
         """Return the id for an acquire, which tells the store where to notify it."""
