@@ -12,7 +12,7 @@ import pytest
 from tests.leases.guest import ask
 from tests.support.databases import MariaDb, Postgres, Redis
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
-from zkcoord import ConnectionLostError, RedisLock, RedisSemaphore, SqlLock, SqlSemaphore
+from zkcoord import ConnectionLostError, RedisLock, RedisReadWriteLock, RedisSemaphore, SqlLock, SqlSemaphore
 from zkcoord.errors import explain
 from zkcoord.leases import refusals
 from zkcoord.leases.redis.client import RedisClient
@@ -151,6 +151,22 @@ def test_caller_waits_until_there_is_room(full, refused, path, caller):
 
     assert waiting.result(PATIENCE_S)
     assert refused.is_set()
+
+
+@pytest.mark.parametrize("kind", ["plain", "permit", "read", "write"])
+def test_holder_keeps_its_lock_while_redis_is_full(servers, path, kind):
+    options = {"client": f"redis://127.0.0.1:{servers[Redis].port}", "lease": 600}
+    sides = RedisReadWriteLock(path, **options)
+    locks = {"plain": RedisLock(path, **options), "permit": RedisSemaphore(path, permits=2, **options)}
+    grant = {**locks, "read": sides.read, "write": sides.write}[kind].acquire()
+    store, lease = grant._renewer.store, grant._lease
+    with ExitStack() as stack:
+        stack.callback(store.close, connection := store.connect())
+        stack.callback(redis_without_memory(servers, stack, None)[1])
+        assert lease.store.renew(connection, path, lease.id, 1200.0)
+        assert servers[Redis].client().ttl(f"zkcoord:{path}") > 600
+        assert grant.release()
+        assert not servers[Redis].client().exists(f"zkcoord:{path}")
 
 
 @pytest.mark.skipif(os.name != "posix", reason="POSIX")

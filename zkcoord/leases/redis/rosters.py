@@ -64,8 +64,12 @@ _NOTIFY = r"""
 for channel, message in string.gmatch(ARGV[#ARGV], '(%S+) ([^\n]+)') do redis.pcall('publish', channel, message) end
 """
 # After the span, ARGV has the four fields of each `Edit`.
+#
+# A Redis that is full refuses a command that may need memory only if the script has not written yet. So the script
+# begins with an empty HDEL, and holders keep their leases. An edit leaves the roster about as long as it was.
 _SWAP = f"""{_WRITE}
 local is_changed = false
+redis.call('hdel', members, '')
 for i = 2, is_roster and #ARGV - 1 or 0, 4 do
   local id, old, new, data = unpack(ARGV, i, i + 3)
   local first, last = string.find(held, old, 1, true)
