@@ -31,6 +31,7 @@ from zkcoord.errors import (
     how_to_look,
 )
 from zkcoord.leases.backend import MISTAKES, NEWCOMER, SHARED, Busy, Place, Priority, describe
+from zkcoord.leases.blocked_paths import StillBlockedError
 from zkcoord.leases.lease import ASK_S, Lease, Renewer, hold_here, is_held_elsewhere
 from zkcoord.leases.local_queue import SILENT_S, LocalQueue
 from zkcoord.leases.pace import Pace
@@ -128,7 +129,11 @@ class Acquire(Attempt):
             # Leave the queue before the error is raised, or a release would hand the lock to nobody.
             if self._place.ticket and not lease.unanswered:
                 yield from renewer.call(
-                    self.mailbox, lease.drop, clock.now() + _LEAVE_S, priority=Priority.RELEASE
+                    self.mailbox,
+                    lease.drop,
+                    clock.now() + _LEAVE_S,
+                    priority=Priority.RELEASE,
+                    path=lease.path,
                 )
             raise
         finally:
@@ -274,7 +279,11 @@ class Acquire(Attempt):
         latest = float("inf") if self.is_try else self.until
         if self._queue is not None:
             self._queue.note_request(self, asked)
-        answer = yield from self.renewer.call(self.mailbox, take, until, latest=latest, priority=priority)
+        answer = yield from self.renewer.call(
+            self.mailbox, take, until, latest=latest, priority=priority, path=lease.path
+        )
+        if isinstance(answer, StillBlockedError) and not self.is_try:
+            answer = Busy(_RETRY_S, blocked=answer.obstacle)
         # The time in the pool's queue counts neither against the lease nor against a try.
         lease.lease_began_at = sent[0] if sent else asked
         if self.is_try and not isinstance(answer, Exception):

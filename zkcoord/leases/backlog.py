@@ -43,11 +43,13 @@ class Request:
         callback: gets the step's result or error.
         latest: when its caller stops waiting, even if the server answers. It is not sent after that.
         subject: what it is about, if a second request about the same is needless while this one waits.
-        is_repeated: whether it has failed in a batch, and now runs alone.
+        path: the lock whose row it writes, if it may have to wait for that; see `zkcoord.leases.blocked_paths`.
+        is_repeated: whether it has failed in a batch or may not join one, and now runs alone.
     """
 
     subject: Hashable = None
     priority = Priority.NORMAL
+    path = ""
     is_repeated = False
 
     def __init__(

@@ -54,6 +54,7 @@ class Use(Generic[C]):
         since: when it began to connect, or got its connection; None while it waits for room.
         latest: the deadline moves with each answer, but not beyond this.
         moved_at, answered_at: as in `Progress`.
+        path: as in `Request`.
         era: see `Connections.era`.
         is_new: whether the connection was made for it.
         is_silent: whether it was aborted because the server did not answer.
@@ -63,6 +64,7 @@ class Use(Generic[C]):
     since: float | None = None
     batch: Batch | None = None
     moved_at = answered_at = float("-inf")
+    path = ""
     era = 0
     is_new = False
     is_aborted = False

@@ -1,0 +1,74 @@
+"""A locked row delays only those who wait for it."""
+
+import pytest
+
+from tests.support.faulty_store import EXCLUSIVE_KINDS, memory_lock
+from tests.support.waiting import in_thread
+from zkcoord import AcquireTimeoutError, Status
+from zkcoord.leases.backend import Busy
+from zkcoord.leases.memory.locks import MemoryBackend
+from zkcoord.leases.memory.rosters import MemoryRosters
+from zkcoord.leases.refusals import BlockedError
+
+CAUSE = "an open transaction blocks it"
+
+# Hosts end with the test, and need not release what they hold.
+pytestmark = pytest.mark.filterwarnings("ignore:.*dropped without release:ResourceWarning")
+
+
+@pytest.fixture
+def locked_rows(virtual, monkeypatch):
+    """The paths whose writes wait for a second and then fail, as on a database."""
+    paths = set()
+
+    def blocking(write):
+        def step(store, connection, name, *given, **named):
+            if virtual.wait(lambda: name not in paths, virtual.now + 1.0):
+                return write(store, connection, name, *given, **named)
+            if write.__name__ == "take":
+                return Busy(0.05, blocked=CAUSE)
+            raise BlockedError(CAUSE)
+
+        return step
+
+    for kind, names in ((MemoryBackend, ("take", "drop")), (MemoryRosters, ("join", "swap", "close"))):
+        for name in names:
+            monkeypatch.setattr(kind, name, blocking(getattr(kind, name)))
+    return paths
+
+
+@pytest.mark.parametrize("rows", [1, 3])
+@pytest.mark.parametrize("kind", [*EXCLUSIVE_KINDS, "read"])
+def test_other_locks_are_granted_at_once_and_the_waiters_afterwards(virtual, memory, locked_rows, kind, rows):
+    def turn(path, timeout):
+        return memory_lock(kind, path, client=memory.url, permits=5).acquire(timeout=timeout).release()
+
+    locked_rows.update(f"/locked/{number}" for number in range(rows))
+    patient = [in_thread(turn, path, 60) for path in sorted(locked_rows) * 8]
+    virtual.sleep(3.1)
+    impatient = in_thread(turn, "/locked/0", 3)
+    for number in range(40):
+        began = virtual.now
+        assert turn(f"/free/{number}", 0)
+        assert virtual.now - began < 0.05
+        virtual.sleep(0.1)
+    with pytest.raises(AcquireTimeoutError, match=CAUSE):
+        impatient.result(0)
+
+    locked_rows.clear()
+    assert all(call.result(2.0) for call in patient)
+
+
+def test_permits_are_renewed_beside_locked_rows(virtual, memory, locked_rows):
+    def permit(path):
+        return memory_lock("permit", path, client=memory.url, lease=3 if path == "/free" else 30).acquire()
+
+    blocked, free = [permit(f"/locked/{number}") for number in range(4)], permit("/free")
+    locked_rows.update(grant.path for grant in blocked)
+    virtual.sleep(13)  # their first renewals have failed
+    for _ in range(30):
+        assert free.remaining() > 1.2
+        virtual.sleep(0.1)
+    locked_rows.clear()
+    virtual.sleep(30)
+    assert {Status.HELD} == {grant.status for grant in [*blocked, free]}
