@@ -14,7 +14,9 @@ from tests.support.faulty_store import EXCLUSIVE_KINDS, MemoryLock, memory_lock
 from tests.support.waiting import PATIENCE_S, in_thread
 from zkcoord import RedisLock, SqlLock, close_connections
 from zkcoord.leases import redis as redis_store
+from zkcoord.leases.memory.locks import MemoryBackend
 from zkcoord.leases.sql import url as sql_url
+from zkcoord.leases.sql.client import SqlClient
 
 
 def open_connections(memory):
@@ -42,6 +44,25 @@ def test_connections_close_after_a_minute_without_use(virtual, memory, keeps_loc
     assert 0 == open_connections(memory)
     assert keeps_lock == (renewer() is not None)  # which keeps the user's client alive
     assert MemoryLock("/a", client=memory.url).acquire().release()
+
+
+@pytest.mark.parametrize("keeps_lock", [False, True])
+def test_connections_to_a_database_close_soon_after_the_last_lock_object(
+    virtual, memory, keeps_lock, monkeypatch
+):
+    monkeypatch.setattr(MemoryBackend, "kept_s", SqlClient.kept_s)
+    for _ in range(5):
+        locks = [MemoryLock("/a", client=memory.url)]
+        locks[0].acquire().release()
+        del locks[keeps_lock:]
+        virtual.sleep(2.5)
+    assert (1, 1) == (memory.steps["connect"], open_connections(memory))
+
+    virtual.sleep(1.5)
+    assert keeps_lock == open_connections(memory)
+    locks.clear()
+    virtual.sleep(0.1)
+    assert 0 == open_connections(memory)
 
 
 def test_close_connections_closes_those_of_lock_objects_that_are_gone(virtual, memory, monkeypatch):
@@ -130,6 +151,7 @@ def test_lock(own, shared, number):
 """
 
 
+@pytest.mark.timing
 @pytest.mark.system
 def test_fixtures_of_pytest_can_drop_their_databases(postgres, tmp_path):
     (tmp_path / "test_shop.py").write_text(SUITE.format(port=postgres.port))

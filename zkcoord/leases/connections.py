@@ -100,7 +100,7 @@ class Connections(Generic[C]):
         era: counts the calls of `disconnect`. A try that began before the last one does not keep its connection.
         are_kept: whether connections stay open between steps.
         on_connect: called when a connection was opened.
-        on_disconnect: called when the last connection was closed for lack of use, or by `disconnect`.
+        on_unused: called when no connection has been used for `Pooled.kept_s`, and by `disconnect`.
     """
 
     def __init__(
@@ -112,7 +112,7 @@ class Connections(Generic[C]):
         self.era: int = 0
         self.are_kept: bool = True
         self.on_connect: Callable[[], object] = lambda: None
-        self.on_disconnect: Callable[[], object] = lambda: None
+        self.on_unused: Callable[[], object] = lambda: None
         self._store = store
         self._diagnosis = diagnosis
         self._close_listeners = close_listeners
@@ -129,7 +129,7 @@ class Connections(Generic[C]):
         if self._close_listeners is not None:
             self._close_listeners(until - clock.now())
         _close(self._store.close, self.free)
-        self.on_disconnect()
+        self.on_unused()
         if self._idle_timer.is_busy:
             self._idle_alarm.put(None)
 
@@ -141,11 +141,17 @@ class Connections(Generic[C]):
                 with suppress(ValueError):  # a step has just taken it
                     self.free.remove(entry)
                     _close(self._store.close, [entry])
-        if self.free or self.running:
-            oldest = min([now, *(since for _, since in list(self.free))])
-            return max(oldest + IDLE_S, now + SLOW_S)
-        self.on_disconnect()
-        return None
+        idle_since = [since for _, since in list(self.free)]
+        if not idle_since and not self.running:
+            self.on_unused()
+            return None
+        again_at = min([now, *idle_since]) + IDLE_S
+        unused_at = (now if self.running else max(idle_since, default=now)) + self._store.kept_s
+        if now >= unused_at:
+            self.on_unused()
+        else:
+            again_at = min(again_at, unused_at)
+        return max(again_at, now + SLOW_S)
 
     def take_free(self, use: Use[C]) -> C:
         """Give a try the connection that was used last. Raises `IndexError` if none is free."""

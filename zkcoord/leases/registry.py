@@ -2,7 +2,8 @@
 `Registry`: gives all lock objects of this process that have the same client one renewer, and so one pool.
 
 A renewer lives while a lock object refers to it, or while its pool has connections. So a program that makes a lock
-object for each request finds the connection open. The pool closes its connections after a minute without use.
+object for each request finds the connection open. The pool closes its connections after a minute without use. On a
+database, it lets the renewer go after 3 s already; see `Pooled.kept_s`.
 """
 
 from __future__ import annotations
@@ -10,8 +11,7 @@ from __future__ import annotations
 import atexit
 import os
 import weakref
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from functools import partial
 from typing import Any, Generic, Protocol, TypeVar
 
@@ -63,7 +63,7 @@ class Registry(Generic[R]):
                 renewer = self._make(driver, store)
                 connections = renewer.pool.connections
                 connections.on_connect = partial(kept.add, weakref.ref(renewer), driver.address(client))
-                connections.on_disconnect = partial(kept.discard, weakref.ref(renewer))
+                connections.on_unused = partial(kept.discard, weakref.ref(renewer))
                 self._by_key[store.key] = renewer
             if cache_key is not None:
                 self._by_cache_key[driver, cache_key] = renewer
@@ -85,14 +85,13 @@ class KeptRenewers:
     def __init__(self) -> None:
         self._servers: dict[HasPool, str] = {}
         self._inherited: list[HasPool] = []
-        self._is_paused = False
         process.in_child(self._in_child)
         atexit.register(self._disconnect)
 
     def add(self, reference: Callable[[], HasPool | None], server: str) -> None:
         """Keep a renewer. If that makes too many, give up the one that was used least recently."""
         renewer = reference()
-        if renewer is None or self._is_paused:
+        if renewer is None:
             return
         others = {other: address for other, address in self._servers.copy().items() if other is not renewer}
         alike = [other for other, address in others.items() if address == server]
@@ -105,17 +104,6 @@ class KeptRenewers:
         """Let a renewer end with its last lock object."""
         if (renewer := reference()) is not None:
             self._servers.pop(renewer, None)
-
-    @contextmanager
-    def paused(self) -> Iterator[None]:
-        """Let connections close with their last lock object during the block, also those that are open now."""
-        process.current_pid()  # notices a fork that has run no hooks
-        was_paused, self._is_paused = self._is_paused, True
-        try:
-            self._servers.clear()
-            yield
-        finally:
-            self._is_paused = was_paused
 
     def _disconnect(self) -> None:
         """Log out at exit. Databases log a connection that just ends, and drivers warn of it."""

@@ -47,6 +47,9 @@ class SqlClient(Pooled[Any]):
 
     statements_wait = True
 
+    #: PostgreSQL's DROP DATABASE waits 5 s for other sessions to end.
+    kept_s = 3.0
+
     #: Whether the locks are in a file that stands in for a test database of Django.
     _has_stand_in = False
 
