@@ -29,6 +29,7 @@ from zkcoord import ConfigError
 from zkcoord._runtime import tasks
 from zkcoord._runtime.checks import optional_seconds
 from zkcoord._runtime.deadline import Deadline
+from zkcoord._runtime.log import as_event
 from zkcoord._runtime.loops import off_loop
 from zkcoord._runtime.threads import OneShotEvent
 from zkcoord._runtime.user_code import user_call, user_call_async
@@ -76,11 +77,14 @@ class _Function:
         self.job: Callable[[], Any] = functools.partial(known.job, *arguments, **keywords)
         self.path: str = self.job().path
 
-    def tell(self, level: int, text: str, error: BaseException | None) -> None:
+    def tell(
+        self, level: int, event: str, text: str, error: BaseException | None, fields: dict[str, object]
+    ) -> None:
         if error is None or ending_of(error).code:  # not ``sys.exit(0)``
             # Logging may use the database: Django's mail to the admins evaluates the querysets of a traceback.
             with user_call(has_caller=False):
-                log.log(level, "%s: %s", self.path, text, exc_info=error)
+                extra = as_event(event, path=self.path, **fields)
+                log.log(level, "%s: %s", self.path, text, exc_info=error, extra=extra)
 
 
 def _unwrapped(function: Any) -> tuple[Any, tuple[Any, ...], dict[str, Any]]:
@@ -118,8 +122,10 @@ class _PlainEntry(Entry):
         with user_call(has_caller=False), self._function.known.planned(slot, admit):
             self._function.call()
 
-    def tell(self, level: int, text: str, error: BaseException | None = None) -> None:
-        self._function.tell(level, text, error)
+    def tell(
+        self, level: int, event: str, text: str, cause: BaseException | None = None, **fields: object
+    ) -> None:
+        self._function.tell(level, event, text, cause, fields)
 
 
 class _CoroutineEntry(AsyncEntry):
@@ -132,8 +138,10 @@ class _CoroutineEntry(AsyncEntry):
             with self._function.known.planned(slot, admit):
                 await self._function.call()
 
-    def tell(self, level: int, text: str, error: BaseException | None = None) -> None:
-        self._function.tell(level, text, error)
+    def tell(
+        self, level: int, event: str, text: str, cause: BaseException | None = None, **fields: object
+    ) -> None:
+        self._function.tell(level, event, text, cause, fields)
 
 
 class Scheduler:

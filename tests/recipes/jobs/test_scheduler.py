@@ -426,3 +426,30 @@ def test_on_zookeeper_in_real_time(make_coordinator, path, kind):
         with first, second:
             assert has_run.wait(PATIENCE_S)
     assert len(names) == len(set(names))
+
+
+def events(caplog):
+    return [(record.zkcoord_event, record.zkcoord_fields) for record in caplog.records]
+
+
+def test_each_record_has_its_event_and_fields(fleet, caplog):
+    fleet.start(fleet.job(fails=lambda attempt: True, attempts=2, on_end=lambda end: 1 / 0))
+    fleet.until("13:30")
+    run = {"path": "/a", "slot": "2027-01-04T13:00Z"}
+    assert [
+        ("job.attempt_failed", {**run, "attempt": 1, "error": "ValueError"}),
+        ("job.on_end_failed", {**run, "outcome": "failed", "error": "ZeroDivisionError"}),
+        ("scheduler.run_failed", {**run, "error": "ValueError"}),
+    ] == events(caplog)
+    assert "/a: 2027-01-04T13:00Z has failed on this host" == caplog.messages[-1]
+
+
+def test_workers_are_named_after_their_job(fleet, memory):
+    names = []
+
+    def note(_):
+        names.append(asyncio.current_task().get_name() if fleet.is_async else threading.current_thread().name)
+
+    fleet.start(fleet.job(fails=note, on_end=lambda end: names.append(threading.current_thread().name)))
+    fleet.until("13:30")
+    assert ["zkcoord-job /a", "zkcoord-on-end /a"] == names

@@ -149,9 +149,11 @@ class CronEntry(Entry):
             finally:
                 run.report()
 
-    def tell(self, level: int, text: str, error: BaseException | None = None) -> None:
-        details = "".join(traceback.format_exception(error)).rstrip() if error else ""
-        if isinstance(error, OSError):  # such as no descriptor left
-            details = str(error)
+    def tell(
+        self, level: int, event: str, text: str, cause: BaseException | None = None, **fields: object
+    ) -> None:
+        details = "".join(traceback.format_exception(cause)).rstrip() if cause else ""
+        if isinstance(cause, OSError):  # such as no descriptor left
+            details = str(cause)
         if level >= logging.WARNING:
             say_later(f"{self.job.path}: {text}{': ' if details else ''}{details}")

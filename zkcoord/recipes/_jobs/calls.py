@@ -8,6 +8,7 @@ from typing import Any, cast
 
 from zkcoord import AlreadyHeldError, Grant, NotHeldError
 from zkcoord._runtime.checks import check_result
+from zkcoord._runtime.log import as_event
 from zkcoord._runtime.threads import current
 from zkcoord._runtime.user_code import user_call
 from zkcoord.recipes._jobs import reruns, under_test
@@ -171,5 +172,7 @@ class OnceCall(Call):
         if self.deadline.is_over:
             return False
         text = "%s: attempt %d at %s failed"
-        _log.warning(text, self.job.path, turn.number, self.slot.name, exc_info=ending.error)
+        fields = {"slot": self.slot.name, "attempt": turn.number, "error": type(ending.error).__name__}
+        extra = as_event("job.attempt_failed", path=self.job.path, **fields)
+        _log.warning(text, self.job.path, turn.number, self.slot.name, exc_info=ending.error, extra=extra)
         return True

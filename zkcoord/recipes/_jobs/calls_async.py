@@ -11,6 +11,7 @@ from typing import Any, cast
 
 from zkcoord import AlreadyHeldError, AsyncGrant, ConfigError, Grant, GrantLostError, NotHeldError
 from zkcoord._runtime.checks import check_result, optional_seconds, seconds
+from zkcoord._runtime.log import as_event
 from zkcoord._runtime.tasks import ASYNC, current
 from zkcoord._runtime.user_code import user_call_async
 from zkcoord.recipes._jobs import reruns, under_test
@@ -266,5 +267,7 @@ class AsyncOnceCall(AsyncCall):
         if self.deadline.is_over:
             return False
         text = "%s: attempt %d at %s failed"
-        _log.warning(text, self.job.path, turn.number, self.slot.name, exc_info=ending.error)
+        fields = {"slot": self.slot.name, "attempt": turn.number, "error": type(ending.error).__name__}
+        extra = as_event("job.attempt_failed", path=self.job.path, **fields)
+        _log.warning(text, self.job.path, turn.number, self.slot.name, exc_info=ending.error, extra=extra)
         return True

@@ -55,15 +55,30 @@ class AsyncEntry:
         """Run the job's loop for a slot. Give the loop to `admit` first."""
         raise NotImplementedError
 
-    def tell(self, level: int, text: str, error: BaseException | None = None) -> None:
-        """Report something about this job. `error` is one whose traceback may help."""
+    def tell(
+        self, level: int, event: str, text: str, cause: BaseException | None = None, **fields: object
+    ) -> None:
+        """Report an event of this job. `cause` is an error whose traceback may help."""
         raise NotImplementedError
 
-    def report(self, what: str, error: BaseException) -> None:
+    def warn(self, event: str, text: str, **fields: object) -> None:
+        self.tell(logging.WARNING, event, text, None, **fields)
+
+    def report(self, event: str, what: str, error: BaseException, **fields: object) -> None:
         if isinstance(error, ZkCoordError):
-            self.tell(logging.ERROR, f"{what}: {explain(error)}")
+            self.tell(
+                logging.ERROR, event, f"{what}: {explain(error)}", None, error=type(error).__name__, **fields
+            )
         else:
-            self.tell(logging.ERROR, what, error)
+            self.tell(logging.ERROR, event, what, error, error=type(error).__name__, **fields)
+
+    def warn_too_late(self, slot: Slot) -> None:
+        self.warn(
+            "scheduler.too_late", f"{slot.name} is not caught up: it is too late for that", slot=slot.name
+        )
+
+    def warn_skipped(self, slot: Slot, why: str) -> None:
+        self.warn("scheduler.run_skipped", f"{slot.name} is skipped: {why}", slot=slot.name, reason=why)
 
 
 class AsyncRun:
@@ -117,7 +132,7 @@ class AsyncRun:
             except CalledOff:
                 return
             except TooLate:
-                entry.tell(logging.WARNING, f"{slot.name} is not caught up: it is too late for that")
+                entry.warn_too_late(slot)
                 return
             except (Exception, SystemExit) as error:
                 if is_other_schedule(error, entry.job.path):
@@ -131,7 +146,9 @@ class AsyncRun:
                     return await self._tell_if_blocked()
                 is_in_time = clock.wall() < latest_start(self.due, entry.catch_up_s)
                 if not (has_only_waited and is_outage(error) and is_in_time):
-                    entry.report(f"{slot.name} has failed on this host", error)
+                    entry.report(
+                        "scheduler.run_failed", f"{slot.name} has failed on this host", error, slot=slot.name
+                    )
                     return
             finally:
                 self.loop = None
@@ -170,7 +187,7 @@ class AsyncRun:
             runs = (await self.entry.job.read(Deadline(MOMENT_S))).runs
             if runs and runs[-1].state is State.RUNNING and all(run.slot != name for run in runs):
                 why = f"the run of {runs[-1].slot} is still going on, on {runs[-1].host}"
-                self.entry.tell(logging.WARNING, f"{name} is skipped: {why}")
+                self.entry.warn_skipped(self.due.slot, why)
 
 
 def is_outage(error: BaseException) -> bool:

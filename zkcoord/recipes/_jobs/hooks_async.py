@@ -3,12 +3,14 @@
 import asyncio
 import inspect
 import logging
+import threading
 from collections.abc import Awaitable, Callable
 from contextvars import copy_context
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from zkcoord._runtime import clock, threads
+from zkcoord._runtime import clock
+from zkcoord._runtime.log import as_event
 from zkcoord._runtime.tasks import ASYNC, OneShotEvent, current
 from zkcoord._runtime.user_code import hook_caller, user_call, user_call_async
 
@@ -62,7 +64,8 @@ async def call_hook_async(hook: Callable[[SlotEnd], object], end: SlotEnd, limit
             context = copy_context()
             if not ASYNC:
                 context.run(hook_caller.set, current())
-            threads.spawn(context.run, call)
+            name = f"zkcoord-on-end {end.path}"
+            threading.Thread(target=context.run, args=(call,), name=name, daemon=True).start()
         if not await is_over.wait_until(until):
             raise TimeoutError(f"it still runs after on_end_timeout={limit_s:g}")
         if ASYNC and results and inspect.isawaitable(results[0]):
@@ -84,4 +87,9 @@ async def _awaited(hook: Awaitable[object], limit_s: float) -> None:
 
 
 def log_failure(end: SlotEnd, error: BaseException) -> None:
-    log.error("%s: on_end failed for slot %s (%s)", end.path, end.slot, end.outcome, exc_info=error)
+    extra = as_event(
+        "job.on_end_failed", path=end.path, slot=end.slot, outcome=end.outcome, error=type(error).__name__
+    )
+    log.error(
+        "%s: on_end failed for slot %s (%s)", end.path, end.slot, end.outcome, exc_info=error, extra=extra
+    )

@@ -33,6 +33,7 @@ from zkcoord import (
 from zkcoord._lock.records import JOB_LOCK, Stored, job_lock
 from zkcoord._lock.store import Store, StoreLock
 from zkcoord._runtime import clock
+from zkcoord._runtime.log import as_event
 from zkcoord.recipes._jobs import pauses
 from zkcoord.recipes._jobs import slots as rules
 from zkcoord.recipes._jobs.jobs_async import _CROWDED, _FAILED_S, _FORGET_S, _LOOKED_AT, _ByPath
@@ -331,7 +332,9 @@ class Job:
             if not is_recorded:
                 why = "no server answered" if isinstance(trouble, ConnectionLostError) else trouble
                 text = "%s: slot %s is %s, but that is not recorded (%s): it may run again"
-                log.warning(text, self.path, turn.slot.name, state, why)
+                fields = {"slot": turn.slot.name, "outcome": str(state), "reason": str(why)}
+                extra = as_event("job.not_recorded", path=self.path, **fields)
+                log.warning(text, self.path, turn.slot.name, state, why, extra=extra)
         return is_recorded
 
     def read(self, deadline: Deadline) -> History:

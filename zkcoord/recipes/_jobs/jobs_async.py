@@ -33,6 +33,7 @@ from zkcoord import (
 from zkcoord._lock.records import JOB_LOCK, Stored, job_lock
 from zkcoord._lock.store_async import AsyncStore, AsyncStoreLock
 from zkcoord._runtime import clock
+from zkcoord._runtime.log import as_event
 from zkcoord.recipes._jobs import pauses
 from zkcoord.recipes._jobs import slots as rules
 from zkcoord.recipes._jobs.old_slots_async import CONVERTED, listed, upgrade_async, with_former_run
@@ -363,7 +364,9 @@ class AsyncJob:
             if not is_recorded:
                 why = "no server answered" if isinstance(trouble, ConnectionLostError) else trouble
                 text = "%s: slot %s is %s, but that is not recorded (%s): it may run again"
-                log.warning(text, self.path, turn.slot.name, state, why)
+                fields = {"slot": turn.slot.name, "outcome": str(state), "reason": str(why)}
+                extra = as_event("job.not_recorded", path=self.path, **fields)
+                log.warning(text, self.path, turn.slot.name, state, why, extra=extra)
         return is_recorded
 
     async def read(self, deadline: Deadline) -> History:

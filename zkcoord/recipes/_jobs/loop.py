@@ -16,6 +16,7 @@ from functools import partial
 from zkcoord import ConfigError, ConnectionLostError, Grant, GrantLostError, ZkCoordError, znodes
 from zkcoord._runtime import clock
 from zkcoord._runtime.deadline import Deadline
+from zkcoord._runtime.log import as_event
 from zkcoord._runtime.user_code import user_call
 from zkcoord.recipes._jobs.endings import Ending, Result, ending_of, result_of
 from zkcoord.recipes._jobs.jobs import MOMENT_S, Job, Turn, log
@@ -117,7 +118,8 @@ class Loop:
 
     def tell(self, text: str, result: Result) -> None:
         """Say why this start has not run."""
-        log.warning("%s", text)
+        event = "job.paused" if result.pause else "job.not_run"
+        log.warning("%s", text, extra=as_event(event, path=self.job.path, slot=self.slot.name))
 
     def waiting(self, step: Callable[[], T]) -> T:
         """Run a step that may wait for long."""

@@ -16,6 +16,7 @@ from typing import TypeVar
 from zkcoord import AsyncGrant, ConfigError, ConnectionLostError, GrantLostError, ZkCoordError, znodes
 from zkcoord._runtime import clock
 from zkcoord._runtime.deadline import Deadline
+from zkcoord._runtime.log import as_event
 from zkcoord._runtime.user_code import user_call_async
 from zkcoord.recipes._jobs.endings import Ending, Result, ending_of, result_of
 from zkcoord.recipes._jobs.jobs_async import MOMENT_S, AsyncJob, Turn, log
@@ -141,7 +142,8 @@ class AsyncLoop:
 
     def tell(self, text: str, result: Result) -> None:
         """Say why this start has not run."""
-        log.warning("%s", text)
+        event = "job.paused" if result.pause else "job.not_run"
+        log.warning("%s", text, extra=as_event(event, path=self.job.path, slot=self.slot.name))
 
     async def waiting(self, step: Callable[[], Awaitable[T]]) -> T:
         """Run a step that may wait for long."""

@@ -1,6 +1,5 @@
 """Makes a timer's schedule that of its job, or stands by while other hosts have another. `disputes` has the rules."""
 
-import logging
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
@@ -34,13 +33,11 @@ class Standing:
 class AsyncScheduleKeeper:
     """One timer's part in the schedule of one job. Only one `poll` runs at a time."""
 
-    def __init__(
-        self, job: AsyncJob, schedule: str, table: Timetable, tell: Callable[[int, str], None]
-    ) -> None:
+    def __init__(self, job: AsyncJob, schedule: str, table: Timetable, warn: Callable[..., None]) -> None:
         self._job = job
         self._schedule = schedule
         self._table = table
-        self._tell = tell
+        self._warn = warn
         self._record = Record(f"{job.path}/{disputes.NAME}", RECIPE)
         self._is_starting = True
         self._rival: Rival | None = None  # It is set while the job has another schedule.
@@ -81,11 +78,13 @@ class AsyncScheduleKeeper:
             await self._put(found, noted, deadline)
         if self._warned_of != stored:
             self._warned_of = stored
-            self._tell(
-                logging.WARNING,
+            self._warn(
+                "scheduler.schedule_disputed",
                 f"the job keeps the schedule {stored} of other hosts, but this host has {own}: it does not run the job"
                 " until those hosts are gone. Unless a deployment is under way, give all hosts the same schedule and"
                 " time zone",
+                schedule=stored,
+                own_schedule=own,
             )
         return Standing(False, history, dispute.beat_s if dispute.holder == stored else beat_for(gap_s))
 
@@ -125,9 +124,10 @@ class AsyncScheduleKeeper:
         former, self._rival = self._rival, None
         if former is not None:
             next_at = datetime.fromtimestamp(history.next_at() or 0.0, UTC)
-            change = f"from {former.stored} to {schedule_text(history.every, history.plan)}"
+            schedule = schedule_text(history.every, history.plan)
+            change = f"from {former.stored} to {schedule}"
             text = f"the schedule has changed {change}; the next run is at {next_at:%Y-%m-%d %H:%M:%SZ}"
-            self._tell(logging.WARNING, text)
+            self._warn("scheduler.schedule_changed", text, schedule=schedule, former_schedule=former.stored)
         self._is_starting = False
         self._warned_of = None
         return Standing(True, history, again_s, former)

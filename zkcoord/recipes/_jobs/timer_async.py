@@ -46,7 +46,7 @@ class _AsyncJobState:
 
     def __init__(self, entry: AsyncEntry) -> None:
         self.entry = entry
-        self.keeper = AsyncScheduleKeeper(entry.job, entry.schedule, entry.table, entry.tell)
+        self.keeper = AsyncScheduleKeeper(entry.job, entry.schedule, entry.table, entry.warn)
         self.is_known = False  # whether its first poll has ended
         self.may_run = False  # whether the job had this timer's schedule at the last poll
         self.is_in_outage = False
@@ -152,12 +152,22 @@ class AsyncTimer:
 
     # --- the workers
 
+    @staticmethod
+    def _name_worker(name: str) -> None:
+        """Name the caller. Operators see that name in dumps and among the members of each lock that it takes."""
+        worker: Any = current()
+        if ASYNC:
+            worker.set_name(name)
+        else:
+            worker.name = name
+
     def _post(self, action: Callable[..., None], *arguments: object) -> None:
         """Have the ticker call a method."""
         self._inbox.append(partial(action, *arguments))
         self._wakeup.set()
 
     async def _take_part(self, start: _AsyncStart, run: AsyncRun) -> None:
+        self._name_worker(f"zkcoord-job {run.entry.job.path}")
         try:
             await run.take_part()
         finally:
@@ -165,6 +175,7 @@ class AsyncTimer:
 
     async def _poll(self, start: _AsyncStart) -> None:
         state = start.state
+        self._name_worker(f"zkcoord-schedule {state.entry.job.path}")
         try:
             standing = await state.keeper.poll(clock.wall() if state.is_known else self._began)
         except Exception as error:
@@ -175,6 +186,7 @@ class AsyncTimer:
     # --- the ticker
 
     async def _tick(self, agenda: Agenda) -> None:
+        self._name_worker("zkcoord-scheduler")
         for state in self._states:
             self._queue_poll(state)
         while True:
@@ -205,7 +217,7 @@ class AsyncTimer:
         try:
             self._begin_poll(start) if start.is_poll else self._begin_run(start)
         except RuntimeError as error:
-            state.entry.tell(logging.WARNING, f"cannot start yet: {error}")
+            state.entry.warn("scheduler.start_delayed", f"cannot start yet: {error}", reason=str(error))
             self._no_threads_until = clock.now() + AGAIN_S
             self._pace.answered(start, clock.now())
             self._pace.add(start, is_poll=start.is_poll)
@@ -224,9 +236,10 @@ class AsyncTimer:
 
     def _on_due(self, state: _AsyncJobState, due: Due) -> None:
         if state.due is not None and state.due.slot.name != due.slot.name:
-            state.entry.tell(logging.WARNING, f"{state.due.slot.name} is skipped: {self._obstacle(state)}")
+            state.entry.warn_skipped(state.due.slot, self._obstacle(state))
         elif state.run is not None and state.run.is_working:
-            state.entry.tell(logging.WARNING, f"{due.slot.name} has to wait: {self._obstacle(state)}")
+            name, why = due.slot.name, self._obstacle(state)
+            state.entry.warn("scheduler.run_delayed", f"{name} has to wait: {why}", slot=name, reason=why)
         state.due = due
         if state.may_run:
             self._queue_run(state)
@@ -268,7 +281,8 @@ class AsyncTimer:
                 raise
         else:
             why = f"{MOST_HUNG} earlier calls still hang. Restart this process, and give the function's I/O timeouts"
-            state.entry.tell(logging.ERROR, f"{due.slot.name} is skipped on this host: {why}")
+            text = f"{due.slot.name} is skipped on this host: {why}"
+            state.entry.tell(logging.ERROR, "scheduler.run_skipped", text, slot=due.slot.name, reason=why)
             self._pace.answered(start, clock.now())
         if due is state.retry:
             state.retry = None
@@ -286,7 +300,8 @@ class AsyncTimer:
         self._pace.answered(start, clock.now())
         if run is not state.run:
             state.hung.remove(run)
-            state.entry.tell(logging.WARNING, f"the hung call for {run.due.slot.name} has returned")
+            name = run.due.slot.name
+            state.entry.warn("scheduler.call_returned", f"the hung call for {name} has returned", slot=name)
             return
         state.run = None
         if run.has_other_schedule:
@@ -312,8 +327,11 @@ class AsyncTimer:
             state.retry = Due(run.due.slot, run.due.following, clock.now(), is_retry=True)
             state.entry.tell(
                 logging.ERROR,
+                "scheduler.call_hung",
                 f"the call for {run.due.slot.name} still runs after max_hold={state.entry.unstoppable_after_s:g}, and"
                 f" cannot be stopped: the job goes on without it (hung call {len(state.hung)} of at most {MOST_HUNG})",
+                slot=run.due.slot.name,
+                hung=len(state.hung),
             )
             self._queue_run(state)
 
@@ -350,12 +368,13 @@ class AsyncTimer:
         state = start.state
         if is_outage(error):
             if not state.is_in_outage:
-                state.entry.tell(logging.WARNING, f"waits for its store: {explain(error)}")
+                why = explain(error)
+                state.entry.warn("scheduler.store_unavailable", f"waits for its store: {why}", reason=why)
             state.is_in_outage = True
             self._end_poll(start, AGAIN_S)
             return
         # Another recipe may use the path, for example. Each planned time tries again, and reports its own error.
-        state.entry.report("cannot be scheduled", error)
+        state.entry.report("scheduler.not_scheduled", "cannot be scheduled", error)
         self._end_poll(start, None)
         if state.is_known and not state.may_run:
             state.due = None  # Its run would be refused again, and cause the same poll.
@@ -380,7 +399,8 @@ class AsyncTimer:
     def _leave_to_others(state: _AsyncJobState, history: History) -> None:
         if state.due is not None:
             why = f"the job has the schedule {schedule_text(history.every, history.plan)} of other hosts"
-            state.entry.tell(logging.WARNING, f"{state.due.slot.name} is not run: {why}")
+            name = state.due.slot.name
+            state.entry.warn("scheduler.run_skipped", f"{name} is not run: {why}", slot=name, reason=why)
             state.left_to_others = state.due
         state.due = state.retry = None
 
@@ -404,6 +424,6 @@ class AsyncTimer:
             return
         if entry.catch_up_s is not None and self._began > planned + entry.catch_up_s:
             if not any(run.slot == slot.name for run in history.runs):
-                entry.tell(logging.WARNING, f"{slot.name} is not caught up: it is too late for that")
+                entry.warn_too_late(slot)
             return
         state.due = state.due or Due(slot, following, clock.now())
