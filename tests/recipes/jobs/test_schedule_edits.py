@@ -345,3 +345,41 @@ def test_rival_that_is_first_after_an_outage_waits_for_the_heartbeat():
     rival = disputes.Rival(is_starting=True)
     polls = [rival.may_replace("5m", "2m", dispute, None, now) for now in (1001.0, 2000.0, 2025.0, 2050.0)]
     assert [False, False, False, True] == polls
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "slots", "left_out"),
+    [
+        (daily(13), [daily(13), daily(1)], ["13:00"], []),
+        ([daily(13), daily(1)], daily(13), ["13:00"], []),
+        (daily(13), daily(14, "Europe/Berlin"), ["13:00"], []),
+        ("hour", "30m", ["13:00"], []),
+        ("5m", HOURLY, ["13:00"], ["13:00 13:10"]),
+        (HOURLY, "5m", ["13:10"], ["13:00 13:00"]),  # As without an edit, only the newest time is caught up.
+        (HOURLY, hourly(5), [], ["13:00 13:00"]),
+    ],
+    ids=str,
+)
+def test_edit_keeps_a_missed_run_that_both_schedules_plan(fleet, caplog, old, new, slots, left_out):
+    host = fleet.host(old)
+    fleet.until("12:59")
+    host.stop()
+    fleet.runs.clear()
+    fleet.until("13:12")
+    for _ in range(2):
+        fleet.host(new)
+    fleet.until("13:14")
+    assert slots == [slot for slot, _ in fleet.times()]
+    lost = [one.zkcoord_fields for one in caplog.records if one.zkcoord_event == "scheduler.times_left_out"]
+    assert left_out == [f"{one['first'][11:16]} {one['last'][11:16]}" for one in lost]
+
+
+@pytest.mark.parametrize("is_done", [True, False], ids=["done", "too late"])
+def test_edit_does_not_catch_up_a_shared_run_that_is(fleet, caplog, is_done):
+    host = fleet.host(daily(13))
+    fleet.until("13:01" if is_done else "12:59")
+    host.stop()
+    fleet.until("13:12")
+    fleet.host([daily(13), daily(1)], catch_up=None if is_done else 60)
+    fleet.until("13:30")
+    assert (["13:00"] * is_done, not is_done) == (fleet.began(), "13:00Z is not caught up" in caplog.text)

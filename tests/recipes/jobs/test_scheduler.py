@@ -453,3 +453,26 @@ def test_workers_are_named_after_their_job(fleet, memory):
     fleet.start(fleet.job(fails=note, on_end=lambda end: names.append(threading.current_thread().name)))
     fleet.until("13:30")
     assert ["zkcoord-job /a", "zkcoord-on-end /a"] == names
+
+
+@pytest.mark.parametrize("fault", ["stopped", "suspended"])
+@pytest.mark.parametrize(
+    ("minutes", "times"),
+    [
+        (3, None),
+        (8, "run at 2027-01-04 12:10:00Z is"),
+        (18, "runs from 2027-01-04 12:10:00Z to 2027-01-04 12:20:00Z are"),
+    ],
+)
+def test_times_that_are_not_caught_up_get_one_line(fleet, caplog, fault, minutes, times):
+    host = fleet.start(fleet.job(slot="5m"))
+    fleet.until("12:09")
+    host.stop() if fault == "stopped" else host.pause(60 * minutes)
+    fleet.virtual.sleep(60 * minutes)
+    if fault == "stopped":
+        fleet.start(fleet.job(slot="5m"))
+    fleet.virtual.sleep(60)
+    assert 2 == len(fleet.runs)
+    assert [f"/a: the {times}"] * bool(times) == [
+        text.partition(" left out: ")[0] for text in caplog.messages
+    ]

@@ -44,9 +44,9 @@ class Agenda:
     def next_at(self) -> float:
         return self._heap[0][0] if self._heap else math.inf
 
-    def due(self, now: float) -> Iterator[tuple[int, float, float]]:
+    def due(self, now: float) -> Iterator[tuple[int, float, float, float]]:
         """
-        Yield each job whose time has come: its index, its planned time, and the one after that.
+        Yield each job whose time has come: its index, the time that was awaited, its planned time, and the next one.
 
         If several of a job's times have passed, as during a suspend, only the newest is yielded. After a step back of
         the clock, times come again: the store knows which of them are done.
@@ -55,14 +55,24 @@ class Agenda:
             self._plan(now)
         self._seen = now
         while self.next_at <= now:
-            index = self._heap[0][1]
+            awaited, index = self._heap[0]
             planned, following = self._tables[index].around(now)
             heapq.heapreplace(self._heap, (following, index))
             for number in self._jobs[self._tables[index]]:
-                yield number, planned, following
+                yield number, awaited, planned, following
 
     def _plan(self, now: float) -> None:
         self._heap = sorted((table.around(now)[1], index) for index, table in enumerate(self._tables))
+
+
+def time_before(table: Timetable, planned: float) -> float:
+    """Return the last planned time before a moment."""
+    return table.around(planned - 0.5)[0]
+
+
+def first_missed(table: Timetable, history: History) -> float:
+    """Return the first planned time after the newest one that the job has reached; infinity without a plan."""
+    return table.around(max(history.plan.asked, history.plan.due))[1] if history.plan else math.inf
 
 
 def planned_slot(schedule: str, planned: float) -> Slot:

@@ -16,10 +16,14 @@ may replace it once those hosts are gone. Idle timers send no requests, so a riv
 The dispute has a record of its own, since earlier releases drop the fields of the job's record that they do not know.
 """
 
+from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
+from zkcoord.errors import ConfigError
+from zkcoord.recipes._jobs.agenda import first_missed
 from zkcoord.recipes._jobs.slots import SLOT_PREFIX, Attempt, History, Slot, State
+from zkcoord.recipes._jobs.timetable import Timetable, timetable_of
 
 #: The last segment of the record's path. As with the pauses, no slot has this name, and each release leaves it alone.
 NAME = f"{SLOT_PREFIX}%dispute"
@@ -32,6 +36,9 @@ _SHORTEST_BEAT_S, LONGEST_BEAT_S = 1.0, 25.0
 
 #: A dispute outlasts the rival's next planned time by this many seconds, which covers a slow deployment.
 _LINGER_S = 3_600.0
+
+#: How many planned times are compared in the search for one that two schedules share.
+_MOST_STEPS = 100
 
 
 def beat_for(gap_s: float) -> float:
@@ -133,12 +140,39 @@ class Rival:
         return self._expected_at < following and last_at < planned - (following - planned) / 2
 
 
-def changed(history: History, last: Slot, upcoming: Slot) -> tuple[History, str | None]:
+def stored_table(history: History) -> Timetable | None:
+    """Return the times of the job's schedule; None if it has none that this host can read."""
+    if history.every and history.plan:
+        zone = None if history.every == "day" else history.plan.zone
+        with suppress(ConfigError):
+            return timetable_of(f"CRON_TZ={zone} {history.every}" if zone else history.every)
+    return None
+
+
+def has_missed_shared_time(history: History, table: Timetable, now: float) -> bool:
+    """Return whether the job has missed a time that both its stored schedule and `table` plan."""
+    stored = stored_table(history)
+    if stored is None or now < (history.next_at() or 0.0):
+        return False
+    moment, first = now, first_missed(stored, history)
+    for _ in range(_MOST_STEPS):
+        moment, later = sorted((stored.around(moment)[0], table.around(moment)[0]))
+        if moment < first or moment == later:
+            return moment >= first
+    return False
+
+
+def changed(
+    history: History, last: Slot, upcoming: Slot, before: Slot | None = None
+) -> tuple[History, str | None]:
     """
     Return a job with the schedule of two slots, the last planned one and the next, and the name of one that is done.
 
     The new times count from now, so the change starts no run. If the former schedule has already done the next slot,
     under the same name or for the same moment, the job's next run is the one after that.
+
+    `before` is the slot before `last`, if the job has missed a time that both schedules plan. The times then count from
+    that slot, so that each host catches up `last`, as it would without the change.
 
     Until its first run, the job is overdue no earlier than under the former schedule: a deployment that fails may
     leave only the old hosts, which are idle, and take the job back at their next planned time.
@@ -149,6 +183,8 @@ def changed(history: History, last: Slot, upcoming: Slot) -> tuple[History, str 
         return any(run.slot == slot.name or run.asked == slot.asked for run in done)
 
     slot = upcoming if is_done(upcoming) else last
+    if before is not None and not is_done(slot):
+        slot = before
     assert slot.plan is not None, "a timer has a schedule"
     overdue_at = max(slot.plan.overdue_at, history.overdue_at() or 0.0)
     plan = replace(slot.plan, overdue_at=overdue_at, is_fixed=True)

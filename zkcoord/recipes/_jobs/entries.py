@@ -5,13 +5,14 @@ import logging
 import math
 from collections.abc import Callable
 from contextlib import suppress
+from datetime import UTC, datetime
 from typing import Any
 
 from zkcoord import AcquireTimeoutError, ZkCoordError
 from zkcoord._runtime import clock
 from zkcoord._runtime.threads import OneShotEvent
 from zkcoord.errors import explain
-from zkcoord.recipes._jobs.agenda import Due, latest_start
+from zkcoord.recipes._jobs.agenda import Due, latest_start, time_before
 from zkcoord.recipes._jobs.entries_async import _NOTICE_S
 from zkcoord.recipes._jobs.entries_async import AGAIN_S as AGAIN_S
 from zkcoord.recipes._jobs.entries_async import AsyncEntry as AsyncEntry
@@ -73,6 +74,22 @@ class Entry:
         self.warn(
             "scheduler.too_late", f"{slot.name} is not caught up: it is too late for that", slot=slot.name
         )
+
+    def warn_left_out(self, table: Timetable, first: float, newest: float, why: str) -> None:
+        """Log one line for the planned times of a schedule from `first` up to, but without, `newest`."""
+        if first < newest:
+            since, until = (
+                f"{datetime.fromtimestamp(at, UTC):%Y-%m-%d %H:%M:%SZ}"
+                for at in (first, time_before(table, newest))
+            )
+            times = f"run at {since} is" if since == until else f"runs from {since} to {until} are"
+            self.warn(
+                "scheduler.times_left_out",
+                f"the {times} left out: {why}",
+                first=since,
+                last=until,
+                reason=why,
+            )
 
     def warn_skipped(self, slot: Slot, why: str) -> None:
         self.warn("scheduler.run_skipped", f"{slot.name} is skipped: {why}", slot=slot.name, reason=why)

@@ -8,7 +8,7 @@ from zkcoord import AcquireTimeoutError, GrantLostError
 from zkcoord._lock.records import Stored
 from zkcoord._runtime import clock
 from zkcoord.recipes._jobs import disputes, pauses
-from zkcoord.recipes._jobs.agenda import planned_slot
+from zkcoord.recipes._jobs.agenda import planned_slot, time_before
 from zkcoord.recipes._jobs.disputes import Dispute, Rival, beat_for, dispute_of
 from zkcoord.recipes._jobs.jobs_async import AsyncJob
 from zkcoord.recipes._jobs.slots import RECIPE, History, Slot, has_schedule_of, history_of, schedule_text
@@ -28,6 +28,7 @@ class Standing:
     again_s: float | None = None  # the seconds until the next poll; None = no poll is needed
     former: Rival | None = None  # what this timer saw of the former schedule, if the job has just got its own
     unfinished: Slot | None = None  # a slot of the former schedule that may need a retry
+    replaced: History | None = None  # the job before the change, if this timer has made that
 
 
 class AsyncScheduleKeeper:
@@ -111,13 +112,16 @@ class AsyncScheduleKeeper:
                 if not await self._put(found, dispute, deadline):
                     return None
                 before = await self._job.read(deadline)
-                after, done = disputes.changed(before, last, upcoming)
+                earlier = None
+                if disputes.has_missed_shared_time(before, self._table, clock.wall()):
+                    earlier = planned_slot(self._schedule, time_before(self._table, last.asked))
+                after, done = disputes.changed(before, last, upcoming, earlier)
                 await self._job.set_schedule(grant, after, done, deadline)
         except (AcquireTimeoutError, GrantLostError):
             return None
         run = disputes.unfinished(before, clock.wall())
         slot = None if run is None else replace(last, name=run.slot, due=run.due, asked=run.asked, former=())
-        return replace(self._own(after, dispute.beat_s), unfinished=slot)
+        return replace(self._own(after, dispute.beat_s), unfinished=slot, replaced=before)
 
     def _own(self, history: History, again_s: float | None) -> Standing:
         """Return the standing of a timer whose schedule the job has, and log it if that is new."""

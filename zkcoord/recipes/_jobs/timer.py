@@ -23,12 +23,13 @@ from zkcoord._runtime import clock
 from zkcoord._runtime.threads import OneShotEvent, current, spawn
 from zkcoord._runtime.user_code import hook_caller
 from zkcoord.errors import explain
-from zkcoord.recipes._jobs.agenda import Agenda, Due, is_owed, planned_slot
-from zkcoord.recipes._jobs.disputes import Rival
+from zkcoord.recipes._jobs.agenda import Agenda, Due, first_missed, is_owed, planned_slot
+from zkcoord.recipes._jobs.disputes import Rival, stored_table
 from zkcoord.recipes._jobs.entries import AGAIN_S, Entry, Run, is_outage
 from zkcoord.recipes._jobs.pacing import Pace
 from zkcoord.recipes._jobs.schedule_keeper import ScheduleKeeper, Standing
 from zkcoord.recipes._jobs.slots import History, Slot, schedule_text
+from zkcoord.recipes._jobs.timer_async import _STALLED
 from zkcoord.recipes._jobs.timer_async import LEAVE_S as LEAVE_S
 from zkcoord.recipes._jobs.timer_async import LOOK_S as LOOK_S
 from zkcoord.recipes._jobs.timer_async import MOST_HUNG as MOST_HUNG
@@ -204,8 +205,9 @@ class Timer:
     def _queue_due_runs(self, agenda: Agenda) -> None:
         # Compute each schedule's slot only once, because thousands of jobs may share the schedule.
         slots: dict[str, Slot] = {}
-        for number, planned, following in agenda.due(clock.wall()):
+        for number, awaited, planned, following in agenda.due(clock.wall()):
             state = self._states[number]
+            state.entry.warn_left_out(state.entry.table, awaited, planned, _STALLED)
             schedule = state.entry.schedule
             if schedule not in slots:
                 slots[schedule] = planned_slot(schedule, planned)
@@ -366,7 +368,7 @@ class Timer:
         elif standing.former is not None:
             self._catch_up_after_change(state, standing, standing.former)
         elif not state.is_known:
-            self._catch_up_after_start(state, standing.history)
+            self._catch_up(state, standing.history, self._began)
         state.is_known = True
         state.is_in_outage = False
         state.may_run = standing.is_own
@@ -381,25 +383,36 @@ class Timer:
             state.left_to_others = state.due
         state.due = state.retry = None
 
-    @staticmethod
-    def _catch_up_after_change(state: _JobState, standing: Standing, former: Rival) -> None:
+    def _catch_up_after_change(self, state: _JobState, standing: Standing, former: Rival) -> None:
         """Queue what the hosts with the former schedule have left undone."""
         entry, now = state.entry, clock.wall()
         missed, state.left_to_others = state.left_to_others, None
         if missed and former.owes(missed.slot.asked, missed.following, standing.history, now):
             state.due = state.due or missed
+        if state.due is None:
+            self._catch_up(state, standing.history, now)
+        if standing.replaced and (table := stored_table(standing.replaced)):
+            newest, following = table.around(now)
+            is_kept = newest == entry.table.around(now)[0]
+            why = "the schedule has changed before any host has caught up"
+            entry.warn_left_out(
+                table, first_missed(table, standing.replaced), newest if is_kept else following, why
+            )
         slot = standing.unfinished if entry.can_run_any_slot else None
         if slot and (entry.catch_up_s is None or now <= slot.asked + entry.catch_up_s):
             state.retry = Due(slot, entry.table.around(now)[1], clock.now(), is_retry=True)
 
-    def _catch_up_after_start(self, state: _JobState, history: History) -> None:
-        """Queue the last planned time before the start, if it has been missed."""
+    @staticmethod
+    def _catch_up(state: _JobState, history: History, moment: float) -> None:
+        """Queue the last planned time up to a moment, if it has been missed."""
         entry = state.entry
-        planned, following = entry.table.around(self._began)
+        planned, following = entry.table.around(moment)
         slot = planned_slot(entry.schedule, planned)
         if not is_owed(slot, history):
             return
-        if entry.catch_up_s is not None and self._began > planned + entry.catch_up_s:
+        why = "no host has run the job then, and only the newest missed run is caught up"
+        entry.warn_left_out(entry.table, first_missed(entry.table, history), planned, why)
+        if entry.catch_up_s is not None and moment > planned + entry.catch_up_s:
             if not any(run.slot == slot.name for run in history.runs):
                 entry.warn_too_late(slot)
             return
