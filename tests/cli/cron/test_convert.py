@@ -1,7 +1,13 @@
 """``zkcoord cron --convert``."""
 
+import os
+import select
+import socket
+
 import pytest
 
+from tests.support import cli
+from tests.support.waiting import wait_until
 from zkcoord.cli.cron.crontab import MOST_BYTES
 
 ORDINARY = """\
@@ -20,13 +26,14 @@ def names(out):
 
 
 def test_each_line_gets_a_name_and_one_attempt_and_all_lines_stay(convert, check):
-    code, out, err = convert(ORDINARY)
+    code, out, err = convert(ORDINARY, "/shop")
     assert (0, "") == (code, err)
     added = [line for line in out.splitlines() if line not in ORDINARY.splitlines()]
     assert ORDINARY.splitlines() == [line for line in out.splitlines() if line not in added]
     assert "is then retried" in added[-5]
+    assert all(words in out for words in ("only one of the hosts", "logrotate", "is caught up", "own prefix"))
     assert "ZKCOORD_RUN_LET_FINISH=1" == added[-3]
-    assert ["# job: /cron/manage-clearsessions --attempts 1", "# job: /cron/backup --attempts 1"] == added[
+    assert ["# job: /shop/manage-clearsessions --attempts 1", "# job: /shop/backup --attempts 1"] == added[
         -2:
     ]
     code, shown, err = check(out)
@@ -120,3 +127,59 @@ def test_file_that_would_outgrow_the_limit_is_refused(convert):
 def test_windows_file_is_printed_as_utf_8_and_a_comment_keeps_its_bytes(convert):
     assert convert(ORDINARY) == convert(ORDINARY.replace("\n", "\r\n").encode("utf-16"))
     assert convert(b"# Gr\xf6\xdfe\n@daily a")[1].startswith("# Gr\udcf6\udcdfe\n")
+
+
+@pytest.mark.parametrize(
+    ("command", "name"),
+    [
+        ("cd /srv/APP && ./manage.py send_mail", "manage-send-mail"),
+        ("/srv/APP/.venv/bin/python /srv/APP/src/manage.py send_mail", "manage-send-mail"),
+        ("php /var/www/APP/artisan schedule:run >> /dev/null 2>&1", "artisan-schedule-run"),
+        ("cd /srv; cd APP/current && bundle exec rake sweep", "bundle-exec-rake"),
+        ("cd ~/APP && flock -n /tmp/lock php bin/console app:report", "console-app-report"),
+    ],
+)
+def test_two_applications_with_one_framework_are_two_jobs(convert, command, name):
+    for app in ("shop", "blog"):
+        line = f"@daily {command.replace('APP', app)}"
+        _, out, err = convert(line)
+        assert [f"/cron/{app}-{name}"] == names(out)
+        assert "if hosts already run it under another name, keep that one" in err
+        _, out, err = convert(line, f"/cron/{app}")
+        assert ([f"/cron/{app}/{name}"], "") == (names(out), err)
+
+
+@pytest.mark.parametrize(
+    ("command", "name", "warnings"),
+    [
+        ("cd /app && ./manage.py send_mail", "manage-send-mail", 1),
+        ("/srv/shop/backup.sh", "backup", 1),
+        ("/usr/local/bin/backup.sh", "backup", 0),
+    ],
+)
+def test_other_names_stay_and_one_that_may_be_shared_is_reported(convert, command, name, warnings):
+    _, out, err = convert(f"@daily {command}\n" * 2)
+    assert ([f"/cron/{name}", f"/cron/{name}-2"], warnings) == (names(out), err.count("its own prefix"))
+
+
+@pytest.mark.parametrize(("text", "is_reported"), [(r"id\\d+", True), (r"a\\%b", True), (r"id\d+ \%", False)])
+def test_two_backslashes_are_reported_and_stay(convert, text, is_reported):
+    code, out, err = convert(f"@daily grep '{text}' log")
+    assert (0, True, is_reported) == (code, text in out, "line 1: warning: the shell gets" in err)
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("kind", ["socket", "non-blocking pipe"])
+def test_standard_input_may_be_of_any_kind(kind):
+    reader, writer = [end.detach() for end in socket.socketpair()] if kind == "socket" else os.pipe()
+    os.set_blocking(reader, kind == "socket")
+    os.write(writer, b"@daily a\n")
+    with cli.start("sqlite:///unused.db", "cron", "--convert", "/shop", "-", stdin=reader) as process:
+        try:
+            wait_until(lambda: process.poll() is not None or not select.select([reader], [], [], 0)[0])
+            os.write(writer, b"@daily b\n")
+        finally:
+            os.close(writer)
+            os.close(reader)
+        code, out, err = cli.finish(process)
+    assert (0, ["/shop/a", "/shop/b"], "") == (code, names(out), err)

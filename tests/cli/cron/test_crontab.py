@@ -86,7 +86,7 @@ NAMED = "# job: /a\n"
     ("text", "number", "cure"),
     [
         ("@daily true", 1, "write one above it, as '# job: /cron/backup'"),
-        ("@daily true", 1, "zkcoord cron --convert /cron FILE"),
+        ("@daily true", 1, "zkcoord cron --convert /cron/APP FILE"),
         (NAMED + "@daily true\n@hourly true", 3, "has no name"),
         (NAMED + "#0 1 * * * old\n0 2 * * * other", 3, "has no name"),
         ("# job: backup\n@daily true", 1, "name is a path"),

@@ -23,7 +23,7 @@ from zkcoord.cli.common.stores import access_to
 from zkcoord.cli.cron.convert import converted
 from zkcoord.cli.cron.crontab import MOST_BYTES, CronJob, Crontab, parse_lines, read_crontab, read_lines
 from zkcoord.cli.cron.launcher import Launcher
-from zkcoord.cli.cron.orders import Defaults, Order, comment_parser, order_of
+from zkcoord.cli.cron.orders import Order, comment_parser, order_of
 from zkcoord.cli.cron.runs import CronEntry
 from zkcoord.cli.run.loop import SESSION_TIMEOUT_S, Holding, say_later, wait_said
 from zkcoord.errors import ConfigError
@@ -48,8 +48,8 @@ _ENDING_S = 0.05
 @click.option(
     "--convert",
     metavar="PREFIX",
-    help="Print the ordinary crontab FILE with a job name below PREFIX, such as /cron, for each line, and exit. Needs"
-    " no server.",
+    help="Print the ordinary crontab FILE with a job name below PREFIX for each line, and exit. Give each application"
+    " its own, such as /cron/shop. Needs no server.",
 )
 @click.option(
     "--catch-up",
@@ -79,7 +79,7 @@ def cron(settings: Settings, /, file: str, check: bool, convert: str | None, **d
     --convert adds these comments to a crontab that you already have:
 
     \b
-      crontab -l | zkcoord cron --convert /cron - > crontab
+      crontab -l | zkcoord cron --convert /cron/shop - > crontab
 
     If a command fails or its host dies, another host takes over. If no host was up at a planned time, the newest missed
     run is caught up. A new job waits for its first planned time.
@@ -101,7 +101,7 @@ def cron(settings: Settings, /, file: str, check: bool, convert: str | None, **d
         raise ConfigError(_platform.needs_posix("`zkcoord cron`"))
     with ExitStack() as stack:
         stack.callback(wait_said)
-        jobs = _checked(file, read_crontab(file), settings, Defaults(**defaults), _Clients(stack))
+        jobs = _checked(file, read_crontab(file), settings, defaults, _Clients(stack))
         if check:
             for job, orders, _ in jobs:
                 attempts = max(order.options.attempts for order in orders.values())
@@ -121,10 +121,13 @@ def cron(settings: Settings, /, file: str, check: bool, convert: str | None, **d
 
 def _convert(file: str, prefix: str, settings: Settings) -> int:
     """Print the converted file only if all of it is valid, so that no job is lost on the way."""
-    lines = converted(read_lines("/dev/stdin" if file == "-" else file), prefix)
+    lines, warnings = converted(read_lines("/dev/stdin" if file == "-" else file), prefix)
+    found = parse_lines(lines)
+    if not found.problems:
+        found.warnings += warnings
     with ExitStack() as stack:
         stack.callback(wait_said)
-        _checked(file, parse_lines(lines), settings, Defaults(), _Clients(stack))
+        _checked(file, found, settings, {}, _Clients(stack))
     data = "".join(f"{text}\n" for _, text in lines).encode(errors="surrogateescape")
     if len(data) > MOST_BYTES:
         raise ConfigError(
@@ -136,14 +139,14 @@ def _convert(file: str, prefix: str, settings: Settings) -> int:
 
 
 def _checked(
-    file: str, found: Crontab, settings: Settings, defaults: Defaults, clients: "_Clients"
+    file: str, found: Crontab, settings: Settings, defaults: dict[str, Any], clients: "_Clients"
 ) -> list[tuple[CronJob, dict[int, Order], Access]]:
     """Return each job of a file, its orders and its client. Prints warnings, and all bad lines before it exits."""
     parser = comment_parser()
     jobs = []
     for job in found.jobs.values():
         try:
-            orders = {line.number: order_of(parser, job, line, settings, defaults) for line in job.lines}
+            orders = {line.number: order_of(parser, job, line, settings, **defaults) for line in job.lines}
             first, *others = orders.values()
             if any(other.settings != first.settings for other in others):
                 raise ConfigError(

@@ -1,5 +1,6 @@
 """``zkcoord cron --convert``: adds a comment with a job name above each line of an ordinary crontab that has none."""
 
+import posixpath
 import re
 import shlex
 import unicodedata
@@ -13,6 +14,10 @@ from zkcoord.cli.run.labels import label_of
 
 _NOTE = (
     "# Each '# job:' comment names the line below it. The job's history is stored under that name.",
+    "# Lines with the same name are one job on all hosts, so give each application its own prefix.",
+    "# Each line now runs on only one of the hosts: keep lines that every host needs, such as",
+    "# logrotate, in cron. Unlike under cron, the newest run that was missed while no host was up",
+    "# is caught up; --catch-up limits that.",
     "# With --attempts 1, a line runs at most once per scheduled time, as under cron. Remove it where",
     "# the command is safe to repeat and exits with 0 on success: a run that fails or whose host dies",
     "# is then retried, up to 3 attempts in all.",
@@ -37,18 +42,34 @@ _PREPARATION = re.compile(
 #: Words in front of the command that does the work.
 _WRAPPER = re.compile(r"[!{]|if|then|else|do|exec|(.*/)?(chronic|cronic|run-one)")
 
+#: Programs that every application of a framework has, so that only their directory tells the applications apart.
+_FRAMEWORK = re.compile(
+    r"manage|django-admin|flask|artisan|console|rake|rails|bundle|npm|pnpm|yarn|mix|wp|wp-cron|cron|drush|occ|magento"
+    r"|yii|cake|spark"
+)
+
+#: Segments of a directory or of a prefix that name no application.
+_COMMON = re.compile(
+    r"apps?|s?bin|code|cron(tabs?|jobs)?|current|data|etc|home|ht(docs|ml)|jobs?|lib(exec)?|local|opt|prod(uction)?"
+    r"|public(_html)?|root|scripts?|share|src|srv|tasks|tmp|usr|var|vendor|\.?venv|web|www|zkcoord|[.~]*|.*\$.*"
+)
+
+_ADVICE = "give each application its own prefix, as in --convert /cron/shop"
+
 #: Longest name below the prefix, without the number that makes it unique.
 _LONGEST_NAME = 40
 
 
-def converted(lines: NumberedLines, prefix: str) -> NumberedLines:
-    """Return the lines with the new comments. Each comment has the number of the line below it, for messages."""
+def converted(lines: NumberedLines, prefix: str) -> tuple[NumberedLines, NumberedLines]:
+    """Return the lines with the new comments, and warnings. Each has the number of the line that it is about."""
     found = parse_lines(lines)
     paths = _Paths(prefix, found.names)
     last_named = max((line.number for job in found.jobs.values() for line in job.lines), default=0)
     note: tuple[str, ...] = _NOTE
+    is_shared = all(map(_COMMON.fullmatch, prefix.split("/")))
     has_variable = False
-    result = []
+    result: NumberedLines = []
+    warnings: NumberedLines = []
     for number, text in lines:
         has_variable = has_variable or bool(re.match(r"\s*ZKCOORD_RUN_LET_FINISH\s*=", text))
         if number in found.unnamed:
@@ -59,10 +80,20 @@ def converted(lines: NumberedLines, prefix: str) -> NumberedLines:
             if _GUARD.search(command):
                 added.append(_GUARD_NOTE)
             options = "--attempts 1" if has_variable else "--attempts 1 --let-finish"
-            added.append(f"# job: {shlex.quote(paths.new(_name_of(command)))} {options}")
+            name, directory, is_framework = _name_of(command)
+            if is_shared and is_framework and directory:
+                path = paths.new(f"{directory}-{name}")
+                why = f"other applications have the command {name} too, so this job is named {path}"
+                warnings.append((number, f"{why}; if hosts already run it under another name, keep that one"))
+            else:
+                path = paths.new(name)
+                if is_shared and (is_framework or directory) and not warnings:
+                    why = f"a line of another application can get the name {path} too, and only one would run"
+                    warnings.append((number, f"{why}: {_ADVICE}"))
+            added.append(f"# job: {shlex.quote(path)} {options}")
             result += [(number, line) for line in added]
         result.append((number, text))
-    return result
+    return result, warnings
 
 
 class _Paths:
@@ -83,12 +114,32 @@ class _Paths:
         return normalize(f"{self._prefix}/{unique}", "--convert")
 
 
-def _name_of(command: str) -> str:
-    """Return a name such as "manage-clearsessions", from the first command of a line that does some work."""
-    names = [name for words in _simple_commands(command) if (name := _program_and_subcommand(words))]
-    chosen = next((name for name in names if not _PREPARATION.fullmatch(name[0])), names[-1] if names else [])
-    plain = unicodedata.normalize("NFKD", "-".join(chosen)).encode("ascii", "ignore").decode()
-    return "-".join(re.findall(r"[a-z0-9]+", plain.lower()))[:_LONGEST_NAME].rstrip("-") or "job"
+def _name_of(command: str) -> tuple[str, str, bool]:
+    """
+    Describe the first command of a line that does some work.
+
+    Returns:
+        A name such as "manage-clearsessions"; a name for its directory, such as "shop", which is empty if that says
+        nothing; and whether the program is that of a framework.
+    """
+    directory, program = "", ""
+    chosen: list[str] = []
+    for words in _simple_commands(command):
+        if words[:1] == ["cd"]:
+            directory = posixpath.join(directory, words[-1] if words[1:] else "~")
+        chosen = _program_and_subcommand(words) or chosen
+        if chosen and not _PREPARATION.fullmatch(chosen[0]):
+            program = next((word for word in words if word.rpartition("/")[2].startswith(chosen[0])), "")
+            break
+    segments = posixpath.dirname(posixpath.join(directory, program)).split("/")
+    place = _plain([one for one in segments if not _COMMON.fullmatch(one)])[-_LONGEST_NAME:].lstrip("-")
+    name = _plain(chosen)[:_LONGEST_NAME].rstrip("-") or "job"
+    return name, place, bool(chosen and _FRAMEWORK.fullmatch(chosen[0]))
+
+
+def _plain(words: list[str]) -> str:
+    text = unicodedata.normalize("NFKD", "-".join(words)).encode("ascii", "ignore").decode()
+    return "-".join(re.findall(r"[a-z0-9]+", text.lower()))
 
 
 def _simple_commands(command: str) -> Iterator[list[str]]:

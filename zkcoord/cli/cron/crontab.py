@@ -6,7 +6,9 @@ line is refused rather than guessed at.
 """
 
 import codecs
+import os
 import re
+import select
 import shlex
 import shutil
 from collections.abc import Iterator, Mapping
@@ -35,7 +37,7 @@ _FIELD = re.compile(rf"[\d*?][\d*?,/#L-]*|{_DAY}(?:[,-]{_DAY})*", re.IGNORECASE)
 _DISABLED = re.compile(r"#+\s*(@[a-z]+|(?:[\d*][\d*,/-]*\s+){2}\S+\s+\S+\s+\S+)\s+\S")
 _FORM = "write five fields (minute, hour, day of month, month, day of week) or a word such as @daily, then the command"
 _NAME_FORM = "a job's name is a path, which comes before any option: write '# job: /cron/backup'"
-_CONVERT = "`zkcoord cron --convert /cron FILE` adds names to a whole file"
+_CONVERT = "`zkcoord cron --convert /cron/APP FILE` adds names to a whole file"
 
 #: The lines of a file, each with the number that messages give for it.
 NumberedLines = list[tuple[int, str]]
@@ -100,8 +102,7 @@ def read_crontab(file: str) -> Crontab:
 
 def read_lines(file: str) -> NumberedLines:
     try:
-        with open(file, "rb") as opened:
-            data = opened.read(MOST_BYTES + 1)
+        data = _read(file, MOST_BYTES + 1)
     except OSError as error:
         raise ConfigError(f"cannot read the crontab {file}: {error.strerror}") from None
     if len(data) > MOST_BYTES:
@@ -110,6 +111,24 @@ def read_lines(file: str) -> NumberedLines:
     if "\0" in text:
         raise ConfigError(f"{file} is binary, or UTF-16 without a byte order mark: save it as UTF-8")
     return _split(text)
+
+
+def _read(file: str, most: int) -> bytes:
+    """Standard input is read as it is: it cannot be opened again if it is a socket, or another user's pipe."""
+    if file != "/dev/stdin":
+        with open(file, "rb") as opened:
+            return opened.read(most)
+    data = b""
+    while len(data) < most:
+        try:
+            part = os.read(0, most - len(data))
+        except BlockingIOError:  # a non-blocking descriptor, inherited from the parent
+            select.select([0], [], [])
+            continue
+        if not part:
+            break
+        data += part
+    return data
 
 
 def _decoded(data: bytes) -> str:

@@ -47,14 +47,6 @@ class Order:
         }
 
 
-@dataclass(frozen=True, slots=True)
-class Defaults:
-    """The options of ``cron`` that apply to all its jobs."""
-
-    catch_up: float | None = None
-    let_finish: bool = False
-
-
 def comment_parser() -> click.Command:
     """Return a command with the options of `run`, and ``--catch-up``."""
     show_environment(run)
@@ -63,9 +55,16 @@ def comment_parser() -> click.Command:
     return click.Command("run", params=[*options, catch_up], add_help_option=False)
 
 
-def order_of(parser: click.Command, job: CronJob, line: Line, given: Settings, defaults: Defaults) -> Order:
+def order_of(
+    parser: click.Command,
+    job: CronJob,
+    line: Line,
+    given: Settings,
+    catch_up: float | None = None,
+    let_finish: bool = False,
+) -> Order:
     """
-    Return the order for a line. `given` and `defaults` are from the command line of ``cron``.
+    Return the order for a line. The last three arguments are from the command line of ``cron``.
 
     Raises:
         ConfigError: `run` would refuse the options, or the ``ZKCOORD_…`` variables of the crontab.
@@ -83,13 +82,13 @@ def order_of(parser: click.Command, job: CronJob, line: Line, given: Settings, d
             if values.pop(name):
                 raise ConfigError(f"leave out --{name.replace('_', '-')}: {why}")
         own = values.pop("catch_up")
-        values["let_finish"] |= defaults.let_finish
+        values["let_finish"] |= let_finish
         plan, options = slot_order(settings, job.path, [command], values)
     except click.ClickException as error:
         raise ConfigError(f"{error.format_message()} (`zkcoord run --help` lists the options)") from None
     replaced = {name: inherited.get(name) for name in read}
     argv = [_native(line.shell), "-c", command]
-    catch_up = defaults.catch_up if own is None else own
+    catch_up = catch_up if own is None else own
     return Order(settings, plan, options, argv, catch_up, line.variables, replaced)
 
 

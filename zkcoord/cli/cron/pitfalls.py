@@ -45,6 +45,8 @@ def of_variable(name: str, value: str, is_quoted: bool, variables: Mapping[str, 
 
 def of_command(command: str, variables: Mapping[str, str]) -> Iterator[str]:
     """Yield the warnings about a command. Its first word may be a user who exists only on another machine."""
+    if "\\\\" in command:
+        yield r"the shell gets \\ as it is, but Debian's cron passes on only one \: write what the shell should get"
     first, second, *_ = *command.split(maxsplit=2), "", ""
     if not second or not re.fullmatch(r"[A-Za-z_][\w.-]*", first) or _RUNNER.fullmatch(first):
         return
