@@ -9,11 +9,12 @@ import re
 import ssl
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 
 import pytest
 
-from tests.leases import guest
+from tests.leases import guest, test_batch, test_sql_costs
 from tests.leases.guest import ask, locked_table, new_user, url_of
 from tests.leases.test_tokens import check_released_rows
 from tests.support.databases import MySql, find_program
@@ -53,6 +54,23 @@ def test_waiters_take_turns_with_rising_tokens(mysql, driver):
     for thread in [in_thread(take_turns) for _ in range(4)]:
         thread.result(4 * PATIENCE_S)
     assert (80, sorted(set(tokens))) == (len(tokens), tokens)
+
+
+def test_new_paths(mysql, driver):
+    test_sql_costs.test_new_path_takes_two_round_trips_on_mysql(mysql, driver)
+    test_sql_costs.test_token_of_a_new_row_is_stored_and_above_the_floor(mysql, driver)
+    test_sql_costs.test_path_that_is_new_only_to_this_process_is_not_taken_twice(mysql, driver)
+
+
+def test_batches(mysql, driver):
+    if driver == "aiomysql":
+        pytest.skip("it sends one statement at a time")
+    site = partial(test_batch.Site, driver, mysql)
+    for kind in test_batch.KINDS:
+        test_batch.test_acquires_and_releases_share_round_trips(site(), kind)
+    test_batch.test_records_share_round_trips(site())
+    test_batch.test_blocked_row_does_not_hold_up_its_batch(lambda _: mysql, driver)
+    test_batch.test_holders_exclude_each_other_while_connections_break_at_random(site())
 
 
 def test_released_rows(mysql):

@@ -18,7 +18,7 @@ import redis
 
 import zkcoord
 from tests.leases.test_redis_clients import start_cluster, tell
-from tests.support.databases import PgBouncer, Postgres, Redis
+from tests.support.databases import MariaDb, PgBouncer, Postgres, Redis
 from tests.support.distant import Distant
 from tests.support.link import Link
 from tests.support.seeds import SEED
@@ -133,6 +133,7 @@ def server_of(started):
     shared = cache(started)
     ways = {"redis": lambda: shared(Redis), "pgbouncer": lambda: shared(PgBouncer, shared(Postgres))}
     ways["asyncpg behind pgbouncer"] = ways["pgbouncer"]
+    ways["pymysql"] = ways["mysqldb"] = lambda: shared(MariaDb)
     return lambda store: ways.get(store, lambda: shared(Postgres))()
 
 
@@ -145,6 +146,8 @@ class Site:
     def url(self, port=None):
         if self.store in ("redis", "cluster"):
             return f"redis://127.0.0.1:{port or self.server.port}"
+        if self.store in ("pymysql", "mysqldb"):
+            return f"mysql+{self.store}://root@127.0.0.1:{port or self.server.port}/shop"
         driver = "psycopg" if self.store in ("postgres", "pgbouncer") else self.store.split()[0]
         return f"postgresql+{driver}://postgres@127.0.0.1:{port or self.server.port}/postgres"
 
@@ -178,11 +181,13 @@ class Site:
         "asyncpg",
         "asyncpg behind pgbouncer",
         "psycopg_async",
+        "pymysql",
+        "mysqldb",
     ]
 )
 def site(request, server_of):
-    if request.param == "psycopg2":
-        pytest.importorskip("psycopg2")
+    if module := {"psycopg2": "psycopg2", "mysqldb": "MySQLdb"}.get(request.param):
+        pytest.importorskip(module)
     yield Site(request.param, server_of(request.param))
     close_connections(PATIENCE_S)
 
@@ -243,7 +248,9 @@ def test_acquires_and_releases_share_round_trips(site, kind):
         asyncio.run(cycle(["connects", "and loads"]))
         before = proxy.counts().packets
         asyncio.run(cycle(range(30)))
-        assert proxy.counts().packets - before <= 30  # alone, they need at least 60
+        # Alone, they need at least 60. On MySQL, a roster takes more statements: at least 180.
+        is_roster_on_mysql = kind != "plain" and site.url().startswith("mysql")
+        assert proxy.counts().packets - before <= (90 if is_roster_on_mysql else 30)
         assert proxy.counts().open <= MOST_CONNECTIONS
 
 
@@ -275,7 +282,7 @@ def test_records_share_round_trips(site):
 
 
 @pytest.mark.system
-@pytest.mark.parametrize("store", ["postgres", "asyncpg", "psycopg_async"])
+@pytest.mark.parametrize("store", ["postgres", "asyncpg", "psycopg_async", "pymysql"])
 def test_blocked_row_does_not_hold_up_its_batch(server_of, store):
     site = Site(store, server_of(store))
     renewer, names = site.renewer(), [f"{site.root}/{number}" for number in range(10)]
@@ -286,7 +293,7 @@ def test_blocked_row_does_not_hold_up_its_batch(server_of, store):
     )
 
     with site.server.connect() as other, held_back(renewer.pool) as let_one_go:
-        other.execute("SELECT 1 FROM zkcoord_locks WHERE name = %s FOR UPDATE", [names[4]])
+        other.cursor().execute("SELECT 1 FROM zkcoord_locks WHERE name = %s FOR UPDATE", [names[4]])
         for name in names:
             renewer.pool.start(
                 lambda link, name=name: store.drop(link, name, "o") and name, now() + PATIENCE_S, done.put

@@ -351,7 +351,7 @@ class Acquire(Attempt):
         waiting = waiters.crowd()
         crowd = waiting.first if self.is_next else waiting.others
         if is_notified:
-            pause_s = max(pause_s, _BACKUP_POLL_S)
+            pause_s = _LONGEST_PAUSE_S if answer.may_rest else max(pause_s, _BACKUP_POLL_S)
         elif self.is_next:
             pause_s = min(pause_s, _BACKUP_POLL_S)
         elif answer.ahead:  # Waiters near the front of a long queue must not miss their turn.

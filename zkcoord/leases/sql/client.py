@@ -179,7 +179,7 @@ class SqlClient(Pooled[Any]):
         return self._address is not None and _address_of(connection) == self._address
 
     def can_batch(self, connection: Any) -> bool:
-        return isinstance(connection, Session) and connection.is_postgres
+        return isinstance(connection, Session) and connection.can_batch
 
     def begin(self, connection: Any, lane: Lane, deadline: float, on_answer: Callable[[], None]) -> None:
         connection.on_answer = on_answer

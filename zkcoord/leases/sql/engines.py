@@ -24,7 +24,7 @@ from zkcoord._runtime.log import EventLog, get_logger
 from zkcoord._runtime.private_names import missing_error, warn_missing
 from zkcoord.errors import ConfigError
 from zkcoord.leases.refusals import describe
-from zkcoord.leases.sql.session import DRIVERS, kind_of
+from zkcoord.leases.sql.session import DRIVERS, MULTI_STATEMENTS, kind_of
 from zkcoord.leases.sql.sources import check_function, own_connection, uses_of
 
 log: EventLog = get_logger("lease")
@@ -52,7 +52,10 @@ def make_engine(url: Any, connect_args: dict[str, Any]) -> Any:
 
     engine = create_engine(url, connect_args=connect_args)
     arguments, options = engine.dialect.create_connect_args(engine.url)
-    _of_urls[engine] = arguments, {**options, **connect_args}
+    options = {**options, **connect_args}
+    if engine.driver == "pymysql":  # for batches; mysqlclient sets it by default
+        options["client_flag"] = options.get("client_flag", 0) | MULTI_STATEMENTS
+    _of_urls[engine] = arguments, options
     return engine
 
 

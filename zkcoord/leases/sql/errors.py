@@ -12,7 +12,7 @@ from zkcoord.leases.refusals import Verdict, describe
 #: By SQLSTATE or its class, by MySQL's number, and by SQLite's name.
 _CODES = {
     Verdict.STARTING: "57P03",
-    Verdict.BLOCKED: "55P03 1205 SQLITE_BUSY SQLITE_LOCKED",
+    Verdict.BLOCKED: "55P03 1205 3572 SQLITE_BUSY SQLITE_LOCKED",
     # 3F000: the user may use no schema of the search path.
     Verdict.NO_RIGHT: "42501 3F000 1044 1142 1143",
     # Wrong logins, databases and options; and missing columns, if another program has created the table.

@@ -42,7 +42,13 @@ _STATEMENTS = {
     "held": "SELECT name, data FROM zkcoord_locks WHERE token > 0 AND until > {now}",
     "with_records": "SELECT DISTINCT lock_name, lock_path FROM zkcoord_records",
 }
-_OF_POSTGRES = {"shared": "FOR KEY SHARE", "on_primary": "FOR KEY SHARE"}
+_OF_POSTGRES = {
+    "shared": "FOR KEY SHARE",
+    "on_primary": "FOR KEY SHARE",
+    # These read all rows. The expressions keep them off the indexes, which a `Session` otherwise prefers.
+    "held": "SELECT name, data FROM zkcoord_locks WHERE token + 0 > 0 AND until > {start}",
+    "with_records": "SELECT DISTINCT '' AS lock_name, lock_path FROM zkcoord_records",
+}
 _OF_MYSQL = {
     "or_keep": "ON DUPLICATE KEY UPDATE version = version",
     "on_primary": "FOR UPDATE",

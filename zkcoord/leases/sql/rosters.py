@@ -66,8 +66,7 @@ _OF_POSTGRES = {
     "began": "CAST(extract(epoch FROM statement_timestamp()) * 1000000 AS BIGINT)",
     "back": "RETURNING {state}",
     "or_ignore": "",
-    "if_missing": "WHERE :head <> '' AND NOT EXISTS (SELECT 1 FROM zkcoord_locks WHERE name = :name)"
-    " ON CONFLICT DO NOTHING",
+    "if_missing": "WHERE :head <> '' AND NOT EXISTS ({any_row} AND name = :name) ON CONFLICT DO NOTHING",
     # The same statements, several in one round trip.
     "join": """WITH added AS ({append}), made AS ({make}), done AS (SELECT * FROM added UNION ALL SELECT * FROM made),
  told AS (INSERT INTO zkcoord_locks SELECT :n0, 0, '', {expiry}, :d0, '', 0 FROM done WHERE :d0 <> '' {or_replace})

@@ -9,11 +9,11 @@ from collections.abc import Callable
 from functools import cache, partial
 from typing import Any
 
+from zkcoord.leases.sql import together, together_mysql
 from zkcoord.leases.sql.client import prefix_of
 from zkcoord.leases.sql.errors import is_missing_table
 from zkcoord.leases.sql.session import Result, Session, kind_of, next_row
 from zkcoord.leases.sql.tables import prefixed
-from zkcoord.leases.sql.together import send_together
 
 #: The result of a statement whose table is missing: it has no rows.
 NO_TABLE = Result([])
@@ -44,7 +44,8 @@ class Statements:
                 text = prefixed(self.text(connection.kind, what, True, size), prefix_of(connection))
                 text = connection.texts[self, what, size] = connection.tag + text
             if (batch := getattr(connection, "zkcoord_batch", None)) is not None:
-                return batch.ask(send_together, (text, values)) or connection.run(text, values)
+                send = together.send_together if connection.is_postgres else together_mysql.send_together
+                return batch.ask(send, (text, values)) or connection.run(text, values)
             return connection.run(text, values)
         _check_file(connection)
         is_raw = not hasattr(connection, "exec_driver_sql")

@@ -66,6 +66,7 @@ def _send(session: Session, statements: list[Statement]) -> list[Result | RunAlo
 
 
 def _rows_of_each(session: Session, statements: list[Statement]) -> list[list[Any]]:
+    session.age_plans(len(statements))
     statements = [(_for_batch(session, text, values), values) for text, values in statements]
     run = _run_on_bridge if hasattr(session.raw, "bridged_dialect") else _run_on_cursor
     answers = run(session, statements).removeprefix(",")

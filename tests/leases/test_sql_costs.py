@@ -1,0 +1,153 @@
+"""What a lock on a new path costs each database, in round trips and rows, and that the shortcuts for it are safe."""
+
+import asyncio
+import uuid
+import warnings
+from contextlib import closing
+from functools import partial
+
+import pytest
+import sqlalchemy
+
+from tests.leases.guest import ask, new_user, sessions_of, url_of
+from tests.support.databases import MariaDb, PgBouncer, Postgres
+from tests.support.distant import Distant
+from tests.support.waiting import PATIENCE_S, wait_until
+from zkcoord import AsyncSqlLock, SqlLock, close_connections
+from zkcoord.leases.backend import Place
+from zkcoord.leases.sql.locks import SqlBackend
+
+pytestmark = pytest.mark.system
+
+OWNER = "o" * 32
+
+
+@pytest.fixture(scope="module")
+def postgres(started):
+    return started(Postgres)
+
+
+@pytest.fixture(scope="module")
+def mysql(started):
+    return started(MariaDb)
+
+
+@pytest.fixture(params=["pymysql", "mysqldb", "aiomysql"])
+def driver(request):
+    pytest.importorskip({"mysqldb": "MySQLdb"}.get(request.param, request.param))
+    return request.param
+
+
+def with_own_table(url):
+    prefix = f"p{uuid.uuid4().hex[:8]}"
+    return f"{url}?zkcoord_prefix={prefix}", f"{prefix}_zkcoord_locks"
+
+
+def use(url, path):
+    with SqlLock(path, client=url, timeout=PATIENCE_S, lease=600) as grant:
+        return grant.token
+
+
+def cycle(backend, connection, path):
+    """As `use`, but on one connection and without deadlines, so that nothing is repeated."""
+    token = backend.take(connection, path, OWNER, 600.0, "{}", False)
+    assert backend.drop(connection, path, OWNER)
+    return token
+
+
+def count_round_trips(server, driver, user):
+    with Distant(server.port, 0.0) as proxy:
+        backend = SqlBackend(url := url_of(server, driver, user, proxy.port))
+        use(url, "/makes the table")
+        close_connections(PATIENCE_S)
+        with closing(backend.connect()) as connection:
+            for paths in range(10), range(20):  # the first ones prepare statements
+                before = proxy.counts().packets
+                for _ in paths:
+                    cycle(backend, connection, f"/{uuid.uuid4().hex}")
+            return (proxy.counts().packets - before) / len(paths)
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
+def test_new_path_takes_two_round_trips_on_postgres(postgres, driver):
+    assert 2 == count_round_trips(postgres, driver, "postgres")
+
+
+def test_new_path_takes_two_round_trips_on_mysql(mysql, driver):
+    assert 2 == count_round_trips(mysql, driver, "root")
+
+
+def test_token_of_a_new_row_is_stored_and_above_the_floor(mysql, driver):
+    url, table = with_own_table(url_of(mysql, driver, "root"))
+    floor = use(url, "/makes the table") + 3_600_000_000
+    ask(mysql, f"INSERT INTO {table} VALUES ('#floor', {floor}, '', 0, '', '', 0)")
+    assert floor + 1 == use(url, "/new")
+    assert [(floor + 1,)] == ask(mysql, f"SELECT token FROM {table} WHERE name = '/new'")
+
+
+def test_path_that_is_new_only_to_this_process_is_not_taken_twice(mysql, driver):
+    url, path = url_of(mysql, driver, "root"), f"/{uuid.uuid4().hex}"
+    with warnings.catch_warnings(record=True, action="always") as warned:
+        with SqlLock(path, client=mysql.connect, timeout=PATIENCE_S) as first:
+            assert SqlLock(path, client=url, owner="another").try_acquire() is None
+        assert use(url, path) > first.token
+    assert not [warning for warning in warned if "Duplicate" in str(warning.message)]
+
+
+def test_users_pymysql_gets_one_statement_at_a_time(mysql):
+    async def work(number):
+        async with AsyncSqlLock(f"/single/{number}", client=engine, timeout=PATIENCE_S):
+            return number
+
+    async def main():
+        return await asyncio.gather(*map(work, range(40)))
+
+    engine = sqlalchemy.create_engine(url_of(mysql, "pymysql", "root"))
+    assert list(range(40)) == asyncio.run(main())
+    with closing(SqlBackend(engine).connect()) as session:
+        assert not session.can_batch
+
+
+@pytest.mark.parametrize(("rows", "most"), [(0, 60), (1, 5), (5, 5)])
+@pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
+def test_burst_of_paths_reads_few_rows(postgres, driver, rows, most):
+    """The server plans while the table has so many rows. A plan that reads all of it would take 750 for each lock."""
+    user = new_user(postgres)
+    url, table = with_own_table(url_of(postgres, driver, user))
+    for number in range(6):
+        use(url, f"/{number}")
+    close_connections(PATIENCE_S)
+    ask(postgres, f"DELETE FROM {table} WHERE name >= '/{rows}'", f"VACUUM ANALYZE {table}")
+    ask(postgres, f"ALTER TABLE {table} SET (autovacuum_enabled = off)")
+
+    backend = SqlBackend(url)
+    with closing(backend.connect()) as connection:
+        for number in range(500):
+            cycle(backend, connection, f"/orders/{number}")
+    counts = (
+        f"SELECT n_tup_ins, seq_tup_read + idx_tup_fetch FROM pg_stat_user_tables WHERE relname = '{table}'"
+    )
+    wait_until(lambda: not sessions_of(postgres, user) and ask(postgres, counts)[0][0] > 500)
+    assert ask(postgres, counts)[0][1] < most * 500
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
+def test_nothing_stays_on_the_sessions_of_a_pooler(postgres, started, driver):
+    pooler = started(PgBouncer, postgres)
+    for number in range(12):
+        use(url_of(postgres, driver, "postgres", pooler.port), f"/pooled/{number}")
+    left = (
+        "SELECT name FROM pg_prepared_statements"
+        " UNION SELECT name FROM pg_settings WHERE name IN ('lock_timeout', 'random_page_cost') AND source = 'session'"
+    )
+    with pooler.connect() as a, pooler.connect() as b, pooler.connect() as c, pooler.connect() as d:
+        assert [[]] * 4 == [connection.execute(left).fetchall() for connection in (a, b, c, d)]
+
+
+def test_only_waiters_behind_the_second_may_rest(postgres):
+    backend, path = SqlBackend(url := url_of(postgres, "psycopg", "postgres")), f"/{uuid.uuid4().hex}"
+    with SqlLock(path, client=url, timeout=PATIENCE_S, lease=600), closing(backend.connect()) as connection:
+        wait = partial(
+            backend.take, connection, path, lease_s=600.0, data="{}", waits=True, place=Place(0, 600.0)
+        )
+        assert [False, False, True, True] == [wait(owner=letter * 32).may_rest for letter in "abcd"]
