@@ -39,11 +39,13 @@ class Diagnosis(Generic[C]):
         self._store = store
         self._probation = Probation()
         self._blocked = "", float("-inf")  # the cause, and when it was seen
+        self._is_silent = False  # whether the last step has ended without any answer
         self._logs_from: dict[str, float] = {}  # when each event may be logged again
 
     def note_success(self) -> None:
         """Note that a step has worked, so that the client's settings are right."""
         self._probation.is_over = True
+        self._is_silent = False
 
     def note_waking(self) -> None:
         """Note that the server is about to serve."""
@@ -54,6 +56,12 @@ class Diagnosis(Generic[C]):
         """Cause and remedy if the server has lately made a statement wait; else empty."""
         cause, seen = self._blocked
         return cause if clock.now() < seen + _BLOCKS_S else ""
+
+    @property
+    def obstacle(self) -> str:
+        """As `blocked`; or else the store's guess at why the server is silent, whatever the connection."""
+        guess = self._store.advice(Verdict.OUTAGE, None) if self._is_silent else ""
+        return self.blocked or (guess and f"if the server is up, {guess}")
 
     def note_blocked(self, cause: str) -> None:
         """Log why the server makes statements wait, and keep that for the errors that follow."""
@@ -69,6 +77,7 @@ class Diagnosis(Generic[C]):
             late = self.no_answer(connection)
             late.__cause__ = error
             return late
+        self._is_silent = isinstance(error, TimeoutError)
         verdict = self._store.classify(error)
         if verdict is Verdict.STARTING:
             self.note_waking()
@@ -86,9 +95,10 @@ class Diagnosis(Generic[C]):
 
     def no_answer(self, silent: C | None) -> Exception:
         """Return the error for a step that is out of time, perhaps on an unresponsive connection."""
+        self._is_silent = True
         if cause := self.blocked:
             return BlockedError(cause)
-        guess = "" if silent is None else self._store.advice(Verdict.BLOCKED, silent)
+        guess = self._store.advice(Verdict.OUTAGE, silent)
         return TimeoutError(
             f"no answer in time; if the server is up, {guess}" if guess else "no answer in time"
         )

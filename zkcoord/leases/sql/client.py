@@ -24,7 +24,7 @@ from zkcoord.leases.refusals import Verdict, rejected
 from zkcoord.leases.sql import django as sql_django
 from zkcoord.leases.sql import engines, errors, sources
 from zkcoord.leases.sql.destination import destination_of
-from zkcoord.leases.sql.session import DRIVERS, Session, why_blocked
+from zkcoord.leases.sql.session import DRIVERS, POSTGRES, WHEN_FULL, Session, why_blocked
 from zkcoord.leases.sql.session import kind_of as kind_of
 from zkcoord.leases.sql.session import next_row as next_row
 from zkcoord.leases.sql.tables import missing_rights, rights_at_login
@@ -37,6 +37,9 @@ _UNFENCED = (
     "the transaction uses the lock's database, but cannot see the lock's table, so it would also commit after the lock"
     " is lost: choose the schema in a connect or checkout listener, or keep the lock's schema in the search path"
 )
+
+_POOLER = "the pooler in front of it, such as pgbouncer, is probably full."
+_ANY_POOLER = "a pooler in front of it, such as pgbouncer, may be full."
 
 #: The prefix of each connection that has one.
 _prefixes: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
@@ -55,6 +58,12 @@ class SqlClient(Pooled[Any]):
 
     #: Where the last connection has led to; see `_address_of`.
     _address: object = None
+
+    #: As `Session.is_pooled` for the last connection; None before the first.
+    _is_pooled: bool | None = None
+
+    #: Whether PostgreSQL has accepted a login. A full pgbouncer does that, too, and then delays the first statement.
+    _has_logged_in = False
 
     _is_unfenced_reported = False
 
@@ -121,8 +130,10 @@ class SqlClient(Pooled[Any]):
         if connection is self._newest:
             raise ConfigError(sources.SHARED)
         self._newest, self._address = connection, _address_of(connection)
+        self._has_logged_in = kind_of(connection) in POSTGRES
         try:
             connection = _prepare(connection, self._stand_in)
+            self._is_pooled = isinstance(connection, Session) and connection.is_pooled
             connection.on_answer = do_nothing
             if self.prefix:
                 _prefixes[connection] = self.prefix
@@ -132,6 +143,8 @@ class SqlClient(Pooled[Any]):
             if type(error).__name__ == "ProgrammingError":
                 why = "client must return a new connection without an open transaction"
                 raise ConfigError(f"{why}: {error}") from error
+            if "query_wait_timeout" in str(error):
+                raise TimeoutError(f"query_wait_timeout: {_POOLER} {WHEN_FULL}") from error
             raise
         return connection
 
@@ -188,6 +201,10 @@ class SqlClient(Pooled[Any]):
         return errors.classify(error)
 
     def advice(self, verdict: Verdict, connection: Any) -> str:
+        if verdict is Verdict.OUTAGE:
+            if self._is_pooled or (self._is_pooled is None and self._has_logged_in):
+                return f"{_POOLER if self._is_pooled else _ANY_POOLER} {WHEN_FULL}"
+            return "" if connection is None else why_blocked(connection)
         if verdict is Verdict.BLOCKED:
             return why_blocked(connection)
         is_known = verdict is Verdict.NO_RIGHT and isinstance(connection, Session)

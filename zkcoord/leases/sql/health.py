@@ -8,7 +8,7 @@ from zkcoord.leases.health import Finding
 from zkcoord.leases.refusals import Verdict, describe
 from zkcoord.leases.sql.client import prefix_of
 from zkcoord.leases.sql.errors import classify, is_missing_table
-from zkcoord.leases.sql.session import Session
+from zkcoord.leases.sql.session import WHEN_FULL, Session
 from zkcoord.leases.sql.tables import TABLES, prefixed
 
 #: Each needs one right, and touches no row.
@@ -62,7 +62,8 @@ def _of_postgres(connection: Session) -> Iterator[Finding]:
         yield Finding(
             "note",
             "pooler",
-            "the connection goes through a pooler: locks are safe, but slower, and waiters poll instead of being woken",
+            "the connection goes through a pooler: locks are safe, but slower, and waiters poll instead of being woken."
+            f" It must never be full. {WHEN_FULL}",
         )
     else:
         yield Finding("ok", "pooler", "none: a release wakes the next waiter")
