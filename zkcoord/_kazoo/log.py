@@ -1,10 +1,12 @@
 """kazoo's DEBUG records contain whole requests with their credentials, so zkcoord drops those of its own clients."""
 
 import logging
+import sys
 from collections.abc import Callable
 from functools import partial
 
 from zkcoord._kazoo.tls import problem_of
+from zkcoord._runtime import signals
 from zkcoord._runtime.log import as_event
 
 
@@ -35,6 +37,7 @@ class KazooLog:
         if record.levelno < logging.INFO:
             return False
         if record.levelno >= logging.WARNING:
+            signals.hand_over(sys.exception())  # kazoo logs the errors that it swallows
             self.last_warning = record.getMessage()
             errors = [one for one in record.args or () if isinstance(one, BaseException)]
             self.tls_problem = problem_of(errors[0]) if errors and self._is_encrypted else ""

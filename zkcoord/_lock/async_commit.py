@@ -10,7 +10,7 @@ from zkcoord._lock.connections import check_idle
 from zkcoord._lock.fence import begin_under, fence
 from zkcoord._lock.grant_async import AsyncGrant
 from zkcoord._lock.lock_async import AsyncLock
-from zkcoord._runtime import clock
+from zkcoord._runtime import clock, signals
 from zkcoord.errors import ConfigError, GrantLostError
 
 #: How long a cancelled task waits for a commit that is under way, in seconds.
@@ -86,6 +86,7 @@ async def _transaction(grant: AsyncGrant, connection: Any) -> AsyncIterator[None
         try:
             await connection.rollback()
         except Exception as failure:
+            signals.pass_on(failure)
             error.add_note(f"rolling back failed as well: {failure!r}")
         raise
 

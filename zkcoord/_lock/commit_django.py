@@ -17,6 +17,7 @@ from zkcoord._lock.connections import has_snapshot
 from zkcoord._lock.fence import fence_all
 from zkcoord._lock.grant import Grant
 from zkcoord._lock.lock import Lock
+from zkcoord._runtime import signals
 from zkcoord._runtime.private_names import warn_missing
 from zkcoord.errors import ConfigError
 
@@ -186,6 +187,7 @@ class _Ending:
             else:
                 connection.rollback()
         except Exception as failure:
+            signals.pass_on(failure)
             error.add_note(f"rolling back failed as well: {failure!r}")
             connection.close()
 

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 from typing import Any, Protocol
 
+from zkcoord._runtime import signals
 from zkcoord.errors import ConfigError
 
 
@@ -62,7 +63,7 @@ def check_idle(connection: object) -> None:
 
 def has_used_file(connection: Any) -> bool:
     """Whether the transaction of a SQLite connection has read or written: only then is a checkpoint refused."""
-    with suppress(Exception):
+    with signals.ignoring_errors():
         connection.execute("PRAGMA wal_checkpoint").close()
         return False
     return True
@@ -101,6 +102,7 @@ def _is_begun_on_mysql(execute: Callable[[str], object]) -> bool:
     try:
         execute("SET TRANSACTION READ WRITE")  # refused in a transaction; otherwise, it changes nothing
     except Exception as error:
+        signals.pass_on(error)
         return 1568 in error.args
     return False
 

@@ -9,7 +9,7 @@ from functools import partial
 from itertools import count
 from typing import Any
 
-from zkcoord._runtime import clock, process
+from zkcoord._runtime import clock, process, signals
 from zkcoord._runtime.log import EventLog, get_logger
 from zkcoord._runtime.mutex import Mutex
 
@@ -60,7 +60,9 @@ class Callbacks:
                 is_counted = True  # |
             # Release the lock first: `start` waits for the new thread, on which a finalizer may call `run`.
             name = f"{self._name}-callback-{next(self._names)}"
-            is_started = process.start(threading.Thread(target=self._work, name=name, daemon=True))
+            is_started = process.start(
+                threading.Thread(target=signals.restarting, args=(self._work,), name=name, daemon=True)
+            )
         finally:
             if is_counted and not is_started:
                 self._uncount()
@@ -102,9 +104,12 @@ class Callbacks:
                 return
             try:
                 callback()
-            except BaseException:  # also SystemExit: if this thread ended, later callbacks might never run
-                with suppress(BaseException):  # from a logging handler
-                    log.exception("callback.failed", callback=repr(callback))
+            except (
+                BaseException
+            ) as error:  # also SystemExit: if this thread ended, later callbacks might never run
+                if not signals.hand_over(error):
+                    with suppress(BaseException):  # from a logging handler
+                        log.exception("callback.failed", callback=repr(callback))
             del callback  # do not keep its objects alive while this thread waits
             with self._lock:
                 self._under_way -= 1

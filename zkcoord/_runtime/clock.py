@@ -19,7 +19,7 @@ from types import BuiltinFunctionType
 from typing import TypeVar
 
 from zkcoord._platform import IS_WINDOWS, SIG_BLOCK, SIG_SETMASK, mask_signals, steady_clock
-from zkcoord._runtime import green
+from zkcoord._runtime import green, greenlets
 
 T = TypeVar("T")
 
@@ -87,7 +87,10 @@ def other_threads_cpu_s() -> float:
 def sleep(seconds: float) -> None:
     """Let the calling thread sleep."""
     if isinstance(time.sleep, BuiltinFunctionType) or green.is_on():
-        time.sleep(seconds)
+        try:
+            time.sleep(seconds)
+        finally:
+            greenlets.stop_if_inherited()
     else:  # A test has replaced `time.sleep`. With a mock, zkcoord's threads would spin or die.
         threading.Event().wait(seconds)
 
@@ -118,6 +121,9 @@ def get(queue: SimpleQueue[T], until: float | None) -> T:
             return queue.get(timeout=left_s) if _IS_TIMELY else _get_without_signals(queue, left_s)
         except Empty:
             continue
+        finally:
+            if greenlets.inherited:  # no call otherwise, in which Ctrl-C could drop the item
+                greenlets.stop_if_inherited()
 
 
 def _get_without_signals(queue: SimpleQueue[T], timeout_s: float) -> T:

@@ -23,6 +23,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, _GeneratorContextManager, suppress
 from typing import Any, ParamSpec, TypeVar
 
+from zkcoord._runtime import process
 from zkcoord.errors import ZkCoordError
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -120,4 +121,4 @@ class _Generated(_GeneratorContextManager[T]):
 
     def _end(self) -> None:
         if self.gen.gi_frame is not None:
-            threading.Thread(target=self.gen.close, daemon=True).start()
+            process.own(threading.Thread(target=self.gen.close, daemon=True)).start()

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, TypeVar, TypeVarTuple, Unpack
 
+from zkcoord._runtime import process, signals
 from zkcoord._runtime.busy_loops import give_way
 
 if TYPE_CHECKING:
@@ -93,9 +94,10 @@ async def off_loop(function: Callable[[], T]) -> T:
         try:
             done.set_result(function())
         except Exception as error:
+            signals.hand_over(error)
             done.set_exception(error)
 
-    threading.Thread(target=work, name="zkcoord-off-loop", daemon=True).start()
+    process.own(threading.Thread(target=work, name="zkcoord-off-loop", daemon=True)).start()
     give_way(asyncio.get_running_loop())
     return await asyncio.wrap_future(done)
 

@@ -1,7 +1,74 @@
-"""Tells an exception that a signal handler has raised from an error of the code that the handler has interrupted."""
+"""
+The rule for an exception that a signal handler raises: it always reaches the program.
+
+Python runs a handler in the middle of whatever the main thread does. Programs end that way, and task queues and servers
+enforce their time limits. So code that catches unknown errors, and does not raise them again, first calls `pass_on`:
+
+- In the program's own thread or greenlet, that raises the handler's exception again.
+- Under gevent, zkcoord's threads are greenlets of the main thread, so a handler may run in one of them. There, the
+  exception goes to the main greenlet, as it does from gevent's hub. zkcoord goes on as after any other failure, since
+  the program may catch it, and needs its locks released in any case.
+"""
 
 import signal
+import sys
+from collections.abc import Callable
 from functools import partial
+
+from zkcoord._runtime import greenlets
+
+
+def pass_on(error: BaseException) -> None:
+    """Let `error` reach the program if it comes from a signal handler."""
+    if not hand_over(error) and not greenlets.is_own() and is_from_handler(error):
+        raise error
+
+
+class ignoring_errors:
+    """Like ``suppress(Exception)``, with `pass_on`."""
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> bool:
+        if not isinstance(error, Exception):
+            return False
+        pass_on(error)
+        return True
+
+
+def hand_over(error: BaseException | None) -> bool:
+    """
+    The part of `pass_on` for zkcoord's own threads: it never raises. In a forked child, it stops a parent's greenlet.
+
+    Returns:
+        Whether the main greenlet gets, or has got, `error` or an exception in whose place that was raised.
+    """
+    greenlets.stop_if_inherited()
+    while error is not None and greenlets.is_own():
+        # Each exception is judged once, where it is seen first: `sys.exit` in a callback must not end the program.
+        if "zkcoord_is_handed_over" not in vars(error):
+            is_exit = isinstance(error, SystemExit) and not greenlets.is_in_user_code()
+            is_signal = is_exit or isinstance(error, KeyboardInterrupt) or is_from_handler(error)
+            vars(error)["zkcoord_is_handed_over"] = is_signal
+            if is_signal:
+                hub = sys.modules["gevent"].get_hub()
+                hub.loop.run_callback(hub.parent.throw, type(error), error, error.__traceback__)
+        if vars(error)["zkcoord_is_handed_over"]:
+            return True
+        error = error.__context__
+    return False
+
+
+def restarting(loop: Callable[[], object]) -> None:
+    """Run a loop of one of zkcoord's threads, and begin again if a signal handler's exception ends it."""
+    while True:
+        try:
+            loop()
+            return
+        except BaseException as error:
+            if not hand_over(error):
+                raise
 
 
 def is_from_handler(error: BaseException) -> bool:

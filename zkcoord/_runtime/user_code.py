@@ -27,6 +27,7 @@ from functools import partial
 from operator import attrgetter
 from typing import Any
 
+from zkcoord._runtime import greenlets, signals
 from zkcoord._runtime.log import as_event
 from zkcoord._runtime.private_names import warn_missing
 
@@ -59,6 +60,7 @@ class user_call:
         self._untouched: set[str] = set()  # the aliases of those connections that are in a transaction
 
     def __enter__(self) -> None:
+        greenlets.count_user_call(1)
         for connection in _open_connections():
             if connection.in_atomic_block or not connection.autocommit:
                 self._untouched.add(connection.alias)
@@ -67,7 +69,9 @@ class user_call:
             else:
                 _close(connection)
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, kind: object = None, error: BaseException | None = None, trace: object = None) -> None:
+        signals.hand_over(error)
+        greenlets.count_user_call(-1)
         for connection in _open_connections():
             if connection.alias not in self._untouched and not self._stays_open(connection):
                 _close(connection)
@@ -304,7 +308,8 @@ def _open_connections() -> list[Any]:
 def _is_usable(connection: Any) -> bool:
     try:
         return bool(connection.is_usable())
-    except Exception:  # Some third-party backends cannot check a connection.
+    except Exception as error:  # Some third-party backends cannot check a connection.
+        signals.pass_on(error)
         return not connection.errors_occurred
 
 
@@ -312,6 +317,7 @@ def _close(connection: Any) -> None:
     """Close a connection, or return it to Django's pool. An error must not change the result of the call."""
     try:
         connection.close()
-    except Exception:
+    except Exception as error:
+        signals.pass_on(error)
         event = as_event("django.close_failed", alias=connection.alias)
         log.warning("closing Django's connection %r has failed", connection.alias, exc_info=True, extra=event)

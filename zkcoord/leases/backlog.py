@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Callable, Hashable, Iterable
 from typing import Any, Protocol
 
-from zkcoord._runtime import clock
+from zkcoord._runtime import clock, signals
 from zkcoord._runtime.log import EventLog, get_logger
 from zkcoord.leases.backend import Lane, Priority
 
@@ -94,7 +94,8 @@ class Request:
         try:
             if self.callback is not None:
                 self.callback(answer)
-        except Exception:
+        except Exception as error:
+            signals.hand_over(error)
             log.exception("callback.failed", callback=repr(self.callback))
 
 

@@ -17,6 +17,7 @@ A store takes part through `Pooled.can_batch`. A connection's ``zkcoord_batch`` 
 from __future__ import annotations
 
 import math
+import sys
 import threading
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -24,7 +25,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from zkcoord._runtime import process
+from zkcoord._runtime import process, signals
 from zkcoord._runtime.loops import woken_together
 from zkcoord.leases.backlog import Request
 
@@ -99,6 +100,7 @@ class Batch:
         try:
             self._run_and_pass_turn(first)
         finally:
+            signals.hand_over(sys.exception())  # first: the interrupted batch may never end
             self._end.acquire()
             self._connection.zkcoord_batch = None
         if self.error is not None:
@@ -142,6 +144,7 @@ class Batch:
         try:
             answer = request.step(self._connection)
         except Exception as error:
+            signals.hand_over(error)
             self.unfinished.append(request)
             if self.error is None and not isinstance(error, RunAloneError):
                 self.error = error
@@ -160,6 +163,7 @@ class Batch:
         try:
             self._run_step(request)
         finally:
+            signals.hand_over(sys.exception())
             self._pass_turn()
 
     def _pass_turn(self) -> None:

@@ -17,7 +17,7 @@ from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any, Generic, TypeVar
 
-from zkcoord._runtime import clock
+from zkcoord._runtime import clock, signals
 from zkcoord._runtime.callbacks import Callbacks
 from zkcoord._runtime.mutex import Mutex
 from zkcoord.leases.backend import Lane, Pooled
@@ -249,7 +249,7 @@ class Connections(Generic[C]):
                 # Here, since the next step may begin before the aborted one has closed the idle connections.
                 use.is_silent, self._silent_at = True, now
             use.is_aborted = True
-            with suppress(Exception):  # it is closed already, or the driver hides its socket
+            with signals.ignoring_errors():  # it is closed already, or the driver hides its socket
                 self._store.abort(connection)
         return is_silent
 
@@ -273,5 +273,5 @@ def _end(
 
 def _close(close: Callable[[C], None], connections: list[tuple[C, float]]) -> None:
     while connections:
-        with suppress(Exception):  # it is already broken, or another thread has taken the last one
+        with signals.ignoring_errors():  # it is already broken, or another thread has taken the last one
             close(connections.pop()[0])

@@ -8,7 +8,7 @@ from contextlib import closing, suppress
 from itertools import count
 from typing import Any, NamedTuple, Protocol
 
-from zkcoord._runtime import clock
+from zkcoord._runtime import clock, greenlets, signals
 from zkcoord._runtime.callbacks import Callbacks, log_later
 from zkcoord._runtime.log import EventLog, get_logger
 from zkcoord._runtime.mutex import Mutex
@@ -128,7 +128,7 @@ class _Listener:
     def stop(self) -> None:
         self._needed_until = float("-inf")
         self.thread.close()
-        with self._closing, suppress(Exception):  # it is broken already
+        with self._closing, signals.ignoring_errors():  # it is broken already
             if self._connection is not None:
                 self._server.abort(self._connection)
 
@@ -139,13 +139,15 @@ class _Listener:
             self._connection = self._server.connect()
             self._pass_on()
         except Exception as error:
+            signals.hand_over(error)
             self._rest(_RETRY_S, describe(error))
         finally:
+            greenlets.stop_if_inherited()
             self.is_listening = False
             with self._closing:
                 connection, self._connection = self._connection, None
             if connection is not None:
-                with suppress(Exception):  # it is broken already
+                with signals.ignoring_errors():  # it is broken already
                     self._server.close(connection)
 
     def _pass_on(self) -> None:

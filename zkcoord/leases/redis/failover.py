@@ -14,7 +14,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from zkcoord._runtime import clock
+from zkcoord._runtime import clock, signals
 from zkcoord._runtime.callbacks import Callbacks
 from zkcoord.leases.redis.settings import Address
 
@@ -71,7 +71,7 @@ class MasterWatch:
                     answered.set()
 
     def _look_up(self, answered: threading.Event) -> None:
-        with suppress(Exception):  # no sentinel answers, or they find the master down
+        with signals.ignoring_errors():  # no sentinel answers, or they find the master down
             host, port = self._discover()
             self._master = host, port
         answered.set()

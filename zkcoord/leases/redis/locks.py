@@ -28,6 +28,7 @@ from functools import cache, lru_cache, partial
 from typing import Any, Generic, TypeVar
 
 from zkcoord._lock import identity
+from zkcoord._runtime import signals
 from zkcoord.leases.backend import (
     CHANNEL,
     LISTEN_S,
@@ -334,7 +335,7 @@ def _renew_in_cluster(cluster: Cluster, names: dict[str, str], lease_ms: int) ->
                     renewed.add(owners[tag])
 
     for tags in cluster.by_node(owners):
-        with suppress(Exception):  # these get steps of their own, which report the error
+        with signals.ignoring_errors():  # these get steps of their own, which report the error
             cluster.on_node(tags[0], partial(renew, tags))
     return renewed
 

@@ -15,6 +15,7 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from zkcoord._lock.connections import default_connection
+from zkcoord._runtime import greenlets, signals
 from zkcoord._runtime.log import EventLog, get_logger
 from zkcoord.errors import ConfigError
 from zkcoord.leases.backend import Lane, Pooled, describe, do_nothing
@@ -138,7 +139,8 @@ class SqlClient(Pooled[Any]):
             if self.prefix:
                 _prefixes[connection] = self.prefix
         except BaseException as error:
-            with suppress(Exception):
+            greenlets.stop_if_inherited()
+            with signals.ignoring_errors():
                 connection.close()
             if type(error).__name__ == "ProgrammingError":
                 why = "client must return a new connection without an open transaction"

@@ -15,11 +15,11 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from contextvars import ContextVar
 from functools import cache, partial
 from typing import Any
 
+from zkcoord._runtime import greenlets, signals
 from zkcoord._runtime.log import EventLog, get_logger
 from zkcoord._runtime.private_names import missing_error, warn_missing
 from zkcoord.errors import ConfigError
@@ -95,7 +95,8 @@ def from_engine(engine: Any) -> Any:
                 _check_in(engine, record)
         connection.commit()  # a listener may have begun a transaction
     except BaseException:
-        with suppress(Exception):
+        greenlets.stop_if_inherited()
+        with signals.ignoring_errors():
             connection.close()
         raise
     return connection
@@ -161,7 +162,8 @@ def _check_in(engine: Any, record: Any) -> None:
     for listener in _repeated(engine.pool.dispatch.checkin):
         try:
             listener(None, record)
-        except Exception:
+        except Exception as error:
+            signals.pass_on(error)
             _report_skipped(engine, listener, _NO_CONNECTION)
     record.dbapi_connection = connection
 

@@ -6,11 +6,11 @@ listings. Each write is one statement: a client that is paused inside a transact
 """
 
 from collections.abc import Collection, Mapping, Sequence
-from contextlib import suppress
 from typing import Any
 
 from zkcoord._lock import identity
 from zkcoord._lock.records import Stored
+from zkcoord._runtime import signals
 from zkcoord.leases.backend import LATER_WRITES, Listing, Writer, escape, unescape
 from zkcoord.leases.sql import listing
 from zkcoord.leases.sql.client import prefix_of
@@ -94,7 +94,7 @@ class SqlRecords:
             (found,) = self.read(connection, name, [next(iter(values))])
             return found is not None and (found.version == by.version or by.is_overtaken_by(found.version))
         if old:
-            with suppress(Exception):  # a later run will do it
+            with signals.ignoring_errors():  # a later run will do it
                 _run(connection, "remove", name, old, seen=0)
         return is_held
 

@@ -8,12 +8,12 @@ never get one that the user has, too, or that goes back to a pool. Such a connec
 import sys
 import weakref
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from functools import cache, partial
 from inspect import isawaitable
 from types import SimpleNamespace
 from typing import Any
 
+from zkcoord._runtime import signals
 from zkcoord._runtime.private_names import missing_error, warn_missing
 from zkcoord.errors import ConfigError
 from zkcoord.leases.sql.session import DRIVERS, kind_of
@@ -87,12 +87,13 @@ def own_connection(connect: Callable[[], Any], function: Any, source: object, ke
         return connection
     try:
         second = connect()
-    except Exception:  # so it does connect, and the server allows no second one for now
+    except Exception as error:  # so it does connect, and the server allows no second one for now
+        signals.pass_on(error)
         return connection
     if getattr(second, "driver_connection", second) is raw:
         raise ConfigError(SHARED)
     _checked[source] = key
-    with suppress(Exception):
+    with signals.ignoring_errors():
         second.close()
     return connection
 
@@ -124,7 +125,7 @@ def _loaded_class(module: str, name: str) -> Any:
 @cache
 def _psycopg_marks_connections() -> bool:
     """Whether a pool of psycopg still knows its connections by their attribute ``_pool``."""
-    with suppress(Exception):  # the pool has accepted the dummy, and fails to close it
+    with signals.ignoring_errors():  # the pool has accepted the dummy, and fails to close it
         pool = sys.modules["psycopg_pool"].ConnectionPool(name="zkcoord", open=False)
         try:
             pool.putconn(SimpleNamespace(_pool=pool))

@@ -1,10 +1,10 @@
 """zkcoord's tables: creates them, or lists the privileges that a restricted user needs."""
 
 import re
-from contextlib import suppress
 from functools import lru_cache
 from typing import Any
 
+from zkcoord._runtime import signals
 from zkcoord.leases.refusals import mark_untried
 from zkcoord.leases.sql.errors import code_of, is_duplicate_table
 from zkcoord.leases.sql.session import Session
@@ -64,7 +64,8 @@ def missing_rights(connection: Session, prefix: str) -> str:
     """Return all statements that the user of a connection needs from the administrator."""
     try:
         user, schema = _user_and_schema(connection, prefix)
-    except Exception:  # the connection has just broken
+    except Exception as error:  # the connection has just broken
+        signals.pass_on(error)
         return ""
     if not schema:
         return "No schema of the search_path exists"
@@ -124,7 +125,7 @@ def _user_and_schema(connection: Session, prefix: str) -> tuple[str, str]:
 
 def _hide_from_web(connection: Session, name: str) -> list[str]:
     """Return the statement, if one is needed, that keeps a table out of the API that PostgREST makes of a schema."""
-    with suppress(Exception):  # this server only speaks PostgreSQL's protocol
+    with signals.ignoring_errors():  # this server only speaks PostgreSQL's protocol
         ((roles,),) = connection.rows(_OF_WEB_API)
         if roles:
             return [f"REVOKE ALL ON {name} FROM {roles}"]

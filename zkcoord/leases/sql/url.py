@@ -6,6 +6,7 @@ from importlib.util import find_spec
 from typing import Any
 from urllib.parse import urlencode
 
+from zkcoord._runtime import signals
 from zkcoord.errors import ConfigError
 from zkcoord.leases.passwords import hide, passwords_in
 from zkcoord.leases.sql.engines import make_engine
@@ -88,6 +89,7 @@ def _new_engine(given: Any) -> Any:
             cure = "pip install sqlalchemy, or pass a function that returns a new connection"
         raise ConfigError(f"client is a URL, which needs the module {error.name}: {cure}") from error
     except Exception as error:
+        signals.pass_on(error)
         problem = hide(f"{type(error).__name__}: {error}", passwords_in(str(given)))
     raise ConfigError(f"{_UNUSABLE}: {problem}")  # not in the handler, whose error may have the password
 

@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Any, cast
 
 from zkcoord import AlreadyHeldError, Grant, NotHeldError
+from zkcoord._runtime import signals
 from zkcoord._runtime.checks import check_result
 from zkcoord._runtime.log import as_event
 from zkcoord._runtime.threads import current
@@ -90,6 +91,7 @@ class Call(Loop):
         try:
             value = self.invoke(grant, {name: one for name, one in given if name})
         except BaseException as error:
+            signals.hand_over(error)
             ending = stopped_by(error, grant, options, end_work(grant))
             if not (self.has_caller or grant.loss_reason):
                 ending = without_caller(ending)

@@ -10,6 +10,7 @@ from datetime import timedelta
 from typing import Any, cast
 
 from zkcoord import AlreadyHeldError, AsyncGrant, ConfigError, Grant, GrantLostError, NotHeldError
+from zkcoord._runtime import signals
 from zkcoord._runtime.checks import check_result, optional_seconds, seconds
 from zkcoord._runtime.log import as_event
 from zkcoord._runtime.tasks import ASYNC, current
@@ -182,6 +183,7 @@ class AsyncCall(AsyncLoop):
         try:
             value = await self.invoke(grant, {name: one for name, one in given if name})
         except BaseException as error:
+            signals.hand_over(error)
             ending = stopped_by(error, grant, options, end_work(grant))
             if not (self.has_caller or grant.loss_reason):
                 ending = without_caller(ending)

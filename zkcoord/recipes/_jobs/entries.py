@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 from zkcoord import AcquireTimeoutError, ZkCoordError
-from zkcoord._runtime import clock
+from zkcoord._runtime import clock, signals
 from zkcoord._runtime.threads import OneShotEvent
 from zkcoord.errors import explain
 from zkcoord.recipes._jobs.agenda import Due, latest_start, time_before
@@ -149,6 +149,7 @@ class Run:
                 entry.warn_too_late(slot)
                 return
             except (Exception, SystemExit) as error:
+                signals.hand_over(error)
                 if is_other_schedule(error, entry.job.path):
                     self.has_other_schedule = True
                     return

@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 from zkcoord import AcquireTimeoutError, ConnectionLostError, ZkCoordError
-from zkcoord._runtime import clock
+from zkcoord._runtime import clock, signals
 from zkcoord._runtime.tasks import OneShotEvent
 from zkcoord.errors import explain
 from zkcoord.recipes._jobs.agenda import Due, latest_start, time_before
@@ -152,6 +152,7 @@ class AsyncRun:
                 entry.warn_too_late(slot)
                 return
             except (Exception, SystemExit) as error:
+                signals.hand_over(error)
                 if is_other_schedule(error, entry.job.path):
                     self.has_other_schedule = True
                     return

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from contextvars import copy_context
 from typing import Any
 
-from zkcoord._runtime import clock
+from zkcoord._runtime import clock, process, signals
 from zkcoord._runtime.threads import OneShotEvent, current
 from zkcoord._runtime.user_code import hook_caller, user_call
 from zkcoord.recipes._jobs.hooks_async import ON_END_S as ON_END_S
@@ -28,6 +28,7 @@ def call_hook(hook: Callable[[SlotEnd], object], end: SlotEnd, limit_s: float) -
                 results.append(hook(end))
                 run_to_end(results[0], limit_s)
         except BaseException as error:  # also `sys.exit`, which would only end this thread
+            signals.hand_over(error)
             log_failure(end, error)
         is_over.set()
 
@@ -35,7 +36,7 @@ def call_hook(hook: Callable[[SlotEnd], object], end: SlotEnd, limit_s: float) -
         context = copy_context()
         context.run(hook_caller.set, current())
         name = f"zkcoord-on-end {end.path}"
-        threading.Thread(target=context.run, args=(call,), name=name, daemon=True).start()
+        process.own(threading.Thread(target=context.run, args=(call,), name=name, daemon=True)).start()
         if not is_over.wait_until(until):
             raise TimeoutError(f"it still runs after on_end_timeout={limit_s:g}")
     except (Exception, SystemExit) as error:

@@ -9,7 +9,7 @@ from contextvars import copy_context
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from zkcoord._runtime import clock
+from zkcoord._runtime import clock, process, signals
 from zkcoord._runtime.log import as_event
 from zkcoord._runtime.tasks import ASYNC, OneShotEvent, current
 from zkcoord._runtime.user_code import hook_caller, user_call, user_call_async
@@ -54,6 +54,7 @@ async def call_hook_async(hook: Callable[[SlotEnd], object], end: SlotEnd, limit
                 if not ASYNC:
                     run_to_end(results[0], limit_s)
         except BaseException as error:  # also `sys.exit`, which would only end this thread
+            signals.hand_over(error)
             log_failure(end, error)
         is_over.set()
 
@@ -65,7 +66,7 @@ async def call_hook_async(hook: Callable[[SlotEnd], object], end: SlotEnd, limit
             if not ASYNC:
                 context.run(hook_caller.set, current())
             name = f"zkcoord-on-end {end.path}"
-            threading.Thread(target=context.run, args=(call,), name=name, daemon=True).start()
+            process.own(threading.Thread(target=context.run, args=(call,), name=name, daemon=True)).start()
         if not await is_over.wait_until(until):
             raise TimeoutError(f"it still runs after on_end_timeout={limit_s:g}")
         if ASYNC and results and inspect.isawaitable(results[0]):

@@ -19,7 +19,7 @@ from itertools import count
 from typing import Any
 
 from zkcoord import ZkCoordError
-from zkcoord._runtime import clock
+from zkcoord._runtime import clock, signals
 from zkcoord._runtime.threads import OneShotEvent, current, spawn
 from zkcoord._runtime.user_code import hook_caller
 from zkcoord.errors import explain
@@ -157,6 +157,7 @@ class Timer:
         try:
             standing = state.keeper.poll(clock.wall() if state.is_known else self._began)
         except Exception as error:
+            signals.hand_over(error)
             self._post(self._on_poll_failed, start, error)
         else:
             self._post(self._on_polled, start, standing)

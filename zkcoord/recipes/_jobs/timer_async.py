@@ -18,7 +18,7 @@ from itertools import count
 from typing import Any
 
 from zkcoord import ZkCoordError
-from zkcoord._runtime import clock
+from zkcoord._runtime import clock, signals
 from zkcoord._runtime.blocks import end_task
 from zkcoord._runtime.tasks import ASYNC, OneShotEvent, current, spawn
 from zkcoord._runtime.user_code import hook_caller
@@ -183,6 +183,7 @@ class AsyncTimer:
         try:
             standing = await state.keeper.poll(clock.wall() if state.is_known else self._began)
         except Exception as error:
+            signals.hand_over(error)
             self._post(self._on_poll_failed, start, error)
         else:
             self._post(self._on_polled, start, standing)

@@ -1,0 +1,169 @@
+"""Under the real gevent, zkcoord's threads are greenlets: they stop in a forked child, and swallow no signal."""
+
+import pytest
+
+from tests.leases.sites.conftest import hosts_of  # noqa: F401
+
+pytestmark = pytest.mark.servers("embedded")
+
+HEAD = """
+import gevent.monkey; gevent.monkey.patch_all()
+import gevent, inspect, logging, os, signal, sys, threading, time
+import zkcoord
+from zkcoord import recipes
+logging.disable()
+client = os.environ["STORE"]
+if client == "borrowed":
+    from kazoo.client import KazooClient
+    client = KazooClient(HOSTS)
+    client.start()
+elif client == "zookeeper":
+    client = zkcoord.Coordinator(HOSTS)
+
+def under_lock(name, function, timeout=30):
+    return zkcoord.locked(f"{ROOT}/{name}", client=client, timeout=timeout)(function)()
+"""
+
+
+@pytest.fixture
+def store(request, hosts_of):  # noqa: F811
+    return request.param if request.param in ("zookeeper", "borrowed") else hosts_of(request.param)
+
+
+#: Forks while a job runs, and while functions on our greenlets wait for locks. The child reports each function of
+#: zkcoord, kazoo or a driver that could use a connection, and each step of the job.
+FORK = """
+parent, may_end, is_working = os.getpid(), threading.Event(), threading.Event()
+
+@recipes.once(f"{ROOT}/job", slot="1s", client=client)
+def job():
+    try:
+        while not may_end.is_set() and os.getpid() == parent:
+            is_working.set()
+            time.sleep(0.001)
+    finally:
+        if os.getpid() != parent:
+            print("the job has gone on in a child", flush=True)
+
+USES = {"send", "sendall", "recv", "recv_into", "connect", "shutdown", "execute", "finish"}
+
+def spy(frame, event, function):
+    name = function.__name__ if event == "c_call" else frame.f_code.co_name
+    is_closed = event == "call" and frame.f_code.co_flags & inspect.CO_GENERATOR
+    if event in ("call", "c_call") and name in USES and not is_closed:
+        print("a child has called", name, flush=True)
+
+def fork():
+    if not (pid := os.fork()):
+        sys.setprofile(spy)
+        time.sleep(0.3)
+        os._exit(0)
+    os.waitpid(pid, 0)
+
+def hold_and_fork():
+    for _ in range(4):
+        for name in ("held", *(f"free-{n}" for n in range(8))):
+            threads.spawn(use, name)
+        for _ in range(3):
+            gevent.sleep(0.0005)
+        fork()
+
+def use(name):
+    with user_call():
+        under_lock(name, lambda: None)
+        ended.release()
+
+from zkcoord._runtime import threads
+from zkcoord._runtime.user_code import user_call
+ended = threading.Semaphore(0)
+with recipes.Scheduler(job):
+    is_working.wait()
+    under_lock("held", hold_and_fork)
+    print(all(ended.acquire(timeout=30) for _ in range(36)))
+    may_end.set()
+"""
+
+
+@pytest.mark.parametrize("store", ["zookeeper", "borrowed", "redis", "postgres", "sqlite"], indirect=True)
+def test_a_forked_child_runs_none_of_its_parents_greenlets(run_script, store):
+    assert "True\n" == run_script(HEAD + FORK, STORE=store)
+
+
+#: Sends itself a signal within one function call after the other, on any greenlet that is not the program's.
+SIGNALS = """
+class TimeLimit(Exception):
+    pass
+
+kind = {"exit": SystemExit, "limit": TimeLimit}[os.environ["KIND"]]
+def handler(*_):
+    raise kind()
+signal.signal(signal.SIGUSR1, handler)
+
+LIBRARIES = "zkcoord", "kazoo", "redis", "psycopg"
+
+def strike(frame, event, _):
+    global left
+    # Before `_run_own`, the greenlet is still starting in `threading`.
+    is_ours = frame.f_globals.get("__name__", "").startswith(LIBRARIES) and frame.f_code.co_name != "_run_own"
+    if event == "call" and is_ours and gevent.getcurrent() not in programs:
+        left -= 1
+        if not left:
+            places.append(f"{frame.f_code.co_filename}:{frame.f_code.co_name}")
+            signal.raise_signal(signal.SIGUSR1)
+
+def use(name):
+    try:
+        under_lock(name, lambda: gevent.sleep(0.001), timeout=1)
+    except zkcoord.ZkCoordError:
+        pass
+
+under_lock("first", lambda: None)
+places, arrived = [], []
+for number in range(1, int(os.environ["CALLS"]), int(os.environ["STEP"])):
+    users = [gevent.spawn(use, f"{number}-{n % 3}") for n in range(4)]
+    left, programs = number, {gevent.getcurrent(), gevent.get_hub(), *users}
+    try:
+        sys.setprofile(strike)
+        gevent.joinall(users)
+        sys.setprofile(None)
+        gevent.sleep(0.001)
+    except kind:
+        arrived.append(places[-1])
+        gevent.joinall(users)
+    if len(arrived) != len(places):
+        print("lost in", places.pop())
+print(len(places) > 5, under_lock("last", lambda: "works"))
+"""
+
+
+@pytest.mark.parametrize("kind", ["exit", "limit"])
+@pytest.mark.parametrize("store", ["zookeeper", "redis", "postgres"], indirect=True)
+def test_a_handlers_exception_reaches_the_program_from_any_greenlet(run_script, store, kind):
+    assert "True works\n" == run_script(HEAD + SIGNALS, STORE=store, KIND=kind, CALLS="300", STEP="13")
+
+
+CALLBACKS = """
+def leave(*_):
+    ran.set()
+    sys.exit(3)
+
+def interrupted(*_):
+    signal.raise_signal(signal.SIGUSR1)
+
+signal.signal(signal.SIGUSR1, lambda *_: 1 / 0)
+for callback in (leave, interrupted):
+    ran, lock = threading.Event(), zkcoord.ZkLock(f"{ROOT}/{callback.__name__}", client=client)
+    try:
+        grant = lock.acquire()
+        grant.on_lost(callback)
+        lock.break_holder(grant.token)
+        ran.wait(30)
+        gevent.sleep(0.01)
+        print("goes on")
+    except ZeroDivisionError:
+        print("interrupted")
+"""
+
+
+def test_only_a_handlers_exception_leaves_a_callback(run_script):
+    assert "goes on\ninterrupted\n" == run_script(HEAD + CALLBACKS, STORE="zookeeper")
