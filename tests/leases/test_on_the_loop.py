@@ -217,6 +217,7 @@ def test_answers_that_come_byte_by_byte_block_nothing(run):
         assert wire.open(loop, lambda: None)
         for number in range(len(answers)):
             wire.send(Echo(), number)
+        wire.flush()
         found = []
         for byte in b"".join(answers):
             far.send(bytes([byte]))
@@ -314,14 +315,15 @@ def test_loop_that_is_closed_with_a_request_under_way_leaves_nothing(link, admin
     wait_until(lambda: len(os.listdir("/dev/fd")) < before)
 
 
-def test_blocked_loop_keeps_no_connection_and_loses_no_answer(server, admin, run, sent):
+def test_blocked_loop_keeps_no_connection_and_holds_back_no_request(server, admin, run, sent):
     async def main():
-        task = asyncio.create_task(client.lock("/a").acquire())
+        tasks = [asyncio.create_task(client.lock(path).acquire()) for path in ("/a", "/b")]
         await asyncio.sleep(0)
-        assert ["/a"] == sent
+        assert ["/a", "/b"] == sent
         assert close_connections(PATIENCE_S)
+        assert {"/a", "/b"} == held(admin)
         wait_until(lambda: not client.connections(admin))
-        assert await (await task).release()
+        assert all([await (await task).release() for task in tasks])
 
     client = Client(server.port)
     run(main())

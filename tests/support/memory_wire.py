@@ -29,6 +29,9 @@ class MemoryWire:
         if len(self._questions) == 1:
             threading.Thread(target=self._carry, name="test-wire", daemon=True).start()
 
+    def flush(self):
+        assert self._is_open
+
     def _carry(self):
         while self._questions:
             question, tag = self._questions[0]

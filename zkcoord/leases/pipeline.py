@@ -4,8 +4,8 @@
 The loop borrows a free connection of the pool, and gives it back as soon as no answer is missing. So it never connects,
 and owns nothing that would have to be closed: the limit of connections, idle ones and forks stay the pool's business.
 
-* **A request is sent at once, or not at all.** If no connection is free, another loop has borrowed one, or answers are
-  slow to come, the request goes to the pool's threads.
+* **A request leaves before its task runs again**, so never after its caller has given up. If no connection is free,
+  another loop has borrowed one, or answers are slow to come, the request goes to the pool's threads.
 * **Answers belong to requests, not to tasks.** They come in order, and each one goes on with its step, even if that
   step's task was cancelled. The step then frees what it was granted, as it does on a thread.
 * **Any error ends the loan and closes the connection.** The pool's threads repeat the unanswered steps, and so only
@@ -33,6 +33,10 @@ if TYPE_CHECKING:
 
 #: Most requests without an answer. They fit into a socket's buffer, so sending never has to wait.
 MOST_UNANSWERED = 64
+
+#: While answers are missing, up to so many requests of one iteration of the loop share a system call. With more, the
+#: server would be idle while the loop works, and then the loop while the server works.
+_MOST_UNSENT = 8
 
 #: After so many seconds without an answer, the connection gets no more requests: it may be dead.
 _DOUBT_S = 0.25
@@ -67,17 +71,19 @@ class _Loan(Generic[C]):
 
     Attributes:
         unanswered: the oldest first.
+        unsent: how many new steps wait for `Wire.flush`.
         heard_at: when it began, or last got an answer.
         is_torn: set while the connection is being used, so that it stays set after any exception, even Ctrl-C.
     """
 
     wire: Wire | None = None
+    unsent = 0
     is_torn = False
 
     def __init__(self, loop: AbstractEventLoop, lender: Lender, era: int) -> None:
         self.loop = loop
         self.lender = lender
-        self.use = Use[C](Lane.CALLERS, float("inf"))
+        self.use: Use[C] = Use(Lane.CALLERS, float("inf"))
         self.use.era = era
         self.unanswered: deque[Sent] = deque()
         self.heard_at = clock.now()
@@ -143,12 +149,10 @@ class Pipeline(Generic[C]):
                 self._end(loan)
                 return
             assert loan.wire is not None
-            if new is not None:
-                self._go_on(loan, loan.wire, new, None)
-            while new is None and loan.unanswered and (received := loan.wire.receive()) is not None:
-                loan.heard_at = now = clock.now()
-                loan.lender.note_answer(now)
-                self._go_on(loan, loan.wire, *received)
+            if new is None:
+                self._read(loan, loan.wire)
+            else:
+                self._begin(loan, loan.wire, new)
             if loan.unanswered:
                 loan.use.deadline = loan.unanswered[0].deadline
             loan.is_torn = False
@@ -164,6 +168,25 @@ class Pipeline(Generic[C]):
         self._connections.running[loan.use] = None
         loan.wire = self._store.wire(self._connections.take_free(loan.use))
         return loan.wire is not None and loan.wire.open(loan.loop, self.receive)
+
+    def _begin(self, loan: _Loan[C], wire: Wire, new: Sent) -> None:
+        """Send a step's first question: now, or with others before the loop runs its task again."""
+        self._go_on(loan, wire, new, None)
+        loan.unsent += 1
+        if len(loan.unanswered) == 1 or loan.unsent >= _MOST_UNSENT:
+            loan.unsent = 0
+            wire.flush()
+        elif loan.unsent == 1:
+            loan.loop.call_soon(self.receive)
+
+    def _read(self, loan: _Loan[C], wire: Wire) -> None:
+        """Pass on the answers that have arrived, and send what waits."""
+        while loan.unanswered and (received := wire.receive()) is not None:
+            loan.heard_at = now = clock.now()
+            loan.lender.note_answer(now)
+            self._go_on(loan, wire, *received)
+        loan.unsent = 0
+        wire.flush()
 
     def _go_on(self, loan: _Loan[C], wire: Wire, sent: Sent, answer: object) -> None:
         """Give a step an answer, and send its next question or hand over its result."""

@@ -57,6 +57,7 @@ class RedisWire:
         self._socket: socket.socket = connection._sock
         self._timeout_s = self._socket.gettimeout()
         self._calls: deque[tuple[Call, object]] = deque()
+        self._unsent: list[bytes] = []
 
     def open(self, loop: AbstractEventLoop, on_readable: Callable[[], None]) -> bool:
         reader = _readers.get(self._socket)
@@ -75,11 +76,15 @@ class RedisWire:
         self._send(self._call_of(question), tag, "EVALSHA")
 
     def _send(self, call: Call, tag: object, command: str) -> None:
-        connection = self._connection
-        if (watch := getattr(connection, "zkcoord_watch", None)) is not None:
-            watch.check(connection)
         self._calls.append((call, tag))
-        connection.send_packed_command([call.packed(connection, command)], check_health=False)
+        self._unsent.append(call.packed(self._connection, command))
+
+    def flush(self) -> None:
+        connection, unsent, self._unsent = self._connection, self._unsent, []
+        if unsent:
+            if (watch := getattr(connection, "zkcoord_watch", None)) is not None:
+                watch.check(connection)
+            connection.send_packed_command([b"".join(unsent)], check_health=False)
 
     def receive(self) -> tuple[object, object] | None:
         from redis import exceptions
