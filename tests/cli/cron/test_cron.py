@@ -1,5 +1,6 @@
 """`zkcoord cron` as a process. Its jobs have missed their last New Year, so they run at once, and only once."""
 
+import json
 import os
 import select
 import shlex
@@ -7,6 +8,7 @@ import signal
 import subprocess
 import time
 from contextlib import ExitStack
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
@@ -29,10 +31,11 @@ class Hosts:
     def write(self, *jobs, top=""):
         """Each job is a command, or a pair of options and a command. Their names are numbers."""
         text = f"CRON_TZ=UTC\n{top}\n"
+        new_year_before_last = datetime(datetime.now(UTC).year - 1, 1, 1, tzinfo=UTC).timestamp()
         for number, job in enumerate(jobs):
             options, command = ("", job) if isinstance(job, str) else job
             text += f"# job: {self.path}/{number} {options}\n@yearly cd {self.folder}; {command}\n"
-            self.job(number).announce(planned_slot("CRON_TZ=UTC @yearly", time.time() - 800 * 86_400))
+            self.job(number).announce(planned_slot("CRON_TZ=UTC @yearly", new_year_before_last))
         (self.folder / "crontab").write_text(text, "utf-8")
 
     def start(self, *options, **more):
@@ -88,6 +91,56 @@ def test_command_that_would_wait_for_the_lock_of_its_own_job_is_refused(cron):
     cron.write(f"{inner}; echo $? > code")
     cron.start()
     assert ["64"] == wait_until(lambda: cron.lines("code"))
+
+
+def json_lines(text):
+    lines = [json.loads(line) for line in text.splitlines()]
+    assert all(["time", "level", "event", "job", "slot"] == [*line][:5] for line in lines), text
+    assert all(datetime.fromisoformat(line.pop("time")).tzinfo is UTC for line in lines)
+    return lines
+
+
+def test_json_log_has_an_object_for_each_line_and_output_stays_a_string(cron):
+    command = """echo '{"a": 1}'; printf '\\377 7' >&2; exit $((2 - ZKCOORD_ATTEMPT))"""
+    cron.write(("--retry-delay 0", command), top="MAILTO=ops")
+    process = cron.start("--log-format", "json")
+    wait_until(lambda: ["failed", "done"] == cron.states())
+    _, out, err = cron.end(process)
+    run = {"job": "/0", "slot": cron.job(0).read(Deadline(30)).runs[0].slot}
+    output = {"level": "info", "event": "job.output", **run}
+    assert [{**output, "stream": "stdout", "text": '{"a": 1}'}] * 2 == json_lines(out)
+    lines = json_lines(err)
+    assert [{**output, "stream": "stderr", "text": "\\xff 7"}] * 2 == [
+        one for one in lines if "stream" in one
+    ]
+    assert [
+        ("warning", "cron.warning", None),
+        ("info", "cron.started", None),
+        ("info", "job.started", run["slot"]),
+        ("error", "job.attempt_failed", run["slot"]),
+        ("info", "job.started", run["slot"]),
+        ("info", "job.done", run["slot"]),
+    ] == [(one["level"], one["event"], one["slot"]) for one in lines if not {"stream", "signal"} & set(one)]
+
+
+@pytest.mark.timing
+def test_json_log_has_the_warnings_of_the_library(cron, proxy):
+    cron.write(WAITS)
+    cron.hosts = proxy.hosts
+    process = cron.start("--log-format", "json", "--session-timeout", "2")
+    assert "begun" == json_lines(process.stdout.readline())[0]["text"]
+    proxy.cut()
+    assert any(json_lines(line)[0]["event"] == "grant.lost" for line in process.stderr)
+
+
+@pytest.mark.parametrize("content", ["@daily unnamed", ""])
+def test_json_log_has_the_errors_of_the_file(cron, content):
+    (cron.folder / "crontab").write_text(content)
+    code, _, err = cli.finish(cron.start("--log-format", "json"))
+    assert (64, [("error", "cron.invalid")]) == (
+        code,
+        [(one["level"], one["event"]) for one in json_lines(err)],
+    )
 
 
 def test_command_gets_the_bytes_of_the_file_in_any_locale(cron):

@@ -1,10 +1,17 @@
 """Messages for the user. Needs neither click nor rich, since it also says that they are missing."""
 
 import sys
+from collections.abc import Callable
 from contextlib import suppress
 
+#: Gets the text and fields of each message instead of stderr, under ``zkcoord cron --log-format json``.
+structured: Callable[..., None] | None = None
 
-def say(text: str) -> None:
-    """Print a line to stderr. Write errors, such as a full disk or a closed pipe, are ignored."""
+
+def say(text: str, **fields: object) -> None:
+    """Print a line to stderr, and ignore write errors, such as a full disk. `fields` are only for a structured log."""
+    if structured is not None:
+        structured(text, **fields)
+        return
     with suppress(OSError):
         print(f"zkcoord: {text}\n", end="", file=sys.stderr, flush=True)  # one write: other threads log

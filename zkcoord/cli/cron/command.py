@@ -3,7 +3,7 @@
 import os
 import signal
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from datetime import datetime
@@ -63,9 +63,18 @@ _ENDING_S = 0.05
     is_flag=True,
     help="Give each job this option: at the first signal, its running command may finish, and gets no signal.",
 )
+@click.option(
+    "--log-format",
+    type=click.Choice(["text", "json"]),
+    default="text",
+    show_default=True,
+    help="With json, each message and each line of a command's output is one JSON object.",
+)
 @connection_options
 @click.pass_obj
-def cron(settings: Settings, /, file: str, check: bool, convert: str | None, **defaults: Any) -> int:
+def cron(
+    settings: Settings, /, file: str, check: bool, convert: str | None, log_format: str, **defaults: Any
+) -> int:
     """
     Run the crontab FILE. Start this command on every host: each run happens on one of them.
 
@@ -91,6 +100,23 @@ def cron(settings: Settings, /, file: str, check: bool, convert: str | None, **d
     \b
     Exit code: 0 after a signal, 64 if FILE has an invalid line.
     """
+    if log_format == "text":
+        return _cron(settings, file, check, convert, defaults, None)
+    from zkcoord.cli.cron.json_log import JsonLog  # imports structlog
+
+    log = JsonLog()
+    with log.installed():
+        return _cron(settings, file, check, convert, defaults, log.render)
+
+
+def _cron(
+    settings: Settings,
+    file: str,
+    check: bool,
+    convert: str | None,
+    defaults: dict[str, Any],
+    render: Callable[..., bytes] | None,
+) -> int:
     if convert is not None:
         if check:
             raise click.UsageError(
@@ -114,9 +140,13 @@ def cron(settings: Settings, /, file: str, check: bool, convert: str | None, **d
         launcher = stack.enter_context(Launcher())
         mailbox = stack.enter_context(Mailbox(ENDING | USER_DEFINED))
         _allow_all_descriptors()
-        say_later(f"running {file}: {len(jobs)} job{'s' * (len(jobs) != 1)}")
+        say_later(
+            f"running {file}: {len(jobs)} job{'s' * (len(jobs) != 1)}", level="info", event="cron.started"
+        )
         lets_finish = any(order.plan.let_finish for _, orders, _ in jobs for order in orders.values())
-        return _serve([CronEntry(*one, launcher) for one in jobs], mailbox, launcher, lets_finish=lets_finish)
+        return _serve(
+            [CronEntry(*one, launcher, render) for one in jobs], mailbox, launcher, lets_finish=lets_finish
+        )
 
 
 def _convert(file: str, prefix: str, settings: Settings) -> int:
@@ -160,7 +190,10 @@ def _checked(
         except ConfigError as error:
             found.problems.append((job.number, str(error)))
     for number, text in sorted([*found.problems, *((at, f"warning: {text}") for at, text in found.warnings)]):
-        say(f"{file}, line {number}: {text}")
+        level, event = (
+            ("warning", "cron.warning") if text.startswith("warning: ") else ("error", "cron.invalid")
+        )
+        say(f"{file}, line {number}: {text}", level=level, event=event, line=number)
     if found.problems:
         raise click.exceptions.Exit(exit_codes.USAGE)
     if not jobs:
@@ -233,11 +266,12 @@ def _serve(entries: list[CronEntry], mailbox: Mailbox, launcher: Launcher, *, le
         watched = [launcher.socket] if code is None else []
         numbers, has_died = mailbox.wait(clock.HEED_S if code is None else _ENDING_S, *watched)
         for number in numbers:
-            say_later(
-                _announcement(signal.Signals(number), is_ending=code is not None, lets_finish=lets_finish)
-            )
+            text = _announcement(signal.Signals(number), is_ending=code is not None, lets_finish=lets_finish)
+            say_later(text, level="info", event="cron.signal", signal=signal.Signals(number).name)
         if has_died:
-            say_later("the process that starts the commands has exited unexpectedly: exiting too")
+            say_later(
+                "the process that starts the commands has exited unexpectedly: exiting too", level="error"
+            )
             code, numbers = exit_codes.INTERNAL, [signal.SIGTERM]
         if ENDING.intersection(numbers):
             code = code or exit_codes.OK

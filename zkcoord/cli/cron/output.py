@@ -5,7 +5,7 @@ import re
 import select
 import threading
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 
 from zkcoord.cli.run.loop import say_later
@@ -29,10 +29,18 @@ class _Stream:
 
 
 class NamedOutput:
-    """Has the methods of `HeldOutput` that a `SlotRun` calls, but holds nothing back."""
+    """
+    Has the methods of `HeldOutput` that a `SlotRun` calls, but holds nothing back.
 
-    def __init__(self, name: str) -> None:
+    `render` makes a line of a structured log from a text and its fields. Without it, each line gets the job's name.
+    """
+
+    def __init__(
+        self, name: str, slot: str | None = None, render: Callable[..., bytes] | None = None
+    ) -> None:
         self._name = name
+        self._fields = {"job": name, "slot": slot}
+        self._render = render
         self._prefix = f"{name}: ".encode(errors="backslashreplace")
         self._streams: dict[int, _Stream] = {}  # those that are open, by their reader
         self._errors: deque[bytes] = deque(maxlen=KEPT_LINES)
@@ -69,9 +77,9 @@ class NamedOutput:
         """Forget the last lines, before another attempt."""
         self._errors.clear()
 
-    def say(self, text: str) -> None:
+    def say(self, text: str, **fields: object) -> None:
         is_named = re.search(rf"(?<![\w/]){re.escape(self._name)}(?![\w.-])", text)
-        say_later(text if is_named else f"{self._name}: {text}")
+        say_later(text if is_named else f"{self._name}: {text}", **self._fields, **fields)
 
     def silence(self) -> None:
         """Do nothing: all has been shown."""
@@ -102,11 +110,18 @@ class NamedOutput:
         if stream.number == 2:
             self._errors.extend(lines)
         if lines:  # A job that prints nothing must not wait for a stalled reader.
-            _write(stream.number, b"".join(self._prefix + line + b"\n" for line in lines))
+            write(stream.number, b"".join(self._labeled(stream, line) for line in lines))
         return is_open
 
+    def _labeled(self, stream: _Stream, line: bytes) -> bytes:
+        if self._render is None:
+            return self._prefix + line + b"\n"
+        text, name = line.decode(errors="backslashreplace"), "stdout" if stream.number == 1 else "stderr"
+        return self._render(text, level="info", event="job.output", **self._fields, stream=name)
 
-def _write(descriptor: int, data: bytes) -> None:
+
+def write(descriptor: int, data: bytes) -> None:
+    """Write whole lines to stdout or stderr."""
     with suppress(OSError):  # The reader has gone, or the disk is full: the job goes on.
         file = os.fstat(descriptor)
         with _writing.setdefault((file.st_dev, file.st_ino), threading.Lock()):

@@ -74,7 +74,8 @@ class _Run(SlotRun):
 
     def work(self, grant: Grant, turn: Turn) -> Ending:
         name, began = self.slot.name, clock.now()
-        self._note(f"{name} begins" if turn.number == 1 else f"attempt {turn.number} at {name} begins")
+        text = f"{name} begins" if turn.number == 1 else f"attempt {turn.number} at {name} begins"
+        self._note(text, event="job.started", attempt=turn.number)
         ending = super().work(grant, turn)
         self._ended = turn.number, ending.code, clock.now() - began
         return ending
@@ -88,17 +89,23 @@ class _Run(SlotRun):
         self.output.flush()
         if self._ended is not None:
             name, (number, code, took_s), self._ended = self.slot.name, self._ended, None
+            fields = {"attempt": number, "exit_code": code, "seconds": round(took_s, 3)}
             if code:
                 self.output.say(
-                    f"attempt {number} of {self.options.attempts} at {name} failed with exit code {code}"
+                    f"attempt {number} of {self.options.attempts} at {name} failed with exit code {code}",
+                    level="error",
+                    event="job.attempt_failed",
+                    **fields,
                 )
             elif self.was_signaled:  # it may have finished its work, or only tidied up
                 self.output.say(
                     f"{name} counts as done after {took_s:.1f} s, since the command has exited with 0 after the"
-                    " signal: if it stops early, it must exit with another code for another host to take over"
+                    " signal: if it stops early, it must exit with another code for another host to take over",
+                    event="job.done",
+                    **fields,
                 )
             else:
-                self._note(f"{name} is done after {took_s:.1f} s")
+                self._note(f"{name} is done after {took_s:.1f} s", event="job.done", **fields)
 
     def on_end(self, result: Result) -> None:
         self.report()
@@ -109,20 +116,28 @@ class _Run(SlotRun):
             with self.output.ends() as self.hook_streams:
                 super().on_end(result)
 
-    def _note(self, text: str) -> None:
+    def _note(self, text: str, **fields: object) -> None:
         if not self.holding.plan.quiet:
-            self.output.say(text)
+            self.output.say(text, level="info", **fields)
 
 
 class CronEntry(Entry):
-    """A job of a crontab. `orders` are by the numbers of its lines."""
+    """A job of a crontab. `orders` are by the numbers of its lines. `render` is for `NamedOutput`."""
 
-    def __init__(self, job: CronJob, orders: dict[int, Order], access: Access, launcher: Launcher) -> None:
+    def __init__(
+        self,
+        job: CronJob,
+        orders: dict[int, Order],
+        access: Access,
+        launcher: Launcher,
+        render: Callable[..., bytes] | None,
+    ) -> None:
         schedule = job.schedule
         table = timetable_of(schedule)
         assert table is not None, "the crontab was checked"
         super().__init__(Job(job.path, access.client), schedule, table, orders[job.lines[0].number].catch_up)
         self._lines, self._orders, self._access, self._launcher = job, orders, access, launcher
+        self._render = render
         self._mailbox: RunMailbox | None = None
         self.can_run_any_slot = all(
             (line.command, line.variables) == (job.lines[0].command, job.lines[0].variables)
@@ -135,7 +150,8 @@ class CronEntry(Entry):
             mailbox.post(number)
 
     def take_part(self, slot: Slot, admit: Callable[[Loop], None]) -> None:
-        order, output = self._orders[self._lines.line_at(slot.due).number], NamedOutput(self.job.path)
+        order = self._orders[self._lines.line_at(slot.due).number]
+        output = NamedOutput(self.job.path, slot.name, self._render)
         with closing(RunMailbox()) as self._mailbox, LaunchedLink(self._launcher, output) as supervisor:
             holding = Holding(order.plan, self._access, self._mailbox, order.settings.timeout, say=output.say)
             run = _Run(holding, supervisor, order.argv, slot, order.options, output)
@@ -156,4 +172,5 @@ class CronEntry(Entry):
         if isinstance(cause, OSError):  # such as no descriptor left
             details = str(cause)
         if level >= logging.WARNING:
-            say_later(f"{self.job.path}: {text}{': ' if details else ''}{details}")
+            fields |= {"level": logging.getLevelName(level).lower(), "event": event, "job": self.job.path}
+            say_later(f"{self.job.path}: {text}{': ' if details else ''}{details}", **fields)
