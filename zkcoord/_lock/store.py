@@ -31,7 +31,7 @@ class StoreLock(Protocol):
 
 
 class Changes(Protocol):
-    """Yields at once, and whenever something may have changed, until it is closed."""
+    """Yields at once, and whenever something may have changed, until it is closed or can no longer tell."""
 
     def __iter__(self) -> Iterator[object]: ...
     def close(self) -> None: ...

@@ -334,3 +334,36 @@ def test_wrong_use(coordinator: Coordinator, path: str) -> None:
             await AsyncLeaderElection(path, client=coordinator).run(lambda term: None)  # type: ignore[arg-type,return-value]
 
     play(work)
+
+
+def test_an_observer_of_a_lease_store_names_no_leader_during_an_outage(virtual, memory):
+    async def main():
+        leaders = AsyncLeaderElection("/a", client=memory.url).observe()
+        async with AsyncLeaderElection("/a", client=memory.url).lead() as term:
+            assert term.token == (await anext(leaders)).token
+            memory.go_down(5.5)
+            assert [None, term.token] == [await anext(leaders), (await anext(leaders)).token]
+        await leaders.aclose()
+
+    asyncio.run(main())
+
+
+def test_records_have_events_and_tasks_have_names(virtual, memory, caplog):
+    election, names = AsyncLeaderElection("/a", client=memory.url), []
+
+    async def lead(term):
+        await asyncio.sleep(0)
+        names.extend(task.get_name() for task in asyncio.all_tasks())
+        await election.stop()
+        raise KeyError
+
+    asyncio.run(election.run(lead))
+
+    (record,) = (one for one in caplog.records if one.name == "zkcoord.recipes.leader_election")
+    token = record.zkcoord_fields["token"]
+    assert ("election.failed", {"path": "/a", "token": token}) == (
+        record.zkcoord_event,
+        record.zkcoord_fields,
+    )
+    assert f"election.failed: /a, token {token}" == record.getMessage()
+    assert {"zkcoord-leader /a", "zkcoord-overdue /a"} <= set(names)

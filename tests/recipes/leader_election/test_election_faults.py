@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterator
+from contextlib import suppress
 
 import pytest
 from kazoo.client import KazooClient
 
 from tests.support.faults import add_member, members
-from tests.support.waiting import PATIENCE_S, in_thread, wait_until
-from zkcoord import ConnectionLostError, Coordinator
+from tests.support.waiting import PATIENCE_S, ROOM_S, in_thread, wait_until
+from zkcoord import ConnectionLostError, Coordinator, GrantLostError
 from zkcoord.recipes import Leader, LeaderElection, Term
 from zkcoord.server import EmbeddedServer
 
@@ -170,3 +171,32 @@ def test_a_stopped_leader_does_not_flood_a_server_that_refuses(server: EmbeddedS
             with pytest.raises(ConnectionLostError):
                 term.proclaim("http://a:1", timeout=0.5)
             assert fault.hits < 10
+
+
+@pytest.mark.parametrize("fault", ["stall", "expire"])
+def test_an_observer_stops_naming_its_own_term_once_that_is_lost(server: EmbeddedServer, fault: str) -> None:
+    with Coordinator(server.hosts, session_timeout=SESSION_S) as coordinator:
+        election = LeaderElection(PATH, client=coordinator)
+        leaders = election.observe()
+        with suppress(GrantLostError), election.lead() as term:
+            assert term.token == next(leaders).token
+            with getattr(server.faults, fault)(session=coordinator.session_id):
+                assert in_thread(next, leaders).result(PATIENCE_S) is None
+                assert term.lost.wait(ROOM_S)
+        with election.lead() as term:
+            assert term.token == in_thread(next, leaders).result(PATIENCE_S).token
+        leaders.close()
+
+
+def test_an_observer_names_no_leader_while_it_is_cut_off(server: EmbeddedServer) -> None:
+    with (
+        Coordinator(server.hosts) as leading,
+        Coordinator(server.hosts, session_timeout=SESSION_S) as looking,
+        LeaderElection(PATH, client=leading).lead() as term,
+    ):
+        leaders = LeaderElection(PATH, client=looking).observe()
+        assert term.token == next(leaders).token
+        with server.faults.refuse(), server.faults.stall(session=looking.session_id):
+            assert in_thread(next, leaders).result(PATIENCE_S) is None
+        assert term.token == in_thread(next, leaders).result(PATIENCE_S).token
+        leaders.close()

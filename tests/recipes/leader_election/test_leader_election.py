@@ -310,6 +310,7 @@ def test_observe_never_misses_the_latest_while_terms_come_and_go(
 
 def test_a_look_at_the_leader_has_a_limit(coordinator: Coordinator, path: str) -> None:
     election = LeaderElection(path, client=coordinator)
+    assert election.leader(timeout=0) is None  # one try, with time for its answers
     for look in (election.leader, election.candidates):
         with pytest.raises(ConfigError, match="timeout must be a number of seconds"):
             look(timeout=None)  # type: ignore[arg-type]
