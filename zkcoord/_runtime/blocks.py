@@ -14,11 +14,12 @@ The one rule by which zkcoord ends a block of a task: a lock's body, a leader's 
 import asyncio
 import gc
 import math
+import sys
 import weakref
 from collections.abc import Iterator
 from typing import Any
 
-from zkcoord._runtime import clock
+from zkcoord._runtime import asyncio_names, clock
 from zkcoord._runtime.callbacks import log_later
 from zkcoord._runtime.log import get_logger
 from zkcoord.errors import GrantLostError
@@ -85,6 +86,7 @@ class Block:
             is_sooner = spared_until < self._spared_until
             self._spared_until = min(self._spared_until, spared_until)
         if not self._messages:
+            asyncio_names.check_asyncio(self._task, _handled_in)
             self._messages = (message,)
             self._since = clock.now()
             self._seen = self._stale = self._before
@@ -239,10 +241,12 @@ class Relay(asyncio.Future[Any]):
         if not self._cancel_requested:
             self._cancel_requested, self._message = True, msg
             self._block.end(msg, spared_until=math.inf)
-        elif "cancel scope" in str(msg):
+        elif asyncio_names.ANYIO_SAYS in str(msg):
             self._block.end(msg)
         else:
             self._task.cancel(msg)
+            if msg and "anyio" in sys.modules:
+                asyncio_names.check_anyio()
         return True
 
     def _finish(self, task: asyncio.Task[Any]) -> None:
@@ -266,7 +270,11 @@ def _handled_by(task: asyncio.Task[Any]) -> Iterator[object]:
     interpreter differs in this, such a cleanup is cancelled like any other code.
     """
     for step in _await_chain(task):
-        yield from gc.get_referents(step)[-1:]
+        yield from _handled_in(step)
+
+
+def _handled_in(step: object) -> list[object]:
+    return gc.get_referents(step)[-1:]
 
 
 def _swallowers(task: asyncio.Task[Any]) -> Iterator[asyncio.Task[Any]]:

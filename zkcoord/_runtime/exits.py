@@ -24,6 +24,7 @@ from contextlib import AbstractContextManager, _GeneratorContextManager, suppres
 from typing import Any, ParamSpec, TypeVar
 
 from zkcoord._runtime import process
+from zkcoord._runtime.private_names import warn_missing
 from zkcoord.errors import ZkCoordError
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -32,6 +33,9 @@ T = TypeVar("T")
 
 #: Keeps a callback registered; dropping it cancels the callback.
 Watch = weakref.ref[Any]
+
+if weakref.ref(functools.partial(int))() is not None:
+    warn_missing("gc", "reference counts", "release a lock at once if Ctrl-C skips its __exit__")
 
 
 class _Latest(threading.local):
