@@ -10,6 +10,15 @@ from zkcoord._runtime import signals
 from zkcoord._runtime.log import as_event
 
 
+class _Logger(logging.Logger):
+    """kazoo logs each error that it swallows, so this sees a signal handler's exception, even if logging is off."""
+
+    def isEnabledFor(self, level: int) -> bool:
+        if level >= logging.WARNING:
+            signals.hand_over(sys.exception())
+        return super().isEnabledFor(level)
+
+
 class KazooLog:
     """
     The logger for a `KazooClient` made by zkcoord. It drops records that may contain credentials.
@@ -28,7 +37,7 @@ class KazooLog:
         self.last_warning = ""
         self.tls_problem = ""
         # Not from `getLogger`, which would share the logger, and this client's filter, with other clients.
-        self.logger = logging.Logger("zkcoord.kazoo", level=logging.INFO)
+        self.logger: logging.Logger = _Logger("zkcoord.kazoo", level=logging.INFO)
         self.logger.parent = logging.getLogger("zkcoord")
         self._named = logging.getLogger("zkcoord.kazoo")  # users set the level here
         self.logger.addFilter(self._keep)
@@ -37,7 +46,6 @@ class KazooLog:
         if record.levelno < logging.INFO:
             return False
         if record.levelno >= logging.WARNING:
-            signals.hand_over(sys.exception())  # kazoo logs the errors that it swallows
             self.last_warning = record.getMessage()
             errors = [one for one in record.args or () if isinstance(one, BaseException)]
             self.tls_problem = problem_of(errors[0]) if errors and self._is_encrypted else ""
