@@ -74,7 +74,7 @@ def test_new_path_takes_two_round_trips_on_postgres(postgres, driver):
 
 
 def test_new_path_takes_two_round_trips_on_mysql(mysql, driver):
-    assert 2 == count_round_trips(mysql, driver, "root")
+    assert 2 == count_round_trips(mysql, driver, new_user(mysql))
 
 
 def test_token_of_a_new_row_is_stored_and_above_the_floor(mysql, driver):
