@@ -1,0 +1,78 @@
+"""Every log record has ``zkcoord_event`` and ``zkcoord_fields``, so that a handler can write it as JSON."""
+
+import ast
+import json
+import logging
+from pathlib import Path
+
+import pytest
+import structlog
+
+import zkcoord
+from tests.support.waiting import PATIENCE_S
+from zkcoord._kazoo.log import KazooLog
+from zkcoord.recipes import WorkQueue
+
+PACKAGE = Path(zkcoord.__file__).parent
+METHODS = {"debug", "info", "warning", "error", "exception", "critical", "log"}
+
+#: These write to the logger of a `KazooLog`, which adds the event itself.
+WITH_KAZOOS_LOGGER = {"_engine/owned.py": "self.logger", "_kazoo/addresses.py": "logger"}
+
+
+def calls_without_event(file):
+    """Yield the calls of a standard logger that have no ``extra=``. A log from `get_logger` takes only events."""
+    name, tree = file.relative_to(PACKAGE).as_posix(), ast.parse(file.read_text())
+    exempt = {WITH_KAZOOS_LOGGER.get(name)}
+    for node in ast.walk(tree):
+        match node:
+            case ast.Assign(targets=[target], value=ast.Call(func=ast.Name("get_logger"))):
+                exempt.add(ast.unparse(target))
+            case ast.AnnAssign(target=target, value=ast.Call(func=ast.Name("get_logger"))):
+                exempt.add(ast.unparse(target))
+    for node in ast.walk(tree):
+        match node:
+            case ast.Call(func=ast.Attribute(value=receiver, attr=method)) if method in METHODS:
+                is_logger = "log" in ast.unparse(receiver).lower() and ast.unparse(receiver) not in exempt
+                if is_logger and "extra" not in {keyword.arg for keyword in node.keywords}:
+                    yield f"{name}:{node.lineno}"
+
+
+def test_each_call_of_a_logger_gives_an_event():
+    files = sorted(set(PACKAGE.rglob("*.py")) - {PACKAGE / "_runtime/log.py"})
+
+    assert [] == [call for file in files for call in calls_without_event(file)]
+
+
+def test_kazoos_records_have_an_event_and_their_own_text(caplog):
+    caplog.set_level(logging.INFO, "zkcoord")
+    KazooLog(False, lambda emit: emit()).logger.warning("Cannot resolve %s", "zk1")
+
+    assert [("Cannot resolve zk1", "kazoo.message", {})] == [
+        (record.getMessage(), record.zkcoord_event, record.zkcoord_fields) for record in caplog.records
+    ]
+
+
+@pytest.mark.servers("embedded")
+def test_structlog_writes_the_record_of_a_recipe_as_json(coordinator, path, caplog):
+    def add_fields(logger, method, event):
+        record = event["_record"]
+        return {**event, **record.zkcoord_fields, "event": record.zkcoord_event, "message": event["event"]}
+
+    formatter = structlog.stdlib.ProcessorFormatter(
+        foreign_pre_chain=[add_fields], processor=structlog.processors.JSONRenderer()
+    )
+    with WorkQueue(path, client=coordinator, max_attempts=1) as queue:
+        queue.put(b"work")
+        with pytest.raises(ZeroDivisionError), queue.claim(timeout=PATIENCE_S) as item:
+            raise ZeroDivisionError
+
+    assert [
+        {
+            "event": "queue.item_dead",
+            "message": f"{path}: item {item.id} is dead after 1 attempts: see revive()",
+            "path": path,
+            "item": item.id,
+            "attempts": 1,
+        }
+    ] == [json.loads(formatter.format(record)) for record in caplog.records]
