@@ -5,7 +5,8 @@ from contextlib import closing
 import pytest
 from flask import Flask
 from flask_sqlalchemy import SQLAlchemy
-from sqlalchemy import ForeignKey, NullPool, create_engine, event, orm, select, text
+from sqlalchemy import ForeignKey, NullPool, create_engine, event, insert, orm, select, text
+from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import Mapped, Session, mapped_column
 from sqlalchemy.orm.exc import StaleDataError
 
@@ -227,3 +228,11 @@ def test_hold_until_commit_takes_either_session(session, engine, lock):
     with pytest.raises(ConfigError, match="release_after_commit"), hold_until_commit(lock, session):
         raise AssertionError("the session has read before the lock")
     assert (1, ()) == (balance(engine), lock.queue())
+
+
+def test_a_commit_after_an_error_that_was_caught_does_not_raise(engine, lock, caplog):
+    with Session(engine) as session, session.begin():
+        release_after_commit(lock.acquire(), session)
+        with pytest.raises(IntegrityError):
+            session.execute(insert(Account).values(id=1))
+    assert ((), []) == (lock.queue(), caplog.messages)

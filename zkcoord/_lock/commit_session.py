@@ -27,6 +27,9 @@ _KEPT = "zkcoord.release_after_commit"
 #: PostgreSQL's and MySQL's codes for a missing privilege, and for a read-only transaction.
 _FORBIDDEN = ("42501", "25006", 1142, 1143, 1792)
 
+#: PostgreSQL's code for a transaction that an earlier error has aborted.
+_ABORTED = "25P02"
+
 _STALE = (
     "the transaction began before the lock was acquired, and at its isolation level, it keeps reading the rows from"
     ' then: acquire before its first statement, or give the engine isolation_level="READ COMMITTED"'
@@ -172,6 +175,8 @@ def _fence(grants: list[Grant], session: Any) -> None:
             getattr(error.orig, "pgcode", None),
             *error.orig.args[:1],
         )
+        if _ABORTED in codes:
+            return  # There is nothing to protect: the commit will roll back.
         if not any(code in _FORBIDDEN for code in codes):
             raise
         _report(connection.engine, "commit.unfenced", grants[0], _NO_RIGHT)
