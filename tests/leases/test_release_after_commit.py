@@ -236,3 +236,19 @@ def test_a_commit_after_an_error_that_was_caught_does_not_raise(engine, lock, ca
         with pytest.raises(IntegrityError):
             session.execute(insert(Account).values(id=1))
     assert ((), []) == (lock.queue(), caplog.messages)
+
+
+def test_without_expire_on_commit_objects_stay_readable_after_the_session(engine, lock):
+    with Session(engine, expire_on_commit=False) as session:
+        with session.begin():
+            account = session.get(Account, 1)
+            (card,) = account.cards
+            session.add_all([gone := Account(id=2), deleted := Account(id=3)])
+        deposit(engine, 100)
+        with engine.begin() as other:
+            other.execute(text(f"DELETE FROM account WHERE id = {gone.id}"))
+        with session.begin():
+            release_after_commit(lock.acquire(), session)
+            release_after_commit(SqlLock("/accounts/2", client=engine).acquire(timeout=PATIENCE_S), session)
+            session.delete(deleted)
+    assert (100, [card], 0) == (account.balance, account.cards, card.pin)

@@ -1,7 +1,7 @@
 """`release_after_commit`: keeps a lock until a caller commits a session of SQLAlchemy, which is never imported here."""
 
 import sys
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -55,10 +55,12 @@ class _Kept:
     Attributes:
         is_joined: whether the transaction is part of an outer one, as in many test suites. A fence would then block
             the lock until that one ends.
+        expired: without ``expire_on_commit``, the attributes that were expired, by the state of their object.
     """
 
     grants: list[Grant] = field(default_factory=list)
     is_joined: bool = False
+    expired: dict[Any, set[str]] = field(default_factory=dict)
 
 
 def release_after_commit(grant: Grant, session: Transactional) -> None:
@@ -111,7 +113,7 @@ def release_after_commit(grant: Grant, session: Transactional) -> None:
     if is_first:
         kept.is_joined = isinstance(bind, sys.modules["sqlalchemy"].Connection) and bind.in_transaction()
     check_begun(real)
-    _expire_unchanged(real)
+    _expire_unchanged(real, kept)
     if bind is not None and has_snapshot(real.connection().connection.dbapi_connection, bind.dialect.name):
         _report(bind.engine, "commit.stale_snapshot", grant, _STALE)
 
@@ -124,9 +126,9 @@ def _default_bind(session: Any) -> Any:
         return None
 
 
-def _expire_unchanged(session: Any) -> None:
+def _expire_unchanged(session: Any, kept: _Kept) -> None:
     """Have a session read its objects again. It does not flush: they may be incomplete, or in a flush already."""
-    if not session.dirty:
+    if session.expire_on_commit and not session.dirty:
         session.expire_all()
         return
     for instance in list(session.identity_map.values()):
@@ -141,12 +143,25 @@ def _expire_unchanged(session: Any) -> None:
             unchanged.discard(mapper.get_property_by_column(mapper.version_id_col).key)
         if unchanged:  # without names, `expire` would drop the changes
             session.expire(instance, unchanged)
+            if not session.expire_on_commit:
+                kept.expired.setdefault(state, set()).update(unchanged)
+
+
+def _load_expired(session: Any, kept: _Kept) -> None:
+    """Load what is still expired: without ``expire_on_commit``, programs read objects after their session's end."""
+    while kept.expired:
+        state, names = kept.expired.popitem()
+        if (instance := state.object) is not None and (unloaded := names & state.unloaded):
+            with suppress(sys.modules["sqlalchemy"].exc.InvalidRequestError):  # it was deleted or expunged
+                session.refresh(instance, unloaded)
 
 
 def _check_before_commit(session: Any) -> None:
     kept: _Kept = session.info[_KEPT]
     if kept.grants:
         session.flush()  # may take long, so check the grants after it
+        if not session.in_nested_transaction():
+            _load_expired(session, kept)
     for grant in kept.grants:
         grant.check()
     # Not at the end of a savepoint: on MySQL and SQLite, a fence stops the renewals.
@@ -192,6 +207,7 @@ def _report(source: object, event: str, grant: Grant, problem: str) -> None:
 def _release_after_end(session: Any, transaction: Any) -> None:
     if transaction.parent is not None:
         return  # a savepoint, or a part of a flush
+    session.info[_KEPT].expired.clear()
     grants = session.info[_KEPT].grants
     while grants:
         grants.pop().release()
