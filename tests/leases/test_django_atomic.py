@@ -165,6 +165,16 @@ def test_on_sqlite_a_job_that_writes_in_its_callers_block_is_an_error(kind, jour
     assert SqlLock("/a").acquire(timeout=PATIENCE_S).release()
 
 
+@pytest.mark.parametrize("kind", ["job", "coroutine job"])
+def test_on_sqlite_the_work_of_a_job_that_was_not_recorded_is_not_committed(kind):
+    execute("PRAGMA journal_mode = WAL")
+    connection.close()  # Each request has a new one.
+    with transaction.atomic(), pytest.raises(ConfigError, match="cannot be recorded"):
+        WRITERS[kind]()
+    WRITERS[kind]()
+    assert [(5,)] == in_stock()
+
+
 def test_on_sqlite_a_held_lock_can_be_entered_again(caplog):
     with hold_until_commit(SqlLock("/a", client=connection), connection):
         WRITERS["lock"]()

@@ -78,8 +78,12 @@ def _is_open_on_a_file(connection: Any) -> bool:
     return is_open and not connection.is_in_memory_db()
 
 
-def check_can_write(connection: Any, path: str, what: str = "locked") -> None:
-    """Raise `ConfigError` if the lock's own connections would wait for the open transaction of `connection`."""
+def check_can_write(connection: Any, path: str, what: str = "locked", *, is_run: bool = False) -> None:
+    """
+    Raise `ConfigError` if the lock's own connections would wait for the open transaction of `connection`.
+
+    With `is_run`, the block has the work of a job that will run again. So it rolls back, even if the error is caught.
+    """
     if not is_in_the_way(connection):
         return
     if is_in_programs_block(connection):
@@ -88,6 +92,8 @@ def check_can_write(connection: Any, path: str, what: str = "locked") -> None:
         advice = "in a TestCase, which is one such block, use zkcoord.testing.fake_store()"
     else:
         return
+    if is_run:
+        connection.set_rollback(True)
     raise ConfigError(
         f"on SQLite, {path} cannot be {what} inside an atomic block, because the lock would wait for that transaction:"
         f" {advice}"
