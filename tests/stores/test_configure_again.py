@@ -2,6 +2,8 @@
 
 import sqlite3
 from functools import partial
+from operator import attrgetter, itemgetter
+from types import SimpleNamespace
 
 import pytest
 import redis
@@ -34,16 +36,22 @@ def engine(url=URL, **connect_args):
 
 
 def with_listener(schema):
-    made, of_this_app = engine(), object()
-    event.listen(
-        made, "connect", lambda driver, _: (of_this_app, driver.execute(f"SET search_path = {schema}"))
-    )
+    made = engine()
+    event.listen(made, "connect", lambda driver, _: driver.execute(f"SET search_path = {schema}"))
+    return made
+
+
+def with_settings(settings, read):
+    made = engine()
+    event.listen(made, "connect", lambda driver, _: driver.execute(f"SET search_path = {read(settings)}"))
     return made
 
 
 def with_creator(file):
     return create_engine("sqlite://", creator=lambda: sqlite3.connect(file))
 
+
+BY_KEY, BY_NAME = itemgetter("schema"), attrgetter("schema")
 
 SAME = {
     "engine": (engine, engine),
@@ -55,6 +63,7 @@ SAME = {
     "mysql": (partial(engine, MYSQL),) * 2,
     "prefix": (lambda: Prefixed(engine(), "a"),) * 2,
     "listener": (partial(with_listener, "a"),) * 2,
+    "listener with a dict": (lambda: with_settings({"schema": "a"}, BY_KEY),) * 2,
     "creator": (partial(with_creator, "a.db"),) * 2,
     "redis": (partial(redis.Redis, "redis.invalid"),) * 2,
 }
@@ -67,6 +76,8 @@ OTHER = {
     "schema in connect_args": (engine, partial(engine, options="-csearch_path=a")),
     "prefix": (engine, lambda: Prefixed(engine(), "a")),
     "listener": (partial(with_listener, "a"), partial(with_listener, "b")),
+    "listener with a dict": [partial(with_settings, {"schema": name}, BY_KEY) for name in "ab"],
+    "listener with an app": [partial(with_settings, SimpleNamespace(schema=name), BY_NAME) for name in "ab"],
     "new listener": (engine, partial(with_listener, "a")),
     "creator": (partial(with_creator, "a.db"), partial(with_creator, "b.db")),
     "redis": (partial(redis.Redis, "redis.invalid"), partial(redis.Redis, "redis.invalid", db=1)),

@@ -35,14 +35,9 @@ def destination_of(engine: Any) -> object:
     events = engine.pool.dispatch
     listeners = [*engine.dialect.dispatch.do_connect, *events.connect, *events.checkout]
     kind = "mysql" if engine.name == "mariadb" else engine.name
-    return kind, chosen, own_creator, [_text_of(one) for one in listeners if not _is_sqlalchemys(one)]
+    # A listener may take the schema from any object that it uses.
+    return kind, chosen, own_creator, [uses_of(one) for one in listeners if not _is_sqlalchemys(one)]
 
 
 def _is_sqlalchemys(function: object) -> bool:
     return (getattr(function, "__module__", None) or "").startswith("sqlalchemy.")
-
-
-def _text_of(listener: Any) -> object:
-    """Return the code and the strings of a listener, which may choose the schema. Each factory has new objects."""
-    strings = [one for one in uses_of(listener) if isinstance(one, str)]
-    return getattr(getattr(listener, "func", listener), "__code__", type(listener)), strings
