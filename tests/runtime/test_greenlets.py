@@ -105,7 +105,8 @@ def strike(frame, event, _):
     global left
     # Before `_run_own`, the greenlet is still starting in `threading`.
     is_ours = frame.f_globals.get("__name__", "").startswith(LIBRARIES) and frame.f_code.co_name != "_run_own"
-    if event == "call" and is_ours and gevent.getcurrent() not in programs:
+    is_plain = not frame.f_code.co_flags & inspect.CO_GENERATOR  # no handler runs where a generator is dropped
+    if event == "call" and is_plain and is_ours and gevent.getcurrent() not in programs:
         left -= 1
         if not left:
             places.append(f"{frame.f_code.co_filename}:{frame.f_code.co_name}")

@@ -289,7 +289,7 @@ def test_it_ends_if_the_system_has_no_thread_for_a_shard(
     start = threading.Thread.start
 
     def refuse(thread: threading.Thread) -> None:
-        if thread.name.endswith("(_work)"):
+        if thread.name.startswith("zkcoord-shard "):
             raise RuntimeError("can't start new thread")
         start(thread)
 
