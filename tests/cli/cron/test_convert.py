@@ -144,9 +144,14 @@ def test_two_applications_with_one_framework_are_two_jobs(convert, command, name
         line = f"@daily {command.replace('APP', app)}"
         _, out, err = convert(line)
         assert [f"/cron/{app}-{name}"] == names(out)
-        assert "if hosts already run it under another name, keep that one" in err
+        assert f"if hosts already run it as /cron/{name}, keep that name" in err
         _, out, err = convert(line, f"/cron/{app}")
         assert ([f"/cron/{app}/{name}"], "") == (names(out), err)
+
+
+def test_name_with_a_directory_does_not_change_the_number_of_another(convert):
+    out = convert("@daily /srv/shop/manage.py sync\n@daily /app/manage.py sync\n")[1]
+    assert ["/cron/shop-manage-sync", "/cron/manage-sync-2"] == names(out)
 
 
 @pytest.mark.parametrize(

@@ -81,15 +81,16 @@ def converted(lines: NumberedLines, prefix: str) -> tuple[NumberedLines, Numbere
                 added.append(_GUARD_NOTE)
             options = "--attempts 1" if has_variable else "--attempts 1 --let-finish"
             name, directory, is_framework = _name_of(command)
+            path = paths.new(
+                name
+            )  # also if it is not used, so that the numbers of the other names do not change
             if is_shared and is_framework and directory:
-                path = paths.new(f"{directory}-{name}")
-                why = f"other applications have the command {name} too, so this job is named {path}"
-                warnings.append((number, f"{why}; if hosts already run it under another name, keep that one"))
-            else:
-                path = paths.new(name)
-                if is_shared and (is_framework or directory) and not warnings:
-                    why = f"a line of another application can get the name {path} too, and only one would run"
-                    warnings.append((number, f"{why}: {_ADVICE}"))
+                former, path = path, paths.new(f"{directory}-{name}")
+                why = f"other applications have this command too, so the job is named {path}"
+                warnings.append((number, f"{why}; if hosts already run it as {former}, keep that name"))
+            elif is_shared and (is_framework or directory) and not warnings:
+                why = f"a line of another application can get the name {path} too, and only one would run"
+                warnings.append((number, f"{why}: {_ADVICE}"))
             added.append(f"# job: {shlex.quote(path)} {options}")
             result += [(number, line) for line in added]
         result.append((number, text))
