@@ -12,6 +12,7 @@ import threading
 import time
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from itertools import product
 from pathlib import Path
 from unittest.mock import patch
 
@@ -24,7 +25,13 @@ from tests.support.transports import pem_file
 from tests.support.waiting import wait_until
 from tests.support.zookeeper import THRIFTY, ZooKeeperServer, free_port
 
-#: Seconds for which the backup goes on after TERM. That is longer than zkcoord waits for the leftovers of a command.
+#: A job that is safe to repeat, so it keeps the default of three attempts.
+EXPORT = """\
+# job: /backups/export
+0 4 * * * curl -fsS -X POST "$DATABASES/orders/export" && curl -fsS -X POST "$DATABASES/orders/upload"
+"""
+
+#: Seconds for which the backup goes on after its host has got TERM. That is longer than the grace period.
 FINISHING_S = 6
 
 
@@ -68,10 +75,13 @@ class Backups(Application):
         self._expected = []
         self._is_dumping = threading.Event()
         self._may_finish = threading.Event()
+        self._stalls_export = False
+        self._is_exporting = threading.Event()
         self._time = 1, 30
         self._slot = None
         self._clock = Clock(self.directory)
         self._clock.step_to(12, 0)
+        self._first_day = self._clock.now() + timedelta(days=1)
         port = self._start_zookeeper()
         url = self.enter_context(Service(self._answer)).url
         self.callback(self._may_finish.set)
@@ -107,10 +117,12 @@ class Backups(Application):
             crontab.writelines(
                 f'0 4 * * * curl -fsS -X POST "$DATABASES/customer-{n}/vacuum"\n' for n in customers
             )
-        self._housekeeping = 2 + len(customers)
+        self._housekeeping = 3 + len(customers)
+        self._daily_calls = ["/orders/vacuum", "/orders/export", "/orders/upload"]
+        self._daily_calls += [f"/customer-{n}/vacuum" for n in customers]
         converted = self.command("cron", "--convert", "/backups", "crontab")
         assert 0 == converted.returncode, converted.stderr
-        (self.first / "jobs.cron").write_text(converted.stdout)
+        (self.first / "jobs.cron").write_text(converted.stdout + EXPORT)
         shutil.copytree(self.first, self.second)
         edit(self.second / "jobs.cron", "30 1 * * *", "30 2 * * *")
 
@@ -126,6 +138,13 @@ class Backups(Application):
         if path == "/monitor":
             self._messages.append((job, slot, outcome))
             return ""
+        if (
+            path == "/orders/export" and self._stalls_export
+        ):  # Its caller is killed, so this export does not count.
+            self._stalls_export = False
+            self._is_exporting.set()
+            self._may_finish.wait()
+            return None
         if not path.endswith("/dump"):
             self._calls.append((path, self._housekeeping_slot()))
             return ""
@@ -140,7 +159,10 @@ class Backups(Application):
         self._may_finish.clear()
         self._slot = self._clock.step_to(*self._time)
         assert self._is_dumping.wait(RECOVERY_S), f"no host has begun the backup of {self._slot}"
-        (host,) = filter(_runs_backup, self.hosts)
+        return self._host_that_runs(b"backup.py")
+
+    def _host_that_runs(self, word):
+        (host,) = (host for host in self.hosts if _has_argument(host, word))
         return host
 
     def _finish_backup(self, *outcomes):
@@ -172,9 +194,12 @@ class Backups(Application):
             yield "jobs failed, " + checks.some(failed)
 
     def deploy(self, release):
-        """Replace the hosts while the backup runs. Its host gets TERM first, and is replaced when it has ended."""
+        """
+        Replace the hosts while the backup runs, and the housekeeping is caught up. No command handles TERM.
+
+        The backup's host gets TERM first, and is replaced when it has ended.
+        """
         busy = self._begin_backup()
-        self._wait_for_housekeeping()
         busy.process.terminate()
         finished_at = time.monotonic() + FINISHING_S * (release == self.second)
         for old in list(self.hosts):
@@ -185,6 +210,7 @@ class Backups(Application):
         yield from self._finish_backup()
         # The last host comes minutes later. In real time, the others would by then have noticed that the old are gone.
         yield from self._replace(busy, release, timedelta(minutes=5))
+        self._wait_for_housekeeping()
         self._time = (2, 30) if release == self.second else (1, 30)
         schedule = f"{self._time[1]} {self._time[0]} * * *"
         wait_until(lambda: schedule in [job["every"] for job in self.listing("jobs")], RECOVERY_S)
@@ -197,7 +223,7 @@ class Backups(Application):
         self._wait_until_running()
 
     def _wait_for_housekeeping(self):
-        """A step over 04:00 makes the hosts catch that run up. Its commands would not survive a TERM."""
+        """A step over 04:00 makes the hosts catch that run up."""
         wait_until(lambda: len(self._ends(self._housekeeping_slot())) >= self._housekeeping, RECOVERY_S)
 
     def _housekeeping_slot(self):
@@ -210,6 +236,22 @@ class Backups(Application):
         busy.kill()
         self.hosts[self.hosts.index(busy)] = self._start(self.first)
         return self._finish_backup("died")
+
+    def kill_during_run(self):
+        """Cut the power of the host that runs the export. One of the others repeats the line."""
+        self._may_finish.clear()
+        self._stalls_export = True
+        slot = self._clock.step_to(4, 0)
+        assert self._is_exporting.wait(RECOVERY_S), f"no host has begun the export of {slot}"
+        wait_until(lambda: len(self._ends(slot)) >= self._housekeeping - 1, RECOVERY_S)
+        busy = self._host_that_runs(b"/orders/export")
+        busy.kill()
+        self._may_finish.set()
+        self._wait_for_housekeeping()
+        if ("/backups/export", "done") not in self._ends(slot):
+            yield f"no host has taken over the export of {slot}"
+        self.hosts[self.hosts.index(busy)] = self._start(self.first)
+        self._wait_until_running()
 
     def maintain_store(self):
         """Restart ZooKeeper during a backup. A slow restart may outlast the session, and so cost that run."""
@@ -227,13 +269,16 @@ class Backups(Application):
     def check_data(self):
         saved = [file.name for file in self.directory.glob("*/*.sql.gz")]
         yield from checks.missing_work("backups", self._expected, saved)
+        days = (self._clock.now() - timedelta(hours=4)).date() - self._first_day.date()
+        slots = [f"{self._first_day + timedelta(day):%Y-%m-%d}T04:00Z" for day in range(days.days + 1)]
+        yield from checks.missing_work("commands", product(self._daily_calls, slots), self._calls)
         yield from checks.repeated_work("commands", self._calls)
         yield from checks.repeated_work("messages", [(job, slot) for job, slot, _ in self._messages])
 
 
-def _runs_backup(host):
+def _has_argument(host, ending):
     for pid in host.pids():
         with suppress(OSError):
-            if b"backup.py" in Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0"):
+            if ending + b"\0" in Path(f"/proc/{pid}/cmdline").read_bytes():
                 return True
     return False

@@ -5,10 +5,12 @@ What an operator checks. Each function takes what was seen from outside the proc
 """
 
 import json
+import math
 import re
 import subprocess
 import tempfile
 from collections import Counter
+from datetime import UTC, datetime
 from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
@@ -16,6 +18,8 @@ from typing import NamedTuple
 from tests.support.programs import ROOT
 
 ALERTS = ROOT / "docs" / "howto" / "prometheus" / "alerts.yaml"
+
+_TIME = re.compile(r"\d{4}-\d\d-\d\d[T ][\d:]+Z")
 
 
 class Levels(NamedTuple):
@@ -113,6 +117,33 @@ def lost_updates(totals, sums):
 def missing_work(what, expected, done):
     if missing := sorted(set(expected) - set(done)):
         yield f"{what} are missing, " + some(missing)
+
+
+def missing_runs(period_s, since, slots, excuses):
+    """
+    Each planned time from `since` to the newest of the `slots` must be one of them.
+
+    `excuses` are log lines. They name a time that came too late, or the first and the last of several.
+    """
+    done = {_seconds(slot) for slot in slots}
+    named = [[_seconds(text) for text in _TIME.findall(line)] for line in excuses]
+    ranges = [times for times, line in zip(named, excuses, strict=True) if " are left out" in line]
+    planned = range(math.ceil(since / period_s) * period_s, max(done), period_s)
+    expected = [
+        at
+        for at in planned
+        if not any(times[:1] == [at] for times in named)
+        and not any(first <= at <= last for first, last in ranges)
+    ]
+    return missing_work("planned runs", *([_clock_time(at) for at in times] for times in (expected, done)))
+
+
+def _seconds(text):
+    return int(datetime.fromisoformat(text).timestamp())
+
+
+def _clock_time(seconds):
+    return f"{datetime.fromtimestamp(seconds, UTC):%d %H:%M:%S}"
 
 
 def repeated_work(what, done):

@@ -40,6 +40,7 @@ class Upstream:
         self._under_way = Counter()
         self._cursors = {}
         self._numbers = count()
+        self._stalls = []
 
     def __call__(self, path, **query):
         return getattr(self, path[1:].replace("/", "_"))(**query)
@@ -81,7 +82,23 @@ class Upstream:
         self._note("tokens", int(token))
         return ""
 
+    @contextmanager
+    def stalling(self):
+        """Keep the next usage report waiting during the block, and then refuse it."""
+        has_come, is_over = threading.Event(), threading.Event()
+        self._stalls.append((has_come, is_over))
+        try:
+            assert has_come.wait(RECOVERY_S), "no usage report has come"
+            yield
+        finally:
+            is_over.set()
+
     def usage(self, slot):
+        if self._stalls:
+            has_come, is_over = self._stalls.pop()
+            has_come.set()
+            is_over.wait()
+            return None
         time.sleep(JOB_S)
         self._note("slots", slot)
         return ""
@@ -89,6 +106,7 @@ class Upstream:
 
 class Gateway(WebApplication):
     name = "gateway"
+    job = "/gateway/jobs/usage"
     usual = r"^host-\d+: INFO: "
 
     def start(self):
@@ -139,6 +157,9 @@ class Gateway(WebApplication):
 
     def slots_done(self):
         return [slot for _, slot in self._upstream.seen["slots"]]
+
+    def stalled_run(self):
+        return self._upstream.stalling()
 
     # --- users
 

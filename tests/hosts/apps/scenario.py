@@ -2,8 +2,8 @@
 One scenario for the manual's three applications.
 
 Its steps are steady traffic and a burst, both twice; a rolling deployment that edits a schedule; a rollback; a killed
-worker; and planned maintenance of the store. An `Application` says what each step means for it. `play` takes the
-steps, and collects the problems that an operator would see.
+worker; a host that is killed in the middle of a job; and planned maintenance of the store. An `Application` says what
+each step means for it. `play` takes the steps, and collects the problems that an operator would see.
 """
 
 import json
@@ -31,7 +31,7 @@ SETTLING_S = 15
 
 #: The timer's warnings that a run has lasted into the next one. With a job every few seconds, they are true whenever
 #: the machine stalls for that long.
-LATE_RUN = r"Z (has to wait|is skipped|is not (made|caught) up): "
+LATE_RUN = r"Z (has to wait|is skipped|is not (made|caught) up|(is|are) left out): "
 
 
 class Application(ExitStack):
@@ -89,6 +89,10 @@ class Application(ExitStack):
         """Kill a process that holds a lock."""
         raise NotImplementedError
 
+    def kill_during_run(self):
+        """Kill a host in the middle of a job's work, and wait until another one has taken the job over."""
+        raise NotImplementedError
+
     def maintain_store(self):
         """Restart the store, or fail over, as planned maintenance does."""
         raise NotImplementedError
@@ -96,6 +100,10 @@ class Application(ExitStack):
     def recover(self):
         """Wait until all work gets done again, on the current release's schedule. It must not help with that."""
         raise NotImplementedError
+
+    def check_runs(self, *, is_busy):
+        """Yield the runs that are missing since the start or the last recovery, unless `check_data` counts them."""
+        return ()
 
     def take_requests(self):
         """Return the requests that have ended since the last call."""
@@ -217,14 +225,16 @@ def play(app, *, is_busy=False):
             print(f"{app.name}: {name}, {time.monotonic() - began:.1f} s", *found, sep="\n    ", flush=True)
 
     try:
-        _take_steps(app, step, f"{app.usual}|{LATE_RUN}" if is_busy else app.usual)
+        _take_steps(app, step, is_busy)
     except AssertionError:
         if not problems:
             raise
     return problems
 
 
-def _take_steps(app, step, usual):
+def _take_steps(app, step, is_busy):
+    usual = f"{app.usual}|{LATE_RUN}" if is_busy else app.usual
+
     def disturbances(usual):
         lines = [line for host in app.all_hosts for line in host.new_lines()]
         return [*checks.failed_requests(app.take_requests()), *checks.unusual_lines(lines, usual)]
@@ -247,12 +257,15 @@ def _take_steps(app, step, usual):
             levels[1] = app.levels()
         print(*levels, sep="\n")
         found += checks.growth(*levels, processes)
+    with step("planned runs") as found:
+        found += app.check_runs(is_busy=is_busy)
 
     # A deployment must go unnoticed. A fault may cost requests and cause warnings, until the application has recovered.
     for name, action, is_fault in (
         ("deployment", lambda: app.deploy(app.second), False),
         ("rollback", lambda: app.deploy(app.first), False),
         ("killed worker", app.kill_worker, True),
+        ("host killed during a run", app.kill_during_run, True),
         ("maintenance of the store", app.maintain_store, True),
     ):
         with step(name) as found:
@@ -262,5 +275,7 @@ def _take_steps(app, step, usual):
             found += [] if is_fault else seen
             found += monitor.lasting_alarms()
 
+    with step("planned runs after the faults") as found:
+        found += app.check_runs(is_busy=is_busy)
     with step("data") as found:
         found += app.check_data()

@@ -4,12 +4,12 @@ import os
 import shutil
 import signal
 import sys
-from contextlib import closing
+from contextlib import closing, contextmanager
 from functools import partial
 from itertools import count
 
 from tests.hosts.apps import checks
-from tests.hosts.apps.scenario import edit
+from tests.hosts.apps.scenario import RECOVERY_S, edit
 from tests.hosts.apps.site import environment
 from tests.hosts.apps.web import JOB_S, PERIODS, WebApplication
 from tests.support import programs
@@ -19,8 +19,12 @@ from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 #: The order whose worker is killed, and those that many users want.
 DOOMED, POPULAR = 1, range(2, 12)
 
+#: The key of an advisory lock that each new report needs.
+STALL = 4711
+
 SLOW_REPORTS = f"""
-CREATE FUNCTION slowly() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep({JOB_S}); RETURN NEW; END';
+CREATE FUNCTION slowly() RETURNS trigger LANGUAGE plpgsql
+    AS 'BEGIN PERFORM pg_advisory_xact_lock_shared({STALL}), pg_sleep({JOB_S}); RETURN NEW; END';
 CREATE TRIGGER slowly BEFORE INSERT ON shop_report FOR EACH ROW EXECUTE FUNCTION slowly();
 """
 
@@ -35,6 +39,7 @@ def manage(release, variables, *arguments):
 
 class Shop(WebApplication):
     name = "shop"
+    job = "/shop/jobs/report"
     usual = r"\] \[INFO\] "
 
     def __init__(self, *arguments):
@@ -70,6 +75,17 @@ class Shop(WebApplication):
 
     def slots_done(self):
         return [slot for (slot,) in self._query("SELECT slot FROM shop_report")]
+
+    @contextmanager
+    def stalled_run(self):
+        """The trigger of a new report waits for this lock."""
+        with closing(self._postgres.connect()) as blocker:
+            blocker.execute(f"SELECT pg_advisory_xact_lock({STALL})")
+            waiting = (
+                f"SELECT 1 FROM pg_locks WHERE locktype = 'advisory' AND objid = {STALL} AND NOT granted"
+            )
+            wait_until(lambda: self._query(waiting), RECOVERY_S)
+            yield
 
     def _add_item(self, order, host=None):
         price = next(self._numbers)

@@ -5,7 +5,9 @@ import shutil
 import signal
 import subprocess
 import sys
+import threading
 from contextlib import nullcontext
+from datetime import UTC, datetime
 from types import SimpleNamespace
 
 import pytest
@@ -144,6 +146,65 @@ def test_an_application_that_does_not_recover_fails(answer, slots, words, tmp_pa
             app.recover()
 
 
+START = 1_800_000_000  # 2027-01-15T08:00Z
+
+
+@pytest.mark.parametrize(
+    ("log", "is_busy", "missing"),
+    [
+        ("", True, "15 08:00:06; 15 08:00:15"),
+        ("/shop/jobs/report: 2027-01-15T08:00:06Z is skipped: it is late", False, "15 08:00:06; 15 08:00:15"),
+        ("/shop/jobs/cleanup: 2027-01-15T08:00:06Z is skipped: it is late", True, "15 08:00:06; 15 08:00:15"),
+        ("/shop/jobs/report: 2027-01-15T08:00:06Z is skipped: it is late", True, "15 08:00:15"),
+        (
+            "/shop/jobs/report: the runs from 2027-01-15 08:00:12Z to 2027-01-15 08:00:18Z are left out: a stall",
+            True,
+            "15 08:00:06",
+        ),
+    ],
+)
+def test_a_timer_that_drops_every_third_run_fails(log, is_busy, missing, tmp_path):
+    slots = [f"2027-01-15T08:00:{second:02}Z" for second in range(0, 22, 3)]
+    with Shop(tmp_path, 0, 1) as app:
+        app.period_s, app._calm_since, app.slots_done = 3, START, lambda: slots
+        app.all_hosts = [SimpleNamespace(log=lambda: log)]
+        assert [] == list(app.check_runs(is_busy=is_busy))
+
+        del slots[2::3]
+        (problem,) = app.check_runs(is_busy=is_busy)
+    assert missing == problem.partition(": ")[2]
+
+
+def test_a_job_that_no_host_takes_over_fails(tmp_path, monkeypatch):
+    monkeypatch.setattr(web, "RECOVERY_S", 0)
+    with Shop(tmp_path, 0, 1) as app:
+        app.hosts = [SimpleNamespace(pids=lambda: [7], kill=lambda: None)]
+        app.stalled_run, app.listing = nullcontext, lambda *_: [{"pid": 7}]
+        app.slots_done = lambda: ["2020-01-01T00:00Z"]
+
+        with pytest.raises(AssertionError, match="not true within"):
+            app.kill_during_run()
+
+
+def test_a_night_without_its_housekeeping_fails(tmp_path):
+    with Backups(tmp_path, 0, 1) as app:
+        app._first_day = datetime(2027, 1, 1, 12, tzinfo=UTC)
+        app._clock = SimpleNamespace(now=lambda: datetime(2027, 1, 4, 2, tzinfo=UTC))
+        app._daily_calls, app._expected, app._messages = ["/vacuum"], [], []
+        app._calls = [("/vacuum", f"2027-01-0{day}T04:00Z") for day in (1, 2, 3)]
+        assert [] == list(app.check_data())
+
+        app._calls.pop()
+        assert ["commands are missing, 1: ('/vacuum', '2027-01-03T04:00Z')"] == list(app.check_data())
+
+
+def test_a_backup_that_a_deployment_has_killed_fails(tmp_path):
+    with Backups(tmp_path, 0, 1) as app:
+        app._slot, app._may_finish = "2027-01-01T01:30Z", threading.Event()
+        app._messages = [("/backups/backup-orders", app._slot, "failed")]
+        assert ["the backup of 2027-01-01T01:30Z has failed"] == list(app._finish_backup())
+
+
 class Address:
     def __init__(self, port):
         self.port = port
@@ -164,6 +225,7 @@ class Scripted(scenario.Application):
             "burst",
             "deploy",
             "kill_worker",
+            "kill_during_run",
             "maintain_store",
             "recover",
         ):
@@ -179,6 +241,9 @@ class Scripted(scenario.Application):
 
     def levels(self):
         return LEVELS
+
+    def check_runs(self, *, is_busy):
+        return ["a run is missing"] * (self._bad_step == "check_runs")
 
     def check_data(self):
         return ["wrong data"] * (self._bad_step == "check_data")
@@ -196,6 +261,8 @@ def _taken(items):
         ("burst", ["steady traffic and burst 1"] * 2 + ["steady traffic and burst 2"] * 2),
         ("deploy", ["deployment"] * 2 + ["rollback"] * 2),
         ("kill_worker", []),
+        ("kill_during_run", []),
+        ("check_runs", ["planned runs", "planned runs after the faults"]),
         ("maintain_store", []),
         ("check_data", ["data"]),
     ],

@@ -1,6 +1,7 @@
 """What the shop and the gateway share: users behind a load balancer, rolling deployments, and a frequent job."""
 
 import random
+import re
 import socket
 import threading
 import time
@@ -12,7 +13,8 @@ from datetime import datetime
 from http.client import HTTPConnection, HTTPException
 from signal import SIGTERM
 
-from tests.hosts.apps.scenario import RECOVERY_S, Application
+from tests.hosts.apps import checks
+from tests.hosts.apps.scenario import LATE_RUN, RECOVERY_S, Application
 from tests.support.waiting import PATIENCE_S, wait_until
 from tests.support.zookeeper import free_port
 
@@ -24,6 +26,9 @@ PERIODS = 3, 4
 
 #: How long one run of the job takes, so that deployments often meet one.
 JOB_S = 0.5
+
+#: The least number of planned times in a row that must all have had their run.
+RUNS_IN_A_ROW = 5
 
 #: For how long all requests must succeed after a fault.
 CALM_S = 1.0
@@ -45,7 +50,10 @@ class WebApplication(Application):
 
     Attributes:
         variables: the environment of a host.
+        job: the path of the frequent job.
     """
+
+    job: str
 
     def __init__(self, *arguments):
         super().__init__(*arguments)
@@ -69,6 +77,10 @@ class WebApplication(Application):
 
     def slots_done(self):
         """Return the slot of each run of the job so far, from the application's own data."""
+        raise NotImplementedError
+
+    def stalled_run(self):
+        """Return a context manager. It begins when a run of the job is stuck in its work, which lasts until its end."""
         raise NotImplementedError
 
     # --- users
@@ -116,6 +128,7 @@ class WebApplication(Application):
         self.callback(self.kill_hosts)  # Before the wait for the users, whose requests may hang.
         self.callback(self._is_over.set)
         wait_until(self.slots_done)
+        self._calm_since = time.time()
 
     def kill_hosts(self):
         for host in self.all_hosts:
@@ -170,6 +183,31 @@ class WebApplication(Application):
         self.steady_traffic()
         time.sleep((-0.7 - time.time()) % self.period_s)
 
+    def _newest_run(self):
+        return max(datetime.fromisoformat(slot).timestamp() for slot in self.slots_done())
+
+    def check_runs(self, *, is_busy):
+        """On a busy machine, a run may be missing if a host has said so."""
+        wait_until(lambda: self._newest_run() > self._calm_since + RUNS_IN_A_ROW * self.period_s, RECOVERY_S)
+        slots = self.slots_done()
+        lines = (line for host in self.all_hosts for line in host.log().splitlines())
+        excuses = [line for line in lines if is_busy and self.job in line and re.search(LATE_RUN, line)]
+        return checks.missing_runs(self.period_s, self._calm_since, slots, excuses)
+
+    def kill_during_run(self):
+        """The dead host keeps the job's lock for its lease. The times that pass meanwhile need not all run."""
+        with self.stalled_run():
+            holder = self.listing("holders", f"{self.job}/lock")[0]  # The waiters follow.
+            (busy,) = (host for host in self.hosts if holder["pid"] in host.pids())
+            busy.kill()
+        killed_at = time.time()
+        with self._balancer:
+            self.hosts.remove(busy)
+        wait_until(lambda: self._newest_run() > killed_at, RECOVERY_S)  # No new host has helped with that.
+        new = self._serve(self.first)()
+        with self._balancer:
+            self.hosts.append(new)
+
     def deploy(self, release):
         old_hosts = list(self.hosts)
         for old in old_hosts:
@@ -206,3 +244,4 @@ class WebApplication(Application):
                     f"no recovery in {RECOVERY_S:.0f} s: {condition.__name__} is false"
                 )
                 time.sleep(0.1)
+        self._calm_since = time.time()
