@@ -151,3 +151,22 @@ def test_only_waiters_behind_the_second_may_rest(postgres):
             backend.take, connection, path, lease_s=600.0, data="{}", waits=True, place=Place(0, 600.0)
         )
         assert [False, False, True, True] == [wait(owner=letter * 32).may_rest for letter in "abcd"]
+
+
+@pytest.mark.parametrize("step", ["take", "renew", "renew_many"])
+def test_late_statement_does_not_shorten_a_lease_on_mysql(mysql, step):
+    """A statement's clock stands still from its start, also while it waits for a table."""
+    url, table = with_own_table(url_of(mysql, "pymysql", "root"))
+    use(url, "/a")
+    backend, read = SqlBackend(url), f"SELECT until FROM {table} WHERE name = '/a'"
+    with closing(backend.connect()) as late:
+        token = backend.take(late, "/a", OWNER, 600.0, "{}", False)
+        before = ask(mysql, read)
+        late.raw.cursor().execute("SET timestamp = unix_timestamp() - 60")
+        if step == "take":
+            assert token == backend.take(late, "/a", OWNER, 600.0, "{}", False)
+        elif step == "renew":
+            assert backend.renew(late, "/a", OWNER, 600.0)
+        else:
+            assert {OWNER} == backend.renew_many(late, {OWNER: "/a"}, 600.0)
+    assert ask(mysql, read) >= before
