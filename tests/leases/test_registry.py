@@ -11,7 +11,7 @@ import redis
 from tests.support import programs
 from tests.support.databases import Postgres
 from tests.support.faulty_store import EXCLUSIVE_KINDS, MemoryLock, memory_lock
-from tests.support.waiting import PATIENCE_S, in_thread
+from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import RedisLock, SqlLock, close_connections
 from zkcoord.leases import redis as redis_store
 from zkcoord.leases.memory.locks import MemoryBackend
@@ -62,6 +62,21 @@ def test_connections_to_a_database_close_soon_after_the_last_lock_object(
     assert keeps_lock == open_connections(memory)
     locks.clear()
     virtual.sleep(0.1)
+    assert 0 == open_connections(memory)
+
+
+def test_connection_that_is_opened_after_a_pause_closes_soon_too(virtual, memory, monkeypatch):
+    monkeypatch.setattr(MemoryBackend, "kept_s", SqlClient.kept_s)
+    with MemoryLock("/outer", client=memory.url, lease=60):
+        virtual.sleep(5)
+        memory.latency_s = 0.02
+        calls = [
+            in_thread(lambda path: MemoryLock(path, client=memory.url).acquire().release(), f"/{number}")
+            for number in range(3)
+        ]
+        assert all(call.result(5) for call in calls)
+        assert open_connections(memory) > 1
+    virtual.sleep(4.5)
     assert 0 == open_connections(memory)
 
 
@@ -121,6 +136,20 @@ def test_client_whose_settings_are_changed_leads_to_the_new_place(change):
 @pytest.fixture(scope="module")
 def postgres(started):
     return started(Postgres)
+
+
+@pytest.mark.system
+def test_listener_does_not_keep_a_former_waiter_alive(postgres, monkeypatch):
+    """That would keep all connections open for longer than DROP DATABASE waits."""
+    monkeypatch.setattr("zkcoord.leases.waiters._UNUSED_S", 10 * PATIENCE_S)
+    lock = SqlLock("/a", client=partial(postgres.connect), lease=600)
+    with lock:
+        call = in_thread(lambda: lock.acquire().release())
+        wait_until(lambda: lock._renewer().waiters.are_notified)
+    assert call.result(PATIENCE_S)
+    renewer = weakref.ref(lock._renewer())
+    lock = call = None
+    wait_until(lambda: renewer() is None)
 
 
 SUITE = """

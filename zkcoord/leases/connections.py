@@ -182,6 +182,8 @@ class Connections(Generic[C]):
         if clock.now() >= began + SLOW_S:
             self._diagnosis.note_waking()
         self.on_connect()
+        if self._idle_timer.is_busy:  # it may be asleep for a minute, having called `on_unused`
+            self._idle_alarm.put(None)
         if not self._idle_timer.waiting:
             with suppress(RuntimeError):  # the system has no thread left
                 self._idle_timer.run(partial(_close_when_idle, weakref.ref(self), self._idle_alarm))

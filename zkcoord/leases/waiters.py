@@ -154,19 +154,23 @@ class _Listener:
         heard_at = clock.now()
         with closing(self._server.listen(self._connection, self._channel)) as calls:
             for call in calls:
-                if not self.is_listening:
-                    self.is_listening = True
-                    for _, waiter in list(self._waiters.values()):
-                        if waiter.is_next:  # it may have been called just before
-                            waiter.wake()
+                self._wake(call)
                 if call:
                     heard_at = clock.now()
-                    owner, _, token = call.partition(" ")
-                    if found := self._waiters.get(owner):
-                        found[1].wake(int(token or 0))
                 if clock.now() >= min(self._needed_until, heard_at + _SILENT_S):
                     return
         self._rest(_UNABLE_S, "a pooler or a missing privilege keeps the server from notifying this client")
+
+    def _wake(self, call: str) -> None:
+        """Apart from `_pass_on`, where a variable would keep a former waiter's connections open."""
+        if not self.is_listening:
+            self.is_listening = True
+            for _, waiter in list(self._waiters.values()):
+                if waiter.is_next:  # it may have been called just before
+                    waiter.wake()
+        owner, _, token = call.partition(" ")
+        if found := self._waiters.get(owner):
+            found[1].wake(int(token or 0))
 
     def _rest(self, pause_s: float, why: str) -> None:
         self._not_before = clock.now() + pause_s
