@@ -26,7 +26,7 @@ from zkcoord.leases.memory.rosters import _snapshot
 from zkcoord.leases.server import LeaseServer
 from zkcoord.leases.shared.roster import Roster
 from zkcoord.leases.store_async import ask_async
-from zkcoord.recipes import Outcome, RunOnce, SlotName
+from zkcoord.recipes import AsyncRunOnce, Outcome, RunOnce, SlotName
 
 SEEDS = int(os.environ.get("ZKCOORD_LATE_SEEDS", "3"))
 KINDS = ("plain", "permit", "read", "write")
@@ -98,6 +98,24 @@ def test_step_is_not_sent_once_its_caller_has_left(virtual, memory, network, way
     network.connect_s = once(0.5 if way == "cancel" else 3.0)
     asyncio.run(ask())
     assert ([], 1) == (sent, memory.steps["connect"])
+
+
+def test_finished_job_is_recorded_if_its_caller_is_cancelled_during_a_connect(virtual, memory, network):
+    async def work(_):
+        runs.append(1)
+        MemoryLock("/a", client=memory.url)._renewer().pool.connections.disconnect(virtual.now)
+        network.connect_s = lambda: 0.1
+        asyncio.get_running_loop().call_later(0.03, tasks[0].cancel)
+
+    async def run_twice():
+        for _ in range(2):
+            job = AsyncRunOnce("/job", client=memory.url)
+            tasks.append(asyncio.create_task(job.run(work, slot=SlotName("a"))))
+            await asyncio.sleep(5)
+
+    runs, tasks = [], []
+    asyncio.run(run_twice())
+    assert (True, Outcome.DONE, [1]) == (tasks[0].cancelled(), tasks[1].result().outcome, runs)
 
 
 def test_connection_of_a_step_that_was_not_sent_serves_the_next(virtual, memory, network):

@@ -289,6 +289,12 @@ class Job:
             late = partial(self.store.write_late, grant, values)
             if not (is_whole and commit_late(late, Deadline(timeout))):
                 raise
+        except BaseException as error:
+            # An interrupted write may never be sent, and the finished work would run again.
+            if not isinstance(error, ZkCoordError | GeneratorExit):
+                with suppress(ZkCoordError):
+                    self.store.write(grant, values, (), MOMENT_S)
+            raise
 
     def fail(
         self,

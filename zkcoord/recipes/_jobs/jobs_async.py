@@ -321,6 +321,12 @@ class AsyncJob:
             late = partial(self.store.write_late, grant, values)
             if not (is_whole and await commit_late_async(late, Deadline(timeout))):
                 raise
+        except BaseException as error:
+            # An interrupted write may never be sent, and the finished work would run again.
+            if not isinstance(error, ZkCoordError | GeneratorExit):
+                with suppress(ZkCoordError):
+                    await self.store.write(grant, values, (), MOMENT_S)
+            raise
 
     async def fail(
         self,
