@@ -250,7 +250,7 @@ def of_runners(path, *entries, marker="-lock-", limit=None):
     def made(name, runner, owner, fields=()):
         key = (f"name:{owner}" if owner else runner) + "/1" * ("permit" in marker)
         data = {"v": 1, "host": "h", "boot": "b", "pid": 1, "thread": {"id": 1, "key": key}, "owner": owner}
-        data |= {"task": runner.partition("#")[0], **dict(fields)}
+        data |= {"task": "Task-" + runner.partition("#")[0], **dict(fields)}
         raw = json.dumps(data, separators=(",", ":")).encode()
         return member(path, name, parse(name), name in held, raw, Stat(1, 1))
 
@@ -280,6 +280,32 @@ def test_tasks_that_share_a_name_are_not_linked():
     assert [] == cycles(
         of_runners("/a", ("x", None), ("y", None)), of_runners("/b", ("y", None), ("x#2", None))
     )
+
+
+@pytest.mark.parametrize(
+    ("thread", "task", "is_listed"),
+    [
+        ("AnyIO worker thread", None, False),
+        ("asyncio_0", None, False),
+        ("MainThread", "app.handle", False),
+        ("MainThread", "Task-7", True),
+        ("MainThread", "zkcoord-job /j", True),
+        ("ThreadPoolExecutor-0_0", None, True),
+    ],
+)
+def test_cycle_over_runners_that_serve_many_requests_is_only_a_doubt(thread, task, is_listed):
+    def request(pid, owner):
+        return (
+            "x",
+            owner,
+            {"pid": pid, "task": task, "thread": {"id": 1, "name": thread, "key": f"name:{owner}"}},
+        )
+
+    a = of_runners("/a", request(1, "one"), request(2, "two"))
+    b = of_runners("/b", request(2, "three"), request(1, "four"))
+
+    assert [({"/a", "/b"}, False)] * is_listed == cycles(a, b)
+    assert ["/a", "/b"] == WaitGraph([a, b]).doubtful()
 
 
 def test_links_of_runners_neither_hide_nor_make_a_certain_deadlock():

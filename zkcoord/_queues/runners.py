@@ -18,6 +18,12 @@ from zkcoord._lock.members import ELECTION_OWNER, Member, json_object, leader_ta
 #: Size of the caches for parsed names and data: enough for ten thousand locks.
 KEPT = 65_536
 
+#: The beginnings of names that only one task has: asyncio's default, and ours. anyio names a task after its function.
+_OWN_NAMES = ("Task-", "zkcoord-")
+
+#: The beginnings of the names of threads to which an event loop gives single steps of many requests.
+_LOOP_HELPERS = ("asyncio_", "uvloop_", "AnyIO worker thread")
+
 #: Host, boot and process id.
 Process = tuple[str, ...]
 
@@ -79,6 +85,16 @@ class Runners:
             runners.add(runner._replace(task=leader_task(holder.path)))
         waiters = (waiter for one in runners - self._shared for waiter in self._by_runner.get(one, []))
         return [waiter for waiter in waiters if waiter.owner != holder.owner]
+
+
+def serves_many(member: Member) -> bool:
+    """Return whether a member's runner may well stand for several requests at once, so that its links prove little."""
+    runner = _runner(member.raw)
+    if runner is None:
+        return False
+    if runner.task is None:
+        return runner.thread[1].startswith(_LOOP_HELPERS)
+    return not runner.task.startswith(_OWN_NAMES)
 
 
 @lru_cache(maxsize=KEPT)
