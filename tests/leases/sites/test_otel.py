@@ -3,9 +3,11 @@
 import asyncio
 import subprocess
 import sys
+import threading
 from contextlib import ExitStack
 
 import pytest
+from opentelemetry.sdk.trace import SpanProcessor
 
 from tests.leases.sites.test_on_call import lock_at
 from tests.leases.sites.test_why_sees_through import async_lock_at
@@ -108,6 +110,33 @@ def test_loss_is_an_error_of_the_hold(anywhere, path, telemetry):
     (hold,), (losses,) = telemetry.spans("zkcoord.hold"), telemetry.points("zkcoord.losses")
     assert not hold.status.is_ok
     assert ({"zkcoord.reason": "max_hold"}, 1) == (dict(losses.attributes), losses.value)
+
+
+@pytest.mark.parametrize("option", ["max_hold", "linger"])
+def test_exporter_that_blocks_does_not_stop_the_thread_that_keeps_locks(anywhere, path, telemetry, option):
+    if option == "linger" and "://" in anywhere:
+        pytest.skip("only ZooKeeper's locks linger")
+    is_blocked, may_go_on = threading.Event(), threading.Event()
+
+    class Blocking(SpanProcessor):
+        def on_end(self, span):
+            if (span.name, span.attributes["zkcoord.path"]) == ("zkcoord.hold", f"{path}/a"):
+                is_blocked.set()
+                may_go_on.wait(2 * PATIENCE_S)
+
+    telemetry.tracers.add_span_processor(Blocking())
+    first = lock_at(anywhere, f"{path}/a", **{option: 0.3}).acquire()
+    try:
+        if option == "linger":
+            first.release()
+        assert is_blocked.wait(PATIENCE_S)
+        second = lock_at(anywhere, f"{path}/b", max_hold=0.05).acquire()
+        wait_until(lambda: sum(point.count for point in telemetry.points("zkcoord.hold.duration")) == 2)
+    finally:
+        may_go_on.set()
+    second.release()
+    if option == "max_hold":
+        first.release()
 
 
 @pytest.mark.timing
