@@ -72,3 +72,19 @@ def test_permits_are_renewed_beside_locked_rows(virtual, memory, locked_rows):
     locked_rows.clear()
     virtual.sleep(30)
     assert {Status.HELD} == {grant.status for grant in [*blocked, free]}
+
+
+def test_release_is_sent_when_its_row_is_free_again_beside_locked_ones(virtual, memory, locked_rows):
+    def lock(path):
+        return memory_lock("plain", path, client=memory.url, lease=60)
+
+    grant = lock("/freed").acquire()
+    locked_rows.update({"/freed", "/locked/0", "/locked/1"})
+    assert None is in_thread(lambda: lock("/freed").try_acquire(timeout=1.5)).result(5)
+    waiters = [in_thread(lambda n: lock(f"/locked/{n}").acquire().release(), n) for n in range(2)]
+    virtual.sleep(1.6)
+    locked_rows.remove("/freed")
+    assert grant.release()
+    assert None is memory.entry("/freed").holder
+    locked_rows.clear()
+    assert all(call.result(5) for call in waiters)
