@@ -6,7 +6,7 @@ import pytest
 from flask import Flask
 from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import ForeignKey, NullPool, create_engine, event, insert, orm, select, text
-from sqlalchemy.exc import IntegrityError
+from sqlalchemy.exc import IntegrityError, OperationalError
 from sqlalchemy.orm import Mapped, Session, mapped_column
 from sqlalchemy.orm.exc import StaleDataError
 
@@ -215,6 +215,18 @@ def test_a_read_only_transaction_commits(on_server, engine, lock):
         assert 0 == session.get(Account, 1).balance
         session.commit()
     assert () == lock.queue()
+
+
+@pytest.mark.parametrize("url", ["mariadb"], indirect=True)
+@pytest.mark.parametrize("level", ["READ COMMITTED", "REPEATABLE READ"])
+def test_a_read_only_session_stays_read_only(engine, url, lock, level):
+    reading = {"init_command": "SET SESSION TRANSACTION READ ONLY"}
+    with Session(
+        create_engine(url, poolclass=NullPool, isolation_level=level, connect_args=reading)
+    ) as session:
+        release_after_commit(lock.acquire(), session)
+        with pytest.raises(OperationalError, match="READ ONLY"):
+            session.execute(insert(Account).values(id=2))
 
 
 def test_hold_until_commit_takes_either_session(session, engine, lock):

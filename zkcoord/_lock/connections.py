@@ -13,6 +13,11 @@ from typing import Any, Protocol
 from zkcoord._runtime import signals
 from zkcoord.errors import ConfigError
 
+_MYSQLS_SETTINGS = (
+    "SHOW VARIABLES WHERE variable_name IN"
+    " ('transaction_isolation', 'tx_isolation', 'transaction_read_only', 'tx_read_only')"
+)
+
 
 class _Connection(Protocol):
     """A DB-API connection, or a SQLAlchemy session or connection."""
@@ -98,9 +103,9 @@ def _is_begun(connection: object) -> bool:
     return status in (1, 2, 3) or bool(getattr(connection, "server_status", 0) & 1)  # 4: it is broken
 
 
-def _is_begun_on_mysql(execute: Callable[[str], object]) -> bool:
+def _is_begun_on_mysql(execute: Callable[[str], object], mode: str = "READ WRITE") -> bool:
     try:
-        execute("SET TRANSACTION READ WRITE")  # refused in a transaction; otherwise, it changes nothing
+        execute(f"SET TRANSACTION {mode}")  # refused in a transaction; otherwise, it changes nothing
     except Exception as error:
         signals.pass_on(error)
         return 1568 in error.args
@@ -113,19 +118,16 @@ def has_snapshot(driver: Any, vendor: str) -> bool:
 
     No database tells whether that statement has read anything.
     """
-    if vendor not in ("postgresql", "mysql", "mariadb"):
+    if vendor not in ("postgresql", "mysql", "mariadb") or (vendor == "postgresql" and not _is_begun(driver)):
         return False
     with closing(driver.cursor()) as cursor:
-        if vendor == "postgresql":
-            is_begun, question = _is_begun(driver), "SHOW transaction_isolation"
-        else:  # PyMySQL's own status misses a transaction that has only read
-            is_begun = _is_begun_on_mysql(cursor.execute)
-            question = "SHOW VARIABLES WHERE variable_name IN ('transaction_isolation', 'tx_isolation')"
-        if not is_begun:
+        cursor.execute("SHOW transaction_isolation" if vendor == "postgresql" else _MYSQLS_SETTINGS)
+        settings = str(cursor.fetchall()).lower()  # rows may be tuples or dictionaries
+        if "committed" in settings:
             return False
-        cursor.execute(question)
-        level = str(cursor.fetchall()).lower()  # rows may be tuples or dictionaries
-    return "committed" not in level
+        # PyMySQL's own status misses a transaction that has only read.
+        mode = "READ ONLY" if "'on'" in settings else "READ WRITE"
+        return vendor == "postgresql" or _is_begun_on_mysql(cursor.execute, mode)
 
 
 def begin_transaction(connection: object) -> None:
