@@ -157,7 +157,7 @@ class _Command:
 
     def __init__(self, holding, supervisor, argv, variables):
         self._holding, self._slot = holding, variables["ZKCOORD_SLOT"]
-        self.loss = None
+        self.loss = self.ended_at = None
 
     def run(self, grant):
         self._holding.wait_ready(grant)
@@ -169,9 +169,9 @@ class _Command:
         return work.code
 
 
-def _run_hook(line, variables, limit_s, mailbox, streams, say):
+def _run_hook(line, variables, limit_s, holding, streams, say):
     told = (variables[f"ZKCOORD_{name}"] for name in ("SLOT", "OUTCOME", "EXIT_CODE"))
-    mailbox.fleet.ends.append((next(told), next(told), int(next(told))))
+    holding.mailbox.fleet.ends.append((next(told), next(told), int(next(told))))
 
 
 def prepare(monkeypatch):
