@@ -1,6 +1,7 @@
 """A plugin for pytest that ends what would go on beside later tests, so that the order of files does not matter."""
 
 import signal
+import sys
 
 import pytest
 
@@ -17,6 +18,14 @@ def _same_signal_handlers():
     for number, handler in before.items():
         if handler is not None and signal.getsignal(number) is not handler:
             signal.signal(number, handler)
+
+
+@pytest.fixture(autouse=True)
+def _no_kept_connections():
+    """They would lead to servers that are gone, and count against the limit of clients that a later test may keep."""
+    yield
+    if registry := sys.modules.get("zkcoord.leases.registry"):
+        registry.kept._servers.clear()
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -11,6 +11,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from zkcoord._lock.members import leader_task as leader_task
+
 if TYPE_CHECKING:
     from zkcoord._lock.grant import Grant
     from zkcoord._runtime.deadline import Deadline

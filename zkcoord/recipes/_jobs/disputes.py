@@ -20,7 +20,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
-from zkcoord.errors import ConfigError
+from zkcoord import ConfigError
 from zkcoord.recipes._jobs.agenda import first_missed
 from zkcoord.recipes._jobs.slots import SLOT_PREFIX, Attempt, History, Slot, State
 from zkcoord.recipes._jobs.timetable import Timetable, timetable_of

@@ -206,9 +206,9 @@ class Timer:
     def _queue_due_runs(self, agenda: Agenda) -> None:
         # Compute each schedule's slot only once, because thousands of jobs may share the schedule.
         slots: dict[str, Slot] = {}
-        for number, awaited, planned, following in agenda.due(clock.wall()):
+        for number, expected, planned, following in agenda.due(clock.wall()):
             state = self._states[number]
-            state.entry.warn_left_out(state.entry.table, awaited, planned, _STALLED)
+            state.entry.warn_left_out(state.entry.table, expected, planned, _STALLED)
             schedule = state.entry.schedule
             if schedule not in slots:
                 slots[schedule] = planned_slot(schedule, planned)
