@@ -206,7 +206,10 @@ class AsyncTimer:
                 self._leave_hung_runs()
             while clock.now() >= self._no_threads_until and (start := self._pace.admit(clock.now())):
                 self._begin(start)
-            await wakeup.wait_until(self._next_tick_at(agenda))
+            if ASYNC:
+                await wakeup.wait_until(self._next_tick_at(agenda), needs_threads=False)
+            else:
+                await wakeup.wait_until(self._next_tick_at(agenda))
 
     def _next_tick_at(self, agenda: Agenda) -> float:
         return min(
