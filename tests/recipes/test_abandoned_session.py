@@ -14,7 +14,7 @@ from kazoo.security import make_acl
 
 from tests.recipes.test_each_request import in_tasks, on_threads
 from tests.support.fronts import Tasks
-from tests.support.proxy import FaultProxy
+from tests.support.proxy import FaultProxy, Op
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import AcquireTimeoutError, Coordinator, GrantLostError, ZkCoordError
 from zkcoord.recipes import (
@@ -28,6 +28,7 @@ from zkcoord.recipes import (
     WorkQueue,
 )
 from zkcoord.server import EmbeddedServer
+from zkcoord.znodes import Kept
 
 #: The old session does not expire by itself while a test waits.
 SESSION_S = 20 * PATIENCE_S
@@ -230,3 +231,17 @@ def a_leader_is_succeeded_after_the_expiry(scene):
 )
 def test_after_a_session_was_given_up(scene, play):
     play(scene)
+
+
+def test_the_znode_of_a_live_session_is_not_taken_for_one_that_was_given_up(scene):
+    """It has the same data as the one whose create got no answer."""
+    loser = Kept("/kept", client=scene.client)
+    with scene.proxy.hold(Op.MULTI) as create:
+        setting = in_thread(partial(loser.set, b"", timeout=PATIENCE_S))
+        assert create.wait()
+        scene.zk.create("/kept", ephemeral=True)
+        loser.delete_later()
+        setting.result(PATIENCE_S)
+    wait_until(lambda: loser.ended)
+
+    assert scene.zk.exists("/kept")
