@@ -168,3 +168,34 @@ for callback in (leave, interrupted):
 
 def test_only_a_handlers_exception_leaves_a_callback(run_script):
     assert "goes on\ninterrupted\n" == run_script(HEAD + CALLBACKS, STORE="zookeeper")
+
+
+#: Interrupts the program's own use of a lock at each point where a mutex that is Python code would stay locked.
+MUTEXES = """
+def strike(frame, event, _):
+    global left
+    place = event, frame.f_code.co_qualname
+    if place in (("return", "_RLock.acquire"), ("call", "_RLock.__exit__")):
+        if frame.f_back.f_globals["__name__"].startswith("zkcoord.") and gevent.getcurrent() is main:
+            left -= 1
+            if not left:
+                raise SystemExit
+
+main, left, number = gevent.getcurrent(), 0, 0
+under_lock("first", lambda: None)
+while not left:
+    left = number = number + 1
+    try:
+        sys.setprofile(strike)
+        under_lock(number, lambda: None)
+    except SystemExit:
+        pass
+    sys.setprofile(None)
+    gevent.spawn(under_lock, f"after-{number}", lambda: None).get(timeout=20)
+print("works")
+"""
+
+
+@pytest.mark.parametrize("store", ["zookeeper", "redis", "postgres"], indirect=True)
+def test_a_handlers_exception_leaves_no_mutex_locked(run_script, store):
+    assert "works\n" == run_script(HEAD + MUTEXES, STORE=store)

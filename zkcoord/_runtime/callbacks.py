@@ -11,7 +11,7 @@ from typing import Any
 
 from zkcoord._runtime import clock, process, signals
 from zkcoord._runtime.log import EventLog, get_logger
-from zkcoord._runtime.mutex import Mutex
+from zkcoord._runtime.mutex import BriefMutex
 
 log = get_logger("callbacks")
 
@@ -29,7 +29,7 @@ class Callbacks:
         self._name = name
         self.most = most
         self._queue: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
-        self._lock = Mutex()
+        self._lock = BriefMutex()
         self._names = count(1)
         self._threads = 0
         self._under_way = 0  # callbacks that are queued or running

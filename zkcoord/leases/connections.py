@@ -19,7 +19,7 @@ from typing import Any, Generic, TypeVar
 
 from zkcoord._runtime import clock, signals
 from zkcoord._runtime.callbacks import Callbacks
-from zkcoord._runtime.mutex import Mutex
+from zkcoord._runtime.mutex import BriefMutex
 from zkcoord.leases.backend import Lane, Pooled
 from zkcoord.leases.batch import Batch
 from zkcoord.leases.diagnosis import SLOW_S, Diagnosis
@@ -116,7 +116,7 @@ class Connections(Generic[C]):
         self._store = store
         self._diagnosis = diagnosis
         self._close_listeners = close_listeners
-        self._lock = Mutex()  # to count connections, and so that an abort cannot hit a later step
+        self._lock = BriefMutex()  # to count connections, and so that an abort cannot hit a later step
         self._silent_at = float("-inf")  # when a connection was last aborted for its silence
         self._idle_timer = Callbacks("zkcoord-lease-idle", 1)
         self._idle_alarm: SimpleQueue[None] = SimpleQueue()  # wakes the idle timer early

@@ -17,7 +17,7 @@ from queue import Empty, SimpleQueue
 from typing import Any, Generic, TypeVar
 
 from zkcoord._runtime import clock
-from zkcoord._runtime.mutex import Mutex
+from zkcoord._runtime.mutex import BriefMutex
 from zkcoord.leases.backend import MISTAKES, Lane, describe
 from zkcoord.leases.pool import Pool
 from zkcoord.leases.redis.locks import RedisBackend
@@ -61,7 +61,7 @@ class Server:
         self.is_late: bool = False
         self.has_worked: bool = False
         self.error: Exception | None = None  # of its last step
-        self._lock = Mutex()
+        self._lock = BriefMutex()
         self._next: dict[
             object, deque[Callable[[], None]]
         ] = {}  # by the `order` of the steps that are under way
