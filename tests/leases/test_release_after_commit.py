@@ -264,3 +264,14 @@ def test_without_expire_on_commit_objects_stay_readable_after_the_session(engine
             release_after_commit(SqlLock("/accounts/2", client=engine).acquire(timeout=PATIENCE_S), session)
             session.delete(deleted)
     assert (100, [card], 0) == (account.balance, account.cards, card.pin)
+
+
+def test_without_expire_on_commit_a_commit_after_a_caught_error_does_not_raise(engine, lock):
+    with Session(engine, expire_on_commit=False) as session:
+        with session.begin():
+            account = session.get(Account, 1)
+        with session.begin():
+            release_after_commit(lock.acquire(), session)
+            with pytest.raises(IntegrityError):
+                session.execute(insert(Account).values(id=1))
+        assert ((), 0) == (lock.queue(), account.balance)

@@ -149,11 +149,22 @@ def _expire_unchanged(session: Any, kept: _Kept) -> None:
 
 def _load_expired(session: Any, kept: _Kept) -> None:
     """Load what is still expired: without ``expire_on_commit``, programs read objects after their session's end."""
+    errors = sys.modules["sqlalchemy"].exc
     while kept.expired:
         state, names = kept.expired.popitem()
         if (instance := state.object) is not None and (unloaded := names & state.unloaded):
-            with suppress(sys.modules["sqlalchemy"].exc.InvalidRequestError):  # it was deleted or expunged
-                session.refresh(instance, unloaded)
+            try:
+                with suppress(errors.InvalidRequestError):  # it was deleted or expunged
+                    session.refresh(instance, unloaded)
+            except errors.DBAPIError as error:
+                if _ABORTED in _codes(error):
+                    return  # Nothing can be read any more, and the commit will roll back.
+                raise
+
+
+def _codes(error: Any) -> tuple[object, ...]:
+    """Return the values among which the driver's error has the database's code."""
+    return getattr(error.orig, "sqlstate", None), getattr(error.orig, "pgcode", None), *error.orig.args[:1]
 
 
 def _check_before_commit(session: Any) -> None:
@@ -185,11 +196,7 @@ def _fence(grants: list[Grant], session: Any) -> None:
         with connection.begin_nested() if connection.dialect.name == "postgresql" else nullcontext():
             fence_all(grants, connection)
     except sys.modules["sqlalchemy"].exc.DBAPIError as error:
-        codes = (
-            getattr(error.orig, "sqlstate", None),
-            getattr(error.orig, "pgcode", None),
-            *error.orig.args[:1],
-        )
+        codes = _codes(error)
         if _ABORTED in codes:
             return  # There is nothing to protect: the commit will roll back.
         if not any(code in _FORBIDDEN for code in codes):
