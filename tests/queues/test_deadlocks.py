@@ -288,7 +288,9 @@ def test_tasks_that_share_a_name_are_not_linked():
         ("AnyIO worker thread", None, False),
         ("asyncio_0", None, False),
         ("MainThread", "app.handle", False),
+        ("MainThread", "request", False),
         ("MainThread", "Task-7", True),
+        ("MainThread", "worker-1", True),
         ("MainThread", "zkcoord-job /j", True),
         ("ThreadPoolExecutor-0_0", None, True),
     ],
@@ -306,6 +308,18 @@ def test_cycle_over_runners_that_serve_many_requests_is_only_a_doubt(thread, tas
 
     assert [({"/a", "/b"}, False)] * is_listed == cycles(a, b)
     assert ["/a", "/b"] == WaitGraph([a, b]).doubtful()
+
+
+@pytest.mark.parametrize("owner", ["slot-1.000-a-day", "election-a"])
+@pytest.mark.parametrize("thread", ["AnyIO worker thread", "asyncio_0"])
+def test_deadlock_of_a_job_or_leader_on_a_helper_thread_is_listed(thread, owner):
+    def on_helper(key):
+        return {"task": None, "thread": {"id": 2, "name": thread, "key": key}}
+
+    work = of_runners("/work", ("x", owner, on_helper(f"name:{owner}")), ("y", None))
+    data = of_runners("/data", ("y", None), ("x", None, on_helper("x")))
+
+    assert [({"/work", "/data"}, False)] == cycles(work, data)
 
 
 def test_links_of_runners_neither_hide_nor_make_a_certain_deadlock():

@@ -9,6 +9,7 @@ A link by the runner is only possible, never certain: a thread may acquire a loc
 and the release to another thread.
 """
 
+import re
 from collections.abc import Iterable
 from functools import lru_cache
 from typing import NamedTuple
@@ -18,8 +19,11 @@ from zkcoord._lock.members import ELECTION_OWNER, Member, json_object, leader_ta
 #: Size of the caches for parsed names and data: enough for ten thousand locks.
 KEPT = 65_536
 
-#: The beginnings of names that only one task has: asyncio's default, and ours. anyio names a task after its function.
-_OWN_NAMES = ("Task-", "zkcoord-")
+#: Names that only one task has: asyncio's default, ours, and numbered ones. anyio names a task after its function.
+_OWN_NAME = re.compile(r"Task-|zkcoord-|[^.]*[-_ ]\d+\Z")
+
+#: The beginnings of the owners of leaders and jobs, whose thread does their work until it releases the lock.
+_WORKING_OWNERS = (ELECTION_OWNER, "slot-")
 
 #: The beginnings of the names of threads to which an event loop gives single steps of many requests.
 _LOOP_HELPERS = ("asyncio_", "uvloop_", "AnyIO worker thread")
@@ -87,14 +91,16 @@ class Runners:
         return [waiter for waiter in waiters if waiter.owner != holder.owner]
 
 
-def serves_many(member: Member) -> bool:
-    """Return whether a member's runner may well stand for several requests at once, so that its links prove little."""
-    runner = _runner(member.raw)
+def serves_many(holder: Member, waiter: Member) -> bool:
+    """Return whether the runner that links two members may well stand for several requests, which proves little."""
+    runner = _runner(waiter.raw)
     if runner is None:
         return False
     if runner.task is None:
-        return runner.thread[1].startswith(_LOOP_HELPERS)
-    return not runner.task.startswith(_OWN_NAMES)
+        return runner.thread[1].startswith(_LOOP_HELPERS) and not (holder.owner or "").startswith(
+            _WORKING_OWNERS
+        )
+    return not _OWN_NAME.match(runner.task)
 
 
 @lru_cache(maxsize=KEPT)
