@@ -1,10 +1,14 @@
 """A locked row delays only those who wait for it."""
 
+from queue import SimpleQueue
+from threading import Event
+
 import pytest
 
 from tests.support.faulty_store import EXCLUSIVE_KINDS, memory_lock
-from tests.support.waiting import in_thread
-from zkcoord import AcquireTimeoutError, Status
+from tests.support.waiting import PATIENCE_S, in_thread
+from zkcoord import AcquireTimeoutError, SqlLock, Status
+from zkcoord._runtime import clock
 from zkcoord.leases.backend import Busy
 from zkcoord.leases.memory.locks import MemoryBackend
 from zkcoord.leases.memory.rosters import MemoryRosters
@@ -88,3 +92,22 @@ def test_release_is_sent_when_its_row_is_free_again_beside_locked_ones(virtual, 
     assert None is memory.entry("/freed").holder
     locked_rows.clear()
     assert all(call.result(5) for call in waiters)
+
+
+def test_no_path_is_skipped_after_a_writer_has_blocked_a_sqlite_file(tmp_path):
+    file = tmp_path / "locks.db"
+    grant = SqlLock("/a", client=f"sqlite:///{file}").acquire()
+    pool, answers = grant._renewer.pool, SimpleQueue()
+
+    def blocked(connection):
+        raise BlockedError(CAUSE)
+
+    pool.start(blocked, clock.now() + PATIENCE_S, answers.put, path="/a")
+    assert isinstance(answers.get(timeout=PATIENCE_S), BlockedError)
+    sent, may_end = Event(), Event()
+    pool.start(lambda _: sent.set() or may_end.wait(PATIENCE_S), clock.now() + PATIENCE_S, path="/a")
+    assert sent.wait(PATIENCE_S)
+    pool.start(lambda _: "sent", clock.now() + PATIENCE_S, answers.put, path="/a")
+    answer = answers.get(timeout=PATIENCE_S)
+    may_end.set()
+    assert ("sent", True) == (answer, grant.release())

@@ -135,6 +135,7 @@ class SqlClient(Pooled[Any]):
         try:
             connection = _prepare(connection, self._stand_in)
             self._is_pooled = isinstance(connection, Session) and connection.is_pooled
+            self.locks_rows = isinstance(connection, Session)  # SQLite locks its file
             connection.on_answer = do_nothing
             if self.prefix:
                 _prefixes[connection] = self.prefix
