@@ -244,3 +244,14 @@ def test_daemon_may_wait_for_the_lock_of_the_run_that_has_started_it(front, host
         assert not code.exists()
         cli.finish(process)
     assert "0\n" == wait_until(lambda: code.exists() and code.read_text())
+
+
+@pytest.mark.system
+@pytest.mark.skipif(not shutil.which("setsid"), reason="setsid is not installed")
+def test_nested_run_in_another_session_warns_that_it_may_wait_forever(tmp_path):
+    inner = shlex.join([sys.executable, "-m", "zkcoord", "run", "/a", "true"])
+    script = f"setsid {inner} 2> {tmp_path}/said & read _"
+    hosts, said = f"sqlite:///{tmp_path}/locks.db", tmp_path / "said"
+    with cli.start(hosts, "run", "--shell", "/a", script, stdin=subprocess.PIPE) as process:
+        wait_until(lambda: said.exists() and "both wait forever" in said.read_text())
+        cli.finish(process)
