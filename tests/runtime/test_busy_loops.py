@@ -6,8 +6,10 @@ Here the loop's thread reports a made-up processor time, and its pauses are reco
 
 import asyncio
 import gc
+import selectors
 import threading
 import weakref
+from contextlib import closing
 
 import pytest
 
@@ -56,6 +58,7 @@ class Machine:
 def machine(monkeypatch):
     machine, check = Machine(), busy_loops._Checks._check
     monkeypatch.setattr(busy_loops, "clock", machine)
+    monkeypatch.setattr(busy_loops, "_SKIPPED_S", float("inf"))  # the loop's clock is the real one
     monkeypatch.setattr(busy_loops._Checks, "_check", lambda self: (machine.work(), check(self)))
     return machine
 
@@ -117,6 +120,27 @@ def test_a_loop_gives_way_for_as_long_as_it_holds_a_lock(machine, monkeypatch, p
     place.locks = {place.cls: lock_class(f"Async{place.cls}")}
     monkeypatch.setattr(busy_loops, "_LASTS_S", 0.01)
     asyncio.run(main())
+
+
+def test_a_loop_that_skips_its_sleeps_is_not_checked_all_through_them():
+    class Selector(selectors.DefaultSelector):
+        now, waits = 0.0, 0
+
+        def select(self, timeout=None):
+            self.now += timeout or 0
+            self.waits += 1
+            return super().select(0)
+
+    async def main():
+        busy_loops.give_way(loop, ["a lock"])
+        await asyncio.sleep(600)
+
+    selector = Selector()
+    with closing(asyncio.SelectorEventLoop(selector)) as loop:
+        loop.time = lambda: selector.now
+        loop.run_until_complete(main())
+
+    assert selector.waits < 3000
 
 
 def test_the_checks_keep_no_closed_loop_alive():

@@ -40,6 +40,10 @@ _USED_S = 0.00002
 #: The checks go on for so many seconds after a task has begun to wait. Longer than a connect or a request may take.
 _LASTS_S = 15.0
 
+#: A loop skips its sleeps, as in a test, if its clock is so many seconds ahead of one that runs twice as fast as ours.
+#: The checks end then, since it would have to run all those that fall into a sleep.
+_SKIPPED_S = 0.05
+
 
 class _Checks:
     """The checks of one loop. Only their timer keeps them alive, so they end when the loop is closed."""
@@ -52,13 +56,15 @@ class _Checks:
         self._context = Context()  # not that of the first caller, whose variables would stay alive
         self._began, self._used_s = clock.now(), clock.thread_cpu_s()
         loop.call_later(_BUSY_CHECK_S, self._check, context=self._context)
+        self._offset_s = loop.time() - 2 * self._began  # after `call_later`, which updates uvloop's clock
 
     def _check(self) -> None:
-        now = clock.now()
+        loop_now, now = self._loop.time(), clock.now()
         if self.is_wanted:
             self.is_wanted, self._until = False, now + _LASTS_S
         self.locks = {key: locks for key, locks in self.locks.items() if locks}
-        if now >= self._until and not self.locks:
+        skips_time = loop_now > 2 * now + self._offset_s + _SKIPPED_S
+        if skips_time or (now >= self._until and not self.locks):
             _checks.pop(id(self._loop), None)
             return
         passed_s, used_s = now - self._began, clock.thread_cpu_s() - self._used_s
