@@ -203,6 +203,23 @@ def test_gauge_of_the_pool_returns_to_zero(tmp_path, ends, fails):
     assert (True, 0) == (bool(changes), sum(changes))
 
 
+@pytest.mark.parametrize("way", ["engine", "URL"])
+def test_gauge_of_open_connections_returns_to_zero(tmp_path, listen_to_all, way):
+    url, seen, closed = f"sqlite:///{tmp_path}/shop.db", [], []
+    for name in ("connect", "close", "detach", "checkout", "checkin"):
+        listen_to_all(sqlalchemy.Pool, name, lambda *_, name=name: seen.append(name))
+    listen_to_all(sqlalchemy.Pool, "connect", lambda _, record: record.info.update(tunnel="open"))
+    listen_to_all(
+        sqlalchemy.Pool, "close", lambda connection, record: closed.append((connection, record.info))
+    )
+
+    assert use(url if way == "URL" else sqlalchemy.create_engine(url))
+    close_connections()
+    assert seen.count("connect") == seen.count("close") + seen.count("detach") > 0
+    assert seen.count("checkout") == seen.count("checkin") + seen.count("detach")
+    assert (None, {}) == closed[0]  # nothing of a connection that is still in use
+
+
 @pytest.mark.system
 def test_checkin_listener_cannot_undo_the_schema(postgres, caplog):
     ask(postgres, "CREATE SCHEMA undone")

@@ -35,7 +35,7 @@ _NO_REQUEST = (
     f" apply to them: to avoid this warning, {_PASS_URL}"
 )
 _NO_CONNECTION = (
-    "this checkin listener has failed for a connection that zkcoord keeps: let it accept None in place of the"
+    "this {} listener has failed for a connection that zkcoord keeps: let it accept None in place of the"
     f" connection, as after an invalidation, or {_PASS_URL}"
 )
 
@@ -91,8 +91,11 @@ def from_engine(engine: Any) -> Any:
             if not events.checkin:
                 for listener in _repeated(events.detach):
                     listener(connection, record)
-            elif not is_of_url:
-                _check_in(engine, record)
+            else:
+                if not is_of_url:
+                    _call_without_connection(engine, "checkin", record)
+                if events.detach:  # A gauge of open connections counts either that or this.
+                    _call_without_connection(engine, "close", _Entry())
         connection.commit()  # a listener may have begun a transaction
     except BaseException:
         greenlets.stop_if_inherited()
@@ -156,15 +159,15 @@ def _check_out(engine: Any, record: Any) -> None:
         ) from failure
 
 
-def _check_in(engine: Any, record: Any) -> None:
-    """Call the ``checkin`` listeners without the connection, on which they might undo the schema or role."""
+def _call_without_connection(engine: Any, event: str, record: Any) -> None:
+    """Call an event's listeners without the connection, on which they might undo the schema or role."""
     connection, record.dbapi_connection = record.dbapi_connection, None
-    for listener in _repeated(engine.pool.dispatch.checkin):
+    for listener in _repeated(getattr(engine.pool.dispatch, event)):
         try:
             listener(None, record)
         except Exception as error:
             signals.pass_on(error)
-            _report_skipped(engine, listener, _NO_CONNECTION)
+            _report_skipped(engine, listener, _NO_CONNECTION.format(event))
     record.dbapi_connection = connection
 
 
