@@ -1,6 +1,7 @@
 """The user's engine, pool and connection behave as if zkcoord were not there."""
 
 import asyncio
+import socket
 import sqlite3
 import threading
 import uuid
@@ -144,8 +145,22 @@ def test_listener_with_another_error_is_not_skipped(tmp_path, error):
     assert error is caught.value.__cause__
 
 
+def wrapped_twice(error):
+    """As requests and httpx report an error of the network."""
+    outer, inner = RuntimeError("no answer"), RuntimeError("no connection")
+    outer.__context__, inner.__cause__ = inner, error
+    return outer
+
+
 @pytest.mark.parametrize(
-    "error", [sqlite3.OperationalError("gone"), sqlalchemy.exc.DisconnectionError(), ConnectionResetError()]
+    "error",
+    [
+        sqlite3.OperationalError("gone"),
+        sqlalchemy.exc.DisconnectionError(),
+        ConnectionResetError(),
+        socket.gaierror(),
+        wrapped_twice(ConnectionRefusedError()),
+    ],
 )
 def test_listener_that_meets_an_outage_is_called_again(tmp_path, error):
     engine, errors = sqlalchemy.create_engine(f"sqlite:///{tmp_path}/shop.db"), [error]

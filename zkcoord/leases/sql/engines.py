@@ -11,6 +11,7 @@ move the locks of a URL away from those of other processes with the same URL.
 The engine of a URL needs only SQLAlchemy's public API. That has no way to call the ``creator`` of the user's engine.
 """
 
+import socket
 import sys
 import threading
 import weakref
@@ -150,7 +151,7 @@ def _check_out(engine: Any, record: Any) -> None:
             else:
                 _report_skipped(engine, listener, _NO_REQUEST)
     for listener, failure in failures:
-        if _is_of_connection(engine, failure) or _is_of_connection(engine, failure.__cause__):
+        if _is_of_network(failure) or any(_is_of_driver(engine, one) for one in (failure, failure.__cause__)):
             raise failure
         raise ConfigError(
             f"the engine's checkout listener {_name_of(listener)} has failed on zkcoord's own connection, which"
@@ -180,11 +181,22 @@ def _needs_request(error: Exception) -> bool:
     return isinstance(error, RuntimeError) and str(error).startswith("Working outside of ")
 
 
-def _is_of_connection(engine: Any, error: BaseException | None) -> bool:
-    """Whether an error comes from the driver or the network, and so may mean an outage."""
+def _is_of_network(error: BaseException | None) -> bool:
+    """Whether the network has caused an error. Clients of HTTP and Redis wrap such errors, some several times."""
+    seen = set()
+    while error is not None and id(error) not in seen:
+        if isinstance(error, ConnectionError | TimeoutError | socket.gaierror):
+            return True
+        seen.add(id(error))
+        error = error.__cause__ or error.__context__
+    return False
+
+
+def _is_of_driver(engine: Any, error: BaseException | None) -> bool:
+    """Whether an error comes from the driver, and so may mean an outage."""
     from sqlalchemy.exc import DBAPIError, DisconnectionError
 
-    kinds = engine.dialect.loaded_dbapi.Error, DBAPIError, DisconnectionError, ConnectionError, TimeoutError
+    kinds = engine.dialect.loaded_dbapi.Error, DBAPIError, DisconnectionError
     return isinstance(error, kinds) or kind_of(error) in (*DRIVERS, "asyncpg")
 
 
