@@ -9,6 +9,7 @@ a release notifies it or its next poll is due.
 from __future__ import annotations
 
 import json
+import math
 from contextlib import suppress
 from queue import SimpleQueue
 from typing import Any, cast
@@ -102,7 +103,7 @@ class Acquire(Attempt):
         self.loop: object = None if mailbox.__class__ is SimpleQueue else cast("Any", mailbox).loop
         self.began: float = clock.now()
         self._waits_since = self.began
-        self.until: float = float("inf") if limit_s is None else self.began + (limit_s or _TRY_S)
+        self.until: float = math.inf if limit_s is None else self.began + (limit_s or _TRY_S)
 
     def _new_lease(self, lease_s: float, renew_s: float) -> Lease:
         renewer = self.renewer
@@ -201,9 +202,7 @@ class Acquire(Attempt):
         """Sleep until this acquire is in the front of the local queue, or has to skip it."""
         queue, refresh_at = self._queue, self.until - 1.5 * SILENT_S
         assert queue is not None
-        known = queue.answer or Busy(0.0)
-        ahead = max(known.ahead, len(queue.front)) + len(queue.rest) - 1
-        self.first_position = max(1, self._count_holders(known) + ahead)
+        self.first_position = self._position_in(queue)
         while self not in queue.front:
             if self._must_skip(queue):
                 queue.leave(self)
@@ -216,6 +215,12 @@ class Acquire(Attempt):
                 queue.refresh()
             yield from self.next(refresh_at)
         self._waits_since = clock.now()
+
+    def _position_in(self, queue: LocalQueue) -> int:
+        """Return how many are ahead of the newest acquire. In a waiting frame, these variables would cost memory."""
+        known = queue.answer or Busy(0.0)
+        ahead = max(known.ahead, len(queue.front)) + len(queue.rest) - 1
+        return max(1, self._count_holders(known) + ahead)
 
     def _must_skip(self, queue: LocalQueue) -> bool:
         """Whether those in the queue may be waiting for this caller. The store's answer then raises the error."""
