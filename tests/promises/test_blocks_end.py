@@ -513,19 +513,30 @@ def test_the_warning_comes_once_and_names_the_lock(subject, to_scale, caplog):
     assert f"{subject.grant.path} is lost" in warning.message
 
 
+def test_a_revoked_leader_ends_even_if_its_cleanup_is_long(embedded_server, monkeypatch):
+    monkeypatch.setattr(blocks, "CLEANUP_S", 0.1)
+
+    async def revoke(subject):
+        subject.grant._hold.revoke("please")
+
+    with on_zookeeper("election", embedded_server) as subject:
+        play(subject, partial(in_finally, seconds=800), revoke)
+
+    assert not subject.is_clean
+
+
 @pytest.mark.parametrize("is_deaf", [True, False])
-def test_a_shard_that_moves_ends_too_but_may_clean_up(embedded_server, monkeypatch, is_deaf):
+def test_a_shard_that_moves_ends_too(embedded_server, monkeypatch, is_deaf):
     monkeypatch.setattr(blocks, "CLEANUP_S", 0.1)
 
     async def main(client):
-        taken_over, flushed = asyncio.Event(), asyncio.Event()
+        taken_over = asyncio.Event()
 
-        async def flushing(shard):
+        async def stuck(shard):
             try:
                 await asyncio.Event().wait()
             finally:
-                await asyncio.sleep(0.4)
-                flushed.set()
+                await asyncio.Event().wait()
 
         async def deaf(shard):
             with suppress(asyncio.CancelledError):
@@ -538,12 +549,11 @@ def test_a_shard_that_moves_ends_too_but_may_clean_up(embedded_server, monkeypat
 
         first, second = (AsyncPartitioner("/moving", 2, client=client) for _ in range(2))
         async with asyncio.timeout(PATIENCE_S), asyncio.TaskGroup() as group:
-            group.create_task(first.run(deaf if is_deaf else flushing))
+            group.create_task(first.run(deaf if is_deaf else stuck))
             while len(first.owned()) < 2:
                 await asyncio.sleep(0.01)
             group.create_task(second.run(newcomer))
             await taken_over.wait()
-            assert is_deaf or flushed.is_set()
             await asyncio.gather(first.stop(0), second.stop(0))
 
     with Coordinator(embedded_server.hosts) as coordinator:
