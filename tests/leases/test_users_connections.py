@@ -232,7 +232,20 @@ def test_gauge_of_open_connections_returns_to_zero(tmp_path, listen_to_all, way)
     close_connections()
     assert seen.count("connect") == seen.count("close") + seen.count("detach") > 0
     assert seen.count("checkout") == seen.count("checkin") + seen.count("detach")
-    assert (None, {}) == closed[0]  # nothing of a connection that is still in use
+    # Nothing of a connection that is still in use.
+    assert closed[:1] == ([(None, {})] if way == "URL" else [])
+
+
+def test_detach_listener_gets_the_connection_beside_a_checkin_listener(tmp_path):
+    engine, lent, returned = sqlalchemy.create_engine(f"sqlite:///{tmp_path}/shop.db"), [], []
+    sqlalchemy.event.listen(engine, "checkout", lambda connection, *_: lent.append(connection))
+    for name in ("checkin", "detach"):
+        sqlalchemy.event.listen(engine, name, lambda connection, _: returned.append(connection))
+
+    assert use(engine)
+    close_connections()
+    assert lent
+    assert set(map(id, lent)) == set(map(id, returned))
 
 
 @pytest.mark.system

@@ -89,14 +89,15 @@ def from_engine(engine: Any) -> Any:
                 _check_out(engine, record)
         finally:
             # SQLAlchemy ends a checkout with only one of the two events. With both, a gauge would fall below zero.
-            if not events.checkin:
-                for listener in _repeated(events.detach):
+            on_detach = _repeated(events.detach)
+            if on_detach and is_of_url and events.checkin:
+                # There was no checkout to end. A gauge of open connections counts either `detach` or this.
+                _call_without_connection(engine, "close", _Entry())
+            elif on_detach:
+                for listener in on_detach:
                     listener(connection, record)
-            else:
-                if not is_of_url:
-                    _call_without_connection(engine, "checkin", record)
-                if events.detach:  # A gauge of open connections counts either that or this.
-                    _call_without_connection(engine, "close", _Entry())
+            elif not is_of_url:
+                _call_without_connection(engine, "checkin", record)
         connection.commit()  # a listener may have begun a transaction
     except BaseException:
         greenlets.stop_if_inherited()
