@@ -612,3 +612,15 @@ def test_a_block_in_the_handler_of_an_earlier_loss_is_cancelled_at_once(virtual,
         return asyncio.get_running_loop().time() - began_at
 
     assert asyncio.run(main()) < 3
+
+
+@pytest.mark.parametrize("subject", ["election"], indirect=True)
+@pytest.mark.parametrize("body", [locks_in_a_task_group, with_helpers])
+def test_a_group_whose_cleanup_has_just_ended_is_no_swallower(subject, body, caplog, monkeypatch):
+    """The check runs in each iteration of the loop here, so also between a group's last task and its end."""
+    monkeypatch.setattr(blocks, "_AGAIN_S", 0.0)
+    monkeypatch.setattr(blocks, "CLEANUP_S", 0.001)
+    subject.cleanup_s = 0.005
+    play(subject, body, signal_handler)
+
+    assert ([], True) == (overdue(caplog), subject.is_clean)

@@ -16,7 +16,7 @@ import gc
 import math
 import sys
 import weakref
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import Any
 
 from zkcoord._runtime import asyncio_names, clock
@@ -283,7 +283,7 @@ def _swallowers(task: asyncio.Task[Any]) -> Iterator[asyncio.Task[Any]]:
     if cancelled := [other for other in awaited if other.cancelling()]:
         for other in cancelled:
             yield from _swallowers(other)
-    elif not task.done() and not any(map(_is_reason_to_clean_up, _handled_by(task))):
+    elif not (task.done() or _is_leaving_group(task) or any(map(_is_reason_to_clean_up, _handled_by(task)))):
         yield task
 
 
@@ -307,10 +307,20 @@ def _group_members(task: asyncio.Task[Any]) -> Iterator[asyncio.Task[Any]]:
 
 def _own_members(task: asyncio.Task[Any]) -> Iterator[asyncio.Task[Any]]:
     """Yield the tasks of the `TaskGroup` in whose ``__aexit__`` this very task waits."""
+    for members in _own_groups(task):
+        yield from members
+
+
+def _is_leaving_group(task: asyncio.Task[Any]) -> bool:
+    """Whether a task waits for a `TaskGroup` whose last task has just ended."""
+    return any(not members for members in _own_groups(task))
+
+
+def _own_groups(task: asyncio.Task[Any]) -> Iterator[Collection[asyncio.Task[Any]]]:
     for step in _await_chain(task):
         frame = getattr(step, "cr_frame", None)
         if frame is not None and frame.f_code is asyncio.TaskGroup.__aexit__.__code__:
-            yield from getattr(frame.f_locals.get("self"), "_tasks", ())
+            yield getattr(frame.f_locals.get("self"), "_tasks", ())
 
 
 def _awaited_by(task: asyncio.Task[Any]) -> object:

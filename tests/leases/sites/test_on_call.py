@@ -104,7 +104,7 @@ def test_why_and_top_have_one_line_for_each_holder_with_its_token(
     assert all(str(tokens[name]) in line.split() for name, line in zip("aba", why, strict=True))
     assert "deadlock" in why[-1]
     assert sorted([*tokens.values(), *permits]) == sorted(
-        token for line in top for token in [*tokens.values(), *permits] if str(token) in line.split()
+        token for line in top for token in {*tokens.values(), *permits} if str(token) in line.split()
     )
     assert 4 == len(top)
 
