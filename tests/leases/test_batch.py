@@ -394,7 +394,7 @@ def nodes(started):
 @pytest.mark.system
 def test_requests_share_one_packet_for_each_node_and_follow_a_slot_that_has_moved(nodes):
     async def cycle(kind, names):
-        locks = [site.lock(kind, name, owner="me") for name in names]
+        locks = [site.lock(kind, name, owner="me", lease=600) for name in names]  # no renewal is counted
         grants = await as_one_batch(pool, [lock.acquire(timeout=PATIENCE_S) for lock in locks])
         assert all(await as_one_batch(pool, [grant.release() for grant in grants]))
 
