@@ -25,6 +25,9 @@ if TYPE_CHECKING:
 #: Seconds between two checks of a loop that has work, and of one that is nearly idle.
 _BUSY_CHECK_S, _IDLE_CHECK_S = 0.01, 0.1
 
+#: Seconds between two checks of an idle loop that has no lock, and has not begun to wait for `_RECENT_S` seconds.
+_QUIET_CHECK_S, _RECENT_S = 0.5, 1.0
+
 #: The share of a core from which a loop has work, and from which it may starve other threads.
 _WORKING, _SATURATED = 0.2, 0.8
 
@@ -68,7 +71,9 @@ class _Checks:
             _checks.pop(id(self._loop), None)
             return
         passed_s, used_s = now - self._began, clock.thread_cpu_s() - self._used_s
-        next_s = _BUSY_CHECK_S if used_s > _WORKING * passed_s else _IDLE_CHECK_S
+        is_quiet = not self.locks and now >= self._until - _LASTS_S + _RECENT_S
+        idle_s = _QUIET_CHECK_S if is_quiet else _IDLE_CHECK_S
+        next_s = _BUSY_CHECK_S if used_s > _WORKING * passed_s else idle_s
         self._loop.call_later(next_s, self._check, context=self._context)
         if used_s > _SATURATED * passed_s:
             _pause(now + min(_MOST_SHARE * passed_s, _MOST_S))
