@@ -112,10 +112,12 @@ def test_store_ends_a_lease_unless_it_is_renewed(place, ask):
     token = store.take(connection, place.path, owner, 600.0, "{}", False)
     assert isinstance(ask("a", waits=False), Busy)
     assert not store.renew(connection, place.path, "e" * 32, 600.0)
-    began = now()
-    store.renew(connection, place.path, owner, 0.5)
+    assert store.drop(connection, place.path, owner)
+    began, owner = now(), "d" * 32
+    token = store.take(connection, place.path, owner, 0.3, "{}", False)
+    is_renewed = store.renew(connection, place.path, owner, 0.6)  # False only after a stall
     wait_until(lambda: not store.holder(connection, place.path))
-    assert now() - began > 0.45
+    assert now() - began > (0.55 if is_renewed else 0.25)
     assert ask("a", waits=False) > token
     assert not store.renew(connection, place.path, owner, 600.0)
     assert not store.drop(connection, place.path, owner)

@@ -103,8 +103,8 @@ def full(request, servers, tmp_path, monkeypatch):
         url, make_room = request.param(servers, stack, tmp_path)
         stack.callback(make_room)
         # No earlier success of this process counts for a client with other settings.
-        option = {"re": "client_name", "po": "application_name", "my": "program_name"}.get(url[:2])
-        yield f"{url}?{option}={os.urandom(4).hex()}" if option else url, make_room
+        option = {"re": "client_name=", "po": "application_name=", "my": "init_command=DO+0x"}.get(url[:2])
+        yield f"{url}?{option}{os.urandom(4).hex()}" if option else url, make_room
 
 
 @pytest.fixture
