@@ -16,7 +16,7 @@ from kazoo.client import KazooClient
 
 from tests.support import programs
 from tests.support.databases import NoServerError, Redis
-from tests.support.doc_pages import python_blocks, read_blocks, zkcoord_commands
+from tests.support.doc_pages import LOCAL_REDIS, python_blocks, read_blocks, zkcoord_commands
 from zkcoord.testing.find import is_real_required
 
 REPOSITORY = Path(__file__).resolve().parents[2]
@@ -24,9 +24,6 @@ PAGES = [REPOSITORY / "README.md", *sorted((REPOSITORY / "docs").rglob("*.md"))]
 
 #: Runs the Python blocks of the page that it is given.
 PAGES_PYTHON = "tests.support.doc_pages"
-
-#: How examples name the reader's Redis.
-LOCAL_REDIS = "redis://localhost:6379"
 
 #: Runs a Python module with arguments.
 Run = Callable[..., tuple[int, str, str]]

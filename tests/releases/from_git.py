@@ -60,10 +60,15 @@ def old_python(tmp_path_factory):
 
 @pytest.mark.parametrize("release", releases())
 @pytest.mark.parametrize("language", ["python", "commands"])
-def test_examples_of_the_manual_run_unchanged(release, language, new_python, zk, hosts, root, tmp_path):
+def test_examples_of_the_manual_run_unchanged(
+    release, language, new_python, zk, hosts, root, started, tmp_path
+):
     source, examples, failed = check_out(release, tmp_path / "source"), {}, []
     for page in [source / "README.md", *sorted(source.glob("docs/**/*.md"))]:
-        name = page.relative_to(source)
+        name, text = page.relative_to(source), page.read_text("utf-8")
+        if doc_pages.LOCAL_REDIS in text:
+            own = f"redis://127.0.0.1:{started(Redis).port}"
+            page.write_text(text.replace(doc_pages.LOCAL_REDIS, own), "utf-8")
         if language == "commands":
             for line, command in doc_pages.zkcoord_commands(page):
                 examples[f"{name}:{line}"] = ("bash", "-o", "pipefail", "-c", command)

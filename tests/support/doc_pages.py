@@ -20,6 +20,9 @@ NOT_RUN = re.compile(r"^\s*<!--\s*not run:\s*(?P<reason>\S.*?)\s*-->\s*$")
 PROMPT = "$ zkcoord"
 CONSOLE_LANGUAGES = frozenset({"console", "bash", "sh", "shell", "text"})
 
+#: How examples name the reader's Redis. Tests put a server of their own in its place.
+LOCAL_REDIS = "redis://localhost:6379"
+
 
 @dataclass(frozen=True)
 class Block:
