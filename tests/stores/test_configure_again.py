@@ -101,7 +101,7 @@ def test_the_same_store_is_accepted(first, second):
 @pytest.mark.parametrize(("first", "second"), OTHER.values(), ids=OTHER)
 def test_another_store_is_refused(first, second):
     use(client := first())
-    with pytest.raises(ConfigError, match="before the first use"):
+    with pytest.raises(ConfigError, match=r"(?s)before the first use.*another store.*zk_fake_store"):
         use(second())
     assert client is server_of(None).client
 

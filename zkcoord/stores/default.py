@@ -70,7 +70,7 @@ def configure(hosts: object = None, *, client: object = None, **options: Any) ->
         if is_in_use and wanted != default.options:  # a notebook may run it again
             if not (default.is_used and _is_same_store(wanted, default.options)):
                 hint = (
-                    ""
+                    "another store or other options are in use; in tests, use the fixture zk_fake_store"
                     if default.is_used
                     else "or first release all such locks, with Coordinator.of().close()"
                 )
