@@ -28,7 +28,9 @@ assert 404 == app.test_client().post("/accounts/1/transfers/9/1").status_code
 """
 
 BUSY = """
+import os
 from unittest.mock import patch
+from sqlalchemy import create_engine
 from zkcoord import SqlLock
 from wsgi import app
 
@@ -36,6 +38,15 @@ acquire = SqlLock.acquire
 with SqlLock("/bank/accounts/1", owner="another"):
     with patch.object(SqlLock, "acquire", lambda lock, timeout: acquire(lock, timeout=0.5)):
         print(app.test_client().post("/accounts/1/deposits/10").status_code)
+
+def broken(lock, timeout):
+    grant = acquire(lock, timeout=timeout)
+    with create_engine(os.environ["DATABASE_URL"]).begin() as connection:
+        connection.exec_driver_sql("DELETE FROM zkcoord_locks WHERE name = '/bank/accounts/2'")
+    return grant
+
+with patch.object(SqlLock, "acquire", broken):
+    print(app.test_client().post("/accounts/2/deposits/10").status_code)
 """
 
 
@@ -74,7 +85,7 @@ def test_the_application_works(bank):
 
     bank.at_once("-c", WORKER)
     assert [160, 40] == balances()
-    assert "409\n" == bank.python("-c", BUSY)
+    assert "409\n503\n" == bank.python("-c", BUSY)
 
     bank.at_once("jobs.py")
     assert [159, 39] == balances()

@@ -3,6 +3,7 @@
 wsgi_app = "shop.wsgi"
 workers = 2
 threads = 4
+graceful_timeout = 600  # longer than the longest job
 
 
 def post_worker_init(worker):
