@@ -382,6 +382,11 @@ def test_wrong_use_says_what_to_do(lock: ZkLock, sqlite: sqlite3.Connection) -> 
     with pytest.warns(ResourceWarning, match="never entered, so nothing was locked"):  # noqa: PT031
         hold_until_commit(lock, sqlite)
         gc.collect()
+    cycle: list[object] = [hold_until_commit(lock, sqlite)]
+    cycle.append(cycle)
+    with pytest.warns(ResourceWarning, match="never entered"):  # noqa: PT031
+        del cycle
+        gc.collect()
     once = hold_until_commit(lock, orm.Session())
     with once:
         pass

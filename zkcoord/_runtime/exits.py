@@ -97,6 +97,25 @@ def at_end(manager: object, clean_up: Callable[[], object]) -> None:
     watches.add(if_skipped(manager)(ended))
 
 
+class _Cancelled(functools.partial[object]):
+    """An `IfDropped` without its finalizer."""
+
+    def cancel(self) -> None:
+        """Run no Python code when this is dropped: Python would drop what a signal handler raises there."""
+        self.__class__ = _Cancelled
+
+
+class IfDropped(_Cancelled):
+    """
+    A call that is made when the one object that keeps this is garbage-collected, unless it was cancelled.
+
+    A weak reference does not do: in a cycle, its callback comes before the ``finally`` of a generator, or never.
+    """
+
+    def __del__(self) -> None:
+        self()
+
+
 def safe_exit(function: F) -> F:
     """Decorate an ``__exit__``, so that `if_skipped` and `at_end` work."""
     return _SafeExit(function)  # type: ignore[return-value]  # it takes the same arguments
