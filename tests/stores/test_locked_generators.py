@@ -164,6 +164,27 @@ def test_a_nested_generator_keeps_the_lock_when_the_outer_one_ends_first(place):
     assert place.is_free()
 
 
+@pytest.mark.parametrize(
+    ("outer", "inner", "expected"),
+    [("write", "write", []), ("read", "write", []), ("read", "read", ["row"]), ("write", "read", ["row"])],
+)
+def test_a_generator_in_a_task_that_the_consumer_starts(outer, inner, expected, zk_run):
+    def rows(side):
+        def lock(path, **options):
+            return getattr(ZkReadWriteLock(path, **options), side)
+
+        return locked("/a", lock=lock, timeout=0, on_busy="skip")(lambda: (yield "row"))()
+
+    async def child():
+        return list(rows(inner))
+
+    async def parent():
+        return [await asyncio.create_task(child()) for _ in rows(outer)]
+
+    assert [expected] == zk_run(parent())
+    assert [["row"]] == [asyncio.run(child()) for _ in rows("write")]  # no task holds it
+
+
 def test_a_python_whose_pools_cannot_be_recognized_is_refused(monkeypatch):
     monkeypatch.delattr("concurrent.futures.thread._WorkItem")
     with pytest.raises(ConfigError, match=r"with Python 3\.\S+, which has no _WorkItem\.run"):

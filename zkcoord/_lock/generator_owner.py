@@ -93,14 +93,20 @@ def _current_work_item() -> object:
     return None
 
 
-def acting_owner(runner: Owner, holds: Callable[[str], bool]) -> Owner:
-    """Return the owner for an acquire by a thread or task. `holds` tells whether a key's owner has the lock."""
+def acting_owner(runner: Owner, holds: Callable[[str], bool], refuses: Callable[[str], bool]) -> Owner:
+    """
+    Return the owner for an acquire by a thread or task.
+
+    `holds` tells whether a key's owner has the lock, and `refuses` whether another task keeps the caller out of it.
+    """
     generators = advancing.get(runner.key, [])[::-1]
     generators += [generator for generator in consumed.get() if generator.is_consumed_by(runner)]
     if not generators:
         return runner
     is_acquiring = generators[0].is_acquiring
     for generator in generators:
+        if is_acquiring and generator.is_suspended and refuses(generator.key):
+            continue  # a task has a copy of its parent's `consumed`
         if holds(generator.key):
             if is_acquiring:
                 generators[0].key = generator.key
