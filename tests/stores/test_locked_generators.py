@@ -185,6 +185,29 @@ def test_a_generator_in_a_task_that_the_consumer_starts(outer, inner, expected, 
     assert [["row"]] == [asyncio.run(child()) for _ in rows("write")]  # no task holds it
 
 
+def test_a_writer_re_enters_while_a_task_that_it_started_reads(zk_run):
+    def rows(side):
+        def lock(path, **options):
+            return getattr(ZkReadWriteLock(path, **options), side)
+
+        return locked("/a", lock=lock, timeout=0)(lambda: (yield side))()
+
+    async def child(reader):
+        next(reader)
+        await asyncio.Event().wait()
+
+    async def parent():
+        for _ in rows("write"):
+            task = asyncio.create_task(child(reader := rows("read")))
+            await asyncio.sleep(0)
+            assert ["write"] == list(rows("write"))
+            task.cancel()
+            await asyncio.wait([task])
+            reader.close()
+
+    zk_run(parent())
+
+
 def test_a_python_whose_pools_cannot_be_recognized_is_refused(monkeypatch):
     monkeypatch.delattr("concurrent.futures.thread._WorkItem")
     with pytest.raises(ConfigError, match=r"with Python 3\.\S+, which has no _WorkItem\.run"):
