@@ -54,12 +54,27 @@ class Machine:
         self._used_s += 0.01 * self.load
 
 
+class ThreadClock(threading.local):
+    """Other threads keep the real clock: one may run a loop that an earlier test has left."""
+
+    chosen = clock
+
+    def __getattr__(self, name):
+        return getattr(self.chosen, name)
+
+
 @pytest.fixture
 def machine(monkeypatch):
-    machine, check = Machine(), busy_loops._Checks._check
-    monkeypatch.setattr(busy_loops, "clock", machine)
+    def work_and_check(self):
+        if clocks.chosen is machine:
+            machine.work()
+        check(self)
+
+    machine, clocks, check = Machine(), ThreadClock(), busy_loops._Checks._check
+    clocks.chosen = machine
+    monkeypatch.setattr(busy_loops, "clock", clocks)
     monkeypatch.setattr(busy_loops, "_SKIPPED_S", float("inf"))  # the loop's clock is the real one
-    monkeypatch.setattr(busy_loops._Checks, "_check", lambda self: (machine.work(), check(self)))
+    monkeypatch.setattr(busy_loops._Checks, "_check", work_and_check)
     return machine
 
 
