@@ -296,8 +296,10 @@ def test_unresponsive_server_is_an_outage_and_its_connection_is_given_up(link, a
 @pytest.mark.parametrize("new_loop", list(loops()))
 def test_loop_that_is_closed_with_a_request_under_way_leaves_nothing(link, admin, new_loop, sent, patient):
     client = Client(link.port)
+    new_loop = new_loop or asyncio.new_event_loop
+    new_loop().close()  # uvloop's first loop opens a pipe that stays
     gc.collect()
-    before, loop = len(os.listdir("/dev/fd")), (new_loop or asyncio.new_event_loop)()
+    before, loop = len(os.listdir("/dev/fd")), new_loop()
     link.stall(answers=True)
     task = loop.create_task(client.lock("/a").acquire())
     loop.call_soon(loop.stop)
