@@ -96,7 +96,7 @@ class Strike:
         return False
 
     def _first_event(self, frame: FrameType, event: str, arg: Any) -> None:
-        if event not in ("call", "c_return") or self._is_spared(frame, event):
+        if event not in ("call", "c_return") or self._is_spared(frame, event) or has_entered(arg):
             return
         self._left -= 1
         if not self._left:
@@ -154,11 +154,16 @@ class Storm:
     def _strike(self, code: CodeType, offset: int, *call: Any) -> None:
         frame = sys._getframe(1)
         is_ours = threading.get_ident() == self._thread and code is not Storm.run.__code__
-        if is_ours and not is_unguarded(frame, begins=not call):
+        if is_ours and not is_unguarded(frame, begins=not call) and not (call and has_entered(call[0])):
             self._left -= 1
             if self._left <= 0:
                 self.struck.append(moment(frame, "c_return" if call else "call", *call[:1]))
                 raise KeyboardInterrupt
+
+
+def has_entered(returned: Any) -> bool:
+    """Whether that C function has entered a ``with``. Python 3.15 reports that, but looks for no signals there."""
+    return sys.version_info >= (3, 15) and getattr(returned, "__name__", "") == "__enter__"
 
 
 def moment(frame: FrameType, event: str, arg: Any = None) -> str:
