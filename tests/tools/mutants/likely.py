@@ -20,6 +20,7 @@ _EDITS = "tests/recipes/jobs/test_schedule_edits.py"
 #: For mutants whose killer is not in the test file that is named like the changed one: a file, and pytest's ``-k``.
 ELSEWHERE = {
     "a dead waiter's place outlasts its lease": (_LOCAL_QUEUE, "many_paths"),
+    "all waiters for a locked row take a thread": ("tests/leases/test_blocked_paths.py", "at_once"),
     "an abandoned acquire is sent after its slow connect": (_LATE, "random"),
     "a step is sent after its caller has left": (_LATE, "has_left"),
     "a late write undoes a later one": (_LATE, "late_start"),
