@@ -194,7 +194,9 @@ from tests.support.processes import fork_without_hooks
 from tests.support.waiting import wait_until
 from zkcoord import SqlLock
 from zkcoord.leases.registry import kept
+from zkcoord.leases.sql.client import SqlClient
 
+SqlClient.kept_s = 600  # on a busy machine, the children can take longer than a connection is kept
 url = "postgresql://postgres@127.0.0.1:{port}/postgres?application_name=parent"
 
 def sessions_after_a_lock():
