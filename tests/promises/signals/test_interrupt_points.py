@@ -15,6 +15,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext, suppress
+from dis import opname
 from inspect import CO_GENERATOR
 from pathlib import Path
 from types import CodeType, FrameType
@@ -96,7 +97,7 @@ class Strike:
         return False
 
     def _first_event(self, frame: FrameType, event: str, arg: Any) -> None:
-        if event not in ("call", "c_return") or self._is_spared(frame, event) or has_entered(arg):
+        if event not in ("call", "c_return") or self._is_spared(frame, event) or is_entering(frame):
             return
         self._left -= 1
         if not self._left:
@@ -154,16 +155,16 @@ class Storm:
     def _strike(self, code: CodeType, offset: int, *call: Any) -> None:
         frame = sys._getframe(1)
         is_ours = threading.get_ident() == self._thread and code is not Storm.run.__code__
-        if is_ours and not is_unguarded(frame, begins=not call) and not (call and has_entered(call[0])):
+        if is_ours and not is_unguarded(frame, begins=not call) and not is_entering(frame):
             self._left -= 1
             if self._left <= 0:
                 self.struck.append(moment(frame, "c_return" if call else "call", *call[:1]))
                 raise KeyboardInterrupt
 
 
-def has_entered(returned: Any) -> bool:
-    """Whether that C function has entered a ``with``. Python 3.15 reports that, but looks for no signals there."""
-    return sys.version_info >= (3, 15) and getattr(returned, "__name__", "") == "__enter__"
+def is_entering(frame: FrameType) -> bool:
+    """Whether a ``with`` calls ``__enter__``. Python 3.15 reports its return, but looks for no signals there."""
+    return sys.version_info >= (3, 15) and opname[frame.f_code.co_code[frame.f_lasti - 2]] == "LOAD_SPECIAL"
 
 
 def moment(frame: FrameType, event: str, arg: Any = None) -> str:
