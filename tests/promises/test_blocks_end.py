@@ -384,10 +384,10 @@ async def swallowing(subject):
 
 
 async def swallowing_nearly_always(subject):
-    subject.began.set()
+    """Only a cancellation that comes right after another one ends it."""
     while True:
         with suppress(asyncio.CancelledError):
-            await subject.sleep(1)
+            await subject.work()
         await asyncio.sleep(0)
 
 

@@ -9,6 +9,13 @@ from zkcoord._runtime import process
 from zkcoord.cli.common.signals import FORWARDED
 from zkcoord.coordinator import _default
 
+_failures = []
+
+
+def pytest_exception_interact(call):
+    """Keep a failed test's variables. Its grants and sockets would warn when collected, and so fail a later test."""
+    _failures.append(call.excinfo)
+
 
 @pytest.fixture(autouse=True)
 def _same_signal_handlers():

@@ -42,3 +42,25 @@ def test_handlers_coordinators_and_leases_end_with_their_file(pytester, monkeypa
     pytester.makepyfile(test_a=LEAVES, test_b=FINDS)
 
     pytester.runpytest_subprocess("-ptests.support.isolation", "-pno:randomly").assert_outcomes(passed=5)
+
+
+FAILS = """
+import gc, socket
+from zkcoord import SqlLock
+
+def test_fails(tmp_path):
+    grant, connection = SqlLock("/a", client=f"sqlite:///{tmp_path}/db", lease=600).acquire(), socket.socket()
+    assert False
+
+def test_neighbour():
+    gc.collect()
+"""
+
+
+def test_what_a_failed_test_leaves_open_does_not_fail_its_neighbour(pytester, monkeypatch):
+    monkeypatch.setenv("PYTHONPATH", str(ROOT))
+    pytester.makepyfile(FAILS)
+
+    result = pytester.runpytest_subprocess("-ptests.support.isolation", "-pno:randomly", "-Werror")
+
+    result.assert_outcomes(failed=1, passed=1)
