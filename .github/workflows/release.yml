@@ -9,6 +9,9 @@ permissions:
   contents: read
 
 jobs:
+  tests:
+    uses: ./.github/workflows/tests.yml
+
   build:
     runs-on: ubuntu-latest
     steps:
@@ -26,7 +29,7 @@ jobs:
           if-no-files-found: error
 
   publish:
-    needs: build
+    needs: [tests, build]
     runs-on: ubuntu-latest
     environment: release
     permissions:
