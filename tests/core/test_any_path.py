@@ -15,18 +15,21 @@ texts = st.one_of(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=500, deadline=None)
 @given(texts)
 def test_quote_is_undone_by_unquote(text):
     assert text == unquote(quote(text))
 
 
+@pytest.mark.slow
 @settings(max_examples=500, deadline=None)
 @given(texts, texts)
 def test_different_texts_have_different_segments(first, second):
     assert (first == second) == (quote(first) == quote(second))
 
 
+@pytest.mark.slow
 @settings(max_examples=500, deadline=None)
 @given(texts)
 def test_a_quoted_text_is_one_segment_of_a_path(text):
@@ -36,6 +39,7 @@ def test_a_quoted_text_is_one_segment_of_a_path(text):
     assert "/locks" == parent(path)
 
 
+@pytest.mark.slow
 @settings(max_examples=500, deadline=None)
 @given(texts)
 def test_unquote_accepts_only_what_quote_makes(segment):
@@ -47,6 +51,7 @@ def test_unquote_accepts_only_what_quote_makes(segment):
     assert segment == quote(text)
 
 
+@pytest.mark.slow
 @settings(max_examples=500, deadline=None)
 @given(st.lists(st.one_of(st.sampled_from(["", "a", "b c", "ä", "..."]), texts), max_size=5), st.booleans())
 def test_normalize_is_idempotent_and_refuses_or_accepts_every_spelling_alike(segments, is_absolute):

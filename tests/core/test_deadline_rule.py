@@ -83,6 +83,7 @@ def fed(connections: list[tuple[float | None, list[Answer]]], timeout: float) ->
     return lease
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(histories(spacing=1 / 8), st.sampled_from([4.0, 6.0, 8.0]))
 def test_the_basis_is_the_newest_proof_by_definition(
@@ -91,6 +92,7 @@ def test_the_basis_is_the_newest_proof_by_definition(
     assert basis_by_definition(connections, timeout) == fed(connections, timeout).basis
 
 
+@pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(histories(spacing=1 / 512), st.sampled_from([0.25, 0.5]))
 def test_keeping_answers_that_come_close_together_as_one_only_makes_the_proof_older(

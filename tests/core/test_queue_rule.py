@@ -86,6 +86,7 @@ def test_at_most_one_member_is_granted(queue):
     assert granted in ([], [min(members, key=lambda name: name[-10:])])
 
 
+@pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(queues(), st.randoms(use_true_random=False))
 def test_the_order_of_the_list_does_not_matter(queue, random):
@@ -97,6 +98,7 @@ def test_the_order_of_the_list_does_not_matter(queue, random):
         assert decide(children, me, EXCLUSIVE[dialect]) == decide(shuffled, me, EXCLUSIVE[dialect])
 
 
+@pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(queues())
 def test_a_member_that_is_missing_is_never_granted(queue):
@@ -107,6 +109,7 @@ def test_a_member_that_is_missing_is_never_granted(queue):
         assert isinstance(decide(without, me, EXCLUSIVE[dialect]), Gone | Conflict)
 
 
+@pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(st.lists(numbers, min_size=2, max_size=7, unique=True), st.randoms(use_true_random=False))
 def test_kazoos_members_stand_in_one_order_whatever_their_kind(order, random):

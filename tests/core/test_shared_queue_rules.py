@@ -130,6 +130,7 @@ def test_whatever_order_they_leave_in_the_limit_holds_and_nobody_misses_a_wake_u
             look(me)
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(pools())
 def test_holders_and_what_is_free_make_up_the_limit(pool):

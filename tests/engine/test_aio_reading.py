@@ -39,6 +39,7 @@ def test_replies_are_read_by_the_loop(
     run(main())
 
 
+@pytest.mark.slow
 def test_blocked_loop_keeps_no_thread_waiting_and_loses_no_grant(
     run: Run, coordinator: Coordinator, zk: KazooClient, path: str
 ) -> None:

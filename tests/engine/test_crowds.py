@@ -74,6 +74,7 @@ def test_a_heartbeat_does_not_wait_for_a_caller_that_is_sending(coordinator, pat
     assert slow.result(PATIENCE_S)
 
 
+@pytest.mark.slow
 def test_heartbeats_go_on_while_callers_keep_the_service_thread_busy(coordinator, path):
     with ZkLock(path, client=coordinator):
         session, is_over = coordinator.session(), threading.Event()

@@ -183,6 +183,7 @@ def test_wrong_limit_is_refused(hosts, limit):
         Coordinator(hosts, max_ephemeral_bytes=limit)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_dump", [True, False])
 def test_doctor_warns_of_the_large_session_only(zk, coordinator, hosts, root, capsys, monkeypatch, has_dump):
     if not has_dump:

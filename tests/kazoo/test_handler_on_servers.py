@@ -28,6 +28,7 @@ def make_own(make_coordinator: MakeCoordinator) -> MakeClient:
     return lambda: make_coordinator().connect(PATIENCE_S)
 
 
+@pytest.mark.slow
 def test_kazoos_locks_take_turns(make_own: MakeClient, path: str) -> None:
     inside: list[int] = []
     most: list[int] = []
@@ -103,6 +104,7 @@ def test_large_values_and_listings_pass(make_own: MakeClient, path: str) -> None
     assert names == sorted(client.get_children(path))
 
 
+@pytest.mark.slow
 def test_many_threads_use_one_client_beside_locks(coordinator: Coordinator, root: str) -> None:
     client = coordinator.connect(PATIENCE_S)
     client.ensure_path(root)

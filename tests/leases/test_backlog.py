@@ -48,6 +48,7 @@ async def try_and_release(lock):
     return grant and await grant.release()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "count"), [("plain", 1000), ("permit", 300), ("write", 300)])
 def test_tries_on_free_locks_are_all_granted_and_released(at_once, memory, kind, count):
     outcomes = at_once(kind, count, try_and_release)

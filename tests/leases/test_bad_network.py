@@ -67,6 +67,7 @@ def test_server_that_has_only_taken_connections_for_long_is_used_again(virtual, 
     assert waiting.result(5).release()
 
 
+@pytest.mark.slow
 def test_renewal_waits_for_no_acquire_and_no_release(virtual, memory):
     grant = MemoryLock("/held", client=memory.url).acquire()
     others = [MemoryLock(f"/{number}", client=memory.url, lease=600).acquire() for number in range(50)]
@@ -90,6 +91,7 @@ def test_short_timeouts_cost_no_connection(virtual, memory):
     assert memory.steps["connect"] <= 3
 
 
+@pytest.mark.slow
 def test_waiters_that_are_about_to_give_up_keep_nobody_out(virtual, memory):
     memory.latency_s, grants = 0.12, []
 

@@ -61,6 +61,7 @@ def elsewhere(virtual, lock):
     return acquire
 
 
+@pytest.mark.slow
 def test_living_holder_keeps_the_lock_for_many_leases(virtual, memory, lock, elsewhere):
     with lock() as grant:
         here, renewals = virtual.host, Counter()
@@ -159,6 +160,7 @@ def test_dead_waiter_blocks_for_one_turn(virtual, lock, elsewhere, kind):
     assert following.result((TURN_S if kind == "plain" else NEWCOMER.keep_s) + 0.2).status is Status.HELD
 
 
+@pytest.mark.slow
 def test_waiters_keep_their_order_however_long_they_wait(virtual, lock):
     order = []
 
@@ -268,6 +270,7 @@ def test_stepped_clock_changes_nothing(virtual, lock):
             grant.check()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("virtual", [{"seed": seed} for seed in range(3)], indirect=True, ids=str)
 def test_no_two_are_told_held_while_hosts_pause_and_lose_the_store(virtual, memory, lock):
     draw, looks = virtual.random, []

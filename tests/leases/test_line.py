@@ -211,6 +211,7 @@ def test_who_cannot_listen_polls(place):
     assert waiting.result(PATIENCE_S).release()
 
 
+@pytest.mark.slow
 @on("postgres")
 def test_release_between_a_newcomers_statements_is_not_missed(place, no_polls, monkeypatch):
     """The waiter ahead of it takes the lock and releases it, just after the newcomer has looked."""

@@ -100,6 +100,7 @@ def test_gathered_tasks_are_granted_in_order_at_a_constant_cost(memory, lock, ki
     assert asyncio.run(requests_each(100)) < 1.3 * asyncio.run(requests_each(20))
 
 
+@pytest.mark.slow
 @each_kind
 def test_idle_waiters_cost_no_more_than_a_few(virtual, memory, held_elsewhere, crowd, kind):
     def requests(count):
@@ -126,6 +127,7 @@ def test_another_process_waits_only_for_a_few_of_a_crowd(virtual, lock, crowd, k
     assert FEW == other.result()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "options"), [("permit", {"permits": 200}), ("read", {})])
 def test_free_permits_and_readers_let_many_ask_at_once(memory, lock, kind, options):
     async def main():
@@ -155,6 +157,7 @@ def test_heavy_acquire_is_not_overtaken(virtual, lock, is_weighted):
     assert len(granted) <= before + CROWD
 
 
+@pytest.mark.slow
 @each_kind
 def test_overload_with_one_timeout_still_uses_the_lock(virtual, memory, lock, kind):
     """The oldest waiter is always about to give up."""
@@ -411,6 +414,7 @@ def test_acquire_that_can_never_be_granted_fails_at_once(lock, crowd, kind, opti
 # --- faults
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("virtual", [{"seed": seed} for seed in range(2)], indirect=True, ids=str)
 @pytest.mark.parametrize("kind", ["plain", "permit", "read/write"])
 def test_random_faults_make_no_second_holder_and_leave_no_waiter_behind(virtual, memory, lock, kind):
@@ -517,6 +521,7 @@ def test_forked_child_does_not_wait_for_its_parents_local_queue(place):
 # --- crowds
 
 
+@pytest.mark.slow
 @each_kind
 def test_each_timeout_of_a_crowd_costs_the_same(virtual, memory, lock, held_elsewhere, kind, monkeypatch):
     def looks_for_each(size):

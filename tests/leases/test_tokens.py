@@ -5,6 +5,8 @@ import uuid
 from contextlib import closing
 from functools import partial
 
+import pytest
+
 from tests.leases import test_line
 from tests.leases.test_line import on
 from tests.support.stores import Apart
@@ -108,6 +110,7 @@ def check_released_rows(connect):
     assert [(0,)] == run(connect, f"SELECT count(*) FROM {table} WHERE token < 0")  # no waiter is left
 
 
+@pytest.mark.slow
 @on("postgres", "pgbouncer", "sqlite", "mariadb")
 def test_floor_takes_over_the_tokens_of_released_rows(place):
     check_released_rows(place.client)

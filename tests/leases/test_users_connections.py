@@ -335,6 +335,7 @@ def test_a_job_on_a_pool_is_told_what_a_database_takes():
         RunOnce("/a", client=psycopg_pool.ConnectionPool(open=False)).run(id, slot="day")
 
 
+@pytest.mark.slow
 def test_a_job_does_not_wait_for_a_table_that_cannot_be_created(tmp_path):
     """SQLite reserves the names that begin with ``sqlite_``. The job's first step, a read, succeeds."""
     job = RunOnce("/a", client=f"sqlite:///{tmp_path}/shop.db?zkcoord_prefix=sqlite", timeout=PATIENCE_S)

@@ -40,6 +40,7 @@ def test_asking_the_whole_lock_says_which_sides_there_are(rw):
 # --- sharing and order
 
 
+@pytest.mark.smoke
 def test_readers_share_and_keep_a_writer_out(rw, other):
     grants = [in_thread(rw.read.acquire).result(PATIENCE_S) for _ in range(3)]
     assert None is in_thread(other.write.try_acquire).result(PATIENCE_S)

@@ -21,6 +21,7 @@ pytestmark = pytest.mark.fronts("threads", "asyncio")
 # --- the limit
 
 
+@pytest.mark.smoke
 def test_as_many_hold_as_there_are_permits(place):
     pool = place.semaphore(3)
     grants = [pool.acquire() for _ in range(3)]  # one thread: each acquire is a member of its own

@@ -172,6 +172,7 @@ def test_any_data_makes_a_member(data):
     assert data == made(data).raw
 
 
+@pytest.mark.slow
 @given(
     st.recursive(st.none() | st.booleans() | st.floats() | st.integers() | st.text(), st.lists, max_leaves=5)
 )

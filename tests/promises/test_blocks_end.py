@@ -614,6 +614,7 @@ def test_a_block_in_the_handler_of_an_earlier_loss_is_cancelled_at_once(virtual,
     assert asyncio.run(main()) < 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("subject", ["election"], indirect=True)
 @pytest.mark.parametrize("body", [locks_in_a_task_group, with_helpers])
 def test_a_group_whose_cleanup_has_just_ended_is_no_swallower(subject, body, caplog, monkeypatch):

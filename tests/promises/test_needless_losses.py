@@ -35,6 +35,7 @@ def test_few_idle_heartbeats_and_one_write_leave_enough_time(idle_s):
     assert 1 / lease.idle_heartbeat_s <= 1.3
 
 
+@pytest.mark.slow
 def test_the_create_extends_the_deadline_before_the_grant(server):
     with Coordinator(server.hosts, tick_time=0.5) as client:
         lock = ZkLock("/fresh", client=client)

@@ -101,6 +101,7 @@ def test_it_follows_a_value_through_its_making_changes_and_end(
     assert watch.problem is None
 
 
+@pytest.mark.slow
 def test_the_newest_of_many_changes_is_never_missed(
     coordinator: Coordinator, zk: KazooClient, path: str, make_watch: MakeWatch
 ) -> None:

@@ -96,6 +96,7 @@ def test_a_job_is_whole_if_its_conversion_stops(coordinator, zk, path, monkeypat
     assert ["ran", "done", "done"] == outcomes(path, coordinator, ["a", *SLOTS], busy="wait")
 
 
+@pytest.mark.slow
 @pytest.mark.servers("embedded")
 @pytest.mark.parametrize("fault", [Killed(), ConnectionLostError("cut", maybe_applied=True)], ids=repr)
 def test_a_queue_is_whole_after_a_fault_at_each_write(coordinator, zk, path, monkeypatch, fault):
@@ -124,6 +125,7 @@ def test_a_queue_is_whole_after_a_fault_at_each_write(coordinator, zk, path, mon
     assert step > 5
 
 
+@pytest.mark.slow
 def test_two_clients_convert_at_once(make_coordinator, zk, path):
     old_queue(zk, path)
     old_job(zk, f"{path}-job")

@@ -137,6 +137,7 @@ def own_server() -> Iterator[EmbeddedServer]:
         yield server
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=15)
 @example(
     steps=[(0, "join"), *[(0, "delete"), (0, "say")] * 6]

@@ -129,6 +129,7 @@ def test_stop_needs_no_loop_and_still_gives_a_coroutine(coordinator, path):
     assert asyncio.run(election.stop())
 
 
+@pytest.mark.slow
 def test_a_handler_that_closes_the_coordinator_wakes_a_sleeping_loop(
     make_coordinator, make_client, path, signal_when
 ):

@@ -178,6 +178,7 @@ def test_ttl_nodes_can_be_off() -> None:
         assert Code.UNIMPLEMENTED == client.call(Op.CREATE_TTL, request).error
 
 
+@pytest.mark.slow
 def test_five_hundred_idle_sessions() -> None:
     with EmbeddedServer(tick_time=2.0) as server:
         clients = [RawClient(server.hosts, timeout_ms=40_000) for _ in range(500)]

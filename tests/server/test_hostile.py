@@ -75,6 +75,7 @@ CHUNKS = st.one_of(
 )
 
 
+@pytest.mark.slow
 @settings(
     max_examples=300,
     deadline=None,

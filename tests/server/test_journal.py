@@ -98,6 +98,7 @@ def position(path: Path, number: int) -> int:
     return path.read_bytes().index(f"/n{number}".encode() + b"\0")
 
 
+@pytest.mark.slow
 def test_power_cuts_undo_nothing_that_was_synced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     random = Random(SEED)
     synced = 0

@@ -65,6 +65,7 @@ def play(hosts: str, examples: int, check: Callable[[], None] = lambda: None) ->
     play_one()
 
 
+@pytest.mark.slow
 def test_folder_holds_the_live_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(journal, "RESERVE_BYTES", 4096)  # the folder is copied again and again
     monkeypatch.setattr(journal, "STEP_BYTES", 65536)

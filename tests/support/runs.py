@@ -1,7 +1,8 @@
 """
-A plugin for pytest that divides the tests into three runs by what they need, and keeps that division true.
+A plugin for pytest that divides the tests into four runs by what they need, and keeps that division true.
 
-``--run=NAME`` selects one. A test that starts a program without a mark fails, and the summary lists slow ones without.
+``--run=NAME`` selects one, and a call that chooses no tests makes the quick run. A test that starts a program without a
+mark fails, and ``--list-slow`` lists slow ones without.
 
 PYTEST_DONT_REWRITE: fixtures import this module before pytest does.
 """
@@ -16,7 +17,7 @@ from multiprocessing.process import BaseProcess
 
 import pytest
 
-RUNS = ("quick", "timing", "system")
+RUNS = ("quick", "more", "timing", "system")
 
 #: A test with one of these marks may start programs.
 MAY_START = ("timing", "smoke", "system")
@@ -27,7 +28,7 @@ SYSTEM_FIXTURES = frozenset(
 )
 
 #: Beyond so many seconds of the processor, or of real time, a test needs a mark.
-SLOW_PROCESSOR_S, SLOW_S = 2.0, 10.0
+SLOW_PROCESSOR_S, SLOW_S = 0.5, 2.0
 
 #: Python's audit events for a new process.
 _EVENTS = frozenset({"subprocess.Popen", "os.fork", "os.forkpty", "os.posix_spawn", "os.spawn", "os.system"})
@@ -42,7 +43,12 @@ def run_of(item: pytest.Item) -> str:
     """Return the one run that has this test."""
     if item.get_closest_marker("timing"):
         return "timing"
-    return "system" if item.get_closest_marker("system") and not item.get_closest_marker("smoke") else "quick"
+    if item.get_closest_marker("smoke"):
+        return "quick"
+    if item.get_closest_marker("system"):
+        return "system"
+    is_further_variant = hasattr(item, "callspec") and any(item.callspec.indices.values())
+    return "more" if is_further_variant or item.get_closest_marker("slow") else "quick"
 
 
 @contextmanager
@@ -58,6 +64,14 @@ def shared_server() -> Iterator[None]:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--run", choices=RUNS, help="only the tests of this run")
+    parser.addoption("--list-slow", action="store_true", help="list the tests that slow the quick run down")
+
+
+def _chosen_run(config: pytest.Config) -> str | None:
+    """Return the run to make, or None if the arguments choose among all tests."""
+    has_paths = config.args_source is pytest.Config.ArgsSource.ARGS
+    has_filter = any(config.getoption(name, None) for name in ("keyword", "markexpr", "lf"))
+    return config.getoption("run") or (None if has_paths or has_filter else "quick")
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -65,7 +79,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         if SYSTEM_FIXTURES.intersection(getattr(item, "fixturenames", ())):
             item.add_marker("system")
-    if run := config.getoption("run"):
+    if run := _chosen_run(config):
         config.hook.pytest_deselected(items=[item for item in items if run_of(item) != run])
         items[:] = [item for item in items if run_of(item) == run]
 
@@ -102,7 +116,7 @@ def _has_mark(item: pytest.Item, *names: str) -> bool:
 def pytest_runtest_protocol(item: pytest.Item):
     global _started
     item.stash[_BEGAN] = time.process_time(), time.perf_counter()
-    # A long run may start more than its tests do otherwise. Files with other names are in none of the three runs.
+    # A long run may start more than its tests do otherwise. Files with other names are in none of the four runs.
     is_divided = item.path.match("test_*.py") and "ZKCOORD_FULL_DONE" not in os.environ
     if is_divided and not _has_mark(item, *MAY_START):
         _listen()
@@ -127,7 +141,8 @@ def pytest_runtest_teardown(item: pytest.Item):
         time.process_time() - item.stash[_BEGAN][0],
         time.perf_counter() - item.stash[_BEGAN][1],
     )
-    if (processor_s > SLOW_PROCESSOR_S or real_s > SLOW_S) and not _has_mark(item, "slow", *MAY_START):
+    is_slow = processor_s > SLOW_PROCESSOR_S or real_s > SLOW_S
+    if is_slow and run_of(item) == "quick" and not _has_mark(item, "smoke"):
         item.user_properties.append(("slow", (processor_s, real_s)))
     _fail_if_started()
     return result
@@ -141,7 +156,7 @@ def pytest_terminal_summary(terminalreporter) -> None:
         for name, seconds in getattr(report, "user_properties", ())
         if name == "slow"
     )
-    if slow:
+    if slow and terminalreporter.config.getoption("list_slow"):
         terminalreporter.section("slow tests without a mark: make them faster, or add @pytest.mark.slow")
         for processor_s, real_s, test in reversed(slow):
             terminalreporter.line(f"{processor_s:5.1f} s of the processor, {real_s:5.1f} s in all: {test}")

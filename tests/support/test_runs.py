@@ -1,4 +1,4 @@
-"""The division into three runs, on small suites of its own."""
+"""The division into four runs, on small suites of its own."""
 
 import re
 from pathlib import Path
@@ -20,6 +20,12 @@ def run_script(): pass
 def test_plain(): pass
 @mark.slow
 def test_slow(): pass
+@pytest.fixture(params="ab")
+def store(): pass
+@mark.parametrize("_", "xy")
+def test_variants(store, _): pass
+@mark.smoke
+def test_main(store): pass
 @mark.system
 def test_system(): pass
 def test_fixture(run_script): pass
@@ -92,6 +98,7 @@ def broken(): raise OSError("no server")
 def test_good(): pass
 def test_bad(): raise ValueError("wrong\\n" * 1000)
 def test_set_up(broken): pass
+@pytest.mark.smoke
 @pytest.mark.parametrize("_", range(3))
 def test_later(broken, _): pass
 """
@@ -111,17 +118,26 @@ def run_suite(pytester, monkeypatch):
 
 
 def test_each_test_is_in_exactly_one_run(run_suite):
-    found = {run: re.findall(r"::test_(\w+)", run_suite(MARKED, "--co", f"--run={run}")) for run in RUNS}
+    found = {run: re.findall(r"::test_(\S+)", run_suite(MARKED, "--co", f"--run={run}")) for run in RUNS}
 
     assert {
-        "quick": ["plain", "slow", "smoke"],
+        "quick": ["plain", "variants[a-x]", "main[a]", "main[b]", "smoke"],
+        "more": ["slow", "variants[a-y]", "variants[b-x]", "variants[b-y]"],
         "timing": ["timing", "all"],
         "system": ["system", "fixture"],
     } == found
 
 
+@pytest.mark.parametrize(
+    ("arguments", "count"),
+    [("", 5), ("-p xdist -n1", 5), ("test_it.py", 13), ("-k variants", 4), ("-m slow", 1)],
+)
+def test_a_call_that_chooses_no_tests_makes_the_quick_run(run_suite, arguments, count):
+    assert f"\n{count} passed" in run_suite(MARKED, *arguments.split())
+
+
 def test_an_unmarked_test_that_starts_a_program_fails(run_suite):
-    said = run_suite(STARTING)
+    said = run_suite(STARTING, "test_it.py")
 
     failed = set(re.findall(r"^(?:FAILED|ERROR) test_it.py::test_(\w+)", said, re.MULTILINE))
     assert {"subprocess", "shell", "fork", "thread", "spawn", "before", "after", "slow"} == failed
@@ -129,8 +145,11 @@ def test_an_unmarked_test_that_starts_a_program_fails(run_suite):
 
 
 @pytest.mark.parametrize("workers", [(), ("-p", "xdist", "-n1")], ids=["alone", "on a worker"])
-def test_the_summary_lists_unmarked_slow_tests(run_suite, workers):
-    assert ["unmarked"] == re.findall(r"s in all: test_it.py::test_(\w+)", run_suite(SLOW, *workers))
+def test_the_summary_lists_unmarked_slow_tests_on_request(run_suite, workers):
+    said = run_suite(SLOW, "test_it.py", "--list-slow", *workers)
+
+    assert ["unmarked"] == re.findall(r"s in all: test_it.py::test_(\w+)", said)
+    assert "unmarked" not in run_suite(SLOW, *workers)
 
 
 @pytest.mark.parametrize("workers", [(), ("-p", "xdist", "-n1")], ids=["alone", "on a worker"])

@@ -5,6 +5,8 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 
+OF_GENERATED_FILES = ("tests/docs/test_reference.py", "tests/project/test_twins.py")
+
 
 def mirror(name: str) -> str:
     """Return the folder or file with the tests of a file; both are named from the root of the project."""
@@ -28,10 +30,10 @@ def mirror(name: str) -> str:
 
 
 def mirrors(names: list[str]) -> list[str]:
-    """Return the mirrors of all changed files. Tests for threads run generated code, so that is checked, too."""
+    """Return the mirrors of all changed files. Code and pages are generated from the source, so those are checked."""
     found = {mirror(name) for name in names}
-    if any(name.startswith("zkcoord/") for name in names) and "tests/project" not in found:
-        found.add("tests/project/test_twins.py")
+    if any(name.startswith(("zkcoord/", "scripts/make_")) for name in names):
+        found |= {test for test in OF_GENERATED_FILES if str(Path(test).parent) not in found}
     return sorted(found)
 
 

@@ -256,6 +256,7 @@ def test_a_loss_after_a_failed_task_group_comes_out_too(
     run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", ["outside first", "loss first"])
 def test_an_outside_cancellation_is_never_mistaken_for_ours(
     run: Run, coordinator: Coordinator, zk: KazooClient, path: str, order: str

@@ -471,6 +471,7 @@ def test_asking_for_it_back_ends_it(
     wait_until(lambda: [] == members(zk, path))
 
 
+@pytest.mark.slow
 def test_operators_see_that_it_lingers(coordinator: Coordinator, zk: KazooClient, path: str) -> None:
     lock = ZkLock(path, client=coordinator, linger=LONG_S)
     for _ in range(2):
@@ -495,6 +496,7 @@ def test_others_writing_is_left_alone(coordinator: Coordinator, zk: KazooClient,
         assert b"written by somebody" == zk.get(member)[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("owner", [None, "pool"])
 def test_threads_take_turns_as_without_it(
     coordinator: Coordinator, make_coordinator: MakeCoordinator, path: str, owner: str | None

@@ -263,6 +263,7 @@ def test_readers_of_a_path_share_it_in_different_multi_locks(
     assert is_clean(zk, paths)
 
 
+@pytest.mark.slow
 def test_fifty_clients_with_overlapping_sets_in_any_order_never_deadlock(
     make_coordinator: MakeCoordinator, zk: KazooClient, root: str
 ) -> None:

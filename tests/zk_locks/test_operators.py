@@ -54,6 +54,7 @@ def test_a_lost_lock_is_free_before_its_loss_is_logged(
     following.release()
 
 
+@pytest.mark.slow
 @pytest.mark.servers("embedded")
 @pytest.mark.fronts("threads")
 def test_a_holder_is_kept_alive_while_a_request_is_logged(

@@ -440,6 +440,7 @@ def test_kazoos_locks_and_ours_keep_each_other_out(
         assert not KazooWriteLock(make_client(), path).acquire(blocking=False)
 
 
+@pytest.mark.slow
 def test_kazoos_writers_and_our_readers_and_writers_take_turns(
     make_client: MakeClient, make_coordinator: MakeCoordinator, zk: KazooClient, path: str
 ) -> None:

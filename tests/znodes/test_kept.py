@@ -84,6 +84,7 @@ def test_it_waits_until_the_session_of_a_killed_process_has_ended(
     assert b"new" == coordinator.client.get(path)[0]
 
 
+@pytest.mark.slow
 @pytest.mark.servers("embedded")
 def test_a_successor_may_delete_first_and_create_then(
     make: Make, coordinator: Coordinator, zk: KazooClient, path: str, monkeypatch: pytest.MonkeyPatch

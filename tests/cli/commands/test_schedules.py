@@ -217,6 +217,7 @@ def test_forget_deletes_only_an_idle_job(zkcoord, coordinator, zk, path):
     assert below.run(repr, slot="1").ran
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", [State.DONE, State.FAILED, State.DIED, State.ASKED])
 def test_a_job_of_each_minute_stays_small_however_it_ends(coordinator, zk, path, monkeypatch, end):
     monkeypatch.setattr("zkcoord.recipes._jobs.slots._KEPT", 0)
@@ -286,6 +287,7 @@ def fail():
     raise RuntimeError("disk full")
 
 
+@pytest.mark.slow
 def test_trials_change_no_state(start, shown):
     with pytest.raises(RuntimeError):
         start("30 1 * * *", "08 01:30", work=fail)

@@ -59,6 +59,7 @@ def many_locks(client, root, count):
         answer.get(timeout=60)
 
 
+@pytest.mark.slow
 def test_many_locks_are_listed_in_order_and_nothing_is_changed(zkcoord, zk, root):
     many_locks(zk, root, 100)
     before = tree(zk, root)

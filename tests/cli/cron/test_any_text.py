@@ -78,6 +78,7 @@ def visible_lines(text):
     return [line for line in re.split("[\r\n]", re.sub("[\ufeff\u200b\x1a]", "", text)) if line]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_any_text_is_read_or_refused_and_converts_to_a_valid_file(check, convert, seed):
     chance, codes = random.Random(seed), Counter()
@@ -95,6 +96,7 @@ def test_any_text_is_read_or_refused_and_converts_to_a_valid_file(check, convert
     assert min(codes[0], codes[64]) > 15
 
 
+@pytest.mark.slow
 def test_overlap_of_two_lines_is_that_of_their_planned_times(virtual):
     chance, zones = random.Random(0), ["UTC", "Asia/Kolkata", "Pacific/Kiritimati", "Pacific/Pago_Pago"]
     fields = [["0", "30"], ["0", "5,10", "*/6", "13"], ["1", "L", "*/15"], ["*/3", "2", "12"], ["*", "*/5"]]

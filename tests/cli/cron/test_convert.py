@@ -118,6 +118,7 @@ def test_all_that_cannot_be_converted_is_reported_by_its_line_in_the_original(co
     assert expected == [(int(line.split()[3][:-1]), line.split()[4]) for line in err.splitlines()]
 
 
+@pytest.mark.slow
 def test_file_that_would_outgrow_the_limit_is_refused(convert):
     code, out, err = convert("#" * (MOST_BYTES - 20) + "\n@daily a")
     assert (64, "") == (code, out)

@@ -119,6 +119,7 @@ def test_limit_of_resize_stays_without_members_but_not_for_ever(virtual, memory,
         assert is_kept == bool(memory.entry("/a").holder)
 
 
+@pytest.mark.slow
 def test_a_grant_costs_as_many_requests_with_many_contenders_and_nobody_starves():
     def run(permits):
         with VirtualTime() as time:
@@ -140,6 +141,7 @@ def test_a_grant_costs_as_many_requests_with_many_contenders_and_nobody_starves(
     assert run(12) <= 1.2 * run(2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("virtual", [{"seed": seed} for seed in range(4)], indirect=True)
 @pytest.mark.parametrize("kind", ["permits", "read/write"])
 def test_random_kills_pauses_and_lost_answers_never_make_too_many_holders(virtual, memory, kind):

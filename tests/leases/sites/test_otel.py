@@ -49,6 +49,7 @@ def test_wait_and_hold_are_spans_below_the_callers(anywhere, path, telemetry, pe
     assert [1, 1, 1] == [point.count for name in names for point in telemetry.points(f"zkcoord.{name}")]
 
 
+@pytest.mark.slow
 def test_reentry_has_no_span(anywhere, path, telemetry):
     with lock_at(anywhere, path), lock_at(anywhere, path):
         pass
@@ -56,6 +57,7 @@ def test_reentry_has_no_span(anywhere, path, telemetry):
     assert (["granted"], 1) == (outcomes(telemetry), len(telemetry.spans("zkcoord.hold")))
 
 
+@pytest.mark.slow
 @each_kind
 def test_busy_and_cancelled_are_told_apart(anywhere, path, telemetry, permits):
     lock = lock_at(anywhere, path, permits=permits)
@@ -79,6 +81,7 @@ def test_timeout_is_an_outcome(anywhere, path, telemetry):
     assert (["granted", "timeout"], 0) == (outcomes(telemetry), waiters(telemetry))
 
 
+@pytest.mark.slow
 def test_gauge_counts_the_tasks_that_the_store_does_not_see(anywhere, path, telemetry):
     async def request():
         async with async_lock_at(anywhere, path):
@@ -102,6 +105,7 @@ def test_gauge_counts_the_tasks_that_the_store_does_not_see(anywhere, path, tele
         assert telemetry.points("zkcoord.wait.ahead")[0].max >= 29
 
 
+@pytest.mark.slow
 def test_loss_is_an_error_of_the_hold(anywhere, path, telemetry):
     grant = lock_at(anywhere, path, max_hold=0.05).acquire()
     wait_until(lambda: telemetry.spans("zkcoord.hold"))
@@ -112,6 +116,7 @@ def test_loss_is_an_error_of_the_hold(anywhere, path, telemetry):
     assert ({"zkcoord.reason": "max_hold"}, 1) == (dict(losses.attributes), losses.value)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("option", ["max_hold", "linger"])
 def test_exporter_that_blocks_does_not_stop_the_thread_that_keeps_locks(anywhere, path, telemetry, option):
     if option == "linger" and "://" in anywhere:
@@ -152,6 +157,7 @@ def test_heartbeats_and_renewals_are_timed(anywhere, path, telemetry):
     assert 0 < telemetry.points("zkcoord.heartbeat.duration")[0].max < PATIENCE_S
 
 
+@pytest.mark.slow
 def test_coordinator_with_its_own_instrumentation_is_reported_once(hosts_of, path, telemetry):
     with Coordinator(hosts_of("zookeeper")) as coordinator:
         own = Telemetry(coordinator)
@@ -160,6 +166,7 @@ def test_coordinator_with_its_own_instrumentation_is_reported_once(hosts_of, pat
     assert (["granted"], []) == (outcomes(own), outcomes(telemetry))
 
 
+@pytest.mark.slow
 def test_it_is_done_once_and_can_be_undone(hosts_of, use, path, telemetry):
     url = use(hosts_of("sqlite"))
     with pytest.raises(ConfigError, match="this process is already instrumented"):

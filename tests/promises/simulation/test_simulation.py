@@ -101,6 +101,7 @@ def test_schedules_are_the_same_each_time() -> None:
         assert play(plan_of(seed)).log == play(plan_of(seed)).log
 
 
+@pytest.mark.slow
 def test_schedules_are_worth_playing() -> None:
     """Most have grants and disturbances that struck, and grants are lost in many."""
     worlds = [play(plan_of(seed)) for seed in range(80)]

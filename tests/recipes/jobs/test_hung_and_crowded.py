@@ -43,6 +43,7 @@ def test_each_time_that_a_long_run_leaves_out_is_logged(fleet, caplog):
     assert ["12:01", "12:04"] == [name for name, _ in fleet.times()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("timeout", [None, 0, 20])
 def test_times_that_a_run_without_a_timer_leaves_out_are_logged(fleet, virtual, memory, caplog, timeout):
     by_hand = Fleet(virtual, memory, is_async=False).job(slot="1m", takes_s=210)
@@ -131,6 +132,7 @@ def test_stop_does_not_wait_for_a_hung_function(virtual, memory, stops_after_s):
 MANY = 5 * MOST_STARTING
 
 
+@pytest.mark.slow
 def test_many_jobs_start_a_few_at_a_time_and_all_run_however_short_catch_up_is(fleet, memory, caplog):
     fleet.start(*(fleet.job(f"/{number}") for number in range(MANY)), catch_up=0)
     fleet.until("12:59")
@@ -142,6 +144,7 @@ def test_many_jobs_start_a_few_at_a_time_and_all_run_however_short_catch_up_is(f
     assert began[0] < began[-1] / 2  # The first jobs do not wait for the requests of the last.
 
 
+@pytest.mark.slow
 def test_long_jobs_delay_no_other_on_any_host(fleet):
     jobs = [fleet.job(f"/{number}", takes_s=30) for number in range(3 * MOST_STARTING)]
     fleet.start(*jobs)
@@ -150,6 +153,7 @@ def test_long_jobs_delay_no_other_on_any_host(fleet):
     assert len(jobs) + 1 == len(fleet.runs)
 
 
+@pytest.mark.slow
 def test_time_that_is_lost_to_overload_is_logged_and_no_job_starves(fleet, memory, caplog):
     fleet.start(
         *(fleet.job(f"/{number}", slot="CRON_TZ=UTC *-*-* 13:00:00,05,10,15,20") for number in range(MANY))

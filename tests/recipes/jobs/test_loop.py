@@ -50,6 +50,7 @@ def once_at(memory, when, kind, act, count=1):
 # --- attempts are spread in time
 
 
+@pytest.mark.slow
 @each_caller
 @pytest.mark.parametrize(("options", "gap_s"), [({}, 10), ({"retry_delay": 4}, 4), ({"retry_delay": 0}, 0)])
 def test_attempts_on_different_hosts_are_apart(fleet, virtual, caller, options, gap_s):

@@ -91,6 +91,7 @@ def test_log_names_both_schedules_and_the_next_run(fleet, caplog):
     ] == [text.partition(": it does not")[0] for text in caplog.messages]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at", ["12:20", "14:20"], ids=["at once", "after the dispute"])
 def test_job_follows_a_rollback(fleet, caplog, at):
     alarms, first = fleet.watch(240), fleet.host(hourly(30))
@@ -108,6 +109,7 @@ def test_job_follows_a_rollback(fleet, caplog, at):
     assert 2 == len(changes(caplog))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("old", "new"), [(13, 17), (17, 13)])
 def test_old_hosts_keep_their_run_if_a_deployment_is_withdrawn(fleet, old, new):
     """The old host is idle all the time, so it sees nothing of the new one."""
@@ -121,6 +123,7 @@ def test_old_hosts_keep_their_run_if_a_deployment_is_withdrawn(fleet, old, new):
     assert ([f"{old}:00"], []) == (fleet.began(), alarms)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("remedy", ["restart", "reschedule"])
 def test_operator_ends_the_alarm_after_a_deployment_that_ran_and_was_withdrawn(fleet, memory, remedy):
     alarms, host = fleet.watch(60), fleet.host(daily(13))
@@ -142,6 +145,7 @@ def test_operator_ends_the_alarm_after_a_deployment_that_ran_and_was_withdrawn(f
     assert (["12:05", "13:00"], []) == (fleet.began(), alarms)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("old", "new"), [(13, 14), (14, 13)])
 def test_old_host_that_restarts_during_a_deployment_costs_no_run(fleet, caplog, old, new):
     alarms, host = fleet.watch(600), fleet.host(daily(old))
@@ -160,6 +164,7 @@ def test_old_host_that_restarts_during_a_deployment_costs_no_run(fleet, caplog, 
     assert 1 == len(changes(caplog))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("event", ["restarts", "outages", "a wrong clock"])
 def test_hosts_that_disagree_for_good_keep_one_schedule_and_warn(fleet, virtual, memory, caplog, event):
     slots, hosts = ["CRON_TZ=UTC 0 * * * *", "CRON_TZ=Asia/Kolkata 0 * * * *"], []
@@ -182,6 +187,7 @@ def test_hosts_that_disagree_for_good_keep_one_schedule_and_warn(fleet, virtual,
     assert 2 == caplog.text.count("is not run: the job has the schedule 0 * * * * (Asia/Kolkata)")
 
 
+@pytest.mark.slow
 def test_host_with_a_clock_in_the_future_does_not_keep_the_schedule_after_its_end(fleet):
     fleet.host(hourly(30))
     fleet.until("12:01")
@@ -193,6 +199,7 @@ def test_host_with_a_clock_in_the_future_does_not_keep_the_schedule_after_its_en
     assert "13:30" == fleet.began()[-1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("leaves", "last"),
     [
@@ -211,6 +218,7 @@ def test_planned_time_during_a_rollback_runs_if_the_other_hosts_were_gone(fleet,
     assert ["12:01", "12:45", last] == names
 
 
+@pytest.mark.slow
 def test_period_is_not_left_without_a_run_if_hosts_leave_between_the_two_times(fleet):
     fleet.host(hourly(0))
     fleet.virtual.sleep(1)
@@ -221,6 +229,7 @@ def test_period_is_not_left_without_a_run_if_hosts_leave_between_the_two_times(f
     assert ["12:15", "13:00", "14:00"] == [name for name, _ in fleet.times()]
 
 
+@pytest.mark.slow
 def test_edit_waits_for_the_run_that_is_going_on(fleet):
     alarms, host = fleet.watch(60), fleet.host(hourly(0), takes_s=600)
     fleet.until("13:01")
@@ -232,6 +241,7 @@ def test_edit_waits_for_the_run_that_is_going_on(fleet):
     assert (["13:00", "13:30"], []) == (fleet.began(), alarms)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["killed", "failed"])
 def test_run_that_the_deployment_has_interrupted_is_retried(fleet, memory, end):
     host = fleet.host(hourly(0), takes_s=600, fails=lambda attempt: end == "failed", retry_delay=60)
@@ -246,6 +256,7 @@ def test_run_that_the_deployment_has_interrupted_is_retried(fleet, memory, end):
     ]
 
 
+@pytest.mark.slow
 def test_time_that_both_schedules_have_runs_once_under_two_names(fleet):
     """The clock of the old host is ahead, so it has done 13:00 before the new host starts."""
     alarms, host = fleet.watch(240), fleet.host("hour")
@@ -291,6 +302,7 @@ def test_edit_keeps_the_history_and_a_pause(fleet, memory):
     assert ["12:05", "12:20"] == [one.slot[11:16] for one in Job("/a", memory.url).read(Deadline(1)).runs]
 
 
+@pytest.mark.slow
 def test_operator_chooses_among_hosts_that_disagree(fleet, memory):
     fleet.host(hourly(0))
     fleet.virtual.sleep(1)
@@ -301,6 +313,7 @@ def test_operator_chooses_among_hosts_that_disagree(fleet, memory):
     assert ["12:30", "14:00", "15:00"] == fleet.began()
 
 
+@pytest.mark.slow
 def test_timer_yields_to_an_operator_until_that_schedule_misses_a_run(fleet, virtual, memory):
     """The other host has no timer of zkcoord's, and so sends no heartbeats."""
 
@@ -323,6 +336,7 @@ def test_timer_yields_to_an_operator_until_that_schedule_misses_a_run(fleet, vir
     assert (["12:30", "13:30", "15:00"], []) == (fleet.began(), alarms)
 
 
+@pytest.mark.slow
 def test_timer_is_idle_again_after_the_dispute(fleet, memory):
     host = fleet.host("5m")
     fleet.until("12:01")

@@ -135,6 +135,7 @@ def test_run_that_a_deployment_has_killed_is_made_up(fleet):
     assert [("13:00", "13:00:00"), ("13:00", "13:10:00")] == fleet.times()
 
 
+@pytest.mark.slow
 def test_long_run_is_followed_by_the_newest_time_only_and_delays_no_other_job(fleet):
     for _ in range(2):
         fleet.start(fleet.job(slot="1m", takes_s=150), fleet.job("/b", slot="1m"))
@@ -198,6 +199,7 @@ def test_stepped_clock_neither_repeats_nor_loses_a_run(fleet):
     assert [f"12:{minute:02}" for minute in range(5, 41, 5)] == sorted(name for name, _ in fleet.times())
 
 
+@pytest.mark.slow
 def test_idle_jobs_have_no_threads_and_ask_nothing(fleet, virtual, memory):
     before = threading.active_count()
     fleet.start(*(fleet.job(f"/{number}") for number in range(50)))
@@ -378,6 +380,7 @@ def test_stop_that_overtakes_run_ends_it(virtual, memory):
     assert virtual.new_host().run(scheduler.run).result(1.0) is None
 
 
+@pytest.mark.slow
 def test_async_scheduler_runs_plain_functions_on_threads_and_cancels_tasks_after_its_timeout(virtual, memory):
     seen = []
 

@@ -285,6 +285,7 @@ def test_observe_yields_the_leader_at_once_and_each_change(
     watching.result(PATIENCE_S)
 
 
+@pytest.mark.slow
 def test_observe_never_misses_the_latest_while_terms_come_and_go(
     make_coordinator: MakeCoordinator, path: str
 ) -> None:

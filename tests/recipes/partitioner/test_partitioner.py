@@ -325,6 +325,7 @@ def take_part(kind: type, path: str, client: Coordinator, owned: set[int]) -> No
 FRONTS = pytest.mark.parametrize("kind", [Partitioner, AsyncPartitioner])
 
 
+@pytest.mark.slow
 @FRONTS
 @pytest.mark.servers("embedded")
 def test_it_ends_with_its_coordinator(make_coordinator: MakeCoordinator, path: str, kind: type) -> None:
@@ -423,6 +424,7 @@ def test_it_stops_while_another_member_has_its_id(coordinator: Coordinator, path
         leading.result(PATIENCE_S)
 
 
+@pytest.mark.slow
 @FRONTS
 @pytest.mark.servers("embedded")
 def test_a_shard_that_somebody_else_uses_is_told_and_harms_no_other(

@@ -102,6 +102,7 @@ def test_what_curator_wrote_means_this() -> None:
     assert least == ServiceInstance("n", id="i", registered_ms=0)
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(st.binary(max_size=40) | json_values.map(lambda value: json.dumps(value).encode()))
 def test_foreign_data_is_no_instance_and_no_error(data: bytes) -> None:
@@ -185,6 +186,7 @@ def of(names: list[str]) -> list[ServiceInstance]:
     return [ServiceInstance("orders", id=name) for name in names]
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(st.lists(ids, min_size=1, max_size=30))
 def test_round_robin_comes_back_only_after_all_who_stayed(history: list[list[str]]) -> None:
@@ -224,6 +226,7 @@ def test_sticky_gives_its_choice_as_it_is_now() -> None:
     assert changed is pick([ServiceInstance("orders", id="0"), changed])
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(ids, st.sampled_from(["round robin", "random", "sticky"]))
 def test_whatever_is_picked_is_there(names: list[str], strategy: str) -> None:

@@ -358,6 +358,7 @@ def test_picking_goes_on_when_a_borrowed_client_is_started_again(make_client, pa
     assert registry.pick("orders") is None
 
 
+@pytest.mark.slow
 @pytest.mark.servers("embedded")
 def test_one_thread_however_much_is_registered(make_registry):
     for _ in range(2):

@@ -462,6 +462,7 @@ def test_closing_ends_a_claim_though_no_server_answers(path):
         asyncio.run(close())
 
 
+@pytest.mark.slow
 @pytest.mark.servers("embedded")
 def test_closing_ends_a_claim_while_a_writer_keeps_consumers_out(queue, make_coordinator, path, zk):
     queue.put(b"work")
@@ -481,6 +482,7 @@ def test_who_waits_is_told_when_the_coordinator_is_closed(make_coordinator, path
     assert isinstance(waiting.exception(PATIENCE_S), AcquireCancelledError)
 
 
+@pytest.mark.slow
 def test_threads_share_one_object(queue):
     for number in range(60):
         queue.put(b"%d" % number)

@@ -94,6 +94,7 @@ def test_silent_session_expires_by_time(client: RawClient, connect: Connect, bas
     assert owner.is_closed_by_server()
 
 
+@pytest.mark.slow
 def test_pings_keep_a_session(connect: Connect, base: str) -> None:
     owner = connect(timeout_ms=int(2 * TICK_S * 1000))
     owner.call(Op.CREATE, create(f"{base}/e", b"", 1))

@@ -359,7 +359,7 @@ RUNS = {
         "ZKCOORD_PYTHONS",
         1,
         1,
-        "rounds of the quick and timing runs on each declared version of Python, from conda-forge if need be",
+        "rounds of all runs but the system run on each declared version of Python, from conda-forge if need be",
     ),
     "kazoo": Run(
         "-p tests.tools.full.kazoo_suite -W ignore --pyargs kazoo.tests",

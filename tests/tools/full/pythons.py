@@ -1,5 +1,5 @@
 """
-The long run ``python -m tests.tools.full pythons``: the quick and timing runs on each declared version of Python.
+The long run ``python -m tests.tools.full pythons``: all runs but the system run on each declared version of Python.
 
 `scripts/test` makes the environments. A version that it cannot get fails.
 """
@@ -19,7 +19,7 @@ _OF_LONG_RUNS = ("ZKCOORD_SEED", "ZKCOORD_FULL_DONE")
 
 
 @pytest.mark.timeout(3600)
-@pytest.mark.parametrize("run", ["quick", "timing"])
+@pytest.mark.parametrize("run", ["quick", "more", "timing"])
 @pytest.mark.parametrize("version", DECLARED)
 def test_run(version, run):
     variables = {name: value for name, value in os.environ.items() if name not in _OF_LONG_RUNS}

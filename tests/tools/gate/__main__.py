@@ -1,6 +1,6 @@
 """
-The three runs: ``python -m tests.tools.gate [quick | timing | system | all] [PYTEST ARGUMENTS]``; by default the first.
-``shuffled`` is the first in a random order.
+The four runs: ``python -m tests.tools.gate [quick | more | timing | system | all] [PYTEST ARGUMENTS]``; by default the
+first. ``shuffled`` is the first two in a random order.
 
 Each is one run of pytest-xdist, whose workers share a real server. `tests.support.runs` says which tests it has.
 """
@@ -30,7 +30,9 @@ from zkcoord.testing import installed
 ROOT = Path(__file__).parents[3]
 
 #: Tests wait for much of their time. Those of timing must leave two cores mostly idle all the same.
-WORKERS = {"quick": 4, "timing": 3, "system": 3}
+WORKERS = {"quick": 4, "more": 4, "timing": 3, "system": 3}
+
+SEVERAL = {"all": RUNS, "shuffled": ("quick", "more")}
 
 OPTIONS = (
     *("-pno:anyio", "-pno:pytest_cov"),  # not used, but asked about each test
@@ -88,11 +90,11 @@ def shuffling(arguments: list[str]) -> list[str]:
 def main(arguments: list[str]) -> int:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
-    if arguments[:1] == ["shuffled"]:
-        arguments = ["quick", *shuffling(arguments[1:])]
-    chosen = arguments.pop(0) if arguments and arguments[0] in (*RUNS, "all") else "quick"
+    chosen = arguments.pop(0) if arguments and arguments[0] in (*RUNS, *SEVERAL) else "quick"
+    if chosen == "shuffled":
+        arguments = shuffling(arguments)
     with one_zookeeper():
-        return outcome([run(name, arguments) for name in RUNS if chosen in (name, "all")])
+        return outcome([run(name, arguments) for name in SEVERAL.get(chosen, [chosen])])
 
 
 if __name__ == "__main__":
