@@ -21,6 +21,7 @@ extensions = ["myst_parser"]
 include_patterns = ["*.md", "docs/**.md"]
 exclude_patterns = [".*", "site", "stubs", "tests", "zkcoord"]  # not even looked through
 root_doc = "README"
+smartquotes = False  # readers copy values such as "curator" into code
 myst_heading_anchors = 4
 myst_enable_extensions = ["alert"]  # GitHub's `> [!WARNING]`
 

@@ -3,23 +3,35 @@
 import importlib
 import os
 import re
-import runpy
+from collections.abc import Callable
+from typing import Literal
 
 import click
 import pytest
 
 from tests.docs.test_pages import DOCS, REPOSITORY, anchors
+from zkcoord import Coordinator
 from zkcoord.cli.app import cli
 
-SCRIPT = runpy.run_path(str(REPOSITORY / "scripts" / "make_reference.py"))
+with pytest.MonkeyPatch.context() as patch:
+    patch.syspath_prepend(REPOSITORY / "scripts")
+    import make_reference
+    from api_reference import contents, docstrings, sections, signatures
+
 PYTHON = DOCS / "reference" / "python"
+
+
+def entry(title, page="zkcoord"):
+    """The text below a heading, on one line."""
+    text = (PYTHON / f"{page}.md").read_text("utf-8")
+    return " ".join(text.split(f"# {title}\n")[1].partition("\n#")[0].split())
 
 
 def test_references_are_what_the_script_writes():
     # Versions of click break the lines of `--help` in different places.
     stale = [
         path.name
-        for path, text in SCRIPT["generate"]().items()
+        for path, text in make_reference.generate().items()
         if path.read_text("utf-8").split() != text.split()
     ]
 
@@ -41,14 +53,84 @@ def test_reference_has_every_public_name(module):
 def test_signatures_show_only_arguments_that_can_be_given():
     text = (PYTHON / "zkcoord.md").read_text("utf-8")
 
-    assert "acquire(*, timeout=DEFAULT)" in text
+    assert "acquire(*, timeout: float | timedelta | Default | None = DEFAULT)" in text
     assert "*given" not in text
 
 
 def test_default_that_is_no_constant_is_not_shown():
     def function(one, limit=3, *, environ=os.environ): ...
 
-    assert ["one", "limit=3", "*", "environ=..."] == SCRIPT["parameters_of"](function)
+    assert ["one", "limit=3", "*", "environ=..."] == signatures.parameters_of(function)
+
+
+def test_name_without_a_group_is_an_error(monkeypatch):
+    monkeypatch.setitem(contents.GROUPS, "zkcoord.compat", {"Locks": "install Lock ReadLock WriteLock"})
+
+    with pytest.raises(LookupError, match=r"add \['Election'\] to the groups"):
+        sections.Page("zkcoord.compat")
+
+
+def test_the_lock_comes_first():
+    headings = re.findall(r"(?m)^###+ (.+)", (PYTHON / "zkcoord.md").read_text("utf-8"))
+
+    assert ["ZkLock", "ZkLock.acquire"] == headings[:2]
+
+
+@pytest.mark.parametrize("page", sorted(PYTHON.glob("*.md")), ids=lambda page: page.stem)
+def test_no_two_headings_share_an_anchor(page):
+    assert len(re.findall(r"(?m)^#+ ", page.read_text("utf-8"))) == len(anchors(page))
+
+
+Choice = Literal["Choice"] | Callable[[Coordinator], None] | None
+
+
+@pytest.mark.parametrize("annotation", [Choice, "Choice"], ids=["evaluated", "string"])
+def test_types_have_no_modules_and_no_aliases(annotation):
+    def function(one: annotation = None): ...
+
+    expected = 'one: Literal["Choice"] | Callable[[Coordinator], None] | None = None'
+    assert [expected] == signatures.parameters_of(function)
+
+
+def test_results_are_what_the_caller_gets():
+    assert "-> ZkGrant | None" in entry("ZkLock.try_acquire")
+    assert "-> ContextManager[Term]" in entry("LeaderElection.lead", "recipes")
+
+
+def test_names_are_links_unless_they_mean_something_else():
+    assert "[`stop`](#leaderelectionstop)" in entry("LeaderElection.lead", "recipes")
+    assert "[`ZkLock.acquire`](zkcoord.md#zklockacquire)" in entry("LeaderElection.lead", "recipes")
+    assert "[`children`]" not in entry("Record.conflict", "znodes")  # its argument
+    assert "[`delete`]" not in entry("transaction", "znodes")  # kazoo's
+
+
+def test_shared_member_is_described_once():
+    assert "[`acquire`](#zklockacquire) (returns [`SqlGrant`](#sqlgrant))" in entry("SqlLock")
+    assert "sqllockacquire" not in anchors(PYTHON / "zkcoord.md")
+
+
+def test_twin_shows_only_what_differs():
+    threads = "A `Lock` of the calling thread.\n\nArgs:\n    a, b: as for `get`."
+    tasks = "An `AsyncLock` of the running task. It needs a loop.\n\nArgs:\n    a, b, c: as for `get_async`."
+
+    found = docstrings.differences(docstrings.markdown(tasks), docstrings.markdown(threads))
+
+    assert ["It needs a loop.", "`c`: as for `get_async`."] == found
+
+
+def test_twin_names_its_arguments_and_members():
+    text = entry("AsyncZkLock")
+
+    assert "AsyncZkLock(..., on_lost: " in text
+    assert "Coroutines: [`acquire`]" in text
+    assert "It has no `cancel`" in text
+    assert "linger" not in text
+
+
+def test_internal_members_are_not_shown_and_still_exist():
+    internal = {"check_process", "disinherit", "last_problem", "patience_s", "tls_problem", "try_s"}
+
+    assert internal <= set(dir(Coordinator)) - set(sections.members_of(Coordinator))
 
 
 def test_reference_has_every_command_and_option():
@@ -76,8 +158,8 @@ def test_sections_of_a_docstring_become_lists_and_its_examples_code():
         "Use ``it`` on <path>:\n\n    it(1)\n\nArgs:\n    one: a long\n        text.\n    two, three: more."
     )
 
-    assert SCRIPT["markdown"](docstring) == (
+    assert docstrings.markdown(docstring) == (
         "Use `it` on \\<path>:\n\n"
         "<!-- not run: a fragment from a docstring -->\n```python\nit(1)\n```\n\n"
-        "**Arguments:**\n\n- `one`: a long text.\n- `two, three`: more.\n"
+        "**Arguments:**\n\n- `one`: a long text.\n- `two`, `three`: more.\n"
     )

@@ -38,7 +38,6 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
     # Its trees live to the end: the garbage collector would go through them again and again.
     program = "import gc; gc.set_threshold(500_000); import sphinx.__main__"
     sphinx = [sys.executable, "-c", program, "--fail-on-warning", "--keep-going", "--quiet"]
-    sphinx += ["-D", "smartquotes=0"]
     # Ours takes a third of the time for the menu, which it writes into each page.
     sphinx += ["-D", "html_theme=basic"]
     done = subprocess.run(
