@@ -18,12 +18,13 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
+from unittest import mock
 
 from tests.support.databases import MariaDb, NoServerError, Postgres, Redis
 from tests.support.ensemble import Ensemble
 from tests.support.zookeeper import NoZooKeeperError, ZooKeeperServer
 from tests.tools.compare import faults
-from tests.tools.compare.faults import Servers, clocked, make_clock, step
+from tests.tools.compare.faults import Servers, clock_variables, clocked, make_clock, step
 from tests.tools.compare.ordinary import ORDINARY
 from tests.tools.compare.subjects import LEASE_S, SUBJECTS, OursOnMariaDb, postgres
 
@@ -121,7 +122,8 @@ def start(stack: contextlib.ExitStack, stores: set[str]) -> Servers:
         return servers
     zookeeper = ZooKeeperServer(tick_time_ms=500)
     try:
-        zookeeper.start()
+        with mock.patch.dict(os.environ, clock_variables(servers.clock)):
+            zookeeper.start()
     except NoZooKeeperError as error:
         say(f"left out: {error}")
     else:

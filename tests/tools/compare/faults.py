@@ -265,8 +265,13 @@ def clocked(server: Any, clock: Path | None) -> Any:
             f"{server.programs[0]} is not installed, and containers cannot be played all faults on"
         )
     if clock is not None:
-        server.environment = {"LD_PRELOAD": str(clock.with_name("clock.so")), "CLOCK_FILE": str(clock)}
+        server.environment = clock_variables(clock)
     return server
+
+
+def clock_variables(clock: Path | None) -> dict[str, str]:
+    """Return the environment in which a program reads its wall clock through this file."""
+    return {"LD_PRELOAD": str(clock.with_name("clock.so")), "CLOCK_FILE": str(clock)} if clock else {}
 
 
 FAULTS = {
