@@ -26,6 +26,9 @@ LEASE_S = 3.0
 #: For how long each call of a busy holder keeps the GIL, in microseconds.
 CALL_US = 700_000
 
+#: Seconds between the requests of a sending kazoo client: less than between its pings, which requests replace.
+SEND_EVERY_S = 0.2
+
 
 def postgres(port: int, **options: Any) -> Any:
     import psycopg
@@ -163,12 +166,39 @@ class Kazoo(Subject):
 
         client = KazooClient(self.hosts, timeout=self.lease_s)
         client.start()
-        self.held = client.Lock(f"/kazoo/{name}")
+        self.held = client.Lock(f"/{type(self).__name__}/{name}")
         self.held.acquire()
         return 0
 
     def believes(self) -> bool:
         return bool(self.held.is_acquired)
+
+
+class ListeningKazoo(Kazoo):
+    """Gives the lock up at ``SUSPENDED`` or ``LOST``. kazoo's manual recommends such a state listener."""
+
+    def acquire(self, name: str) -> int:
+        token = super().acquire(name)
+        self.states: list[str] = []
+        self.held.client.add_listener(self.states.append)
+        return token
+
+    def believes(self) -> bool:
+        return not {"SUSPENDED", "LOST"}.intersection(self.states)
+
+
+class SendingKazoo(ListeningKazoo):
+    """Its client keeps sending requests without waiting for the answers, as one that many threads share does."""
+
+    def acquire(self, name: str) -> int:
+        token = super().acquire(name)
+        threading.Thread(target=self._send, daemon=True).start()
+        return token
+
+    def _send(self) -> None:
+        while self.believes():
+            self.held.client.exists_async("/")
+            time.sleep(SEND_EVERY_S)
 
 
 class Ours(Subject):
@@ -282,6 +312,8 @@ SUBJECTS: dict[str, type[Subject]] = {
     "SqlLock, hold_until_commit": UntilCommit,
     "SqlLock, hold_until_commit, MariaDB": UntilCommitOnMariaDb,
     "kazoo Lock": Kazoo,
+    "kazoo with listener, idle": ListeningKazoo,
+    "kazoo with listener, sending": SendingKazoo,
     "ZkLock": OursOnZooKeeper,
 }
 
