@@ -12,7 +12,7 @@ import pymysql
 import pytest
 from asgiref.sync import sync_to_async
 from django.core.handlers.asgi import ASGIHandler
-from django.db import IntegrityError, connection, connections, models, transaction
+from django.db import IntegrityError, OperationalError, connection, connections, models, transaction
 from django.db.models.signals import pre_save
 from django.http import HttpResponse
 from django.test import Client, TestCase, override_settings
@@ -394,3 +394,50 @@ def test_a_django_that_does_not_mark_the_blocks_of_tests_is_named(outside, monke
     assert (1, False) == outside.state()
     (message,) = [message for message in caplog.messages if "_from_testcase" in message]
     assert f"django {django.__version__}" in message
+
+
+@pytest.mark.parametrize("form", ["outermost", "nested", "own fence"])
+def test_a_fence_on_a_broken_connection_raises_djangos_error(form, server, outside):
+    def add_and_break():
+        add()
+        with closing(server.connect(autocommit=True)) as admin:
+            if connection.vendor == "postgresql":
+                pid = connection.connection.info.backend_pid
+                admin.execute(f"SELECT pg_terminate_backend({pid}, {int(PATIENCE_S * 1000)})")
+            else:
+                admin.cursor().execute(f"KILL {connection.connection.thread_id()}")
+
+    def view():
+        if form == "outermost":
+            with hold_until_commit(tree_lock(), connection):
+                add_and_break()
+        elif form == "nested":
+            with transaction.atomic():
+                move()
+                add_and_break()
+        else:
+            with tree_lock() as grant, transaction.atomic():
+                add_and_break()
+                grant.fence(connection)
+
+    with pytest.raises(OperationalError):
+        view()
+    assert (0, False) == outside.state()
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_a_block_of_the_locks_database_may_outlast_that_of_another(
+    is_nested, site, outside, monkeypatch, caplog
+):
+    monkeypatch.setitem(connections.settings, "users", dict(site))
+    with closing(connections["users"]) as users, transaction.atomic():
+        with (
+            transaction.atomic("users") if is_nested else nullcontext(),
+            hold_until_commit(tree_lock(), users),
+        ):
+            Tree.objects.using("users").update(moves=1)
+        del connections["users"]
+        assert ((1, False), []) == (outside.state(), caplog.messages)
+        with tree_lock():
+            add()
+    assert "before the commit" in caplog.text

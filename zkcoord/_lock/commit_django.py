@@ -84,6 +84,14 @@ def check_commits(connection: Any) -> None:
         )
 
 
+def ignore_other_blocks(grant: Any) -> None:
+    """Spare a grant the warning of a release inside ``atomic``: a block that outlasts its own is another database's."""
+    of_lock = getattr(grant, "_django", None)
+    # On a SQLite file, the release still has to know whether that block is in its way.
+    if of_lock is not None and (of_lock.vendor != "sqlite" or of_lock.is_in_memory_db()):
+        grant._django = None
+
+
 @contextmanager
 def hold_inside_atomic(lock: Lock[Any] | Grant, alias: str) -> Iterator[Grant]:
     """Run a body in a savepoint, and keep the lock until the open transaction ends."""
@@ -96,6 +104,7 @@ def hold_inside_atomic(lock: Lock[Any] | Grant, alias: str) -> Iterator[Grant]:
             lock._acquire(lock._spec.timeout_s, into)
         into[0].check()
         into[0]._begin_body()
+        ignore_other_blocks(into[0])
         with sys.modules["django.db.transaction"].atomic(alias):
             (vars(connection).get(_ENDING) or _Ending(connection)).keep(into[0])
             grant = into.pop()
