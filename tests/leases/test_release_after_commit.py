@@ -1,5 +1,6 @@
 """A `SqlLock` and a session in the same database, alike for a ``Session`` and for Flask-SQLAlchemy's ``db.session``."""
 
+import asyncio
 from contextlib import closing
 
 import pytest
@@ -7,6 +8,7 @@ from flask import Flask
 from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import ForeignKey, NullPool, create_engine, event, insert, orm, select, text
 from sqlalchemy.exc import IntegrityError, OperationalError
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Mapped, Session, mapped_column
 from sqlalchemy.orm.exc import StaleDataError
 
@@ -275,3 +277,57 @@ def test_without_expire_on_commit_a_commit_after_a_caught_error_does_not_raise(e
             with pytest.raises(IntegrityError):
                 session.execute(insert(Account).values(id=1))
         assert ((), 0) == (lock.queue(), account.balance)
+
+
+def test_a_session_on_a_connection_that_has_read_says_once_that_it_is_unfenced(
+    on_server, engine, lock, caplog
+):
+    with engine.connect() as connection, Session(connection) as session:
+        for is_read_first, warnings in [(False, 0), (True, 1), (True, 1)]:
+            if is_read_first:
+                session.get(Account, 1)
+            release_after_commit(lock.acquire(), session)
+            session.get(Account, 1).balance += 1
+            session.commit()
+            assert warnings == caplog.text.count("commit.unfenced")
+    assert 3 == balance(engine)
+
+
+def test_refresh_takes_no_snapshot_before_a_second_lock(on_server, engine, url, lock, caplog):
+    repeatable = create_engine(url, poolclass=NullPool, isolation_level="REPEATABLE READ")
+    with Session(repeatable, expire_on_commit=False) as session:
+        with session.begin():
+            account, card = session.get(Account, 1), session.get(Card, 1)
+        with session.begin():
+            first = SqlLock("/cards/1", client=engine).acquire(timeout=PATIENCE_S)
+            release_after_commit(first, session, refresh=[card])
+            deposit(engine, 100)
+            release_after_commit(lock.acquire(), session, refresh=[account])
+            account.balance += 1
+    assert (101, []) == (balance(engine), caplog.messages)
+
+
+@pytest.mark.parametrize("url", ["postgres"], indirect=True)
+def test_an_async_session_has_the_same_rules(engine, url, lock):
+    async def main():
+        async with AsyncSession(
+            create_async_engine(url, poolclass=NullPool), expire_on_commit=False
+        ) as session:
+            account = await session.get(Account, 1, options=[orm.selectinload(Account.cards)])
+            (card,) = account.cards
+            deposit(engine, 100)
+            with Session(engine) as other, other.begin():
+                other.get(Card, 1).pin = 1
+            grant = await asyncio.to_thread(lock.acquire)
+            await session.run_sync(lambda inner: release_after_commit(grant, inner, refresh=[account]))
+            account.balance += len(account.cards)
+            await session.commit()
+
+            grant = await asyncio.to_thread(lock.acquire)
+            await session.run_sync(lambda inner: release_after_commit(grant, inner))
+            card.pin = 2
+            with pytest.raises(StaleDataError):
+                await session.commit()
+
+    asyncio.run(main())
+    assert (101, ()) == (balance(engine), lock.queue())

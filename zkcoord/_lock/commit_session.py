@@ -1,7 +1,8 @@
 """`release_after_commit`: keeps a lock until a caller commits a session of SQLAlchemy, which is never imported here."""
 
 import sys
-from contextlib import nullcontext, suppress
+from collections.abc import Iterable
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -16,6 +17,7 @@ from zkcoord._lock.connections import (
 )
 from zkcoord._lock.fence import fence_all
 from zkcoord._lock.grant import Grant
+from zkcoord._lock.session_rows import Rows, states_of
 from zkcoord._runtime.log import EventLog, get_logger
 from zkcoord.errors import ConfigError
 
@@ -33,6 +35,14 @@ _ABORTED = "25P02"
 _STALE = (
     "the transaction began before the lock was acquired, and at its isolation level, it keeps reading the rows from"
     ' then: acquire before its first statement, or give the engine isolation_level="READ COMMITTED"'
+)
+_EXPIRED = (
+    "the session's collections and mutable values, such as JSON, are read again, so changes through older references"
+    " to them are lost: name the objects that the lock guards with refresh=[…]"
+)
+_JOINED = (
+    "the session's Connection was in a transaction already, so it would also commit after the lock is lost: bind the"
+    " session to the engine, or acquire before the Connection's first statement"
 )
 _NO_DEFAULT = (
     "the session chooses a database for each statement, so it would also commit after the lock is lost: give it the"
@@ -53,17 +63,22 @@ class _Kept:
     What a session keeps until its transaction ends.
 
     Attributes:
+        holds: for the `id` of each lock's hold, whether all objects have been expired under it.
         is_joined: whether the transaction is part of an outer one, as in many test suites. A fence would then block
             the lock until that one ends.
-        expired: without ``expire_on_commit``, the attributes that were expired, by the state of their object.
+        checks_versions: whether the session has the listener for version counters.
     """
 
     grants: list[Grant] = field(default_factory=list)
+    holds: dict[int, bool] = field(default_factory=dict)
     is_joined: bool = False
-    expired: dict[Any, set[str]] = field(default_factory=dict)
+    checks_versions: bool = False
+    rows: Rows = field(default_factory=Rows)
 
 
-def release_after_commit(grant: Grant, session: Transactional) -> None:
+def release_after_commit(
+    grant: Grant, session: Transactional, *, refresh: Iterable[object] | None = None
+) -> None:
     """
     Release a grant when a SQLAlchemy session's transaction ends, by a commit, rollback or close.
 
@@ -71,17 +86,19 @@ def release_after_commit(grant: Grant, session: Transactional) -> None:
     lost before the commit, the commit raises `GrantLostError` and nothing is committed. With a `SqlLock` in the
     session's default database, the database enforces that. Savepoints do not release the grant.
 
-    The session's objects are expired, so they are read again under the lock. Attributes that you have changed keep
-    their values. Above READ COMMITTED, which includes the default of MySQL and MariaDB, the database itself keeps
-    returning old rows: acquire before the transaction's first statement there. Otherwise a warning is logged.
+    Above READ COMMITTED, which includes the default of MySQL and MariaDB, the database keeps returning old rows:
+    acquire before the transaction's first statement there. Otherwise a warning is logged.
 
     Args:
         grant: the grant to release. Do not release it yourself.
         session: a ``Session`` or ``scoped_session``. If it has no transaction, one is begun. If the session has joined
             an outer transaction of its connection, the grant is released before that one ends.
+        refresh: the objects that the lock guards, which are read again under it; ``()`` for none. Attributes that you
+            have changed keep their values. By default, all of the session's objects are read again.
 
     Raises:
-        ConfigError: `session` is not a SQLAlchemy session.
+        ConfigError: `session` is not a SQLAlchemy session; or `refresh` has anything but objects of that session, in
+            which case the grant is released.
         GrantLostError, NotHeldError: the grant was lost or released before this call.
 
     Safety: the grant is released in the thread that ends the transaction.
@@ -97,24 +114,50 @@ def release_after_commit(grant: Grant, session: Transactional) -> None:
         )
     grant.check()
     kept: _Kept | None = real.info.get(_KEPT)
-    if kept is None:
-        # The listeners are never removed: SQLAlchemy cannot remove a listener while it runs.
-        kept = real.info[_KEPT] = _Kept()
-        listen = sys.modules["sqlalchemy"].event.listen
-        listen(real, "before_commit", _check_before_commit)
-        listen(real, "after_transaction_end", _release_after_end)
-    if not real.in_transaction():
-        real.begin()
-    is_first, is_again = not kept.grants, any(other._hold is grant._hold for other in kept.grants)
+    try:
+        named = None if refresh is None else states_of(real, refresh)
+    except BaseException:
+        if kept is None or grant not in kept.grants:  # else the transaction relies on it, and releases it
+            grant.release()
+        raise
+    _keep(grant, real, kept or _listen_to(real), named)
+
+
+def _listen_to(session: Any) -> _Kept:
+    # The listeners are never removed: SQLAlchemy cannot remove a listener while it runs.
+    kept = session.info[_KEPT] = _Kept()
+    listen = sys.modules["sqlalchemy"].event.listen
+    listen(session, "before_commit", _check_before_commit)
+    listen(session, "after_transaction_end", _release_after_end)
+    return kept
+
+
+def _keep(grant: Grant, session: Any, kept: _Kept, named: list[Any] | None) -> None:
+    if not session.in_transaction():
+        session.begin()
     kept.grants.append(grant)  # before connecting, which may fail
-    if is_again:
-        return
-    bind = _default_bind(real)
-    if is_first:
+    hold = id(grant._hold)
+    if hold not in kept.holds:
+        kept.holds[hold] = False
+        _check_transaction(grant, session, kept)
+    if named is not None:
+        kept.rows.expire_named(session, named)
+    elif not kept.holds[hold]:
+        kept.holds[hold] = True
+        if kept.rows.expire_all(session):
+            _report(type(session), "commit.expired_collections", grant, _EXPIRED)
+        if kept.rows.versions and not kept.checks_versions:
+            # Each flush creates a transaction. Not `before_flush`: it takes no listener while a caller runs in it.
+            sys.modules["sqlalchemy"].event.listen(session, "after_transaction_create", _check_versions)
+            kept.checks_versions = True
+
+
+def _check_transaction(grant: Grant, session: Any, kept: _Kept) -> None:
+    bind = _default_bind(session)
+    if len(kept.grants) == 1:
         kept.is_joined = isinstance(bind, sys.modules["sqlalchemy"].Connection) and bind.in_transaction()
-    check_begun(real)
-    _expire_unchanged(real, kept)
-    if bind is not None and has_snapshot(real.connection().connection.dbapi_connection, bind.dialect.name):
+    check_begun(session)
+    if bind is not None and has_snapshot(session.connection().connection.dbapi_connection, bind.dialect.name):
         _report(bind.engine, "commit.stale_snapshot", grant, _STALE)
 
 
@@ -126,40 +169,18 @@ def _default_bind(session: Any) -> Any:
         return None
 
 
-def _expire_unchanged(session: Any, kept: _Kept) -> None:
-    """Have a session read its objects again. It does not flush: they may be incomplete, or in a flush already."""
-    if session.expire_on_commit and not session.dirty:
-        session.expire_all()
-        return
-    for instance in list(session.identity_map.values()):
-        state = sys.modules["sqlalchemy"].inspect(instance)
-        mapper = state.mapper
-        unchanged = {
-            name
-            for name in (*mapper.column_attrs.keys(), *mapper.relationships.keys())
-            if name in state.dict and not state.attrs[name].history.has_changes()
-        }
-        if state.modified and mapper.version_id_col is not None:  # the changes belong to the old version
-            unchanged.discard(mapper.get_property_by_column(mapper.version_id_col).key)
-        if unchanged:  # without names, `expire` would drop the changes
-            session.expire(instance, unchanged)
-            if not session.expire_on_commit:
-                kept.expired.setdefault(state, set()).update(unchanged)
+def _check_versions(session: Any, *_: object) -> None:
+    session.info[_KEPT].rows.versions.before_flush(session)
 
 
-def _load_expired(session: Any, kept: _Kept) -> None:
-    """Load what is still expired: without ``expire_on_commit``, programs read objects after their session's end."""
-    errors = sys.modules["sqlalchemy"].exc
-    while kept.expired:
-        state, names = kept.expired.popitem()
-        if (instance := state.object) is not None and (unloaded := names & state.unloaded):
-            try:
-                with suppress(errors.InvalidRequestError):  # it was deleted or expunged
-                    session.refresh(instance, unloaded)
-            except errors.DBAPIError as error:
-                if _ABORTED in _codes(error):
-                    return  # Nothing can be read any more, and the commit will roll back.
-                raise
+def _load_unread(session: Any, rows: Rows) -> None:
+    bind = _default_bind(session)
+    try:
+        # SQL Server has no IN for composite keys.
+        rows.load_unread(session, can_batch=bind is None or bind.dialect.name != "mssql")
+    except sys.modules["sqlalchemy"].exc.DBAPIError as error:
+        if _ABORTED not in _codes(error):  # else nothing can be read any more, and the commit will roll back
+            raise
 
 
 def _codes(error: Any) -> tuple[object, ...]:
@@ -172,11 +193,11 @@ def _check_before_commit(session: Any) -> None:
     if kept.grants:
         session.flush()  # may take long, so check the grants after it
         if not session.in_nested_transaction():
-            _load_expired(session, kept)
+            _load_unread(session, kept.rows)
     for grant in kept.grants:
         grant.check()
     # Not at the end of a savepoint: on MySQL and SQLite, a fence stops the renewals.
-    if not (kept.is_joined or session.in_nested_transaction()):
+    if not session.in_nested_transaction():
         _fence([grant for grant in kept.grants if hasattr(grant, "fence")], session)
 
 
@@ -184,8 +205,12 @@ def _fence(grants: list[Grant], session: Any) -> None:
     """Fence the commit. Where the session cannot do that, log it, and go on with the check of the grants alone."""
     if not grants:
         return
-    if _default_bind(session) is None:
+    bind = _default_bind(session)
+    if bind is None:
         _report(type(session), "commit.unfenced", grants[0], _NO_DEFAULT)
+        return
+    if session.info[_KEPT].is_joined:
+        _report(bind.engine, "commit.unfenced", grants[0], _JOINED)
         return
     connection = session.connection()
     driver = connection.connection.dbapi_connection
@@ -214,7 +239,9 @@ def _report(source: object, event: str, grant: Grant, problem: str) -> None:
 def _release_after_end(session: Any, transaction: Any) -> None:
     if transaction.parent is not None:
         return  # a savepoint, or a part of a flush
-    session.info[_KEPT].expired.clear()
-    grants = session.info[_KEPT].grants
-    while grants:
-        grants.pop().release()
+    kept: _Kept = session.info[_KEPT]
+    rows, kept.rows = kept.rows, Rows()
+    kept.holds.clear()
+    while kept.grants:
+        kept.grants.pop().release()
+    rows.versions.close()

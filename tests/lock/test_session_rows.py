@@ -1,0 +1,361 @@
+"""What `release_after_commit` does to a session's objects, with and without ``refresh=``."""
+
+import cProfile
+import pickle
+from itertools import count
+
+import pytest
+from sqlalchemy import JSON, ForeignKey, create_engine, event, func, literal, orm, select, text, update
+from sqlalchemy.ext.mutable import MutableDict
+from sqlalchemy.orm import Mapped, Session, joinedload, mapped_column, relationship, selectinload
+from sqlalchemy.orm.exc import StaleDataError
+
+from zkcoord import ConfigError, RedisLock, release_after_commit
+from zkcoord.testing import fake_store
+
+
+class Base(orm.DeclarativeBase):
+    pass
+
+
+class Order(Base):
+    __tablename__ = "orders"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    total: Mapped[int] = mapped_column(default=0)
+    notes = mapped_column(MutableDict.as_mutable(JSON), default=dict, deferred=True)
+    tags = mapped_column(JSON, default=list, deferred=True)
+    rank = orm.query_expression()
+    version: Mapped[int] = mapped_column()
+    lines: Mapped[list["Line"]] = relationship(cascade="all")
+    parcels: Mapped[list["Parcel"]] = relationship(lazy="raise", cascade="all", back_populates="order")
+    __mapper_args__ = {"version_id_col": version}  # noqa: RUF012
+
+
+class Line(Base):
+    __tablename__ = "line"
+    order_id: Mapped[int] = mapped_column(ForeignKey("orders.id"), primary_key=True)
+    number: Mapped[int] = mapped_column(primary_key=True)
+    price: Mapped[int] = mapped_column(default=0)
+
+
+class Parcel(Base):
+    __tablename__ = "parcel"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    order_id: Mapped[int] = mapped_column(ForeignKey("orders.id"))
+    order: Mapped[Order] = relationship(lazy="raise_on_sql", back_populates="parcels")
+
+
+def new_order():
+    return Order(lines=[Line(number=1)], parcels=[Parcel()])
+
+
+@pytest.fixture
+def engine(tmp_path):
+    engine = create_engine(f"sqlite:///{tmp_path}/shop.db")
+    event.listen(engine, "connect", lambda driver, _: driver.execute("PRAGMA synchronous = OFF"))
+    Base.metadata.create_all(engine)
+    with Session(engine) as session, session.begin():
+        session.add_all([new_order(), new_order()])
+    with fake_store():
+        yield engine
+    engine.dispose()
+
+
+@pytest.fixture(params=[True, False], ids=["expiring", "keeping"])
+def session(request, engine):
+    with orm.sessionmaker(engine, expire_on_commit=request.param)() as session:
+        yield session
+
+
+keeping = pytest.mark.parametrize("session", [False], ids=["keeping"], indirect=True)
+
+
+@pytest.fixture
+def lock(session):
+    """Takes another lock at each call."""
+    numbers = count()
+    return lambda **options: release_after_commit(acquire(f"/{next(numbers)}"), session, **options)
+
+
+@pytest.fixture
+def colleague(engine):
+    """Adds 100 and a parcel to the first order."""
+
+    def edit():
+        with Session(engine) as other, other.begin():
+            other.get(Order, 1).total += 100
+            other.add(Parcel(order_id=1))
+
+    return edit
+
+
+def acquire(path="/orders"):
+    return RedisLock(path, lease=600).acquire()
+
+
+def with_parcels(session, load=selectinload):
+    return session.scalars(select(Order).filter_by(id=1).options(load(Order.parcels))).unique().one()
+
+
+def stored(session, column=Order.total):
+    session.commit()
+    return session.scalar(select(column).where(Order.id == 1))
+
+
+def test_refresh_reads_only_the_named_objects_again(session, lock, colleague, caplog):
+    order = with_parcels(session)
+    (line,) = order.lines
+    other = session.get(Order, 2, options=[selectinload(Order.lines)])
+    before = dict(vars(other))
+    line.price = 7
+    colleague()
+    lock(refresh=iter([order]))
+    assert (before, [line]) == (vars(other), list(session.dirty))
+    assert (100, 2, 7, []) == (order.total, len(order.parcels), line.price, caplog.messages)
+
+
+def test_an_empty_refresh_keeps_references_working(session, lock, caplog):
+    order = session.get(Order, 1)
+    lines, notes = order.lines, order.notes
+    lock(refresh=())
+    lines.append(Line(number=2))
+    notes["gift"] = True
+    assert ({"gift": True}, 2, []) == (stored(session, Order.notes), len(order.lines), caplog.messages)
+
+
+@pytest.mark.parametrize("is_named", [True, False])
+def test_a_lock_that_is_entered_again_reads_what_the_first_call_left(session, colleague, is_named):
+    order = session.get(Order, 1)
+    colleague()
+    release_after_commit(acquire(), session, refresh=())
+    release_after_commit(acquire(), session, refresh=[order] if is_named else None)
+    assert 100 == order.total
+
+
+def test_refresh_takes_an_object_that_has_no_row_yet(session, lock):
+    session.add(order := Order(total=5))
+    lock(refresh=[order])
+    session.commit()
+    assert (3, 5) == (order.id, order.total)
+
+
+def test_a_wrong_refresh_is_refused_and_releases_the_grant(session, engine):
+    session.expunge(detached := session.get(Order, 2))
+    with Session(engine) as other:
+        foreign = other.get(Order, 1)
+        for wrong in [foreign], [detached], [Order()], [None], [Order], "all", True, session.get(Order, 1):
+            grant = acquire()
+            with pytest.raises(ConfigError, match="refresh"):
+                release_after_commit(grant, session, refresh=wrong)
+            assert grant.is_released
+
+
+def test_a_wrong_refresh_leaves_a_grant_that_the_transaction_has(session):
+    release_after_commit(grant := acquire(), session)
+    with pytest.raises(ConfigError):
+        release_after_commit(grant, session, refresh=[None])
+    assert not grant.is_released
+    session.commit()
+    assert grant.is_released
+
+
+def test_the_work_of_refresh_does_not_grow_with_the_session(session, lock):
+    def calls(order):
+        grant = acquire(f"/orders/{order.id}")
+        with cProfile.Profile() as profile:
+            release_after_commit(grant, session, refresh=[order])
+        return sum(entry.callcount for entry in profile.getstats())
+
+    few = calls(session.get(Order, 1))
+    session.add_all(orders := [Order() for _ in range(1000)])
+    session.flush()
+    assert calls(orders[0]) < few + len(orders)
+
+
+BETWEEN = {
+    "nothing": lambda *_: None,
+    "another lock": lambda session, lock, order: (order.id, lock()),
+    "a collection": lambda session, lock, order: order.lines,
+    "another row": lambda session, *_: (setattr(session.get(Order, 2), "total", 1), session.flush()),
+    "a bulk update": lambda session, *_: session.execute(update(Order).filter_by(id=2).values(total=1)),
+}
+
+
+@pytest.mark.parametrize("between", BETWEEN.values(), ids=BETWEEN)
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_an_unread_row_is_checked_against_the_version_from_before(
+    session, lock, colleague, between, is_deleted
+):
+    order = session.get(Order, 1)
+    colleague()
+    lock()
+    between(session, lock, order)
+    if is_deleted:
+        session.delete(order)
+    else:
+        order.total = 1
+    with pytest.raises(StaleDataError):
+        session.commit()
+
+
+@keeping
+def test_the_version_check_outlasts_the_locks_transaction(session, lock, colleague):
+    order = session.get(Order, 1)
+    colleague()
+    lock()
+    session.commit()
+    order.total = 1
+    with pytest.raises(StaleDataError):
+        session.commit()
+
+
+def test_a_row_that_is_read_again_has_no_conflict(session, lock, colleague):
+    order = session.get(Order, 1)
+    colleague()
+    lock()
+    session.add(Parcel(order=order))
+    order.total += 1
+    assert 101 == stored(session)
+
+
+def test_a_named_row_counts_as_read_again(session, lock, colleague):
+    order = session.get(Order, 1)
+    colleague()
+    lock()
+    lock(refresh=[order])
+    order.total = 1
+    assert 1 == stored(session)
+
+
+OWN_UPDATES = {
+    "flush": lambda session: setattr(session.get(Order, 1), "total", Order.total + 5),
+    "orm": lambda session: session.execute(update(Order).values(total=5, version=Order.version + 1)),
+    "core": lambda session: session.execute(update(Order.__table__).values(total=5, version=2)),
+    "text": lambda session: session.execute(text("UPDATE orders SET total = 5, version = 2")),
+}
+
+
+@pytest.mark.parametrize("own", OWN_UPDATES.values(), ids=OWN_UPDATES)
+def test_an_own_update_is_no_conflict(session, lock, own):
+    order = session.get(Order, 1)
+    lock()
+    own(session)
+    session.flush()
+    order.total = 6
+    assert 6 == stored(session)
+
+
+@keeping
+@pytest.mark.parametrize("own", OWN_UPDATES.values(), ids=OWN_UPDATES)
+def test_an_own_update_is_seen_after_the_session(session, lock, own):
+    order = session.get(Order, 1)
+    lock()
+    own(session)
+    session.commit()
+    session.close()
+    assert (5, 2) == (order.total, order.version)
+
+
+def test_a_version_that_a_savepoint_took_back_is_no_conflict(session, lock):
+    order = session.get(Order, 1)
+    lock()
+    savepoint = session.begin_nested()
+    order.total += 1
+    session.flush()
+    lock()
+    savepoint.rollback()
+    order.total = 6
+    assert 6 == stored(session)
+
+
+def test_a_relationship_that_cannot_load_keeps_its_value(session, lock):
+    order = with_parcels(session)
+    (parcel,) = order.parcels
+    lock()
+    lock()
+    assert 1 == len(pickle.loads(pickle.dumps(order)).parcels)
+    session.add(added := Parcel(order=order))
+    assert [parcel, added] == order.parcels
+    order.parcels.append(Parcel())
+    assert 3 == session.scalar(select(func.count()).where(Parcel.order_id == 1))
+
+
+@pytest.mark.parametrize("load", [selectinload, joinedload])
+def test_a_query_still_reads_such_a_relationship_again(session, lock, colleague, load):
+    order = with_parcels(session, load)
+    colleague()
+    lock()
+    assert order is with_parcels(session, load)
+    assert 2 == len(order.parcels)
+
+
+@pytest.mark.parametrize("session", [True], indirect=True)
+@pytest.mark.parametrize("name", ["id", "total"])
+def test_using_a_column_still_reads_such_a_relationship_again(session, lock, colleague, name):
+    order = with_parcels(session)
+    colleague()
+    lock()
+    getattr(order, name)
+    assert 2 == len(order.parcels)
+
+
+def test_a_cascade_still_reads_such_a_relationship_again(session, lock):
+    order = with_parcels(session)
+    session.execute(text("INSERT INTO parcel VALUES (9, 1)"))
+    lock()
+    session.delete(order)
+    assert [2] == session.scalars(select(Parcel.order_id)).all()
+
+
+@pytest.mark.parametrize("session", [True], indirect=True)
+def test_get_notices_a_deleted_row(session, lock):
+    order = with_parcels(session)
+    session.execute(text("DELETE FROM orders"))
+    lock()
+    assert session.get(Order, 1) is None
+    assert order not in session
+
+
+@keeping
+def test_the_statements_of_a_commit_do_not_grow_with_each_object(session, engine, lock):
+    def statements():
+        orders = session.scalars(
+            select(Order).options(selectinload(Order.lines), orm.undefer(Order.tags))
+        ).all()
+        sent.clear()
+        lock()
+        session.commit()
+        session.close()
+        assert all(([], 0) == (order.tags, order.lines[0].price) for order in orders)
+        return len(sent)
+
+    sent = []
+    event.listen(engine, "before_cursor_execute", lambda *_: sent.append(1))
+    few = statements()
+    session.add_all(new_order() for _ in range(20))
+    session.commit()
+    session.close()
+    assert few == statements()
+
+
+@keeping
+def test_a_commit_keeps_the_options_of_the_query(session, lock):
+    options = (
+        selectinload(Order.lines),
+        orm.with_loader_criteria(Line, Line.price > 0),
+        orm.with_expression(Order.rank, literal(7)),
+    )
+    orders = session.scalars(select(Order).options(*options)).all()
+    lock()
+    session.commit()
+    session.close()
+    assert [([], 7)] * 2 == [(order.lines, order.rank) for order in orders]
+
+
+@pytest.mark.parametrize(("name", "warnings"), [("total", 0), ("lines", 1), ("notes", 1), ("tags", 1)])
+def test_an_expired_mutable_value_is_reported_once(session, lock, caplog, name, warnings):
+    order = session.get(Order, 1)
+    for _ in range(2):
+        getattr(order, name)
+        lock()
+    assert warnings == caplog.text.count("refresh=")
