@@ -6,6 +6,7 @@ from itertools import count
 
 import pytest
 from sqlalchemy import JSON, ForeignKey, create_engine, event, func, literal, orm, select, text, update
+from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.ext.mutable import MutableDict
 from sqlalchemy.orm import Mapped, Session, joinedload, mapped_column, relationship, selectinload
 from sqlalchemy.orm.exc import StaleDataError
@@ -36,6 +37,20 @@ class Line(Base):
     order_id: Mapped[int] = mapped_column(ForeignKey("orders.id"), primary_key=True)
     number: Mapped[int] = mapped_column(primary_key=True)
     price: Mapped[int] = mapped_column(default=0)
+
+
+class Shelf(Base):
+    __tablename__ = "shelf"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    boxes: Mapped[list["Box"]] = relationship(cascade="all, delete-orphan")
+
+
+class Box(Base):
+    __tablename__ = "box"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    shelf_id: Mapped[int | None] = mapped_column(ForeignKey("shelf.id"))
+    version: Mapped[int] = mapped_column()
+    __mapper_args__ = {"version_id_col": version}  # noqa: RUF012
 
 
 class Parcel(Base):
@@ -174,39 +189,76 @@ def test_the_work_of_refresh_does_not_grow_with_the_session(session, lock):
 
 BETWEEN = {
     "nothing": lambda *_: None,
-    "another lock": lambda session, lock, order: (order.id, lock()),
-    "a collection": lambda session, lock, order: order.lines,
+    "another lock": lambda session, lock, order: lock(),
+    "a savepoint": lambda session, *_: session.begin_nested().rollback(),
     "another row": lambda session, *_: (setattr(session.get(Order, 2), "total", 1), session.flush()),
     "a bulk update": lambda session, *_: session.execute(update(Order).filter_by(id=2).values(total=1)),
 }
 
 
 @pytest.mark.parametrize("between", BETWEEN.values(), ids=BETWEEN)
-@pytest.mark.parametrize("is_deleted", [False, True])
-def test_an_unread_row_is_checked_against_the_version_from_before(
-    session, lock, colleague, between, is_deleted
-):
+def test_an_unread_row_is_checked_against_the_version_from_before(session, lock, colleague, between):
     order = session.get(Order, 1)
     colleague()
     lock()
     between(session, lock, order)
-    if is_deleted:
-        session.delete(order)
-    else:
-        order.total = 1
-    with pytest.raises(StaleDataError):
-        session.commit()
-
-
-@keeping
-def test_the_version_check_outlasts_the_locks_transaction(session, lock, colleague):
-    order = session.get(Order, 1)
-    colleague()
-    lock()
-    session.commit()
     order.total = 1
     with pytest.raises(StaleDataError):
         session.commit()
+
+
+def test_deleting_an_unread_row_checks_its_version(session, lock):
+    session.add(box := Box())
+    session.flush()
+    session.execute(text("UPDATE box SET version = 2"))
+    lock()
+    session.delete(box)
+    with pytest.raises(StaleDataError):
+        session.commit()
+
+
+def change_and_take_back(session, order):
+    savepoint = session.begin_nested()
+    order.total += 1
+    savepoint.rollback()
+
+
+READS = {
+    "its key": lambda session, order: order.id,
+    "a collection": lambda session, order: order.lines,
+    "get": lambda session, order: session.get(Order, 1),
+    "a savepoint": change_and_take_back,
+    "the commit": lambda session, order: session.commit(),
+}
+
+
+@pytest.mark.parametrize("read", READS.values(), ids=READS)
+@pytest.mark.parametrize("is_dirty", [False, True])
+def test_these_read_a_version_again(session, lock, colleague, read, is_dirty):
+    order = session.get(Order, 1)
+    colleague()
+    if is_dirty:
+        session.get(Order, 2).total = 2
+    lock()
+    read(session, order)
+    order.total = 1
+    assert 1 == stored(session)
+
+
+def test_a_versioned_row_that_was_moved_is_no_orphan(session, lock):
+    session.add_all([old := Shelf(boxes=[Box()]), new := Shelf(boxes=[])])
+    session.flush()
+    new.boxes.append(old.boxes.pop())
+    lock()
+    session.commit()
+    assert new.id == session.scalar(select(Box.shelf_id))
+
+
+@keeping
+def test_a_versioned_row_keeps_its_lazyload(session, lock):
+    order = with_parcels(session, orm.lazyload)
+    lock()
+    assert 1 == len(order.parcels)
 
 
 def test_a_row_that_is_read_again_has_no_conflict(session, lock, colleague):
@@ -273,11 +325,20 @@ def test_a_relationship_that_cannot_load_keeps_its_value(session, lock):
     (parcel,) = order.parcels
     lock()
     lock()
-    assert 1 == len(pickle.loads(pickle.dumps(order)).parcels)
+    assert b"zkcoord" not in pickle.dumps(order)
     session.add(added := Parcel(order=order))
     assert [parcel, added] == order.parcels
     order.parcels.append(Parcel())
     assert 3 == session.scalar(select(func.count()).where(Parcel.order_id == 1))
+
+
+def test_a_merged_copy_gets_no_members_of_another_session(session, engine, lock):
+    order = with_parcels(session)
+    lock()
+    with Session(engine) as other:
+        merged = other.merge(order)
+        with pytest.raises(InvalidRequestError, match="lazy='raise'"):
+            len(merged.parcels)
 
 
 @pytest.mark.parametrize("load", [selectinload, joinedload])

@@ -66,7 +66,7 @@ class _Kept:
         holds: for the `id` of each lock's hold, whether all objects have been expired under it.
         is_joined: whether the transaction is part of an outer one, as in many test suites. A fence would then block
             the lock until that one ends.
-        checks_versions: whether the session has the listener for version counters.
+        checks_versions: whether the session has the listeners for version counters.
     """
 
     grants: list[Grant] = field(default_factory=list)
@@ -149,6 +149,7 @@ def _keep(grant: Grant, session: Any, kept: _Kept, named: list[Any] | None) -> N
         if kept.rows.versions and not kept.checks_versions:
             # Each flush creates a transaction. Not `before_flush`: it takes no listener while a caller runs in it.
             sys.modules["sqlalchemy"].event.listen(session, "after_transaction_create", _check_versions)
+            sys.modules["sqlalchemy"].event.listen(session, "after_rollback", _forget_read_versions)
             kept.checks_versions = True
 
 
@@ -171,6 +172,10 @@ def _default_bind(session: Any) -> Any:
 
 def _check_versions(session: Any, *_: object) -> None:
     session.info[_KEPT].rows.versions.before_flush(session)
+
+
+def _forget_read_versions(session: Any) -> None:
+    session.info[_KEPT].rows.versions.forget_read()
 
 
 def _load_unread(session: Any, rows: Rows) -> None:

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from functools import cache
 from typing import Any
 
-from zkcoord._lock.session_versions import SeenVersions, kept_keys, version_name
+from zkcoord._lock.session_versions import SeenVersions, version_name
 from zkcoord.errors import ConfigError
 
 #: The values of ``lazy=`` with which a relationship does not load when it is read.
@@ -76,13 +76,13 @@ class Rows:
             self.versions.remember(session, state, values)
         if session.expire_on_commit and not session.dirty:
             session.expire_all()  # Only after this does `get` notice a deleted row.
-            self.versions.put_back_keys()
         else:
             for state, values in loaded:
                 self._expire(session, state, values)
+            _let_get_read_versions(session, [state for state, _ in loaded])
         for state, loaders in fallbacks:
             if loaders:
-                state.callables = dict(state.callables, **loaders)
+                state.callables = _Loaders(state.callables, **loaders)
         return any(_is_mutable(state, *item) for state, values in loaded for item in values.items())
 
     def _expire(self, session: Any, state: Any, values: dict[str, Any]) -> None:
@@ -101,14 +101,25 @@ class Rows:
         expired, self._expired = self._expired, {}
         objects = {state: one for state in expired if (one := state.object) is not None and one in session}
         unread = {state: names for state in objects if (names := expired[state].keys() - state.dict.keys())}
-        versions = self.versions.unread(unread)
         if can_batch:
             _load_together(session, unread)
         for state, names in unread.items():
             if rest := [name for name in names if _is_in_doubt(state, name, expired[state][name])]:
                 with suppress(sys.modules["sqlalchemy"].exc.InvalidRequestError):  # the row was deleted
                     session.refresh(objects[state], rest)
-        self.versions.put_back(versions)  # The program has not seen what was loaded here.
+
+
+def _let_get_read_versions(session: Any, states: list[Any]) -> None:
+    """Expire unchanged versioned objects as a whole. Otherwise ``get`` would return them without reading them again."""
+    versioned = [state for state in states if version_name(state.mapper) and not state.modified]
+    if not versioned:
+        return
+    for state in map(sys.modules["sqlalchemy"].inspect, (*session.new, *session.dirty, *session.deleted)):
+        if any(state.attrs[one.key].history.has_changes() for one in state.mapper.relationships):
+            return  # An object would forget its new parent, and be deleted as an orphan.
+    for state in versioned:
+        if not _without_fallbacks(state.callables):  # else it would forget options such as `lazyload`
+            session.expire(state.object)
 
 
 def _is_async(session: Any) -> bool:
@@ -117,7 +128,7 @@ def _is_async(session: Any) -> bool:
 
 
 def _names_to_expire(mapper: Any) -> set[str]:
-    return {*mapper.column_attrs.keys(), *mapper.relationships.keys()}.difference(kept_keys(mapper))
+    return {*mapper.column_attrs.keys(), *mapper.relationships.keys()}
 
 
 def _unchanged(state: Any, names: set[str]) -> dict[str, Any]:
@@ -192,17 +203,29 @@ class _Fallback:
     def __call__(self, state: Any, passive: Any) -> object:
         orm = sys.modules["sqlalchemy.orm"]
         del state.callables[self.name]
-        session = state.session
-        if kept_keys(state.mapper) and session and session.expire_on_commit and not _is_async(session):
-            passive |= orm.PassiveFlag.NO_RAISE  # Using an expired key would have repeated the eager load.
-        with suppress(sys.modules["sqlalchemy"].exc.InvalidRequestError):
+        try:
             orm.attributes.get_history(state.object, self.name, passive)  # A cascade, for one, may load it.
+        except sys.modules["sqlalchemy"].exc.InvalidRequestError:
+            members = self.value if isinstance(self.value, list) else [self.value]
+            if any(one is not None and orm.object_session(one) is not state.session for one in members):
+                raise  # As after a merge: this session would not save changes to them.
         if self.name in state.dict:
             return orm.LoaderCallableStatus.ATTR_WAS_SET
         if passive & orm.PassiveFlag.SQL_OK:
             return self.value
         state.callables[self.name] = self
         return orm.LoaderCallableStatus.PASSIVE_NO_RESULT
+
+
+class _Loaders(dict[str, Any]):
+    """An object's loaders. Its pickle leaves ours out, so it opens with any version of zkcoord, or none."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return dict, (_without_fallbacks(self),)
+
+
+def _without_fallbacks(loaders: Any) -> dict[str, Any]:
+    return {name: one for name, one in dict(loaders).items() if not isinstance(one, _Fallback)}
 
 
 def _fallbacks(state: Any, values: dict[str, Any]) -> dict[str, _Fallback]:

@@ -7,7 +7,6 @@ its former version back instead.
 
 import re
 import sys
-from collections.abc import Iterable
 from typing import Any
 
 #: Finds an update or an upsert, but not a SELECT that locks rows.
@@ -19,13 +18,6 @@ def version_name(mapper: Any) -> str | None:
     if mapper.version_id_col is None:
         return None
     return str(mapper.get_property_by_column(mapper.version_id_col).key)
-
-
-def kept_keys(mapper: Any) -> list[str]:
-    """Return a versioned class's primary key. Using it, as in another lock's path, must not load the row."""
-    if mapper.version_id_col is None:
-        return []
-    return [mapper.get_property_by_column(column).key for column in mapper.primary_key]
 
 
 class SeenVersions:
@@ -47,38 +39,25 @@ class SeenVersions:
                 self._watch(session.connection(bind_arguments={"mapper": mapper}))
             self._seen.setdefault(mapper, {})[state] = expired[name]
 
-    def put_back_keys(self) -> None:
-        """Restore the `kept_keys` after ``expire_all``. The objects still count as expired."""
-        for mapper, versions in self._seen.items():
-            names = kept_keys(mapper)
-            for state in versions:
-                state.dict.update(zip(names, state.identity or (), strict=False))
-
     def forget(self, state: Any) -> None:
         self._seen.get(state.mapper, {}).pop(state, None)
 
-    def unread(self, states: Iterable[Any]) -> dict[Any, object]:
-        """Return the former versions of those objects that have not been loaded again."""
-        return {
-            state: self._seen[state.mapper][state]
-            for state in states
-            if state in self._seen.get(state.mapper, ()) and version_name(state.mapper) not in state.dict
-        }
-
-    @staticmethod
-    def put_back(versions: dict[Any, object]) -> None:
-        attributes = sys.modules["sqlalchemy.orm"].attributes
-        for state, version in versions.items():
-            attributes.set_committed_value(state.object, version_name(state.mapper), version)
+    def forget_read(self) -> None:
+        """Call this before a rollback to a savepoint, after which a row that was read again would look unread."""
+        for mapper, versions in self._seen.items():
+            name = version_name(mapper)
+            self._seen[mapper] = {state: seen for state, seen in versions.items() if name not in state.dict}
 
     def before_flush(self, session: Any) -> None:
         if not self._seen:
             return
         changed = [one for one in session.dirty if session.is_modified(one, include_collections=False)]
-        states = [sys.modules["sqlalchemy"].inspect(one) for one in (*changed, *session.deleted)]
-        self.put_back(self.unread(states))
-        self._written.update(states)
-        for state in states:
+        for instance in (*changed, *session.deleted):
+            state = sys.modules["sqlalchemy"].inspect(instance)
+            versions, name = self._seen.get(state.mapper, {}), version_name(state.mapper)
+            if state in versions and name not in state.dict:
+                sys.modules["sqlalchemy.orm"].attributes.set_committed_value(instance, name, versions[state])
+            self._written.add(state)
             self.forget(state)
 
     def _watch(self, connection: Any) -> None:
