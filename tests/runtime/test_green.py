@@ -87,3 +87,13 @@ def test_tls_works_after_a_late_patch(run_script, tmp_path):
 
     with EmbeddedServer(tls=server_tls(str(pem), str(pem), str(pem))) as server:
         assert "True\n" == run_script(app + PATCH % "" + use, where=f"localhost:{server.port}")
+
+
+SCHEDULER = """
+from zkcoord.recipes import Scheduler, once
+scheduler = Scheduler(once(ROOT, slot="1s")(lambda: print(scheduler.stop())))
+"""
+
+
+def test_a_scheduler_runs_after_a_late_patch(run_script, hosts):
+    assert "True\n" == run_script(SCHEDULER + PATCH % "" + "scheduler.run()", ZKCOORD_HOSTS=hosts)

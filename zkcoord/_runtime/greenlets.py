@@ -12,6 +12,7 @@ sessions, or roll back a job's transaction. So they stop for good where they are
 Without gevent, nothing here has any effect.
 """
 
+import os
 import sys
 import weakref
 from contextlib import suppress
@@ -22,6 +23,9 @@ from zkcoord._runtime.late_imports import child_hooks
 
 #: Maps each greenlet of zkcoord's own to the number of calls of the user's code that it is in.
 _own: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
+
+#: The process that has started them. The hooks for a child also run after gevent's patches, without a fork.
+_started_in = 0
 
 #: The greenlets of this process's ancestors. They are kept, since the garbage collector would kill them.
 inherited: set[Any] = set()
@@ -37,7 +41,10 @@ def _current() -> Any:
 
 def adopt() -> None:
     """Make the calling thread one of zkcoord's own, if it is a greenlet."""
+    global _started_in
     if green.is_on():
+        if not _own:
+            _started_in = os.getpid()
         _own.setdefault(_current(), 0)
 
 
@@ -66,7 +73,7 @@ def stop_if_inherited() -> None:
 
 def _stop_all() -> None:
     """In a forked child, stop all but the greenlet that has forked. Nothing runs before the child's first wait."""
-    if not _own:
+    if not _own or _started_in == os.getpid():
         return
     parents = {one: user_calls for one, user_calls in _own.items() if one is not _current() and not one.dead}
     _own.clear()
