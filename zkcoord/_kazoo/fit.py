@@ -11,6 +11,7 @@ from kazoo.client import KazooClient
 from kazoo.protocol import connection
 from kazoo.version import __version__
 
+from zkcoord._runtime import signals
 from zkcoord._runtime.late_imports import unfit_kazoo
 
 #: Any other release must also pass `rehearsal`.
@@ -56,6 +57,7 @@ def check() -> None:
         except OSError:  # too many open files, which is not kazoo's fault
             raise
         except Exception as error:
+            signals.pass_on(error)
             raise unfit_kazoo(f"its connection works in another way: {error!r}") from error
 
 

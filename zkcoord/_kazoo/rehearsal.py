@@ -10,7 +10,6 @@ import socket
 import struct
 import threading
 from collections import deque
-from contextlib import suppress
 from queue import SimpleQueue
 from types import SimpleNamespace
 from typing import Any
@@ -19,7 +18,7 @@ from kazoo.client import KazooClient
 
 from zkcoord._kazoo import private
 from zkcoord._kazoo.handler import Handler
-from zkcoord._runtime import clock
+from zkcoord._runtime import clock, signals
 
 #: Longest wait for each step, in seconds. Only a kazoo that fails needs it.
 _PATIENCE_S = 5.0
@@ -47,7 +46,7 @@ def rehearse() -> None:
             raise ValueError("it does not send a request") from error
         finally:
             far.close()
-            with suppress(Exception):  # the first error says more
+            with signals.ignoring_errors():  # the first error says more
                 client.stop()
                 client.close()
 

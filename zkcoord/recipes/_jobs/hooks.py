@@ -40,4 +40,5 @@ def call_hook(hook: Callable[[SlotEnd], object], end: SlotEnd, limit_s: float) -
         if not is_over.wait_until(until):
             raise TimeoutError(f"it still runs after on_end_timeout={limit_s:g}")
     except (Exception, SystemExit) as error:
+        signals.pass_on(error)
         log_failure(end, error)

@@ -73,6 +73,7 @@ async def call_hook_async(hook: Callable[[SlotEnd], object], end: SlotEnd, limit
             async with asyncio.timeout(until - clock.now()), user_call_async():
                 await results[0]
     except (Exception, SystemExit) as error:
+        signals.pass_on(error)
         log_failure(end, error)
 
 
