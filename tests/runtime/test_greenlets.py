@@ -199,3 +199,130 @@ print("works")
 @pytest.mark.parametrize("store", ["zookeeper", "redis", "postgres"], indirect=True)
 def test_a_handlers_exception_leaves_no_mutex_locked(run_script, store):
     assert "works\n" == run_script(HEAD + MUTEXES, STORE=store)
+
+
+FIRST_THREAD = """
+from zkcoord._runtime import threads
+may_end = threading.Event()
+thread = threads.spawn(lambda: print(may_end.wait(30)))
+under_lock("first", may_end.set)
+thread.join(30)
+"""
+
+
+def test_the_first_lock_stops_no_greenlet(run_script, tmp_path):
+    assert "True\n" == run_script(HEAD + FIRST_THREAD, STORE=f"sqlite:///{tmp_path}/locks.db")
+
+
+#: The work ends only after the handler has returned, so a `stop` that waits there without a limit never returns.
+STOPS = """
+def terminate():
+    signal.raise_signal(signal.SIGTERM)
+    is_handled.set()
+
+def work(*_):
+    send(terminate)
+    is_handled.wait()
+    seen.append("finished")
+
+def scheduler(path):
+    recipe = recipes.Scheduler(recipes.once(path, slot="1s", client=client)(work))
+    return recipe, recipe.run
+
+def leader(path):
+    recipe = recipes.LeaderElection(path, client=client)
+    return recipe, lambda: recipe.run(work)
+
+def observed_standby(path):
+    recipe, other = (recipes.LeaderElection(path, client=client) for _ in range(2))
+    def observe():
+        for _ in recipe.observe():
+            while len(other.candidates(timeout=30)) < 2:
+                time.sleep(0.01)
+            work()
+    def run():
+        with other.lead():
+            observer = gevent.spawn(observe)
+            recipe.run(print)
+            observer.get()
+    return recipe, run
+
+def partitioner(path):
+    recipe = recipes.Partitioner(path, shards=1, client=client)
+    return recipe, lambda: recipe.run(work)
+
+def joining_partitioner(path):
+    recipe = recipes.Partitioner(path, shards=1, id="taken", client=client)
+    def watch():
+        while not any(run.joining for run in recipe._runs.values()):
+            time.sleep(0.01)
+        work()
+    def run():
+        with recipes.Group(f"{path}/members", "taken", client=client):
+            watcher = gevent.spawn(watch)
+            recipe.run(print, timeout=None)
+            watcher.get()
+    return recipe, run
+
+signal.signal(signal.SIGTERM, lambda *_: seen.append(recipe.stop(None)))
+on_zookeeper = [partitioner, joining_partitioner] if os.environ["STORE"] == "zookeeper" else []
+for make in scheduler, leader, observed_standby, *on_zookeeper:
+    for place, send in ("hub", gevent.get_hub().loop.run_callback), ("greenlet", gevent.spawn):
+        seen, is_handled = [], threading.Event()
+        recipe, run = make(f"{ROOT}/{make.__name__}-{place}")
+        run()
+        is_handled.clear()
+        send(terminate)
+        is_handled.wait()
+        assert [False, "finished", True] == seen, (make, place, seen)
+print("stopped")
+"""
+
+
+@pytest.mark.parametrize("store", ["zookeeper", "redis", "postgres"], indirect=True)
+def test_stop_in_a_handler_freezes_no_recipe(run_script, store):
+    assert "stopped\n" == run_script(HEAD + STOPS, STORE=store)
+
+
+OWN_HANDLER = """
+def stop():
+    is_stopping.set()
+    stopped.set(election.stop(None))
+
+def lead(term):
+    os.kill(os.getpid(), signal.SIGTERM)
+    is_stopping.wait()
+
+is_stopping, stopped = threading.Event(), gevent.event.AsyncResult()
+election = recipes.LeaderElection(ROOT, client=client)
+gevent.signal_handler(signal.SIGTERM, stop)
+election.run(lead)
+print(stopped.get())
+"""
+
+
+def test_stop_waits_in_gevents_own_handler(run_script):
+    assert "True\n" == run_script(HEAD + OWN_HANDLER, STORE="zookeeper")
+
+
+EXITS = """
+def exit_once(number, frame):
+    signal.signal(number, signal.SIG_IGN)
+    sys.exit(0)
+
+def work():
+    signal.setitimer(signal.ITIMER_REAL, 0.05)
+    time.sleep(30)
+
+for number, handler in enumerate([lambda *_: sys.exit(0), exit_once]):
+    signal.signal(signal.SIGALRM, handler)
+    job = recipes.once(f"{ROOT}/{number}", slot="first", retry_delay=0, client=client)
+    try:
+        job(work)()
+    except SystemExit:
+        print(job(lambda: "repeated")())
+"""
+
+
+def test_an_exit_by_a_handler_in_the_hub_is_no_success(run_script):
+    assert "repeated\n" * 2 == run_script(HEAD + EXITS, STORE="zookeeper")

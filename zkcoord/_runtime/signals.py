@@ -10,12 +10,15 @@ enforce their time limits. So code that catches unknown errors, and does not rai
   the program may catch it, and needs its locks released in any case.
 """
 
+import inspect
 import signal
 import sys
 from collections.abc import Callable
 from functools import partial
+from traceback import walk_stack, walk_tb
+from types import FrameType
 
-from zkcoord._runtime import greenlets
+from zkcoord._runtime import green, greenlets
 
 
 def pass_on(error: BaseException) -> None:
@@ -72,12 +75,28 @@ def restarting(loop: Callable[[], object]) -> None:
 
 
 def is_from_handler(error: BaseException) -> bool:
-    """Return whether `error` has passed through a signal handler that is still installed."""
+    """Return whether `error` has passed through a signal handler that is still installed; for an exit, any handler."""
     codes = {_code_of(signal.getsignal(number)) for number in signal.valid_signals()}
-    entry = error.__traceback__
-    while entry is not None and entry.tb_frame.f_code not in codes:
-        entry = entry.tb_next
-    return entry is not None
+    frames = [frame for frame, _ in walk_tb(error.__traceback__)]
+    if any(frame.f_code in codes for frame in frames):
+        return True
+    # The first frame has caught the error. A copy of its variables would keep that alive.
+    return isinstance(error, SystemExit) and any(map(_is_handler_call, frames[1:]))
+
+
+def must_not_wait() -> bool:
+    """
+    Whether the caller is gevent's hub, or a signal handler that has interrupted another greenlet than the main one.
+
+    A wait for running work might never end there: the work needs the hub, and may need the interrupted greenlet.
+    """
+    if not green.is_on():
+        return False
+    gevent = sys.modules["gevent"]
+    caller = gevent.getcurrent()
+    if caller.parent is None:
+        return False
+    return caller is gevent.get_hub() or any(_is_handler_call(one) for one, _ in walk_stack(sys._getframe(1)))
 
 
 def raised_by_handler(error: BaseException | None, earlier: BaseException | None) -> BaseException | None:
@@ -92,6 +111,15 @@ def raised_by_handler(error: BaseException | None, earlier: BaseException | None
             return error
         error = error.__context__
     return None
+
+
+def _is_handler_call(frame: FrameType) -> bool:
+    """Whether a function has got its caller's frame after another argument, as a handler does after the signal."""
+    names, rest, _, values = inspect.getargvalues(frame)
+    arguments = [values.get(name) for name in names]
+    if rest is not None and isinstance(values.get(rest), tuple):
+        arguments += values[rest]
+    return frame.f_back is not None and any(one is frame.f_back for one in arguments[1:])
 
 
 def _code_of(handler: object) -> object:

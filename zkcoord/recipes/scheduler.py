@@ -26,7 +26,7 @@ from datetime import timedelta
 from typing import Any, Self
 
 from zkcoord import ConfigError
-from zkcoord._runtime import tasks
+from zkcoord._runtime import signals, tasks
 from zkcoord._runtime.checks import optional_seconds
 from zkcoord._runtime.deadline import Deadline
 from zkcoord._runtime.log import as_event
@@ -197,7 +197,8 @@ class Scheduler:
         """
         Begin no more runs, and wait for those that this process is doing. It can be started again afterwards.
 
-        Any thread may call this, also a signal handler or a job.
+        Any thread may call this, also a signal handler or a job. Under gevent, a handler of `signal.signal` cannot
+        wait; `run` and the end of a ``with`` do.
 
         Args:
             timeout: seconds to wait; None = no limit.
@@ -208,6 +209,8 @@ class Scheduler:
         """
         timeout_s, timer = optional_seconds("timeout", timeout), self._timer
         self._stopped.set()
+        if signals.must_not_wait():
+            timeout_s = 0.0
         return timer is None or self._pid != os.getpid() or timer.stop(timeout_s)
 
     def __enter__(self) -> Self:

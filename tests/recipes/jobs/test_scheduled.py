@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import json
 import logging
 import signal
@@ -14,7 +15,7 @@ from datetime import UTC, datetime
 import pytest
 
 from tests.support.faults import end_session
-from tests.support.waiting import PATIENCE_S, ROOM_S, in_thread, wait_until
+from tests.support.waiting import PATIENCE_S, ROOM_S, frame_of, in_thread, wait_until
 from zkcoord import AcquireTimeoutError, AlreadyHeldError, ConfigError, Coordinator, ZkCoordError
 from zkcoord.recipes import once
 from zkcoord.recipes._jobs.jobs import Job
@@ -277,6 +278,64 @@ def test_an_exit_by_a_signal_handler_is_no_success(schedulers):
     finally:
         signal.signal(signal.SIGTERM, before)
     assert "sent" == schedulers(lambda: "sent", 1)[0]()
+
+
+def exit_once(number, frame, code=0):
+    signal.signal(number, signal.SIG_IGN)
+    sys.exit(code)
+
+
+class Service:
+    def __call__(self, *arguments):
+        sys.exit()
+
+
+@pytest.mark.parametrize(
+    "handler",
+    [exit_once, functools.partial(exit_once, code=None), lambda *_: sys.exit(), Service()],
+    ids=["function", "partial", "lambda", "object"],
+)
+def test_an_exit_by_a_handler_that_has_been_replaced_is_no_success(schedulers, handler):
+    def work():
+        before = signal.signal(signal.SIGTERM, handler)
+        try:
+            signal.raise_signal(signal.SIGTERM)
+        finally:
+            signal.signal(signal.SIGTERM, before)
+
+    with pytest.raises(SystemExit):
+        schedulers(work, 1)[0]()
+    assert "sent" == schedulers(lambda: "sent", 1)[0]()
+
+
+def test_an_exit_by_a_function_that_looks_at_its_caller_is_a_success(schedulers):
+    def finish(code, text):
+        caller = sys._getframe(1)
+        print(caller.f_lineno, text)
+        sys.exit(code)
+
+    with pytest.raises(SystemExit):
+        schedulers(lambda: finish(0, None), 1)[0]()
+    assert schedulers(lambda: "sent", 1)[0]() is None
+
+
+def test_an_exit_by_a_signal_handler_is_not_taken_for_a_failure_of_the_hook(schedulers):
+    has_exited = threading.Event()
+
+    def hook(end):
+        main = threading.main_thread()
+        wait_until(lambda: frame_of(main).f_globals["__name__"] in ("zkcoord._runtime.clock", "selectors"))
+        signal.pthread_kill(main.ident, signal.SIGTERM)
+        has_exited.wait(PATIENCE_S)
+
+    before = signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
+    try:
+        with pytest.raises(SystemExit, match="143"):
+            schedulers(lambda: "sent", 1, on_end=hook)[0]()
+    finally:
+        has_exited.set()
+        signal.signal(signal.SIGTERM, before)
+    assert schedulers(lambda: "again", 1)[0]() is None
 
 
 def test_the_attributes_of_a_function_do_not_show_the_password_of_its_client():
