@@ -89,11 +89,15 @@ def test_tls_works_after_a_late_patch(run_script, tmp_path):
         assert "True\n" == run_script(app + PATCH % "" + use, where=f"localhost:{server.port}")
 
 
-SCHEDULER = """
-from zkcoord.recipes import Scheduler, once
-scheduler = Scheduler(once(ROOT, slot="1s")(lambda: print(scheduler.stop())))
-"""
+@pytest.mark.parametrize(
+    ("recipe", "use"),
+    [
+        ("Scheduler(once(ROOT, slot='1s')(lambda: print(recipe.stop())))", "recipe.run()"),
+        ("Group(ROOT, 'me')", "with recipe: print('me' in recipe.members())"),
+    ],
+    ids=["scheduler", "group"],
+)
+def test_a_recipe_that_begins_with_a_thread_works_after_a_late_patch(run_script, hosts, recipe, use):
+    app = f"from zkcoord.recipes import Group, Scheduler, once\nrecipe = {recipe}\n"
 
-
-def test_a_scheduler_runs_after_a_late_patch(run_script, hosts):
-    assert "True\n" == run_script(SCHEDULER + PATCH % "" + "scheduler.run()", ZKCOORD_HOSTS=hosts)
+    assert "True\n" == run_script(app + PATCH % "" + use, ZKCOORD_HOSTS=hosts)

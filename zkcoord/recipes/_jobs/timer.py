@@ -19,7 +19,7 @@ from itertools import count
 from typing import Any
 
 from zkcoord import ZkCoordError
-from zkcoord._runtime import clock, process, signals
+from zkcoord._runtime import clock, signals
 from zkcoord._runtime.threads import OneShotEvent, current, spawn
 from zkcoord._runtime.user_code import hook_caller
 from zkcoord.errors import explain
@@ -87,7 +87,6 @@ class Timer:
         clients = [state.entry.job.client for state in self._states]
         for client in {id(client): client for client in clients}.values():
             with suppress(ZkCoordError):  # The job's first poll reports it.
-                process.current_pid()  # After a late patch, the ticker must wait on gevent's queues.
                 import_store(client)
         self._ticker = spawn(self._tick, Agenda([state.entry.table for state in self._states], self._began))
 

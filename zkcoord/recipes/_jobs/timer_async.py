@@ -18,7 +18,7 @@ from itertools import count
 from typing import Any
 
 from zkcoord import ZkCoordError
-from zkcoord._runtime import clock, process, signals
+from zkcoord._runtime import clock, signals
 from zkcoord._runtime.blocks import end_task
 from zkcoord._runtime.tasks import ASYNC, OneShotEvent, current, spawn
 from zkcoord._runtime.user_code import hook_caller
@@ -94,7 +94,6 @@ class AsyncTimer:
         clients = [state.entry.job.client for state in self._states]
         for client in {id(client): client for client in clients}.values():
             with suppress(ZkCoordError):  # The job's first poll reports it.
-                process.current_pid()  # After a late patch, the ticker must wait on gevent's queues.
                 import_store_async(client)
         self._ticker = spawn(self._tick, Agenda([state.entry.table for state in self._states], self._began))
 
