@@ -192,6 +192,14 @@ class AsyncTimer:
 
     async def _tick(self, agenda: Agenda) -> None:
         self._name_worker("zkcoord-scheduler")
+        try:
+            await self._tick_until_stopped(agenda)
+        except Exception as error:  # Nobody waits for the ticker's result.
+            signals.hand_over(error)
+            for state in self._states:
+                state.entry.report("scheduler.not_scheduled", "is no longer scheduled on this host", error)
+
+    async def _tick_until_stopped(self, agenda: Agenda) -> None:
         for state in self._states:
             self._queue_poll(state)
         while True:
