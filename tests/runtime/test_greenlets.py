@@ -216,6 +216,8 @@ def test_the_first_lock_stops_no_greenlet(run_script, tmp_path):
 
 #: The work ends only after the handler has returned, so a `stop` that waits there without a limit never returns.
 STOPS = """
+from zkcoord._runtime import threads
+
 def terminate():
     signal.raise_signal(signal.SIGTERM)
     is_handled.set()
@@ -267,7 +269,10 @@ def joining_partitioner(path):
 signal.signal(signal.SIGTERM, lambda *_: seen.append(recipe.stop(None)))
 on_zookeeper = [partitioner, joining_partitioner] if os.environ["STORE"] == "zookeeper" else []
 for make in scheduler, leader, observed_standby, *on_zookeeper:
-    for place, send in ("hub", gevent.get_hub().loop.run_callback), ("greenlet", gevent.spawn):
+    places = {"hub": gevent.get_hub().loop.run_callback, "own": threads.spawn}
+    if make is scheduler:
+        places["greenlet"] = gevent.spawn
+    for place, send in places.items():
         seen, is_handled = [], threading.Event()
         recipe, run = make(f"{ROOT}/{make.__name__}-{place}")
         run()
@@ -282,6 +287,33 @@ print("stopped")
 @pytest.mark.parametrize("store", ["zookeeper", "redis", "postgres"], indirect=True)
 def test_stop_in_a_handler_freezes_no_recipe(run_script, store):
     assert "stopped\n" == run_script(HEAD + STOPS, STORE=store)
+
+
+#: A handler that exits after `stop` relies on this wait.
+WAITS = """
+def work(*_):
+    is_working.set()
+    is_stopping.wait()
+    seen.append("finished")
+
+def stop(*_):
+    is_stopping.set()
+    seen.append(recipe.stop(None))
+
+signal.signal(signal.SIGTERM, stop)
+scheduler = recipes.Scheduler(recipes.once(f"{ROOT}/job", slot="1s", client=client)(work))
+election = recipes.LeaderElection(f"{ROOT}/leader", client=client)
+for recipe in scheduler, election, recipes.Partitioner(f"{ROOT}/shards", shards=1, client=client):
+    seen, is_working, is_stopping = [], threading.Event(), threading.Event()
+    recipe.start() if recipe is scheduler else gevent.spawn(recipe.run, work)
+    is_working.wait()
+    gevent.spawn(lambda: signal.raise_signal(signal.SIGTERM)).get()
+    print(*seen)
+"""
+
+
+def test_stop_waits_in_a_handler_that_interrupts_the_users_greenlet(run_script):
+    assert "finished True\n" * 3 == run_script(HEAD + WAITS, STORE="zookeeper")
 
 
 OWN_HANDLER = """

@@ -84,11 +84,15 @@ def is_from_handler(error: BaseException) -> bool:
     return isinstance(error, SystemExit) and any(map(_is_handler_call, frames[1:]))
 
 
-def must_not_wait() -> bool:
+def must_not_wait(*, is_awaited: bool = False) -> bool:
     """
-    Whether the caller is gevent's hub, or a signal handler that has interrupted another greenlet than the main one.
+    Whether the caller is gevent's hub, or a signal handler that has interrupted zkcoord in its own greenlet.
 
     A wait for running work might never end there: the work needs the hub, and may need the interrupted greenlet.
+    A handler that has interrupted the user's code does wait, since it may exit next.
+
+    Args:
+        is_awaited: the program waits for the work even after an exit, so handlers wait only in the main greenlet.
     """
     if not green.is_on():
         return False
@@ -96,7 +100,12 @@ def must_not_wait() -> bool:
     caller = gevent.getcurrent()
     if caller.parent is None:
         return False
-    return caller is gevent.get_hub() or any(_is_handler_call(one) for one, _ in walk_stack(sys._getframe(1)))
+    if caller is gevent.get_hub():
+        return True
+    is_internal = greenlets.is_own() and not greenlets.is_in_user_code()
+    return (is_internal or is_awaited) and any(
+        _is_handler_call(one) for one, _ in walk_stack(sys._getframe(1))
+    )
 
 
 def raised_by_handler(error: BaseException | None, earlier: BaseException | None) -> BaseException | None:

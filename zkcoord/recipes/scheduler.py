@@ -176,6 +176,7 @@ class Scheduler:
         self._timer: Timer | None = None
         self._pid = 0  # of the process in which it runs; a forked child has none of its threads
         self._stopped = OneShotEvent()
+        self._awaited: Timer | None = None  # the timer whose work `run` waits for
 
     def start(self) -> None:
         """Start it in the background. Does not wait for the store. Raises `ConfigError` if it is running."""
@@ -191,14 +192,15 @@ class Scheduler:
             self._stopped = OneShotEvent()
             return
         with self:
+            self._awaited = self._timer
             self._stopped.wait_until(None)
 
     def stop(self, timeout: float | timedelta | None = None) -> bool:
         """
         Begin no more runs, and wait for those that this process is doing. It can be started again afterwards.
 
-        Any thread may call this, also a signal handler or a job. Under gevent, a handler of `signal.signal` cannot
-        wait; `run` and the end of a ``with`` do.
+        Any thread may call this, also a signal handler or a job. Under gevent, a handler of `signal.signal` usually
+        cannot wait; `run` and the end of a ``with`` do.
 
         Args:
             timeout: seconds to wait; None = no limit.
@@ -209,7 +211,7 @@ class Scheduler:
         """
         timeout_s, timer = optional_seconds("timeout", timeout), self._timer
         self._stopped.set()
-        if signals.must_not_wait():
+        if signals.must_not_wait(is_awaited=timer is self._awaited):
             timeout_s = 0.0
         return timer is None or self._pid != os.getpid() or timer.stop(timeout_s)
 
