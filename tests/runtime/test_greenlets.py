@@ -358,3 +358,20 @@ for number, handler in enumerate([lambda *_: sys.exit(0), exit_once]):
 
 def test_an_exit_by_a_handler_in_the_hub_is_no_success(run_script):
     assert "repeated\n" * 2 == run_script(HEAD + EXITS, STORE="zookeeper")
+
+
+OWN_EXITS = """
+def leave(reason, where):
+    sys.exit(0)
+
+for reason in "idle", 0:
+    job = recipes.once(f"{ROOT}/{reason}", slot="first", retry_delay=0, client=client)
+    try:
+        job(lambda: leave(reason, inspect.currentframe()))()
+    except SystemExit:
+        print(job(lambda: "repeated")())
+"""
+
+
+def test_an_exit_by_a_helper_that_takes_a_frame_is_a_success(run_script):
+    assert "None\n" * 2 == run_script(HEAD + OWN_EXITS, STORE="zookeeper")

@@ -15,6 +15,7 @@ import signal
 import sys
 from collections.abc import Callable
 from functools import partial
+from itertools import pairwise
 from traceback import walk_stack, walk_tb
 from types import FrameType
 
@@ -123,12 +124,14 @@ def raised_by_handler(error: BaseException | None, earlier: BaseException | None
 
 
 def _is_handler_call(frame: FrameType) -> bool:
-    """Whether a function has got its caller's frame after another argument, as a handler does after the signal."""
+    """Whether a function has got a signal's number and then its caller's frame, as a handler does."""
     names, rest, _, values = inspect.getargvalues(frame)
     arguments = [values.get(name) for name in names]
     if rest is not None and isinstance(values.get(rest), tuple):
         arguments += values[rest]
-    return frame.f_back is not None and any(one is frame.f_back for one in arguments[1:])
+    return frame.f_back is not None and any(
+        one is frame.f_back and isinstance(number, int) and number > 0 for number, one in pairwise(arguments)
+    )
 
 
 def _code_of(handler: object) -> object:
