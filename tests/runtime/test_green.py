@@ -87,3 +87,17 @@ def test_tls_works_after_a_late_patch(run_script, tmp_path):
 
     with EmbeddedServer(tls=server_tls(str(pem), str(pem), str(pem))) as server:
         assert "True\n" == run_script(app + PATCH % "" + use, where=f"localhost:{server.port}")
+
+
+@pytest.mark.parametrize(
+    ("recipe", "use"),
+    [
+        ("Scheduler(once(ROOT, slot='1s')(lambda: print(recipe.stop())))", "recipe.run()"),
+        ("Group(ROOT, 'me')", "with recipe: print('me' in recipe.members())"),
+    ],
+    ids=["scheduler", "group"],
+)
+def test_a_recipe_that_begins_with_a_thread_works_after_a_late_patch(run_script, hosts, recipe, use):
+    app = f"from zkcoord.recipes import Group, Scheduler, once\nrecipe = {recipe}\n"
+
+    assert "True\n" == run_script(app + PATCH % "" + use, ZKCOORD_HOSTS=hosts)

@@ -10,12 +10,16 @@ enforce their time limits. So code that catches unknown errors, and does not rai
   the program may catch it, and needs its locks released in any case.
 """
 
+import inspect
 import signal
 import sys
 from collections.abc import Callable
 from functools import partial
+from itertools import pairwise
+from traceback import walk_stack, walk_tb
+from types import FrameType
 
-from zkcoord._runtime import greenlets
+from zkcoord._runtime import green, greenlets
 
 
 def pass_on(error: BaseException) -> None:
@@ -72,12 +76,37 @@ def restarting(loop: Callable[[], object]) -> None:
 
 
 def is_from_handler(error: BaseException) -> bool:
-    """Return whether `error` has passed through a signal handler that is still installed."""
+    """Return whether `error` has passed through a signal handler that is still installed; for an exit, any handler."""
     codes = {_code_of(signal.getsignal(number)) for number in signal.valid_signals()}
-    entry = error.__traceback__
-    while entry is not None and entry.tb_frame.f_code not in codes:
-        entry = entry.tb_next
-    return entry is not None
+    frames = [frame for frame, _ in walk_tb(error.__traceback__)]
+    if any(frame.f_code in codes for frame in frames):
+        return True
+    # The first frame has caught the error. A copy of its variables would keep that alive.
+    return isinstance(error, SystemExit) and any(map(_is_handler_call, frames[1:]))
+
+
+def must_not_wait(*, is_awaited: bool = False) -> bool:
+    """
+    Whether the caller is gevent's hub, or a signal handler that has interrupted zkcoord in its own greenlet.
+
+    A wait for running work might never end there: the work needs the hub, and may need the interrupted greenlet.
+    A handler that has interrupted the user's code does wait, since it may exit next.
+
+    Args:
+        is_awaited: the program waits for the work even after an exit, so handlers wait only in the main greenlet.
+    """
+    if not green.is_on():
+        return False
+    gevent = sys.modules["gevent"]
+    caller = gevent.getcurrent()
+    if caller.parent is None:
+        return False
+    if caller is gevent.get_hub():
+        return True
+    is_internal = greenlets.is_own() and not greenlets.is_in_user_code()
+    return (is_internal or is_awaited) and any(
+        _is_handler_call(one) for one, _ in walk_stack(sys._getframe(1))
+    )
 
 
 def raised_by_handler(error: BaseException | None, earlier: BaseException | None) -> BaseException | None:
@@ -92,6 +121,17 @@ def raised_by_handler(error: BaseException | None, earlier: BaseException | None
             return error
         error = error.__context__
     return None
+
+
+def _is_handler_call(frame: FrameType) -> bool:
+    """Whether a function has got a signal's number and then its caller's frame, as a handler does."""
+    names, rest, _, values = inspect.getargvalues(frame)
+    arguments = [values.get(name) for name in names]
+    if rest is not None and isinstance(values.get(rest), tuple):
+        arguments += values[rest]
+    return frame.f_back is not None and any(
+        one is frame.f_back and isinstance(number, int) and number > 0 for number, one in pairwise(arguments)
+    )
 
 
 def _code_of(handler: object) -> object:
