@@ -13,7 +13,7 @@ from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from tests.support.zookeeper import free_port
 from zkcoord import ConfigError, GrantLostError, NotHeldError, Status
 from zkcoord.recipes import LeaderElection, once
-from zkcoord.testing import fake_store
+from zkcoord.testing import EmbeddedServer, fake_store
 
 REDIS = f"redis://127.0.0.1:{free_port()}"
 
@@ -144,3 +144,11 @@ def test_a_fence_needs_a_transaction_as_on_a_database(zk_fake_store):
 def test_it_is_no_decorator_which_would_hide_a_test_class():
     with pytest.raises(TypeError, match="not callable"):
         fake_store()(object)
+
+
+def test_a_lock_on_zookeeper_is_told_what_to_use_instead():
+    with fake_store():
+        with pytest.raises(ConfigError, match=r"fake store .* zk_default; .*EmbeddedServer"):
+            zkcoord.ZkLock("/a").acquire()
+        with EmbeddedServer() as server, zkcoord.Coordinator(server.hosts) as client:
+            assert zkcoord.ZkLock("/a", client=client).acquire().release()
