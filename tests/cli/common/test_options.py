@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import json
 import os
+import shlex
 import subprocess
 import uuid
 
@@ -121,8 +122,32 @@ def test_filters(zkcoord, zk, root):
     assert ["new"] == listed("--filter", "nightly")
     assert ["old"] == listed("--filter", "OLD")
     assert [] == listed("--host", "worker-2", "--older-than", "500ms", "--older-than", "1d")
-    for command in ("locks", "top"):
-        assert f"no such locks under {root}\n" == zkcoord(command, root, "--filter", "none")[2]
+
+
+@pytest.mark.parametrize(
+    ("command", "filters"),
+    [
+        ("locks", "--filter none"),
+        ("locks", "--held --host 'none-*' --older-than 86400s"),
+        ("top", "--filter none"),
+        ("top", "--waiting"),
+        ("sessions", "--waiting"),
+        ("gc", "--older-than 600s"),
+    ],
+)
+def test_a_listing_that_a_filter_has_emptied_names_it(zkcoord, zk, root, command, filters):
+    with zk.Lock(f"{root}/a"):
+        code, out, err = zkcoord(command, root, *shlex.split(filters))
+
+    assert (0, "") == (code, out)
+    assert f" under {root} with {filters}\n" in err
+
+
+def test_a_filter_from_a_variable_is_named_too(zkcoord, zk, root, monkeypatch):
+    monkeypatch.setenv("ZKCOORD_LOCKS_WAITING", "1")
+    monkeypatch.setenv("ZKCOORD_LOCKS_HELD", "0")
+    with zk.Lock(f"{root}/a"):
+        assert f"no locks under {root} with --waiting\n" == zkcoord("locks", root)[2]
 
 
 def test_waiters_are_those_behind_the_holders(zkcoord, zk, root):

@@ -12,6 +12,7 @@ from zkcoord._queues.reading import iter_queues
 from zkcoord._runtime import clock
 from zkcoord.cli.common import views
 from zkcoord.cli.common.connect import check_znodes
+from zkcoord.cli.common.filters import naming_filters
 from zkcoord.cli.common.liveness import Connection, Connections
 from zkcoord.cli.common.look import reading
 from zkcoord.cli.common.options import Settings, common_options, root_argument
@@ -47,7 +48,8 @@ def sessions(settings: Settings, root: str, holding: bool, waiting: bool) -> Non
             for session in gather(members, look.connections)
             if (session.holds or not holding) and (session.waits or not waiting)
         ]
-        if look.show(sessions_view(shown, root, clock.utc()), root) and not members and look.is_missing(root):
+        view = naming_filters(sessions_view(shown, root, clock.utc()))
+        if look.show(view, root) and not members and look.is_missing(root):
             click.echo(f"{path_text(root)} does not exist", err=True)
 
 
