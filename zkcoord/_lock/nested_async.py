@@ -1,23 +1,46 @@
 """Refuses an acquire that would wait for the ``zkcoord run`` around this process; see `outer_runs`."""
 
+from contextlib import suppress
 from typing import Any
 
-from zkcoord._lock.outer_runs import deadlock, locks_held_for_us, would_wait_for_run
+from zkcoord._lock.outer_runs import deadlock, locks_held_for_us, outer_locks, would_wait_for_run
 from zkcoord._lock.spec import Spec
+from zkcoord._runtime.log import get_logger
+from zkcoord.errors import ZkCoordError
+
+log = get_logger("acquire")
 
 #: Longest wait for the list of the lock's members, in seconds.
 _READ_S = 10.0
 
 
+_MAY_DEADLOCK = (
+    "the `zkcoord run` that has started this process holds the lock: if its command waits for this process, as under"
+    " `su -c` or `setsid -w`, both wait forever"
+)
+
+
 async def check_nested_async(lock: Any, spec: Spec, limit_s: float | None) -> None:
-    """Raise `AlreadyHeldError` if it would. This asks the store only if a surrounding `run` holds the same path."""
-    names = locks_held_for_us()
-    if not names or limit_s == 0 or not any(name.endswith(path) for path, _ in spec.places for name in names):
+    """
+    Raise `AlreadyHeldError` if it would. This asks the store only if a surrounding `run` holds the same path.
+
+    Another POSIX session only gets a warning, since a daemon cannot be told from a command under ``su -c``.
+    """
+    if limit_s == 0 or not any(name.endswith(path) for name in outer_locks() for path, _ in spec.places):
         return
+    if locks_held_for_us():
+        if await _would_wait(lock, spec, limit_s):
+            raise deadlock(spec.title, limit_s)
+    elif limit_s is None:
+        with suppress(ZkCoordError):  # The acquire itself outlasts an outage.
+            if await _would_wait(lock, spec, limit_s):
+                log.warning("acquire.behind_run", path=spec.title, hint=_MAY_DEADLOCK)
+
+
+async def _would_wait(lock: Any, spec: Spec, limit_s: float | None) -> bool:
     timeout = _READ_S if limit_s is None else min(_READ_S, max(limit_s, 1.0))
     members = await lock.queue(timeout=timeout)
     permits = spec.rule.limit or 0
     if spec.rule.weight and not permits and members:  # The semaphore follows the recorded limit.
         permits = await lock.available(timeout=timeout) + sum(member.weight for member in members)
-    if would_wait_for_run(members, spec.rule, permits):
-        raise deadlock(spec.title, limit_s)
+    return would_wait_for_run(members, spec.rule, permits)

@@ -255,3 +255,29 @@ def test_nested_run_in_another_session_warns_that_it_may_wait_forever(tmp_path):
     with cli.start(hosts, "run", "--shell", "/a", script, stdin=subprocess.PIPE) as process:
         wait_until(lambda: said.exists() and "both wait forever" in said.read_text())
         cli.finish(process)
+
+
+NESTED_JOB = """
+import asyncio, os, sys
+from zkcoord.recipes import once
+
+async def work():
+    pass
+
+os.setsid()
+job = once(sys.argv[1], slot="v1")
+asyncio.run(job(work)()) if sys.argv[2] == "asyncio" else job(print)()
+print("returned")
+"""
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(("kind", "caller"), [("zookeeper", "threads"), ("sqlite", "asyncio")])
+def test_nested_job_in_another_session_warns_and_waits(kind, caller, hosts_of, path, tmp_path):
+    said = tmp_path / "said"
+    script = f"{shlex.join([sys.executable, '-c', NESTED_JOB, path, caller])} > {said} 2>&1 & read _; true"
+    command = "run", "--slot", "v1", "--shell", path, script
+    with cli.start(hosts_of(kind), *command, stdin=subprocess.PIPE) as process:
+        wait_until(lambda: said.exists() and "both wait forever" in said.read_text())
+        cli.finish(process)
+    wait_until(lambda: "returned" in said.read_text())
