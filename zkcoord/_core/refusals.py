@@ -1,4 +1,8 @@
-"""Wording that the refusals of several packages share."""
+"""What the refusals of several packages share."""
+
+import re
+
+from zkcoord.errors import ConfigError
 
 #: Ends the refusal of what needs ZooKeeper, if it is given another store.
 ELSEWHERE = (
@@ -6,3 +10,21 @@ ELSEWHERE = (
     " SqlReadWriteLock. Jobs, elections and @locked take any store, by its client or by one URL: redis://,"
     " postgresql://, mysql:// or sqlite://"
 )
+
+#: Hosts with ports, and a chroot. Any other string may contain a password.
+_HOSTS = r"(?:(?:[\w.-]+|\[[\da-fA-F:]+\]):\d{1,5}\b(?:, ?)?)+(?:/[\w./-]*)?"
+
+
+def instead_of_client(client: object) -> str:
+    """Return what to write in place of a ``client=`` that is no client of ZooKeeper."""
+    if not isinstance(client, str) or "://" in client:
+        return ELSEWHERE
+    hosts = client if re.fullmatch(_HOSTS, client) else "host:port"
+    return f'For its hosts, write client=Coordinator("{hosts}"). {ELSEWHERE}'
+
+
+def rejection(text: str, note: str = "") -> ConfigError:
+    """Return the error for a login or a permission that the server denies. Unlike a wrong argument, that may pass."""
+    error = ConfigError(text, note)
+    error._is_rejection = True
+    return error

@@ -23,6 +23,10 @@ class Stalls:
         """Return the length of the longest stall that has ended since then."""
         return max((end - begin for begin, end in list(self._past) if end >= since), default=0.0)
 
+    def running_s(self, since: float, moment: float) -> float:
+        """Return the time between two moments, without the stalls."""
+        return moment - since - sum(end - max(begin, since) for begin, end in list(self._past) if end > since)
+
     def explain(self, moment: float, deadline: float, term_s: float, setting: str) -> str:
         """
         Return cause and remedy of a loss if stalls took a third of the `term_s` before its `deadline`; else "".
