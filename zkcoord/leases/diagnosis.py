@@ -71,6 +71,9 @@ class Diagnosis(Generic[C]):
 
     def judge(self, error: Exception, connection: C | None, *, is_aborted: bool) -> Exception:
         """Return what callers get for an error of a step or of its driver."""
+        if isinstance(error, ConfigError) and connection is None:
+            # Any success proves the login. It does not prove the permissions that another step needs.
+            error._follows_success = self._probation.is_over
         if isinstance(error, ConfigError | BlockedError):
             return error
         if is_aborted:

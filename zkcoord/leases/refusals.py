@@ -7,6 +7,7 @@ Each store classifies its driver's errors as a `Verdict`. What follows from a ve
 import re
 from enum import Enum, auto
 
+from zkcoord._core.refusals import rejection
 from zkcoord._runtime import clock
 from zkcoord.errors import ConfigError
 
@@ -63,7 +64,7 @@ def describe(error: BaseException) -> str:
 
 def rejected(error: Exception, rights: str = "") -> ConfigError:
     """Return the error for a refusal. The driver's text is only a note, since the message may reach a web page."""
-    refused = ConfigError(f"{_REJECTS}. {rights}" if rights else _REJECTS, describe(error))
+    refused = rejection(f"{_REJECTS}. {rights}" if rights else _REJECTS, describe(error))
     refused.__cause__ = error
     return refused
 
@@ -99,6 +100,6 @@ class Probation:
         self._seen[text] = since, times + 1
         if times + 1 < _TIMES or now < since + _LASTS_S:
             return error
-        refused = ConfigError(f"the server rejects this client again and again: {describe(error)}")
+        refused = rejection(f"the server rejects this client again and again: {describe(error)}")
         refused.__cause__ = error
         return refused

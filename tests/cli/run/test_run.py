@@ -576,9 +576,12 @@ def test_process_that_ends_the_command_has_another_name_for_killall(zkcoord, pat
     assert (0, "lock-keeper\n", "") == zkcoord("run", path, "--", "sh", "-c", "cat /proc/$PPID/comm")
 
 
-def test_request_to_give_the_lock_back_is_term_to_the_command(start, coordinator, zk, path, tmp_path):
+@pytest.mark.parametrize("command", ["run", "elect"])
+def test_request_to_give_the_lock_back_is_term_to_the_command(
+    start, coordinator, zk, path, tmp_path, command
+):
     ready = tmp_path / "ready"
-    process = start("run", path, "--", "sh", "-c", trap(ready, "TERM", "exit 5"))
+    process = start(command, path, "--", "sh", "-c", trap(ready, "TERM", "exit 5"))
     wait_until(ready.exists)
 
     assert ZkLock(path, client=coordinator).revoke(wait=30)

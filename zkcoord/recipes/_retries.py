@@ -1,0 +1,81 @@
+"""
+Which errors a loop survives if it runs for the life of a process, and what it logs about them.
+
+A server may reject a login or a permission for a while, as during maintenance. The loop retries if the same thing has
+worked before: the client has logged in, or the loop has done its work or waited in the lock's queue. Otherwise the
+settings are wrong, and the loop ends. It logs that at once, since nobody may await its task before the shutdown.
+"""
+
+import logging
+import math
+
+from zkcoord._runtime import clock, process
+from zkcoord._runtime.log import as_event
+from zkcoord.errors import AcquireCancelledError, ZkCoordError, explain
+
+#: First and longest pause after a refusal, in seconds.
+_FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.1, 2.0
+
+#: Seconds between two warnings while a refusal lasts.
+_WARN_EVERY_S = 60.0
+
+
+class Retries:
+    """
+    The state of one loop. Around one of its rounds, ``with`` suppresses an error that it `survives`, and logs others.
+
+    Attributes:
+        pause_s: how long to wait before the next round; 0 unless a refusal lasts.
+    """
+
+    def __init__(self, log: logging.Logger, recipe: str, path: str) -> None:
+        self.pause_s: float = 0.0
+        self._log = log
+        self._recipe = recipe
+        self._path = path
+        self._has_worked = False
+        self._warns_from = -math.inf
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> bool:
+        if isinstance(error, ZkCoordError) and self.survives(error):
+            return True
+        if isinstance(error, Exception):
+            log_end(self._log, self._recipe, self._path, error)
+        return False
+
+    def note_success(self) -> None:
+        """Note that the server has allowed all that the loop needs."""
+        self._has_worked = True
+        self.pause_s = 0.0
+        self._warns_from = -math.inf
+
+    def survives(self, error: ZkCoordError) -> bool:
+        """Return whether the loop goes on after an error. If so, log it and lengthen the pause."""
+        self._has_worked |= error._follows_success
+        if not (self._has_worked and (error._is_rejection or error.is_passing_refusal)):
+            return False
+        self.pause_s = min(2 * self.pause_s or _FIRST_PAUSE_S, _LONGEST_PAUSE_S)
+        self.warn(error)
+        return True
+
+    def warn(self, refusal: ZkCoordError) -> None:
+        """Log a refusal that is retried, unless that was done lately."""
+        if clock.now() >= self._warns_from:
+            self._warns_from = clock.now() + _WARN_EVERY_S
+            name, why = f"{self._recipe}.refused", explain(refusal)
+            event = as_event(name, path=self._path, error=why)
+            self._log.warning("%s: %s keeps trying: %s", name, self._path, why, extra=event)
+
+
+def log_end(log: logging.Logger, recipe: str, path: str, error: Exception) -> None:
+    """Log the error that ends a loop. A closed client is only a warning, since the program may be shutting down."""
+    if not process.is_exiting():
+        level = logging.WARNING if isinstance(error, AcquireCancelledError) else logging.ERROR
+        name, why = f"{recipe}.ended", explain(error)
+        trace = None if isinstance(error, ZkCoordError) else error
+        log.log(
+            level, "%s: %s: %s", name, path, why, exc_info=trace, extra=as_event(name, path=path, error=why)
+        )
