@@ -6,7 +6,7 @@ import select
 import sqlite3
 import sys
 import uuid
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from types import SimpleNamespace
 from urllib.parse import urlsplit
 
@@ -14,7 +14,8 @@ import psycopg
 import pymysql
 import pytest
 import redis
-from kazoo.exceptions import NoAuthError, QuotaExceededError
+from kazoo.exceptions import NoAuthError, NoNodeError, QuotaExceededError
+from kazoo.security import OPEN_ACL_UNSAFE, make_acl
 
 from tests.support import cli
 from tests.support.stores import IS_FULL
@@ -359,6 +360,20 @@ def test_a_refused_observer_names_no_leader(store, program, path):
         wait_until(lambda: program.seen[-1] is None)
         store.allow()
         wait_until(lambda: program.seen[-1])
+
+
+@pytest.mark.parametrize("store", ["zookeeper permission"], indirect=True)
+def test_a_standby_survives_a_refusal_as_it_takes_over(store, program, path, caplog):
+    with closing(standby(program, store, path)) as steps:
+        running = next(steps)
+        next(steps)
+        store.admin.client.set_acls(path, [make_acl("world", "anyone", delete=True, admin=True)])
+    wait_until(lambda: "election.refused" in events(caplog) or running.done())
+    with suppress(NoNodeError):  # An empty directory may have been deleted.
+        store.admin.client.set_acls(path, OPEN_ACL_UNSAFE)
+
+    assert not running.done(), running.exception()
+    wait_until(lambda: program.seen)
 
 
 FOR_COMMANDS = [store for store in EVERYWHERE if store not in ("zookeeper login", "sqlite file")]
