@@ -8,6 +8,7 @@ settings are wrong, and the loop ends. It logs that at once, since nobody may aw
 
 import logging
 import math
+from collections.abc import Callable
 
 from zkcoord._runtime import clock, process
 from zkcoord._runtime.log import as_event
@@ -28,11 +29,14 @@ class Retries:
         pause_s: how long to wait before the next round; 0 unless a refusal lasts.
     """
 
-    def __init__(self, log: logging.Logger, recipe: str, path: str) -> None:
+    def __init__(
+        self, log: logging.Logger, recipe: str, path: str, is_stopped: Callable[[], bool] = lambda: False
+    ) -> None:
         self.pause_s: float = 0.0
         self._log = log
         self._recipe = recipe
         self._path = path
+        self._is_stopped = is_stopped
         self._has_worked = False
         self._warns_from = -math.inf
 
@@ -42,7 +46,7 @@ class Retries:
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> bool:
         if isinstance(error, ZkCoordError) and self.survives(error):
             return True
-        if isinstance(error, Exception):
+        if isinstance(error, Exception) and not self._is_stopped():
             log_end(self._log, self._recipe, self._path, error)
         return False
 

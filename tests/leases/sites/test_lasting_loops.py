@@ -20,7 +20,16 @@ from kazoo.security import OPEN_ACL_UNSAFE, make_acl
 from tests.support import cli
 from tests.support.stores import IS_FULL
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
-from zkcoord import ConfigError, Coordinator, QueueConflictError, close_connections, recipes, znodes
+from tests.support.zookeeper import free_port
+from zkcoord import (
+    AcquireCancelledError,
+    ConfigError,
+    Coordinator,
+    QueueConflictError,
+    close_connections,
+    recipes,
+    znodes,
+)
 from zkcoord.server import EmbeddedServer
 from zkcoord.stores.choose import lock_for
 
@@ -374,6 +383,33 @@ def test_a_standby_survives_a_refusal_as_it_takes_over(store, program, path, cap
 
     assert not running.done(), running.exception()
     wait_until(lambda: program.seen)
+
+
+@pytest.mark.parametrize("is_stopped", [True, False])
+@pytest.mark.parametrize("recipe", ["election", "partitioner", "registry"])
+def test_a_closed_client_is_logged_only_if_the_loop_was_not_stopped(recipe, is_stopped, path, caplog):
+    async def main(client):
+        if recipe == "election":
+            made = recipes.AsyncLeaderElection(path, client=client)
+            loop, stop = anext(made.observe(), None), made.stop
+        elif recipe == "partitioner":
+            made = recipes.AsyncPartitioner(path, 1, client=client)
+            loop, stop = made.run(lambda shard: shard.lost.wait()), made.stop
+        else:
+            made = recipes.AsyncServiceRegistry(path, client=client)
+            loop, stop = anext(made.watch("orders"), None), made.close
+        task = asyncio.ensure_future(loop)
+        await asyncio.sleep(0)
+        if is_stopped:
+            await stop(timeout=0)
+        client.close()
+        with suppress(AcquireCancelledError):
+            await task
+
+    with Coordinator(f"127.0.0.1:{free_port()}") as client:
+        asyncio.run(main(client))
+
+    assert is_stopped != (f"{recipe}.ended" in events(caplog))
 
 
 FOR_COMMANDS = [store for store in EVERYWHERE if store not in ("zookeeper login", "sqlite file")]
