@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from zkcoord import AsyncZkLock
-from zkcoord._lock.lock_async import Entry
+from zkcoord._lock.entered import Entry, find_entered
 
 
 class Lock(AsyncZkLock):
@@ -16,10 +16,10 @@ class Lock(AsyncZkLock):
 
     def add(self, grant: str, by: object) -> None:
         entered: dict[Any, Entry] = self._entered
-        entered[grant] = Entry(by, {})
+        entered[grant] = Entry(by)
 
     def find(self, by: object) -> list[Any]:
-        return self._find_entered(by)
+        return find_entered(self._entered, by, self._spec.owner is not None)
 
     def pop(self, grant: Any) -> None:
         self._entered.pop(grant)

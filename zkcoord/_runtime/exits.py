@@ -78,12 +78,12 @@ def if_skipped(manager: object) -> Callable[[Callable[[object], object]], Watch 
     return functools.partial(weakref.ref, leave)
 
 
-def at_end(manager: object, clean_up: Callable[[], object]) -> None:
+def at_end(manager: object, clean_up: Callable[[], object]) -> Watch | None:
     """
     Call `clean_up` when the ``with`` that is entering `manager` has ended, even if its `safe_exit` is skipped.
 
     Call this first in ``__enter__``. `clean_up` also runs after a normal exit, and must do nothing then. It must not
-    block or take a lock, but it may start a thread.
+    block or take a lock, but it may start a thread. The result is None without a ``with``, and need not be kept.
     """
     watches: set[object] = vars(manager).setdefault("_ends", set())  # several, if `manager` is entered again
 
@@ -94,7 +94,8 @@ def at_end(manager: object, clean_up: Callable[[], object]) -> None:
             with suppress(ZkCoordError):
                 clean_up()
 
-    watches.add(if_skipped(manager)(ended))
+    watches.add(watch := if_skipped(manager)(ended))
+    return watch
 
 
 class _Cancelled(functools.partial[object]):

@@ -1,0 +1,319 @@
+"""An exit releases its own grant: each class whose object can be in several blocks at once, in each way to use it."""
+
+import asyncio
+import gc
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
+from dataclasses import dataclass
+
+import pytest
+
+import zkcoord
+from zkcoord import NotHeldError, recipes
+from zkcoord.testing import fake_store
+
+pytestmark = pytest.mark.servers("embedded")
+
+#: The options with which each class admits several blocks. Redis and SQL share their classes' code.
+CLASSES = {
+    "ZkLock": {"owner": "all"},
+    "ZkMultiLock": {"owner": "all"},
+    "ZkSemaphore": {"permits": 9},
+    "ZkReadWriteLock": {},
+    "SqlLock": {"owner": "all"},
+    "SqlSemaphore": {"permits": 9},
+    "SqlReadWriteLock": {},
+    "WorkerId": {"count": 9},
+}
+
+#: Three blocks end neither in the order of their entries nor in reverse.
+ORDER = 1, 0, 2
+
+
+@pytest.fixture(params=CLASSES)
+def make(request, coordinator, path, tmp_path):
+    """``make()`` returns the object for threads, and ``make("Async")`` that for asyncio."""
+    name = request.param
+
+    def make(prefix=""):
+        cls = getattr(recipes if name == "WorkerId" else zkcoord, prefix + name)
+        client = f"sqlite:///{tmp_path}/unused.db" if name.startswith("Sql") else coordinator
+        paths = [f"{path}/a", f"{path}/b"] if "Multi" in name else path
+        made = cls(paths, client=client, **CLASSES[name])
+        return getattr(made, "read", made)
+
+    with fake_store():
+        yield make
+
+
+def released(held):
+    return {number for number, one in enumerate(held) if getattr(one, "grant", one).is_released}
+
+
+@dataclass
+class Wrapper:
+    """All wrappers of one lock compare equal."""
+
+    lock: object
+
+    def __enter__(self):
+        return self.lock.__enter__()
+
+    def __exit__(self, *error):
+        return self.lock.__exit__(*error)
+
+    async def __aenter__(self):
+        return await self.lock.__aenter__()
+
+    async def __aexit__(self, *error):
+        return await self.lock.__aexit__(*error)
+
+
+class OneHelper(Wrapper):
+    """Enters and leaves in frames of the same function, whose addresses Python reuses."""
+
+    def call(self, method, *error):
+        return method(*error)
+
+    async def wait(self, method, *error):
+        return await method(*error)
+
+    def __enter__(self):
+        return self.call(self.lock.__enter__)
+
+    def __exit__(self, *error):
+        return self.call(self.lock.__exit__, *error)
+
+    async def __aenter__(self):
+        return await self.wait(self.lock.__aenter__)
+
+    async def __aexit__(self, *error):
+        return await self.wait(self.lock.__aexit__, *error)
+
+
+class Stacked(Wrapper):
+    def __enter__(self):
+        with ExitStack() as stack:
+            held, self.stack = stack.enter_context(self.lock), stack.pop_all()
+        return held
+
+    def __exit__(self, *error):
+        self.stack.close()
+
+    async def __aenter__(self):
+        async with AsyncExitStack() as stack:
+            held, self.stack = await stack.enter_async_context(self.lock), stack.pop_all()
+        return held
+
+    async def __aexit__(self, *error):
+        await self.stack.aclose()
+
+
+def steps(manager):
+    with manager as held:
+        yield held
+
+
+async def steps_async(manager):
+    async with manager as held:
+        yield held
+
+
+def decorated(lock):
+    return (contextmanager(steps) if hasattr(lock, "__enter__") else asynccontextmanager(steps_async))(lock)
+
+
+#: Each makes the context managers for three blocks of one lock.
+SHARED = {
+    "bare": lambda lock: [lock] * 3,
+    "shared wrapper": lambda lock: [Wrapper(lock)] * 3,
+    "shared helper": lambda lock: [OneHelper(lock)] * 3,
+}
+SEPARATE = {
+    "wrappers": lambda lock: [Wrapper(lock) for _ in ORDER],
+    "helpers": lambda lock: [OneHelper(lock) for _ in ORDER],
+    "pop_all": lambda lock: [Stacked(lock) for _ in ORDER],
+    "contextmanager": lambda lock: [decorated(lock) for _ in ORDER],
+    "mixed": lambda lock: [Wrapper(lock), OneHelper(lock), decorated(lock)],
+}
+FORMS = SHARED | SEPARATE
+
+
+def by_hand(manager, is_async):
+    """Return the calls that enter and leave a block, as the next two functions do."""
+    if is_async:
+        return manager.__aenter__, lambda: manager.__aexit__(None, None, None)
+    return manager.__enter__, lambda: manager.__exit__(None, None, None)
+
+
+def on_stack(manager, is_async):
+    stack = AsyncExitStack() if is_async else ExitStack()
+    if is_async:
+        return lambda: stack.enter_async_context(manager), stack.aclose
+    return lambda: stack.enter_context(manager), stack.close
+
+
+def in_generator(manager, is_async):
+    generator, advance = (steps_async(manager), anext) if is_async else (steps(manager), next)
+    return [lambda: advance(generator, None)] * 2
+
+
+#: The threads or tasks that enter the three blocks, and those that leave them.
+ROUTES = {
+    "each its own": ("abc", "abc"),
+    "all in one": ("aaa", "aaa"),
+    "swapped": ("abc", "bca"),
+    "handed over": ("abc", "ddd"),
+}
+
+
+@asynccontextmanager
+async def runner(is_async):
+    """Yield a function that runs calls in one new task or thread."""
+    loop, calls = asyncio.get_running_loop(), asyncio.Queue()
+    if not is_async:
+        with ThreadPoolExecutor(1) as pool:
+            yield lambda call: loop.run_in_executor(pool, call)
+        return
+
+    async def serve():
+        while True:
+            call, result = await calls.get()
+            try:
+                result.set_result(await call())
+            except Exception as error:
+                result.set_exception(error)
+
+    def run(call):
+        calls.put_nowait((call, result := loop.create_future()))
+        return result
+
+    task = asyncio.create_task(serve())
+    yield run
+    task.cancel()
+
+
+@pytest.mark.parametrize("prefix", ["", "Async"], ids=["sync", "async"])
+@pytest.mark.parametrize("way", [by_hand, on_stack, in_generator])
+def test_each_exit_releases_its_own_grant(make, way, prefix):
+    async def check(run, form, route):
+        blocks = [way(manager, bool(prefix)) for manager in FORMS[form](make(prefix))]
+        entering, leaving = ROUTES[route]
+        held = [await run[name](enter) for name, (enter, _) in zip(entering, blocks, strict=True)]
+        for count, number in enumerate(ORDER, 1):
+            await run[leaving[number]](blocks[number][1])
+            assert set(ORDER[:count]) == released(held), (form, route)
+
+    async def main():
+        async with AsyncExitStack() as stack:
+            run = {name: await stack.enter_async_context(runner(bool(prefix))) for name in "abcd"}
+            for form in FORMS:
+                # Only the thread or task tells bare calls of a shared object apart.
+                for route in ["each its own"] if way is by_hand and form in SHARED else ROUTES:
+                    await check(run, form, route)
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("prefix", ["", "Async"], ids=["sync", "async"])
+@pytest.mark.parametrize("make", [name for name in CLASSES if "owner" not in CLASSES[name]], indirect=True)
+def test_exit_that_cannot_tell_raises_and_releases_nothing(make, prefix):
+    async def main():
+        async with runner(prefix) as first, runner(prefix) as second, runner(prefix) as stranger:
+            for form in SHARED.values():
+                enter, leave = by_hand(form(make(prefix))[0], prefix)
+                held = [await first(enter), await second(enter)]
+                with pytest.raises(NotHeldError):
+                    await stranger(leave)
+                assert set() == released(held)
+                await first(leave)
+                await stranger(leave)
+                assert {0, 1} == released(held)
+
+    asyncio.run(main())
+
+
+def test_nested_blocks_end_from_the_inside(make):
+    async def main():
+        for form in FORMS.values():
+            (a, b, _), (c, d, _) = form(make()), form(make("Async"))
+            with a as outer:
+                with b as inner:
+                    pass
+                assert {1} == released([outer, inner])
+            async with c as outer:
+                async with d as inner:
+                    pass
+                assert {1} == released([outer, inner])
+
+    asyncio.run(main())
+
+
+def test_stack_and_with_outlive_each_other(make):
+    lock = make()
+    with ExitStack() as stack:
+        with lock as first:
+            second = stack.enter_context(lock)
+        assert {0} == released([first, second])
+        with lock as third:
+            stack.close()
+            assert {0} == released([second, third])
+
+
+def test_exit_by_hand_spares_a_suspended_generator(make):
+    lock = make()
+    generator = steps(lock)
+    held = [lock.__enter__(), next(generator)]
+    lock.__exit__(None, None, None)
+    assert {0} == released(held)
+    generator.close()
+
+
+def test_shared_wrapper_may_be_entered_through_another_method(make):
+    wrapper = OneHelper(make())
+    with ThreadPoolExecutor(1) as pool:
+        held = [wrapper.call(wrapper.lock.__enter__), pool.submit(wrapper.__enter__).result()]
+    wrapper.__exit__(None, None, None)
+    assert {0} == released(held)
+    wrapper.__exit__(None, None, None)
+
+
+@pytest.mark.parametrize("make", ["ZkSemaphore"], indirect=True)
+def test_tasks_of_one_thread_share_a_wrapper_for_threads(make):
+    async def use(wrapper):
+        with wrapper as grant:
+            await asyncio.sleep(0)
+            grant.check()
+
+    async def main(wrapper):
+        await asyncio.gather(use(wrapper), use(wrapper))
+
+    asyncio.run(main(Wrapper(make())))
+
+
+@pytest.mark.parametrize("make", ["ZkSemaphore"], indirect=True)
+def test_entry_keeps_no_wrapper_or_generator_alive(make):
+    class UntilDropped(Wrapper):
+        def __del__(self):
+            self.lock.__exit__(None, None, None)
+
+    lock = make()
+    held = [UntilDropped(lock).__enter__(), next(steps(Wrapper(lock)))]
+    gc.collect()
+    assert {0, 1} == released(held)
+
+
+def test_items_of_a_work_queue_leave_their_own_grants(coordinator, path):
+    """All items enter one lock, whose grant cancels an item's body if its claim is lost."""
+
+    async def main():
+        async with recipes.AsyncWorkQueue(path, client=coordinator) as queue:
+            items = []
+            for _ in ORDER:
+                await queue.put(b"")
+                items.append(await (await queue.claim()).__aenter__())
+            for count, number in enumerate(ORDER, 1):
+                await items[number].__aexit__(None, None, None)
+                assert set(ORDER[:count]) == released([item._scope for item in items])
+
+    asyncio.run(main())

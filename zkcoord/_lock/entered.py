@@ -1,0 +1,170 @@
+"""
+Which grant an exit releases, if one object is in several ``with`` blocks at once.
+
+Python does not tell ``__exit__`` which ``__enter__`` it belongs to. `find_entered` takes the first of these:
+
+1. The only open entry.
+2. The entry that the same frame has made, as in a ``with`` statement.
+3. The entry that was made through the same *carriers*: the exit stacks, wrapping context managers and generators among
+   the callers. They can take a block to another thread or task, and end blocks in any order.
+4. The newest entry of the same thread or task.
+
+An entry keeps neither its carriers alive nor the frames of functions, since dropping one may be what ends the block.
+"""
+
+from __future__ import annotations
+
+import sys
+from contextlib import AsyncExitStack, ExitStack, suppress
+from inspect import CO_ASYNC_GENERATOR, CO_COROUTINE, CO_GENERATOR
+from types import CodeType, FrameType
+from typing import Any, TypeVar
+from weakref import ref
+
+from zkcoord._lock.identity import running_greenlet, running_task
+
+T = TypeVar("T")
+
+#: A frame's address and code. Once the frame has ended, the next call of its function may get the same address.
+Place = tuple[int, CodeType]
+
+#: The frame of a generator, which does not keep the generator alive, or a context manager.
+Carrier = FrameType | ref[Any]
+
+_GENERATOR = CO_GENERATOR | CO_ASYNC_GENERATOR
+_AWAITING = _GENERATOR | CO_COROUTINE
+_MANAGER_METHODS = frozenset(
+    ("__enter__", "__exit__", "__aenter__", "__aexit__", "enter_context", "enter_async_context")
+)
+
+
+class Entry:
+    """
+    An open block. Create it directly in ``__enter__`` or ``__aenter__``.
+
+    Attributes:
+        by: the thread or task that has entered it.
+        watch: kept until the exit. For threads, only a ``with`` statement has one; see `zkcoord._runtime.exits`.
+        leaving: the first thread or task that has left it, as "by".
+        place: the frame that has entered it, if there is one.
+        instruction: where that frame was; None if it is known not to be at a ``with`` statement.
+        within: the task or greenlet within the thread, for an entry without a ``with`` statement.
+    """
+
+    place: Place | None = None
+    instruction: int | None = None
+    carriers: tuple[Carrier, ...] = ()
+    within: object = None
+
+    def __init__(self, by: object, watch: object = None, is_awaited: bool = False) -> None:
+        self.by = by
+        self.watch = watch
+        self.leaving: dict[str, object] = {}
+        try:
+            frame = sys._getframe(2)
+        except ValueError:  # called from C code, as by `gevent.spawn`
+            return
+        code = frame.f_code
+        self.place = id(frame), code
+        if is_awaited:
+            self.instruction, self.carriers = frame.f_lasti, _carriers(frame, is_awaited)
+        elif watch is not None and code.co_name not in _MANAGER_METHODS:
+            self.instruction = frame.f_lasti
+        else:
+            self.carriers, self.within = _carriers(frame), running_task() or running_greenlet()
+
+    @property
+    def is_in_generator(self) -> bool:
+        """Whether the frame that has entered it is a generator's."""
+        return self.place is not None and bool(self.place[1].co_flags & _GENERATOR)
+
+
+def find_entered(entered: dict[T, Entry], by: object, is_anybodys: bool) -> list[T]:
+    """
+    Return what an exit must release, in a list; empty if it cannot tell. Call it directly in the exit method.
+
+    The same thread or task may call this again and gets the same result; others do not get it any more.
+
+    Args:
+        entered: the open blocks, oldest first. Other threads may change it meanwhile.
+        by: the thread or task that leaves.
+        is_anybodys: if no rule applies, take the newest of all.
+    """
+    found = list(dict(entered).items())
+    if len(found) > 1:
+        held = {entry: one for one, entry in reversed(found) if entry.leaving.get("by", by) == by}
+        matches = newest = list(held)
+        if len(newest) > 1:
+            frame = sys._getframe(1).f_back
+            matches = _of_frame(newest, by, frame) or _of_callers(newest, by, frame)
+        found = [(held[entry], entry) for entry in (matches + newest if is_anybodys else matches)]
+    for one, entry in found:
+        if entry.leaving.setdefault("by", by) == by:
+            return [one]
+    return []
+
+
+def running_places() -> set[Place]:
+    """Return the places of all callers."""
+    places, frame = set(), sys._getframe().f_back
+    while frame is not None:
+        places.add((id(frame), frame.f_code))
+        frame = frame.f_back
+    return places
+
+
+def _of_frame(entries: list[Entry], by: object, frame: FrameType | None) -> list[Entry]:
+    """Return the entries of this very frame, without those of ended frames that had its address."""
+    if frame is None:
+        return []
+    code = frame.f_code
+    place = id(frame), code
+    # A helper that awaits whatever it is given enters and leaves at the same instruction.
+    found = [one for one in entries if one.place == place and one.instruction not in (None, frame.f_lasti)]
+    own = [one for one in found if one.by == by]
+    if own == found or code.co_flags & _GENERATOR or isinstance(sys.exception(), GeneratorExit):
+        return found
+    has_entered_here = any(one.by == by and one.place and one.place[1] is code for one in entries)
+    return own if has_entered_here else found
+
+
+def _of_callers(entries: list[Entry], by: object, frame: FrameType | None) -> list[Entry]:
+    """Return the entries that an exit from another frame may mean, the best first."""
+    own = [one for one in entries if one.by == by]
+    carriers = _alive(_carriers(frame))
+    shared = {one: carriers.keys() & _alive(one.carriers) for one in entries}
+    most = max(map(len, shared.values()))
+    if not most:
+        return sorted(own, key=lambda one: one.is_in_generator)  # a generator leaves its blocks itself
+    related = [one for one in entries if len(shared[one]) == most]
+    if found := [one for one in related if one.by == by]:
+        within = running_task() or running_greenlet()
+        return sorted(found, key=lambda one: one.within != within)
+    if any(isinstance(carriers[key], ExitStack | AsyncExitStack | FrameType) for key in shared[related[0]]):
+        return related  # stacks and generators end their newest block first
+    # Others have entered this wrapper. If it is shared, the caller may have done so through another of its methods.
+    running = running_places()
+    loose = [one for one in own if not one.is_in_generator and one.place not in running]
+    return loose if len(related) > 1 else [one for one in loose if not one.carriers] or related
+
+
+def _carriers(frame: FrameType | None, is_awaited: bool = False) -> tuple[Carrier, ...]:
+    """Return the carriers among a frame and its callers. `is_awaited`: stop at the event loop."""
+    found: tuple[Carrier, ...] = ()
+    while frame is not None:
+        code = frame.f_code
+        if is_awaited and not code.co_flags & _AWAITING:
+            break
+        if code.co_flags & _GENERATOR:
+            found += (frame,)
+        elif code.co_name in _MANAGER_METHODS:
+            with suppress(TypeError):  # it has `__slots__`, or is no method
+                found += (ref(frame.f_locals.get("self")),)
+        frame = frame.f_back
+    return found
+
+
+def _alive(carriers: tuple[Carrier, ...]) -> dict[int, object]:
+    """Return the carriers that still exist, by address: different wrappers may compare equal."""
+    found = [one() if isinstance(one, ref) else one for one in carriers]
+    return {id(one): one for one in found if one is not None}
