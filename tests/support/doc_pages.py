@@ -23,6 +23,9 @@ CONSOLE_LANGUAGES = frozenset({"console", "bash", "sh", "shell", "text"})
 #: How examples name the reader's Redis. Tests put a server of their own in its place.
 LOCAL_REDIS = "redis://localhost:6379"
 
+#: The warning that two callers are inside one lock. No program of the manual may log it.
+SHARED_LOCK = "grant.shared_by_callers"
+
 
 @dataclass(frozen=True)
 class Block:

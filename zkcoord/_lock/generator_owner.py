@@ -58,11 +58,11 @@ class GeneratorOwner:
         """Note that a plain generator has given a value to the calling code."""
         self.leave()
         consumed.set((self, *(other for other in consumed.get() if other.is_suspended)))
-        self.is_suspended, self._work_item = True, _current_work_item()
+        self.is_suspended, self._work_item = True, current_work_item()
 
     def is_consumed_by(self, runner: Owner) -> bool:
         """Whether the calling code has taken the last value of this generator, which is among the `consumed`."""
-        return self.is_suspended and self._runner == runner.key and self._work_item == _current_work_item()
+        return self.is_suspended and self._runner == runner.key and self._work_item == current_work_item()
 
     def leave(self) -> None:
         """Undo `join`. Safe to call twice."""
@@ -74,7 +74,7 @@ class GeneratorOwner:
                 advancing.pop(self._runner, None)
 
 
-def _current_work_item() -> object:
+def current_work_item() -> object:
     """Return a reference to the job that this thread runs for a `ThreadPoolExecutor`, or None."""
     executors: Any = sys.modules.get("concurrent.futures.thread")
     if executors is None or "ThreadPoolExecutor" not in vars(executors):  # another thread may be importing it
@@ -88,7 +88,9 @@ def _current_work_item() -> object:
     frame: FrameType | None = sys._getframe()
     while frame is not None:
         if frame.f_code is run:
-            return weakref.ref(frame.f_locals["self"])
+            names = frame.f_locals
+            # Before Python 3.13 this is a copy. The job in it would form a cycle with the job's exception.
+            return weakref.ref(names.pop("self") if sys.version_info < (3, 13) else names["self"])
         frame = frame.f_back
     return None
 
