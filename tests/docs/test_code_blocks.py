@@ -16,7 +16,7 @@ from kazoo.client import KazooClient
 
 from tests.support import programs
 from tests.support.databases import NoServerError, Redis
-from tests.support.doc_pages import LOCAL_REDIS, python_blocks, read_blocks, zkcoord_commands
+from tests.support.doc_pages import LOCAL_REDIS, SHARED_LOCK, python_blocks, read_blocks, zkcoord_commands
 from zkcoord.testing.find import is_real_required
 
 REPOSITORY = Path(__file__).resolve().parents[2]
@@ -41,6 +41,7 @@ def run(zk: KazooClient, hosts: str, root: str, tmp_path: Path) -> Run:
 
     def run(*command: str) -> tuple[int, str, str]:
         done = programs.run([sys.executable, "-W", "error", "-m", *command], env=env, cwd=tmp_path)
+        assert SHARED_LOCK not in done.stdout + done.stderr
         return done.returncode, done.stdout, done.stderr
 
     return run
@@ -235,6 +236,24 @@ def test_failing_block_is_reported_with_its_line(run: Run, tmp_path: Path) -> No
 
     assert code == 1
     assert f'File "{page}", line 5' in err
+
+
+TWO_CALLERS = """\
+```python
+from concurrent.futures import ThreadPoolExecutor
+from zkcoord import ZkLock
+
+pool, lock = ThreadPoolExecutor(1), ZkLock("/orders")
+with pool.submit(lock.acquire).result(), pool.submit(lock.acquire).result():
+    pass
+```
+"""
+
+
+@pytest.mark.system
+def test_page_that_lets_two_callers_into_a_lock_fails(run: Run, tmp_path: Path) -> None:
+    with pytest.raises(AssertionError, match=SHARED_LOCK):
+        run(PAGES_PYTHON, str(write(tmp_path, TWO_CALLERS)))
 
 
 def test_only_zkcoord_commands_are_taken_and_continued_lines_are_joined(tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from tests.support import cli, programs
 from tests.support.databases import Postgres
-from tests.support.doc_pages import read_blocks
+from tests.support.doc_pages import SHARED_LOCK, read_blocks
 
 DOCS = programs.ROOT / "docs"
 BLOCKS = [*read_blocks(DOCS / "howto/django.md")]
@@ -27,6 +27,7 @@ def test_a_failed_job_is_mailed_found_and_run_again(tmp_path):
         words = [sys.executable if word == "python" else word for word in shlex.split(line)]
         words = [*cli.PROGRAM, *words[1:]] if words[0] == "zkcoord" else words
         done = programs.run(words, cwd=shop, env=variables)
+        assert SHARED_LOCK not in done.stdout + done.stderr
         return done.returncode, done.stdout + done.stderr
 
     check, invoices, report = (

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from tests.docs.test_code_blocks import PAGES, REPOSITORY
-from tests.support.doc_pages import python_blocks
+from tests.support.doc_pages import SHARED_LOCK, python_blocks
 from zkcoord.recipes.__main__ import listing
 
 FOLDER = REPOSITORY / "recipes"
@@ -58,3 +58,4 @@ def test_program_runs(name, prints, hosts, root):
 
     assert 0 == done.returncode, done.stderr
     assert prints in done.stdout
+    assert SHARED_LOCK not in done.stderr

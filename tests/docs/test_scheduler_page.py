@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support import cli
-from tests.support.doc_pages import read_blocks
+from tests.support.doc_pages import SHARED_LOCK, read_blocks
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord._runtime.deadline import Deadline
 from zkcoord.cli.app import run
@@ -45,7 +45,9 @@ def test_crontab_is_taken(tmp_path, capsys):
 @pytest.mark.system
 @pytest.mark.slow
 @pytest.mark.servers("embedded")
-def test_fastapi_with_three_workers_survives_the_death_of_the_working_one(hosts, coordinator, path, tmp_path):
+def test_fastapi_with_three_workers_survives_the_death_of_the_working_one(
+    hosts, coordinator, path, tmp_path, capfd
+):
     code = block_with("FastAPI(").replace('slot="5m"', 'slot="5s"').replace("/jobs/rates", path)
     (tmp_path / "app.py").write_text(code + WORK)
     runs, job = tmp_path / "runs", Job(path, coordinator)
@@ -75,3 +77,4 @@ def test_fastapi_with_three_workers_survives_the_death_of_the_working_one(hosts,
     assert died.slot in {one.slot for one in others}
     assert len(others) == len({one.slot for one in others}) == len(runs.read_text().split()) - 1
     assert working not in runs.read_text().split()[1:]
+    assert SHARED_LOCK not in capfd.readouterr().err

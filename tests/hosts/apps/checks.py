@@ -15,6 +15,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
+from tests.support.doc_pages import SHARED_LOCK
 from tests.support.programs import ROOT
 
 ALERTS = ROOT / "docs" / "howto" / "prometheus" / "alerts.yaml"
@@ -49,6 +50,12 @@ def unusual_lines(lines, usual):
     """A healthy host logs only what matches `usual`. So any warning counts, however it is formatted."""
     if unusual := [line for line in lines if not re.search(usual, line)]:
         yield "hosts logged unusual lines, " + some(unusual)
+
+
+def shared_locks(logs):
+    """No fault excuses two callers inside one lock."""
+    if lines := [line for log in logs for line in log.splitlines() if SHARED_LOCK in line]:
+        yield "callers shared a lock, " + some(lines)
 
 
 def job_alarms(results):

@@ -279,3 +279,4 @@ def _take_steps(app, step, is_busy):
         found += app.check_runs(is_busy=is_busy)
     with step("data") as found:
         found += app.check_data()
+        found += checks.shared_locks(host.log() for host in app.all_hosts)

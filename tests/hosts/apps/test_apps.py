@@ -11,6 +11,7 @@ from tests.hosts.apps.scenario import EXAMPLES
 from tests.hosts.apps.shop import manage, variables_for
 from tests.support import programs
 from tests.support.databases import Postgres, find_program
+from tests.support.doc_pages import SHARED_LOCK
 from tests.support.zookeeper import find_classpath, is_real_required
 
 pytestmark = [pytest.mark.system, pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")]
@@ -89,4 +90,5 @@ def test_the_shop_passes_its_own_tests():
 
     assert 0 == done.returncode, done.stderr
     assert "Ran 4 tests" in done.stderr
+    assert SHARED_LOCK not in done.stderr
     assert 0 == changes.returncode, changes.stdout

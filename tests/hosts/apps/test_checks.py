@@ -37,6 +37,7 @@ CASES = [
         [[Request("search", 0, True, "status 503")]],
         "status 503",
     ),
+    (checks.shared_locks, [["grant.lost path='/a'"]], [["", "up\ngrant.shared_by_callers path='/a'"]], "/a"),
     (checks.job_alarms, [[ended(0)]], [[ended(0), ended(1, "/backup missing")]], "/backup missing"),
     (checks.job_alarms, [[ended(0)]], [[ended(0, err="a warning")]], "a warning"),
     (checks.growth, [LEVELS, LEVELS, 2], [LEVELS, LEVELS._replace(connections=27), 2], "connections"),
@@ -218,7 +219,7 @@ class Scripted(scenario.Application):
     def __init__(self, directory, bad_step):
         super().__init__(directory, 0, 1)
         self._bad_step, self._lines, self._requests = bad_step, [], []
-        self.all_hosts = [SimpleNamespace(new_lines=lambda: _taken(self._lines))]
+        self.all_hosts = [SimpleNamespace(log=str, new_lines=lambda: _taken(self._lines))]
         for step in (
             "start",
             "steady_traffic",
