@@ -10,6 +10,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from zkcoord._lock.entered import Entry as Entry
+from zkcoord._lock.entered import find_entered as find_entered
+from zkcoord._lock.lock_async import here as here
 from zkcoord._lock.members import leader_task as leader_task
 
 if TYPE_CHECKING:
