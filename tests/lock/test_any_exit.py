@@ -269,13 +269,15 @@ def test_exit_by_hand_spares_a_suspended_generator(make):
     generator.close()
 
 
-def test_shared_wrapper_may_be_entered_through_another_method(make):
-    wrapper = OneHelper(make())
+@pytest.mark.parametrize("others", [1, 2])
+def test_shared_wrapper_may_be_entered_in_another_way(make, others):
+    wrapper = Wrapper(make())
     with ThreadPoolExecutor(1) as pool:
-        held = [wrapper.call(wrapper.lock.__enter__), pool.submit(wrapper.__enter__).result()]
-    wrapper.__exit__(None, None, None)
-    assert {0} == released(held)
-    wrapper.__exit__(None, None, None)
+        held = [wrapper.lock.__enter__(), *(pool.submit(wrapper.__enter__).result() for _ in range(others))]
+        wrapper.__exit__(None, None, None)
+        assert {0} == released(held)
+        for _ in range(others):
+            pool.submit(wrapper.__exit__, None, None, None).result()
 
 
 @pytest.mark.parametrize("make", ["ZkSemaphore"], indirect=True)

@@ -143,9 +143,11 @@ def _of_callers(entries: list[Entry], by: object, frame: FrameType | None) -> li
     if any(isinstance(carriers[key], ExitStack | AsyncExitStack | FrameType) for key in shared[related[0]]):
         return related  # stacks and generators end their newest block first
     # Others have entered this wrapper. If it is shared, the caller may have done so through another of its methods.
+    if len(related) > 1:
+        return own
     running = running_places()
-    loose = [one for one in own if not one.is_in_generator and one.place not in running]
-    return loose if len(related) > 1 else [one for one in loose if not one.carriers] or related
+    plain = [one for one in own if not (one.carriers or one.is_in_generator)]
+    return [one for one in plain if one.instruction is None or one.place not in running] or related
 
 
 def _carriers(frame: FrameType | None, is_awaited: bool = False) -> tuple[Carrier, ...]:
