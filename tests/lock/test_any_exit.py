@@ -305,6 +305,39 @@ def test_entry_keeps_no_wrapper_or_generator_alive(make):
     assert {0, 1} == released(held)
 
 
+@pytest.mark.parametrize("make", ["ZkSemaphore"], indirect=True)
+def test_generator_that_stops_early_drops_the_one_that_it_reads(make):
+    def first(source):
+        yield next(source)
+
+    async def first_async(source):
+        yield await anext(source)
+
+    async def main(lock):
+        [grant] = [one async for one in first_async(steps_async(lock))]
+        async with asyncio.timeout(30):
+            while not grant.is_released:  # the loop closes a dropped generator in a new task
+                await asyncio.sleep(0.01)
+
+    lock = make()
+    [grant] = first(steps(Wrapper(lock)))
+    assert grant.is_released
+    asyncio.run(main(make("Async")))
+
+
+@pytest.mark.parametrize("make", ["ZkSemaphore"], indirect=True)
+def test_generators_that_reuse_an_address_are_told_apart(make):
+    def calling(method, *error):
+        yield method(*error)
+
+    lock = make()
+    with ThreadPoolExecutor(1) as pool:
+        held = [lock.__enter__(), pool.submit(lambda: next(calling(lock.__enter__))).result()]
+        next(calling(lock.__exit__, None, None, None))
+        assert {0} == released(held)
+        lock.__exit__(None, None, None)
+
+
 def test_items_of_a_work_queue_leave_their_own_grants(coordinator, path):
     """All items enter one lock, whose grant cancels an item's body if its claim is lost."""
 

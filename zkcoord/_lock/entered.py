@@ -9,7 +9,7 @@ Python does not tell ``__exit__`` which ``__enter__`` it belongs to. `find_enter
    the callers. They can take a block to another thread or task, and end blocks in any order.
 4. The newest entry of the same thread or task.
 
-An entry keeps neither its carriers alive nor the frames of functions, since dropping one may be what ends the block.
+An entry keeps neither its carriers alive nor any frame, since dropping one may be what ends the block.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from __future__ import annotations
 import sys
 from contextlib import AsyncExitStack, ExitStack, suppress
 from inspect import CO_ASYNC_GENERATOR, CO_COROUTINE, CO_GENERATOR
+from itertools import product
 from types import CodeType, FrameType
 from typing import Any, TypeVar
 from weakref import ref
@@ -28,8 +29,8 @@ T = TypeVar("T")
 #: A frame's address and code. Once the frame has ended, the next call of its function may get the same address.
 Place = tuple[int, CodeType]
 
-#: The frame of a generator, which does not keep the generator alive, or a context manager.
-Carrier = FrameType | ref[Any]
+#: A generator's place and current instruction, or a context manager.
+Carrier = tuple[Place, int] | ref[Any]
 
 _GENERATOR = CO_GENERATOR | CO_ASYNC_GENERATOR
 _AWAITING = _GENERATOR | CO_COROUTINE
@@ -131,8 +132,8 @@ def _of_frame(entries: list[Entry], by: object, frame: FrameType | None) -> list
 def _of_callers(entries: list[Entry], by: object, frame: FrameType | None) -> list[Entry]:
     """Return the entries that an exit from another frame may mean, the best first."""
     own = [one for one in entries if one.by == by]
-    carriers = _alive(_carriers(frame))
-    shared = {one: carriers.keys() & _alive(one.carriers) for one in entries}
+    carriers = _carriers(frame)
+    shared = {one: _in_both(carriers, one.carriers) for one in entries}
     most = max(map(len, shared.values()))
     if not most:
         return sorted(own, key=lambda one: one.is_in_generator)  # a generator leaves its blocks itself
@@ -140,7 +141,7 @@ def _of_callers(entries: list[Entry], by: object, frame: FrameType | None) -> li
     if found := [one for one in related if one.by == by]:
         within = running_task() or running_greenlet()
         return sorted(found, key=lambda one: one.within != within)
-    if any(isinstance(carriers[key], ExitStack | AsyncExitStack | FrameType) for key in shared[related[0]]):
+    if any(isinstance(one, ExitStack | AsyncExitStack | tuple) for one in shared[related[0]]):
         return related  # stacks and generators end their newest block first
     # Others have entered this wrapper. If it is shared, the caller may have done so through another of its methods.
     if len(related) > 1:
@@ -158,7 +159,7 @@ def _carriers(frame: FrameType | None, is_awaited: bool = False) -> tuple[Carrie
         if is_awaited and not code.co_flags & _AWAITING:
             break
         if code.co_flags & _GENERATOR:
-            found += (frame,)
+            found += (((id(frame), code), frame.f_lasti),)
         elif code.co_name in _MANAGER_METHODS:
             with suppress(TypeError):  # it has `__slots__`, or is no method
                 found += (ref(frame.f_locals.get("self")),)
@@ -166,7 +167,14 @@ def _carriers(frame: FrameType | None, is_awaited: bool = False) -> tuple[Carrie
     return found
 
 
-def _alive(carriers: tuple[Carrier, ...]) -> dict[int, object]:
-    """Return the carriers that still exist, by address: different wrappers may compare equal."""
-    found = [one() if isinstance(one, ref) else one for one in carriers]
-    return {id(one): one for one in found if one is not None}
+def _in_both(of_exit: tuple[Carrier, ...], of_entry: tuple[Carrier, ...]) -> list[object]:
+    """Return the context managers, and the places of the generators, that an exit shares with an entry."""
+    found: dict[int, object] = {}  # by address: different wrappers may compare equal
+    for now, then in product(of_exit, of_entry):
+        if isinstance(now, ref):
+            if isinstance(then, ref) and now() is then():
+                found[id(now())] = now()
+        # At the same instruction, it may be another call of a helper; see `_of_frame`.
+        elif isinstance(then, tuple) and now[0] == then[0] and now[1] != then[1]:
+            found[id(now)] = now[0]
+    return list(found.values())
