@@ -269,6 +269,24 @@ def test_exit_by_hand_spares_a_suspended_generator(make):
     generator.close()
 
 
+@pytest.mark.parametrize("make", ["ZkSemaphore"], indirect=True)
+def test_stack_leaves_what_a_generator_has_entered_by_hand(make):
+    async def main(lock):
+        async with lock as outer:
+            async with AsyncExitStack() as stack:
+                [inner] = [grant async for grant in (await one.__aenter__() for one in [lock])]
+                stack.push_async_exit(lock)
+            assert {1} == released([outer, inner])
+
+    lock = make()
+    with lock as outer:
+        with ExitStack() as stack:
+            [inner] = (one.__enter__() for one in [lock])
+            stack.push(lock)
+        assert {1} == released([outer, inner])
+    asyncio.run(main(make("Async")))
+
+
 @pytest.mark.parametrize("others", [1, 2])
 def test_shared_wrapper_may_be_entered_in_another_way(make, others):
     wrapper = Wrapper(make())

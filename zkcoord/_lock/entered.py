@@ -76,8 +76,8 @@ class Entry:
 
     @property
     def is_in_generator(self) -> bool:
-        """Whether the frame that has entered it is a generator's."""
-        return self.place is not None and bool(self.place[1].co_flags & _GENERATOR)
+        """Whether it is known to be a ``with`` statement in a generator."""
+        return self.watch is not None and self.place is not None and bool(self.place[1].co_flags & _GENERATOR)
 
 
 def find_entered(entered: dict[T, Entry], by: object, is_anybodys: bool) -> list[T]:
