@@ -63,6 +63,18 @@ def test_other_locks_are_granted_at_once_and_the_waiters_afterwards(virtual, mem
     assert all(call.result(2.0) for call in patient)
 
 
+@pytest.mark.parametrize("kind", EXCLUSIVE_KINDS)
+def test_try_beside_a_waiter_for_a_locked_row_says_busy(virtual, memory, locked_rows, kind):
+    lock = memory_lock(kind, "/fenced", client=memory.url, lease=600)
+    with lock:
+        locked_rows.add("/fenced")
+        waiter = in_thread(lambda: lock.acquire().release())
+        virtual.sleep(2.3)  # the path is known to be blocked, and its next statement is waiting
+        assert None is in_thread(lock.try_acquire).result(5)
+        locked_rows.clear()
+    assert waiter.result(5)
+
+
 def test_permits_are_renewed_beside_locked_rows(virtual, memory, locked_rows):
     def permit(path):
         return memory_lock("permit", path, client=memory.url, lease=3 if path == "/free" else 30).acquire()

@@ -287,7 +287,7 @@ class Acquire(Attempt):
         answer = yield from self.renewer.call(
             self.mailbox, take, until, latest=latest, priority=priority, path=lease.path
         )
-        if isinstance(answer, StillBlockedError) and not self.is_try:
+        if isinstance(answer, StillBlockedError):
             answer = Busy(_RETRY_S, blocked=answer.obstacle)
         # The time in the pool's queue counts neither against the lease nor against a try.
         lease.lease_began_at = sent[0] if sent else asked
