@@ -221,3 +221,22 @@ print(len(before), before == sessions_after_a_lock())
 def test_forked_child_leaves_a_kept_connection_to_its_parent(postgres):
     done = programs.run([sys.executable, "-c", FORK.format(port=postgres.port)])
     assert "1 True" == done.stdout.strip(), done.stderr
+
+
+IDLE = """
+from tests.support.waiting import wait_until
+from zkcoord import SqlLock
+from zkcoord.leases.registry import kept
+from zkcoord.leases.sql.client import SqlClient
+
+SqlClient.kept_s = 0.1
+lock = SqlLock("/idle", client="postgresql+psycopg://postgres@127.0.0.1:{port}/postgres")
+lock.acquire().release()
+wait_until(lambda: not kept._servers)
+"""
+
+
+@pytest.mark.system
+def test_idle_connection_is_closed_at_exit(postgres):
+    done = programs.run([sys.executable, "-Wdefault::ResourceWarning", "-c", IDLE.format(port=postgres.port)])
+    assert (0, "") == (done.returncode, done.stderr)

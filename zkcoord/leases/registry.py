@@ -50,6 +50,7 @@ class Registry(Generic[R]):
         #: Renewers of the parent process. Kept alive, since closing their connections would close the parent's.
         self.inherited: list[R] = []
         process.in_child(self._in_child)
+        atexit.register(self._disconnect)
 
     def renewer_for(self, driver: LeaseDriver, client: object) -> R:
         """Return this process's renewer for a client. Clients with the same server and settings share one."""
@@ -73,6 +74,13 @@ class Registry(Generic[R]):
         """Return the renewers of all clients."""
         return [renewer for reference in self._by_key.valuerefs() if (renewer := reference()) is not None]
 
+    def _disconnect(self) -> None:
+        """Log out at exit. Databases log a connection that just ends, and drivers warn of it."""
+        if os.getpid() == process.pid:  # after a fork without hooks, the connections are the parent's
+            for renewer in self.all():
+                if not renewer.is_in_use:
+                    renewer.pool.connections.disconnect(clock.now())
+
     def _in_child(self) -> None:
         self._making = Mutex()  # a thread of the parent may have held the old one
         self._by_key.clear()
@@ -86,7 +94,6 @@ class KeptRenewers:
         self._servers: dict[HasPool, str] = {}
         self._inherited: list[HasPool] = []
         process.in_child(self._in_child)
-        atexit.register(self._disconnect)
 
     def add(self, reference: Callable[[], HasPool | None], server: str) -> None:
         """Keep a renewer. If that makes too many, give up the one that was used least recently."""
@@ -104,13 +111,6 @@ class KeptRenewers:
         """Let a renewer end with its last lock object."""
         if (renewer := reference()) is not None:
             self._servers.pop(renewer, None)
-
-    def _disconnect(self) -> None:
-        """Log out at exit. Databases log a connection that just ends, and drivers warn of it."""
-        if os.getpid() == process.pid:  # after a fork without hooks, the connections are the parent's
-            for renewer in list(self._servers):
-                if not renewer.is_in_use:
-                    renewer.pool.connections.disconnect(clock.now())
 
     def _in_child(self) -> None:
         self._inherited += self._servers  # closing their connections would close the parent's
