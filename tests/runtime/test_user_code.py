@@ -269,6 +269,39 @@ def test_a_coroutine_that_ends_leaves_the_connection_of_another_open(zk_fake_sto
     assert orm.are_closed()
 
 
+@pytest.mark.parametrize("opener", ["caller", "job", "other task"])
+@pytest.mark.parametrize("use", ["query", "transaction"])
+@pytest.mark.parametrize("run", [lambda main: asyncio.run(main()), lambda main: async_to_sync(main)()])
+def test_a_direct_call_closes_no_connection_that_another_task_uses(zk_fake_store, run, use, opener):
+    sell()
+    connection.close()
+    has_begun, may_end, block = asyncio.Event(), asyncio.Event(), transaction.atomic()
+
+    async def report():
+        await (Orm().call() if opener == "job" else thread_of_the_orm())
+        has_begun.set()
+        await may_end.wait()
+
+    def begin():
+        if use == "query":
+            return connection.cursor().execute("SELECT count FROM stock").fetchall
+        block.__enter__()
+        execute("UPDATE stock SET count = 4")
+        return lambda: block.__exit__(None, None, None) or in_stock()
+
+    async def main():
+        if opener == "caller":
+            await Orm().call()
+        running = asyncio.create_task(job(report, None, "/job")())
+        await has_begun.wait()
+        end = await sync_to_async(begin)()
+        may_end.set()
+        await running
+        return await sync_to_async(lambda: (end(), connection.execute_wrappers, connection.close()))()
+
+    assert ([(5 if use == "query" else 4,)], [], None) == run(main)
+
+
 def test_a_cancellation_does_not_wait_for_a_query(zk_fake_store):
     orm, may_end = Orm(), threading.Event()
 

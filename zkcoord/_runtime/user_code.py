@@ -11,7 +11,7 @@ A coroutine reaches the ORM through ``sync_to_async``. A direct call keeps its c
 a transaction open, or objects that work on no other thread. A scheduled run or a term is like a request under ASGI: it
 gets a thread of its own, so that neither its queries nor closing its connections disturb another task.
 
-Django is never imported here. In a program without it, these context managers do nothing.
+In a program that has not imported Django, these context managers do nothing.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
+from importlib import import_module
 from operator import attrgetter
 from typing import Any
 
@@ -35,6 +36,9 @@ log: logging.Logger = logging.getLogger("zkcoord.callbacks")
 
 #: Within a hook that has a thread of its own: the thread that waits for the hook.
 hook_caller: ContextVar[object] = ContextVar("zkcoord_hook_caller", default=None)
+
+#: The call of a coroutine function to which the running code belongs.
+_current_call: ContextVar[object] = ContextVar("zkcoord_current_call", default=None)
 
 #: What is used here of ``asgiref.sync``, and not documented.
 _OF_ASGIREF = (
@@ -57,7 +61,7 @@ class user_call:
     def __init__(self, *, has_caller: bool = True) -> None:
         self._has_caller = has_caller
         self._callers: set[str] = set()  # the aliases of the connections that were open before the call
-        self._untouched: set[str] = set()  # the aliases of those connections that are in a transaction
+        self._untouched: set[str] = set()  # the aliases of those that are in a transaction, or another task's
 
     def __enter__(self) -> None:
         greenlets.count_user_call(1)
@@ -75,6 +79,10 @@ class user_call:
         for connection in _open_connections():
             if connection.alias not in self._untouched and not self._stays_open(connection):
                 _close(connection)
+
+    def spare(self, connection: Any) -> None:
+        """Leave a connection as it is at the end of the call."""
+        self._untouched.add(connection.alias)
 
     def _stays_open(self, connection: Any) -> bool:
         if not connection.settings_dict["AUTOCOMMIT"]:
@@ -105,6 +113,7 @@ async def user_call_async(*, has_caller: bool = True, is_term: bool = False) -> 
         return
     asyncio = sys.modules["asyncio"]
     thread = _thread_for(asgiref, has_caller, is_term)
+    outer = _current_call.set(thread.shared if isinstance(thread, _BorrowedThread) else thread)
     is_stopped = False
     try:
         await thread.begin()
@@ -113,6 +122,8 @@ async def user_call_async(*, has_caller: bool = True, is_term: bool = False) -> 
         is_stopped = True
         raise
     finally:
+        with suppress(ValueError):  # The garbage collector is closing the coroutine, in another context.
+            _current_call.reset(outer)
         closing = thread.end()
         # After a cancellation, the thread may still be in a long query. It closes the connections after that.
         if closing is not None and not is_stopped:
@@ -219,7 +230,8 @@ class _BorrowedThread(_OwnThread):
         else:  # as asgiref does; the thread starts with its first work
             pool = sys.modules["concurrent.futures"].ThreadPoolExecutor(max_workers=1)
             executor = executors.setdefault(callers_context, pool)
-        self._executor = executors[self._context] = _JoiningExecutor(executor, _CallersThread(asgiref))
+        self.shared = _CallersThread(asgiref)
+        self._executor = executors[self._context] = _JoiningExecutor(executor, self.shared)
 
     def end(self) -> Any:
         self._reset()
@@ -249,7 +261,11 @@ class _JoiningExecutor:
 
 
 class _CallersThread:
-    """Concurrent calls can share this thread, so the last of them closes the connections."""
+    """
+    Concurrent calls can share this thread, so the last of them closes the connections.
+
+    Other tasks share it, too. A connection that one of them has used meanwhile stays open: it may still read from it.
+    """
 
     close_s = None
     _local = threading.local()
@@ -277,13 +293,42 @@ class _CallersThread:
         # Connections that a concurrent call has opened are not the caller's.
         self._surrounding: user_call = next((other._surrounding for other in calls), call)
         calls.add(self)
+        import_module("django.db.backends.signals").connection_created.connect(self._on_connect)
+        for connection in _open_connections():
+            self._watch(connection)
 
     def leave(self) -> None:
         calls = getattr(self._local, "calls", ())
         if self in calls:
             self._local.calls.remove(self)
             if not calls:
+                for connection in vars(self._local).pop("watched", ()):
+                    with suppress(ValueError):  # the program has replaced the wrappers
+                        connection.execute_wrappers.remove(self._on_query)
+                    if connection.in_atomic_block:
+                        self._surrounding.spare(connection)
                 self._surrounding.__exit__()
+
+    @classmethod
+    def _watch(cls, connection: Any) -> None:
+        if cls._on_query not in connection.execute_wrappers:
+            connection.execute_wrappers.insert(
+                0, cls._on_query
+            )  # `execute_wrapper` blocks remove the last one
+            vars(cls._local).setdefault("watched", []).append(connection)
+
+    @classmethod
+    def _on_connect(cls, connection: Any, **_: object) -> None:
+        if getattr(cls._local, "calls", ()):
+            cls._watch(connection)
+
+    @classmethod
+    def _on_query(cls, execute: Any, sql: str, params: object, many: bool, context: dict[str, Any]) -> Any:
+        calls: Any = getattr(cls._local, "calls", ())
+        if _current_call.get() not in calls:
+            for call in calls:
+                call._surrounding.spare(context["connection"])
+        return execute(sql, params, many, context)
 
 
 def _connections() -> Any:
