@@ -95,7 +95,7 @@ class SqlClient(Pooled[Any]):
         self._newest: object = None  # the last connection that `client` returned
         uses = sources.uses_of(client)
         #: Kept alive, so that their ids stay unique. Copies, since a loop may change a dictionary.
-        self._uses = [{**one} if isinstance(one, dict) else one for one in uses]
+        self._uses = [_copied(one) for one in uses]
         #: Equal for clients with the same database and settings, also if each lock gets a new function.
         self.key: object = (self.prefix, *map(_mark, self._uses))
 
@@ -161,7 +161,7 @@ class SqlClient(Pooled[Any]):
         return Bridge(self._client)
 
     def _passwords(self) -> list[str]:
-        texts = [one for one in self._uses if isinstance(one, str)]
+        texts = [one for one in self._uses if issubclass(type(one), str)]  # `isinstance` wakes lazy objects
         if self._url is not None:
             texts.append(self._url.render_as_string(hide_password=False))
         return [password for text in texts for password in passwords_in(text)]
@@ -283,11 +283,32 @@ def _prepare(connection: Any, stand_in: Callable[[], str]) -> Any:
     return Session(connection)
 
 
-def _mark(one: object) -> str | int:
+def _copied(one: Any) -> Any:
+    """Return a copy of a dictionary, and anything else as it is."""
+    try:
+        return {**one} if isinstance(one, dict) else one
+    except Exception as error:  # a lazy object that cannot be loaded here
+        signals.pass_on(error)
+        return one
+
+
+def _mark(one: object) -> object:
     """Return what tells a setting apart from others. Not the text of an object, which may hide a password or URL."""
-    if isinstance(one, dict):
-        return json.dumps(one, default=_mark, skipkeys=True)
-    return str(one) if isinstance(one, str | int | os.PathLike) else id(one)
+    if type(one) is dict:
+        return _as_json(one) or tuple(_as_json({name: value}) or id(value) for name, value in one.items())
+    try:
+        return str(one) if isinstance(one, str | int | os.PathLike) else id(one)
+    except Exception as error:  # a lazy object that cannot be loaded here
+        signals.pass_on(error)
+        return id(one)
+
+
+def _as_json(settings: dict[Any, Any]) -> str:
+    try:
+        return json.dumps(settings, default=_mark, skipkeys=True)
+    except Exception as error:  # it contains itself, or another thread is changing it
+        signals.pass_on(error)
+        return ""
 
 
 def _import_bridge() -> None:

@@ -10,7 +10,7 @@ import weakref
 from collections.abc import Callable, Iterable
 from functools import cache, partial
 from inspect import isawaitable
-from types import SimpleNamespace
+from types import CellType, SimpleNamespace
 from typing import Any
 
 from zkcoord._runtime import signals
@@ -43,9 +43,16 @@ def uses_of(function: Any) -> list[Any]:
         return [*uses, function]
     uses += [function.__code__, getattr(function, "__self__", None), *(function.__defaults__ or ())]
     uses += (function.__kwdefaults__ or {}).values()
-    uses += [cell.cell_contents for cell in function.__closure__ or ()]
+    uses += map(_value_of, function.__closure__ or ())
     uses += map(function.__globals__.get, function.__code__.co_names)
     return uses
+
+
+def _value_of(cell: CellType) -> object:
+    try:
+        return cell.cell_contents
+    except ValueError:  # the variable is not set
+        return None
 
 
 def check_function(function: Any) -> None:
