@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.leases import guest, test_batch, test_sql_costs
+from tests.leases import guest, session_defaults, test_batch, test_sql_costs
 from tests.leases.guest import ask, locked_table, new_user, url_of
 from tests.leases.test_tokens import check_released_rows
 from tests.support.databases import MySql, find_program
@@ -71,6 +71,13 @@ def test_batches(mysql, driver):
     test_batch.test_records_share_round_trips(site())
     test_batch.test_blocked_row_does_not_hold_up_its_batch(lambda _: mysql, driver)
     test_batch.test_holders_exclude_each_other_while_connections_break_at_random(site())
+
+
+@pytest.mark.parametrize("settings", session_defaults.HARMLESS[MySql])
+def test_session_default_does_no_harm(mysql, driver, settings):
+    session_defaults.check_default(mysql, settings, driver)
+    if settings in session_defaults.OF_COMMITS:
+        session_defaults.check_commits_with_each_client(mysql, settings, driver)
 
 
 def test_released_rows(mysql):

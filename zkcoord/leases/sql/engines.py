@@ -98,7 +98,12 @@ def from_engine(engine: Any) -> Any:
                     listener(connection, record)
             elif not is_of_url:
                 _call_without_connection(engine, "checkin", record)
-        connection.commit()  # a listener may have begun a transaction
+        # A listener may have begun a transaction. By MySQL's `completion_type`, a COMMIT can begin the next one or
+        # disconnect. There, the `Session` commits by switching autocommit on.
+        if callable(getattr(connection, "autocommit", None)):
+            connection.autocommit(False)
+        else:
+            connection.commit()
     except BaseException:
         greenlets.stop_if_inherited()
         with signals.ignoring_errors():

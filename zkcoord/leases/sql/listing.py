@@ -6,7 +6,7 @@ from typing import Any
 from zkcoord._lock.records import Stored
 from zkcoord.leases.backend import SHARED, Listing, Standing, unescape
 from zkcoord.leases.rosters import owners_in
-from zkcoord.leases.sql.locks import _KINDS, _stored, _waiter
+from zkcoord.leases.sql.locks import _KINDS, _POSTGRES, _stored, _waiter
 from zkcoord.leases.sql.statements import Statements, all_rows, if_made
 
 #: The lengths of a statement's two lists, which are padded so that few statements have to be prepared. SQLite before
@@ -15,10 +15,13 @@ _SIZES = 1, 2, 20, 150, 450
 
 _STATEMENTS = {
     "records": "SELECT lock_name, name, data, version, changed FROM zkcoord_records WHERE {pairs}",
-    "queues": """SELECT name, owner, data, token, next_until, until, {now} AS clock FROM zkcoord_locks
+    "queues": """SELECT name, owner, data, token, {times}, {now} AS clock FROM zkcoord_locks
  WHERE (name IN ({names}) OR token IN ({owners})) AND until > {now} ORDER BY token DESC, next_until, owner""",
+    "times": "next_until, until",
     "descriptions": "SELECT name, data FROM zkcoord_locks WHERE name IN ({names})",
 }
+# The server would round floats as `extra_float_digits` says.
+_OF_POSTGRES = {"times": "CAST(next_until AS BIGINT), CAST(until AS BIGINT)"}
 
 
 def records(connection: Any, wanted: Mapping[str, Sequence[str]]) -> dict[str, Stored]:
@@ -61,7 +64,8 @@ def _rows(connection: Any, what: str, pairs: Sequence[tuple[str, object]]) -> It
 
 def _parts(kind: str, size: int) -> dict[str, str]:
     pairs = " OR ".join(f"(lock_name = :n{number} AND name = :o{number})" for number in range(size))
-    return {**_KINDS[kind], **_STATEMENTS, "pairs": pairs}
+    own = _OF_POSTGRES if _KINDS[kind] is _POSTGRES else {}
+    return {**_KINDS[kind], **_STATEMENTS, **own, "pairs": pairs}
 
 
 _LISTINGS = Statements(_parts)

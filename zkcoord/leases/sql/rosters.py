@@ -41,6 +41,7 @@ _STATEMENTS = {
     "expiry": "{began} + :span",
     "began": "{now}",  # the same throughout a statement
     "greatest": "greatest",
+    "characters": "length",
     "back": "",
     "fits_column": "",
     "make": f"""INSERT {{or_ignore}} INTO zkcoord_locks SELECT :name, {{began}}, '{SHARED}', {{expiry}},
@@ -63,6 +64,8 @@ _STATEMENTS = {
     "told": "SELECT name, data FROM zkcoord_locks WHERE name IN ({names})",
 }
 _OF_POSTGRES = {
+    # The server would round a float as `extra_float_digits` says.
+    "state": "owner, data, CAST(until AS BIGINT), {now} AS clock",
     "began": "CAST(extract(epoch FROM statement_timestamp()) * 1000000 AS BIGINT)",
     "back": "RETURNING {state}",
     "or_ignore": "",
@@ -79,6 +82,7 @@ _OF_POSTGRES = {
  FROM unnest(string_to_array(:calls, ',')) AS message""",
 }
 _OF_MYSQL = {
+    "characters": "char_length",
     "or_ignore": "IGNORE",
     "or_replace": "ON DUPLICATE KEY UPDATE until = VALUES(until), data = VALUES(data)",
     "fits_column": "AND length(data) < 60000",  # TEXT has 64 KB, and a lenient server would cut it
@@ -246,14 +250,16 @@ def _parts(kind: str, size: int) -> dict[str, str]:
         edited = f"replace({edited}, :old{at}, {filled(f':new{at}')})"
     # A string occurs as often as the roster grows if each occurrence gets one more character. 1.0 avoids an overflow.
     costs = [
-        f"1.0 * :cost{at} * (length(replace(data, :part{at}, :longer{at})) - length(data))"
+        f"1.0 * :cost{at} * ({{characters}}(replace(data, :part{at}, :longer{at})) - {{characters}}(data))"
         for at in range(size)
     ]
     made = {
         "has_room": f"AND {' + '.join(costs)} <= :most" if costs else "",
         "first_roster": joined(":head", filled(":entry", "{began}"), ":end"),
         "next_roster": joined(":head", filled(":entry"), ":end"),
-        "longer_roster": joined(f"substr(data, 1, length(data) - {len(END)})", filled(":entry"), ":end"),
+        "longer_roster": joined(
+            f"substr(data, 1, {{characters}}(data) - {len(END)})", filled(":entry"), ":end"
+        ),
         "edited": edited,
         "rows": "VALUES " + ", ".join(f"(:n{at}, 0, '', {{expiry}}, :d{at}, '', 0)" for at in range(size)),
     }

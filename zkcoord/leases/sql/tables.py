@@ -32,11 +32,16 @@ _OF_WEB_API = """SELECT string_agg(rolname, ', ' ORDER BY rolname) FROM pg_roles
 
 # The schema that has the table of locks already, or else the first of the search path that exists. `current_schema()`
 # would leave out one that the user may not use.
-_SCHEMA = r"""SELECT quote_ident(nspname) FROM pg_namespace
- JOIN unnest(regexp_split_to_array(current_setting('search_path'), '\s*,\s*')) WITH ORDINALITY AS path (entry, place)
+_SCHEMA = """SELECT quote_ident(nspname) FROM pg_namespace
+ JOIN unnest(regexp_split_to_array(current_setting('search_path'), ' *, *')) WITH ORDINALITY AS path (entry, place)
  ON nspname = replace(trim(BOTH '"' FROM entry), '$user', current_user)
  ORDER BY NOT EXISTS (SELECT 1 FROM pg_class WHERE relnamespace = pg_namespace.oid AND relname = 'zkcoord_locks'), place
  LIMIT 1"""
+
+# A fence needs row locks, which MyISAM and Aria lack. Other default engines stay: in an NDB cluster, each node would
+# have its own InnoDB table.
+_BETTER_ENGINE = """SELECT engine FROM information_schema.engines WHERE engine = 'InnoDB' AND support = 'YES'
+ AND EXISTS (SELECT 1 FROM information_schema.engines WHERE support = 'DEFAULT' AND transactions = 'NO')"""
 
 
 @lru_cache(maxsize=512)
@@ -48,8 +53,9 @@ def prefixed(text: str, prefix: str) -> str:
 def make_table(connection: Any, table: str, prefix: str) -> None:
     """Create one of `TABLES`, unless another client is faster."""
     name, is_postgres = prefixed(table, prefix), getattr(connection, "is_postgres", None)
+    engine = _engine_option(connection) if is_postgres is False else ""
     try:
-        connection.cursor().execute(f"CREATE TABLE {name} ({_columns(table, is_postgres)})")
+        connection.cursor().execute(f"CREATE TABLE {name} ({_columns(table, is_postgres)}){engine}")
     except Exception as error:
         if not is_duplicate_table(error):
             mark_untried(error)  # a job has read before, and that succeeds without a table
@@ -109,6 +115,14 @@ def _columns(table: str, is_postgres: bool | None) -> str:
     if is_postgres is False:  # MySQL would compare text without regard to case
         return TABLES[table].format(name=f"VARBINARY({MAX_NAME})", text="MEDIUMTEXT")
     return TABLES[table].format(name=f"VARCHAR({MAX_NAME})" if is_postgres else "TEXT", text="TEXT")
+
+
+def _engine_option(connection: Session) -> str:
+    """Return the end of MySQL's ``CREATE TABLE``; empty if the default engine will do."""
+    with signals.ignoring_errors():  # this server only speaks MySQL's protocol
+        if connection.rows(_BETTER_ENGINE):
+            return " ENGINE = InnoDB"
+    return ""
 
 
 def _user_and_schema(connection: Session, prefix: str) -> tuple[str, str]:
