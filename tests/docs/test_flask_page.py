@@ -7,7 +7,7 @@ import pytest
 
 from tests.support import programs
 from tests.support.databases import Postgres
-from tests.support.doc_pages import read_blocks
+from tests.support.doc_pages import SHARED_LOCK, read_blocks
 from tests.support.waiting import PATIENCE_S, in_thread
 
 pytestmark = pytest.mark.system
@@ -57,6 +57,7 @@ def bank(tmp_path):
     def python(*words):
         done = programs.run([sys.executable, *words], cwd=tmp_path, env=variables)
         assert 0 == done.returncode, done.stdout + done.stderr
+        assert SHARED_LOCK not in done.stderr
         return done.stdout
 
     def at_once(*words):
