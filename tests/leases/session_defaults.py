@@ -138,6 +138,8 @@ def check_steps(client):
             assert records.put(connection, "/a", name, 0, 1, data)
         assert set(names) == backend.renew_many(connection, names, 800.0)
         assert 700 < records.queues(connection, ["/a"])["/a"][0][0].left_s <= 800
+        first, second = (backend.take(connection, "/b", one * 32, 600.0, "{}", True) for one in "cd")
+        assert first.ticket < second.ticket
         assert {"/a", "/b"} <= records.held(connection, "/")
         assert [data, data] == [one.data for one in records.read(connection, "/a", ["/a", "/b"])]
 
