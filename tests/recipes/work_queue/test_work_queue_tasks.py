@@ -50,6 +50,33 @@ def test_tasks_of_one_consumer_get_the_oldest_items(coordinator, path):
     assert list(range(10)) == asyncio.run(work())
 
 
+def test_a_late_task_does_not_compete_for_an_item_of_its_own_consumer(coordinator, path, monkeypatch):
+    """It has chosen the item, and waits for the read lock while another task claims that."""
+    enter, take, tried = AsyncWorkQueue._enter, AsyncWorkQueue._take, []
+
+    async def overtaken(queue, deadline):
+        monkeypatch.setattr(AsyncWorkQueue, "_enter", enter)
+        items.append(await queue.claim(timeout=PATIENCE_S))
+        return await enter(queue, deadline)
+
+    async def counted(queue, claimed, deadline):
+        tried.append(claimed.entry.name)
+        return await take(queue, claimed, deadline)
+
+    async def work():
+        async with AsyncWorkQueue(path, client=coordinator) as queue:
+            for data in (b"a", b"b", b"c"):
+                await queue.put(data)
+            monkeypatch.setattr(AsyncWorkQueue, "_enter", overtaken)
+            monkeypatch.setattr(AsyncWorkQueue, "_take", counted)
+            items.append(await queue.claim(timeout=PATIENCE_S))
+
+    items = []
+    asyncio.run(work())
+
+    assert ([b"a", b"b"], 2) == ([item.data for item in items], len(tried))
+
+
 @pytest.mark.timing
 def test_tasks_give_back_bury_and_revive(hosts, path):
     async def work():
