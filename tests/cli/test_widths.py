@@ -9,8 +9,8 @@ from itertools import takewhile
 import click
 import pytest
 
-from tests.leases.sites.test_on_call import deadlock, lock_at
 from tests.support.databases import Redis
+from tests.support.sites import deadlock, lock_at
 from zkcoord import RedisReadWriteLock, ZkLock, ZkReadWriteLock, close_connections
 from zkcoord.cli.app import cli, run
 from zkcoord.coordinator import _default

@@ -17,10 +17,8 @@ from kazoo.client import KazooClient
 from tests.support import programs
 from tests.support.databases import NoServerError, Redis
 from tests.support.doc_pages import LOCAL_REDIS, SHARED_LOCK, python_blocks, read_blocks, zkcoord_commands
+from tests.support.manual import PAGES, REPOSITORY
 from zkcoord.testing.find import is_real_required
-
-REPOSITORY = Path(__file__).resolve().parents[2]
-PAGES = [REPOSITORY / "README.md", *sorted((REPOSITORY / "docs").rglob("*.md"))]
 
 #: Runs the Python blocks of the page that it is given.
 PAGES_PYTHON = "tests.support.doc_pages"

@@ -6,8 +6,8 @@ import sys
 
 import pytest
 
-from tests.docs.test_code_blocks import PAGES, REPOSITORY
 from tests.support.doc_pages import SHARED_LOCK, python_blocks
+from tests.support.manual import PAGES, REPOSITORY
 from zkcoord.recipes.__main__ import listing
 
 FOLDER = REPOSITORY / "recipes"

@@ -9,7 +9,7 @@ from typing import Literal
 import click
 import pytest
 
-from tests.docs.test_pages import DOCS, REPOSITORY, anchors
+from tests.support.manual import DOCS, REPOSITORY, anchors
 from zkcoord import Coordinator
 from zkcoord.cli.app import cli
 

@@ -18,8 +18,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.test_code_blocks import REPOSITORY
 from tests.support.doc_pages import read_blocks
+from tests.support.manual import REPOSITORY
 from tests.support.zookeeper import find_classpath, find_java, free_port
 from zkcoord.testing.find import is_real_required
 

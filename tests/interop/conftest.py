@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.interop.test_server_java import (
+from tests.support.java import (
     CURATOR_JARS,
     FLAGS,
     JAVA,

@@ -10,19 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.zookeeper import is_real_required
+from tests.support.java import CURATOR_JARS, FLAGS, JAVA, JAVA_PEERS, JAVAC, TIMEOUT_S, class_path, need
 from zkcoord.server import EmbeddedServer
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(120)]
 
 HERE = Path(__file__).parent
-JAVA = Path("/usr/share/java")
-# Their manifests name what they need; slf4j's silent default is enough.
-CURATOR_JARS = ("curator-recipes.jar", "curator-framework.jar", "curator-client.jar", "zookeeper.jar")
 ZOOKEEPER_JARS = ("zookeeper.jar", "commons-cli.jar")
-FLAGS = ("-Xmx128m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Djava.net.preferIPv4Stack=true")
-JAVAC = ("javac", "-J-XX:TieredStopAtLevel=1", "-J-XX:+UseSerialGC", "-proc:none")
-TIMEOUT_S = 90
 
 RECIPES = [
     "InterProcessMutex ok",
@@ -34,22 +28,6 @@ RECIPES = [
     "GroupMember and PersistentTtlNode ok",
     "transactions ok",
 ]
-
-
-#: Only a JRE is needed for the real server; the peers come with ``scripts/test``.
-JAVA_PEERS = "javac or no Curator (apt-get install libcurator-recipes-java default-jdk-headless)"
-
-
-def need(what: str, is_there: bool) -> None:
-    if is_there:
-        return
-    if is_real_required():
-        pytest.fail(f"ZKCOORD_REQUIRE_REAL is set, but there is no {what}", pytrace=False)
-    pytest.skip(f"no {what}")
-
-
-def class_path(jars: tuple[str, ...]) -> str:
-    return os.pathsep.join(str(JAVA / jar) for jar in jars)
 
 
 @pytest.fixture

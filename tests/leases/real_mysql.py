@@ -14,11 +14,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.leases import guest, session_defaults, test_batch, test_sql_costs
-from tests.leases.guest import ask, locked_table, new_user, url_of
-from tests.leases.test_tokens import check_released_rows
+from tests.leases import test_batch, test_sql_costs
+from tests.support import guest, session_defaults
 from tests.support.databases import MySql, find_program
 from tests.support.fixtures import ROOT
+from tests.support.guest import ask, locked_table, new_user, url_of
+from tests.support.token_floor import check_released_rows
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import ConfigError, SqlLock
 

@@ -6,16 +6,16 @@ from contextlib import suppress
 
 import pytest
 
-from tests.leases import test_line
-from tests.leases.test_line import make_due, on
+from tests.support import lease_places
 from tests.support.faulty_store import MemoryLock
+from tests.support.lease_places import make_due, on
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import RedisLock, ZkCoordError, close_connections
 from zkcoord.leases.backend import Writer
 from zkcoord.leases.memory.locks import MemoryBackend
 from zkcoord.leases.pace import LONG
 
-place = test_line.place
+place = lease_places.place
 
 # Hosts end with the test, and need not release what they hold.
 pytestmark = pytest.mark.filterwarnings("ignore:.*dropped without release:ResourceWarning")

@@ -17,10 +17,10 @@ import pytest
 import redis
 
 import zkcoord
-from tests.leases.test_redis_clients import start_cluster, tell
 from tests.support.databases import MariaDb, PgBouncer, Postgres, Redis
 from tests.support.distant import Distant
 from tests.support.link import Link
+from tests.support.redis_cluster import start_cluster, tell
 from tests.support.seeds import SEED
 from tests.support.waiting import PATIENCE_S, ROOM_S, in_thread, wait_until
 from zkcoord import ConnectionLostError, GrantLostError, close_connections

@@ -11,9 +11,9 @@ from subprocess import PIPE
 
 import pytest
 
-from tests.leases.guest import ask, check_eight_connections, locked_table, new_user, sessions_of, url_of
-from tests.leases.test_line import make_due
 from tests.support.databases import MariaDb, PgBouncer, Postgres
+from tests.support.guest import ask, check_eight_connections, locked_table, new_user, sessions_of, url_of
+from tests.support.lease_places import make_due
 from tests.support.stores import IS_FULL
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import ConnectionLostError, GrantLostError, SqlLock

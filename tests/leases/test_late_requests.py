@@ -13,10 +13,10 @@ from queue import SimpleQueue
 
 import pytest
 
-from tests.leases import test_line
-from tests.leases.test_line import on
+from tests.support import lease_places
 from tests.support.faulty_store import FaultyStore, MemoryLock, memory_lock
 from tests.support.late_network import LateNetwork
+from tests.support.lease_places import on
 from tests.support.memory_wire import add_wires
 from tests.support.virtual import VirtualTime
 from zkcoord import ConnectionLostError, GrantLostError
@@ -34,7 +34,7 @@ KINDS = ("plain", "permit", "read", "write")
 # Hosts end with the test, and need not release what they hold.
 pytestmark = pytest.mark.filterwarnings("ignore:.*dropped without release:ResourceWarning")
 
-place = test_line.place
+place = lease_places.place
 
 
 @pytest.fixture

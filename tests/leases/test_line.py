@@ -1,6 +1,5 @@
 """Waiters on Redis and SQL get the lock oldest first, and a release calls one of them. Renewals go in batches."""
 
-import uuid
 from contextlib import closing
 from datetime import UTC, datetime
 from functools import partial
@@ -9,37 +8,14 @@ from unittest.mock import Mock
 import pytest
 
 import zkcoord
-from tests.support.databases import NoServerError
-from tests.support.fronts import of_threads
-from tests.support.stores import KINDS, ZOOKEEPERS, Place, in_file, in_memory
+from tests.support.lease_places import make_due, on
+from tests.support.lease_places import place as place
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
-from tests.support.zookeeper import is_real_required
 from zkcoord._runtime.clock import now
 from zkcoord.leases import backend
 from zkcoord.leases.acquire import Acquire
 from zkcoord.leases.backend import Busy
 from zkcoord.leases.sql import locks as sql
-
-STORES = [kind for kind in dict.fromkeys([*KINDS, "redlock"]) if kind not in ZOOKEEPERS]
-
-
-def on(*kinds):
-    return pytest.mark.parametrize("place", [kind for kind in kinds if kind in STORES], indirect=True)
-
-
-@pytest.fixture(params=STORES)
-def place(request, _stores, tmp_path):
-    kind = request.param
-    if kind == "memory":
-        return Place(kind, "MemoryLock", f"/{uuid.uuid4().hex}", in_memory(), of_threads())
-    try:
-        clients = in_file(tmp_path / "locks.db") if kind == "sqlite" else _stores(kind)
-    except NoServerError as error:
-        if is_real_required():
-            raise
-        pytest.skip(str(error))
-    name = "RedisLock" if kind.startswith("red") else "SqlLock"
-    return Place(kind, name, f"/{uuid.uuid4().hex}", clients, {name: getattr(zkcoord, name)})
 
 
 @pytest.fixture
@@ -303,19 +279,6 @@ def test_free_lock_takes_two_statements_on_a_new_and_on_a_used_path(place, monke
     for _ in range(2):
         place.lock().acquire().release()
     assert 4 == sum(call.args[2]["name"] == place.path for call in run.call_args_list)
-
-
-def make_due(grants):
-    """Have the next look renew them all; return the time before that."""
-
-    def age():
-        for grant in grants:
-            grant._lease.lease_began_at -= 250.0
-        grants[0]._renewer._scan_at = 0.0
-
-    began = now()
-    grants[0]._renewer.inbox.put((age,))
-    return began
 
 
 @pytest.mark.timing

@@ -9,8 +9,8 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.leases.test_line import make_due
 from tests.support.databases import Redis
+from tests.support.lease_places import make_due
 from tests.support.link import Link
 from tests.support.stores import LEASE_S
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until

@@ -14,9 +14,9 @@ import pytest
 from redis._parsers import BaseParser
 
 import zkcoord.leases.redis
-from tests.leases.guest import ask, check_rights_at_once, url_of
 from tests.support.databases import MariaDb, Postgres, Redis
 from tests.support.faulty_store import MemoryLock
+from tests.support.guest import ask, check_rights_at_once, url_of
 from tests.support.stores import IS_FULL
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import ConfigError, ConnectionLostError, RedisLock, RedisSemaphore, SqlLock

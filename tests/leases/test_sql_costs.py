@@ -9,9 +9,9 @@ from functools import partial
 import pytest
 import sqlalchemy
 
-from tests.leases.guest import ask, new_user, sessions_of, url_of
 from tests.support.databases import MariaDb, PgBouncer, Postgres
 from tests.support.distant import Distant
+from tests.support.guest import ask, new_user, sessions_of, url_of
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import AsyncSqlLock, SqlLock, close_connections
 from zkcoord.leases.backend import Place

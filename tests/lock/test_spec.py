@@ -8,6 +8,7 @@ from kazoo.client import KazooClient
 from kazoo.exceptions import BadVersionError, InvalidACLError, NoAuthError, NoChildrenForEphemeralsError
 from kazoo.security import OPEN_ACL_UNSAFE
 
+from tests.support.specs import ARGUMENTS, Ended
 from zkcoord._core.messages import Busy, Cancelled, Conflicted, Exhausted, Refused, Stopped, TimedOut
 from zkcoord._core.names import EXCLUSIVE
 from zkcoord._kazoo.client import check_hosts
@@ -27,27 +28,6 @@ from zkcoord.errors import (
     ZkCoordError,
     explain,
 )
-
-ARGUMENTS = {
-    "timeout": None,
-    "reentrant": True,
-    "owner": None,
-    "label": None,
-    "dialect": "curator",
-    "acl": None,
-}
-
-
-class Ended:
-    """What `error_for` reads of an acquire."""
-
-    position = 3
-    blocker = "host h"
-    session = SimpleNamespace(lease=SimpleNamespace(unproven_s=0.0))
-    paired_hold = SimpleNamespace(token=5, loss=lambda: None)
-
-    def __init__(self, spec, is_try=False, has_waited=False):
-        self.spec, self.is_try, self.has_waited = spec, is_try, has_waited
 
 
 def error_of(outcome, **how):

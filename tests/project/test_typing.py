@@ -12,6 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.type_checkers import pyright as pyright
+
 pytest.importorskip("mypy")
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(900)]  # mypy is much work for a busy machine
@@ -202,18 +204,6 @@ def test_wrong_names_clients_and_dialects_are_errors_though_kazoo_has_no_types(t
 
     wrong = {number for number, line in enumerate(WRONG.splitlines(), 1) if line.endswith("# error")}
     assert wrong == {int(number) for number in ERROR.findall(output)}, output
-
-
-@pytest.fixture
-def pyright() -> list[str]:
-    """The command that runs it."""
-    if "ZKCOORD_PYRIGHT" not in os.environ:
-        pytest.skip("long: python -m tests.tools.full types")
-    pytest.importorskip("pyright")
-    command = [sys.executable, "-m", "pyright"]  # loads itself from npm when it first runs
-    if subprocess.run([*command, "--version"], capture_output=True, check=False).returncode:
-        pytest.skip("pyright cannot be loaded from npm")
-    return command
 
 
 @pytest.mark.slow

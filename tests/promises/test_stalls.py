@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from tests.leases.test_stores import kind, server, store  # noqa: F401
+from tests.support.lease_servers import kind, server, store  # noqa: F401
 from zkcoord.server import EmbeddedServer
 
 BUSY = """

@@ -6,9 +6,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.recipes.leader_election.elections import TaskElection
-from tests.recipes.service_registry.registries import TaskServiceRegistry
+from tests.support.elections import TaskElection
 from tests.support.fronts import Tasks
+from tests.support.registries import TaskServiceRegistry
 from zkcoord.recipes import AsyncDoubleBarrier
 from zkcoord.server import EmbeddedServer
 

@@ -16,10 +16,10 @@ from typing import Any, NamedTuple
 import pytest
 from kazoo.client import KazooClient
 
-from tests.recipes.service_registry.registries import TaskServiceRegistry
 from tests.support.fronts import Tasks
+from tests.support.recipe_helpers import in_tasks, on_threads
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
-from zkcoord import Coordinator, GrantLostError, recipes
+from zkcoord import Coordinator, GrantLostError
 from zkcoord.recipes import (
     Config,
     ConfigWatch,
@@ -148,21 +148,6 @@ def play_partitioner(stage: Stage) -> None:
         each.result(PATIENCE_S)
     zk, path = stage.zk, stage.path
     wait_until(lambda: not any(zk.get_children(f"{path}/{name}") for name in zk.get_children(path)))
-
-
-def on_threads(kind: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
-    return kind(*arguments, **keywords)
-
-
-def in_tasks(tasks: Tasks) -> Callable[..., Any]:
-    def make(kind: type, *arguments: Any, **keywords: Any) -> Any:
-        if kind is ServiceRegistry:
-            return TaskServiceRegistry(tasks, *arguments, **keywords)
-        twin = getattr(recipes, f"Async{kind.__name__}")
-        tasks.twins = (*tasks.twins, twin)
-        return tasks.face(twin(*arguments, **keywords))
-
-    return make
 
 
 #: Work queues have a test of their own for tasks, whose items cancel them.

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.promises.signals.test_exits import (
+from tests.support.alarms import (
     LARGE,
     STRIKE_S,
     Struck,

@@ -8,6 +8,7 @@ from datetime import UTC, datetime
 
 import pytest
 
+from tests.support.recipe_helpers import lapse
 from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from zkcoord import (
     AsyncZkLock,
@@ -19,7 +20,6 @@ from zkcoord import (
     hold_until_commit,
     locked,
 )
-from zkcoord._core.status import LossReason
 from zkcoord._engine import staying
 from zkcoord.cli.common.views import queue_view
 from zkcoord.recipes import (
@@ -46,15 +46,6 @@ def me(make_coordinator):
 @pytest.fixture
 def other(make_coordinator):
     return make_coordinator()
-
-
-def lapse(client):
-    """Let the deadline of a client's grants pass, and wait until it has deleted what it deletes then."""
-    session = client._session
-    for hold in list(session.tables.holds.values()):
-        hold.lose(LossReason.DEADLINE)
-    session.wait_served()
-    wait_until(lambda: not session.clean_up.is_busy() and not session.service.callbacks.is_busy)
 
 
 @contextmanager

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
@@ -14,6 +13,7 @@ from kazoo.security import make_acl
 
 from tests.support.faults import end_session
 from tests.support.fixtures import MakeCoordinator
+from tests.support.recipe_helpers import plus
 from tests.support.waiting import PATIENCE_S, in_thread
 from zkcoord import ConfigError, ConnectionLostError, Coordinator, QueueConflictError
 from zkcoord.recipes import WaitTimeoutError, update, update_async, update_many, update_many_async
@@ -37,10 +37,6 @@ def many(front: str, *arguments: Any, **keywords: Any) -> Any:
     if front == "threads":
         return update_many(*arguments, **keywords)
     return asyncio.run(update_many_async(*arguments, **keywords))
-
-
-def plus(step: int) -> Callable[[bytes | None], bytes]:
-    return lambda data: str(int(data or b"0") + step).encode()
 
 
 def test_a_change_makes_the_znode_changes_it_or_leaves_it_alone(

@@ -17,12 +17,11 @@ from kazoo.client import KazooClient
 from kazoo.exceptions import NoNodeError
 
 from tests.recipes.partitioner.member import worker
-from tests.recipes.partitioner.test_partitioner import Notes, all_owned
-from tests.recipes.test_each_request import in_tasks, on_threads
-from tests.recipes.test_optimistic import plus
 from tests.support.faults import delete_all
 from tests.support.fixtures import MakeCoordinator
 from tests.support.fronts import Tasks
+from tests.support.recipe_helpers import in_tasks, on_threads, plus
+from tests.support.shards import Notes, all_owned
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from tests.support.zookeeper import ZooKeeperServer
 from zkcoord import Coordinator

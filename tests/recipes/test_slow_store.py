@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.recipes import test_slow_server as plays
+from tests.support import slow_plays as plays
 from tests.support.faulty_store import MemoryLock
 from zkcoord import ConnectionLostError, recipes
 

@@ -17,13 +17,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.leases.guest import ask
-from tests.leases.sites.test_sentinel import Sentinel
-from tests.leases.test_redis_clients import start_cluster
 from tests.releases.running import REPOSITORY, Host, check_out, install, install_release
 from tests.releases.samples import load, releases
 from tests.support import doc_pages
-from tests.support.databases import MariaDb, NoServerError, Postgres, Redis
+from tests.support.databases import MariaDb, NoServerError, Postgres, Redis, Sentinel
+from tests.support.guest import ask
+from tests.support.redis_cluster import start_cluster
 from tests.support.waiting import PATIENCE_S
 from zkcoord.server import EmbeddedServer
 

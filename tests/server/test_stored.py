@@ -19,8 +19,8 @@ from kazoo.client import KazooClient
 from kazoo.exceptions import InvalidACLError, NoAuthError
 
 from tests.conftest import own_server
-from tests.server.test_differential import STEPS
 from tests.support.differential import Player
+from tests.support.random_steps import STEPS
 from tests.support.stored import live, plain, stored
 from tests.support.waiting import PATIENCE_S
 from tests.support.zk_raw import RawClient, create, multi

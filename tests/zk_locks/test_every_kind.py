@@ -12,6 +12,9 @@ from kazoo.client import KazooClient
 from tests.support.faults import end_session, members
 from tests.support.fixtures import MakeCoordinator, RunScript
 from tests.support.fronts import Front
+from tests.support.lock_kinds import KINDS, Make, is_clean
+from tests.support.lock_kinds import kind as kind
+from tests.support.lock_kinds import make as make
 from tests.support.proxy import FaultProxy
 from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from zkcoord import (
@@ -28,41 +31,7 @@ from zkcoord import (
 
 pytestmark = [pytest.mark.servers("embedded", "real"), pytest.mark.fronts("threads", "asyncio")]
 
-#: Source of a lock that one owner holds alone, given `path` and `client`; its directories are in DIRECTORIES.
-KINDS = {
-    "exclusive": "ZkLock(path, client=client, **more)",
-    "latch": "ZkLock(path, client=client, dialect='curator-latch', **more)",
-    "kazoo": "ZkLock(path, client=client, dialect='kazoo', **more)",
-    "write": "ZkReadWriteLock(path, client=client, **more).write",
-    "kazoo write": "ZkReadWriteLock(path, client=client, dialect='kazoo', **more).write",
-    "read": "ZkReadWriteLock(path, client=client, **more).read",
-    "kazoo read": "ZkReadWriteLock(path, client=client, dialect='kazoo', **more).read",
-    "semaphore": "ZkSemaphore(path, permits=1, client=client, **more)",
-    "multi": "ZkMultiLock([path, path + '-2'], client=client, **more)",
-    "mixed multi": "ZkMultiLock([ZkReadWriteLock(path).write, path + '-2', ZkReadWriteLock(path + '-3').read],"
-    " client=client, **more)",
-}
 SHARED = ("read", "kazoo read")
-
-Make = Callable[..., ZkLock]
-
-
-@pytest.fixture(params=KINDS)
-def kind(request: pytest.FixtureRequest) -> str:
-    """The kind's name."""
-    name: str = request.param
-    return name
-
-
-@pytest.fixture
-def make(kind: str, path: str, front: Front) -> Make:
-    """``make(client, **arguments)``: a lock of the kind, always on the same path."""
-
-    def made(client: Coordinator | None, **more: object) -> ZkLock:
-        lock: ZkLock = eval(KINDS[kind], {**front.locks, "path": path, "client": client, "more": more})
-        return lock
-
-    return made
 
 
 @pytest.fixture
@@ -74,10 +43,6 @@ def block(kind: str, path: str, make_coordinator: MakeCoordinator, front: Front)
         {**front.locks, "path": path, "client": make_coordinator(), "more": {"owner": "somebody else"}},
     )
     return lock.acquire
-
-
-def is_clean(zk: KazooClient, path: str) -> bool:
-    return not any(members(zk, directory) for directory in (path, f"{path}-2", f"{path}-3"))
 
 
 def queued(zk: KazooClient, path: str, count: int) -> None:

@@ -7,8 +7,8 @@ from kazoo.client import KazooClient
 
 from tests.support.faults import members
 from tests.support.fronts import Front
+from tests.support.lock_kinds import KINDS
 from tests.support.waiting import wait_until
-from tests.zk_locks.test_every_kind import KINDS
 from zkcoord import Coordinator, QueueConflictError, ZkLock
 
 pytestmark = [pytest.mark.servers("embedded", "real"), pytest.mark.fronts("threads", "asyncio")]

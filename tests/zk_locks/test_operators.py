@@ -13,9 +13,9 @@ from kazoo.client import KazooClient
 
 from tests.support.faults import members
 from tests.support.fixtures import MakeCoordinator
+from tests.support.lock_kinds import KINDS, Make, is_clean, kind, make
 from tests.support.proxy import FaultProxy
 from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
-from tests.zk_locks.test_every_kind import KINDS, Make, is_clean, kind, make
 from zkcoord import (
     ConfigError,
     Coordinator,

@@ -8,9 +8,9 @@ import time
 import pytest
 from kazoo.security import make_digest_acl
 
-from tests.cli.common.test_options import tree
 from tests.support.clock import FakeClock
 from tests.support.ensemble import Ensemble
+from tests.support.members import tree
 from tests.support.zookeeper import NoZooKeeperError, is_real_required
 from zkcoord import ConnectionLostError, ZkLock
 from zkcoord._queues.requests import walk_batches

@@ -17,8 +17,8 @@ import pytest
 from kazoo.exceptions import NoNodeError
 from kazoo.security import make_acl, make_digest_acl
 
-from tests.cli.common.test_options import add_member, tree
 from tests.support.faults import Background
+from tests.support.members import add_member, tree
 from zkcoord import Coordinator, ZkLock, ZkMultiLock, ZkReadWriteLock, ZkSemaphore
 from zkcoord._runtime.deadline import Deadline
 from zkcoord.cli.commands.gc import Parent, delete_parents

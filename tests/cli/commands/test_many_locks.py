@@ -14,8 +14,8 @@ import time
 import pytest
 from kazoo.client import KazooClient
 
-from tests.cli.common.test_options import many_locks
 from tests.support import cli
+from tests.support.members import many_locks
 from zkcoord.server import EmbeddedServer
 
 pytestmark = pytest.mark.system

@@ -7,13 +7,13 @@ import json
 import os
 import shlex
 import subprocess
-import uuid
 
 import pytest
 from click.shell_completion import shell_complete
 from kazoo.security import make_acl, make_digest_acl
 
 from tests.support import cli
+from tests.support.members import add_member, identity, many_locks, tree
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord.cli.app import cli as cli_command
 from zkcoord.cli.app import run
@@ -23,41 +23,6 @@ from zkcoord.cli.common.options import Settings
 pytestmark = pytest.mark.servers("embedded")
 
 MARKERS = ("-lock-", "-__READ__", "-permit-")
-
-
-def add_member(client, path, marker="-lock-", data=b"", head="_c_"):
-    made = client.create(
-        f"{path}/{head}{uuid.uuid4()}{marker}", data, ephemeral=True, sequence=True, makepath=True
-    )
-    return made.rpartition("/")[2]
-
-
-def identity(**fields):
-    return json.dumps({"v": 1, **fields}).encode()
-
-
-def tree(client, path):
-    """Every node below a path with its data, versions and zxids."""
-    data, stat = client.get(path)
-    found = {path: (data, tuple(stat))}
-    for child in client.get_children(path):
-        found |= tree(client, f"{path}/{child}")
-    return found
-
-
-def many_locks(client, root, count):
-    pending = []
-    client.ensure_path(root)
-    for number in range(count):
-        pending.append(client.create_async(f"{root}/{number:05}"))
-        for _ in range(3):
-            pending.append(
-                client.create_async(
-                    f"{root}/{number:05}/x-lock-", b"127.0.0.1", ephemeral=True, sequence=True
-                )
-            )
-    for answer in pending:
-        answer.get(timeout=60)
 
 
 @pytest.mark.slow

@@ -22,10 +22,10 @@ from pathlib import Path
 import pytest
 from kazoo.client import KazooClient
 
-from tests.cli.common.test_options import many_locks
-from tests.cli.exporter.test_exporter import Exporter
 from tests.support import cli
+from tests.support.exporter import Exporter
 from tests.support.faults import Background
+from tests.support.members import many_locks
 from zkcoord.server import EmbeddedServer
 from zkcoord.testing.installed import ZooKeeperServer
 

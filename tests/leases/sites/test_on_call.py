@@ -4,73 +4,29 @@ import json
 import os
 import re
 import threading
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing
 
 import pytest
 from prometheus_client import CollectorRegistry, generate_latest
 from rich.console import Console
 
 from tests.support import cli
+from tests.support.sites import deadlock, lock_at, look_at
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import (
-    AcquireCancelledError,
     RedisLock,
     RedisReadWriteLock,
-    RedisSemaphore,
-    SqlLock,
-    SqlSemaphore,
-    ZkLock,
-    ZkSemaphore,
 )
 from zkcoord._lock.members import LeaseClient
 from zkcoord.cli.common.access import make_server
 from zkcoord.cli.common.lease_locks import LeaseLook
-from zkcoord.cli.common.looking import looking, watching
+from zkcoord.cli.common.looking import watching
 from zkcoord.cli.common.options import Settings
 from zkcoord.cli.exporter.metrics import LockCollector
 from zkcoord.cli.exporter.scrape import Scraper
 from zkcoord.leases.backend import Standing
 from zkcoord.leases.listing import members_with_leases
-from zkcoord.leases.store import queue
 from zkcoord.recipes import LeaderElection, RunOnce
-
-
-def lock_at(hosts, path, *, permits=None, **options):
-    kinds = {"redis": (RedisLock, RedisSemaphore)}.get(hosts[:5], (SqlLock, SqlSemaphore))
-    lock, semaphore = kinds if "://" in hosts else (ZkLock, ZkSemaphore)
-    return semaphore(path, permits=permits, **options) if permits else lock(path, **options)
-
-
-@contextmanager
-def deadlock(hosts, root, *, permits=None):
-    """Two threads hold one of ``root/a`` and ``root/b`` each, and wait for the other. Gives the tokens."""
-    locks = {name: lock_at(hosts, f"{root}/{name}", permits=permits, label=f"worker {name}") for name in "ab"}
-    both, tokens = threading.Barrier(2), {}
-
-    def work(mine, other):
-        with locks[mine] as grant:
-            tokens[mine] = grant.token
-            both.wait(PATIENCE_S)
-            with pytest.raises(AcquireCancelledError):
-                locks[other].acquire()
-            both.wait(PATIENCE_S)
-
-    workers = [in_thread(work, *names) for names in ("ab", "ba")]
-    try:
-        wait_until(lambda: len(tokens) == 2 and all(len(members(hosts, one)) == 2 for one in locks.values()))
-        yield tokens
-    finally:
-        for lock in locks.values():
-            lock.cancel()
-        for worker in workers:
-            worker.result(PATIENCE_S)
-
-
-def members(hosts, lock):
-    if "://" not in hosts:
-        return lock.queue()
-
-    return queue(make_server(Settings(hosts=hosts)), lock.path, PATIENCE_S)
 
 
 @pytest.mark.parametrize("permits", [None, 1])
@@ -273,11 +229,6 @@ def test_exporter_counts_no_standby_host_as_a_waiter(anywhere, path, kind):
 
     assert (kind == "lock") == ("zkcoord_lock_wait_age_seconds{" in text)
     assert [str(float(kind == "lock"))] == re.findall(r"^zkcoord_lock_waiters\{.*\} (.*)", text, re.MULTILINE)
-
-
-def look_at(hosts, path):
-    with looking(Settings(hosts=hosts, timeout=PATIENCE_S)) as look:
-        return look.members(path)
 
 
 def test_commands_on_a_url_ask_for_no_more_than_they_did(hosts_of, use, path, zkcoord, monkeypatch):

@@ -9,9 +9,8 @@ from contextlib import ExitStack
 import pytest
 from opentelemetry.sdk.trace import SpanProcessor
 
-from tests.leases.sites.test_on_call import lock_at
-from tests.leases.sites.test_why_sees_through import async_lock_at
-from tests.project.test_otel import Telemetry
+from tests.support.sites import async_lock_at, lock_at
+from tests.support.telemetry import Telemetry
 from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from zkcoord import AcquireCancelledError, AcquireTimeoutError, ConfigError, Coordinator, ZkLock
 from zkcoord.otel import instrument

@@ -8,9 +8,9 @@ from contextlib import ExitStack, contextmanager, suppress
 
 import pytest
 
-from tests.leases.sites.test_on_call import lock_at, members
+from tests.support.sites import async_lock_at, lock_at, members
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
-from zkcoord import AcquireCancelledError, AsyncRedisLock, AsyncSqlLock, AsyncZkLock
+from zkcoord import AcquireCancelledError
 from zkcoord.cli.commands import why as why_command
 from zkcoord.recipes import AsyncLeaderElection, AsyncPartitioner, LeaderElection, Partitioner, once
 
@@ -18,11 +18,6 @@ from zkcoord.recipes import AsyncLeaderElection, AsyncPartitioner, LeaderElectio
 @pytest.fixture(autouse=True)
 def no_pause(monkeypatch):
     monkeypatch.setattr(why_command, "_LASTS_S", 0.0)
-
-
-def async_lock_at(hosts, path, **options):
-    kind = AsyncZkLock if "://" not in hosts else AsyncRedisLock if hosts[:5] == "redis" else AsyncSqlLock
-    return kind(path, **options)
 
 
 def run_in_thread(kind, hosts, path, wanted):

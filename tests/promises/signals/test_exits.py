@@ -5,18 +5,18 @@ from __future__ import annotations
 import gc
 import os
 import random
-import signal
 import sqlite3
 import time
 import timeit
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
-from types import FrameType, TracebackType
+from types import TracebackType
 from typing import Any
 
 import pytest
 
-from tests.promises.signals.unguarded import is_finalizing
+from tests.support.alarms import LARGE, STRIKE_S, Struck, strike_in, strike_no_more
+from tests.support.alarms import _handler as _handler
 from tests.support.faults import Background
 from tests.support.seeds import SEED
 from tests.support.waiting import wait_until
@@ -32,10 +32,6 @@ from zkcoord import (
 )
 from zkcoord._engine import service
 from zkcoord.server import EmbeddedServer
-
-#: Looking through it is one step for Python, and takes longer than `STRIKE_S`.
-LARGE = [0] * 4_000_000
-STRIKE_S = 0.005
 
 STRIKES = int(os.environ.get("ZKCOORD_STRIKES", "10"))
 
@@ -60,10 +56,6 @@ KINDS: dict[str, Callable[[str, Coordinator], AbstractContextManager[Any, Any]]]
 }
 
 
-class Struck(Exception):
-    """What the signal raises, as Ctrl-C does KeyboardInterrupt."""
-
-
 @pytest.fixture(scope="module")
 def coordinator() -> Iterator[Coordinator]:
     with EmbeddedServer() as server, Coordinator(server.hosts) as coordinator:
@@ -73,34 +65,6 @@ def coordinator() -> Iterator[Coordinator]:
 @pytest.fixture
 def is_free(coordinator: Coordinator) -> Callable[[str], bool]:
     return lambda path: not coordinator.client.get_children(path)
-
-
-#: Whether a signal is due. Python may run its handler late if other threads are busy: then it must not raise any more.
-due: list[float] = []
-
-
-def strike_in(seconds: float) -> None:
-    due.append(seconds)
-    signal.setitimer(signal.ITIMER_REAL, seconds)
-
-
-def strike_no_more() -> None:
-    due.clear()
-    signal.setitimer(signal.ITIMER_REAL, 0)
-
-
-@pytest.fixture(autouse=True)
-def _handler() -> Iterator[None]:
-    def strike(signum: int, frame: FrameType | None) -> None:
-        if due and is_finalizing(frame):  # where Python would only report it
-            signal.setitimer(signal.ITIMER_REAL, 0.0001)
-        elif due:
-            due.clear()
-            raise Struck
-
-    before = signal.signal(signal.SIGALRM, strike)
-    yield
-    signal.signal(signal.SIGALRM, before)
 
 
 @pytest.mark.timing

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.recipes.jobs.virtual_hosts import CALLERS, LEASE_S, PATH, RETRYING, Fleet, prepare
+from tests.support.virtual_hosts import CALLERS, LEASE_S, PATH, RETRYING, Fleet, prepare
 from zkcoord._runtime import clock
 from zkcoord.cli.commands.jobs import MISSING, read_jobs
 from zkcoord.cli.common.lease_locks import LeaseLook

@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from tests.recipes.jobs.timer_hosts import HOURLY, Fleet
+from tests.support.timer_hosts import HOURLY, Fleet
 from zkcoord import ConfigError
 from zkcoord._runtime.deadline import Deadline
 from zkcoord.cli.app import run

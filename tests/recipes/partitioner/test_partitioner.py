@@ -9,7 +9,6 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from itertools import pairwise
 from typing import Any
 
 import pytest
@@ -17,10 +16,11 @@ from kazoo.client import KazooClient
 from kazoo.security import make_acl
 
 from tests.recipes.partitioner.member import worker
-from tests.recipes.test_each_request import in_tasks, on_threads
 from tests.support.faults import end_session
 from tests.support.fixtures import MakeCoordinator
 from tests.support.fronts import Tasks
+from tests.support.recipe_helpers import in_tasks, on_threads
+from tests.support.shards import Notes, all_owned
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import (
     AcquireCancelledError,
@@ -36,26 +36,6 @@ from zkcoord.server import EmbeddedServer
 from zkcoord.znodes import Record
 
 pytestmark = pytest.mark.servers("embedded", "real")
-
-
-class Notes:
-    """What members believed: when each term of each shard began, and how long it was believed in."""
-
-    def __init__(self) -> None:
-        self.begun: dict[tuple[int, int], float] = {}
-        self.ended: dict[tuple[int, int], float] = {}
-
-    def __call__(self, what: str, shard: int, token: int, at: float) -> None:
-        (self.begun if what == "begin" else self.ended)[shard, token] = at
-
-    def check(self, foreseen: Callable[[int, int], float] = lambda shard, token: 0.0) -> None:
-        """No shard was believed in by two at a time, and its tokens grew."""
-        shards = {shard for shard, _ in self.begun}
-        for shard in shards:
-            terms = sorted((token, at) for (one, token), at in self.begun.items() if one == shard)
-            for (token, began), (_, later) in pairwise(terms):
-                believed = max(began, self.ended.get((shard, token), 0.0))
-                assert believed <= later + foreseen(shard, token), (shard, token)
 
 
 class Threads:
@@ -86,11 +66,6 @@ def threads():
 
 def shares(members: list[Partitioner]) -> list[int]:
     return sorted(len(member.owned()) for member in members)
-
-
-def all_owned(members: list[Partitioner], shards: int) -> bool:
-    owned = [number for member in members for number in member.owned()]
-    return sorted(owned) == list(range(shards))
 
 
 def test_shards_are_shared_out_anew_when_members_come_and_go(

@@ -6,8 +6,8 @@ from functools import partial
 import sqlalchemy
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from tests.leases.guest import ask, new_user, url_of
 from tests.support.databases import MariaDb, MySql, Postgres
+from tests.support.guest import ask, new_user, url_of
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import SqlLock, SqlSemaphore, close_connections
 from zkcoord.leases.sql.locks import SqlBackend

@@ -1,0 +1,32 @@
+"""Java and Curator, as far as they are installed."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+from tests.support.zookeeper import is_real_required
+
+JAVA = Path("/usr/share/java")
+# Their manifests name what they need; slf4j's silent default is enough.
+CURATOR_JARS = ("curator-recipes.jar", "curator-framework.jar", "curator-client.jar", "zookeeper.jar")
+FLAGS = ("-Xmx128m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Djava.net.preferIPv4Stack=true")
+JAVAC = ("javac", "-J-XX:TieredStopAtLevel=1", "-J-XX:+UseSerialGC", "-proc:none")
+TIMEOUT_S = 90
+
+#: Only a JRE is needed for the real server; the peers come with ``scripts/test``.
+JAVA_PEERS = "javac or no Curator (apt-get install libcurator-recipes-java default-jdk-headless)"
+
+
+def need(what: str, is_there: bool) -> None:
+    if is_there:
+        return
+    if is_real_required():
+        pytest.fail(f"ZKCOORD_REQUIRE_REAL is set, but there is no {what}", pytrace=False)
+    pytest.skip(f"no {what}")
+
+
+def class_path(jars: tuple[str, ...]) -> str:
+    return os.pathsep.join(str(JAVA / jar) for jar in jars)

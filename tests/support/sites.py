@@ -1,0 +1,72 @@
+"""Locks on the store that a value of ``ZKCOORD_HOSTS`` names, and what an operator sees of them."""
+
+import threading
+from contextlib import contextmanager
+
+import pytest
+
+from tests.support.waiting import PATIENCE_S, in_thread, wait_until
+from zkcoord import (
+    AcquireCancelledError,
+    AsyncRedisLock,
+    AsyncSqlLock,
+    AsyncZkLock,
+    RedisLock,
+    RedisSemaphore,
+    SqlLock,
+    SqlSemaphore,
+    ZkLock,
+    ZkSemaphore,
+)
+from zkcoord.cli.common.access import make_server
+from zkcoord.cli.common.looking import looking
+from zkcoord.cli.common.options import Settings
+from zkcoord.leases.store import queue
+
+
+def lock_at(hosts, path, *, permits=None, **options):
+    kinds = {"redis": (RedisLock, RedisSemaphore)}.get(hosts[:5], (SqlLock, SqlSemaphore))
+    lock, semaphore = kinds if "://" in hosts else (ZkLock, ZkSemaphore)
+    return semaphore(path, permits=permits, **options) if permits else lock(path, **options)
+
+
+@contextmanager
+def deadlock(hosts, root, *, permits=None):
+    """Two threads hold one of ``root/a`` and ``root/b`` each, and wait for the other. Gives the tokens."""
+    locks = {name: lock_at(hosts, f"{root}/{name}", permits=permits, label=f"worker {name}") for name in "ab"}
+    both, tokens = threading.Barrier(2), {}
+
+    def work(mine, other):
+        with locks[mine] as grant:
+            tokens[mine] = grant.token
+            both.wait(PATIENCE_S)
+            with pytest.raises(AcquireCancelledError):
+                locks[other].acquire()
+            both.wait(PATIENCE_S)
+
+    workers = [in_thread(work, *names) for names in ("ab", "ba")]
+    try:
+        wait_until(lambda: len(tokens) == 2 and all(len(members(hosts, one)) == 2 for one in locks.values()))
+        yield tokens
+    finally:
+        for lock in locks.values():
+            lock.cancel()
+        for worker in workers:
+            worker.result(PATIENCE_S)
+
+
+def members(hosts, lock):
+    if "://" not in hosts:
+        return lock.queue()
+
+    return queue(make_server(Settings(hosts=hosts)), lock.path, PATIENCE_S)
+
+
+def look_at(hosts, path):
+    with looking(Settings(hosts=hosts, timeout=PATIENCE_S)) as look:
+        return look.members(path)
+
+
+def async_lock_at(hosts, path, **options):
+    kind = AsyncZkLock if "://" not in hosts else AsyncRedisLock if hosts[:5] == "redis" else AsyncSqlLock
+    return kind(path, **options)
