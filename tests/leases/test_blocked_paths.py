@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.faulty_store import EXCLUSIVE_KINDS, memory_lock
 from tests.support.waiting import PATIENCE_S, in_thread
-from zkcoord import AcquireTimeoutError, SqlLock, Status
+from zkcoord import AcquireTimeoutError, ConnectionLostError, SqlLock, Status
 from zkcoord._runtime import clock
 from zkcoord.leases.backend import Busy
 from zkcoord.leases.memory.locks import MemoryBackend
@@ -72,6 +72,18 @@ def test_try_beside_a_waiter_for_a_locked_row_says_busy(virtual, memory, locked_
         virtual.sleep(2.3)  # the path is known to be blocked, and its next statement is waiting
         assert None is in_thread(lock.try_acquire).result(5)
         locked_rows.clear()
+    assert waiter.result(5)
+
+
+@pytest.mark.parametrize("kind", EXCLUSIVE_KINDS)
+def test_try_does_not_call_a_free_lock_busy_because_its_row_is_locked(virtual, memory, locked_rows, kind):
+    lock = memory_lock(kind, "/free", client=memory.url, lease=600)
+    locked_rows.add("/free")
+    waiter = in_thread(lambda: lock.acquire().release())
+    virtual.sleep(2.3)
+    with pytest.raises(ConnectionLostError, match=CAUSE):
+        lock.try_acquire()
+    locked_rows.clear()
     assert waiter.result(5)
 
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 import json
 import math
 from contextlib import suppress
+from functools import partial
 from queue import SimpleQueue
 from typing import Any, cast
 
@@ -288,7 +289,7 @@ class Acquire(Attempt):
             self.mailbox, take, until, latest=latest, priority=priority, path=lease.path
         )
         if isinstance(answer, StillBlockedError):
-            answer = Busy(_RETRY_S, blocked=answer.obstacle)
+            answer = yield from self._held_back(answer, until)
         # The time in the pool's queue counts neither against the lease nor against a try.
         lease.lease_began_at = sent[0] if sent else asked
         if self.is_try and not isinstance(answer, Exception):
@@ -303,6 +304,17 @@ class Acquire(Attempt):
         if self._queue is not None:
             self._tell_local_queue(answer, data, asked)
         return answer
+
+    def _held_back(self, error: StillBlockedError, until: float) -> Steps[Busy | Exception | Stop]:
+        """Return the answer to a request that was not sent. A try says "busy" only if the store shows a holder."""
+        if self.is_try:
+            look = partial(self.renewer.store.holder, name=self.lease.path)  # a read waits for no row
+            found = yield from self.renewer.call(self.mailbox, look, until, latest=math.inf)
+            if isinstance(found, Stop | ConfigError):
+                return found
+            if not found or isinstance(found, Exception):
+                return error
+        return Busy(_RETRY_S, blocked=error.obstacle)
 
     def _raise_if_final(self, answer: object) -> None:
         """Raise if another request makes no sense after this answer."""
