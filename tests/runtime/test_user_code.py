@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 
@@ -300,6 +301,24 @@ def test_a_direct_call_closes_no_connection_that_another_task_uses(zk_fake_store
         return await sync_to_async(lambda: (end(), connection.execute_wrappers, connection.close()))()
 
     assert ([(5 if use == "query" else 4,)], [], None) == run(main)
+
+
+def test_direct_calls_leave_no_finalizers_behind(zk_fake_store):
+    def finalizers_after_a_call(path):
+        asyncio.run(job(Orm().call, None, path)())
+        watched = filter(None, (one.peek() for one in list(weakref.finalize._registry)))
+        return sum(target is user_code._CallersThread for target, *_ in watched)
+
+    assert finalizers_after_a_call("/first") == finalizers_after_a_call("/second")
+
+
+def test_a_direct_call_warns_if_django_has_no_list_of_wrappers(zk_fake_store, monkeypatch, caplog):
+    monkeypatch.setattr(private_names, "_warned", set())
+    connection.ensure_connection()
+    monkeypatch.delattr(connection, "execute_wrappers")
+    async_to_sync(job(thread_of_the_orm, None, "/job"))()
+    monkeypatch.undo()
+    wait_until(lambda: "execute_wrappers" in caplog.text)
 
 
 def test_a_cancellation_does_not_wait_for_a_query(zk_fake_store):

@@ -293,7 +293,8 @@ class _CallersThread:
         # Connections that a concurrent call has opened are not the caller's.
         self._surrounding: user_call = next((other._surrounding for other in calls), call)
         calls.add(self)
-        import_module("django.db.backends.signals").connection_created.connect(self._on_connect)
+        # For a weak receiver, Django would add a finalizer with each call.
+        import_module("django.db.backends.signals").connection_created.connect(self._on_connect, weak=False)
         for connection in _open_connections():
             self._watch(connection)
 
@@ -311,10 +312,12 @@ class _CallersThread:
 
     @classmethod
     def _watch(cls, connection: Any) -> None:
-        if cls._on_query not in connection.execute_wrappers:
-            connection.execute_wrappers.insert(
-                0, cls._on_query
-            )  # `execute_wrapper` blocks remove the last one
+        # The documented `execute_wrapper` removes the last wrapper at its end, which might be the program's.
+        wrappers = getattr(connection, "execute_wrappers", None)
+        if not isinstance(wrappers, list):
+            warn_missing("django", "execute_wrappers", "leave a connection open that another task uses")
+        elif cls._on_query not in wrappers:
+            wrappers.insert(0, cls._on_query)
             vars(cls._local).setdefault("watched", []).append(connection)
 
     @classmethod
