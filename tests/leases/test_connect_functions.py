@@ -27,16 +27,16 @@ VALUES = {
 }
 
 
-def connector(file, value):
+def connectors(file, value):
     if value is not None:
         unused = value
-    return lambda: sqlite3.connect(file or unused, check_same_thread=False)
+    return [lambda: sqlite3.connect(file or unused, check_same_thread=False) for _ in range(2)]
 
 
 @pytest.mark.parametrize("make", VALUES.values(), ids=VALUES)
 def test_variable_that_cannot_be_read(tmp_path, make):
     value = make()
-    first, second = (connector(tmp_path / "shop.db", value) for _ in range(2))
+    first, second = connectors(tmp_path / "shop.db", value)
     with (
         SqlLock("/a", client=first, timeout=PATIENCE_S) as grant,
         SqlLock("/a", client=second, timeout=0) as again,
@@ -54,3 +54,14 @@ def test_cyclic_settings_that_a_loop_changes_lead_to_each_database(tmp_path):
         locks.append(SqlLock("/a", client=lambda: sqlite3.connect(settings["file"]), timeout=PATIENCE_S))
         assert locks[-1].acquire().release()
         assert settings["file"].exists()
+
+
+def test_variables_that_are_set_later_lead_to_each_database(tmp_path):
+    def lock_of(name):
+        lock = SqlLock("/a", client=lambda: sqlite3.connect(file), timeout=PATIENCE_S)
+        file = tmp_path / name
+        return lock
+
+    for name, lock in {name: lock_of(name) for name in "ab"}.items():
+        assert lock.acquire().release()
+        assert (tmp_path / name).exists()

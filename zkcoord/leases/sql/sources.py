@@ -51,8 +51,8 @@ def uses_of(function: Any) -> list[Any]:
 def _value_of(cell: CellType) -> object:
     try:
         return cell.cell_contents
-    except ValueError:  # the variable is not set
-        return None
+    except ValueError:  # The variable is not set. Later, it may name any database.
+        return cell
 
 
 def check_function(function: Any) -> None:
