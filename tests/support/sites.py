@@ -59,7 +59,8 @@ def members(hosts, lock):
     if "://" not in hosts:
         return lock.queue()
 
-    return queue(make_server(Settings(hosts=hosts)), lock.path, PATIENCE_S)
+    listed = queue(make_server(Settings(hosts=hosts)), lock.path, PATIENCE_S)
+    return tuple(member for member in listed if member.raw)  # SQL writes the description afterwards
 
 
 def look_at(hosts, path):
