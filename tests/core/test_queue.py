@@ -2,8 +2,8 @@
 
 import pytest
 
-from zkcoord._core.names import EXCLUSIVE, Rule
-from zkcoord._core.queue import Conflict, Gone, Granted, Wait, decide, find_conflicts, is_busy
+from zkcoord._core.names import EXCLUSIVE, READ, WRITE, Rule, permits
+from zkcoord._core.queue import Conflict, Gone, Granted, Wait, decide, decide_permits, find_conflicts, is_busy
 
 CURATOR = EXCLUSIVE["curator"]
 LATCH = EXCLUSIVE["curator-latch"]
@@ -184,3 +184,21 @@ def test_long_queues_of_our_own_kind_are_decided_as_short_ones_of_many_kinds():
         [*alike, "x-lock-٠٠٠٠٠٠٠٠٠٠"],
     ):
         assert decide(odd, lock(4), CURATOR) == decide([*odd, "note"], lock(4), CURATOR)
+
+
+@pytest.mark.parametrize("rule", [EXCLUSIVE["curator"], READ["curator"], WRITE["kazoo"], permits(1, 4)])
+def test_waiters_that_share_a_list_do_not_each_read_all_names(rule):
+    class Name(str):
+        reads = 0
+
+        def __getitem__(self, part):
+            Name.reads += 1
+            return super().__getitem__(part)
+
+    markers = sorted(rule.peers)
+    children = tuple(Name(f"x{markers[number % len(markers)]}{number:010}") for number in range(400))
+
+    for me in children:
+        decide_permits(children, me, rule, 4) if rule.weight else decide(children, me, rule)
+
+    assert Name.reads < 40 * len(children)

@@ -9,14 +9,17 @@ different order than this module, or if a child belongs to another library, both
 are reported as a conflict.
 """
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
-from itertools import accumulate
+from itertools import accumulate, islice, takewhile
+from operator import itemgetter
 
 from zkcoord._core.messages import BadLimit, Exhausted, Message, Node, Outcome
 from zkcoord._core.names import DIGITS, MAX_SEQUENCE, SEQUENCE_HEADROOM, Rule, parse
+
+_number = itemgetter(slice(-DIGITS, None))
 
 
 class Granted(Message):
@@ -141,57 +144,44 @@ def decide(children: Iterable[str], me: str, rule: Rule) -> Decision:
     names = tuple(children)
     if names == (me,):
         return Granted()
-    found = _order(names, rule.marker) if rule.marker in rule.blockers else None
-    if found is not None and me in found[1]:
-        order, places = found
-        place = places[me]
-        return Wait(order[place - 1], order[0], place) if place else Granted()
-    mine = me[-DIGITS:]
-    nearest = head = ""
-    nearest_key, head_key = "", "~"
-    position = 0
-    present = False
-    conflicts: list[str] = []
-    for name in names:
-        if name == me:
-            present = True
-            continue
-        marker = _marker(name, rule)
-        if marker is None:
-            if _is_conflict(name, mine, rule):
-                conflicts.append(name)
-            continue
-        key = name[-DIGITS:]
-        # Equal numbers mean that the server's counter has stopped. Waiting is safe then, a grant is not.
-        if key <= mine and marker in rule.blockers:
-            position += 1
-            if key >= nearest_key:
-                nearest, nearest_key = name, key
-            if key < head_key:
-                head, head_key = name, key
+    blockers, strangers = _sort_blockers(names, rule.peers, rule.blockers)
+    conflicts = [name for name in strangers if name != me and _is_conflict(name, _number(me), rule)]
     if conflicts:
         return Conflict(tuple(sorted(conflicts)))
-    if not present:
+    if me not in names:
         return Gone()
-    return Wait(nearest, head, position) if position else Granted()
+    ahead = _ahead_of(me, blockers)
+    return Wait(ahead[-1], ahead[0], len(ahead)) if ahead else Granted()
 
 
 @lru_cache(maxsize=4)
-def _order(names: tuple[str, ...], marker: str) -> tuple[list[str], dict[str, int]] | None:
+def _sort_blockers(
+    names: tuple[str, ...], peers: frozenset[str], blockers: frozenset[str]
+) -> tuple[list[str], list[str]]:
     """
-    Return the members in order and the position of each, or None if they are not all of one kind.
+    Return the blockers, oldest first, and the children that are no members of this kind of queue.
 
-    Thousands of waiters may decide by the same list. This sorts it only once.
+    Thousands of waiters may decide by the same list. This reads it only once.
     """
-    start = -DIGITS - len(marker)
-    if {name[start:-DIGITS] for name in names} != {marker}:
-        return None
-    by_number = {name[-DIGITS:]: name for name in names}
-    digits = "".join(by_number)
-    if not (digits.isdigit() and digits.isascii()) or len(digits) != DIGITS * len(names):
-        return None
-    order = [by_number[number] for number in sorted(by_number)]
-    return order, dict(zip(order, range(len(order)), strict=True))
+    known, blocking = tuple(peers), tuple(blockers)
+    queue, strangers = [], []
+    for name in names:
+        start, number = name[:-DIGITS], name[-DIGITS:]
+        if not (number.isdigit() and number.isascii() and start.endswith(known)):
+            strangers.append(name)
+        elif start.endswith(blocking):
+            queue.append(name)
+    return sorted(queue, key=_number), strangers
+
+
+def _ahead_of(me: str, queue: list[str]) -> list[str]:
+    """Return the members of a sorted queue that are ahead of `me`, oldest first."""
+    mine = _number(me)
+    lower, higher = bisect_left(queue, mine, key=_number), bisect_right(queue, mine, key=_number)
+    ahead = queue[:lower]
+    # Equal numbers mean that the server's counter has stopped. Waiting is safe then, a grant is not.
+    ahead += [name for name in queue[lower:higher] if name != me]
+    return ahead
 
 
 def decide_permits(children: Iterable[str], me: str, rule: Rule, limit: int) -> Decision:
@@ -201,37 +191,40 @@ def decide_permits(children: Iterable[str], me: str, rule: Rule, limit: int) -> 
     If not, it names the nearest members ahead that together leave too little room. It cannot be granted while all of
     them exist. The limit must be at least the rule's weight.
     """
-    mine = me[-DIGITS:]
-    ahead: list[tuple[str, int, str]] = []
-    present = False
-    conflicts: list[str] = []
-    for name in children:
-        parsed = parse(name)
-        if name == me:
-            present = True
-        elif parsed is None:
-            continue
-        elif parsed.marker != rule.marker or parsed.sequence < 0:
-            conflicts.append(name)
-        elif name[-DIGITS:] <= mine:
-            ahead.append((name[-DIGITS:], parsed.weight, name))
+    queue, weights, conflicts = _sort_permits(tuple(children), rule.marker)
     if conflicts:
-        return Conflict(tuple(sorted(conflicts)))
-    if not present:
+        return Conflict(conflicts)
+    if me not in weights:
         return Gone()
+
+    def fitting(members: Iterable[str], permits: int) -> int:
+        totals = accumulate(weights[name] for name in members)
+        return len(list(takewhile(lambda total: total <= permits, totals)))
+
+    ahead = _ahead_of(me, queue)
     room = limit - rule.weight
-    if sum(weight for _, weight, _ in ahead) <= room:
+    harmless = fitting(ahead, room)
+    if harmless == len(ahead):
         return Granted()
-    ahead.sort(reverse=True)
-    enough = count = 0
-    while enough <= room:
-        enough += ahead[count][1]
-        count += 1
-    nearest, *others = (name for _, _, name in ahead[:count])
-    taken = list(accumulate(weight for _, weight, _ in reversed(ahead)))
-    oldest = tuple(name for _, _, name in ahead[::-1][: bisect_right(taken, room) + 1])
-    waiters = len(taken) - bisect_right(taken, limit)
+    nearest, *others = islice(reversed(ahead), fitting(reversed(ahead), room) + 1)
+    oldest = tuple(ahead[: harmless + 1])
+    waiters = len(ahead) - fitting(ahead, limit)
     return Wait(nearest, oldest[0], len(ahead), tuple(others), waiters, oldest)
+
+
+@lru_cache(maxsize=4)
+def _sort_permits(names: tuple[str, ...], marker: str) -> tuple[list[str], dict[str, int], tuple[str, ...]]:
+    """Return a semaphore's members, oldest first, their weights, and the conflicts. Cached like `_sort_blockers`."""
+    weights, conflicts = {}, []
+    for name in names:
+        parsed = parse(name)
+        if parsed is None:
+            continue
+        if parsed.marker != marker or parsed.sequence < 0:
+            conflicts.append(name)
+        else:
+            weights[name] = parsed.weight
+    return sorted(weights, key=_number), weights, tuple(sorted(conflicts))
 
 
 def free_permits(children: Iterable[str], limit: int) -> int:
