@@ -58,6 +58,16 @@ def test_behind_a_silent_waiter_all_members_in_the_way_are_watched():
     assert [m.Watch(0, name(18)), m.Watch(0, name(17))] == it.handle(listed(5, is_watched=True))
 
 
+@pytest.mark.parametrize(
+    ("ahead", "is_deleted", "is_watched"), [(19, True, True), (20, True, False), (20, False, True)]
+)
+def test_far_from_the_front_only_a_grant_ahead_is_worth_a_watch(ahead, is_deleted, is_watched):
+    it, _ = waiter(ahead)
+
+    assert [m.Look(PREFIX, is_watched)] == it.handle(m.Fired(0, name(19), is_deleted))
+    assert (not is_watched) == (m.Look(PREFIX, True) in it.handle(listed(3, is_watched=is_watched)))
+
+
 def test_after_a_shrink_no_holder_is_expected_to_tell():
     it, _ = waiter(5, limit=5)
 

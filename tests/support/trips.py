@@ -14,7 +14,8 @@ from dataclasses import dataclass, field
 from tests.support.proxy import LENGTH, XID_OPCODE, FaultProxy, Op, _Link, _Pipe
 from zkcoord._engine import wire
 
-READS = {Op.EXISTS, Op.GET_DATA, Op.GET_CHILDREN, Op.GET_CHILDREN2}
+LISTINGS = {Op.GET_CHILDREN, Op.GET_CHILDREN2}
+READS = {Op.EXISTS, Op.GET_DATA, *LISTINGS}
 WRITES = {Op.CREATE, Op.CREATE2, Op.CREATE_CONTAINER, Op.DELETE, Op.SET_DATA, Op.MULTI}
 
 
@@ -69,3 +70,30 @@ def _is_heartbeat(opcode: int, body: bytes) -> bool:
     if opcode == Op.MULTI:  # a lone check has 13 bytes on each side of its path
         return body == wire.check(body[13:-13].decode(errors="replace"))
     return opcode == Op.PING or (opcode == Op.SYNC and body == wire.text("/"))
+
+
+class ListingProxy(FaultProxy):
+    """
+    Counts what is large in a long queue.
+
+    Attributes:
+        most_unanswered: the most listings that were on their way at one time.
+        reply_bytes: the size of all that the server has sent.
+    """
+
+    most_unanswered = reply_bytes = 0
+
+    @property
+    def listings(self) -> int:
+        return sum(self.requests[one] for one in LISTINGS)
+
+    def _may_pass_request(self, link: _Link, pipe: _Pipe) -> bool:
+        passes = super()._may_pass_request(link, pipe)
+        unanswered = sum(self._requests[one] - self._answers[one] for one in LISTINGS)
+        self.most_unanswered = max(self.most_unanswered, unanswered)
+        return passes
+
+    def _may_pass_reply(self, link: _Link, pipe: _Pipe) -> bool:
+        passes = super()._may_pass_reply(link, pipe)
+        self.reply_bytes += len(pipe.frames[0][1]) if passes else 0
+        return passes

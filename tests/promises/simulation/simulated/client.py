@@ -23,7 +23,18 @@ from tests.promises.simulation.simulated.leader import Quorum
 from tests.promises.simulation.simulated.virtual import Worker
 from zkcoord._core.silence import Silence
 from zkcoord._core.status import LossReason
-from zkcoord._engine import acquire, ahead, connection, lookout, places, reader, service, session, wire
+from zkcoord._engine import (
+    acquire,
+    ahead,
+    connection,
+    lookout,
+    places,
+    reader,
+    service,
+    session,
+    turnstile,
+    wire,
+)
 from zkcoord._engine.reader import Reader
 from zkcoord._kazoo.servers import Address, Servers
 from zkcoord._lock import hold as holds
@@ -347,7 +358,18 @@ def _nothing() -> None:
 def virtual_time() -> Iterator[None]:
     """Have the engine ask the process that runs what time it is, and for names; and look around less often."""
     with pytest.MonkeyPatch.context() as patch:
-        for module in (acquire, ahead, connection, holds, lookout, places, reader, service, session):
+        for module in (
+            acquire,
+            ahead,
+            connection,
+            holds,
+            lookout,
+            places,
+            reader,
+            service,
+            session,
+            turnstile,
+        ):
             patch.setattr(module, "now", _now)
         patch.setattr(session, "_sessions", {})  # not those of earlier schedules
         patch.setattr(identity, "new_uuid", _new_uuid)
