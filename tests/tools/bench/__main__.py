@@ -13,7 +13,7 @@ from typing import Any
 
 import click
 
-from tests.tools.bench import bursts, databases, listings, loops, permits, stores, timers, usage
+from tests.tools.bench import bursts, databases, giving_up, listings, loops, permits, stores, timers, usage
 from tests.tools.bench import cases as general
 from tests.tools.bench.cases import QUICK, Case, Size
 from tests.tools.bench.processes import Lab
@@ -21,7 +21,7 @@ from tests.tools.bench.report import draw, table
 from tests.tools.bench.revisions import cases_against
 
 CASES = general.CASES | stores.CASES | permits.CASES | timers.CASES | usage.CASES | listings.CASES
-CASES |= bursts.CASES | loops.CASES | databases.CASES
+CASES |= bursts.CASES | loops.CASES | databases.CASES | giving_up.CASES
 
 
 def _version(package: str) -> str:
@@ -59,7 +59,7 @@ def measure(cases: dict[str, Case], size: Size, only: tuple[str, ...] = ()) -> d
     "--case", "names", multiple=True, type=click.Choice(list(CASES)), help="Only this one; repeatable."
 )
 @click.option("--subject", "only", multiple=True, help="Only this one; repeatable.")
-@click.option("--against", metavar="REVISION", help="Only a free lock, in turns with this git revision.")
+@click.option("--against", metavar="REVISION", help="A free lock and hand-overs, beside this git revision.")
 @click.option("--quick", is_flag=True, help="A moment of everything, to see that it works.")
 @click.option(
     "--rounds", type=int, default=Size.rounds, show_default=True, help="Turns that the subjects take."

@@ -153,24 +153,27 @@ def contended(count: int) -> Callable[[Lab, tuple[str, ...], Size], Figures]:
     """So many processes want one lock all the time."""
 
     def run(lab: Lab, subjects: tuple[str, ...], size: Size) -> Figures:
-        names = ("grants/s", "hand-overs/s", "hand-over us", "client CPU us")
-        rates: dict[str, dict[str, list[float]]] = {
-            subject: {name: [] for name in names} for subject in subjects
-        }
         with ExitStack() as stack:
             workers = {subject: stack.enter_context(lab.workers(subject, count)) for subject in subjects}
-            for turn in range(size.contended_rounds + 1):
-                for subject, group in workers.items():
-                    for worker in group:
-                        worker.send("contend", size.contended_s if turn else size.contended_s / 2)
-                    holds = [(*hold, who) for who, worker in enumerate(group) for hold in worker.answer()]
-                    if turn:  # the first one warms up
-                        _add(rates[subject], sorted(holds), size.contended_s)
-                        cpu_s = sum(worker.cpu_s for worker in group)
-                        rates[subject]["client CPU us"].append(1e6 * cpu_s / max(1, len(holds)))
-        return _summed_up(rates)
+            return contend_in_turns(workers, size)
 
     return run
+
+
+def contend_in_turns(workers: dict[str, list[Worker]], size: Size) -> Figures:
+    """Have each subject's workers contend for their lock, round by round."""
+    names = ("grants/s", "hand-overs/s", "hand-over us", "client CPU us")
+    rates: dict[str, dict[str, list[float]]] = {subject: {name: [] for name in names} for subject in workers}
+    for turn in range(size.contended_rounds + 1):
+        for subject, group in workers.items():
+            for worker in group:
+                worker.send("contend", size.contended_s if turn else size.contended_s / 2)
+            holds = [(*hold, who) for who, worker in enumerate(group) for hold in worker.answer()]
+            if turn:  # the first one warms up
+                _add(rates[subject], sorted(holds), size.contended_s)
+                cpu_s = sum(worker.cpu_s for worker in group)
+                rates[subject]["client CPU us"].append(1e6 * cpu_s / max(1, len(holds)))
+    return _summed_up(rates)
 
 
 def _add(rate: dict[str, list[float]], holds: list[tuple[int, int, int]], seconds: float) -> None:

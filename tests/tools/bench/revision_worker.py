@@ -1,8 +1,8 @@
 """
 A worker on the zkcoord of another folder: ``python revision_worker.py FOLDER WAY HOSTS PATH``.
 
-It answers ``cycle N`` as `tests.tools.bench.worker` does, and uses only what every release has; on Redis
-and PostgreSQL, every release from the second on.
+It answers ``cycle N`` and ``contend S`` as `tests.tools.bench.worker` does, and uses only what every release has;
+on Redis and PostgreSQL, every release from the second on.
 """
 
 import asyncio
@@ -44,12 +44,22 @@ def main(folder: str, way: str, hosts: str, path: str) -> None:
             took.append(time.perf_counter() - began)
         return took
 
+    def contend(seconds: float) -> list[list[int]]:
+        lock, holds, end = kind(path, client=client), [], time.monotonic() + seconds
+        while time.monotonic() < end:
+            with lock:
+                holds.append([time.monotonic_ns(), time.monotonic_ns()])
+        return holds
+
     print(json.dumps(["ready", 0.0]), flush=True)
     with asyncio.Runner() as runner:
         for line in sys.stdin:
-            count, before_s = int(line.removeprefix("cycle")), time.process_time()
-            took = runner.run(in_task(count)) if way == "asyncio" else in_thread(count)
-            print(json.dumps([took, time.process_time() - before_s]), flush=True)
+            (command, amount), before_s = line.split(), time.process_time()
+            if command == "contend":
+                answer = contend(float(amount))
+            else:
+                answer = runner.run(in_task(int(amount))) if way == "asyncio" else in_thread(int(amount))
+            print(json.dumps([answer, time.process_time() - before_s]), flush=True)
 
 
 if __name__ == "__main__":
