@@ -1,6 +1,7 @@
 """What a crowd that gives up asks of the server. The benchmark's case ``giving-up`` has the times."""
 
 import asyncio
+import gc
 import time
 from functools import partial
 
@@ -15,6 +16,8 @@ from tests.support.waiting import PATIENCE_S
 from tests.support.zookeeper import first_address
 from zkcoord import AcquireTimeoutError, AsyncZkLock, AsyncZkReadWriteLock, AsyncZkSemaphore
 from zkcoord._engine.connection import Connection
+from zkcoord._engine.lookout import Lookout
+from zkcoord._engine.tables import Tables
 from zkcoord._engine.turnstile import LONG_QUEUE, MOST_JOINING, MOST_THREADS
 from zkcoord._runtime.clock import now
 
@@ -128,3 +131,17 @@ def test_a_server_that_works_through_a_backlog_is_not_silent(heard_s, is_silent)
     session.is_up, session.heard_at = True, now() - heard_s
 
     assert is_silent == (session.silent_s(100) is not None)
+
+
+def test_waiters_may_leave_while_the_lookout_reads_their_table():
+    """On Python 3.11, a garbage collection lets other threads run in the middle of ``list(table.items())``."""
+    tables = Tables()
+    tables.relying = {number: ("/s", str(number), 4) for number in range(10_000)}
+    lookout = Lookout(None, tables, None)
+    gc.callbacks.append(leave := lambda *_: tables.relying.popitem())
+    try:
+        lookout._surveyed("/s", 4, 0, 0, bytes(4), 0)
+    finally:
+        gc.callbacks.remove(leave)
+
+    assert "/s" in lookout._listed

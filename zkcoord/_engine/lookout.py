@@ -71,7 +71,7 @@ class Lookout:
     def _surveyed(self, directory: str, limit: int, deleted: int, code: int, data: bytes, at: int) -> None:
         if code:
             return
-        relying = list(self._tables.relying.items())
+        relying = self._tables.relying.copy().items()
         waiters = {name: acquire for acquire, (path, name, _) in relying if path == directory}
         granted, needed = relay.survey(wire.children(data, at), waiters, limit)
         self._listed[directory] = _Listed(limit, deleted, needed)
