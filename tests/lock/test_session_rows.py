@@ -2,6 +2,7 @@
 
 import cProfile
 import pickle
+from dataclasses import dataclass
 from itertools import count
 
 import pytest
@@ -45,10 +46,18 @@ class Shelf(Base):
     boxes: Mapped[list["Box"]] = relationship(cascade="all, delete-orphan")
 
 
+@dataclass
+class Size:
+    width: int | None
+    height: int | None
+
+
 class Box(Base):
     __tablename__ = "box"
     id: Mapped[int] = mapped_column(primary_key=True)
     shelf_id: Mapped[int | None] = mapped_column(ForeignKey("shelf.id"))
+    label: Mapped[str | None]
+    size: Mapped[Size] = orm.composite(mapped_column("width"), mapped_column("height"))
     version: Mapped[int] = mapped_column()
     __mapper_args__ = {"version_id_col": version}  # noqa: RUF012
 
@@ -193,6 +202,8 @@ BETWEEN = {
     "a savepoint": lambda session, *_: session.begin_nested().rollback(),
     "another row": lambda session, *_: (setattr(session.get(Order, 2), "total", 1), session.flush()),
     "a bulk update": lambda session, *_: session.execute(update(Order).filter_by(id=2).values(total=1)),
+    "a bulk update of it": lambda session, *_: session.execute(update(Order).values(tags=[1])),
+    "a mutable value": lambda session, lock, order: setattr(order, "notes", {}),
 }
 
 
@@ -217,6 +228,16 @@ def test_deleting_an_unread_row_checks_its_version(session, lock):
         session.commit()
 
 
+def test_a_composite_does_not_end_the_version_check(session, lock):
+    session.add(box := Box())
+    session.flush()
+    session.execute(text("UPDATE box SET version = 2"))
+    lock()
+    box.label = "tea"
+    with pytest.raises(StaleDataError):
+        session.commit()
+
+
 def change_and_take_back(session, order):
     savepoint = session.begin_nested()
     order.total += 1
@@ -227,6 +248,9 @@ READS = {
     "its key": lambda session, order: order.id,
     "a collection": lambda session, order: order.lines,
     "get": lambda session, order: session.get(Order, 1),
+    "one column": lambda session, order: session.refresh(order, ["total"]),
+    "a deferred column": lambda session, order: order.notes,
+    "then an own expire": lambda session, order: (order.total, session.expire(order)),
     "a savepoint": change_and_take_back,
     "the commit": lambda session, order: session.commit(),
 }

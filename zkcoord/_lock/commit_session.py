@@ -147,9 +147,7 @@ def _keep(grant: Grant, session: Any, kept: _Kept, named: list[Any] | None) -> N
         if kept.rows.expire_all(session):
             _report(type(session), "commit.expired_collections", grant, _EXPIRED)
         if kept.rows.versions and not kept.checks_versions:
-            # Each flush creates a transaction. Not `before_flush`: it takes no listener while a caller runs in it.
-            sys.modules["sqlalchemy"].event.listen(session, "after_transaction_create", _check_versions)
-            sys.modules["sqlalchemy"].event.listen(session, "after_rollback", _forget_read_versions)
+            _listen_for_versions(session)
             kept.checks_versions = True
 
 
@@ -170,12 +168,23 @@ def _default_bind(session: Any) -> Any:
         return None
 
 
+def _listen_for_versions(session: Any) -> None:
+    event, all_mappers = sys.modules["sqlalchemy"].event, sys.modules["sqlalchemy.orm"].Mapper
+    # Each flush creates a transaction. Not `before_flush`: it takes no listener while a caller runs in it.
+    event.listen(session, "after_transaction_create", _check_versions)
+    # Sessions lack this event. Not on the class: another thread may be running its listeners, as for `Mutable`.
+    if not event.contains(all_mappers, "refresh", _note_load):
+        event.listen(all_mappers, "refresh", _note_load, raw=True)
+
+
 def _check_versions(session: Any, *_: object) -> None:
     session.info[_KEPT].rows.versions.before_flush(session)
 
 
-def _forget_read_versions(session: Any) -> None:
-    session.info[_KEPT].rows.versions.forget_read()
+def _note_load(state: Any, query: object, _names: object) -> None:
+    """End the version check of a row that is read again, even in part. A bulk update comes without a query."""
+    if query is not None and state.session is not None and (kept := state.session.info.get(_KEPT)):
+        kept.rows.versions.forget(state)
 
 
 def _load_unread(session: Any, rows: Rows) -> None:

@@ -20,6 +20,15 @@ def version_name(mapper: Any) -> str | None:
     return str(mapper.get_property_by_column(mapper.version_id_col).key)
 
 
+def _has_changed_row(instance: object) -> bool:
+    # Not `Session.is_modified`: for a class with a composite, it loads the row.
+    state = sys.modules["sqlalchemy"].inspect(instance)
+    references = (one for one in state.mapper.relationships if not one.uselist)
+    return any(
+        state.attrs[one.key].history.has_changes() for one in (*state.mapper.column_attrs, *references)
+    )
+
+
 class SeenVersions:
     """The versions that the program had seen when the locks of one transaction expired them."""
 
@@ -42,17 +51,10 @@ class SeenVersions:
     def forget(self, state: Any) -> None:
         self._seen.get(state.mapper, {}).pop(state, None)
 
-    def forget_read(self) -> None:
-        """Call this before a rollback to a savepoint, after which a row that was read again would look unread."""
-        for mapper, versions in self._seen.items():
-            name = version_name(mapper)
-            self._seen[mapper] = {state: seen for state, seen in versions.items() if name not in state.dict}
-
     def before_flush(self, session: Any) -> None:
         if not self._seen:
             return
-        changed = [one for one in session.dirty if session.is_modified(one, include_collections=False)]
-        for instance in (*changed, *session.deleted):
+        for instance in (*filter(_has_changed_row, session.dirty), *session.deleted):
             state = sys.modules["sqlalchemy"].inspect(instance)
             versions, name = self._seen.get(state.mapper, {}), version_name(state.mapper)
             if state in versions and name not in state.dict:
