@@ -231,6 +231,13 @@ def scheduler(path):
     recipe = recipes.Scheduler(recipes.once(path, slot="1s", client=client)(work))
     return recipe, recipe.run
 
+def scheduler_block(path):
+    recipe, _ = scheduler(path)
+    def run():
+        with recipe:
+            is_handled.wait()
+    return recipe, run
+
 def leader(path):
     recipe = recipes.LeaderElection(path, client=client)
     return recipe, lambda: recipe.run(work)
@@ -268,9 +275,9 @@ def joining_partitioner(path):
 
 signal.signal(signal.SIGTERM, lambda *_: seen.append(recipe.stop(None)))
 on_zookeeper = [partitioner, joining_partitioner] if os.environ["STORE"] == "zookeeper" else []
-for make in scheduler, leader, observed_standby, *on_zookeeper:
+for make in scheduler, scheduler_block, leader, observed_standby, *on_zookeeper:
     places = {"hub": gevent.get_hub().loop.run_callback, "own": threads.spawn}
-    if make is scheduler:
+    if make in (scheduler, scheduler_block):
         places["greenlet"] = gevent.spawn
     for place, send in places.items():
         seen, is_handled = [], threading.Event()

@@ -176,7 +176,7 @@ class Scheduler:
         self._timer: Timer | None = None
         self._pid = 0  # of the process in which it runs; a forked child has none of its threads
         self._stopped = OneShotEvent()
-        self._awaited: Timer | None = None  # the timer whose work `run` waits for
+        self._awaited: Timer | None = None  # the timer whose work `__exit__` waits for
 
     def start(self) -> None:
         """Start it in the background. Does not wait for the store. Raises `ConfigError` if it is running."""
@@ -192,7 +192,6 @@ class Scheduler:
             self._stopped = OneShotEvent()
             return
         with self:
-            self._awaited = self._timer
             self._stopped.wait_until(None)
 
     def stop(self, timeout: float | timedelta | None = None) -> bool:
@@ -217,6 +216,7 @@ class Scheduler:
 
     def __enter__(self) -> Self:
         self.start()
+        self._awaited = self._timer
         return self
 
     def __exit__(self, *_: object) -> None:
