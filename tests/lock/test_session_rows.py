@@ -218,6 +218,52 @@ def test_an_unread_row_is_checked_against_the_version_from_before(session, lock,
         session.commit()
 
 
+FLUSHES = {
+    "none": lambda *_: None,
+    "a flush": lambda session, order: session.flush(),
+    "a query": lambda session, order: session.scalars(select(Line)).all(),
+    "a savepoint": lambda session, order: session.begin_nested().rollback(),
+    "two": lambda session, order: (session.flush(), setattr(order, "notes", {}), session.flush()),
+}
+
+
+@pytest.mark.parametrize("flush", FLUSHES.values(), ids=FLUSHES)
+@pytest.mark.parametrize("is_read", [True, False])
+def test_a_written_row_may_be_read_until_the_commit(session, lock, colleague, flush, is_read):
+    order = session.get(Order, 1)
+    colleague()
+    lock()
+    order.tags = ["paid"]
+    flush(session, order)
+    if is_read:
+        order.total += 1
+        assert (["paid"], 101) == (order.tags, stored(session))
+    else:
+        with pytest.raises(StaleDataError):
+            session.commit()
+        session.rollback()
+        assert [] == stored(session, Order.tags)
+
+
+def test_a_write_that_a_savepoint_took_back_is_no_conflict(session, lock, colleague):
+    order = session.get(Order, 1)
+    colleague()
+    lock()
+    savepoint = session.begin_nested()
+    order.total = 1
+    session.flush()
+    savepoint.rollback()
+    assert 100 == stored(session)
+
+
+def test_an_sql_expression_is_no_conflict(session, lock, colleague):
+    order = session.get(Order, 1)
+    colleague()
+    lock()
+    order.total = Order.total + 1
+    assert 101 == stored(session)
+
+
 def test_deleting_an_unread_row_checks_its_version(session, lock):
     session.add(box := Box())
     session.flush()

@@ -172,6 +172,9 @@ def _listen_for_versions(session: Any) -> None:
     event, all_mappers = sys.modules["sqlalchemy"].event, sys.modules["sqlalchemy.orm"].Mapper
     # Each flush creates a transaction. Not `before_flush`: it takes no listener while a caller runs in it.
     event.listen(session, "after_transaction_create", _check_versions)
+    event.listen(
+        session, "after_rollback", lambda session: session.info[_KEPT].rows.versions.after_rollback()
+    )
     # Sessions lack this event. Not on the class: another thread may be running its listeners, as for `Mutable`.
     if not event.contains(all_mappers, "refresh", _note_load):
         event.listen(all_mappers, "refresh", _note_load, raw=True)
@@ -205,6 +208,8 @@ def _codes(error: Any) -> tuple[object, ...]:
 def _check_before_commit(session: Any) -> None:
     kept: _Kept = session.info[_KEPT]
     if kept.grants:
+        if not session.in_nested_transaction():
+            kept.rows.versions.before_commit(session)
         session.flush()  # may take long, so check the grants after it
         if not session.in_nested_transaction():
             _load_unread(session, kept.rows)
@@ -251,9 +256,10 @@ def _report(source: object, event: str, grant: Grant, problem: str) -> None:
 
 
 def _release_after_end(session: Any, transaction: Any) -> None:
-    if transaction.parent is not None:
-        return  # a savepoint, or a part of a flush
     kept: _Kept = session.info[_KEPT]
+    if transaction.parent is not None:  # a savepoint, or a part of a flush
+        kept.rows.versions.after_flush(session)
+        return
     rows, kept.rows = kept.rows, Rows()
     kept.holds.clear()
     while kept.grants:

@@ -1,8 +1,11 @@
 """
 Keeps SQLAlchemy's version counters working for objects that a lock has expired. SQLAlchemy is never imported here.
 
-A flush would load an expired version, and so always find it current. A row that the program has not read again gets
-its former version back instead.
+A flush would load an expired version, and so always find it current. At the commit, a row that the program has not
+read again gets its former version back instead.
+
+An earlier flush must not fail, because the read may be yet to come: in ``row.note = "x"; row.total += 1``, reading the
+total flushes the note. Such a conflict is noted, and fails the commit unless the row has been read by then.
 """
 
 import re
@@ -20,12 +23,16 @@ def version_name(mapper: Any) -> str | None:
     return str(mapper.get_property_by_column(mapper.version_id_col).key)
 
 
-def _has_changed_row(instance: object) -> bool:
+def _may_write_stale_values(instance: object) -> bool:
+    """Whether a row has changes other than SQL expressions, which the database computes from the current values."""
     # Not `Session.is_modified`: for a class with a composite, it loads the row.
-    state = sys.modules["sqlalchemy"].inspect(instance)
+    sqlalchemy = sys.modules["sqlalchemy"]
+    state = sqlalchemy.inspect(instance)
     references = (one for one in state.mapper.relationships if not one.uselist)
     return any(
-        state.attrs[one.key].history.has_changes() for one in (*state.mapper.column_attrs, *references)
+        state.attrs[one.key].history.has_changes()
+        and not isinstance(state.dict.get(one.key), sqlalchemy.ColumnElement)
+        for one in (*state.mapper.column_attrs, *references)
     )
 
 
@@ -36,6 +43,10 @@ class SeenVersions:
         self._seen: dict[Any, dict[Any, object]] = {}  # by mapper and state
         self._written: set[Any] = set()  # a rollback to a savepoint can take their versions back
         self._connections: set[Any] = set()
+        #: Unread rows that were written over another's change; True if a savepoint can take that back.
+        self._conflicts: dict[Any, bool] = {}
+        #: The same while a flush writes them, with their unread columns.
+        self._flushing: list[tuple[Any, bool, set[str]]] = []
 
     def __bool__(self) -> bool:
         return bool(self._seen)
@@ -50,17 +61,48 @@ class SeenVersions:
 
     def forget(self, state: Any) -> None:
         self._seen.get(state.mapper, {}).pop(state, None)
+        self._conflicts.pop(state, None)
 
-    def before_flush(self, session: Any) -> None:
+    def before_flush(self, session: Any, *, is_last: bool = False) -> None:
         if not self._seen:
             return
-        for instance in (*filter(_has_changed_row, session.dirty), *session.deleted):
+        deleted = session.deleted
+        for instance in (*session.dirty, *deleted):
             state = sys.modules["sqlalchemy"].inspect(instance)
             versions, name = self._seen.get(state.mapper, {}), version_name(state.mapper)
-            if state in versions and name not in state.dict:
-                sys.modules["sqlalchemy.orm"].attributes.set_committed_value(instance, name, versions[state])
-            self._written.add(state)
-            self.forget(state)
+            if name is None:
+                continue
+            unread = state.expired_attributes.intersection(state.unloaded, state.mapper.column_attrs.keys())
+            if state in self._conflicts:
+                self._flushing.append((state, self._conflicts[state], unread))
+            elif instance in deleted or _may_write_stale_values(instance):
+                self._written.add(state)
+                seen = versions.pop(state, None)
+                if seen is None or name in state.dict:
+                    continue
+                if is_last or instance in deleted:
+                    sys.modules["sqlalchemy.orm"].attributes.set_committed_value(instance, name, seen)
+                elif getattr(instance, name) != seen:
+                    self._flushing.append((state, session.in_nested_transaction(), unread))
+
+    def after_flush(self, session: Any) -> None:
+        """Expire what the flush has loaded of rows in conflict, so that the program's own read can be seen."""
+        while self._flushing:
+            state, self._conflicts[state], unread = self._flushing.pop()
+            if unread and state.persistent:
+                session.expire(state.object, unread)
+
+    def after_rollback(self) -> None:
+        self._conflicts = {state: False for state, is_nested in self._conflicts.items() if not is_nested}
+
+    def before_commit(self, session: Any) -> None:
+        """Call this before the commit's flush. Raises SQLAlchemy's ``StaleDataError``."""
+        for state in self._conflicts:
+            raise sys.modules["sqlalchemy.orm"].exc.StaleDataError(
+                f"{state.class_.__name__} {state.identity} was changed by another transaction, and this one has written"
+                " it without reading it again: roll back. If the lock guards the row, name it in refresh=[…]"
+            )
+        self.before_flush(session, is_last=True)
 
     def _watch(self, connection: Any) -> None:
         # Not `do_orm_execute`: in SQLAlchemy 2.0, any such listener breaks `yield_per` with `selectinload`.
