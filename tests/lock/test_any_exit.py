@@ -356,6 +356,57 @@ def test_generators_that_reuse_an_address_are_told_apart(make):
         lock.__exit__(None, None, None)
 
 
+@pytest.mark.parametrize("make", ["ZkSemaphore"], indirect=True)
+def test_exit_by_hand_spares_what_an_ended_generator_has_entered(make, monkeypatch):
+    def step(is_entry):
+        yield lock.__enter__() if is_entry else lock.__exit__(None, None, None)
+
+    monkeypatch.setattr("zkcoord._lock.entered.id", lambda _: 0, raising=False)  # every address is reused
+    lock = make()
+    with ThreadPoolExecutor(1) as pool:
+        held = [lock.__enter__(), *pool.submit(list, step(True)).result()]
+        list(step(False))
+        assert {0} == released(held)
+        lock.__exit__(None, None, None)
+
+
+@pytest.mark.parametrize("prefix", ["", "Async"], ids=["sync", "async"])
+@pytest.mark.parametrize("make", ["ZkSemaphore"], indirect=True)
+def test_generator_may_enter_and_leave_at_one_call_site(make, prefix):
+    def dispatch(lock):
+        for method, error in (lock.__enter__, []), (lock.__exit__, [None] * 3):
+            yield method(*error)
+
+    async def dispatch_async(lock):
+        for call in by_hand(lock, True):
+            yield await call()
+
+    async def main(lock):
+        async with AsyncExitStack() as stack:
+            run = {name: await stack.enter_async_context(runner(prefix)) for name in "abcd"}
+            for entering, leaving in ROUTES.values():
+                calls = [dispatch_async(lock).__anext__ if prefix else dispatch(lock).__next__ for _ in ORDER]
+                held = [await run[name](call) for name, call in zip(entering, calls, strict=True)]
+                for count, number in enumerate(ORDER, 1):
+                    await run[leaving[number]](calls[number])
+                    assert set(ORDER[:count]) == released(held)
+
+    asyncio.run(main(make(prefix)))
+
+
+@pytest.mark.parametrize("make", ["ZkSemaphore"], indirect=True)
+def test_coroutine_may_enter_and_leave_at_one_call_site(make):
+    async def main(lock):
+        (enter, leave), (push, close) = by_hand(lock, True), on_stack(lock, True)
+        async with runner(True) as run:
+            held = [await run(enter), await run(push)]
+            await run(leave)
+            assert {0} == released(held)
+            await run(close)
+
+    asyncio.run(main(make("Async")))
+
+
 def test_items_of_a_work_queue_leave_their_own_grants(coordinator, path):
     """All items enter one lock, whose grant cancels an item's body if its claim is lost."""
 

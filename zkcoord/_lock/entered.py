@@ -5,8 +5,8 @@ Python does not tell ``__exit__`` which ``__enter__`` it belongs to. `find_enter
 
 1. The only open entry.
 2. The entry that the same frame has made, as in a ``with`` statement.
-3. The entry that was made through the same *carriers*: the exit stacks, wrapping context managers and generators among
-   the callers. They can take a block to another thread or task, and end blocks in any order.
+3. The entry that was made through the same *carriers*: exit stacks, wrapping context managers, and the generators that
+   call those. They can take a block to another thread or task, and end blocks in any order.
 4. The newest entry of the same thread or task.
 
 An entry keeps neither its carriers alive nor any frame, since dropping one may be what ends the block.
@@ -120,8 +120,8 @@ def _of_frame(entries: list[Entry], by: object, frame: FrameType | None) -> list
         return []
     code = frame.f_code
     place = id(frame), code
-    # A helper that awaits whatever it is given enters and leaves at the same instruction.
-    found = [one for one in entries if one.place == place and one.instruction not in (None, frame.f_lasti)]
+    found = [one for one in entries if one.place == place and one.instruction is not None]
+    found = [one for one in found if one.instruction != frame.f_lasti or not _is_helper(frame, one)]
     own = [one for one in found if one.by == by]
     if own == found or code.co_flags & _GENERATOR or isinstance(sys.exception(), GeneratorExit):
         return found
@@ -129,10 +129,25 @@ def _of_frame(entries: list[Entry], by: object, frame: FrameType | None) -> list
     return own if has_entered_here else found
 
 
+def _is_helper(frame: FrameType, entry: Entry) -> bool:
+    """Whether an entry and an exit at the same instruction count as two calls of a helper, rather than as one loop."""
+    if frame.f_code.co_flags & CO_COROUTINE:
+        return _manager_frame(frame) is not None or any(isinstance(one, ref) for one in entry.carriers)
+    return not frame.f_code.co_flags & _GENERATOR
+
+
+def _manager_frame(frame: FrameType | None) -> FrameType | None:
+    """Return the innermost method of a context manager among a frame and its callers."""
+    while frame is not None and frame.f_code.co_name not in _MANAGER_METHODS:
+        frame = frame.f_back
+    return frame
+
+
 def _of_callers(entries: list[Entry], by: object, frame: FrameType | None) -> list[Entry]:
     """Return the entries that an exit from another frame may mean, the best first."""
     own = [one for one in entries if one.by == by]
-    carriers = _carriers(frame)
+    # A generator that exits by hand may have an ended one's address.
+    carriers = _carriers(_manager_frame(frame))
     shared = {one: _in_both(carriers, one.carriers) for one in entries}
     most = max(map(len, shared.values()))
     if not most:
@@ -174,7 +189,7 @@ def _in_both(of_exit: tuple[Carrier, ...], of_entry: tuple[Carrier, ...]) -> lis
         if isinstance(now, ref):
             if isinstance(then, ref) and now() is then():
                 found[id(now())] = now()
-        # At the same instruction, it may be another call of a helper; see `_of_frame`.
+        # At the same instruction, it may be another call of a helper; see `_is_helper`.
         elif isinstance(then, tuple) and now[0] == then[0] and now[1] != then[1]:
             found[id(now)] = now[0]
     return list(found.values())
