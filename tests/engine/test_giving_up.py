@@ -14,7 +14,7 @@ from tests.support.proxy import Op
 from tests.support.trips import ListingProxy
 from tests.support.waiting import PATIENCE_S
 from tests.support.zookeeper import first_address
-from zkcoord import AcquireTimeoutError, AsyncZkLock, AsyncZkReadWriteLock, AsyncZkSemaphore
+from zkcoord import AcquireTimeoutError, AsyncZkLock, AsyncZkReadWriteLock, AsyncZkSemaphore, ZkLock
 from zkcoord._engine.connection import Connection
 from zkcoord._engine.lookout import Lookout
 from zkcoord._engine.tables import Tables
@@ -117,6 +117,34 @@ def test_waiters_whose_time_ends_before_their_turn_send_nothing_and_report_a_bus
 
             assert joined == proxy.requests[Op.CREATE2] - before < CROWD
             assert {AcquireTimeoutError} == set(map(type, errors))
+
+    asyncio.run(main())
+
+
+def test_a_thread_does_not_wait_at_the_socket_for_a_shared_listing(client, path, monkeypatch):
+    """The listing comes from the service thread, so each hand-over would last until the read times out."""
+    session, expected = client.session(), []
+    next_mail = session.next
+
+    def noting(mailbox, until, count=1):
+        expected.append(count)
+        return next_mail(mailbox, until, count)
+
+    def use():
+        with ZkLock(path, client=client, timeout=PATIENCE_S):
+            pass
+
+    async def main():
+        async with AsyncZkLock(path, client=client):
+            crowd = start(lambda _: AsyncZkLock(path, client=client).acquire, 2 * LONG_QUEUE)
+            await settled(client, len(crowd))
+            monkeypatch.setattr(session, "next", noting)
+            crowd.append(asyncio.create_task(asyncio.to_thread(use)))
+            await until(lambda: expected)
+            await settled(client, len(crowd))
+
+            assert {0} == set(expected)
+        await asyncio.gather(*crowd)
 
     asyncio.run(main())
 
