@@ -24,7 +24,6 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
-from importlib import import_module
 from operator import attrgetter
 from typing import Any
 
@@ -293,8 +292,10 @@ class _CallersThread:
         # Connections that a concurrent call has opened are not the caller's.
         self._surrounding: user_call = next((other._surrounding for other in calls), call)
         calls.add(self)
+        from django.db.backends.signals import connection_created
+
         # For a weak receiver, Django would add a finalizer with each call.
-        import_module("django.db.backends.signals").connection_created.connect(self._on_connect, weak=False)
+        connection_created.connect(self._on_connect, weak=False)
         for connection in _open_connections():
             self._watch(connection)
 
