@@ -15,7 +15,7 @@ ARGUMENTS = {
 class Ended:
     """What `error_for` reads of an acquire."""
 
-    position = 3
+    position = first_position = 3
     blocker = "host h"
     session = SimpleNamespace(lease=SimpleNamespace(unproven_s=0.0))
     paired_hold = SimpleNamespace(token=5, loss=lambda: None)

@@ -14,7 +14,7 @@ from kazoo.client import KazooClient
 
 from tests.support.faults import end_session, members
 from tests.support.loops import Run, body_of, session_is_clean, until
-from tests.support.waiting import PATIENCE_S, in_thread, wait_until
+from tests.support.waiting import PATIENCE_S, in_thread
 from zkcoord import (
     AsyncGrant,
     AsyncZkLock,
@@ -106,16 +106,22 @@ BODIES: list[Body] = [
 
 
 @asynccontextmanager
-async def lost_from_outside(zk: KazooClient, path: str) -> AsyncIterator[None]:
-    """Somebody deletes the first member as soon as it holds."""
+async def lost_from_outside(zk: KazooClient, path: str) -> AsyncIterator[Callable]:
+    """Gives a `body_of` in which somebody deletes the first member, once the body has begun."""
+    has_begun = threading.Event()
+
+    async def losing(lock, body: Body) -> None:
+        async with lock as grant:
+            asyncio.get_running_loop().call_soon(has_begun.set)
+            await body(grant)
 
     def delete() -> None:
-        wait_until(lambda: members(zk, path))
+        assert has_begun.wait(PATIENCE_S)
         time.sleep(0.06)  # by when the guard watches the member
         zk.delete(f"{path}/{members(zk, path)[0]}")
 
     deleting = in_thread(delete)
-    yield
+    yield losing
     deleting.result(PATIENCE_S)
 
 
@@ -126,10 +132,10 @@ def test_a_loss_comes_out_of_the_body(
     async def main() -> None:
         task = asyncio.current_task()
         assert task is not None
-        async with lost_from_outside(zk, path):
+        async with lost_from_outside(zk, path) as losing:
             began = time.monotonic()
             with pytest.raises(GrantLostError) as caught:
-                await body_of(AsyncZkLock(path, client=coordinator), body)
+                await losing(AsyncZkLock(path, client=coordinator), body)
             assert time.monotonic() - began < PATIENCE_S / 2
         assert ("deleted", path) == (caught.value.reason, caught.value.path)
         assert 0 == task.cancelling()
@@ -144,9 +150,9 @@ def test_a_grant_as_context_manager_cancels_too(
     run: Run, coordinator: Coordinator, zk: KazooClient, path: str
 ) -> None:
     async def main() -> None:
-        async with lost_from_outside(zk, path):
+        async with lost_from_outside(zk, path) as losing:
             with pytest.raises(GrantLostError):
-                await body_of(await AsyncZkLock(path, client=coordinator).acquire(), sleeps)
+                await losing(await AsyncZkLock(path, client=coordinator).acquire(), sleeps)
 
     run(main())
 
@@ -197,9 +203,9 @@ def test_signal_leaves_the_body_alone(run: Run, coordinator: Coordinator, zk: Ka
             await asyncio.sleep(0.01)
             assert [("deleted", True)] == told
 
-        async with lost_from_outside(zk, path):
+        async with lost_from_outside(zk, path) as losing:
             with pytest.raises(GrantLostError):
-                await body_of(AsyncZkLock(path, client=coordinator, on_lost="signal"), body)
+                await losing(AsyncZkLock(path, client=coordinator, on_lost="signal"), body)
 
     run(main())
 
@@ -210,10 +216,10 @@ def test_a_lock_that_another_object_has_kept_cancels_the_body_all_the_same(
     async def main() -> None:
         async with AsyncZkLock(path, client=coordinator, linger=300.0, on_lost="signal"):
             pass
-        async with lost_from_outside(zk, path):
+        async with lost_from_outside(zk, path) as losing:
             began = time.monotonic()
             with pytest.raises(GrantLostError):
-                await body_of(AsyncZkLock(path, client=coordinator, linger=300.0), sleeps)
+                await losing(AsyncZkLock(path, client=coordinator, linger=300.0), sleeps)
             assert time.monotonic() - began < PATIENCE_S / 2
 
     run(main())
@@ -223,9 +229,9 @@ def test_the_bodys_own_error_comes_out_with_a_note(
     run: Run, coordinator: Coordinator, zk: KazooClient, path: str
 ) -> None:
     async def main() -> None:
-        async with lost_from_outside(zk, path):
+        async with lost_from_outside(zk, path) as losing:
             with pytest.raises(KeyError) as caught:
-                await body_of(AsyncZkLock(path, client=coordinator), fails)
+                await losing(AsyncZkLock(path, client=coordinator), fails)
         assert any("lost meanwhile: deleted" in note for note in caught.value.__notes__)
         assert 0 == asyncio.current_task().cancelling()  # type: ignore[union-attr]
 
