@@ -1,6 +1,7 @@
 """What `release_after_commit` does to a session's objects, with and without ``refresh=``."""
 
 import cProfile
+import gc
 import pickle
 from dataclasses import dataclass
 from itertools import count
@@ -256,12 +257,37 @@ def test_a_write_that_a_savepoint_took_back_is_no_conflict(session, lock, collea
     assert 100 == stored(session)
 
 
-def test_an_sql_expression_is_no_conflict(session, lock, colleague):
+@pytest.mark.parametrize("name", ["before_flush", "after_flush_postexec"])
+@pytest.mark.parametrize("flush", [FLUSHES["none"], FLUSHES["a flush"]], ids=["none", "a flush"])
+def test_a_flush_listener_may_read_and_change_a_written_row(session, lock, colleague, name, flush):
     order = session.get(Order, 1)
     colleague()
     lock()
-    order.total = Order.total + 1
+    event.listen(session, name, lambda *_: setattr(order, "total", order.total + 1), once=True)
+    order.tags = ["paid"]
+    flush(session, order)
     assert 101 == stored(session)
+
+
+def test_a_written_row_may_be_dropped_and_read_again(session, lock, colleague):
+    order = session.get(Order, 1)
+    colleague()
+    lock()
+    order.tags = ["paid"]
+    del order
+    session.flush()
+    gc.collect()
+    session.get(Order, 1).total += 1
+    assert 101 == stored(session)
+
+
+@pytest.mark.parametrize(("sql", "total"), [(Order.total + 1, 101), (text("total + 1"), 101), (Order.id, 1)])
+def test_an_sql_expression_is_no_conflict(session, lock, colleague, sql, total):
+    order = session.get(Order, 1)
+    colleague()
+    lock()
+    order.total = sql
+    assert total == stored(session)
 
 
 def test_deleting_an_unread_row_checks_its_version(session, lock):

@@ -208,10 +208,9 @@ def _codes(error: Any) -> tuple[object, ...]:
 def _check_before_commit(session: Any) -> None:
     kept: _Kept = session.info[_KEPT]
     if kept.grants:
-        if not session.in_nested_transaction():
-            kept.rows.versions.before_commit(session)
         session.flush()  # may take long, so check the grants after it
         if not session.in_nested_transaction():
+            kept.rows.versions.before_commit()
             _load_unread(session, kept.rows)
     for grant in kept.grants:
         grant.check()

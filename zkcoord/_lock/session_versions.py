@@ -1,10 +1,9 @@
 """
 Keeps SQLAlchemy's version counters working for objects that a lock has expired. SQLAlchemy is never imported here.
 
-A flush would load an expired version, and so always find it current. At the commit, a row that the program has not
-read again gets its former version back instead.
+A flush would load an expired version, and so always find it current. So it is compared with the former one first.
 
-An earlier flush must not fail, because the read may be yet to come: in ``row.note = "x"; row.total += 1``, reading the
+The flush must not fail, because the read may be yet to come: in ``row.note = "x"; row.total += 1``, reading the
 total flushes the note. Such a conflict is noted, and fails the commit unless the row has been read by then.
 """
 
@@ -31,9 +30,16 @@ def _may_write_stale_values(instance: object) -> bool:
     references = (one for one in state.mapper.relationships if not one.uselist)
     return any(
         state.attrs[one.key].history.has_changes()
-        and not isinstance(state.dict.get(one.key), sqlalchemy.ColumnElement)
+        and not isinstance(state.dict.get(one.key), (sqlalchemy.ClauseElement, sqlalchemy.ColumnOperators))
         for one in (*state.mapper.column_attrs, *references)
     )
+
+
+def _used_by_flush(mapper: Any) -> set[str]:
+    """Return the attributes that a flush would load, or for a composite, take to be None."""
+    parts = {part.key for one in mapper.composites for part in one.props}
+    columns = (*mapper.primary_key, mapper.version_id_col)
+    return parts | {mapper.get_property_by_column(column).key for column in columns}
 
 
 class SeenVersions:
@@ -45,8 +51,10 @@ class SeenVersions:
         self._connections: set[Any] = set()
         #: Unread rows that were written over another's change; True if a savepoint can take that back.
         self._conflicts: dict[Any, bool] = {}
-        #: The same while a flush writes them, with their unread columns.
-        self._flushing: list[tuple[Any, bool, set[str]]] = []
+        #: Their objects. One that was collected and then read again would have another state.
+        self._alive: dict[Any, object] = {}
+        #: Those that a flush is writing, with their unread columns.
+        self._flushing: list[tuple[Any, set[str]]] = []
 
     def __bool__(self) -> bool:
         return bool(self._seen)
@@ -63,7 +71,7 @@ class SeenVersions:
         self._seen.get(state.mapper, {}).pop(state, None)
         self._conflicts.pop(state, None)
 
-    def before_flush(self, session: Any, *, is_last: bool = False) -> None:
+    def before_flush(self, session: Any) -> None:
         if not self._seen:
             return
         deleted = session.deleted
@@ -74,35 +82,42 @@ class SeenVersions:
                 continue
             unread = state.expired_attributes.intersection(state.unloaded, state.mapper.column_attrs.keys())
             if state in self._conflicts:
-                self._flushing.append((state, self._conflicts[state], unread))
+                is_nested = self._conflicts[state]
+                getattr(instance, name)  # else the flush would load it, which looks like a read
+                self._note_conflict(session, state, unread, is_nested=is_nested)
             elif instance in deleted or _may_write_stale_values(instance):
                 self._written.add(state)
                 seen = versions.pop(state, None)
                 if seen is None or name in state.dict:
                     continue
-                if is_last or instance in deleted:
+                if instance in deleted:
                     sys.modules["sqlalchemy.orm"].attributes.set_committed_value(instance, name, seen)
                 elif getattr(instance, name) != seen:
-                    self._flushing.append((state, session.in_nested_transaction(), unread))
+                    self._note_conflict(session, state, unread, is_nested=session.in_nested_transaction())
+
+    def _note_conflict(self, session: Any, state: Any, unread: set[str], *, is_nested: bool) -> None:
+        self._conflicts[state], self._alive[state] = is_nested, state.object
+        self._flushing.append((state, unread))
+        if names := unread - _used_by_flush(state.mapper):
+            session.expire(state.object, names)  # so that a read by a listener of the flush can be seen
 
     def after_flush(self, session: Any) -> None:
         """Expire what the flush has loaded of rows in conflict, so that the program's own read can be seen."""
         while self._flushing:
-            state, self._conflicts[state], unread = self._flushing.pop()
-            if unread and state.persistent:
-                session.expire(state.object, unread)
+            state, unread = self._flushing.pop()
+            if state in self._conflicts and state.persistent and (names := unread & state.unmodified):
+                session.expire(state.object, names)
 
     def after_rollback(self) -> None:
         self._conflicts = {state: False for state, is_nested in self._conflicts.items() if not is_nested}
 
-    def before_commit(self, session: Any) -> None:
-        """Call this before the commit's flush. Raises SQLAlchemy's ``StaleDataError``."""
+    def before_commit(self) -> None:
+        """Call this after the commit's flush. Raises SQLAlchemy's ``StaleDataError``."""
         for state in self._conflicts:
             raise sys.modules["sqlalchemy.orm"].exc.StaleDataError(
                 f"{state.class_.__name__} {state.identity} was changed by another transaction, and this one has written"
                 " it without reading it again: roll back. If the lock guards the row, name it in refresh=[…]"
             )
-        self.before_flush(session, is_last=True)
 
     def _watch(self, connection: Any) -> None:
         # Not `do_orm_execute`: in SQLAlchemy 2.0, any such listener breaks `yield_per` with `selectinload`.
