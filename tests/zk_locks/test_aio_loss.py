@@ -112,7 +112,7 @@ async def lost_from_outside(zk: KazooClient, path: str) -> AsyncIterator[Callabl
 
     async def losing(lock, body: Body) -> None:
         async with lock as grant:
-            asyncio.get_running_loop().call_soon(has_begun.set)
+            has_begun.set()
             await body(grant)
 
     def delete() -> None:
@@ -178,10 +178,12 @@ def test_nested_locks_lost_with_their_session_raise_once(
 
 def test_only_the_inner_lock_is_lost(run: Run, coordinator: Coordinator, zk: KazooClient, path: str) -> None:
     async def main() -> str:
-        async with AsyncZkLock(f"{path}/a", client=coordinator) as outer, lost_from_outside(zk, f"{path}/b"):
+        async with (
+            AsyncZkLock(f"{path}/a", client=coordinator) as outer,
+            lost_from_outside(zk, f"{path}/b") as losing,
+        ):
             try:
-                async with AsyncZkLock(f"{path}/b", client=coordinator):
-                    await asyncio.sleep(PATIENCE_S)
+                await losing(AsyncZkLock(f"{path}/b", client=coordinator), sleeps)
             except GrantLostError as error:
                 outer.check()
                 await outer.verify()
