@@ -28,3 +28,10 @@ def test_longest_stall_is_of_those_that_ended_since():
     for moment in (0, 6, 9, 10):
         stalls.runs(moment, moment + 1)
     assert [5, 2, 0] == [stalls.longest_s(since) for since in (6, 7, 10)]
+
+
+def test_running_time_leaves_out_the_stalls():
+    stalls = Stalls()
+    for moment in (0, 6, 9, 10):
+        stalls.runs(moment, moment + 1)
+    assert [3, 2, 1] == [stalls.running_s(since, 10) for since in (0, 3, 9)]
