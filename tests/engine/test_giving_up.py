@@ -18,7 +18,7 @@ from zkcoord import AcquireTimeoutError, AsyncZkLock, AsyncZkReadWriteLock, Asyn
 from zkcoord._engine.connection import Connection
 from zkcoord._engine.lookout import Lookout
 from zkcoord._engine.tables import Tables
-from zkcoord._engine.turnstile import LONG_QUEUE, MOST_JOINING, MOST_THREADS
+from zkcoord._engine.turnstile import LONG_QUEUE, MOST_JOINING, MOST_THREADS, Joining
 from zkcoord._runtime.clock import now
 
 pytestmark = pytest.mark.servers("embedded")
@@ -147,6 +147,13 @@ def test_a_thread_does_not_wait_at_the_socket_for_a_shared_listing(client, path,
         await asyncio.gather(*crowd)
 
     asyncio.run(main())
+
+
+def test_one_list_after_each_grant_goes_without_the_detour_of_sharing():
+    crowd = Joining()
+    crowd.is_long = crowd.has_moved = True
+
+    assert [True, False, True] == [crowd.must_share(has_waited) for has_waited in (False, True, True)]
 
 
 @pytest.mark.parametrize(("heard_s", "is_silent"), [(0, False), (200, True)])
