@@ -407,6 +407,37 @@ def test_coroutine_may_enter_and_leave_at_one_call_site(make):
     asyncio.run(main(make("Async")))
 
 
+@pytest.mark.parametrize("make", ["ZkSemaphore"], indirect=True)
+def test_exit_through_a_helper_spares_what_another_task_has_entered_through_it(make, monkeypatch):
+    async def helper(awaitable):
+        return await awaitable
+
+    async def main(lock):
+        held = [await lock.__aenter__(), await asyncio.create_task(helper(lock.__aenter__()))]
+        await helper(lock.__aexit__(None, None, None))
+        assert {0} == released(held)
+        await lock.__aexit__(None, None, None)
+
+    monkeypatch.setattr("zkcoord._lock.entered.id", lambda _: 0, raising=False)  # every address is reused
+    asyncio.run(main(make("Async")))
+
+
+@pytest.mark.parametrize("make", ["ZkSemaphore"], indirect=True)
+def test_generators_that_exit_by_hand_may_end_in_any_order_and_on_a_new_thread(make):
+    def block():
+        yield lock.__enter__()
+        lock.__exit__(None, None, None)
+
+    lock, blocks = make(), [block() for _ in range(3)]
+    held = [next(one) for one in blocks]
+    list(blocks[0])
+    assert {0} == released(held)
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(list, blocks[1]).result()
+    assert {0, 1} == released(held)
+    list(blocks[2])
+
+
 def test_items_of_a_work_queue_leave_their_own_grants(coordinator, path):
     """All items enter one lock, whose grant cancels an item's body if its claim is lost."""
 

@@ -5,8 +5,8 @@ Python does not tell ``__exit__`` which ``__enter__`` it belongs to. `find_enter
 
 1. The only open entry.
 2. The entry that the same frame has made, as in a ``with`` statement.
-3. The entry that was made through the same *carriers*: exit stacks, wrapping context managers, and the generators that
-   call those. They can take a block to another thread or task, and end blocks in any order.
+3. The entry that was made through the same *carriers*: the exit stacks, wrapping context managers and generators among
+   the callers. They can take a block to another thread or task, and end blocks in any order.
 4. The newest entry of the same thread or task.
 
 An entry keeps neither its carriers alive nor any frame, since dropping one may be what ends the block.
@@ -121,7 +121,7 @@ def _of_frame(entries: list[Entry], by: object, frame: FrameType | None) -> list
     code = frame.f_code
     place = id(frame), code
     found = [one for one in entries if one.place == place and one.instruction is not None]
-    found = [one for one in found if one.instruction != frame.f_lasti or not _is_helper(frame, one)]
+    found = [one for one in found if one.instruction != frame.f_lasti or not _is_helper(frame, one, by)]
     own = [one for one in found if one.by == by]
     if own == found or code.co_flags & _GENERATOR or isinstance(sys.exception(), GeneratorExit):
         return found
@@ -129,10 +129,11 @@ def _of_frame(entries: list[Entry], by: object, frame: FrameType | None) -> list
     return own if has_entered_here else found
 
 
-def _is_helper(frame: FrameType, entry: Entry) -> bool:
+def _is_helper(frame: FrameType, entry: Entry, by: object) -> bool:
     """Whether an entry and an exit at the same instruction count as two calls of a helper, rather than as one loop."""
     if frame.f_code.co_flags & CO_COROUTINE:
-        return _manager_frame(frame) is not None or any(isinstance(one, ref) for one in entry.carriers)
+        is_wrapped = _manager_frame(frame) is not None or any(isinstance(one, ref) for one in entry.carriers)
+        return is_wrapped or entry.by != by  # a loop stays in its task
     return not frame.f_code.co_flags & _GENERATOR
 
 
@@ -146,8 +147,7 @@ def _manager_frame(frame: FrameType | None) -> FrameType | None:
 def _of_callers(entries: list[Entry], by: object, frame: FrameType | None) -> list[Entry]:
     """Return the entries that an exit from another frame may mean, the best first."""
     own = [one for one in entries if one.by == by]
-    # A generator that exits by hand may have an ended one's address.
-    carriers = _carriers(_manager_frame(frame))
+    carriers = _carriers(frame)
     shared = {one: _in_both(carriers, one.carriers) for one in entries}
     most = max(map(len, shared.values()))
     if not most:
@@ -156,6 +156,8 @@ def _of_callers(entries: list[Entry], by: object, frame: FrameType | None) -> li
     if found := [one for one in related if one.by == by]:
         within = running_task() or running_greenlet()
         return sorted(found, key=lambda one: one.within != within)
+    if _manager_frame(frame) is None:  # A generator that exits by hand may have an ended one's address.
+        return [one for one in own if not one.is_in_generator] or related
     if any(isinstance(one, ExitStack | AsyncExitStack | tuple) for one in shared[related[0]]):
         return related  # stacks and generators end their newest block first
     # Others have entered this wrapper. If it is shared, the caller may have done so through another of its methods.
