@@ -340,6 +340,7 @@ def test_one_dead_host_of_two_does_not_matter(
     ZkLock(path, client=coordinator).acquire(timeout=5.0).release()
 
 
+@pytest.mark.slow
 def test_first_try_passes_a_server_that_is_frozen(
     make_coordinator: MakeCoordinator, hosts: str, path: str
 ) -> None:

@@ -75,6 +75,7 @@ def test_every_member_decides_as_curator_would(queue):
         assert expected == decide(children, me, rule)
 
 
+@pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(queues())
 def test_at_most_one_member_is_granted(queue):

@@ -145,6 +145,7 @@ def test_full_session_claims_no_item_and_loses_none(small, long):
         assert (b"c", 1) == (last.data, last.attempt)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["election", "consumer"])
 def test_loops_go_on_when_there_is_room_again(small, long, kind, caplog):
     def elect():

@@ -76,6 +76,7 @@ def test_a_server_that_has_moved_is_found(dns, connect, caplog):
     wait_until(lambda: "host.moved host='zk.test' old='::1' new='127.0.0.1'" in caplog.text)
 
 
+@pytest.mark.slow
 def test_one_name_without_an_answer_does_not_prevent_the_first_connection(dns, connect):
     dns.update({"a.test": HANGS, "b.test": "127.0.0.1"})
     assert connect("a.test", "b.test").connect(PATIENCE_S).exists("/")

@@ -128,6 +128,7 @@ def test_other_requests_go_before_the_polls_that_were_there_first(virtual, renew
     assert order.index("other") < MOST
 
 
+@pytest.mark.slow
 def test_polls_are_not_starved_by_a_process_that_is_always_busy(virtual, renewer):
     def go_on(_=None):
         renewer.pool.start(lambda _: virtual.sleep(0.02), virtual.now + 2, go_on)

@@ -107,6 +107,7 @@ def test_ticket_brings_a_stalled_waiter_back_to_its_place(place, ask):
         assert 0 == ask("d", ticket - 1_000_000).ahead
 
 
+@pytest.mark.slow
 def test_dead_waiters_have_their_turn_but_keep_nobody_out(place, ask):
     with place.lock():
         ask("a"), ask("b")

@@ -38,6 +38,7 @@ def calls_without_event(file):
                     yield f"{name}:{node.lineno}"
 
 
+@pytest.mark.slow
 def test_each_call_of_a_logger_gives_an_event():
     files = sorted(set(PACKAGE.rglob("*.py")) - {PACKAGE / "_runtime/log.py"})
 

@@ -4,6 +4,8 @@ import ast
 import re
 from pathlib import Path
 
+import pytest
+
 import zkcoord
 
 PACKAGE = Path(zkcoord.__file__).parent
@@ -34,6 +36,7 @@ def test_other_clocks_are_noticed():
     assert {"time.sleep", "time.monotonic", "datetime.now"} == set(reads_of(text))
 
 
+@pytest.mark.slow
 def test_the_client_has_one_clock():
     found = [(name, read) for name, text in client_modules().items() for read in reads_of(text)]
     assert [] == found, "use clock.now, wall, utc, local or sleep"

@@ -124,6 +124,7 @@ def test_waits_end_in_time_and_name_the_cause(server, client, monkeypatch):
         assert caught.value.is_passing_refusal
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("code", [FULL, THROTTLED])
 def test_a_finished_job_is_recorded_after_a_refusal_that_is_logged(server, client, caplog, code):
     job, faults = recipes.RunOnce("/it", client=client), []

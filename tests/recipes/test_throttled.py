@@ -14,6 +14,7 @@ from zkcoord.server import EmbeddedServer
 REFUSED = 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "path"), [("WorkQueue", "/it/claims/*"), ("LeaderElection", "/it"), ("RunOnce", "/it/slot-*")]
 )

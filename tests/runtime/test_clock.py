@@ -127,6 +127,7 @@ def test_handler_of_a_signal_just_before_the_message_runs_with_no_signal_blocked
     assert [set()] == masks
 
 
+@pytest.mark.slow
 @NEEDS_SIGNALS
 def test_other_thread_that_goes_on_late(queue: SimpleQueue[str]) -> None:
     idents: SimpleQueue[int] = SimpleQueue()

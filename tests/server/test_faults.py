@@ -283,6 +283,7 @@ def test_faults_can_be_set_while_stopped(server: EmbeddedServer) -> None:
     assert 1 == fault.hits
 
 
+@pytest.mark.slow
 def test_clients_in_other_threads_go_on_during_a_delay(server: EmbeddedServer) -> None:
     delay = server.faults.delay(1.0, operation="sync")
     with delay, RawClient(server.hosts) as slow, RawClient(server.hosts) as quick:

@@ -28,7 +28,7 @@ SYSTEM_FIXTURES = frozenset(
 )
 
 #: Beyond so many seconds of the processor, or of real time, a test needs a mark.
-SLOW_PROCESSOR_S, SLOW_S = 0.5, 2.0
+SLOW_PROCESSOR_S, SLOW_S = 0.5, 1.0
 
 #: Python's audit events for a new process.
 _EVENTS = frozenset({"subprocess.Popen", "os.fork", "os.forkpty", "os.posix_spawn", "os.spawn", "os.system"})

@@ -112,6 +112,7 @@ def test_who_connects_while_nobody_listens_yet_is_served_once_somebody_does(echo
         server.close()
 
 
+@pytest.mark.slow
 def test_nobody_listens_at_all() -> None:
     with socket.socket() as reserved:
         reserved.bind(("127.0.0.1", 0))

@@ -11,6 +11,7 @@ from zkcoord import ConnectionLostError, SqlLock, ZkLock
 LATE_S = 1.5
 
 
+@pytest.mark.slow
 @pytest.mark.servers("embedded")
 @pytest.mark.parametrize("is_timing", [False, pytest.param(True, marks=pytest.mark.timing)])
 def test_only_a_timing_test_keeps_the_limit(embedded_server, coordinator, path, is_timing):
@@ -25,6 +26,7 @@ def test_only_a_timing_test_keeps_the_limit(embedded_server, coordinator, path, 
             assert lock.try_acquire().release()
 
 
+@pytest.mark.slow
 def test_a_try_outlasts_a_blocked_database(tmp_path):
     lock = SqlLock("/a", client=f"sqlite:///{tmp_path}/locks.db")
     lock.acquire().release()

@@ -205,6 +205,7 @@ def test_a_multi_lock_that_only_tries_gets_it_as_well(coordinator, make_coordina
     assert ZkMultiLock(paths, client=make_coordinator()).try_acquire().release()
 
 
+@pytest.mark.slow
 def test_it_goes_when_its_time_is_over(coordinator: Coordinator, zk: KazooClient, path: str) -> None:
     with ZkLock(path, client=coordinator, linger=0.2):
         pass
@@ -485,6 +486,7 @@ def test_operators_see_that_it_lingers(coordinator: Coordinator, zk: KazooClient
         wait_until(lambda: lock.queue()[0].lingering_since is None)
 
 
+@pytest.mark.slow
 def test_others_writing_is_left_alone(coordinator: Coordinator, zk: KazooClient, path: str) -> None:
     lock = ZkLock(path, client=coordinator, linger=LONG_S)
     with lock:

@@ -398,6 +398,7 @@ def test_a_znode_is_kept_with_a_client_that_is_started_again(
     assert kept.delete()
 
 
+@pytest.mark.slow
 @pytest.mark.servers("embedded")
 def test_nothing_is_kept_with_a_client_that_was_stopped(
     make_client: Callable[..., KazooClient], path: str, monkeypatch: pytest.MonkeyPatch

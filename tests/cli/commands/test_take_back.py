@@ -128,6 +128,7 @@ def test_revoke_that_is_ignored(zkcoord, lock, path):
     assert (exit_codes.FAILED, "") == zkcoord("revoke", path)[:2]
 
 
+@pytest.mark.slow
 def test_revoke_does_not_guess_who_holds_a_lock_when_no_server_answers(proxy, lock, path, capsys):
     with lock.acquire() as grant:
         grant.on_revoke(lambda _: (time.sleep(0.3), proxy.cut()))

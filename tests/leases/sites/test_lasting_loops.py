@@ -361,6 +361,7 @@ def test_another_error_ends_a_loop_that_has_worked(store, program, path, caplog)
     assert "election.ended" in events(caplog)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("store", ["redis login"], indirect=True)
 def test_a_refused_observer_names_no_leader(store, program, path):
     with closing(observer(program, store, path)) as steps:

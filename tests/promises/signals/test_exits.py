@@ -174,6 +174,7 @@ def test_what_ctrl_c_left_held_is_no_hindrance(coordinator: Coordinator) -> None
         pass
 
 
+@pytest.mark.slow
 def test_a_wait_without_a_server_does_not_stay_silent(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -157,6 +157,7 @@ def test_run_queues_again_after_a_return_an_error_and_a_loss(
     wait_until(lambda: [] == members(zk, path))
 
 
+@pytest.mark.slow
 def test_a_function_that_returns_at_once_is_not_called_in_a_busy_loop(
     coordinator: Coordinator, path: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -194,6 +195,7 @@ def test_stop_ends_a_waiting_and_a_leading_candidate_and_is_final(
     assert leading.leader() is None
 
 
+@pytest.mark.slow
 @pytest.mark.servers("embedded")
 @pytest.mark.parametrize("state", ["leading", "waiting"])
 def test_a_signal_handler_stops_it_at_any_moment(

@@ -368,6 +368,7 @@ def test_it_stops_without_a_server_and_leaves_when_there_is_one(server: Embedded
         wait_until(lambda: [] == zk.get_children("/shards/members"))
 
 
+@pytest.mark.slow
 @pytest.mark.servers("embedded")
 @pytest.mark.parametrize("front", ["threads", "asyncio"])
 def test_it_stops_before_any_server_has_answered(front: str) -> None:

@@ -346,6 +346,7 @@ def test_a_pick_that_waits_ends_with_its_registry(path):
         assert isinstance(picking.exception(PATIENCE_S), AcquireCancelledError)
 
 
+@pytest.mark.slow
 @pytest.mark.servers("embedded")
 def test_picking_goes_on_when_a_borrowed_client_is_started_again(make_client, path):
     client = make_client()
@@ -387,6 +388,7 @@ def test_more_services_are_waited_for_than_are_remembered(make_registry):
     assert [None] * 3 == [pick.result() for pick in picks]
 
 
+@pytest.mark.slow
 def test_picking_goes_on_after_a_restart_of_the_client(zk, hosts, path):
     """It said forever that the client was stopped."""
     user = KazooClient(hosts)

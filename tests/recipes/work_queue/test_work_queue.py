@@ -125,6 +125,7 @@ def test_a_body_that_raises_gives_back_and_one_that_ends_well_acknowledges(queue
     assert 0 == queue.size()
 
 
+@pytest.mark.slow
 def test_an_item_that_fails_again_and_again_starves_no_others(queue):
     failing = queue.put(b"fails")
     for _ in range(5):
@@ -227,6 +228,7 @@ def test_a_queue_that_is_dropped_at_exit_is_silent(queue, monkeypatch):
         queue.__del__()
 
 
+@pytest.mark.slow
 def test_a_delay_is_waited_for_and_so_is_that_of_a_nack(queue, other):
     began = time.time()
     queue.put(b"later", delay=0.4)
@@ -442,6 +444,7 @@ def test_who_works_on_an_item_learns_that_the_queue_was_closed(queue, other):
     assert [b"work"] == drain(other)
 
 
+@pytest.mark.slow
 @pytest.mark.servers("embedded")
 def test_closing_ends_a_claim_though_no_server_answers(path):
     with Coordinator("127.0.0.1:1") as coordinator:
