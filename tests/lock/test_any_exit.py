@@ -438,6 +438,37 @@ def test_generators_that_exit_by_hand_may_end_in_any_order_and_on_a_new_thread(m
     list(blocks[2])
 
 
+@pytest.mark.parametrize("is_manager", [True, False])
+@pytest.mark.parametrize("make", ["ZkSemaphore"], indirect=True)
+def test_a_block_that_gives_up_its_permit_for_a_while_gives_up_its_own(make, monkeypatch, is_manager):
+    def pause():
+        lock.__exit__(None, None, None)
+        yield
+        held.append(lock.__enter__())
+
+    def work():
+        with lock as grant:
+            held.append(grant)
+            if is_manager:
+                with contextmanager(pause)():
+                    pass
+            else:
+                list(pause())
+            yield
+
+    def address(thing):
+        return 0 if getattr(thing, "f_code", None) is pause.__code__ else id(thing)
+
+    monkeypatch.setattr("zkcoord._lock.entered.id", address, raising=False)
+    lock, held, other, mine = make(), [], work(), work()
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(next, other).result()
+        next(mine)
+        assert {0, 2} == released(held)
+        pool.submit(list, other).result()
+    list(mine)
+
+
 def test_items_of_a_work_queue_leave_their_own_grants(coordinator, path):
     """All items enter one lock, whose grant cancels an item's body if its claim is lost."""
 

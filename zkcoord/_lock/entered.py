@@ -147,7 +147,8 @@ def _manager_frame(frame: FrameType | None) -> FrameType | None:
 def _of_callers(entries: list[Entry], by: object, frame: FrameType | None) -> list[Entry]:
     """Return the entries that an exit from another frame may mean, the best first."""
     own = [one for one in entries if one.by == by]
-    carriers = _carriers(frame)
+    manager = _manager_frame(frame)
+    carriers = _carriers(manager or frame)
     shared = {one: _in_both(carriers, one.carriers) for one in entries}
     most = max(map(len, shared.values()))
     if not most:
@@ -156,8 +157,8 @@ def _of_callers(entries: list[Entry], by: object, frame: FrameType | None) -> li
     if found := [one for one in related if one.by == by]:
         within = running_task() or running_greenlet()
         return sorted(found, key=lambda one: one.within != within)
-    if _manager_frame(frame) is None:  # A generator that exits by hand may have an ended one's address.
-        return [one for one in own if not one.is_in_generator] or related
+    if manager is None:  # A generator that exits by hand may have an ended one's address.
+        return sorted(own, key=lambda one: one.is_in_generator) or related
     if any(isinstance(one, ExitStack | AsyncExitStack | tuple) for one in shared[related[0]]):
         return related  # stacks and generators end their newest block first
     # Others have entered this wrapper. If it is shared, the caller may have done so through another of its methods.
