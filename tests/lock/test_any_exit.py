@@ -3,7 +3,7 @@
 import asyncio
 import gc
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, closing, contextmanager
 from dataclasses import dataclass
 
 import pytest
@@ -467,6 +467,22 @@ def test_a_block_that_gives_up_its_permit_for_a_while_gives_up_its_own(make, mon
         assert {0, 2} == released(held)
         pool.submit(list, other).result()
     list(mine)
+
+
+@pytest.mark.parametrize("make", ["ZkSemaphore"], indirect=True)
+def test_a_generator_that_a_stack_closes_leaves_its_own_grant(make):
+    def rows():
+        try:
+            yield lock.__enter__()
+        finally:
+            lock.__exit__(None, None, None)
+
+    lock, seen = make(), []
+    with ExitStack() as stack:
+        held = [stack.enter_context(lock)]
+        stack.callback(lambda: seen.extend(released(held)))
+        held.append(next(stack.enter_context(closing(rows()))))
+    assert [1] == seen
 
 
 def test_items_of_a_work_queue_leave_their_own_grants(coordinator, path):

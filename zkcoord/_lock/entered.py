@@ -147,17 +147,20 @@ def _manager_frame(frame: FrameType | None) -> FrameType | None:
 def _of_callers(entries: list[Entry], by: object, frame: FrameType | None) -> list[Entry]:
     """Return the entries that an exit from another frame may mean, the best first."""
     own = [one for one in entries if one.by == by]
-    manager = _manager_frame(frame)
-    carriers = _carriers(manager or frame)
+    carriers = _carriers(frame)
+    is_by_hand = len(carriers) > len(_carriers(_manager_frame(frame)))  # a generator comes before any manager
+    if is_by_hand:  # a generator does not mean the blocks of the stack or wrapper that happens to run it
+        entries = [one for one in entries if _in_both(carriers[:1], one.carriers)]
     shared = {one: _in_both(carriers, one.carriers) for one in entries}
-    most = max(map(len, shared.values()))
+    most = max(map(len, shared.values()), default=0)
     if not most:
         return sorted(own, key=lambda one: one.is_in_generator)  # a generator leaves its blocks itself
     related = [one for one in entries if len(shared[one]) == most]
     if found := [one for one in related if one.by == by]:
         within = running_task() or running_greenlet()
         return sorted(found, key=lambda one: one.within != within)
-    if manager is None:  # A generator that exits by hand may have an ended one's address.
+    # A generator that exits by hand may have an ended one's address.
+    if is_by_hand and all(isinstance(one, tuple) for one in shared[related[0]]):
         return sorted(own, key=lambda one: one.is_in_generator) or related
     if any(isinstance(one, ExitStack | AsyncExitStack | tuple) for one in shared[related[0]]):
         return related  # stacks and generators end their newest block first
@@ -192,7 +195,7 @@ def _in_both(of_exit: tuple[Carrier, ...], of_entry: tuple[Carrier, ...]) -> lis
         if isinstance(now, ref):
             if isinstance(then, ref) and now() is then():
                 found[id(now())] = now()
-        # At the same instruction, it may be another call of a helper; see `_is_helper`.
-        elif isinstance(then, tuple) and now[0] == then[0] and now[1] != then[1]:
+        # Unless the generator has moved past the entry, it may be another call at the same address.
+        elif isinstance(then, tuple) and now[0] == then[0] and now[1] > then[1]:
             found[id(now)] = now[0]
     return list(found.values())
