@@ -485,6 +485,21 @@ def test_a_generator_that_a_stack_closes_leaves_its_own_grant(make):
     assert [1] == seen
 
 
+@pytest.mark.parametrize("make", ["ZkSemaphore"], indirect=True)
+def test_a_generator_that_renews_its_inner_permit_keeps_the_outer(make):
+    def batches():
+        held = [lock.__enter__(), lock.__enter__()]
+        for _ in range(2):
+            lock.__exit__(None, None, None)
+            held.append(lock.__enter__())
+            yield held[0].is_released
+        lock.__exit__(None, None, None)
+        lock.__exit__(None, None, None)
+
+    lock = make()
+    assert [False, False] == list(batches())
+
+
 def test_items_of_a_work_queue_leave_their_own_grants(coordinator, path):
     """All items enter one lock, whose grant cancels an item's body if its claim is lost."""
 

@@ -150,7 +150,7 @@ def _of_callers(entries: list[Entry], by: object, frame: FrameType | None) -> li
     carriers = _carriers(frame)
     is_by_hand = len(carriers) > len(_carriers(_manager_frame(frame)))  # a generator comes before any manager
     if is_by_hand:  # a generator does not mean the blocks of the stack or wrapper that happens to run it
-        entries = [one for one in entries if _in_both(carriers[:1], one.carriers)]
+        entries = _of_generator(entries, carriers[0])
     shared = {one: _in_both(carriers, one.carriers) for one in entries}
     most = max(map(len, shared.values()), default=0)
     if not most:
@@ -170,6 +170,14 @@ def _of_callers(entries: list[Entry], by: object, frame: FrameType | None) -> li
     running = running_places()
     plain = [one for one in own if not (one.carriers or one.is_in_generator)]
     return [one for one in plain if one.instruction is None or one.place not in running] or related
+
+
+def _of_generator(entries: list[Entry], now: Carrier) -> list[Entry]:
+    """Return a generator's entries. Until it has moved past one, they may be an ended call's at the same address."""
+    for then in (carrier for one in entries for carrier in one.carriers):
+        if isinstance(now, tuple) and isinstance(then, tuple) and now[0] == then[0] and now[1] > then[1]:
+            return [one for one in entries if _in_both((now,), one.carriers)]
+    return []
 
 
 def _carriers(frame: FrameType | None, is_awaited: bool = False) -> tuple[Carrier, ...]:
@@ -195,7 +203,7 @@ def _in_both(of_exit: tuple[Carrier, ...], of_entry: tuple[Carrier, ...]) -> lis
         if isinstance(now, ref):
             if isinstance(then, ref) and now() is then():
                 found[id(now())] = now()
-        # Unless the generator has moved past the entry, it may be another call at the same address.
-        elif isinstance(then, tuple) and now[0] == then[0] and now[1] > then[1]:
+        # At the same instruction, it may be another call of a helper; see `_is_helper`.
+        elif isinstance(then, tuple) and now[0] == then[0] and now[1] != then[1]:
             found[id(now)] = now[0]
     return list(found.values())
