@@ -37,7 +37,8 @@ def in_tasks(hand_over, calls):
         asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
         return [await asyncio.ensure_future(hand_over(call)) for call in calls]
 
-    return asyncio.run(main())
+    # asgiref may have copied an earlier test's call into the current context.
+    return Context().run(asyncio.run, main())
 
 
 def to_thread(*calls):
