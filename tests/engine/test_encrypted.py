@@ -42,7 +42,7 @@ def after_each(monkeypatch, client, name, then):
     monkeypatch.setattr(type(client.session()._socket), name, call)
 
 
-@pytest.mark.parametrize("name", ["send", "recv"])
+@pytest.mark.parametrize("name", ["send", "recv_into"])
 def test_all_threads_but_the_main_one_use_the_socket(client, path, monkeypatch, name):
     users = set()
     after_each(monkeypatch, client, name, lambda: users.add(threading.current_thread()))
@@ -60,7 +60,7 @@ def test_all_threads_but_the_main_one_use_the_socket(client, path, monkeypatch, 
     assert threading.main_thread() not in users
 
 
-@pytest.mark.parametrize("name", ["send", "recv"])
+@pytest.mark.parametrize("name", ["send", "recv_into"])
 def test_an_exception_that_may_have_lost_bytes_ends_the_connection(client, proxy, path, monkeypatch, name):
     """As one that `PyThreadState_SetAsyncExc` throws, for the time limit of a task."""
     held, session = ZkLock(f"{path}-held", client=client).acquire(), client.session_id

@@ -149,7 +149,7 @@ def test_a_client_without_tls_is_told_that_the_server_may_need_it(files):
 
 
 @pytest.mark.system
-@pytest.mark.parametrize("what", ["send", "recv", "handshake"])
+@pytest.mark.parametrize("what", ["send", "recv", "recv_into", "handshake"])
 def test_a_broken_connection_does_not_end_a_program_that_lets_sigpipe_do_that(files, what):
     """OpenSSL 3.6 also sends an alert when a read or a handshake finds the connection closed."""
     code = f"""
@@ -178,8 +178,9 @@ else:
     context.load_cert_chain("both.pem")
     with EmbeddedServer(tls=context) as server:
         link = connect(address=("127.0.0.1", server.port))
+    receive = partial(link.recv, 1) if {what == "recv"} else partial(link.recv_into, bytearray(1))
     try:
-        while link.send(b"request") and ({what == "send"} or link.recv(1)):
+        while link.send(b"request") and ({what == "send"} or receive()):
             pass
     except OSError:
         pass

@@ -71,7 +71,7 @@ class EncryptedReader(reader.Reader):
         else:
             self._listen()
 
-    def _attach(self, sock: socket.socket) -> tuple[Callable[..., int], Callable[[int, int], bytes]]:
+    def _attach(self, sock: socket.socket) -> tuple[Callable[..., int], reader.Receive]:
         sock.setblocking(False)
         self._socket, self._is_broken, self._readable = sock, False, select.poll()
         self._readable.register(sock, select.POLLIN)
@@ -94,7 +94,7 @@ class EncryptedReader(reader.Reader):
             self._hang_up()
             raise
 
-    def _decrypt(self, size: int, flags: int) -> bytes:
+    def _decrypt(self, buffer: bytearray, size: int, flags: int) -> int:
         """Receive one record. Without `flags`, wait for it for at most `READ_S`."""
         if not flags and not self._readable.poll(reader.READ_S * 1000):
             raise BlockingIOError
@@ -104,7 +104,7 @@ class EncryptedReader(reader.Reader):
                 self._users[ident] = None
                 with self._sending:
                     self._check_whole()
-                    return self._socket.recv(size)
+                    return self._socket.recv_into(buffer, size)
             finally:
                 self._users.pop(ident, None)
         except _MUST_WAIT:

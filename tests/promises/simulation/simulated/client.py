@@ -330,7 +330,7 @@ class _Socket:
 
     def settimeout(self, *_: object) -> None: ...
 
-    setsockopt = recv = settimeout
+    setsockopt = recv_into = settimeout
 
     def send(self, data: bytes, _: int) -> int:
         """Send requests; they arrive together."""
