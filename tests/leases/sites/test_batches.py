@@ -9,6 +9,7 @@ import pytest
 from tests.leases.sites.conftest import KINDS
 from tests.support.distant import Distant
 from tests.tools.bench.listings import COMMANDS, filled
+from zkcoord._kazoo import private as kazoo_private
 from zkcoord.cli.common import exit_codes, lease_locks
 from zkcoord.cli.common.look import Look
 from zkcoord.leases.redis import listing
@@ -79,6 +80,8 @@ def test_running_out_of_time_does_not_blame_the_server(anywhere, path, zkcoord, 
     def too_late(method):
         def call(look, *given, **named):
             time.sleep(look.deadline.remaining())
+            # On ZooKeeper a late listing is still sent, and its answer could come before the caller looks for it.
+            monkeypatch.setattr(kazoo_private, "ask", lambda client, _: client.handler.async_result())
             return method(look, *given, **named)
 
         return call
