@@ -14,8 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.leases import test_batch, test_sql_costs
-from tests.support import guest, session_defaults
+from tests.support import batches, guest, new_paths, session_defaults
 from tests.support.databases import MySql, find_program
 from tests.support.fixtures import ROOT
 from tests.support.guest import ask, locked_table, new_user, url_of
@@ -58,20 +57,20 @@ def test_waiters_take_turns_with_rising_tokens(mysql, driver):
 
 
 def test_new_paths(mysql, driver):
-    test_sql_costs.test_new_path_takes_two_round_trips_on_mysql(mysql, driver)
-    test_sql_costs.test_token_of_a_new_row_is_stored_and_above_the_floor(mysql, driver)
-    test_sql_costs.test_path_that_is_new_only_to_this_process_is_not_taken_twice(mysql, driver)
+    assert 2 == new_paths.count_round_trips(mysql, driver, new_user(mysql))
+    new_paths.check_token_of_a_new_row(mysql, driver)
+    new_paths.check_path_is_not_taken_twice(mysql, driver)
 
 
 def test_batches(mysql, driver):
     if driver == "aiomysql":
         pytest.skip("it sends one statement at a time")
-    site = partial(test_batch.Site, driver, mysql)
-    for kind in test_batch.KINDS:
-        test_batch.test_acquires_and_releases_share_round_trips(site(), kind)
-    test_batch.test_records_share_round_trips(site())
-    test_batch.test_blocked_row_does_not_hold_up_its_batch(lambda _: mysql, driver)
-    test_batch.test_holders_exclude_each_other_while_connections_break_at_random(site())
+    site = partial(batches.Site, driver, mysql)
+    for kind in batches.KINDS:
+        batches.check_locks_share_round_trips(site(), kind)
+    batches.check_records_share_round_trips(site())
+    batches.check_blocked_row(site())
+    batches.check_breaking_connections(site())
 
 
 @pytest.mark.parametrize("settings", session_defaults.HARMLESS[MySql])

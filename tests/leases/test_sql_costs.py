@@ -2,7 +2,6 @@
 
 import asyncio
 import uuid
-import warnings
 from contextlib import closing
 from functools import partial
 
@@ -10,16 +9,22 @@ import pytest
 import sqlalchemy
 
 from tests.support.databases import MariaDb, PgBouncer, Postgres
-from tests.support.distant import Distant
 from tests.support.guest import ask, new_user, sessions_of, url_of
+from tests.support.new_paths import (
+    OWNER,
+    check_path_is_not_taken_twice,
+    check_token_of_a_new_row,
+    count_round_trips,
+    cycle,
+    use,
+    with_own_table,
+)
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import AsyncSqlLock, SqlLock, close_connections
 from zkcoord.leases.backend import Place
 from zkcoord.leases.sql.locks import SqlBackend
 
 pytestmark = pytest.mark.system
-
-OWNER = "o" * 32
 
 
 @pytest.fixture(scope="module")
@@ -38,36 +43,6 @@ def driver(request):
     return request.param
 
 
-def with_own_table(url):
-    prefix = f"p{uuid.uuid4().hex[:8]}"
-    return f"{url}?zkcoord_prefix={prefix}", f"{prefix}_zkcoord_locks"
-
-
-def use(url, path):
-    with SqlLock(path, client=url, timeout=PATIENCE_S, lease=600) as grant:
-        return grant.token
-
-
-def cycle(backend, connection, path):
-    """As `use`, but on one connection and without deadlines, so that nothing is repeated."""
-    token = backend.take(connection, path, OWNER, 600.0, "{}", False)
-    assert backend.drop(connection, path, OWNER)
-    return token
-
-
-def count_round_trips(server, driver, user):
-    with Distant(server.port, 0.0) as proxy:
-        backend = SqlBackend(url := url_of(server, driver, user, proxy.port))
-        use(url, "/makes the table")
-        close_connections(PATIENCE_S)
-        with closing(backend.connect()) as connection:
-            for paths in range(10), range(20):  # the first ones prepare statements
-                before = proxy.counts().packets
-                for _ in paths:
-                    cycle(backend, connection, f"/{uuid.uuid4().hex}")
-            return (proxy.counts().packets - before) / len(paths)
-
-
 @pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
 def test_new_path_takes_two_round_trips_on_postgres(postgres, driver):
     assert 2 == count_round_trips(postgres, driver, "postgres")
@@ -78,20 +53,11 @@ def test_new_path_takes_two_round_trips_on_mysql(mysql, driver):
 
 
 def test_token_of_a_new_row_is_stored_and_above_the_floor(mysql, driver):
-    url, table = with_own_table(url_of(mysql, driver, "root"))
-    floor = use(url, "/makes the table") + 3_600_000_000
-    ask(mysql, f"INSERT INTO {table} VALUES ('#floor', {floor}, '', 0, '', '', 0)")
-    assert floor + 1 == use(url, "/new")
-    assert [(floor + 1,)] == ask(mysql, f"SELECT token FROM {table} WHERE name = '/new'")
+    check_token_of_a_new_row(mysql, driver)
 
 
 def test_path_that_is_new_only_to_this_process_is_not_taken_twice(mysql, driver):
-    url, path = url_of(mysql, driver, "root"), f"/{uuid.uuid4().hex}"
-    with warnings.catch_warnings(record=True, action="always") as warned:
-        with SqlLock(path, client=mysql.connect, timeout=PATIENCE_S) as first:
-            assert SqlLock(path, client=url, owner="another").try_acquire() is None
-        assert use(url, path) > first.token
-    assert not [warning for warning in warned if "Duplicate" in str(warning.message)]
+    check_path_is_not_taken_twice(mysql, driver)
 
 
 def test_users_pymysql_gets_one_statement_at_a_time(mysql):
