@@ -22,6 +22,7 @@ from zkcoord._runtime.mail import Mail
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
+    from mmap import mmap
 
 _MUST_WAIT = (ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
@@ -94,7 +95,7 @@ class EncryptedReader(reader.Reader):
             self._hang_up()
             raise
 
-    def _decrypt(self, buffer: bytearray, size: int, flags: int) -> int:
+    def _decrypt(self, buffer: mmap | bytearray, size: int, flags: int) -> int:
         """Receive one record. Without `flags`, wait for it for at most `READ_S`."""
         if not flags and not self._readable.poll(reader.READ_S * 1000):
             raise BlockingIOError
