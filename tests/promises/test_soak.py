@@ -26,6 +26,7 @@ MORE_BYTES = 4 * 1024 * 1024
 MORE_DESCRIPTORS = 2 * COORDINATORS
 
 
+@pytest.mark.usefixtures("usual_collector")
 @pytest.mark.timeout(SECONDS + 120)
 def test_everything_is_flat_after_a_soak(caplog: pytest.LogCaptureFixture) -> None:
     for logger in (None, "zkcoord"):

@@ -9,6 +9,8 @@ import gc
 
 import pytest
 
+_USUAL_THRESHOLD = gc.get_threshold()
+
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection():
@@ -19,6 +21,15 @@ def pytest_collection():
         gc.freeze()
         gc.set_threshold(10_000)  # instead of 700 new objects: most of those are in use until their test ends
         gc.enable()
+
+
+@pytest.fixture
+def usual_collector():
+    """Collect as often as in any program: waiting garbage counts as resident memory."""
+    before = gc.get_threshold()
+    gc.set_threshold(*_USUAL_THRESHOLD)
+    yield
+    gc.set_threshold(*before)
 
 
 @pytest.fixture(scope="module", autouse=True)
