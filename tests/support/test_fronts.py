@@ -8,6 +8,7 @@ import threading
 
 import pytest
 
+from tests.support.fixtures import ROOT
 from tests.support.fronts import LOCKS, Face, Tasks, stand_ins
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import AsyncZkLock
@@ -129,3 +130,26 @@ def test_a_loop_that_has_ended_is_named_with_its_error():
 
     with pytest.raises(AssertionError, match=r"the loop has ended with SystemExit\('out'\)"):
         tasks.check()
+
+
+@pytest.mark.system
+def test_only_a_test_that_has_run_must_make_a_lock_of_asyncio(pytester, monkeypatch):
+    monkeypatch.setenv("PYTHONPATH", str(ROOT))
+    pytester.makepyfile("""
+        import pytest
+        from tests.support.databases import NoServerError
+
+        pytestmark = pytest.mark.parametrize("front", ["asyncio"], indirect=True)
+
+        def test_lacks_its_server():
+            raise NoServerError("not installed")
+
+        def test_makes_no_lock():
+            pass
+    """)
+    monkeypatch.delenv("ZKCOORD_REQUIRE_REAL", raising=False)
+
+    result = pytester.runpytest_subprocess("-ptests.conftest")
+
+    result.assert_outcomes(skipped=1, passed=1, errors=1)
+    result.stdout.fnmatch_lines(["ERROR *test_makes_no_lock*"])
