@@ -54,7 +54,16 @@ class Statements:
         if not is_raw:  # through SQLAlchemy, since the driver may be for asyncio
             return connection.execute(sys.modules["sqlalchemy"].text(text), values)
         cursor = connection.cursor()
-        cursor.execute(text, values)
+        try:
+            cursor.execute(text, values)
+        except Exception as error:
+            is_own_sqlite = hasattr(type(connection), "file")
+            if not (is_own_sqlite and is_missing_table(error)):
+                raise
+            # While the file is locked, SQLite goes by the tables that this connection has last seen. A read updates
+            # them, or says that the file is locked.
+            cursor.execute("SELECT count(*) FROM sqlite_master").fetchall()
+            cursor.execute(text, values)
         return cursor
 
     def _spell(self, kind: str, what: str, is_raw: bool, size: int = 0) -> str:
