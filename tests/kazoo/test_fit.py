@@ -39,7 +39,8 @@ theirs.stop()
     ids=["harmless", "attributes", "constant", "timeout", "order"],
 )
 def test_changed_kazoo_works_or_is_refused_at_the_start(run_script, tmp_path, old, new, said):
-    copy = shutil.copytree(kazoo.__path__[0], tmp_path / "kazoo", ignore=shutil.ignore_patterns("tests"))
+    ignore = shutil.ignore_patterns("tests", "__pycache__")  # Other tests write bytecode meanwhile.
+    copy = shutil.copytree(kazoo.__path__[0], tmp_path / "kazoo", ignore=ignore)
     for file in (copy / "client.py", copy / "protocol" / "connection.py"):
         file.write_text(re.sub(old, new, file.read_text("utf-8")), "utf-8")
     (copy / "version.py").write_text('__version__ = "2.12.0"\n')
