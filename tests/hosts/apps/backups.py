@@ -89,6 +89,8 @@ class Backups(Application):
         self.variables = {**variables, "ZKCOORD_HOSTS": f"localhost:{self.at_a_distance(port)}"}
         self.operator_variables = {**variables, "ZKCOORD_HOSTS": f"localhost:{self.operators_port(port)}"}
         self._prepare_releases()
+        # A new JVM takes seconds for its first TLS handshake, and the hosts would rightly warn of that.
+        wait_until(lambda: 0 == self.command("locks").returncode)
         self.hosts = [self._start(self.first) for _ in range(3)]
         self._wait_until_running()
         wait_until(lambda: len(self.listing("jobs")) == 1 + self._housekeeping)
