@@ -307,6 +307,8 @@ def test_a_loop_that_has_worked_logs_a_refusal_and_goes_on(loop, store, event, p
     with closing(loop(program, store, path)) as steps:
         running = next(steps)
         next(steps)
+        if isinstance(store.client, Coordinator):  # Its login counts from the answer to its first heartbeat.
+            wait_until(lambda: store.client.admission.was_admitted)
         store.refuse()
         wait_until(lambda: event in events(caplog) or running.done())
         store.allow()
