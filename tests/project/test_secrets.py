@@ -1,8 +1,10 @@
 """A marker in each setting, in each form that a secret has. No message, note, log or traceback may show it."""
 
+import io
 import logging
 import socket
 import traceback
+from contextlib import redirect_stderr, redirect_stdout
 
 import click
 import pytest
@@ -115,3 +117,27 @@ def test_arguments_that_are_split_wrongly_show_no_secret(words, capsys):
     said = capsys.readouterr().err
     assert MARK not in said
     assert "space" in said
+
+
+@pytest.mark.parametrize("hosts", [f"app:{MARK}@{{}}", f"{{}}?password={MARK}"], ids=["before", "after"])
+@pytest.mark.parametrize(
+    ("words", "is_up"),
+    [
+        ("locks --timeout 0.3", False),
+        ("doctor --timeout 0.3", False),
+        ("doctor --timeout 60 -o table", True),
+        pytest.param("demo --timeout 60 --processes 2 --orders 2 --no-kill", True, marks=pytest.mark.system),
+    ],
+)
+def test_commands_name_their_server_without_the_credentials_in_its_address(words, is_up, hosts, monkeypatch):
+    monkeypatch.setattr("zkcoord.cli.common.look.SLOW_S", 0.0)
+    terminal = io.StringIO()
+    terminal.isatty = lambda: True
+
+    with EmbeddedServer() as server, redirect_stdout(terminal), redirect_stderr(terminal):
+        address = server.hosts if is_up else "127.0.0.1:1"
+        code = run([*words.split(), "--hosts", hosts.format(address)])
+
+    assert (0 if is_up else 69) == code
+    assert address in terminal.getvalue()
+    assert MARK not in terminal.getvalue()
