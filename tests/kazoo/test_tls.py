@@ -173,8 +173,14 @@ def test_asyncio(make: Make, path: str) -> None:
 @leaves_sockets
 def test_without_a_certificate_nobody_gets_in(make: Make, path: str) -> None:
     lock = ZkLock(path, client=make(certfile=None, keyfile=None))
-    with pytest.raises(ConnectionLostError, match="the server requires a client certificate"):
-        lock.acquire(timeout=1.0)
+
+    def is_told_why() -> bool:
+        """A server's first handshake can take longer than one try."""
+        with pytest.raises(ConnectionLostError) as raised:
+            lock.acquire(timeout=1.0)
+        return "the server requires a client certificate" in str(raised.value)
+
+    wait_until(is_told_why)
 
 
 @leaves_sockets
