@@ -161,10 +161,16 @@ client.stop()
 
 @pytest.mark.timing
 def test_child_of_a_fork_without_hooks_has_a_session_of_its_own(run_script: RunScript) -> None:
-    """uWSGI forks like this. The child then took the parent's grant for its own, and shared its connection."""
+    """
+    uWSGI forks like this. The child then took the parent's grant for its own, and shared its connection.
+
+    From 3.13 on, Python itself crashes in such a child if the stacks of the parent's waiting threads are reused or
+    freed. Another stack size prevents the first, and glibc's setting the second.
+    """
     printed = run_script(
         APP
         + """
+import threading
 from kazoo.client import KazooClient
 from tests.support.processes import fork_without_hooks
 
@@ -173,6 +179,7 @@ theirs = KazooClient(HOSTS)
 theirs.start()
 
 with lock as grant:
+    threading.stack_size(2**20)
     pid = fork_without_hooks()
     if not pid:
         try:
@@ -190,7 +197,8 @@ with lock as grant:
         os._exit(0)
     join(pid)
     grant.verify()
-"""
+""",
+        GLIBC_TUNABLES=f"glibc.pthread.stack_cache_size={2**30}",
     )
     assert ["foreign", "None", "HELD 2"] == printed.splitlines()
 
