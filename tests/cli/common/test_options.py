@@ -109,6 +109,16 @@ def test_a_listing_that_a_filter_has_emptied_names_it(zkcoord, zk, root, command
     assert f" under {root} with {filters}\n" in err
 
 
+@pytest.mark.parametrize("address", ["app:Hush@db:1", "redis://:Hush@db", "postgresql://db?password=Hush"])
+def test_an_address_given_to_the_filter_host_is_not_repeated(zkcoord, zk, root, address):
+    with zk.Lock(f"{root}/a"):
+        code, out, err = zkcoord("locks", root, "--host", address)
+
+    assert (0, "") == (code, out)
+    assert f"no locks under {root} with --host " in err
+    assert "Hush" not in err
+
+
 def test_a_filter_from_a_variable_is_named_too(zkcoord, zk, root, monkeypatch):
     monkeypatch.setenv("ZKCOORD_LOCKS_WAITING", "1")
     monkeypatch.setenv("ZKCOORD_LOCKS_HELD", "0")

@@ -7,6 +7,7 @@ import click
 from click.core import ParameterSource
 
 from zkcoord._lock.members import printable
+from zkcoord._runtime.settings import HIDDEN
 from zkcoord.cli.common.views import View
 
 #: The options that leave out rows.
@@ -26,6 +27,8 @@ def naming_filters(view: View) -> View:
                 given.append(flag)
             case float(seconds):
                 given.append(f"{flag} {seconds:.10g}s")
+            case str(text) if flag == "--host" and ("@" in text or "=" in text):  # meant for --hosts
+                given.append(f"{flag} {HIDDEN}")
             case str(text) if text:
                 given.append(f"{flag} {shlex.quote(printable(text))}")
     return replace(view, empty=f"{view.empty} with {' '.join(given)}") if given else view
