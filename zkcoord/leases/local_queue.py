@@ -108,6 +108,11 @@ class LocalQueue:
         elif not self.front:
             remove(self._queues, self._key, self)
 
+    def wake_first(self) -> None:
+        """Have the oldest acquire of the front ask the store now."""
+        for acquire in list(self.front)[:1]:
+            acquire.wake()
+
     def cancel_rest(self) -> None:
         """End the acquires that the store does not know of."""
         with suppress(KeyError):
@@ -207,8 +212,7 @@ class LocalQueue:
         self.refreshed_at = clock.now()
         if not self._is_refreshing:
             self._is_refreshing = True
-            for acquire in list(self.front)[:1]:
-                acquire.wake()
+            self.wake_first()
 
     def last_answer(self, began: float, heard_at: float) -> Busy | Exception | None:
         """

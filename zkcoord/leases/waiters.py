@@ -89,14 +89,6 @@ class Waiters:
                 self._listeners.setdefault(server, _Listener(server, self._channel, self.all))
             self._listeners[server].start()
 
-    def released(self, path: str) -> None:
-        """Wake the oldest waiter for a path that this process has released, unless the store does that."""
-        if self.all and not self.are_notified:
-            for wanted, waiter in list(self.all.values()):
-                if wanted == path:
-                    waiter.wake()
-                    break
-
     def close(self, timeout: float = 0.0) -> None:
         """Close the connections, and wait so many seconds for that at most. The next wait opens new ones."""
         listeners, until = list(self._listeners.values()), clock.now() + timeout
