@@ -3,6 +3,7 @@
 import asyncio
 import time
 from collections import Counter
+from contextlib import closing
 
 import pytest
 
@@ -234,6 +235,19 @@ class TestZooKeeper:
 
     def test_time_in_the_turnstile_does_not_count(self, locks):
         assert [True] * self.CROWD == asyncio.run(batch(locks(self.CROWD), lambda: time.sleep(0.012)))
+
+    def test_batch_may_be_the_first_use_of_its_client(self, proxy):
+        async def main(client):
+            locks = [AsyncZkLock(f"/{number}", client=client) for number in range(self.CROWD)]
+            limit_s, results = client.try_s, asyncio.create_task(batch(locks, lambda: None))
+            await until(lambda: all(lock._waiting for lock in locks))
+            proxy.delay()
+            time.sleep(limit_s)
+            return await results
+
+        proxy.delay(to_client=0.5)
+        with closing(zkcoord.Coordinator(proxy.hosts)) as client:
+            assert [True] * self.CROWD == asyncio.run(main(client))
 
     def test_crowd_of_threads_outlasts_its_second(self, client, proxy):
         proxy.delay(to_client=0.3)
