@@ -9,6 +9,9 @@ Python does not tell ``__exit__`` which ``__enter__`` it belongs to. `find_enter
    the callers. They can take a block to another thread or task, and end blocks in any order.
 4. The newest entry of the same thread or task.
 
+Rule 4 is a guess. It applies to a stack from ``pop_all()``, a wrapper with ``__slots__`` and an exit inside
+`asyncio.shield`. If one generator or coroutine function enters and exits by hand, its calls can also be confused.
+
 An entry keeps neither its carriers alive nor any frame, since dropping one may be what ends the block.
 """
 

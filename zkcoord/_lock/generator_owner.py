@@ -12,6 +12,13 @@ re-enter each other's locks. So the generator has a key of its own, and these ac
 That consumer is a task, or one job of a thread. A pool's next job on the same thread is another one: it has a copy of
 the context, as under anyio and `asyncio.to_thread`, or it is another work item of an executor.
 
+Some separate callers cannot be told from that consumer, and re-enter too:
+
+- another job on the same thread of any other pool, such as `multiprocessing.pool.ThreadPool`;
+- async generators that one task starts and hands to other tasks;
+- tasks inside a loop over a plain generator, or whose parent has ended with its generator open;
+- a task that reads under the write lock of its parent's generator.
+
 All other locks within a step belong to the thread or task, as anywhere else.
 """
 

@@ -124,7 +124,12 @@ def raised_by_handler(error: BaseException | None, earlier: BaseException | None
 
 
 def _is_handler_call(frame: FrameType) -> bool:
-    """Whether a function has got a signal's number and then its caller's frame, as a handler does."""
+    """
+    Whether a function has got a signal's number and then its caller's frame, as a handler does.
+
+    This misses a handler that has deleted or reassigned its arguments, and those of ``loop.add_signal_handler`` and
+    ``gevent.signal_handler``.
+    """
     names, rest, _, values = inspect.getargvalues(frame)
     arguments = [values.get(name) for name in names]
     if rest is not None and isinstance(values.get(rest), tuple):
