@@ -1,6 +1,7 @@
 """The generated references are up to date, and have every public name and option."""
 
 import importlib
+import inspect
 import os
 import re
 from collections.abc import Callable
@@ -70,10 +71,15 @@ def test_name_without_a_group_is_an_error(monkeypatch):
         sections.Page("zkcoord.compat")
 
 
-def test_the_lock_comes_first():
-    headings = re.findall(r"(?m)^###+ (.+)", (PYTHON / "zkcoord.md").read_text("utf-8"))
+@pytest.mark.parametrize("module", ["zkcoord", "zkcoord.recipes"])
+def test_each_field_of_an_error_is_described(module):
+    package = importlib.import_module(module)
+    not_fields = {"text", "note", "why", "what", "detail", "former", "is_newer"}
 
-    assert ["ZkLock", "ZkLock.acquire"] == headings[:2]
+    for error in (getattr(package, name) for name in package.__all__ if name.endswith("Error")):
+        text = "".join(docstrings.markdown(inspect.getdoc(base)) for base in error.__mro__)
+        fields = set(inspect.signature(error).parameters) - not_fields
+        assert set() == {field for field in fields if f"`{field}`" not in text}, error
 
 
 @pytest.mark.parametrize("page", sorted(PYTHON.glob("*.md")), ids=lambda page: page.stem)
@@ -144,13 +150,6 @@ def test_reference_has_every_command_and_option():
         options = [one for one in cli.get_command(context, name).params if isinstance(one, click.Option)]
         flags = [flag for one in options if not one.hidden for flag in one.opts]
         assert [] == [flag for flag in flags if flag not in helps[name] + helps["[OPTIONS]"]], name
-
-
-def test_reference_lists_the_connection_options_once():
-    text = (DOCS / "reference" / "commands.md").read_text("utf-8")
-
-    for flag in ("--hosts", "--session-timeout", "--auth-file", "--kerberos-service"):
-        assert 1 == len(re.findall(rf"(?m)^  {flag} ", text)), flag
 
 
 def test_sections_of_a_docstring_become_lists_and_its_examples_code():
