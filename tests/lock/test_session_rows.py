@@ -70,6 +70,20 @@ class Parcel(Base):
     order: Mapped[Order] = relationship(lazy="raise_on_sql", back_populates="parcels")
 
 
+class Van(Base):
+    __tablename__ = "van"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    miles: Mapped[int] = mapped_column(default=0)
+    write_only: orm.WriteOnlyMapped["Trip"] = relationship()
+    dynamic: orm.DynamicMapped["Trip"] = relationship(overlaps="write_only")
+
+
+class Trip(Base):
+    __tablename__ = "trip"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    van_id: Mapped[int] = mapped_column(ForeignKey("van.id"))
+
+
 def new_order():
     return Order(lines=[Line(number=1)], parcels=[Parcel()])
 
@@ -516,3 +530,30 @@ def test_an_expired_mutable_value_is_reported_once(session, lock, caplog, name, 
         getattr(order, name)
         lock()
     assert warnings == caplog.text.count("refresh=")
+
+
+@pytest.mark.parametrize("lazy", ["write_only", "dynamic"])
+@pytest.mark.parametrize("is_named", [False, True])
+@pytest.mark.parametrize("is_flushed", [True, False])
+@pytest.mark.parametrize("session", [False, True], ids=["keeping", "expiring"], indirect=True)
+def test_a_relationship_that_is_a_query_is_left_alone(session, lock, caplog, lazy, is_named, is_flushed):
+    order = session.get(Order, 1)
+    session.add(van := Van())
+    session.flush()
+    getattr(van, lazy).add(Trip())
+    if is_flushed:
+        session.flush()
+    lock(refresh=[van, order] if is_named else None)
+    van.miles += 10
+    session.commit()
+    assert (10, 1, []) == (van.miles, van.dynamic.count(), caplog.messages)
+
+
+def test_a_json_value_may_have_any_getattr(session, lock):
+    class Dotted(dict):
+        __getattr__ = dict.__getitem__
+
+    order = session.get(Order, 1)
+    orm.attributes.set_committed_value(order, "tags", Dotted())
+    lock()
+    assert [] == order.tags
