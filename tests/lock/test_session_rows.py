@@ -557,3 +557,39 @@ def test_a_json_value_may_have_any_getattr(session, lock):
     orm.attributes.set_committed_value(order, "tags", Dotted())
     lock()
     assert [] == order.tags
+
+
+BEFORE_REFRESH = {
+    "nothing": lambda *_: None,
+    "another lock": lambda session, lock: lock(),
+    "a change": lambda session, lock: setattr(session.get(Order, 2), "total", 1),
+    "a new relationship": lambda session, lock: session.add(Shelf(boxes=[Box()])),
+}
+OPTIONS = {
+    "plain": [],
+    "load_only": [orm.load_only(Order.total)],
+    "lazyload": [orm.lazyload(Order.parcels)],
+    "selectinload": [selectinload(Order.parcels)],
+}
+
+
+@pytest.mark.parametrize("before", BEFORE_REFRESH.values(), ids=BEFORE_REFRESH)
+@pytest.mark.parametrize("options", OPTIONS.values(), ids=OPTIONS)
+@pytest.mark.parametrize("autoflush", [True, False])
+def test_get_notices_that_a_named_row_was_deleted(session, lock, before, options, autoflush):
+    session.autoflush = autoflush
+    deleted, kept = (session.get(Order, key, options=options) for key in (1, 2))
+    session.execute(text("DELETE FROM orders WHERE id = 1"))
+    before(session, lock)
+    lock(refresh=[deleted, kept])
+    assert (None, kept) == (session.get(Order, 1), session.get(Order, 2))
+    session.commit()
+
+
+def test_a_named_row_that_was_moved_is_no_orphan(session, lock):
+    session.add_all([old := Shelf(boxes=[box := Box()]), new := Shelf(boxes=[])])
+    session.flush()
+    new.boxes.append(old.boxes.pop())
+    lock(refresh=[box])
+    session.commit()
+    assert new.id == session.scalar(select(Box.shelf_id))
