@@ -9,9 +9,10 @@ from itertools import count
 import pytest
 from sqlalchemy import JSON, ForeignKey, create_engine, event, func, literal, orm, select, text, update
 from sqlalchemy.exc import InvalidRequestError
+from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.ext.mutable import MutableDict
 from sqlalchemy.orm import Mapped, Session, joinedload, mapped_column, relationship, selectinload
-from sqlalchemy.orm.exc import StaleDataError
+from sqlalchemy.orm.exc import ObjectDeletedError, StaleDataError
 
 from zkcoord import ConfigError, RedisLock, release_after_commit
 from zkcoord.testing import fake_store
@@ -593,3 +594,63 @@ def test_a_named_row_that_was_moved_is_no_orphan(session, lock):
     lock(refresh=[box])
     session.commit()
     assert new.id == session.scalar(select(Box.shelf_id))
+
+
+@pytest.mark.parametrize("load", [selectinload, joinedload])
+@pytest.mark.parametrize("is_named", [False, True])
+def test_a_raising_collection_is_read_under_each_lock(session, lock, colleague, load, is_named):
+    order = with_parcels(session, load)
+    for parcels in 2, 3:
+        colleague()
+        lock(refresh=[order] if is_named else None)
+        assert parcels == len(order.parcels)
+
+
+@keeping
+def test_a_raising_reference_is_read_under_the_lock(session, lock):
+    parcel = session.get(Parcel, 1, options=[joinedload(Parcel.order)])
+    session.execute(text("UPDATE parcel SET order_id = 2"))
+    lock()
+    assert 2 == parcel.order.id
+    session.execute(text("UPDATE parcel SET order_id = 9"))
+    lock()
+    assert parcel.order is None
+
+
+def test_a_raising_relationship_of_a_deleted_row_has_no_value(session, lock):
+    order = with_parcels(session)
+    session.execute(text("DELETE FROM orders"))
+    lock()
+    with pytest.raises(ObjectDeletedError):
+        len(order.parcels)
+
+
+def test_a_raising_relationship_keeps_its_loader_criteria(session, lock, colleague):
+    options = selectinload(Order.parcels), orm.with_loader_criteria(Parcel, Parcel.id > 1)
+    order = session.get(Order, 1, options=options)
+    colleague()
+    lock()
+    assert [3] == [parcel.id for parcel in order.parcels]
+
+
+@pytest.mark.parametrize("load", [selectinload, joinedload])
+def test_reading_a_raising_relationship_neither_flushes_nor_drops_changes(session, lock, colleague, load):
+    order = with_parcels(session, load)
+    (changed,) = order.parcels
+    colleague()
+    lock()
+    changed.order_id = 2
+    session.add(incomplete := Parcel())
+    order.parcels.append(incomplete)
+    assert (3, 2) == (len(order.parcels), changed.order_id)
+    assert [3, 4] == sorted(session.scalars(select(Parcel.id).filter_by(order_id=1)))
+
+
+def test_an_async_session_keeps_a_raising_relationship(session, lock, colleague, caplog):
+    outer = AsyncSession(sync_session_class=lambda **_: session)
+    order = with_parcels(outer.sync_session)
+    colleague()
+    lock()
+    assert 1 == len(order.parcels)
+    assert "refresh=" in caplog.text
+    assert "read again" not in caplog.text

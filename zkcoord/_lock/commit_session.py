@@ -37,7 +37,7 @@ _STALE = (
     ' then: acquire before its first statement, or give the engine isolation_level="READ COMMITTED"'
 )
 _EXPIRED = (
-    "the session's collections and mutable values, such as JSON, are read again, so changes through older references"
+    "the session's collections and mutable values, such as JSON, are replaced, so changes through older references"
     " to them are lost: name the objects that the lock guards with refresh=[…]"
 )
 _JOINED = (
