@@ -86,6 +86,8 @@ def release_after_commit(
     lost before the commit, the commit raises `GrantLostError` and nothing is committed. With a `SqlLock` in the
     session's default database, the database enforces that. Savepoints do not release the grant.
 
+    Lock before you load, or name the loaded objects in ``refresh=``.
+
     Above READ COMMITTED, which includes the default of MySQL and MariaDB, the database keeps returning old rows:
     acquire before the transaction's first statement there. Otherwise a warning is logged.
 
@@ -93,8 +95,9 @@ def release_after_commit(
         grant: the grant to release. Do not release it yourself.
         session: a ``Session`` or ``scoped_session``. If it has no transaction, one is begun. If the session has joined
             an outer transaction of its connection, the grant is released before that one ends.
-        refresh: the objects that the lock guards, which are read again under it; ``()`` for none. Attributes that you
-            have changed keep their values. By default, all of the session's objects are read again.
+        refresh: the loaded objects that the lock guards, which are read again under it; ``()`` for none. Attributes
+            that you have changed keep their values. The default expires all of the session's objects. It remains for
+            older programs, and ``docs/reference/transactions.md`` lists its limits.
 
     Raises:
         ConfigError: `session` is not a SQLAlchemy session; or `refresh` has anything but objects of that session, in

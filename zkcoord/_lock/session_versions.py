@@ -5,6 +5,9 @@ A flush would load an expired version, and so always find it current. So it is c
 
 The flush must not fail, because the read may be yet to come: in ``row.note = "x"; row.total += 1``, reading the
 total flushes the note. Such a conflict is noted, and fails the commit unless the row has been read by then.
+
+Any load counts as a read, even a partial one: using the row's key, a lazy load, a cascade, a flush listener's read, or
+the flush of a child. ``get`` does not always load the row.
 """
 
 import re
