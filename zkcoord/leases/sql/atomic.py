@@ -9,8 +9,8 @@ import logging
 import sys
 from typing import Any
 
-from zkcoord._lock.commit_django import is_in_programs_block
-from zkcoord._lock.connections import has_used_file, has_written_file
+from zkcoord._lock.transactions.commit_django import is_in_programs_block
+from zkcoord._lock.transactions.connections import has_used_file, has_written_file
 from zkcoord._runtime import configured
 from zkcoord._runtime.log import as_event
 from zkcoord._runtime.user_code import is_under_async_to_sync

@@ -14,7 +14,7 @@ from inspect import iscoroutine
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from zkcoord._lock.connections import default_connection
+from zkcoord._lock.transactions.connections import default_connection
 from zkcoord._runtime import greenlets, signals
 from zkcoord._runtime.log import EventLog, get_logger
 from zkcoord.errors import ConfigError

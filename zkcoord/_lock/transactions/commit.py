@@ -16,19 +16,27 @@ from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any
 
-from zkcoord._lock.commit_django import (
+from zkcoord._lock.grant import Grant
+from zkcoord._lock.lock import Lock
+from zkcoord._lock.transactions.commit_django import (
     DjangoTransaction,
     check_commits,
     hold_inside_atomic,
     ignore_other_blocks,
     is_in_programs_block,
 )
-from zkcoord._lock.commit_session import release_after_commit as release_after_commit  # pickles name it here
-from zkcoord._lock.connections import Transactional, begin_transaction, check_begun, check_idle, unscoped
-from zkcoord._lock.fence import ElsewhereError as ElsewhereError  # pickles name it here
-from zkcoord._lock.fence import fence, fence_early
-from zkcoord._lock.grant import Grant
-from zkcoord._lock.lock import Lock
+from zkcoord._lock.transactions.commit_session import (
+    release_after_commit as release_after_commit,  # pickles name it here
+)
+from zkcoord._lock.transactions.connections import (
+    Transactional,
+    begin_transaction,
+    check_begun,
+    check_idle,
+    unscoped,
+)
+from zkcoord._lock.transactions.fence import ElsewhereError as ElsewhereError  # pickles name it here
+from zkcoord._lock.transactions.fence import fence, fence_early
 from zkcoord._runtime import signals
 from zkcoord._runtime.exits import IfDropped, Watch, if_skipped, safe_exit
 from zkcoord.errors import ConfigError

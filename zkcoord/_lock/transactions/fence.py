@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 from typing import Any
 
-from zkcoord._lock.connections import begin_transaction, check_begun, is_on_sqlite
+from zkcoord._lock.transactions.connections import begin_transaction, check_begun, is_on_sqlite
 from zkcoord.errors import ConfigError
 
 

@@ -13,10 +13,10 @@ from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from zkcoord._lock.connections import has_snapshot
-from zkcoord._lock.fence import fence_all
 from zkcoord._lock.grant import Grant
 from zkcoord._lock.lock import Lock
+from zkcoord._lock.transactions.connections import has_snapshot
+from zkcoord._lock.transactions.fence import fence_all
 from zkcoord._runtime import signals
 from zkcoord._runtime.private_names import warn_missing
 from zkcoord.errors import ConfigError

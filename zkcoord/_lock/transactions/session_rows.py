@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from functools import cache
 from typing import Any
 
-from zkcoord._lock.session_versions import SeenVersions, version_name
+from zkcoord._lock.transactions.session_versions import SeenVersions, version_name
 from zkcoord.errors import ConfigError
 
 #: The values of ``lazy=`` with which a relationship does not load when it is read.

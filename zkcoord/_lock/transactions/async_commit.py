@@ -6,10 +6,10 @@ from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from typing import Any
 
-from zkcoord._lock.connections import check_idle
-from zkcoord._lock.fence import begin_under, fence
 from zkcoord._lock.grant_async import AsyncGrant
 from zkcoord._lock.lock_async import AsyncLock
+from zkcoord._lock.transactions.connections import check_idle
+from zkcoord._lock.transactions.fence import begin_under, fence
 from zkcoord._runtime import clock, signals
 from zkcoord.errors import ConfigError, GrantLostError
 

@@ -7,7 +7,8 @@ from dataclasses import dataclass, field
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from zkcoord._lock.connections import (
+from zkcoord._lock.grant import Grant
+from zkcoord._lock.transactions.connections import (
     Transactional,
     check_begun,
     has_snapshot,
@@ -15,9 +16,8 @@ from zkcoord._lock.connections import (
     is_on_sqlite,
     unscoped,
 )
-from zkcoord._lock.fence import fence_all
-from zkcoord._lock.grant import Grant
-from zkcoord._lock.session_rows import Rows, states_of
+from zkcoord._lock.transactions.fence import fence_all
+from zkcoord._lock.transactions.session_rows import Rows, states_of
 from zkcoord._runtime.log import EventLog, get_logger
 from zkcoord.errors import ConfigError
 

@@ -1,0 +1,10 @@
+"""
+Keeps a lock until a user's database transaction has ended.
+
+- `commit` has `hold_until_commit`, and `commit_django` adds what Django's ``atomic`` needs.
+- `async_commit` has `hold_until_commit_async`.
+- `commit_session` has `release_after_commit`. `session_rows` expires the session's objects, and `session_versions`
+  keeps their version counters working. Add no cases to these two: where they guess wrongly, ``refresh=`` is the remedy.
+- `fence` ties a transaction to a `SqlLock` in the same database.
+- `connections` finds out the state of a connection, whatever its driver.
+"""
