@@ -1,1 +1,17 @@
-"""Runs acquires and holds on a ZooKeeper session, for threads and tasks. Begin with `zkcoord._engine.session`."""
+"""
+Runs acquires and holds on a ZooKeeper session, for threads and tasks. Begin with `session`.
+
+- `acquire` carries out the commands of a contender: `places` sends its requests, and `ahead` watches the members ahead.
+  `turnstile` limits how many acquires join their queues at once, and `budget` how many znodes a session has.
+- `service` is the session's thread, which sends heartbeats. It shares `tables` with the callers.
+- `clean_up` deletes abandoned members by their unique names, across reconnects.
+- `linger` keeps a lock between uses, and `lookout` finds a semaphore's waiters behind a paused one.
+- `connection` has requests and watches. On a client that is `owned`, a `reader` serves the socket, or `encrypted` with
+  TLS. On one that is `borrowed`, kazoo does.
+
+No thread waits for its turn to send. Each appends its requests to one buffer, and the thread that is sending takes them
+along, so a heartbeat never waits behind hundreds of callers.
+
+Any exception inside a TLS read or write ends the connection, since bytes may be missing. The session goes on with the
+next connection.
+"""

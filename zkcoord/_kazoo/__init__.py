@@ -1,1 +1,9 @@
-"""Makes kazoo clients, and wraps the private names of kazoo."""
+"""
+Makes kazoo clients, and wraps the private names of kazoo.
+
+- `client` makes a client, with `credentials`, `tls` and a `handler`.
+- `servers` orders the hosts, `addresses` looks them up, and `admission` paces the attempts to connect.
+- `private` uses kazoo's private names. On the user's client too, it replaces the method that queues a request, which
+  can block and swallows Ctrl-C.
+- `fit` checks those names before the first coordinator, and runs a `rehearsal` with an untested release.
+"""

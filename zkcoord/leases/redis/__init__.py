@@ -3,7 +3,10 @@ Leases on Redis.
 
 `locks` and `records` have the steps, as Lua scripts. `client` makes the connections, with `settings`, `tls`,
 `sentinel`, `failover` and `cluster`. `redlock` runs the same steps on a `majority` of several servers. `search`
-finds the keys of all locks, and `health` checks a server.
+finds the keys of all locks, and `health` checks a server. `wire` reads answers for an event loop, without waiting.
+
+A connection carries its client's prefix, so steps get their keys from `client.on_node` or `client.namespace`. A new
+command goes into `errors.COMMANDS`, from which the message about missing privileges is generated.
 """
 
 from __future__ import annotations

@@ -6,5 +6,13 @@ Members ahead only ever go away, so a member that may hold the lock once may do 
 
 `roster` has the format of the queue, and the rules. `stored_roster` changes it, by the `Rosters` of a store.
 `membership` is one member's way through the queue, which `acquire` runs as it runs a plain lock. Begin to read with
-`membership.Membership.take`.
+`membership.Membership.take`:
+
+1. The membership appends its entry to the roster. The answer is a snapshot of the whole roster.
+2. The entry holds its permits if they fit into the limit with all entries ahead. So a free permit takes one request.
+3. A waiter whose turn has come writes its entry once more, which begins its lease.
+4. The release removes the entry, and notifies exactly the waiters that now fit.
+
+The server only appends an entry, or replaces one that is still exactly as the client saw it. So a request that arrives
+late or twice cannot free a permit. It appends the entry of a try only if there is room, so a failed try writes nothing.
 """

@@ -5,6 +5,9 @@ Leases in PostgreSQL, MySQL and SQLite.
 `url`, from `django`, from `engines`, from the user's other `sources`, or through the `bridge` to a driver for asyncio.
 Each is a `session`. `errors` classifies what goes wrong, and `notifications` receives PostgreSQL's NOTIFY for the next
 waiter. `health` checks a server.
+
+A connection carries its client's prefix. Write statements with ``zkcoord_…``: `prefixed` renames the tables just before
+they run. A new table goes into `tables.TABLES`, from which the message about missing privileges is generated.
 """
 
 from __future__ import annotations
