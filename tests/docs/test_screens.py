@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.tools.screens import COMMANDS, FRONT_PAGE, IMAGES, picture, plain, shown, stage, words
+from tests.tools.screens import COMMANDS, FRONT_PAGE, FRONT_WIDTH, IMAGES, picture, plain, shown, stage, words
 
 
 def test_screens_are_what_the_commands_show() -> None:
@@ -14,4 +14,4 @@ def test_screens_are_what_the_commands_show() -> None:
                 "run python -m tests.tools.screens"
             )
         readme = (IMAGES.parents[1] / "README.md").read_text("utf-8")
-        assert f"```console\n{plain(FRONT_PAGE, shown(hosts, FRONT_PAGE))}```" in readme
+        assert f"```console\n{plain(FRONT_PAGE, shown(hosts, FRONT_PAGE, FRONT_WIDTH))}```" in readme

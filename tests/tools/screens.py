@@ -41,7 +41,10 @@ COMMANDS = {
 }
 
 #: What README.md shows, as text: an index page has no pictures of ours.
-FRONT_PAGE = "zkcoord top --once /locks"
+FRONT_PAGE = "zkcoord locks /locks"
+
+#: A web page cuts off a wider block of text.
+FRONT_WIDTH = 80
 
 #: Path, marker, who (host, pid, thread, label), and since when: seconds, over an hour, where ages are shown in minutes,
 #: and half a minute into each.
@@ -61,7 +64,7 @@ MEMBERS = (
 
 
 class Screen(io.StringIO):
-    """A terminal of `WIDTH` columns."""
+    """A terminal."""
 
     def isatty(self) -> bool:
         return True
@@ -106,12 +109,12 @@ def heard_a_second_ago(told: list[Connection], own: int) -> list[Connection]:
     return [replace(one, silent_s=1.0) for one in told if one.session != own]
 
 
-def shown(hosts: str, command: str) -> str:
+def shown(hosts: str, command: str, width: int = WIDTH) -> str:
     """Run a command on a terminal; give all that it shows, with its colours."""
     screen = Screen()
     program, *arguments = command.split()
     assert "zkcoord" == program
-    terminal = {"COLUMNS": str(WIDTH), "LINES": "40", "TERM": "xterm-256color", "ZKCOORD_HOSTS": hosts}
+    terminal = {"COLUMNS": str(width), "LINES": "40", "TERM": "xterm-256color", "ZKCOORD_HOSTS": hosts}
     with (
         mock.patch.dict("os.environ", terminal),
         mock.patch("zkcoord.cli.common.liveness._timed", heard_a_second_ago),
@@ -149,7 +152,7 @@ def main() -> None:
             drawn = picture(name, command, shown(hosts, command))
             (IMAGES / f"{name}.svg").write_text(drawn, "utf-8")
             print(f"docs/images/{name}.svg")
-        print("for README.md:", plain(FRONT_PAGE, shown(hosts, FRONT_PAGE)), sep="\n")
+        print("for README.md:", plain(FRONT_PAGE, shown(hosts, FRONT_PAGE, FRONT_WIDTH)), sep="\n")
 
 
 if __name__ == "__main__":
