@@ -1,0 +1,59 @@
+"""What installing zkcoord, without extras, means for the other tools of a project."""
+
+import os
+import sys
+
+import pytest
+
+from tests.support import programs
+
+pytestmark = pytest.mark.system
+
+
+@pytest.fixture(scope="module")
+def python(tmp_path_factory):
+    """The interpreter of a new environment with a wheel of this tree."""
+    pytest.importorskip("uv", reason="scripts/_setup could not get uv, which makes the environment")
+    folder = tmp_path_factory.mktemp("venv")
+    uv("venv", "--python", sys.executable, folder)
+    uv("pip", "install", "--python", folder, programs.ROOT)
+    return folder / "bin" / "python"
+
+
+@pytest.fixture
+def run(python, tmp_path):
+    """Run a module of that environment in an empty project."""
+    bare = {name: value for name, value in os.environ.items() if not name.startswith(("PY", "DJANGO"))}
+    return lambda *arguments: programs.run([python, "-m", *arguments], cwd=tmp_path, env=bare)
+
+
+def uv(*arguments):
+    done = programs.run([sys.executable, "-m", "uv", *arguments])
+    assert 0 == done.returncode, done.stderr
+
+
+@pytest.mark.skipif(sys.version_info >= (3, 14), reason="these releases of pytest need ast.Str")
+@pytest.mark.parametrize("version", ["6.2.5", "7.0.0"])
+def test_older_pytest_runs_the_tests_of_a_project(python, run, tmp_path, version):
+    uv("pip", "install", "--python", python, f"pytest=={version}")
+    (tmp_path / "test_own.py").write_text(
+        "def test_own(pytestconfig):\n    assert pytestconfig.pluginmanager.has_plugin('zkcoord')\n"
+    )
+
+    done = run("pytest")
+
+    assert 0 == done.returncode, done.stdout + done.stderr
+
+
+def test_django_app_gets_the_name_recipes_as_the_manual_says(python, run, tmp_path):
+    uv("pip", "install", "--python", python, "django")
+    refused = run("django", "startapp", "recipes")
+
+    run("django", "startapp", "recipes_app")
+    apps = (tmp_path / "recipes_app").rename(tmp_path / "recipes") / "apps.py"
+    apps.write_text(apps.read_text().replace("recipes_app", "recipes"))
+    (tmp_path / "settings.py").write_text("INSTALLED_APPS = ['recipes.apps.RecipesAppConfig']\n")
+    checked = run("django", "check", "recipes", "--settings=settings")
+
+    assert "conflicts with the name of an existing Python module" in refused.stderr
+    assert 0 == checked.returncode, checked.stderr
