@@ -89,3 +89,22 @@ def test_nothing_installed_and_no_engine_says_so(made: Any, monkeypatch: pytest.
 def test_pgbouncer_must_be_installed(made: Any) -> None:
     with pytest.raises(NoServerError, match="pgbouncer is not installed"):
         PgBouncer(Postgres())
+
+
+@pytest.mark.parametrize(
+    ("kind", "has_profile", "is_in_memory"),
+    [(MariaDb, False, True), (MariaDb, True, False), (Redis, True, True)],
+)
+def test_data_is_in_shared_memory_unless_a_profile_forbids_locks_there(
+    kind, has_profile, is_in_memory, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(databases, "find_program", lambda name: name)
+    monkeypatch.setattr(databases, "SHARED_MEMORY", tmp_path)
+    monkeypatch.setattr(databases, "MARIADB_PROFILE", tmp_path / "profile")
+    if has_profile:
+        databases.MARIADB_PROFILE.touch()
+
+    folder = kind().folder
+    folder.rmdir()
+
+    assert is_in_memory == (folder.parent == tmp_path)
