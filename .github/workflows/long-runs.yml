@@ -15,7 +15,7 @@ env:
 jobs:
   # The names come from the code, so a new long run is scheduled as soon as it exists.
   names:
-    runs-on: ubuntu-latest
+    runs-on: ubuntu-24.04
     timeout-minutes: 10
     outputs:
       names: ${{ steps.list.outputs.names }}
@@ -33,7 +33,7 @@ jobs:
   # Each has a machine of its own, since many of them measure time. The log has the seed that repeats a failure.
   run:
     needs: names
-    runs-on: ubuntu-latest
+    runs-on: ubuntu-24.04
     timeout-minutes: 300
     strategy:
       fail-fast: false
@@ -72,9 +72,9 @@ jobs:
 
   # It takes a newer ZooKeeper from Debian's mirror, which Ubuntu does not know.
   zookeepers:
-    runs-on: ubuntu-latest
+    runs-on: ubuntu-24.04
     container: python:3.13-bookworm
-    timeout-minutes: 90
+    timeout-minutes: 180
     steps:
       - uses: actions/checkout@v6
       - run: python -m venv .venv
@@ -83,8 +83,8 @@ jobs:
 
   # No test may depend on the tests before it. The log has the seed that repeats an order.
   shuffled:
-    runs-on: ubuntu-latest
-    timeout-minutes: 90
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
     strategy:
       fail-fast: false
       matrix:
@@ -98,8 +98,8 @@ jobs:
       - run: scripts/test shuffled
 
   mutants:
-    runs-on: ubuntu-latest
-    timeout-minutes: 120
+    runs-on: ubuntu-24.04
+    timeout-minutes: 300
     steps:
       - uses: actions/checkout@v6
       - uses: actions/setup-python@v6

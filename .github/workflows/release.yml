@@ -13,7 +13,7 @@ jobs:
     uses: ./.github/workflows/tests.yml
 
   build:
-    runs-on: ubuntu-latest
+    runs-on: ubuntu-24.04
     steps:
       - uses: actions/checkout@v6
       - uses: actions/setup-python@v6
@@ -30,7 +30,7 @@ jobs:
 
   publish:
     needs: [tests, build]
-    runs-on: ubuntu-latest
+    runs-on: ubuntu-24.04
     environment: release
     permissions:
       id-token: write # proves to the index which workflow this is, and signs the attestations
