@@ -13,7 +13,19 @@ from typing import Any
 
 import click
 
-from tests.tools.bench import bursts, databases, giving_up, listings, loops, permits, stores, timers, usage
+from tests.tools.bench import (
+    batches,
+    bursts,
+    claimers,
+    databases,
+    giving_up,
+    listings,
+    loops,
+    permits,
+    stores,
+    timers,
+    usage,
+)
 from tests.tools.bench import cases as general
 from tests.tools.bench.cases import QUICK, Case, Size
 from tests.tools.bench.processes import Lab
@@ -21,7 +33,7 @@ from tests.tools.bench.report import draw, table
 from tests.tools.bench.revisions import cases_against
 
 CASES = general.CASES | stores.CASES | permits.CASES | timers.CASES | usage.CASES | listings.CASES
-CASES |= bursts.CASES | loops.CASES | databases.CASES | giving_up.CASES
+CASES |= bursts.CASES | loops.CASES | databases.CASES | giving_up.CASES | batches.CASES | claimers.CASES
 
 
 def _version(package: str) -> str:

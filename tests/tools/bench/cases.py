@@ -12,6 +12,7 @@ import statistics
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
@@ -296,17 +297,46 @@ _STARTS = {
 
 def imports(lab: Lab, subjects: tuple[str, ...], size: Size) -> Figures:
     """Run a fresh process, and take its processor time, the interpreter's start included."""
-    found: dict[tuple[str, str], list[float]] = {start: [] for start in _STARTS}
+    return _start_in_turns(_STARTS, size, _children_s)
+
+
+_RUN_WITH_KAZOO = """
+import subprocess, sys, click, kazoo.client
+client = kazoo.client.KazooClient(sys.argv[1])
+client.start()
+with client.Lock(sys.argv[2]):
+    subprocess.run("true")
+client.stop()
+"""
+
+
+def commands(lab: Lab, subjects: tuple[str, ...], size: Size) -> Figures:
+    """Time the command from start to exit, beside a script that imports click and kazoo."""
+    hosts = lab.server.hosts
+    starts = {
+        ("kazoo", "--help, ms"): ("-c", "import click, kazoo.client"),
+        ("zkcoord", "--help, ms"): ("-m", "zkcoord", "--help"),
+        ("kazoo", "run, ms"): ("-c", _RUN_WITH_KAZOO, hosts, lab.path()),
+        ("zkcoord", "run, ms"): ("-m", "zkcoord", "run", "--hosts", hosts, lab.path(), "--", "true"),
+    }
+    wanted = {start: command for start, command in starts.items() if start[0] in subjects}
+    return _start_in_turns(wanted, size, time.perf_counter)
+
+
+def _start_in_turns(
+    starts: dict[tuple[str, str], tuple[str, ...]], size: Size, clock: Callable[[], float]
+) -> Figures:
+    found: dict[tuple[str, str], list[float]] = {start: [] for start in starts}
     with tempfile.TemporaryDirectory() as cache:  # compiled once, for all of them, as an installed package is
         variables = {**os.environ, "PYTHONPYCACHEPREFIX": cache, "PYTHONDONTWRITEBYTECODE": ""}
         for turn in range(max(3, size.rounds) + 1):
-            for start, command in _STARTS.items():
-                before_s = _children_s()
+            for start, command in starts.items():
+                before_s = clock()
                 subprocess.run(
                     [sys.executable, *command], check=True, cwd=ROOT, env=variables, stdout=subprocess.DEVNULL
                 )
                 if turn:
-                    found[start].append(1e3 * (_children_s() - before_s))
+                    found[start].append(1e3 * (clock() - before_s))
     figures: Figures = {}
     for (subject, name), samples in found.items():
         figures.setdefault(subject, {})[name] = figure(samples)
@@ -354,4 +384,5 @@ CASES = {
     "tasks": Case("10,000 tasks on as many locks", ("zkcoord asyncio",), tasks),
     "held": Case("one lock and 10,000 held by one process", ("zkcoord",), held),
     "imports": Case("processor time of a program's start", ("kazoo", "zkcoord"), imports),
+    "commands": Case("time of `--help` and of `run PATH -- true`", ("kazoo", "zkcoord"), commands),
 }

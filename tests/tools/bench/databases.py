@@ -1,5 +1,5 @@
 """
-What a lock costs on each database, with a new lock object and path for each cycle.
+What a lock costs on each database, with a new lock object for each cycle, and by default a new path.
 
 ``python -m tests.tools.bench.databases [CASE…]`` runs these cases alone, without a ZooKeeper. Each case starts its own
 servers. The case ``sql-fsync`` keeps its data in the directory for temporary files: set $TMPDIR to one on the disk that
@@ -118,13 +118,13 @@ def rows_read(_lab, _subjects, size):
     return _summed_up(found)
 
 
-def get_lock(connection):
-    cursor, name = connection.cursor(), uuid.uuid4().hex
+def get_lock(connection, path=None):
+    cursor, name = connection.cursor(), path or uuid.uuid4().hex
     cursor.execute("SELECT GET_LOCK(%s, 10)", [name])
     cursor.execute("SELECT RELEASE_LOCK(%s)", [name])
 
 
-def on_mariadb(_lab, _subjects, size):
+def on_mariadb(_lab, _subjects, size, *, reuses_paths=False):
     """Let each thread take free locks. For ``GET_LOCK``, each has a connection of its own, by the fastest driver."""
     connect = __import__("MySQLdb" if find_spec("MySQLdb") else "pymysql").connect
     with MariaDb() as server, Distant(server.port, 0.020) as proxy, ExitStack() as stack:
@@ -132,9 +132,12 @@ def on_mariadb(_lab, _subjects, size):
             stack.enter_context(closing(connect(host="127.0.0.1", port=proxy.port, user="root")))
             for _ in range(THREADS)
         ]
-        subjects = {"GET_LOCK": [partial(get_lock, connection) for connection in connections]}
+        paths = [f"/orders/{number}" if reuses_paths else None for number in range(THREADS)]
+        subjects = {"GET_LOCK": [partial(get_lock, *pair) for pair in zip(connections, paths, strict=True)]}
         for driver in mysql_drivers():
-            subjects[f"SqlLock, {driver}"] = [partial(cycle, url_of(driver, proxy.port))] * THREADS
+            subjects[f"SqlLock, {driver}"] = [
+                partial(cycle, url_of(driver, proxy.port), path) for path in paths
+            ]
         return _rates_in_turns(subjects, size)
 
 
@@ -229,6 +232,11 @@ CASES = {
     "sql-trips": Case("round trips of a free lock on a new path, by driver", ONLY, round_trips),
     "sql-rows": Case("rows that PostgreSQL reads for a lock, in a burst of new paths", ONLY, rows_read),
     "sql-mariadb": Case("30 threads on free locks on MariaDB, at 20 ms", ONLY, on_mariadb),
+    "sql-mariadb-used": Case(
+        "30 threads on free locks on MariaDB, on used paths, at 20 ms",
+        ONLY,
+        partial(on_mariadb, reuses_paths=True),
+    ),
     "sql-hot": Case("4 processes of 25 threads want one lock on PostgreSQL, at 2 ms", ONLY, hot_lock),
     "sql-fsync": Case("free locks on PostgreSQL, with and without fsync", ONLY, durable),
 }

@@ -43,6 +43,28 @@ def test_a_moment_of_it_gives_figures_for_everybody(tmp_path: Path) -> None:
 
 
 @pytest.mark.system
+@pytest.mark.skipif(not (find_java() and find_classpath()), reason="it starts an installed ZooKeeper")
+@pytest.mark.parametrize(
+    ("case", "subjects", "units"),
+    [
+        ("batch", {"zkcoord, 5", "zkcoord, 50"}, {"CPU ms each", "KB each", "skipped", "failed"}),
+        ("claimers", {"zkcoord, 4 claimers", "zkcoord, 64 claimers"}, {"CPU ms an item"}),
+        ("commands", {"zkcoord"}, {"--help, ms", "run, ms"}),
+    ],
+)
+def test_a_case_gives_its_figures(case, subjects, units, tmp_path):
+    target = tmp_path / "figures.json"
+
+    done = CliRunner().invoke(
+        main, ["--quick", "--json", str(target), "--case", case, "--subject", "zkcoord"]
+    )
+
+    assert 0 == done.exit_code, done.output
+    figures = json.loads(target.read_text())["cases"][case]["figures"]
+    assert dict.fromkeys(subjects, units) == {subject: set(found) for subject, found in figures.items()}
+
+
+@pytest.mark.system
 def test_an_unknown_revision_is_refused() -> None:
     done = CliRunner().invoke(main, ["--against", "no-such-revision"])
 
