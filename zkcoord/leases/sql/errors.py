@@ -22,7 +22,7 @@ _CODES = {
     # Lost connections, conflicts, limits, shutdowns, timeouts, and a replica that a failover has yet to promote. The
     # class 53 and the last two lines are a lack of memory or disk space, and the failed writes that follow from it.
     Verdict.OUTAGE: "08 40 53 57 25006"
-    " 1040 1047 1053 1080 1129 1152 1158 1159 1160 1161 1180 1203 1213 1226 1290 1317 1792 1836 1927 1969"
+    " 1020 1040 1047 1053 1080 1129 1152 1158 1159 1160 1161 1180 1203 1213 1226 1290 1317 1792 1836 1927 1969"
     " 3024 3032 3100 3101 4031 9001 9002 9006"
     " 3 5 20 1021 1026 1037 1038 1041 1114 1135 1206 1534 1598 1637 3675 4081 4082"
     " 58030 SQLITE_FULL SQLITE_IOERR SQLITE_NOMEM",
@@ -132,4 +132,4 @@ def is_duplicate_table(error: Exception) -> bool:
 
 def is_locked(error: Exception) -> bool:
     """Whether a transaction blocks the table, row or file, or has just changed the row under strict isolation."""
-    return classify(error) is Verdict.BLOCKED or code_of(error) in ("40001", "40P01", "1213")
+    return classify(error) is Verdict.BLOCKED or code_of(error) in ("40001", "40P01", "1020", "1213")

@@ -1,0 +1,13 @@
+"""A statement that collides with another transaction is tried again, and is not reported as an obstacle."""
+
+import pymysql
+import pytest
+
+from zkcoord.leases.refusals import Verdict
+from zkcoord.leases.sql.errors import classify, is_locked
+
+
+@pytest.mark.parametrize("number", [1213, 1020], ids=["deadlock", "snapshot isolation"])
+def test_collision_in_mariadb_is_transient(number):
+    error = pymysql.OperationalError(number, "try restarting transaction")
+    assert (True, Verdict.OUTAGE) == (is_locked(error), classify(error))
