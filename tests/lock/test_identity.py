@@ -9,6 +9,7 @@ import threading
 import tomllib
 from pathlib import Path
 from types import ModuleType
+from unittest.mock import Mock
 
 import pytest
 
@@ -20,6 +21,7 @@ from zkcoord._lock.identity import (
     describe,
     encode,
     is_made_here,
+    running_greenlet,
 )
 from zkcoord._runtime import process
 from zkcoord._version import VERSION
@@ -284,3 +286,10 @@ def test_ctrl_c_in_the_wait_for_a_new_thread_stays_a_ctrl_c():
 def test_the_version_is_that_of_the_package():
     root = Path(__file__).parents[2]
     assert VERSION == tomllib.loads((root / "pyproject.toml").read_text())["project"]["version"]
+
+
+@pytest.mark.parametrize("answer", [None, RuntimeError("greenlet is being finalized")])
+def test_there_is_no_greenlet_at_exit(monkeypatch, answer):
+    with monkeypatch.context() as patch:
+        patch.setitem(sys.modules, "greenlet", Mock(getcurrent=Mock(side_effect=[answer])))
+        assert running_greenlet() is None
