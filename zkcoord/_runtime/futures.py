@@ -1,0 +1,57 @@
+"""Warns of a function that returns a pending future: its lock is released while the work goes on."""
+
+import inspect
+import sys
+from collections.abc import Callable
+from functools import lru_cache, partial
+from typing import Any
+
+from zkcoord._runtime.log import get_logger
+
+log = get_logger("grant")
+
+#: The module and class of each kind of future, and whether one is done. The results of task queues, such as Celery's,
+#: are left out: enqueueing a task is the whole work of many jobs, and asking for its state would be a request.
+_KINDS: tuple[tuple[str, str, Callable[[Any], bool]], ...] = (
+    ("asyncio", "Future", lambda future: future.done()),
+    ("concurrent.futures", "Future", lambda future: future.done()),
+    ("multiprocessing.pool", "AsyncResult", lambda future: future.ready()),
+    ("gevent", "Greenlet", lambda future: future.ready()),
+    ("gevent.event", "AsyncResult", lambda future: future.ready()),
+    # A Deferred that has fired is paused while it waits for the Deferred that a callback has returned.
+    ("twisted.internet.defer", "Deferred", lambda future: future.called and not future.paused),
+)
+
+_HINT = (
+    "the function counts as done when it returns, so its future's work runs without the lock:"
+    " wait for the result inside the function, or await it in an async def"
+)
+
+#: The functions that have been reported, by name and code: a closure or bound method is a new object each time.
+_reported: set[tuple[str, object]] = set()
+
+
+def warn_if_pending(function: Any, result: object) -> None:
+    """Log once for each function that its result is a pending future. An error would make callers repeat the work."""
+    kind: type = type(result)
+    # A metaclass can make a class unhashable.
+    is_done = _done_check(kind) if type(kind).__hash__ is not None else None
+    if is_done is None or is_done(result):
+        return
+    while isinstance(function := inspect.unwrap(function), partial):
+        function = function.func
+    named = function if hasattr(function, "__qualname__") else type(function)
+    name = f"{getattr(named, '__module__', '?')}.{named.__qualname__}"
+    key = name, getattr(function, "__code__", None)
+    if key not in _reported:
+        _reported.add(key)
+        log.warning("release.before_future", function=name, hint=_HINT)
+
+
+@lru_cache(maxsize=256)
+def _done_check(kind: type) -> Callable[[Any], bool] | None:
+    """Return the function that says whether a future of this class is done; None for other classes."""
+    for module, name, is_done in _KINDS:
+        if getattr(sys.modules.get(module), name, None) in kind.__mro__:
+            return is_done
+    return None
