@@ -97,6 +97,8 @@ def _flaw_of(server: str) -> str:
         (r"[\s;]", "has a space, line break or semicolon, but commas separate the servers"),
         (r"[${}]", "has a variable that was not expanded"),
         (r"[=?]", "has an = or ?, but only addresses belong here"),
+        # An IPv6 address begins with hexadecimal numbers.
+        (r"(?i)\A(?![\da-f]{1,4}:[\da-f]{0,4}:)[\w.+-]+:.+:", "has a prefix, such as zk:, or an extra colon"),
         (r"\A[^\[].*:.*:|\A::", "has several colons, but an IPv6 address needs brackets, as in [::1]:2181"),
         (r":0+\Z", "has port 0"),  # kazoo would connect to 2181
     ):

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, TypeVar, TypeVarTuple, Unpack
 
 from zkcoord._runtime import process, signals
 from zkcoord._runtime.busy_loops import give_way
+from zkcoord._runtime.checks import NO_TASK
 
 if TYPE_CHECKING:
     import asyncio
@@ -98,6 +99,8 @@ async def off_loop(function: Callable[[], T]) -> T:
             done.set_exception(error)
 
     process.own(threading.Thread(target=work, name="zkcoord-off-loop", daemon=True)).start()
+    if asyncio._get_running_loop() is None or asyncio.current_task() is None:
+        raise RuntimeError(NO_TASK)
     give_way(asyncio.get_running_loop())
     return await asyncio.wrap_future(done)
 
