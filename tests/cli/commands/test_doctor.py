@@ -6,13 +6,14 @@ import json
 import time
 
 import pytest
-from kazoo.security import make_digest_acl
+from kazoo.security import make_acl, make_digest_acl
 
 from tests.support.clock import FakeClock
 from tests.support.ensemble import Ensemble
 from tests.support.members import tree
-from tests.support.zookeeper import NoZooKeeperError, is_real_required
-from zkcoord import ConnectionLostError, ZkLock
+from tests.support.waiting import PATIENCE_S
+from tests.support.zookeeper import NoZooKeeperError, ZooKeeperServer, is_real_required
+from zkcoord import ConnectionLostError, Coordinator, ZkCoordError, ZkLock
 from zkcoord._queues.requests import walk_batches
 from zkcoord.cli.commands.doctor import measure_latency
 from zkcoord.cli.common import exit_codes
@@ -178,3 +179,49 @@ def test_unused_paths_are_reported_if_the_walk_runs_out_of_time(zkcoord, zk, roo
     code, out, _err = zkcoord("doctor", root, "--json")
 
     assert (exit_codes.UNAVAILABLE, root) == (code, by_check(out)["unused paths"]["where"])
+
+
+@pytest.mark.parametrize(
+    ("made", "asked", "expected"),
+    [("", "", (1, "fault")), ("/a", "/b/c", (1, "fault")), ("/a", "", (0, "warning"))],
+)
+def test_acl_is_a_fault_only_if_no_lock_below_can_work(zkcoord, zk, root, made, asked, expected):
+    zk.ensure_path(f"{root}/closed{made}")
+    zk.set_acls(f"{root}/closed", [make_acl("world", "anyone", read=True, delete=True)])
+
+    code, out, _ = zkcoord("doctor", f"{root}/closed{asked}", "--json")
+
+    assert expected == (code, by_check(out)["writes"]["level"])
+
+
+def test_monitor_that_may_only_read_finds_no_fault(zkcoord, zk, root):
+    acl = [make_acl("world", "anyone", read=True), make_digest_acl("app", "secret", all=True)]
+    zk.ensure_path(root)
+    zk.create(f"{root}/app", acl=acl)
+
+    code, out, _ = zkcoord("doctor", f"{root}/app", "--json")
+
+    assert (0, "warning") == (code, by_check(out)["writes"]["level"])
+
+
+@pytest.mark.system
+@pytest.mark.servers("real")
+def test_hard_quota_that_is_used_up_is_a_fault(zkcoord):
+    with (
+        ZooKeeperServer(java_options=("-Dzookeeper.enforceQuota=true",)) as server,
+        Coordinator(server.hosts) as coordinator,
+    ):
+        coordinator.connect(PATIENCE_S)
+        zk, quota = coordinator.client, "/zookeeper/quota/app/zookeeper"
+        zk.create("/app")
+        zk.create(f"{quota}_limits", b"count=-1,bytes=-1=;countHardLimit=3", makepath=True)
+        zk.create(f"{quota}_stats", b"count=0,bytes=0")
+        before = zk.exists("/app")
+        assert (0, before) == (zkcoord("doctor", "/app", at=server.hosts)[0], zk.exists("/app"))
+        zk.ensure_path("/app/a/b")
+        with pytest.raises(ZkCoordError, match="quota"):
+            ZkLock("/app/lock", client=coordinator).acquire(timeout=PATIENCE_S)
+
+        code, out, _ = zkcoord("doctor", "/app", "--json", at=server.hosts)
+
+    assert (1, True) == (code, "setquota" in by_check(out)["writes"]["text"])

@@ -1,12 +1,16 @@
 """`zkcoord doctor` on Redis and databases that are set up badly."""
 
 import json
+import os
 
 import psycopg
 import pymysql
 import pytest
 
-from tests.support.databases import MariaDb, PgBouncer, Postgres, Redis
+from tests.support.databases import MariaDb, PgBouncer, Postgres, Redis, Standby
+from tests.support.guest import ask
+from tests.support.redis_cluster import start_cluster, tell
+from tests.support.waiting import wait_until
 from zkcoord.leases.redis.health import check_settings
 from zkcoord.recipes import RunOnce
 
@@ -95,3 +99,77 @@ def test_mariadb_that_does_not_flush(doctor):
 
     assert (0, "warning", "ok") == (code, findings["persistence"][:7], findings["rights"][:2])
     assert {"server", "pooler", "connections"} <= findings.keys()
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("is_cluster", [False, True])
+def test_redis_that_refuses_writes_fails_even_without_config_and_info(doctor, started, is_cluster):
+    nodes = start_cluster(started) if is_cluster else [started(Redis)]
+    for node in nodes:
+        node.client().execute_command(*"ACL SETUSER app on >s3cret ~* &* +@all -config -info".split())
+    url, admin = f"redis://app:s3cret@127.0.0.1:{nodes[0].port}", nodes[-1].client()
+    (nodes[-1].folder / "dump.rdb").mkdir()
+    admin.bgsave()
+    wait_until(lambda: admin.info()["rdb_last_bgsave_status"] == "err")
+
+    for setting, bad, good, remedy in [
+        ("maxmemory", 1, 0, "maxmemory"),
+        ("min-replicas-to-write", 1, 0, "start a replica"),
+        ("save", "3600 1", "", "free disk space"),
+    ]:
+        admin.config_set(setting, bad)
+        code, findings = doctor(url)
+        assert (1, True) == (code, remedy in findings["writes"])
+        admin.config_set(setting, good)
+        assert 0 == doctor(url)[0]
+    assert {0} == {node.client().info()["rdb_changes_since_last_save"] for node in nodes}
+
+    if is_cluster:
+        admin.config_set("cluster-require-full-coverage", "yes")
+        tell(nodes[-1], "DELSLOTS", 16383)
+        wait_until(lambda: b"state:fail" in tell(nodes[-1], "INFO"))
+    else:
+        admin.replicaof("127.0.0.1", started(Redis).port)
+    assert ("cluster is down" if is_cluster else "name its master") in doctor(url)[1]["writes"]
+
+
+@pytest.mark.system
+def test_postgres_fails_while_commits_would_wait_for_a_standby(doctor, started):
+    server = started(Postgres)
+    url = f"postgresql://guest@127.0.0.1:{server.port}/postgres"
+    ask(server, "CREATE USER guest", "GRANT CREATE ON SCHEMA public TO guest")
+    started(Standby, server)
+    assert 0 == doctor(url)[0]
+
+    ask(server, "ALTER SYSTEM SET synchronous_standby_names = 'ANY 2 (*)'", "SELECT pg_reload_conf()")
+    wait_until(lambda: [("ANY 2 (*)",)] == ask(server, "SHOW synchronous_standby_names"))
+    code, findings = doctor(f"{url}?application_name=later")
+    assert (1, True) == (code, "1 of 2 synchronous standbys" in findings["writes"])
+    assert 0 == doctor(f"{url}?options=-csynchronous_commit%3Dlocal")[0]
+
+
+@pytest.mark.system
+def test_mariadb_fails_if_its_table_cannot_be_created(doctor, started):
+    server = started(MariaDb)
+    url = f"mysql://root@127.0.0.1:{server.port}/shop"
+    user = "guest@'127.0.0.1'"
+    ask(server, f"CREATE USER {user}", f"GRANT SELECT, INSERT, UPDATE, DELETE ON shop.* TO {user}")
+    code, findings = doctor(url.replace("root", "guest"))
+    assert (1, True) == (code, "may not CREATE TABLE zkcoord_locks" in findings["rights"])
+    assert (0, []) == (doctor(url)[0], ask(server, "SHOW TABLES FROM shop"))
+
+    ask(server, "SET GLOBAL TRANSACTION READ ONLY")
+    code, findings = doctor(f"{url}?charset=utf8mb4")
+    assert (1, True) == (code, "_read_only" in findings["writes"])
+
+
+@pytest.mark.parametrize("name", ["locks.db", ""], ids=["file", "directory"])
+def test_sqlite_that_is_not_writable_fails(doctor, tmp_path, monkeypatch, name):
+    (tmp_path / "locks.db").touch()
+    url = f"sqlite:///{tmp_path}/locks.db"
+    assert 0 == doctor(url)[0]
+    monkeypatch.setattr(
+        os, "access", lambda path, _: path != str(tmp_path / name)
+    )  # chmod does not stop root
+    code, findings = doctor(url)
+    assert (1, True) == (code, f"make {tmp_path / name} writable" in findings["writes"])

@@ -1,5 +1,6 @@
-"""What ``zkcoord doctor`` checks on Redis: eviction, persistence, replicas and permissions. It changes nothing."""
+"""What ``zkcoord doctor`` checks on Redis: writes, eviction, persistence, replicas and permissions. Nothing changes."""
 
+import uuid
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any
@@ -42,13 +43,33 @@ end
 return denied
 """
 
+# ARGV: a key that does not exist, so that XX writes nothing. Answers with the error that a lock's script would get.
+# That needs neither INFO nor CONFIG. A node of a cluster checks all else before it rejects another node's key.
+_TRY_WRITE = """
+local answer = redis.pcall('set', ARGV[1], '', 'xx')
+return type(answer) == 'table' and answer.err
+"""
+
+#: A part of such an error, and its cause and remedy. Other errors may concern only that key, and are no fault.
+_REFUSALS = {
+    "OOM ": "it has reached maxmemory: raise that, or delete keys",
+    "MISCONF ": "it cannot write its snapshot or append-only file: see its log, and free disk space or fix the"
+    " permissions of its directory",
+    "NOREPLICAS ": "fewer replicas are in sync than min-replicas-to-write: start a replica, or lower that setting",
+    "READONLY ": "it is a read-only replica: name its master, or Sentinel",
+    "cluster is down": "the cluster is down: start the failed nodes, and run redis-cli --cluster check",
+    "can't run this command": "this user may not write: ask the administrator for +@write",
+}
+
 
 def examine(connection: Any, backend: Backend[Any]) -> Iterator[Finding]:
     """As `LeaseDriver.examine`."""
     is_cluster = isinstance(connection, Cluster)
+    unused_key = key_names(connection, f"/zkcoord-doctor-{uuid.uuid4()}")[0]
     for node in connection.masters() if is_cluster else [connection]:
         where = f"{node.host}:{node.port}" if is_cluster else "-"
-        yield from (replace(finding, where=where) for finding in check_settings(_settings(node)))
+        findings = *check_settings(_settings(node)), *_check_writes(node, unused_key)
+        yield from (replace(finding, where=where) for finding in findings)
     yield _check_rights(connection, backend)
     if not search.can_track(backend):
         yield Finding(
@@ -104,6 +125,13 @@ def _check_eviction(policy: str, most: int, used: int) -> Finding:
             "warning", "eviction", f"{used / most:.0%} of maxmemory is used; a full Redis grants no lock"
         )
     return Finding("ok", "eviction", "maxmemory-policy noeviction")
+
+
+def _check_writes(node: Any, unused_key: str) -> Iterator[Finding]:
+    error = (_ask(node, "EVAL", _TRY_WRITE, 0, unused_key) or b"").decode(errors="replace")
+    for part, why in _REFUSALS.items():
+        if part in error:
+            yield Finding("fault", "writes", f"Redis grants no lock, because {why}")
 
 
 def _settings(node: Any) -> dict[str, str]:

@@ -1,8 +1,11 @@
 """What ``zkcoord doctor`` checks in a database: privileges, persistence, poolers and connections. Nothing changes."""
 
+import os
+import re
 from collections.abc import Iterator
 from typing import Any
 
+from zkcoord._runtime import signals
 from zkcoord.leases.backend import Backend
 from zkcoord.leases.health import Finding
 from zkcoord.leases.refusals import Verdict, describe
@@ -26,6 +29,11 @@ _OF_POSTGRES = """SELECT pg_is_in_recovery() OR current_setting('transaction_rea
  (SELECT count(*) FROM pg_class WHERE relpersistence = 'u'
   AND oid IN (to_regclass('zkcoord_locks'), to_regclass('zkcoord_records'))) AS unlogged"""
 
+# Servers differ in which of these they have.
+_READ_ONLY_SWITCHES = (
+    "SHOW VARIABLES WHERE Variable_name IN ('innodb_read_only', 'transaction_read_only', 'tx_read_only')"
+)
+
 _FORGETS = "after a crash, the database can forget locks and finished runs of jobs"
 
 #: Share of the server's connections from which on they count as nearly used up.
@@ -36,6 +44,7 @@ def examine(connection: Any, backend: Backend[Any]) -> Iterator[Finding]:
     """As `LeaseDriver.examine`."""
     if not isinstance(connection, Session):
         yield Finding("note", "server", "SQLite excludes only the processes of one machine, on a local disk")
+        yield from _of_sqlite(connection)
     elif connection.is_postgres:
         yield from _of_postgres(connection)
     else:
@@ -43,12 +52,31 @@ def examine(connection: Any, backend: Backend[Any]) -> Iterator[Finding]:
     yield from _check_rights(connection, backend)
 
 
+def _of_sqlite(connection: Any) -> Iterator[Finding]:
+    file = journal = ""
+    with signals.ignoring_errors():  # `_check_rights` reports a file that is locked or damaged
+        file = connection.execute("PRAGMA database_list").fetchone()[2]
+        (journal,) = connection.execute("PRAGMA journal_mode").fetchone()
+    # In this mode, each write creates a journal next to the file.
+    needed = [file, os.path.dirname(file)] if journal == "delete" else [file]
+    if denied := [path for path in needed if path and not os.access(path, os.W_OK)]:
+        text = f"SQLite grants no lock: make {' and '.join(denied)} writable for this user"
+        yield Finding("fault", "writes", text)
+
+
 def _of_postgres(connection: Session) -> Iterator[Finding]:
     ((is_read_only, fsync, commit, standbys, replicas, most, used, unlogged),) = connection.rows(
         prefixed(_OF_POSTGRES, prefix_of(connection))
     )
     if is_read_only:
-        yield Finding("fault", "role", "this is a standby or a read-only session, which grants no lock")
+        yield Finding(
+            "fault",
+            "role",
+            "this is a standby or a read-only session, which grants no lock: name the primary, or set"
+            " default_transaction_read_only = off",
+        )
+    elif standbys and commit not in ("off", "local") and not unlogged:
+        yield from _check_standbys(connection, standbys)
     cures = ["set fsync = on"] * (fsync == "off") + ["set synchronous_commit = on"] * (commit == "off")
     yield _persistence(cures + ["make zkcoord's tables LOGGED"] * bool(unlogged))
     if replicas and (not standbys or commit in ("off", "local")):
@@ -70,12 +98,36 @@ def _of_postgres(connection: Session) -> Iterator[Finding]:
     yield _connections(int(used or 0), int(most))
 
 
+def _check_standbys(connection: Session, names: str) -> Iterator[Finding]:
+    """Check that commits get their confirmations. `names` is such as ``a, b`` or ``ANY 2 (a, b, c)``."""
+    number = re.match(r"(?i)\s*(?:any|first)?\s*(\d+)\s*\(", names)
+    needed = int(number[1]) if number else 1
+    # Without pg_read_all_stats, the state is NULL, and each standby counts.
+    ((connected,),) = connection.rows(
+        "SELECT count(*) FROM pg_stat_replication WHERE sync_state IS DISTINCT FROM 'async'"
+    )
+    if connected < needed:
+        yield Finding(
+            "fault",
+            "writes",
+            f"{connected} of {needed} synchronous standbys are connected, so commits wait and no lock is granted:"
+            " start a standby, or change synchronous_standby_names",
+        )
+
+
 def _of_mysql(connection: Session) -> Iterator[Finding]:
     ((is_read_only, flush, most, session),) = connection.rows(
         "SELECT @@read_only, @@innodb_flush_log_at_trx_commit, @@max_connections, connection_id()"
     )
     if str(is_read_only) not in ("0", "OFF"):
-        yield Finding("fault", "role", "this is a replica or a read-only server, which grants no lock")
+        yield Finding(
+            "fault",
+            "role",
+            "this is a replica or a read-only server, which grants no lock: name the primary, or turn off read_only",
+        )
+    if switches := [name for name, value in connection.rows(_READ_ONLY_SWITCHES) if value == "ON"]:
+        text = f"the server is read-only, and grants no lock: name the primary, or turn off {' and '.join(switches)}"
+        yield Finding("fault", "writes", text)
     yield _persistence(["set innodb_flush_log_at_trx_commit = 1"] * (int(flush) in (0, 2)))
     if int(session) != connection.server_id:
         yield Finding(
@@ -102,6 +154,17 @@ def _connections(used: int, most: int) -> Finding:
     return Finding("ok", "connections", text)
 
 
+def _may_create_in_mysql(connection: Session, table: str) -> bool:
+    """Return False if the privilege is known to be missing. PREPARE checks it, and does not run the statement."""
+    try:
+        connection.rows(f"PREPARE zkcoord_trial FROM 'CREATE TABLE {table} (name INT PRIMARY KEY)'")
+        connection.rows("DEALLOCATE PREPARE zkcoord_trial")
+    except Exception as error:
+        signals.pass_on(error)
+        return classify(error) is not Verdict.NO_RIGHT
+    return True
+
+
 def _check_rights(connection: Any, backend: Backend[Any]) -> Iterator[Finding]:
     denied, missing = [], []
     for table in (prefixed(table, prefix_of(connection)) for table in TABLES):
@@ -123,6 +186,10 @@ def _check_rights(connection: Any, backend: Backend[Any]) -> Iterator[Finding]:
         ((may_create,),) = connection.rows("SELECT has_schema_privilege(current_schema(), 'CREATE')")
         if not may_create:
             denied += [f"CREATE TABLE {table}" for table in missing]
+    elif isinstance(connection, Session):
+        locks = prefixed("zkcoord_locks", prefix_of(connection))
+        if locks in missing and not _may_create_in_mysql(connection, locks):
+            denied.append(f"CREATE TABLE {locks}")
     if denied:
         advice = " ".join(backend.advice(Verdict.NO_RIGHT, connection).split())
         yield Finding("fault", "rights", f"this user may not {', '.join(denied)}. {advice}")
