@@ -1,0 +1,65 @@
+"""
+Keeps the password of a misplaced URL out of all that a command prints.
+
+A URL is a valid path or filter, and scripts may use one as a lock's name, so it is not rejected. The output of child
+processes does not pass through here.
+"""
+
+import re
+import sys
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, redirect_stderr, redirect_stdout
+from typing import Any, TextIO
+
+# In https://host:8080/@name, the number is a port. redis-cli takes a single word before the @ for the password.
+_LOGINS = (
+    r"(?s)(\w+)://([^:/]*:)(?!\d{1,5}/)(.+)@(\w*)",
+    r"(rediss?|valkeys?)://()([^:/]+)@(\w*)",
+)
+_OPTION = r"(?i)[?&;](\w*(?:password|passwd|pwd)=)([^&]+)"
+
+#: The rest of a word, up to the end of a JSON string or a terminal's escape sequence.
+_REST = r'(?:\\.|[^\s"\\\x1b])+'
+
+
+@contextmanager
+def masking_passwords(urls: Iterable[str]) -> Iterator[None]:
+    """Replace the passwords of these URLs with stars on stdout and stderr."""
+    patterns = [re.compile(pattern) for url in urls for pattern in _patterns(url)]
+    with redirect_stdout(_Masked(sys.stdout, patterns)), redirect_stderr(_Masked(sys.stderr, patterns)):
+        yield
+
+
+def _patterns(url: str) -> Iterator[str]:
+    """Yield a pattern for each way in which a password is printed. Its group is the text before the password."""
+    for login in _LOGINS:
+        for parts in re.findall(login, url):
+            scheme, user, password, host = map(re.escape, parts)
+            yield f"({user}){password}(?=@)"
+            # Paths lose their double slashes, messages escape characters, and both ends can be truncated.
+            yield rf"({scheme}:/+{user})(?:\S+(?=@{host})|{_REST})"
+            yield rf"(…)\S+(?=@{host})"
+    for option, password in re.findall(_OPTION, url):
+        yield f"({option})(?:{re.escape(password)}|{_REST})"
+
+
+class _Masked:
+    """Wraps a text stream."""
+
+    def __init__(self, stream: TextIO, patterns: list[re.Pattern[str]]) -> None:
+        self._stream = stream
+        self._patterns = patterns
+
+    def write(self, text: str) -> int:
+        masked = text
+        for pattern in self._patterns:
+            masked = pattern.sub(r"\1***", masked)
+        self._stream.write(masked)
+        return len(text)
+
+    def writelines(self, lines: Iterable[str]) -> None:
+        for line in lines:
+            self.write(line)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._stream, name)
