@@ -78,3 +78,29 @@ def test_fastapi_with_three_workers_survives_the_death_of_the_working_one(
     assert len(others) == len({one.slot for one in others}) == len(runs.read_text().split()) - 1
     assert working not in runs.read_text().split()[1:]
     assert SHARED_LOCK not in capfd.readouterr().err
+
+
+ENDLESS_JOB = """
+import os, signal, threading
+from zkcoord.recipes import Scheduler, once
+
+@once({path!r}, slot="1s")
+def endless():
+    os.kill(os.getpid(), signal.SIGTERM)
+    threading.Event().wait()
+
+scheduler = Scheduler(endless)
+"""
+
+
+@pytest.mark.system
+@pytest.mark.servers("embedded")
+def test_shutdown_with_a_limit_leaves_an_endless_job(hosts, path, tmp_path):
+    (tmp_path / "jobs.py").write_text(ENDLESS_JOB.format(path=path))
+    (tmp_path / "app.py").write_text(block_with("timeout=25").replace("timeout=25", "timeout=0.1"))
+    command = [sys.executable, tmp_path / "app.py"]
+    ended = subprocess.run(
+        command, env=cli.environment(hosts), capture_output=True, timeout=PATIENCE_S, check=False
+    )
+    assert 0 == ended.returncode
+    assert b"without a limit" not in ended.stderr

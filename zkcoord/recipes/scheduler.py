@@ -206,13 +206,18 @@ class Scheduler:
 
         Returns:
             False if work is still running after `timeout`, or hangs after its ``max_hold``, which is not waited for.
-            It continues until the process exits.
+            It continues until the process exits. `timeout` limits only this call: `run` and the end of a ``with``
+            still wait for running work, and log a warning.
         """
         timeout_s, timer = optional_seconds("timeout", timeout), self._timer
         self._stopped.set()
         if signals.must_not_wait(is_awaited=timer is self._awaited):
             timeout_s = 0.0
-        return timer is None or self._pid != os.getpid() or timer.stop(timeout_s)
+        if timer is None or self._pid != os.getpid() or timer.stop(timeout_s):
+            return True
+        if timeout is not None:
+            timer.is_overdue = True
+        return False
 
     def __enter__(self) -> Self:
         self.start()
@@ -300,8 +305,11 @@ class AsyncScheduler:
             raise
         if not has_ended:
             own.cancel()
-            await own.stop(_RECORD_S)
-        return (threads is None or await off_loop(lambda: threads.stop(until.remaining()))) and has_ended
+            own.is_overdue = not await own.stop(_RECORD_S)
+        if threads is None or await off_loop(lambda: threads.stop(until.remaining())):
+            return has_ended
+        threads.is_overdue = True
+        return False
 
     async def __aenter__(self) -> Self:
         await self.start()

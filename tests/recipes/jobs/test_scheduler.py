@@ -479,3 +479,41 @@ def test_times_that_are_not_caught_up_get_one_line(fleet, caplog, fault, minutes
     assert [f"/a: the {times}"] * bool(times) == [
         text.partition(" left out: ")[0] for text in caplog.messages
     ]
+
+
+@pytest.mark.parametrize("form", ["run", "with", "async run", "async with"])
+@pytest.mark.parametrize(("timeout", "named"), [(1, ["/long"]), (60, []), (None, [])])
+def test_wait_after_a_stop_that_timed_out_names_its_job_once(virtual, memory, caplog, form, timeout, named):
+    fleet = Fleet(virtual, memory, is_async=False)
+    jobs = fleet.job("/long", slot="1m", takes_s=6)(), fleet.job("/short", slot="1m")()
+
+    def stop(scheduler):
+        clock.sleep(61)
+        scheduler.stop(timeout)
+
+    async def stop_async(scheduler):
+        await asyncio.sleep(61)
+        await scheduler.stop(timeout)
+
+    async def serve(scheduler):
+        if form == "async run":
+            await asyncio.gather(scheduler.run(), stop_async(scheduler))
+        else:
+            async with scheduler:
+                await stop_async(scheduler)
+
+    if form == "run":
+        scheduler = Scheduler(*jobs)
+        stopping = virtual.host.run(lambda: stop(scheduler))
+        scheduler.run()
+        stopping.result()
+    elif form == "with":
+        with Scheduler(*jobs) as scheduler:
+            stop(scheduler)
+    else:
+        asyncio.run(serve(AsyncScheduler(*jobs)))
+
+    assert [("scheduler.stop_overdue", path) for path in named] == [
+        (record.zkcoord_event, record.zkcoord_fields["path"]) for record in caplog.records
+    ]
+    assert ["done"] == [one.state for one in Job("/long", memory.url).read(Deadline(1)).runs]

@@ -89,6 +89,9 @@ class AsyncTimer:
         self._no_threads_until = -math.inf
         self._began = clock.wall()
         self._ticker: Any = None
+        #: Set when the user's ``stop(timeout=…)`` has given up. A wait without a limit then names its jobs, once.
+        self.is_overdue = False
+        self._has_warned = False
 
     def start(self) -> None:
         clients = [state.entry.job.client for state in self._states]
@@ -109,7 +112,10 @@ class AsyncTimer:
     @property
     def is_busy(self) -> bool:
         """Whether a job is working or recording its end, other than the one that asks."""
-        return any(run.is_busy and run.worker not in self._callers() for run in self._runs())
+        return bool(self._busy_runs())
+
+    def _busy_runs(self) -> list[AsyncRun]:
+        return [run for run in self._runs() if run.is_busy and run.worker not in self._callers()]
 
     async def stop(self, timeout: float | None = None) -> bool:
         """Begin no more work, and wait for that which has begun and is not hung. Return whether all has ended."""
@@ -120,6 +126,8 @@ class AsyncTimer:
         while self.is_busy:
             if clock.now() >= until:
                 return False
+            if timeout is None and self.is_overdue and not self._has_warned:
+                self._warn_overdue()
             await OneShotEvent().wait_until(clock.now() + STOP_LOOK_S)
         if ASYNC:
             self.cancel()
@@ -128,6 +136,16 @@ class AsyncTimer:
         while self._others() and clock.now() < until:
             await OneShotEvent().wait_until(clock.now() + STOP_LOOK_S / 10)
         return not any(run.is_hung and run.worker not in self._callers() for run in self._runs())
+
+    def _warn_overdue(self) -> None:
+        self._has_warned = True
+        for run in self._busy_runs():
+            name = run.due.slot.name
+            text = (
+                f"{name} still runs after stop(timeout=…), and the scheduler now waits for it without a limit."
+                " To exit without it, use start() and stop(timeout=…) instead of run() or `with`"
+            )
+            run.entry.warn("scheduler.stop_overdue", text, slot=name)
 
     if ASYNC:
 
