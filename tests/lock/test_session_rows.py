@@ -654,3 +654,20 @@ def test_an_async_session_keeps_a_raising_relationship(session, lock, colleague,
     assert 1 == len(order.parcels)
     assert "refresh=" in caplog.text
     assert "read again" not in caplog.text
+
+
+@pytest.mark.parametrize("read", ["never", "attribute", "get"])
+def test_reading_a_raising_relationship_is_no_read_of_its_row(session, lock, colleague, read):
+    order = with_parcels(session)
+    total = order.total
+    colleague()
+    lock()
+    assert 2 == len(order.parcels)
+    if read == "get":
+        session.get(Order, 1)
+    order.total = 1 + (order.total if read == "attribute" else total)
+    if read == "never":
+        with pytest.raises(StaleDataError):
+            session.commit()
+    else:
+        assert (101 if read == "attribute" else 1) == stored(session)

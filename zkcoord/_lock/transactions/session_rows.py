@@ -56,7 +56,7 @@ class Rows:
         at_once = {}
         for state in states:
             values = _unchanged(state, _names_to_expire(state.mapper))
-            not_lazy = _fallbacks(state, values)
+            not_lazy = _fallbacks(state, values, self.versions)
             self.versions.forget(state)
             self._expire(session, state, values)
             if not state.modified:
@@ -78,7 +78,7 @@ class Rows:
             for state in states
             if state.callables or not names_of(state.mapper).isdisjoint(state.dict)
         ]
-        fallbacks = [(state, _fallbacks(state, values)) for state, values in loaded]
+        fallbacks = [(state, _fallbacks(state, values, self.versions)) for state, values in loaded]
         for state, values in loaded:
             self.versions.remember(session, state, values)
         if session.expire_on_commit and not session.dirty:
@@ -208,6 +208,7 @@ class _Fallback:
 
     name: str
     value: object
+    versions: SeenVersions
 
     def __call__(self, state: Any, passive: Any) -> object:
         orm = sys.modules["sqlalchemy.orm"]
@@ -219,7 +220,8 @@ class _Fallback:
             if any(one is not None and orm.object_session(one) is not state.session for one in members):
                 raise  # As after a merge: this session would not save changes to them.
             if state.session is not None and not _is_async(state.session):
-                with state.session.no_autoflush:  # the program expects no query here
+                # The program expects no query here.
+                with state.session.no_autoflush, self.versions.unseen(state.session):
                     orm.attributes.get_history(state.object, self.name, passive | orm.PassiveFlag.NO_RAISE)
         if self.name in state.dict:
             return orm.LoaderCallableStatus.ATTR_WAS_SET
@@ -240,10 +242,10 @@ def _without_fallbacks(loaders: Any) -> dict[str, Any]:
     return {name: one for name, one in dict(loaders).items() if not isinstance(one, _Fallback)}
 
 
-def _fallbacks(state: Any, values: dict[str, Any]) -> dict[str, _Fallback]:
+def _fallbacks(state: Any, values: dict[str, Any], versions: SeenVersions) -> dict[str, _Fallback]:
     """Return the loaders that an object needs once `values` are expired, with those of an earlier lock."""
-    loaders = {name: one for name, one in dict(state.callables).items() if isinstance(one, _Fallback)}
+    former = {name: one.value for name, one in dict(state.callables).items() if isinstance(one, _Fallback)}
     for one in state.mapper.relationships:
         if one.lazy in _NOT_LAZY and one.key in values:
-            loaders[one.key] = _Fallback(one.key, values[one.key])
-    return loaders
+            former[one.key] = values[one.key]
+    return {name: _Fallback(name, value, versions) for name, value in former.items()}

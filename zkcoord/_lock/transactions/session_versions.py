@@ -5,13 +5,12 @@ A flush would load an expired version, and so always find it current. So it is c
 
 The flush must not fail, because the read may be yet to come: in ``row.note = "x"; row.total += 1``, reading the
 total flushes the note. Such a conflict is noted, and fails the commit unless the row has been read by then.
-
-Any load counts as a read, even a partial one: using the row's key, a lazy load, a cascade, a flush listener's read, or
-the flush of a child. ``get`` does not always load the row.
 """
 
 import re
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 #: Finds an update or an upsert, but not a SELECT that locks rows.
@@ -58,6 +57,7 @@ class SeenVersions:
         self._alive: dict[Any, object] = {}
         #: Those that a flush is writing, with their unread columns.
         self._flushing: list[tuple[Any, set[str]]] = []
+        self._loaded_unseen: set[Any] | None = None  # None outside of `unseen`
 
     def __bool__(self) -> bool:
         return bool(self._seen)
@@ -71,8 +71,25 @@ class SeenVersions:
             self._seen.setdefault(mapper, {})[state] = expired[name]
 
     def forget(self, state: Any) -> None:
-        self._seen.get(state.mapper, {}).pop(state, None)
-        self._conflicts.pop(state, None)
+        if self._loaded_unseen is None:
+            self._seen.get(state.mapper, {}).pop(state, None)
+            self._conflicts.pop(state, None)
+        elif state in self._seen.get(state.mapper, {}) or state in self._conflicts:
+            self._loaded_unseen.add(state)
+
+    @contextmanager
+    def unseen(self, session: Any) -> Iterator[None]:
+        """Keep checking the rows that zkcoord itself loads in this block: the program has not read them."""
+        outer, loaded = self._loaded_unseen, set[Any]()
+        self._loaded_unseen = loaded
+        try:
+            yield
+        finally:
+            self._loaded_unseen = outer
+            for state in loaded:
+                if names := state.unmodified.intersection(state.dict, state.mapper.column_attrs.keys()):
+                    session.expire(state.object, names)
+                    state.expired = not state.modified  # so that `get` reads it
 
     def before_flush(self, session: Any) -> None:
         if not self._seen:
