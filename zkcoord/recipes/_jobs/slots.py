@@ -20,12 +20,13 @@ from enum import StrEnum
 from typing import Any
 
 from zkcoord import ConfigError, quote, unquote
+from zkcoord._lock.records import JOB_RECIPE
 from zkcoord.recipes._jobs.slot_names import LONGEST_SLOT, SlotName
 from zkcoord.recipes._jobs.timetable import PERIODS_S, parse
 from zkcoord.recipes._jobs.zones import intended_zone, offsets, zone_named
 
 #: This recipe's name in the data of its znodes, and the first part of the names of slot znodes.
-RECIPE, SLOT_PREFIX = "run-once", "slot-"
+RECIPE, SLOT_PREFIX = JOB_RECIPE, "slot-"
 
 #: A start this many seconds before a minute, hour or day belongs to it. Not more: a job at 23:59 keeps its date.
 _EARLY_S = 5.0
