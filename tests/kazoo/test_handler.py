@@ -234,6 +234,8 @@ def test_what_tls_has_decrypted_can_be_read_though_the_kernel_has_nothing(pair, 
     with contextlib.closing(reader), contextlib.closing(writer):
         assert ([tls], [], []) == handler.select([tls, reader], [], [], PATIENCE_S)
         assert ([tls], [], []) == handler.select([tls], [], [], PATIENCE_S)
+        pair[1].send(b"x")  # ready in both ways, and still listed once
+        assert ([tls], [], []) == handler.select([tls], [], [], PATIENCE_S)
 
 
 class Quick:
