@@ -15,7 +15,7 @@ from tests.support.redis_cluster import start_cluster, tell
 from tests.support.stores import IS_FULL
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from tests.support.zookeeper import free_port
-from zkcoord import ConfigError, ConnectionLostError, RedisLock, close_connections
+from zkcoord import AcquireTimeoutError, ConfigError, ConnectionLostError, RedisLock, close_connections
 from zkcoord._runtime.callbacks import wait_logged
 
 MARK = "NotARealSecret"
@@ -138,6 +138,19 @@ def test_sentinel_for_asyncio(server, started):
 @pytest.fixture(scope="module")
 def cluster(started):
     return start_cluster(started)
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("path", ["/plain", "/größe 1 %d/注文"])
+@pytest.mark.parametrize("is_cluster", [False, True])
+def test_keys_keep_any_characters_and_the_holders_label_its_spaces(server, cluster, is_cluster, path):
+    nodes, name = (cluster, f"{{{path}}}") if is_cluster else ([server], path)
+    client, label = nodes[0].client(), "1 2  %s"
+    with lock_of(client, path, label=label):
+        keys = {key.decode() for node in nodes for key in node.client().keys(f"*{path}*")}
+        assert {f"zkcoord:{name}", f"zkcoord:token:{name}"} == keys
+        with pytest.raises(AcquireTimeoutError, match=label):
+            lock_of(client, path, owner="other").acquire(timeout=0)
 
 
 def until_renewed(grants):
