@@ -8,6 +8,7 @@ and all requests fail at their own deadlines, however many there are.
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable, Hashable, Iterable
 from typing import Any, Protocol
@@ -81,7 +82,7 @@ class Request:
 
     def give_up(self) -> None:
         """Keep it from being sent. Its caller may ask again, and act on that answer."""
-        self.latest = float("-inf")
+        self.latest = -math.inf
 
     def is_held_up_here(self, now: float) -> bool:
         """Return whether its caller's time is up only because of the other requests of this process."""

@@ -18,7 +18,8 @@ from __future__ import annotations
 import sys
 from collections import deque
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, TypeVar
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 
 from zkcoord._runtime import clock, process
 from zkcoord._runtime.mutex import Mutex
@@ -47,7 +48,8 @@ _UNREAD_S = 0.02
 C = TypeVar("C")
 
 
-class Sent(NamedTuple):
+@dataclass(slots=True, eq=False)
+class Sent:
     """A step that waits for an answer. The connection is aborted if that has not come by `deadline`."""
 
     request: Request

@@ -52,6 +52,9 @@ class RedisWire:
     _reader: _Reader | None = None
 
     def __init__(self, connection: Any, call_of: Callable[[Question], Call]) -> None:
+        from redis import exceptions  # here, since an import for each answer is slow
+
+        self._errors = exceptions
         self._connection = connection
         self._call_of = call_of
         self._socket: socket.socket = connection._sock
@@ -87,14 +90,12 @@ class RedisWire:
             connection.send_packed_command([b"".join(unsent)], check_health=False)
 
     def receive(self) -> tuple[object, object] | None:
-        from redis import exceptions
-
         while True:
             try:
                 answer = self._connection.read_response(disconnect_on_error=False)
-            except exceptions.NoScriptError:
+            except self._errors.NoScriptError:
                 self._send(*self._calls.popleft(), "EVAL")
-            except exceptions.ConnectionError as error:
+            except self._errors.ConnectionError as error:
                 if isinstance(error.__context__, _WOULD_WAIT):
                     return None
                 raise
