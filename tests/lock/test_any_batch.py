@@ -170,6 +170,19 @@ def test_answer_without_a_holder_is_busy_only_if_another_has_caused_it(
     assert is_granted == bool(grant and grant.release())
 
 
+@pytest.mark.parametrize("is_free", [True, False])
+def test_timeout_behind_requests_names_the_process_if_those_took_locks(virtual, memory, orders, is_free):
+    def rival():
+        return [memory_lock("plain", f"/{number}", client=memory.url_of()).acquire() for number in range(30)]
+
+    grants = [] if is_free else virtual.new_host().run(rival).result()
+    memory.latency_s = 0.05
+    last = asyncio.run(batch(orders("plain", 30), lambda: None, timeout=0.35))[-1]
+
+    assert (AcquireTimeoutError, is_free) == (type(last), TOO_BUSY in str(last))
+    assert all([grant.release() for grant in grants])
+
+
 def test_pending_acquires_cost_a_tick_and_a_release_nothing(virtual, memory, orders, monkeypatch):
     class Unlisted(dict):
         def values(self):
@@ -262,9 +275,20 @@ class TestZooKeeper:
         wait_logged(PATIENCE_S)
 
         assert {(ConnectionLostError, True)} == {
-            (type(one), TOO_BUSY in str(one)) for one in results if one is not True
+            (type(one), TOO_BUSY in str(one)) for one in results[MOST_JOINING:] if one is not True
         }
         assert 1 == len(overload_warnings(caplog))
+
+    def test_timeout_that_is_merely_short_does_not_blame_the_process(self, client, proxy, monkeypatch):
+        monkeypatch.setattr("zkcoord._engine.acquire._STALLED_S", ROOM_S)
+        proxy.delay(to_client=0.3)
+        pairs = [
+            zkcoord.AsyncZkMultiLock([f"/a{number}", f"/b{number}"], client=client) for number in range(3)
+        ]
+        errors = asyncio.run(batch(pairs, lambda: None, timeout=0.5))
+        proxy.delay()
+
+        assert {(ConnectionLostError, False)} == {(type(one), TOO_BUSY in str(one)) for one in errors}
 
     def test_lone_try_keeps_its_limit(self, client, proxy):
         proxy.delay(to_client=0.6)  # a writer's try takes two round trips
