@@ -45,15 +45,15 @@ def test_password_in_a_variable_is_not_repeated(zkcoord, monkeypatch):
     assert "redis://shop:***@127.0.0.1:1/0" in zkcoord("locks")[2]
 
 
-@pytest.mark.parametrize(
-    ("url", "shown"),
-    [
-        ("mysql://shop:shop@db/shop", "mysql:/shop:***@db/shop"),
-        ("https://shop:8080/@ada", "https:/shop:8080/@ada"),
-        ("ssh://git@shop/site", "ssh:/git@shop/site"),
-    ],
-)
-def test_url_still_names_its_lock_and_only_a_password_is_masked(zkcoord, coordinator, root, url, shown):
-    with ZkLock(f"{root}/{url}", client=coordinator):
-        _, out, _ = zkcoord("locks", f"{root}/{url}", "--json")
-    assert [f"{root}/{shown}"] == [lock["path"] for lock in json.loads(out)]
+def test_password_is_not_in_the_json_log(zkcoord, monkeypatch):
+    lines = []
+    monkeypatch.setattr("zkcoord.cli.cron.json_log.write", lambda _, line: lines.append(line))
+    zkcoord("cron", "--log-format", "json", URLS[0])
+    assert "shop:***@" in json.loads(lines[0])["text"]
+
+
+@pytest.mark.parametrize("output", ["json", "plain"])
+@pytest.mark.parametrize("url", ["mysql://shop:shop@db/shop", "docker://nginx:1.25@sha256:abc"])
+def test_programs_get_the_stored_name_of_a_lock(zkcoord, coordinator, root, url, output):
+    with ZkLock(f"{root}/{url}", client=coordinator) as grant:
+        assert grant.path in zkcoord("locks", f"{root}/{url}", "-o", output)[1]

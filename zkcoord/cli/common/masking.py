@@ -1,8 +1,8 @@
 """
-Keeps the password of a misplaced URL out of all that a command prints.
+Keeps the password of a misplaced URL out of a command's messages and tables.
 
-A URL is a valid path or filter, and scripts may use one as a lock's name, so it is not rejected. The output of child
-processes does not pass through here.
+A URL is a valid path or filter, and scripts may use one as a lock's name, so it is not rejected. For the same reason,
+output for programs keeps stored names as they are. The output of child processes does not pass through here.
 """
 
 import re
@@ -30,6 +30,18 @@ def masking_passwords(urls: Iterable[str]) -> Iterator[None]:
         yield
 
 
+def masked(text: str) -> str:
+    """Mask a message that is not written to `sys.stdout` or `sys.stderr`."""
+    stream: object = sys.stderr
+    return stream.mask(text) if isinstance(stream, _Masked) else text
+
+
+def exact_stdout() -> TextIO:
+    """Return stdout without the mask, for names that a program may pass to another command."""
+    stream: object = sys.stdout
+    return stream.exact if isinstance(stream, _Masked) else sys.stdout
+
+
 def _patterns(url: str) -> Iterator[str]:
     """Yield a pattern for each way in which a password is printed. Its group is the text before the password."""
     for login in _LOGINS:
@@ -47,14 +59,16 @@ class _Masked:
     """Wraps a text stream."""
 
     def __init__(self, stream: TextIO, patterns: list[re.Pattern[str]]) -> None:
-        self._stream = stream
+        self.exact = stream
         self._patterns = patterns
 
-    def write(self, text: str) -> int:
-        masked = text
+    def mask(self, text: str) -> str:
         for pattern in self._patterns:
-            masked = pattern.sub(r"\1***", masked)
-        self._stream.write(masked)
+            text = pattern.sub(r"\1***", text)
+        return text
+
+    def write(self, text: str) -> int:
+        self.exact.write(self.mask(text))
         return len(text)
 
     def writelines(self, lines: Iterable[str]) -> None:
@@ -62,4 +76,4 @@ class _Masked:
             self.write(line)
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._stream, name)
+        return getattr(self.exact, name)

@@ -10,6 +10,7 @@ from dataclasses import replace
 from rich.cells import cell_len, chop_cells, set_cell_size
 
 from zkcoord._runtime import clock
+from zkcoord.cli.common.masking import exact_stdout
 from zkcoord.cli.common.views import PATH_LIMIT, Entry, View
 
 #: Narrower terminals get fewer columns.
@@ -84,7 +85,7 @@ def _json(chunks: Iterable[list[Entry]]) -> int:
             for entry in chunk:
                 # `default=dict` is for mappings of other types.
                 text = textwrap.indent(json.dumps(entry.data, indent=2, default=dict), "  ")
-                print(f"{',' if count else '['}\n{text}", end="")
+                print(f"{',' if count else '['}\n{text}", end="", file=exact_stdout())
                 count += 1
             sys.stdout.flush()
     finally:
@@ -99,7 +100,7 @@ def _plain(view: View, chunks: Iterable[list[Entry]]) -> int:
     count = 0
     for chunk in chunks:
         rows = [view.row(entry) for entry in chunk]
-        sys.stdout.writelines("\t".join(row) + "\n" for row in (rows if count else [view.columns, *rows]))
+        exact_stdout().writelines("\t".join(row) + "\n" for row in (rows if count else [view.columns, *rows]))
         sys.stdout.flush()
         count += len(rows)
     return count

@@ -16,6 +16,7 @@ from zkcoord._core.paths import normalize
 from zkcoord._runtime import clock
 from zkcoord.cli.common import exit_codes
 from zkcoord.cli.common.access import Access
+from zkcoord.cli.common.masking import exact_stdout
 from zkcoord.cli.common.options import Settings, connection_options, duration
 from zkcoord.cli.common.signals import ENDING, USER_DEFINED, Mailbox
 from zkcoord.cli.common.stderr import say
@@ -132,7 +133,7 @@ def _cron(
             for job, orders, _ in jobs:
                 attempts = max(order.options.attempts for order in orders.values())
                 limit = f"{attempts} attempt{'s' * (attempts != 1)}"
-                print(job.path, job.schedule, *_next_runs(job), limit, sep="\t")
+                print(job.path, job.schedule, *_next_runs(job), limit, sep="\t", file=exact_stdout())
             return exit_codes.OK
         for name in [*os.environ]:  # these options are not for a `run` or `cron` in a command
             if name.startswith(("ZKCOORD_RUN_", "ZKCOORD_CRON_")):

@@ -10,6 +10,7 @@ import structlog
 
 from zkcoord.cli.common import exit_codes, stderr
 from zkcoord.cli.common.advice import explain
+from zkcoord.cli.common.masking import masked
 from zkcoord.cli.cron.output import write
 from zkcoord.errors import ConfigError
 
@@ -52,4 +53,4 @@ class JsonLog(logging.Handler):
             stderr.structured, logging.lastResort = before
 
     def _say(self, text: str, /, **fields: object) -> None:
-        write(2, self.render(text, **fields))
+        write(2, self.render(masked(text), **fields))
