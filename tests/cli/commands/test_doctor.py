@@ -183,7 +183,7 @@ def test_unused_paths_are_reported_if_the_walk_runs_out_of_time(zkcoord, zk, roo
 
 @pytest.mark.parametrize(
     ("made", "asked", "expected"),
-    [("", "", (1, "fault")), ("/a", "/b/c", (1, "fault")), ("/a", "", (0, "warning"))],
+    [("", "", (1, "fault")), ("/a", "/b/c", (1, "fault")), ("/a", "", (0, "note"))],
 )
 def test_acl_is_a_fault_only_if_no_lock_below_can_work(zkcoord, zk, root, made, asked, expected):
     zk.ensure_path(f"{root}/closed{made}")
@@ -201,7 +201,7 @@ def test_monitor_that_may_only_read_finds_no_fault(zkcoord, zk, root):
 
     code, out, _ = zkcoord("doctor", f"{root}/app", "--json")
 
-    assert (0, "warning") == (code, by_check(out)["writes"]["level"])
+    assert (0, "note") == (code, by_check(out)["writes"]["level"])
 
 
 @pytest.mark.system

@@ -27,7 +27,7 @@ def check_writes(look: Look, root: str) -> Iterator[Finding]:
         yield Finding("fault", "writes", text, path_text(path))
     elif isinstance(refusal, NoAuthError):
         text = "the ACL lets this client create no lock here: give --auth-file, or grant CREATE with setAcl"
-        yield Finding("fault" if _is_closed(look, path, root) else "warning", "writes", text, path_text(path))
+        yield Finding("fault" if _is_closed(look, path, root) else "note", "writes", text, path_text(path))
 
 
 def _is_closed(look: Look, path: str, root: str) -> bool:
