@@ -66,7 +66,10 @@ def test_other_results_are_not_asked(warned):
     class Unhashable(type):
         __hash__ = None
 
-    for result in (None, Query(), MagicMock(), Future, Unhashable("Row", (), {})()):
+    class Stub(Future):
+        done = True
+
+    for result in (None, Stub(), Query(), MagicMock(), Future, Unhashable("Row", (), {})()):
         assert result is check_result(min, result)
     assert [] == warned()
 

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from functools import lru_cache, partial
 from typing import Any
 
+from zkcoord._runtime import signals
 from zkcoord._runtime.log import get_logger
 
 log = get_logger("grant")
@@ -34,10 +35,13 @@ _reported: set[tuple[str, object]] = set()
 def warn_if_pending(function: Any, result: object) -> None:
     """Log once for each function that its result is a pending future. An error would make callers repeat the work."""
     kind: type = type(result)
-    # A metaclass can make a class unhashable.
-    is_done = _done_check(kind) if type(kind).__hash__ is not None else None
-    if is_done is None or is_done(result):
-        return
+    with signals.ignoring_errors():  # subclasses and metaclasses may do anything
+        is_done = _done_check(kind)
+        if is_done is not None and not is_done(result):
+            _warn(function)
+
+
+def _warn(function: Any) -> None:
     while isinstance(function := inspect.unwrap(function), partial):
         function = function.func
     named = function if hasattr(function, "__qualname__") else type(function)

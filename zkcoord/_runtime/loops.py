@@ -99,10 +99,13 @@ async def off_loop(function: Callable[[], T]) -> T:
             done.set_exception(error)
 
     process.own(threading.Thread(target=work, name="zkcoord-off-loop", daemon=True)).start()
-    if asyncio._get_running_loop() is None or asyncio.current_task() is None:
-        raise RuntimeError(NO_TASK)
-    give_way(asyncio.get_running_loop())
-    return await asyncio.wrap_future(done)
+    try:
+        give_way(asyncio.get_running_loop())
+        return await asyncio.wrap_future(done)
+    except RuntimeError as error:
+        if asyncio._get_running_loop() is None or asyncio.current_task() is None:
+            raise RuntimeError(NO_TASK) from error
+        raise
 
 
 class LoopFinalizers(dict[Callable[[], object], Callable[[], bool]]):
