@@ -671,3 +671,13 @@ def test_reading_a_raising_relationship_is_no_read_of_its_row(session, lock, col
             session.commit()
     else:
         assert (101 if read == "attribute" else 1) == stored(session)
+
+
+def test_get_reads_a_changed_row_after_its_raising_relationship(session, lock, colleague):
+    order = with_parcels(session)
+    colleague()
+    lock()
+    order.total = 5
+    assert 2 == len(order.parcels)
+    session.get(Order, 1)
+    assert 5 == stored(session)

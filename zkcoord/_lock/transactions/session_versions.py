@@ -89,7 +89,7 @@ class SeenVersions:
             for state in loaded:
                 if names := state.unmodified.intersection(state.dict, state.mapper.column_attrs.keys()):
                     session.expire(state.object, names)
-                    state.expired = not state.modified  # so that `get` reads it
+                    state.expired = True  # so that `get` reads it
 
     def before_flush(self, session: Any) -> None:
         if not self._seen:
