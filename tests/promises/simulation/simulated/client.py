@@ -32,7 +32,6 @@ from zkcoord._engine import (
     reader,
     service,
     session,
-    turnstile,
     wire,
 )
 from zkcoord._engine.reader import Reader
@@ -368,7 +367,6 @@ def virtual_time() -> Iterator[None]:
             reader,
             service,
             session,
-            turnstile,
         ):
             patch.setattr(module, "now", _now)
         patch.setattr(session, "_sessions", {})  # not those of earlier schedules
