@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import closing
+from threading import Event
 
 import pytest
 
@@ -10,12 +11,22 @@ from zkcoord._runtime.loops import off_loop
 from zkcoord._runtime.tasks import OneShotEvent
 from zkcoord.recipes import AsyncLeaderElection, AsyncRunOnce
 
+
+async def slow_connect():
+    """It is still running when it is awaited. Newer Pythons need no task for one that has finished."""
+    may_end = Event()
+    try:
+        await off_loop(may_end.wait)
+    finally:
+        may_end.set()
+
+
 CALLS = {
     "lock": lambda path, client: AsyncZkLock(path, client=client).acquire(),
     "election": lambda path, client: AsyncLeaderElection(path, client=client).run(asyncio.sleep),
     "job": lambda path, client: AsyncRunOnce(path, client=client).run(asyncio.sleep, slot="day"),
     "any wait": lambda path, client: OneShotEvent().wait_until(None),
-    "first connect": lambda path, client: off_loop(int),
+    "first connect": lambda path, client: slow_connect(),
 }
 
 
