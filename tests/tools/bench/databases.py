@@ -1,5 +1,5 @@
 """
-What a lock costs on each database, with a new lock object for each cycle, and by default a new path.
+The cost of a lock on each database, with a new lock object for each cycle, and by default a new path.
 
 ``python -m tests.tools.bench.databases [CASE…]`` runs these cases alone, without a ZooKeeper. Each case starts its own
 servers. The case ``sql-fsync`` keeps its data in the directory for temporary files: set $TMPDIR to one on the disk that
