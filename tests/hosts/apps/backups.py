@@ -24,6 +24,7 @@ from tests.support.tls import CERTIFICATE, KEY
 from tests.support.transports import pem_file
 from tests.support.waiting import wait_until
 from tests.support.zookeeper import THRIFTY, ZooKeeperServer, free_port
+from zkcoord.recipes._jobs.timer import LOOK_S
 
 #: A job that is safe to repeat, so it keeps the default of three attempts.
 EXPORT = """\
@@ -44,6 +45,7 @@ class Clock:
         subprocess.run(["cc", "-shared", "-fPIC", "-O1", source, "-o", library], check=True)
         self._file.write_bytes(bytes(8))
         self._offset_s = 0
+        self._noticed_at = 0  # when every timer has woken up since the last `step_to`
         self.variables = {"LD_PRELOAD": str(library), "CLOCK_FILE": str(self._file), "TZ": "UTC"}
 
     def now(self):
@@ -56,6 +58,9 @@ class Clock:
 
     def step_to(self, hour, minute):
         """Step to a second before the next such time, and return the slot of that time."""
+        # A timer that slept through two steps would rightly warn that it has left out a run.
+        time.sleep(max(0, self._noticed_at - time.monotonic()))
+        self._noticed_at = time.monotonic() + LOOK_S + 1
         now = self.now()
         due = now.replace(hour=hour, minute=minute, second=0, microsecond=0)
         due += timedelta(days=due <= now)
