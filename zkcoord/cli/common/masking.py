@@ -13,7 +13,7 @@ from typing import Any, TextIO
 
 # In https://host:8080/@name, the number is a port. redis-cli takes a single word before the @ for the password.
 _LOGINS = (
-    r"(?s)(\w+)://([^:/]*:)(?!\d{1,5}/)(.+)@(\w*)",
+    r"(?s)\b(\w+)://([^:/]*:)(?!\d{1,5}/)(.+)@(\w*)",
     r"(rediss?|valkeys?)://()([^:/]+)@(\w*)",
 )
 _OPTION = r"(?i)[?&;](\w*(?:password|passwd|pwd)=)([^&]+)"
