@@ -106,3 +106,18 @@ def test_each_caller_names_the_function_once(coordinator, path, warned, form):
                 loops.append(Partitioner(where, 1, "a", client=coordinator))
                 loops[-1].run(submit)
     assert ["submit"] == warned()
+
+
+@pytest.mark.servers("embedded")
+def test_a_shards_function_may_have_any_getattr(coordinator, path):
+    member, shards = Partitioner(path, 1, "a", client=coordinator), []
+
+    class Consumer(dict):
+        __getattr__ = dict.get
+
+        def __call__(self, shard):
+            shards.append(shard)
+            member.stop()
+
+    member.run(Consumer(topic="orders"))
+    assert 1 == len(shards)
