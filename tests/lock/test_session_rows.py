@@ -85,6 +85,22 @@ class Trip(Base):
     van_id: Mapped[int] = mapped_column(ForeignKey("van.id"))
 
 
+class Cart(Base):
+    __tablename__ = "cart"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    version: Mapped[int] = mapped_column()
+    items: Mapped[list["Item"]] = relationship(cascade="all, delete-orphan", back_populates="cart")
+    preview: Mapped[list["Item"]] = relationship(lazy="raise", viewonly=True)
+    __mapper_args__ = {"version_id_col": version}  # noqa: RUF012
+
+
+class Item(Base):
+    __tablename__ = "item"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    cart_id: Mapped[int | None] = mapped_column(ForeignKey("cart.id"))
+    cart: Mapped[Cart | None] = relationship(back_populates="items")
+
+
 def new_order():
     return Order(lines=[Line(number=1)], parcels=[Parcel()])
 
@@ -577,14 +593,56 @@ OPTIONS = {
 @pytest.mark.parametrize("before", BEFORE_REFRESH.values(), ids=BEFORE_REFRESH)
 @pytest.mark.parametrize("options", OPTIONS.values(), ids=OPTIONS)
 @pytest.mark.parametrize("autoflush", [True, False])
-def test_get_notices_that_a_named_row_was_deleted(session, lock, before, options, autoflush):
+def test_a_query_notices_that_a_named_row_was_deleted(session, lock, before, options, autoflush):
     session.autoflush = autoflush
     deleted, kept = (session.get(Order, key, options=options) for key in (1, 2))
     session.execute(text("DELETE FROM orders WHERE id = 1"))
     before(session, lock)
     lock(refresh=[deleted, kept])
-    assert (None, kept) == (session.get(Order, 1), session.get(Order, 2))
+    assert [None, kept] == [session.scalar(select(Order).filter_by(id=key)) for key in (1, 2)]
     session.commit()
+
+
+@pytest.fixture
+def carts(engine, session):
+    """Two loaded carts. The first has an item."""
+    with Session(engine) as other, other.begin():
+        other.add_all([Cart(id=1, items=[Item()]), Cart(id=2)])
+    return [session.get(Cart, key) for key in (1, 2)]
+
+
+def test_the_orphan_of_a_named_parent_is_deleted(session, lock, carts):
+    lock(refresh=carts)
+    session.get(Item, 1).cart = None
+    session.commit()
+    assert [] == session.scalars(select(Item)).all()
+
+
+def test_an_orphan_is_deleted_after_its_parents_raising_relationship_is_read(session, lock, carts):
+    session.refresh(carts[0], ["preview"])
+    carts[1].items.append(Item())  # With such a change, the lock expires no object as a whole.
+    lock()
+    (item,) = carts[0].preview
+    item.cart = None
+    session.commit()
+    assert [2] == session.scalars(select(Item.cart_id)).all()
+
+
+def test_a_child_that_has_left_a_named_parent_is_not_deleted_with_it(session, lock, carts):
+    session.autoflush = False
+    lock(refresh=carts)
+    session.get(Item, 1).cart = carts[1]
+    session.delete(carts[0])
+    session.commit()
+    assert [2] == session.scalars(select(Item.cart_id)).all()
+
+
+def test_get_of_a_named_object_does_not_flush(session, lock):
+    lock(refresh=[order := session.get(Order, 1)])
+    session.add(incomplete := Parcel())
+    incomplete.order = session.get(Order, 1)
+    session.commit()
+    assert order.id == incomplete.order_id
 
 
 def test_a_named_row_that_was_moved_is_no_orphan(session, lock):

@@ -52,17 +52,17 @@ class Rows:
         self._expired: dict[Any, dict[str, Any]] = {}
 
     def expire_named(self, session: Any, states: list[Any]) -> None:
-        """Expire some objects. Load them at once where reading an attribute cannot do that."""
+        """
+        Expire the attributes of some objects. Load them at once where reading an attribute cannot do that.
+
+        If an object were expired as a whole, a child that leaves it would not find it, and cascades would go wrong.
+        """
         at_once = {}
         for state in states:
             values = _unchanged(state, _names_to_expire(state.mapper))
             not_lazy = _fallbacks(state, values, self.versions)
             self.versions.forget(state)
             self._expire(session, state, values)
-            if not state.modified:
-                # Only with this flag does `get` notice a deleted row. `expire` without names sets it too, but makes
-                # the object forget its new parent, and options such as `lazyload`.
-                state.expired = True
             if not_lazy or _is_async(session):
                 at_once[state] = {*values, *not_lazy}
         with session.no_autoflush:

@@ -57,7 +57,8 @@ class SeenVersions:
         self._alive: dict[Any, object] = {}
         #: Those that a flush is writing, with their unread columns.
         self._flushing: list[tuple[Any, set[str]]] = []
-        self._loaded_unseen: set[Any] | None = None  # None outside of `unseen`
+        #: The rows loaded in `unseen`, and whether each was expired as a whole before; None outside of it.
+        self._loaded_unseen: dict[Any, bool] | None = None
 
     def __bool__(self) -> bool:
         return bool(self._seen)
@@ -75,21 +76,21 @@ class SeenVersions:
             self._seen.get(state.mapper, {}).pop(state, None)
             self._conflicts.pop(state, None)
         elif state in self._seen.get(state.mapper, {}) or state in self._conflicts:
-            self._loaded_unseen.add(state)
+            self._loaded_unseen.setdefault(state, state.expired)
 
     @contextmanager
     def unseen(self, session: Any) -> Iterator[None]:
         """Keep checking the rows that zkcoord itself loads in this block: the program has not read them."""
-        outer, loaded = self._loaded_unseen, set[Any]()
+        outer, loaded = self._loaded_unseen, dict[Any, bool]()
         self._loaded_unseen = loaded
         try:
             yield
         finally:
             self._loaded_unseen = outer
-            for state in loaded:
+            for state, was_expired in loaded.items():
                 if names := state.unmodified.intersection(state.dict, state.mapper.column_attrs.keys()):
                     session.expire(state.object, names)
-                    state.expired = True  # so that `get` reads it
+                    state.expired = was_expired  # decides whether `get` reads it
 
     def before_flush(self, session: Any) -> None:
         if not self._seen:
