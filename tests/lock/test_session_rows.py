@@ -619,10 +619,12 @@ def test_the_orphan_of_a_named_parent_is_deleted(session, lock, carts):
 
 
 def test_an_orphan_is_deleted_after_its_parents_raising_relationship_is_read(session, lock, carts):
+    session.autoflush = False
     session.refresh(carts[0], ["preview"])
     carts[1].items.append(Item())  # With such a change, the lock expires no object as a whole.
     lock()
     (item,) = carts[0].preview
+    assert 1 == item.cart_id
     item.cart = None
     session.commit()
     assert [2] == session.scalars(select(Item.cart_id)).all()
