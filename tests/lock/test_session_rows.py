@@ -618,10 +618,13 @@ def test_the_orphan_of_a_named_parent_is_deleted(session, lock, carts):
     assert [] == session.scalars(select(Item)).all()
 
 
-def test_an_orphan_is_deleted_after_its_parents_raising_relationship_is_read(session, lock, carts):
+@pytest.mark.parametrize("is_flushed", [True, False])
+def test_an_orphan_is_deleted_after_a_raising_relationship_is_read(session, lock, carts, is_flushed):
     session.autoflush = False
     session.refresh(carts[0], ["preview"])
-    carts[1].items.append(Item())  # With such a change, the lock expires no object as a whole.
+    carts[1].items.append(Item())
+    if is_flushed:  # Only then does the lock expire objects as a whole.
+        session.flush()
     lock()
     (item,) = carts[0].preview
     assert 1 == item.cart_id
@@ -726,18 +729,19 @@ def test_reading_a_raising_relationship_is_no_read_of_its_row(session, lock, col
     if read == "get":
         session.get(Order, 1)
     order.total = 1 + (order.total if read == "attribute" else total)
-    if read == "never":
+    if read == "attribute":
+        assert 101 == stored(session)
+    else:
         with pytest.raises(StaleDataError):
             session.commit()
-    else:
-        assert (101 if read == "attribute" else 1) == stored(session)
 
 
-def test_get_reads_a_changed_row_after_its_raising_relationship(session, lock, colleague):
+def test_a_changed_row_stays_checked_after_its_raising_relationship(session, lock, colleague):
     order = with_parcels(session)
     colleague()
     lock()
     order.total = 5
     assert 2 == len(order.parcels)
     session.get(Order, 1)
-    assert 5 == stored(session)
+    with pytest.raises(StaleDataError):
+        session.commit()

@@ -223,6 +223,8 @@ class _Fallback:
                 # The program expects no query here.
                 with state.session.no_autoflush, self.versions.unseen(state.session):
                     orm.attributes.get_history(state.object, self.name, passive | orm.PassiveFlag.NO_RAISE)
+                if passive & orm.PassiveFlag.SQL_OK:
+                    state.expired = False  # as after any read; else a child that leaves it would not find it
         if self.name in state.dict:
             return orm.LoaderCallableStatus.ATTR_WAS_SET
         if passive & orm.PassiveFlag.SQL_OK:
