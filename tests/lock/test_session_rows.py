@@ -12,7 +12,7 @@ from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.ext.mutable import MutableDict
 from sqlalchemy.orm import Mapped, Session, joinedload, mapped_column, relationship, selectinload
-from sqlalchemy.orm.exc import ObjectDeletedError, StaleDataError
+from sqlalchemy.orm.exc import StaleDataError
 
 from zkcoord import ConfigError, RedisLock, release_after_commit
 from zkcoord.testing import fake_store
@@ -680,12 +680,11 @@ def test_a_raising_reference_is_read_under_the_lock(session, lock):
     assert parcel.order is None
 
 
-def test_a_raising_relationship_of_a_deleted_row_has_no_value(session, lock):
+def test_a_raising_relationship_of_a_deleted_row_stays_readable(session, lock):
     order = with_parcels(session)
-    session.execute(text("DELETE FROM orders"))
     lock()
-    with pytest.raises(ObjectDeletedError):
-        len(order.parcels)
+    session.execute(text("DELETE FROM orders"))
+    assert 1 == len(order.parcels)
 
 
 def test_a_raising_relationship_keeps_its_loader_criteria(session, lock, colleague):

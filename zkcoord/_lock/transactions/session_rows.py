@@ -202,7 +202,7 @@ class _Fallback:
     """
     An object's loader for a relationship that refuses to load: it loads it anyway.
 
-    It gives the former value where nothing can be loaded: in an async session, without a session, and for ``noload``.
+    It gives the former value where nothing can be loaded: without a sync session or a row, and for ``noload``.
     Sparing the relationship would lose updates, because a later query with ``selectinload`` skips what is loaded.
     """
 
@@ -221,7 +221,11 @@ class _Fallback:
                 raise  # As after a merge: this session would not save changes to them.
             if state.session is not None and not _is_async(state.session):
                 # The program expects no query here.
-                with state.session.no_autoflush, self.versions.unseen(state.session):
+                with (
+                    state.session.no_autoflush,
+                    self.versions.unseen(state.session),
+                    suppress(orm.exc.ObjectDeletedError),
+                ):
                     orm.attributes.get_history(state.object, self.name, passive | orm.PassiveFlag.NO_RAISE)
                 if passive & orm.PassiveFlag.SQL_OK:
                     state.expired = False  # as after any read; else a child that leaves it would not find it
