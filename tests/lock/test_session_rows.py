@@ -46,6 +46,7 @@ class Shelf(Base):
     __tablename__ = "shelf"
     id: Mapped[int] = mapped_column(primary_key=True)
     boxes: Mapped[list["Box"]] = relationship(cascade="all, delete-orphan")
+    preview: Mapped[list["Box"]] = relationship(lazy="raise", viewonly=True)
 
 
 @dataclass
@@ -744,3 +745,17 @@ def test_a_changed_row_stays_checked_after_its_raising_relationship(session, loc
     session.get(Order, 1)
     with pytest.raises(StaleDataError):
         session.commit()
+
+
+@pytest.mark.parametrize("is_flushed", [True, False])
+def test_a_raising_collection_does_not_change_whether_get_reads_a_member(session, lock, is_flushed):
+    session.add(shelf := Shelf(boxes=[box := Box()]))
+    session.flush()
+    session.refresh(shelf, ["preview"])
+    order = session.get(Order, 2)
+    order.lines.append(Line(number=2))
+    if is_flushed:
+        session.flush()
+    lock()
+    assert [box] == shelf.preview
+    assert is_flushed == ("version" in vars(session.get(Box, 1)))
