@@ -85,6 +85,13 @@ def is_from_handler(error: BaseException) -> bool:
     return isinstance(error, SystemExit) and any(map(_is_handler_call, frames[1:]))
 
 
+def is_interruption(error: BaseException) -> bool:
+    """Return whether a function was stopped from outside. That includes ``sys.exit`` in a signal handler."""
+    if not isinstance(error, SystemExit):
+        return not isinstance(error, Exception)
+    return is_from_handler(error)
+
+
 def must_not_wait(*, is_awaited: bool = False) -> bool:
     """
     Whether the caller is gevent's hub, or a signal handler that has interrupted zkcoord in its own greenlet.

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from zkcoord import GrantLostError, ZkCoordError
-from zkcoord._runtime.signals import is_from_handler
+from zkcoord._runtime.signals import is_interruption
 from zkcoord.recipes._jobs.pauses import Pause
 from zkcoord.recipes._jobs.progress import Progress
 from zkcoord.recipes._jobs.slots import LONGEST_ERROR, Attempt, State
@@ -96,10 +96,3 @@ def ending_of(error: BaseException, *, is_kept: bool = False, is_whole: bool = T
 def described(head: str, output: str | None) -> str:
     """Return what is stored of a failure: a first line without secrets, and the end of the output that is kept."""
     return f"{head}\n{output[len(head) + 1 - LONGEST_ERROR :]}" if output else head
-
-
-def is_interruption(error: BaseException) -> bool:
-    """Return whether the function was stopped from outside. That includes ``sys.exit`` in a signal handler."""
-    if not isinstance(error, SystemExit):
-        return not isinstance(error, Exception)
-    return is_from_handler(error)

@@ -1,0 +1,37 @@
+"""An event that is also set when a grant ends. Leaders and the consumers of a work queue stop by it."""
+
+from datetime import timedelta
+from typing import TYPE_CHECKING
+
+from zkcoord._runtime.tasks import ASYNC
+from zkcoord.znodes import AsyncEvent, Deadline
+
+if TYPE_CHECKING:
+    from zkcoord import AsyncZkGrant
+
+
+class AsyncTermSignal(AsyncEvent):
+    """Set once the leader must stop: it has lost the leadership, has resigned, or was told to. It stays set."""
+
+    __module__ = "zkcoord.recipes.leader_election_async"
+
+    def __init__(self, grant: "AsyncZkGrant") -> None:
+        super().__init__()
+        self.grant = grant
+        grant.on_lost(lambda grant, reason: self.set())
+
+    def is_set(self) -> bool:
+        return super().is_set() or self.grant.is_released or self.grant.loss_reason is not None
+
+    def __bool__(self) -> bool:  # for ``if term.lost:``, as with `grant.lost`
+        return self.is_set()
+
+    async def wait(self, timeout: float | timedelta | Deadline | None = None) -> bool:
+        deadline = Deadline.of(timeout)
+        while not self.is_set() and not deadline.is_over:
+            # Heartbeats extend the lock's deadline: check again when the current one has passed.
+            await super().wait(deadline.within(self.grant.remaining() + 0.001))
+        if ASYNC:
+            # After a loss, this await receives the cancellation, so that the caller's cleanup does not.
+            await self.grant.lost.wait(0)
+        return self.is_set()
