@@ -18,7 +18,7 @@ project = "zkcoord"
 html_title = f"zkcoord {VERSION}"
 
 extensions = ["myst_parser"]
-include_patterns = ["*.md", "docs/**.md"]
+include_patterns = ["*.md", "docs/**.md", "recipes/README.md"]
 exclude_patterns = [".*", "site", "stubs", "tests", "zkcoord"]  # not even looked through
 root_doc = "README"
 smartquotes = False  # readers copy values such as "curator" into code

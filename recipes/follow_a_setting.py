@@ -1,8 +1,22 @@
-"""recipes/follow_a_setting.py: every process has the newest value."""
+"""recipes/follow_a_setting.py: follows a setting; with an argument, changes it."""
 
-from zkcoord.recipes import ConfigWatch, update
+import signal
+import sys
+import time
 
-with ConfigWatch("/examples/limit", parse=int) as watch:
-    update("/examples/limit", lambda data: b"100")
-    watch.wait_for(lambda config: config.value == 100, timeout=10.0)
-    print("limit:", watch.get().value)  # needs no network
+from zkcoord.recipes import Config, ConfigWatch, update
+
+
+def show(config: Config) -> None:
+    print("limit:", config.value, flush=True)  # None until it is set
+
+
+for signum in (signal.SIGINT, signal.SIGTERM):
+    signal.signal(signum, lambda number, _: sys.exit(128 + number))
+
+if len(sys.argv) > 1:
+    update("/examples/limit", lambda old: sys.argv[1].encode())
+else:
+    with ConfigWatch("/examples/limit", on_change=show, parse=int):
+        while True:
+            time.sleep(1)  # your service goes here

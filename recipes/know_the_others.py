@@ -1,9 +1,23 @@
-"""recipes/know_the_others.py: who is running, and whose key is this?"""
+"""recipes/know_the_others.py: the running processes see each other, and divide customers."""
 
-import uuid
+import signal
+import sys
+import time
 
 from zkcoord.recipes import Group, HashRing
 
-with Group("/examples/caches", str(uuid.uuid4())) as group:
-    ring = HashRing(list(group.members()))
-    print("customer-17 is mine:", ring.owner("customer-17") == group.id)
+group = Group("/examples/caches")
+
+
+def rebalance(members: dict[str, str]) -> None:
+    ring = HashRing(list(members))
+    mine = [number for number in range(12) if ring.owner(f"customer-{number}") == group.id]
+    print(f"members: {len(members)}, my customers: {mine}", flush=True)
+
+
+for signum in (signal.SIGINT, signal.SIGTERM):
+    signal.signal(signum, lambda number, _: sys.exit(128 + number))
+
+with group, group.follow(rebalance):
+    while True:
+        time.sleep(1)  # your service goes here

@@ -1,7 +1,12 @@
 """recipes/lock_many_keys.py: 64 locks serve any number of customers."""
 
+import time
+
 from zkcoord import ZkLock
 from zkcoord.recipes import stripe
 
-with ZkLock(stripe("/examples/customers", "customer-4711", 64), timeout=5.0) as grant:
-    print("customer-4711 is under", grant.path)
+for customer in ("ada", "grace"):
+    with ZkLock(stripe("/examples/customers", customer, 64), timeout=30.0) as grant:
+        print(f"billing {customer} under {grant.path}", flush=True)
+        time.sleep(0.5)
+        print(f"billed {customer}", flush=True)

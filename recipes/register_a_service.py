@@ -1,7 +1,17 @@
-"""recipes/register_a_service.py: instances register, and clients pick one."""
+"""recipes/register_a_service.py: each process registers its address, and sees all others."""
+
+import signal
+import socket
+import sys
 
 from zkcoord.recipes import ServiceInstance, ServiceRegistry
 
-instance = ServiceInstance("orders", "10.0.0.1", 8080)
-with ServiceRegistry("/examples/services") as registry, registry.register(instance):
-    print(registry.pick("orders"))  # None if there is no instance
+for signum in (signal.SIGINT, signal.SIGTERM):
+    signal.signal(signum, lambda number, _: sys.exit(128 + number))
+
+with socket.create_server(("127.0.0.1", 0)) as server, ServiceRegistry("/examples/services") as registry:
+    host, port = server.getsockname()
+    registry.register(ServiceInstance("orders", host, port))
+    print("registered port", port, flush=True)
+    for instances in registry.watch("orders"):  # now, and after each change
+        print("ports:", [instance.port for instance in instances], flush=True)

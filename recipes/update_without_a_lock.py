@@ -1,12 +1,13 @@
-"""recipes/update_without_a_lock.py: starts again if another process was faster."""
+"""recipes/update_without_a_lock.py: each process adds itself to a list, and no entry is lost."""
 
 import json
+import os
 
 from zkcoord.recipes import update
 
 
-def add_host(data: bytes | None) -> bytes:
-    return json.dumps(sorted({*json.loads(data or b"[]"), "host-1"})).encode()
+def add_process(data: bytes | None) -> bytes:
+    return json.dumps([*json.loads(data or b"[]"), os.getpid()]).encode()
 
 
-print(update("/examples/hosts", add_host, timeout=5.0))
+print(update("/examples/processes", add_process, timeout=5.0))

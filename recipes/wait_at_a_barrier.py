@@ -1,9 +1,21 @@
-"""recipes/wait_at_a_barrier.py: workers wait for a migration."""
+"""recipes/wait_at_a_barrier.py: waits at a barrier; with an argument, shuts or opens it."""
+
+import signal
+import sys
 
 from zkcoord.recipes import Barrier
 
 barrier = Barrier("/examples/migration")
-barrier.shut()  # before the migration
-barrier.open()  # after it
-barrier.wait(timeout=30.0)  # in the workers
-print("the barrier is open")
+signal.signal(signal.SIGINT, signal.SIG_DFL)  # a waiter has nothing to clean up
+
+match sys.argv[1:]:
+    case ["shut"]:  # before the migration
+        barrier.shut()
+    case ["open"]:  # after it
+        barrier.open()
+    case []:  # in each worker
+        print("waiting", flush=True)
+        barrier.wait()
+        print("the barrier is open")
+    case _:
+        sys.exit("usage: wait_at_a_barrier.py [shut | open]")

@@ -20,7 +20,7 @@ PAGES = [REPOSITORY / "README.md", *sorted((REPOSITORY / "docs").rglob("*.md"))]
 
 @pytest.fixture
 def examples(tmp_path):
-    """A directory with a module for each page, in which the code has the page's line numbers, and the shop."""
+    """A directory with a module for each page, in which the code has the page's line numbers, and the programs."""
     for page in filter(python_blocks, PAGES):
         lines = []
         for block in python_blocks(page):
@@ -28,6 +28,8 @@ def examples(tmp_path):
         name = re.sub(r"\W", "_", str(page.relative_to(REPOSITORY)))
         (tmp_path / f"{name}.py").write_text("\n".join(lines), "utf-8")
     shutil.copytree(REPOSITORY / "docs/examples/shop/shop", tmp_path / "shop")
+    for program in REPOSITORY.glob("recipes/[!_]*.py"):
+        shutil.copy(program, tmp_path)
     return tmp_path
 
 
