@@ -589,19 +589,33 @@ OPTIONS = {
     "lazyload": [orm.lazyload(Order.parcels)],
     "selectinload": [selectinload(Order.parcels)],
 }
+FRESH_READS = {
+    "select": lambda session, key: session.scalar(select(Order).filter_by(id=key)),
+    "populate_existing": lambda session, key: session.get(Order, key, populate_existing=True),
+}
 
 
 @pytest.mark.parametrize("before", BEFORE_REFRESH.values(), ids=BEFORE_REFRESH)
 @pytest.mark.parametrize("options", OPTIONS.values(), ids=OPTIONS)
 @pytest.mark.parametrize("autoflush", [True, False])
-def test_a_query_notices_that_a_named_row_was_deleted(session, lock, before, options, autoflush):
+@pytest.mark.parametrize("read", FRESH_READS.values(), ids=FRESH_READS)
+def test_a_query_notices_that_a_named_row_was_deleted(session, lock, before, options, autoflush, read):
     session.autoflush = autoflush
     deleted, kept = (session.get(Order, key, options=options) for key in (1, 2))
     session.execute(text("DELETE FROM orders WHERE id = 1"))
     before(session, lock)
     lock(refresh=[deleted, kept])
-    assert [None, kept] == [session.scalar(select(Order).filter_by(id=key)) for key in (1, 2)]
+    assert [None, kept] == [read(session, key) for key in (1, 2)]
     session.commit()
+
+
+@pytest.mark.parametrize("autoflush", [True, False])
+def test_populate_existing_keeps_a_change_only_with_autoflush(session, lock, autoflush):
+    session.autoflush = autoflush
+    order = session.get(Order, 1)
+    order.total = 4711
+    lock(refresh=[order])
+    assert autoflush == (4711 == session.get(Order, 1, populate_existing=True).total)
 
 
 @pytest.fixture
