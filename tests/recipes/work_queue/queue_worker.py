@@ -31,7 +31,7 @@ def note(what: str, item: Item | AsyncItem) -> None:
 def when_asleep(queue: Any) -> Future[Any]:
     """Begin to claim, and return when that is asleep, with its watches armed."""
     waiting = in_thread(lambda: queue.claim(timeout=PATIENCE_S))
-    wait_until(lambda: any(news._waiting for news in list(queue._waiting)))
+    wait_until(lambda: any(news._waiting for news in list(queue._own_parts.finder._waiting)))
     return waiting
 
 

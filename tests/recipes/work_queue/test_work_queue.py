@@ -178,7 +178,7 @@ def test_an_alarm_of_the_program_ends_a_claim(queue, monkeypatch):
     def strike(*_):
         raise TimeoutError("alarm")
 
-    monkeypatch.setattr(queue, "_make", strike)
+    monkeypatch.setattr(queue._own_parts.layout, "make", strike)
     with pytest.raises(TimeoutError, match="alarm"):
         queue.claim(timeout=0.1)
 
@@ -299,7 +299,7 @@ def test_a_place_that_somebody_deletes_frees_the_items_of_a_living_session(queue
 
 def test_no_claim_is_made_from_a_place_that_was_just_deleted(queue, zk, path):
     queue.put(b"work")
-    enter, deleted = queue._enter, []
+    enter, deleted = queue._own_parts.claims.enter, []
 
     def strike(deadline):
         lost = enter(deadline)
@@ -308,7 +308,7 @@ def test_no_claim_is_made_from_a_place_that_was_just_deleted(queue, zk, path):
             zk.delete(f"{path}/consumers/{lost.grant.name}")
         return lost
 
-    queue._enter = strike
+    queue._own_parts.claims.enter = strike
     with queue.claim(timeout=PATIENCE_S) as item:
         assert [item._claimed.grant.name] == zk.get_children(f"{path}/consumers") != deleted
         assert 1 == len(deleted) == item.attempt
@@ -599,14 +599,14 @@ def test_a_queue_that_is_deleted_is_made_again(queue, other, zk, path):
 def test_a_directory_that_is_deleted_while_a_consumer_works_is_made_again(coordinator, zk, path):
     """As by ``zkcoord gc``, which deletes empty directories. The item used to stay in the queue for good."""
     with WorkQueue(path, client=coordinator, max_attempts=1) as queue:
-        item_id, enter = queue.put(b"work"), queue._enter
+        item_id, enter = queue.put(b"work"), queue._own_parts.claims.enter
 
         def strike(deadline):
-            place, queue._enter = enter(deadline), enter
+            place, queue._own_parts.claims.enter = enter(deadline), enter
             zk.delete(f"{path}/claims")
             return place
 
-        queue._enter = strike
+        queue._own_parts.claims.enter = strike
         item = queue.claim(timeout=PATIENCE_S)
         zk.delete(f"{path}/dead")
         item.nack()
@@ -701,15 +701,23 @@ def test_an_urgent_item_is_found_without_a_listing_of_all_that_wait(queue, other
     began = time.monotonic()
     zk.get_children(f"{path}/items/0100")
     listed_s = time.monotonic() - began
-    listings = queue._listings["0100"]._seen, len(queue._listings["0100"].names)
+    listings = (
+        queue._own_parts.finder._listings["0100"]._seen,
+        len(queue._own_parts.finder._listings["0100"].names),
+    )
 
     other.put(b"urgent", priority=1)
     began = time.monotonic()
-    wait_until(lambda: queue._priorities._changes > queue._priorities._seen)  # its watch has fired
+    wait_until(
+        lambda: queue._own_parts.finder._priorities._changes > queue._own_parts.finder._priorities._seen
+    )  # its watch has fired
     with queue.claim(timeout=PATIENCE_S) as item:
         claimed_s = time.monotonic() - began
         assert b"urgent" == item.data
-    assert listings == (queue._listings["0100"]._seen, len(queue._listings["0100"].names))
+    assert listings == (
+        queue._own_parts.finder._listings["0100"]._seen,
+        len(queue._own_parts.finder._listings["0100"].names),
+    )
     print(f"{WAITING} items: claimed in {claimed_s * 1000:.1f} ms, listed in {listed_s * 1000:.1f} ms")
     if "ZKCOORD_WAITING_ITEMS" in os.environ:
         assert claimed_s <= 2 * listed_s
@@ -723,7 +731,7 @@ def test_a_waiting_consumer_seldom_lists_many_delayed_items(queue, other, monkey
     for _ in range(SMALL + 1):
         other.put(b"later", delay=3600)
     waiting = when_asleep(queue)
-    listing = queue._listings["0100"]
+    listing = queue._own_parts.finder._listings["0100"]
     listed = listing._seen
     for _ in range(3):
         other.put(b"later", delay=3600)

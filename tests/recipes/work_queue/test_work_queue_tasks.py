@@ -13,6 +13,7 @@ from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import Coordinator, GrantLostError
 from zkcoord._core.status import LossReason
 from zkcoord.recipes import AsyncWorkQueue, WaitTimeoutError
+from zkcoord.recipes._work_queue.claims_async import AsyncClaims
 from zkcoord.znodes import Deadline
 
 pytestmark = pytest.mark.servers("embedded", "real")
@@ -52,26 +53,26 @@ def test_tasks_of_one_consumer_get_the_oldest_items(coordinator, path):
 
 def test_a_late_task_does_not_compete_for_an_item_of_its_own_consumer(coordinator, path, monkeypatch):
     """It has chosen the item, and waits for the read lock while another task claims that."""
-    enter, take, tried = AsyncWorkQueue._enter, AsyncWorkQueue._take, []
+    enter, take, tried = AsyncClaims.enter, AsyncClaims._write_claim, []
 
-    async def overtaken(queue, deadline):
-        monkeypatch.setattr(AsyncWorkQueue, "_enter", enter)
+    async def overtaken(claims, deadline):
+        monkeypatch.setattr(AsyncClaims, "enter", enter)
         items.append(await queue.claim(timeout=PATIENCE_S))
-        return await enter(queue, deadline)
+        return await enter(claims, deadline)
 
-    async def counted(queue, claimed, deadline):
+    async def counted(claims, claimed, deadline, is_race):
         tried.append(claimed.entry.name)
-        return await take(queue, claimed, deadline)
+        return await take(claims, claimed, deadline, is_race)
 
     async def work():
-        async with AsyncWorkQueue(path, client=coordinator) as queue:
+        async with queue:
             for data in (b"a", b"b", b"c"):
                 await queue.put(data)
-            monkeypatch.setattr(AsyncWorkQueue, "_enter", overtaken)
-            monkeypatch.setattr(AsyncWorkQueue, "_take", counted)
+            monkeypatch.setattr(AsyncClaims, "enter", overtaken)
+            monkeypatch.setattr(AsyncClaims, "_write_claim", counted)
             items.append(await queue.claim(timeout=PATIENCE_S))
 
-    items = []
+    queue, items = AsyncWorkQueue(path, client=coordinator), []
     asyncio.run(work())
 
     assert ([b"a", b"b"], 2) == ([item.data for item in items], len(tried))
@@ -128,7 +129,7 @@ def test_a_thousand_tasks_may_claim_at_once(coordinator, zk, path):
     async def work():
         async with AsyncWorkQueue(path, client=coordinator) as queue:
             await queue.size()
-            await asyncio.gather(*(queue._enter(Deadline(PATIENCE_S)) for _ in range(1000)))
+            await asyncio.gather(*(queue._own_parts.claims.enter(Deadline(PATIENCE_S)) for _ in range(1000)))
 
     asyncio.run(work())
     assert [] == zk.get_children(f"{path}/consumers")
@@ -248,7 +249,7 @@ def test_an_item_is_not_lost_with_the_event_loop_of_an_earlier_one(make_coordina
             item.check()
         if is_second:
             assert await queue.try_claim() is None
-            assert 1 == len(queue._grants)  # it keeps no closed loops
+            assert 1 == len(queue._own_parts.claims._grants)  # it keeps no closed loops
             await queue.close()
 
     asyncio.run(work(False))

@@ -23,6 +23,7 @@ from zkcoord.recipes._work_queue.items_async import MOMENT_S as MOMENT_S
 from zkcoord.recipes._work_queue.items_async import SMALL as SMALL
 from zkcoord.recipes._work_queue.items_async import AsyncListing as AsyncListing
 from zkcoord.recipes._work_queue.items_async import Entry as Entry
+from zkcoord.recipes._work_queue.items_async import due_ms_after as due_ms_after
 from zkcoord.recipes._work_queue.items_async import parse as parse
 from zkcoord.recipes._work_queue.items_async import prefix as prefix
 from zkcoord.znodes import Deadline, Event

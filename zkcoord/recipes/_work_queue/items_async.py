@@ -14,8 +14,9 @@ from typing import Any, NamedTuple
 
 from kazoo.exceptions import NoNodeError
 
-from zkcoord import Coordinator, znodes
+from zkcoord import ConfigError, Coordinator, znodes
 from zkcoord._runtime import clock
+from zkcoord._runtime.checks import seconds as check_seconds
 from zkcoord.znodes import AsyncEvent, Deadline
 
 #: Up to SMALL names are listed after each change; more names for at most 1/LISTING_SHARE of the time. The pause is
@@ -52,6 +53,14 @@ def parse(name: str) -> Entry | None:
 def prefix(priority: int, due_ms: int, before: int, item_id: str) -> str:
     """Return an item's name without the sequence number, which the server appends."""
     return f"{priority:04d}-{due_ms}-{before}-{item_id}-"
+
+
+def due_ms_after(delay: object) -> int:
+    """Return the wall time after a delay; 0 for no delay."""
+    seconds = check_seconds("delay", delay)
+    if seconds > 366 * 86_400:
+        raise ConfigError(f"delay must be a year at most, not {seconds!r} seconds: use a database for that")
+    return int((clock.wall() + seconds) * 1000) if seconds else 0
 
 
 class AsyncListing:

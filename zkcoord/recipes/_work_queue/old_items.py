@@ -16,31 +16,28 @@ from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
 
-from zkcoord import ConnectionLostError, QueueConflictError, znodes
+from zkcoord import ConnectionLostError, znodes
 from zkcoord.recipes._work_queue.items import Entry, prefix
 from zkcoord.recipes._work_queue.old_items_async import _BATCH, _fitting, _unfinished, _write
-from zkcoord.recipes._work_queue.old_items_async import make_queue_async as make_queue_async
+from zkcoord.recipes._work_queue.old_items_async import begin_conversion_async as begin_conversion_async
+from zkcoord.recipes._work_queue.old_items_async import finish_conversion_async as finish_conversion_async
 from zkcoord.recipes._work_queue.old_items_async import move_old_async as move_old_async
 from zkcoord.recipes._work_queue.old_items_async import parse_old as parse_old
 from zkcoord.znodes import Client, Deadline, Record
 
 
-def make_queue(path: str, directory: str, client: Client, deadline: Deadline) -> None:
-    """Create a queue's missing znodes, among them `directory`. Convert it if it is of version 1."""
-    record, own = Record(path, "work-queue", 2), ("items", "claims", "consumers", "dead", directory)
-    old, converting = Record(path, "work-queue").encode(), record.encode(converting=True)
-    try:
-        fields = znodes.make(record, *own, client=client, timeout=deadline)
-    except QueueConflictError:
-        fields = None
-    if fields is None:
-        _change(record, old, converting, client, deadline)
-        fields = znodes.make(record, *own, client=client, timeout=deadline)
-    if fields.get("converting"):
-        for each in ("items", "dead"):
-            names = znodes.children(f"{path}/{each}", client=client, timeout=deadline)
-            move_old(path, each, names or (), client, deadline)
-        _change(record, converting, record.encode(), client, deadline)
+def begin_conversion(record: Record, client: Client, deadline: Deadline) -> None:
+    """Replace the record of a queue of version 1. Leave any other record as it is."""
+    old = Record(record.path, "work-queue").encode()
+    _change(record, old, record.encode(converting=True), client, deadline)
+
+
+def finish_conversion(record: Record, client: Client, deadline: Deadline) -> None:
+    """Move the items of a queue whose record says ``converting``."""
+    for each in ("items", "dead"):
+        names = znodes.children(f"{record.path}/{each}", client=client, timeout=deadline)
+        move_old(record.path, each, names or (), client, deadline)
+    _change(record, record.encode(converting=True), record.encode(), client, deadline)
 
 
 def _change(record: Record, old: bytes, new: bytes, client: Client, deadline: Deadline) -> None:

@@ -16,7 +16,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from zkcoord import ConnectionLostError, QueueConflictError, znodes
+from zkcoord import ConnectionLostError, znodes
 from zkcoord.recipes._work_queue.items_async import Entry, parse, prefix
 from zkcoord.znodes import Client, Deadline, Record
 
@@ -30,22 +30,18 @@ def parse_old(name: str) -> Entry | None:
     return entry and entry._replace(name=name)
 
 
-async def make_queue_async(path: str, directory: str, client: Client, deadline: Deadline) -> None:
-    """Create a queue's missing znodes, among them `directory`. Convert it if it is of version 1."""
-    record, own = Record(path, "work-queue", 2), ("items", "claims", "consumers", "dead", directory)
-    old, converting = Record(path, "work-queue").encode(), record.encode(converting=True)
-    try:
-        fields = await znodes.make_async(record, *own, client=client, timeout=deadline)
-    except QueueConflictError:
-        fields = None
-    if fields is None:
-        await _change_async(record, old, converting, client, deadline)
-        fields = await znodes.make_async(record, *own, client=client, timeout=deadline)
-    if fields.get("converting"):
-        for each in ("items", "dead"):
-            names = await znodes.children_async(f"{path}/{each}", client=client, timeout=deadline)
-            await move_old_async(path, each, names or (), client, deadline)
-        await _change_async(record, converting, record.encode(), client, deadline)
+async def begin_conversion_async(record: Record, client: Client, deadline: Deadline) -> None:
+    """Replace the record of a queue of version 1. Leave any other record as it is."""
+    old = Record(record.path, "work-queue").encode()
+    await _change_async(record, old, record.encode(converting=True), client, deadline)
+
+
+async def finish_conversion_async(record: Record, client: Client, deadline: Deadline) -> None:
+    """Move the items of a queue whose record says ``converting``."""
+    for each in ("items", "dead"):
+        names = await znodes.children_async(f"{record.path}/{each}", client=client, timeout=deadline)
+        await move_old_async(record.path, each, names or (), client, deadline)
+    await _change_async(record, record.encode(converting=True), record.encode(), client, deadline)
 
 
 async def _change_async(record: Record, old: bytes, new: bytes, client: Client, deadline: Deadline) -> None:

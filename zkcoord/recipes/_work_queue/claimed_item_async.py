@@ -1,0 +1,215 @@
+"""A claimed item as its user sees it: its data, its loss and its ``with``."""
+
+from datetime import timedelta
+from types import TracebackType
+from typing import Any, Self
+
+from zkcoord import (
+    AsyncZkGrant,
+    ConnectionLostError,
+    GrantLostError,
+    ZkCoordError,
+)
+from zkcoord._runtime.signals import is_interruption
+from zkcoord._runtime.tasks import (
+    ASYNC,
+    at_end,
+    safe_exit,
+)
+from zkcoord.recipes._work_queue.claims_async import AsyncClaims, Claimed
+from zkcoord.recipes._work_queue.items_async import due_ms_after
+from zkcoord.stores.work_async import (
+    begin_body,
+)
+from zkcoord.znodes import DEFAULT_TIMEOUT_S, Deadline
+
+#: Seconds until a failed item is tried again: after the first failure, and the maximum. It doubles with each failure.
+FIRST_RETRY_S, LONGEST_RETRY_S = 0.1, 600.0
+
+
+class AsyncItemSignal:
+    """Set once the claim is lost, or the queue is closed before the item's end; it stays set."""
+
+    __module__ = "zkcoord.recipes.work_queue_async"
+
+    def __init__(self, claimed: Claimed) -> None:
+        self._claimed = claimed
+
+    def is_set(self) -> bool:
+        """Whether the claim was lost. False after `ack` or `nack`."""
+        claimed = self._claimed
+        is_lost = not claimed.is_ended and (claimed.is_over or claimed.place.is_set())
+        if is_lost:
+            claimed.has_told = True
+        return is_lost
+
+    __bool__ = is_set  # for ``if item.lost:``
+
+    async def wait(self, timeout: float | timedelta | None = None) -> bool:
+        """Wait until the claim is lost, or the item acknowledged or given back. Return whether the claim is lost."""
+        deadline, claimed = Deadline.of(timeout), self._claimed
+        while not (claimed.is_ended or self.is_set() or deadline.is_over):
+            # Heartbeats extend the lock's deadline: check again when the current one has passed.
+            await claimed.over.wait(deadline.within(claimed.grant.remaining() + 0.001))
+        return self.is_set()
+
+
+class AsyncItem:
+    """
+    An item that this consumer has claimed. Any task may acknowledge it or give it back.
+
+    ``async with item:`` does so: `ack` after the body, `nack` if the body raises an error. If the body was interrupted
+    or cancelled, the item is free again at once, and has not failed.
+    If the claim was lost, `GrantLostError` is raised, unless `ack` still succeeds.
+
+    Attributes:
+        id: stays the same in all attempts.
+        data: as it was put in.
+        priority: lower ones come first.
+        attempt: how many times it has been claimed, this time included. When it fails with a delay, the claims
+            that were handed back before are forgotten.
+        token: grows with each claim of this item.
+    """
+
+    __module__ = "zkcoord.recipes.work_queue_async"
+
+    def __init__(self, queue: Any, claims: AsyncClaims, claimed: Claimed) -> None:
+        self.id: str = claimed.entry.id
+        self.data: bytes = claimed.data
+        self.priority: int = claimed.entry.priority
+        self.attempt: int = claimed.attempt
+        self.token: int = claimed.token
+        self._queue = queue  # a queue that nothing refers to closes itself
+        self._claims, self._claimed = claims, claimed
+        if ASYNC:
+            self._scope: AsyncZkGrant | None = None  # cancels the body if the claim is lost
+
+    def __reduce__(self) -> str | tuple[Any, ...]:
+        raise TypeError("an item cannot be pickled or copied: its claim is held here, hand over its data")
+
+    def __del__(self) -> None:
+        if hasattr(self, "_claimed"):
+            self._drop()  # the caller has lost it without ending it
+
+    def _drop(self) -> None:
+        if not self._claims.is_closed:  # else `close` does it, and waits for the server
+            self._claims.give_back(self._claimed)
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self.id} of {self._queue.path}, attempt {self.attempt}>"
+
+    async def __aenter__(self) -> Self:
+        at_end(self, self._drop)
+        self.check()
+        if ASYNC:
+            self._scope = await self._claims.lock.read.__aenter__()
+        self._claimed.has_body = True
+        begin_body(self._claimed.grant, self._claimed)
+        return self
+
+    @safe_exit
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        try:
+            is_clean_exit = isinstance(error, SystemExit) and not error.code
+            if error is not None and (is_clean_exit or is_interruption(error)):
+                self._claimed.is_handed_back = True
+            if ASYNC and isinstance(error, GeneratorExit):  # the loop may be closed
+                self._drop()
+            if error is None and not self._claimed.is_ended:
+                if ASYNC:
+                    self._end_work()
+                await self._ack_finished()
+            elif self.lost:
+                self._drop()
+            elif not self._claimed.is_over:  # an interrupted item has not failed: no delay
+                await self.nack(delay=None if isinstance(error, Exception) else 0.0)
+        except BaseException as failure:
+            self._drop()
+            if error is None or not isinstance(failure, ZkCoordError):
+                if ASYNC:
+                    error = failure  # perhaps a cancellation from outside
+                raise
+            error.add_note(f"giving {self!r} back failed as well: {failure!r}")
+        finally:
+            if ASYNC:
+                await self._leave_scope(error)
+
+    async def _ack_finished(self) -> None:
+        """Acknowledge the item, however long the server refuses that while the claim is held."""
+        while True:
+            try:
+                return await self.ack()
+            except ConnectionLostError as error:
+                if not error.is_passing_refusal or error.maybe_applied:
+                    raise
+
+    if ASYNC:
+
+        async def _leave_scope(self, error: BaseException | None) -> None:
+            try:
+                await self._claims.lock.read.__aexit__(None, error, None)
+            except GrantLostError:
+                if error is not None or not self._claimed.is_ended:
+                    raise
+
+        def _end_work(self) -> None:
+            """Let no loss cancel the acknowledgement. A body that was cancelled before has seen the loss."""
+            if self._scope is not None and not self._scope._end_work():
+                self._claimed.has_told = True
+
+    @property
+    def redelivered(self) -> bool:
+        """Whether it was claimed before, so that it may be done already, or in part."""
+        return self.attempt > 1
+
+    @property
+    def lost(self) -> AsyncItemSignal:
+        """Set once the claim is lost, or the queue is closed; has `is_set` and `wait`, as for a grant."""
+        return AsyncItemSignal(self._claimed)
+
+    def check(self) -> None:
+        """Raise `GrantLostError` if the claim may be lost, `NotHeldError` after `ack` or `nack`. No I/O."""
+        self._claims.check_claimed(self._claimed)
+        try:
+            self._claimed.grant.check()
+        except GrantLostError:
+            self._claimed.has_told = True
+            raise
+
+    async def ack(self, *, timeout: float | timedelta | None = DEFAULT_TIMEOUT_S) -> None:
+        """
+        Remove the item from the queue: it is done.
+
+        Raises:
+            GrantLostError: the claim was lost, so the item may be done again. Not in an ``async with`` that has not
+                seen the loss, if no other consumer can have had the item.
+            NotHeldError: it was acknowledged or given back before.
+            TransactionError: the server refused, for example because the item's znode has children.
+            ConnectionLostError: no answer in time; see `maybe_applied`. You can call it again.
+        """
+        if ASYNC and self._claimed.grant.loss_reason is not None:
+            self._end_work()
+        self._check_open()
+        await self._claims.ack(self._claimed, Deadline(timeout))
+
+    async def nack(
+        self, *, delay: float | timedelta | None = None, timeout: float | timedelta | None = DEFAULT_TIMEOUT_S
+    ) -> None:
+        """
+        Put the item back into the queue, since it has failed. Raises as `ack`.
+
+        Args:
+            delay: seconds until it can be claimed again, then behind the others of its priority. None = 0.1 s after
+                the first attempt, doubled with each further one, up to 10 minutes. 0 = now, and it keeps its place.
+        """
+        if delay is None:
+            delay = min(FIRST_RETRY_S * 2.0 ** min(self._claimed.tries - 1, 30), LONGEST_RETRY_S)
+        self._check_open()
+        await self._claims.nack(self._claimed, due_ms_after(delay), Deadline(timeout))
+
+    def _check_open(self) -> None:
+        """Leave the item to `close`, if the work has seen `lost`: it may have returned early."""
+        if self._claims.is_closed and self._claimed.has_told and not self._claimed.is_ended:
+            raise GrantLostError(self._queue.path, self.token, "closed")

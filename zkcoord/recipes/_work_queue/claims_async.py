@@ -1,0 +1,400 @@
+"""Writes and ends the claims of one consumer."""
+
+import logging
+import weakref
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from enum import Enum, auto
+from functools import partial
+from itertools import count
+from typing import Any
+
+from kazoo.exceptions import NoAuthError, NoNodeError
+
+from zkcoord import (
+    AcquireCancelledError,
+    AsyncZkGrant,
+    AsyncZkReadWriteLock,
+    ConfigError,
+    ConnectionLostError,
+    Coordinator,
+    GrantLostError,
+    NotHeldError,
+    Status,
+    TransactionError,
+    ZkCoordError,
+    znodes,
+)
+from zkcoord._runtime.log import as_event
+from zkcoord._runtime.tasks import (
+    ASYNC,
+    home,
+)
+from zkcoord.recipes._record_after_loss_async import commit_late_async
+from zkcoord.recipes._term_signal_async import AsyncTermSignal
+from zkcoord.recipes._work_queue.items_async import (
+    Entry,
+    prefix,
+)
+from zkcoord.recipes._work_queue.layout_async import AsyncLayout
+from zkcoord.stores.work_async import (
+    cause_of_stall,
+    commit_after_loss,
+    end_body,
+    is_in_body,
+    on_left,
+)
+from zkcoord.znodes import AsyncEvent, Deadline, Znode
+from zkcoord.znodes._clean_up import touch_and_delete_later
+
+log: logging.Logger = logging.getLogger("zkcoord.recipes.work_queue")
+
+
+#: So many hand-backs in a row are no failures. More are, since a caller's time limit also looks like a cancellation.
+MOST_HAND_BACKS = 100
+
+
+class Ending(Enum):
+    """What happens to an item when its claim is deleted."""
+
+    DONE = auto()  # it is deleted
+    FREE = auto()  # it keeps its place
+    DELAYED = auto()  # it gets a new name, which says when it is due
+    DEAD = auto()  # it is moved to the dead letters
+
+
+@dataclass(eq=False, slots=True)
+class Claimed:
+    """An item that this consumer has claimed or is claiming."""
+
+    entry: Entry
+    listing: Any  # of its priority
+    grant: Any  # this consumer's grant of the read lock: the claim is lost with it
+    place: Any  # set once that is lost, or the queue is closed
+    over: Any  # set to wake what waits for the end or loss of the claim
+    client: Coordinator
+    mark: bytes  # the claim's data, unique
+    data: bytes = b""
+    attempt: int = 0
+    tries: int = 0  # the attempts that count: without earlier ones that were handed back
+    token: int = 0
+    is_handed_back: bool = False  # whether it returns to the queue without having failed
+    is_ended: bool = False  # acknowledged or given back
+    is_over: bool = False  # ended or lost
+    has_body: bool = False  # whether a ``with`` will end it: then the claim stays as long as the lost grant
+    has_told: bool = False  # whether its user has learnt of a loss, and so may have left the work undone
+
+    @property
+    def item_path(self) -> str:
+        return f"{self.listing.path}/{self.entry.name}"
+
+
+class AsyncClaims:
+    """
+    The claims that one queue object holds, and the grants of the read lock under which it has written them.
+
+    Args:
+        limit: the attempts after which an item is dead.
+        closed: set once the queue is closed.
+
+    Attributes:
+        on_end: called with an item's name after its claim was deleted.
+        on_stay: called when a lost claim stays because its body still runs.
+    """
+
+    def __init__(
+        self, layout: AsyncLayout, lock: AsyncZkReadWriteLock, limit: float, closed: AsyncEvent
+    ) -> None:
+        self.lock = lock
+        self._layout = layout
+        self._path = layout.path
+        self._limit = limit
+        self._closed = closed
+        self.on_end: Callable[[str], None] = lambda _: None
+        self.on_stay: Callable[[], None] = lambda: None
+        self._grants: dict[AsyncTermSignal, object] = {}  # of the read lock, each with its `home`
+        self._held: set[Claimed] = set()
+        self._staying: set[Claimed] = set()  # those of them that are lost, but whose bodies still run
+
+    # --- the consumer's grant
+
+    async def enter(self, deadline: Deadline) -> AsyncTermSignal:
+        """Return the signal of the read lock's grant; acquire it first if need be."""
+        lost = self._place()
+        if lost is None:
+            grant = await self.lock.read.acquire(timeout=deadline.remaining())
+            this = weakref.ref(self)  # else the grant would keep a queue that nobody uses
+
+            def give_back(grant: AsyncZkGrant, reason: str) -> None:
+                if (claims := this()) is not None:
+                    claims._give_back_all(grant)
+
+            grant.on_lost(give_back)
+            lost = AsyncTermSignal(grant)
+            self._grants[lost] = home()
+        return lost
+
+    def _place(self) -> AsyncTermSignal | None:
+        """Return the signal of the read lock's grant, None if it is not held."""
+        here = home()
+        for lost, place in dict(self._grants).items():
+            if lost.grant.status in (Status.LOST, Status.RELEASED):
+                self._grants.pop(lost, None)
+            elif place is here:
+                return lost
+        return None
+
+    @property
+    def is_entered(self) -> bool:
+        """Whether the caller can claim without acquiring the read lock."""
+        return self._place() is not None
+
+    @property
+    def has_grants(self) -> bool:
+        """Whether `leave` has anything to release."""
+        return bool(self._grants)
+
+    async def leave(self) -> None:
+        """Release the read lock."""
+        with suppress(KeyError):  # none is left
+            while True:  # only the last one waits for the server
+                lost, _ = self._grants.popitem()
+                await lost.grant.release()
+
+    # --- writing a claim
+
+    async def take(self, claimed: Claimed, deadline: Deadline, *, is_race: bool) -> bool:
+        """Claim an item; False if it is claimed or gone. One that has no attempt left is ended at once, as dead."""
+        if not await self._write_claim(claimed, deadline, is_race):
+            claimed.is_over = True
+            return False
+        self._held.add(claimed)
+        self.check_open()
+        if claimed.tries > self._limit:  # its consumers died before they could move it
+            claimed.tries -= 1
+            await self.nack(claimed, 0, deadline)
+        return True
+
+    async def _write_claim(self, claimed: Claimed, deadline: Deadline, is_race: bool) -> bool:
+        """Write the claim; False if the item is claimed or gone. Retries after a lost connection."""
+        name, is_unsure, tries = claimed.entry.name, False, 0
+        item, claim = claimed.item_path, self._claim_path(claimed)
+        read: list[Znode | None] = []
+        while True:
+            try:
+                writes = claimed.grant.transaction(deadline.remaining())
+                writes.create(claim, claimed.mark, ephemeral=True)
+                writes.create(f"{item}/claimed").delete(f"{item}/claimed")  # counts in its `cversion`
+                # In a race, each loser would fetch the item's data in vain.
+                answers = await writes._commit_and_read(*() if is_race else (item, claim))
+                read = [Znode(data or b"", stat) for data, stat in answers or ()]
+            except ZkCoordError as error:
+                if error.is_passing_refusal or not isinstance(error, TransactionError):
+                    is_unsure = is_unsure or (isinstance(error, ConnectionLostError) and error.maybe_applied)
+                    tries += 1
+                    await znodes.wait_out_async(error, tries, timeout=deadline)
+                    self.check_open()
+                    continue
+                if isinstance(error.__cause__, NoAuthError):
+                    raise ConfigError("these credentials may not claim it", item) from error
+                if isinstance(error.__cause__, NoNodeError):
+                    if not error.index:  # the directory of claims was deleted
+                        raise error.__cause__ from error
+                    claimed.listing.done.add(name)
+                if not is_unsure:  # else it may have been applied the first time
+                    return False
+            found, written = read or await znodes.get_many_async([item, claim], **self._layout.by(deadline))
+            if found is None or written is None or written.data != claimed.mark:
+                return False
+            claimed.data, claimed.token = found.data, written.stat.czxid
+            claims = found.stat.cversion // 2
+            claimed.attempt = claimed.entry.before + claims
+            claimed.tries = claimed.attempt - min(found.stat.version, claims - 1, MOST_HAND_BACKS)
+            return True
+
+    def _claim_path(self, claimed: Claimed) -> str:
+        return f"{self._path}/claims/{claimed.entry.name}"
+
+    # --- ending a claim
+
+    async def ack(self, claimed: Claimed, deadline: Deadline) -> None:
+        """Delete an item."""
+        await self._end(claimed, deadline, Ending.DONE)
+
+    async def nack(self, claimed: Claimed, due_ms: int, deadline: Deadline) -> None:
+        """Free an item from `due_ms` on, or move it to the dead letters."""
+        if claimed.tries < self._limit or claimed.is_handed_back:
+            await self._end(claimed, deadline, Ending.DELAYED if due_ms else Ending.FREE, due_ms)
+            return
+        await self._end(claimed, deadline, Ending.DEAD, due_ms)
+        item_id, attempts = claimed.entry.id, claimed.tries
+        event = as_event("queue.item_dead", path=self._path, item=item_id, attempts=attempts)
+        log.warning(
+            "%s: item %s is dead after %d attempts: see revive()", self._path, item_id, attempts, extra=event
+        )
+
+    async def _end(
+        self, claimed: Claimed, deadline: Deadline, ending: Ending, due_ms: int = 0, *, is_ended: bool = True
+    ) -> None:
+        """Delete a claim. Retries after a lost connection."""
+        is_unsure, tries = False, 0
+        self.check_claimed(claimed)
+        while True:
+            try:
+                await self._write_end(claimed, deadline, ending, due_ms)
+                break
+            except GrantLostError:
+                if ending is Ending.DONE and await self._ack_late(claimed, deadline):
+                    break
+                claimed.has_told = True
+                raise
+            except TransactionError as error:
+                if error.index or not isinstance(error.__cause__, NoNodeError):
+                    ending = await self._ending_after(error, claimed, deadline, ending)
+                    continue
+                if is_unsure:
+                    break  # it was applied the first time
+                self.give_back(claimed)
+                why = f"the claim of item {claimed.entry.id} was deleted"
+                raise GrantLostError(self._path, claimed.token, "deleted", why) from error
+            except ConnectionLostError as error:
+                if ending is Ending.FREE:  # another consumer may have claimed it: delete only this claim
+                    claimed.is_ended = is_ended
+                    self.give_back(claimed)
+                    break
+                error.maybe_applied = is_unsure = is_unsure or error.maybe_applied
+                if deadline.is_over:
+                    raise
+                tries += 1
+                await znodes.backoff_async(tries, timeout=deadline)
+        claimed.is_ended, claimed.is_over = is_ended, True
+        claimed.over.set()
+        self._forget(claimed)
+        if ending is not Ending.FREE:
+            claimed.listing.done.add(claimed.entry.name)
+        self.on_end(claimed.entry.name)
+
+    async def _ending_after(
+        self, error: TransactionError, claimed: Claimed, deadline: Deadline, ending: Ending
+    ) -> Ending:
+        """Return the ending to try after the server has refused a write of `_write_end`. If there is none, raise."""
+        is_gone = isinstance(error.__cause__, NoNodeError)
+        if error.index == 2 and is_gone:  # the directory of dead items was deleted
+            self._layout.forget()
+            await self._layout.make(deadline)
+            return ending
+        if error.index == 1 and is_gone and ending is not Ending.FREE:
+            return Ending.FREE  # an operator has deleted the item: only the claim is left
+        if error.index == 1 and ending is Ending.FREE and claimed.is_handed_back:
+            claimed.is_handed_back = False  # the item is gone, or may not be written
+            return ending
+        raise error
+
+    async def _write_end(self, claimed: Claimed, deadline: Deadline, ending: Ending, due_ms: int) -> None:
+        """Send the transaction of `_end`, again and again while the server refuses it for now."""
+        for tries in count(1):
+            try:
+                async with claimed.grant.transaction(deadline.remaining()) as writes:
+                    writes.delete(self._claim_path(claimed))
+                    if ending is not Ending.FREE:
+                        writes.delete(claimed.item_path)
+                    elif claimed.is_handed_back:
+                        writes.set_data(claimed.item_path, claimed.data)
+                    if ending in (Ending.DELAYED, Ending.DEAD):
+                        directory = f"{self._path}/dead" if ending is Ending.DEAD else claimed.listing.path
+                        name = prefix(claimed.entry.priority, due_ms, claimed.tries, claimed.entry.id)
+                        writes.create(f"{directory}/{name}", claimed.data, sequence=True)
+                return
+            except ZkCoordError as error:
+                if not error.is_passing_refusal:
+                    raise
+                # A claim alone is given back in the background.
+                await znodes.wait_out_async(error, tries, timeout=0 if ending is Ending.FREE else deadline)
+
+    async def _ack_late(self, claimed: Claimed, deadline: Deadline) -> bool:
+        """Remove an item whose body has not seen the loss, if its claim has stayed. Return whether that succeeded."""
+        if not claimed.has_body or claimed.has_told or claimed.is_over:
+            return False
+        grant: AsyncZkGrant = claimed.grant
+        writes = grant.transaction()
+        writes.delete(self._claim_path(claimed)).delete(claimed.item_path)
+        return await commit_late_async(partial(commit_after_loss, grant, writes), deadline)
+
+    def _forget(self, claimed: Claimed) -> None:
+        self._held.discard(claimed)
+        end_body(claimed.grant, claimed)
+
+    def check_claimed(self, claimed: Claimed) -> None:
+        """Raise if a claim was ended, or is known to be lost."""
+        if claimed.is_ended:
+            raise NotHeldError(self._path, f"item {claimed.entry.id} was already acknowledged or given back")
+        if claimed.is_over:
+            why = "closed" if self.is_closed else "deleted"
+            grant = claimed.grant
+            raise GrantLostError(self._path, claimed.token, grant.loss_reason or why, cause_of_stall(grant))
+
+    def give_back(self, claimed: Claimed) -> None:
+        """Give an item back in the background. May be called at any time: from any thread, `__del__` or a callback."""
+        if not claimed.is_over:
+            claimed.is_over = True
+            claimed.over.set()
+            self._forget(claimed)
+            claim = self._claim_path(claimed)
+            is_orderly = claimed.is_handed_back or self.is_closed
+            item = claimed.item_path if is_orderly else ""
+            touch_and_delete_later(claim, claimed.mark, claimed.client, item)
+
+    def _give_back_all(self, grant: AsyncZkGrant | None = None) -> None:
+        """Give back all claimed items, or those claimed under a lost grant; with a body, when that has ended."""
+        for claimed in list(self._held):
+            if grant is not None and claimed.grant is grant and claimed.has_body:
+                self._staying.add(claimed)
+                claimed.over.set()
+                on_left(grant, partial(self.give_back, claimed))
+                on_left(grant, partial(self._staying.discard, claimed))
+                self.on_stay()
+            elif grant is None or claimed.grant is grant:
+                self.give_back(claimed)
+
+    def give_back_own(self) -> None:
+        """Give back the lost claims in whose bodies the caller is, since it may wait for its own item."""
+        for claimed in list(self._staying):
+            if claimed.has_told and is_in_body(claimed.grant, claimed):
+                self.give_back(claimed)
+
+    # --- closing
+
+    @property
+    def is_closed(self) -> bool:
+        return self._closed.is_set()
+
+    def check_open(self) -> None:
+        """Raise `AcquireCancelledError` if the queue was closed."""
+        if self.is_closed:
+            raise AcquireCancelledError(self._path, "closed", "make a new work queue")
+
+    async def close(self, deadline: Deadline) -> None:
+        """Hand all items back, and release the read lock."""
+        for lost in list(self._grants):
+            lost.set()
+        held = list(self._held)
+        for claimed in held:
+            claimed.is_handed_back = True
+            claimed.over.set()
+        try:
+            for claimed in held:
+                with suppress(ZkCoordError):
+                    # For its consumer, which may still work on it, it is lost.
+                    await self._end(claimed, deadline, Ending.FREE, is_ended=False)
+        finally:
+            self._give_back_all()
+            await self.leave()
+
+    if ASYNC:
+
+        async def abandon(self, error: GeneratorExit) -> None:
+            """As `close`, without waiting."""
+            self._give_back_all()
+            for lost in list(self._grants):
+                await lost.grant.__aexit__(type(error), error, error.__traceback__)

@@ -1,0 +1,222 @@
+"""Finds the next free item of a work queue, and waits for one."""
+
+import logging
+import os
+from datetime import timedelta
+
+from kazoo.exceptions import NoNodeError
+
+from zkcoord import (
+    AcquireTimeoutError,
+    ConfigError,
+    ConnectionLostError,
+    Coordinator,
+    GrantLostError,
+    LoginRefusedError,
+    TransactionError,
+    ZkCoordError,
+    znodes,
+)
+from zkcoord._runtime import clock
+from zkcoord._runtime.log import as_event
+from zkcoord.recipes._work_queue.claims_async import AsyncClaims, Claimed
+from zkcoord.recipes._work_queue.items_async import (
+    LOOK_AGAIN_S,
+    MOMENT_S,
+    AsyncListing,
+    Entry,
+)
+from zkcoord.recipes._work_queue.layout_async import AsyncLayout
+from zkcoord.recipes._work_queue.old_items_async import (
+    move_old_async,
+    parse_old,
+)
+from zkcoord.recipes.errors import WaitTimeoutError
+from zkcoord.znodes import DEFAULT_TIMEOUT_S, AsyncEvent, Deadline
+
+log: logging.Logger = logging.getLogger("zkcoord.recipes.work_queue")
+
+#: A consumer that lost the race for an item picks at random from the first ones: twice as many each time, up to WIDEST.
+WIDEST = 1000
+
+#: Least time to write a claim and read its item, in seconds.
+CLAIM_S = 1.0
+
+#: What a `claim` says if it has not found the queue empty.
+_UNFINISHED = "the queue may have items, but the requests to find and claim one did not finish"
+
+
+class AsyncFinder:
+    """The listings of one queue object, and the claimers that wait for them to change."""
+
+    def __init__(self, layout: AsyncLayout, claims: AsyncClaims) -> None:
+        self._layout = layout
+        self._path = layout.path
+        self._claims = claims
+        self._waiting: set[AsyncEvent] = set()  # one for each pending claim
+        self._trying: dict[str, Claimed] = {}  # the names of items that tasks are claiming now
+        self._taken = AsyncListing(f"{self._path}/claims", self.wake, small=0)
+        self._priorities = AsyncListing(f"{self._path}/items", self.wake)
+        self._listings: dict[str, AsyncListing] = {}  # of the items, by priority
+        self._spread = 1
+        self._alone_from = 0.0  # until then, other consumers are expected to take items
+
+    async def claim(self, timeout: float | timedelta | None) -> Claimed:
+        """Wait for a free item, and claim it."""
+        began, deadline, looks = (
+            clock.now(),
+            Deadline(timeout),
+            Deadline.for_try(timeout, self._layout.client),
+        )
+        client, why = Coordinator.of(self._layout.client), _UNFINISHED
+        first_by = looks.at_least(client.try_s) if client.client.connected else looks
+        while True:
+            self._claims.check_open()
+            changed, looked_at = AsyncEvent(), clock.wall()
+            self._waiting.add(changed)
+            try:
+                try:
+                    if claimed := await self._look(first_by, 0.0):
+                        return claimed
+                    first_by, why = looks, "there was no item to claim"
+                    if claimed := await self._look(looks, began):
+                        return claimed
+                except (AcquireTimeoutError, ConnectionLostError) as error:
+                    if error.is_passing_refusal or isinstance(error, LoginRefusedError):  # else see below
+                        raise
+                    if isinstance(error, AcquireTimeoutError):  # the read lock is only acquired for an item
+                        why = _UNFINISHED
+                if deadline.is_over:
+                    busy = WaitTimeoutError(self._path, clock.now() - began, why)
+                    raise Coordinator.of(self._layout.client).error_for(busy)
+                items = [each for name in self._priorities.names if (each := self._listings.get(name))]
+                wait_s = min(each.wait_s(looked_at) for each in (self._taken, self._priorities, *items))
+                await changed.wait(deadline.within(wait_s))
+            finally:
+                self._waiting.discard(changed)
+
+    async def try_claim(self) -> Claimed | None:
+        """Claim a free item; return None if there is none."""
+        began, deadline = clock.now(), Deadline(DEFAULT_TIMEOUT_S)
+        return await self._look(deadline, 0.0) or await self._look(deadline, began)
+
+    async def _look(self, deadline: Deadline, since: float) -> Claimed | None:
+        """
+        Claim the first free item; None if listings made after `since` have none. Retries after a lost connection.
+
+        With 0, listings that no watch has outdated are good enough, which saves their round trips.
+        """
+        self._claims.give_back_own()
+        refusals = 0
+        while True:
+            self._claims.check_open()
+            try:
+                await self._layout.make(self._step(deadline))  # connects
+                return await self._find(deadline, since)
+            except GrantLostError:
+                continue  # the next try acquires the read lock again
+            except NoNodeError:
+                self._layout.forget()  # the queue was deleted
+            except LoginRefusedError:
+                raise
+            except (AcquireTimeoutError, ConnectionLostError):  # an operator may hold the write lock
+                if deadline.is_over:
+                    raise
+            except ZkCoordError as error:
+                refusals += 1
+                await znodes.wait_out_async(error, refusals, timeout=deadline)
+                since = clock.now()  # the refused item counts as claimed until the next listing
+            finally:
+                if self._claims.is_closed:
+                    self.close()
+                    await self._claims.leave()
+
+    def _step(self, deadline: Deadline) -> Deadline:
+        """Return how long to try before checking whether the queue was closed."""
+        is_up = Coordinator.of(self._layout.client).client.connected
+        return deadline.within(self._step_s() if is_up else MOMENT_S)
+
+    def _step_s(self) -> float:
+        """Return enough time for some round trips to any server on which the session can live."""
+        return max(DEFAULT_TIMEOUT_S, Coordinator.of(self._layout.client).session_timeout or 0.0)
+
+    async def _find(self, deadline: Deadline, since: float) -> Claimed | None:
+        """Claim the first free item, by listings made after `since`."""
+        by = self._layout.by(self._step(deadline))
+        # Without competition, the changes are its own. If that is wrong, one claim fails.
+        is_alone = not since and self._claims.is_entered and clock.now() >= self._alone_from
+        if self._taken.names or not is_alone:
+            await self._taken.read(since if self._claims.is_entered else clock.now(), **by)
+        await self._priorities.read(since, **by)
+        if await move_old_async(
+            self._path, "items", self._priorities.names, self._layout.client, by["timeout"]
+        ):
+            since = clock.now()
+            self._priorities.change()
+            await self._priorities.read(since, **by)
+        for name in filter(parse_old, {*self._listings} - self._priorities.names):
+            self._listings.pop(name, None)
+        for name in sorted(self._priorities.names):
+            listing = self._listings.setdefault(name, AsyncListing(f"{self._path}/items/{name}", self.wake))
+            if not (is_alone and listing.knows_next(self._taken.names | {*self._trying})):
+                await listing.read(since, **by)
+            if not listing.names and parse_old(name):  # the listing of an old item watches its claim
+                self.wake()
+            while entry := listing.pick(self._taken.names | {*self._trying}, self._spread):
+                if claimed := await self._claim(entry, listing, deadline):
+                    return claimed
+                await listing.read(0.0, **by)
+        return None
+
+    async def _claim(self, entry: Entry, listing: AsyncListing, deadline: Deadline) -> Claimed | None:
+        """Claim an item; None if another consumer or task has it, or it cannot be claimed."""
+        self._claims.check_open()
+        if deadline.is_over:
+            raise Coordinator.of(self._layout.client).error_for()
+        lost = await self._claims.enter(self._step(deadline).within(self._step_s() / 2))
+        if entry.name in self._taken.names:  # another task has claimed it meanwhile
+            return None
+        deadline = self._step(deadline).at_least(CLAIM_S)
+        client, mark = Coordinator.of(self._layout.client), os.urandom(16)
+        claimed = Claimed(entry, listing, lost.grant, lost, AsyncEvent(), client, mark)
+        try:
+            if self._trying.setdefault(entry.name, claimed) is not claimed:
+                return None
+            if not await self._claims.take(claimed, deadline, is_race=self._spread > 1):
+                self._spread = min(2 * self._spread, WIDEST)  # other consumers try the same items
+                self._alone_from = clock.now() + LOOK_AGAIN_S
+                return None
+            self._spread = max(1, self._spread * 9 // 10)
+            return None if claimed.is_ended else claimed
+        except BaseException as error:
+            claimed.is_handed_back = True  # no work has begun
+            self._claims.give_back(claimed)
+            if not isinstance(error, (ConfigError, TransactionError)):
+                raise
+            event = as_event("queue.claim_refused", path=self._path, item=entry.id, error=str(error))
+            log.warning("%s: cannot work on %s: %s", self._path, entry.name, error, extra=event)
+            listing.done.add(entry.name)
+            return None
+        finally:
+            if self._trying.get(entry.name) is claimed:
+                del self._trying[entry.name]
+            self._taken.names.add(entry.name)
+
+    def note_put(self, priority: str) -> None:
+        """Note that this object has added an item, before the watch says so."""
+        self._listings.get(priority, self._priorities).change()
+
+    def note_end(self, name: str) -> None:
+        """Note that this object has deleted a claim, before the watch says so."""
+        self._taken.names.discard(name)
+        self.wake()
+
+    def wake(self) -> None:
+        """Wake all pending claims. From any thread."""
+        for changed in list(self._waiting):
+            changed.set()
+
+    def close(self) -> None:
+        """Remove the watches."""
+        for listing in (self._taken, self._priorities, *self._listings.values()):
+            listing.close()
