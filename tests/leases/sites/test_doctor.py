@@ -43,6 +43,29 @@ def test_settings_of_redis(fields, found):
     assert found == [(one.level, one.check) for one in check_settings(GOOD | fields) if one.level != "ok"]
 
 
+@pytest.mark.parametrize(
+    ("fields", "is_replicated"),
+    [
+        ({"connected_slaves": "1", "min-replicas-to-write": "1"}, True),
+        ({"connected_slaves": "1", "min-replicas-to-write": "0"}, True),
+        ({"connected_slaves": "0", "min-replicas-to-write": "1"}, True),  # cut off
+        ({"connected_slaves": "0", "min-replicas-to-write": "0"}, False),
+        ({"connected_slaves": "1"}, True),  # without CONFIG
+        ({"connected_slaves": "0"}, False),
+    ],
+)
+def test_redis_whose_scripts_ignore_min_replicas_gets_a_warning(fields, is_replicated):
+    old, fixed = ["6.0.0", "6.0.9", "6.0.16", "6.2.0", "6.2.6"], ["6.0.17", "6.2.7", "6.2.14", "7.0.0"]
+    warned = [
+        version
+        for version in old + fixed
+        for one in check_settings(GOOD | fields | {"redis_version": version})
+        if (one.level, one.check) == ("warning", "replicas") and "upgrade" in one.text
+    ]
+
+    assert (old if is_replicated else []) == warned
+
+
 @pytest.mark.system
 def test_redis_that_evicts_and_users_with_few_rights(doctor):
     with Redis() as server, server.client() as admin:

@@ -16,6 +16,9 @@ from zkcoord.leases.refusals import Verdict
 #: Share of `maxmemory` from which on the memory counts as nearly full.
 _FULL = 0.9
 
+#: The versions whose scripts ignore ``min-replicas-to-write``. Source: the release notes of 6.0.17 and 6.2.7.
+_IGNORE_MIN_REPLICAS = {f"6.0.{patch}" for patch in range(17)} | {f"6.2.{patch}" for patch in range(7)}
+
 #: Those of `COMMANDS` that a lock can do without, and what then happens.
 _OPTIONAL = {"publish", "subscribe", "pubsub|numsub"}
 
@@ -101,13 +104,24 @@ def check_settings(info: Mapping[str, str]) -> Iterator[Finding]:
         yield Finding(
             "fault", "role", "this is a replica, which grants no lock: name its master, or Sentinel"
         )
-    elif info.get("connected_slaves", "0") != "0" and info.get("min-replicas-to-write") == "0":
+    else:
+        yield from _check_replicas(info)
+
+
+def _check_replicas(info: Mapping[str, str]) -> Iterator[Finding]:
+    risk = "a master that is cut off from its replicas goes on renewing locks, which a new master gives to others"
+    version, required = info.get("redis_version"), info.get("min-replicas-to-write")
+    has_replicas = info.get("connected_slaves", "0") != "0"
+    # A master that requires replicas and has none may be cut off right now.
+    if version in _IGNORE_MIN_REPLICAS and (has_replicas or required not in (None, "0")):
         yield Finding(
-            "warning",
+            "warning",  # no fault, since a vendor may have backported the fix
             "replicas",
-            "a master that is cut off from its replicas goes on renewing locks, which a new master gives to others:"
-            " set min-replicas-to-write 1",
+            f"{risk}: Redis {version} ignores min-replicas-to-write in scripts, so upgrade to 6.2.7 or newer"
+            " (or 6.0.17), and keep that setting at 1 or more",
         )
+    elif has_replicas and required == "0":
+        yield Finding("warning", "replicas", f"{risk}: set min-replicas-to-write 1")
 
 
 def _check_eviction(policy: str, most: int, used: int) -> Finding:
