@@ -270,9 +270,7 @@ class TestZooKeeper:
 
         assert all([grant.release() for grant in grants])
 
-    def test_timeout_names_the_process_and_warns_once(self, locks, caplog, monkeypatch):
-        # A known limit: if the loop is blocked for longer than `SILENT_S`, the server can count as silent.
-        monkeypatch.setattr("zkcoord.coordinator._coordinator.SILENT_S", PATIENCE_S)
+    def test_timeout_names_the_process_and_warns_once(self, locks, caplog):
         crowd = locks(3 * MOST_JOINING)  # the second third may still get through
         results = asyncio.run(batch(crowd, lambda: time.sleep(0.012), timeout=1.0))
         wait_logged(PATIENCE_S)
