@@ -4,6 +4,7 @@ import asyncio
 import ssl
 import sys
 import threading
+import time
 from queue import SimpleQueue
 
 import pytest
@@ -104,3 +105,28 @@ def test_a_finalizer_may_send_anywhere_within_a_send_or_read(client, proxy, path
     assert {0} == {mailbox.get(timeout=PATIENCE_S)[1] for _ in places}
     assert {"_encrypt", "_decrypt"} <= {code.co_name for code, _ in places}
     assert (len(places), 20, 0) == (proxy.requests[Op.GET_ACL], proxy.requests[Op.DELETE], proxy.accepted)
+
+
+@pytest.mark.timing
+def test_a_loop_reads_many_records_in_one_iteration(run, client, monkeypatch):
+    """Otherwise a busy loop falls behind, and sees the replies to heartbeats too late."""
+    monkeypatch.setattr(reader, "LOOP_S", PATIENCE_S)
+    session, mailbox, replies = client.session(), SimpleQueue(), 100
+
+    async def count_iterations():
+        session.read_on(asyncio.get_running_loop())
+        wait_until(lambda: session._listening is session._loops_epoll)
+        for _ in range(replies):
+            session.ask(mailbox, [(Op.GET_ACL, wire.text("/"), wire.ignored, None)])
+            time.sleep(0.002)  # so that each reply has its own record
+        iterations = 0
+        while mailbox.qsize() < replies:
+            time.sleep(0.02)
+            await asyncio.sleep(0)
+            iterations += 1
+        return iterations
+
+    iterations = in_thread(lambda: run(count_iterations())).result(PATIENCE_S)
+    monkeypatch.undo()
+
+    assert iterations < replies / 4

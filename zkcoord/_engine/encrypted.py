@@ -35,6 +35,8 @@ class EncryptedReader(reader.Reader):
     room for the largest: the system thus knows of all unread data, and epoll can wait for them.
     """
 
+    _READS_ALL = False
+
     _socket: socket.socket
     _readable: Any
     _is_broken = False
