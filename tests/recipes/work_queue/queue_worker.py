@@ -28,10 +28,16 @@ def note(what: str, item: Item | AsyncItem) -> None:
     print(what, item.data.decode(), item.attempt, item.token, flush=True)
 
 
+def asleep(queue: Any) -> int:
+    """Return how many calls of ``claim`` are asleep."""
+    lines = queue._own_parts.finder.waiters._lines.copy().values()
+    return sum(bool(one.woken._waiting) and not one.woken.is_set() for line in lines for one in line[:])
+
+
 def when_asleep(queue: Any) -> Future[Any]:
     """Begin to claim, and return when that is asleep, with its watches armed."""
     waiting = in_thread(lambda: queue.claim(timeout=PATIENCE_S))
-    wait_until(lambda: any(news._waiting for news in list(queue._own_parts.finder._waiting)))
+    wait_until(lambda: asleep(queue))
     return waiting
 
 

@@ -13,7 +13,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
-from zkcoord import Coordinator, znodes
+from zkcoord import Coordinator
+from zkcoord.recipes._work_queue import items
 from zkcoord.recipes._work_queue.items import LONGEST_PAUSE_S, SMALL, Listing, parse, prefix
 from zkcoord.server import EmbeddedServer
 
@@ -124,7 +125,7 @@ def test_a_listing_that_took_long_is_repeated_soon(own: Coordinator, monkeypatch
 def test_threads_that_need_a_listing_at_the_same_time_share_it(
     own: Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    listing, children, go_on = listing_of(own, name(0)), znodes.children, threading.Event()
+    listing, children, go_on = listing_of(own, name(0)), items.children_and_stat, threading.Event()
     calls: list[object] = []
 
     def slow(*arguments: Any, **more: Any) -> Any:
@@ -132,10 +133,10 @@ def test_threads_that_need_a_listing_at_the_same_time_share_it(
         assert go_on.wait(PATIENCE_S)
         return children(*arguments, **more)
 
-    monkeypatch.setattr(znodes, "children", slow)
-    monkeypatch.setattr("zkcoord.recipes._work_queue.items.MOMENT_S", PATIENCE_S)
+    monkeypatch.setattr(items, "children_and_stat", slow)
+    monkeypatch.setattr("zkcoord.recipes._work_queue.turns.HUNG_S", PATIENCE_S)
     readers = [in_thread(lambda: listing.read(time.monotonic(), client=own)) for _ in range(8)]
-    wait_until(lambda: 7 == len(listing._reading._waiting))
+    wait_until(lambda: 7 == len(listing._shared._last[0]._waiting))
     go_on.set()
     for reader in readers:
         reader.result(PATIENCE_S)

@@ -20,7 +20,7 @@ from zkcoord import (
 from zkcoord._runtime import clock
 from zkcoord._runtime.log import as_event
 from zkcoord.recipes._work_queue.claims import Claimed, Claims
-from zkcoord.recipes._work_queue.finder_async import _UNFINISHED
+from zkcoord.recipes._work_queue.finder_async import _NO_ITEM, _UNFINISHED
 from zkcoord.recipes._work_queue.finder_async import CLAIM_S as CLAIM_S
 from zkcoord.recipes._work_queue.finder_async import WIDEST as WIDEST
 from zkcoord.recipes._work_queue.finder_async import AsyncFinder as AsyncFinder
@@ -28,6 +28,7 @@ from zkcoord.recipes._work_queue.finder_async import log as log
 from zkcoord.recipes._work_queue.items import LOOK_AGAIN_S, MOMENT_S, Entry, Listing
 from zkcoord.recipes._work_queue.layout import Layout
 from zkcoord.recipes._work_queue.old_items import move_old, parse_old
+from zkcoord.recipes._work_queue.turns import Claimer, SharedRead, Waiters
 from zkcoord.recipes.errors import WaitTimeoutError as WaitTimeoutError
 from zkcoord.znodes import DEFAULT_TIMEOUT_S, Deadline, Event
 
@@ -39,7 +40,8 @@ class Finder:
         self._layout = layout
         self._path = layout.path
         self._claims = claims
-        self._waiting: set[Event] = set()  # one for each pending claim
+        self.waiters = Waiters()
+        self._confirming = SharedRead()
         self._trying: dict[str, Claimed] = {}  # the names of items that threads are claiming now
         self._taken = Listing(f"{self._path}/claims", self.wake, small=0)
         self._priorities = Listing(f"{self._path}/items", self.wake)
@@ -54,39 +56,52 @@ class Finder:
             Deadline(timeout),
             Deadline.for_try(timeout, self._layout.client),
         )
-        client, why = Coordinator.of(self._layout.client), _UNFINISHED
+        client, claimer, has_looked = Coordinator.of(self._layout.client), Claimer(self.waiters), False
         first_by = looks.at_least(client.try_s) if client.client.connected else looks
-        while True:
-            self._claims.check_open()
-            changed, looked_at = Event(), clock.wall()
-            self._waiting.add(changed)
-            try:
+        try:
+            while True:
+                claimer.join()
+                looked_at = clock.wall()
                 try:
-                    if claimed := self._look(first_by, 0.0):
+                    if claimed := self.look(claimer, first_by, 0.0):
                         return claimed
-                    first_by, why = looks, "there was no item to claim"
-                    if claimed := self._look(looks, began):
+                    first_by, has_looked = looks, True
+                    if claimed := self.look(claimer, looks, began):
                         return claimed
                 except (AcquireTimeoutError, ConnectionLostError) as error:
                     if error.is_passing_refusal or isinstance(error, LoginRefusedError):  # else see below
                         raise
-                    if isinstance(error, AcquireTimeoutError):  # the read lock is only acquired for an item
-                        why = _UNFINISHED
                 if deadline.is_over:
+                    why = _NO_ITEM if has_looked and not self.may_have_item() else _UNFINISHED
                     busy = WaitTimeoutError(self._path, clock.now() - began, why)
                     raise Coordinator.of(self._layout.client).error_for(busy)
-                items = [each for name in self._priorities.names if (each := self._listings.get(name))]
-                wait_s = min(each.wait_s(looked_at) for each in (self._taken, self._priorities, *items))
-                changed.wait(deadline.within(wait_s))
-            finally:
-                self._waiting.discard(changed)
+                # The others look only in case the first one hangs.
+                wait_s = self.wait_s(looked_at) if self.waiters.is_first(claimer) else LOOK_AGAIN_S
+                claimer.woken.wait(deadline.within(wait_s))
+        finally:
+            claimer.leave()
 
     def try_claim(self) -> Claimed | None:
         """Claim a free item; return None if there is none."""
-        began, deadline = clock.now(), Deadline(DEFAULT_TIMEOUT_S)
-        return self._look(deadline, 0.0) or self._look(deadline, began)
+        began, deadline, claimer = clock.now(), Deadline(DEFAULT_TIMEOUT_S), Claimer(self.waiters)
+        return self.look(claimer, deadline, 0.0) or self.look(claimer, deadline, began)
 
-    def _look(self, deadline: Deadline, since: float) -> Claimed | None:
+    def wait_s(self, looked_at: float) -> float:
+        """Return the seconds until a listing is due, or an item that was not at `looked_at` (wall time)."""
+        return min(each.wait_s(looked_at) for each in self._all_listings())
+
+    def may_have_item(self) -> bool:
+        """Return whether the listings show a free item, or have missed a change that may have brought one."""
+        taken = set() if self._taken.is_outdated else self._taken.names
+        items = map(self._listings.get, self._priorities.names)
+        return self._priorities.is_outdated or any(
+            one is None or one.is_outdated or one.pick(taken, 1) for one in items
+        )
+
+    def _all_listings(self) -> list[Listing]:
+        return [self._taken, self._priorities, *filter(None, map(self._listings.get, self._priorities.names))]
+
+    def look(self, claimer: Claimer, deadline: Deadline, since: float) -> Claimed | None:
         """
         Claim the first free item; None if listings made after `since` have none. Retries after a lost connection.
 
@@ -98,7 +113,7 @@ class Finder:
             self._claims.check_open()
             try:
                 self._layout.make(self._step(deadline))  # connects
-                return self._find(deadline, since)
+                return self._find(claimer, deadline, since)
             except GrantLostError:
                 continue  # the next try acquires the read lock again
             except NoNodeError:
@@ -126,13 +141,17 @@ class Finder:
         """Return enough time for some round trips to any server on which the session can live."""
         return max(DEFAULT_TIMEOUT_S, Coordinator.of(self._layout.client).session_timeout or 0.0)
 
-    def _find(self, deadline: Deadline, since: float) -> Claimed | None:
+    def _find(self, claimer: Claimer, deadline: Deadline, since: float) -> Claimed | None:
         """Claim the first free item, by listings made after `since`."""
         by = self._layout.by(self._step(deadline))
+        is_entered, began = self._claims.is_entered, clock.now()
         # Without competition, the changes are its own. If that is wrong, one claim fails.
-        is_alone = not since and self._claims.is_entered and clock.now() >= self._alone_from
+        is_alone = not since and is_entered and began >= self._alone_from
+        Listing.confirm(self._all_listings(), since, self._confirming, **by)
+        if not is_entered:  # after a loss, its own claims have gone
+            Listing.confirm([self._taken], began, self._confirming, **by)
         if self._taken.names or not is_alone:
-            self._taken.read(since if self._claims.is_entered else clock.now(), **by)
+            self._taken.read(since if is_entered else began, **by)
         self._priorities.read(since, **by)
         if move_old(self._path, "items", self._priorities.names, self._layout.client, by["timeout"]):
             since = clock.now()
@@ -141,12 +160,15 @@ class Finder:
         for name in filter(parse_old, {*self._listings} - self._priorities.names):
             self._listings.pop(name, None)
         for name in sorted(self._priorities.names):
-            listing = self._listings.setdefault(name, Listing(f"{self._path}/items/{name}", self.wake))
+            listing = self._listings.get(name) or self._listings.setdefault(
+                name, Listing(f"{self._path}/items/{name}", self.wake)
+            )
             if not (is_alone and listing.knows_next(self._taken.names | {*self._trying})):
                 listing.read(since, **by)
             if not listing.names and parse_old(name):  # the listing of an old item watches its claim
                 self.wake()
             while entry := listing.pick(self._taken.names | {*self._trying}, self._spread):
+                claimer.leave()
                 if claimed := self._claim(entry, listing, deadline):
                     return claimed
                 listing.read(0.0, **by)
@@ -183,8 +205,12 @@ class Finder:
             return None
         finally:
             if self._trying.get(entry.name) is claimed:
-                del self._trying[entry.name]
-            self._taken.names.add(entry.name)
+                try:
+                    self._taken.correct(entry.name, is_there=True)
+                finally:
+                    del self._trying[entry.name]
+                if claimed.is_over:
+                    self.wake()  # the others have passed this item over, and it may be free
 
     def note_put(self, priority: str) -> None:
         """Note that this object has added an item, before the watch says so."""
@@ -192,13 +218,12 @@ class Finder:
 
     def note_end(self, name: str) -> None:
         """Note that this object has deleted a claim, before the watch says so."""
-        self._taken.names.discard(name)
+        self._taken.correct(name, is_there=False)
         self.wake()
 
     def wake(self) -> None:
-        """Wake all pending claims. From any thread."""
-        for changed in list(self._waiting):
-            changed.set()
+        """Have a waiting claimer look again. From any thread."""
+        self.waiters.wake()
 
     def close(self) -> None:
         """Remove the watches."""

@@ -9,6 +9,7 @@ import math
 import random
 import weakref
 from collections.abc import Callable
+from functools import partial
 from itertools import islice
 from typing import Any
 
@@ -23,10 +24,13 @@ from zkcoord.recipes._work_queue.items_async import MOMENT_S as MOMENT_S
 from zkcoord.recipes._work_queue.items_async import SMALL as SMALL
 from zkcoord.recipes._work_queue.items_async import AsyncListing as AsyncListing
 from zkcoord.recipes._work_queue.items_async import Entry as Entry
+from zkcoord.recipes._work_queue.items_async import _stamp_of
 from zkcoord.recipes._work_queue.items_async import due_ms_after as due_ms_after
 from zkcoord.recipes._work_queue.items_async import parse as parse
 from zkcoord.recipes._work_queue.items_async import prefix as prefix
-from zkcoord.znodes import Deadline, Event
+from zkcoord.recipes._work_queue.turns import SharedRead
+from zkcoord.znodes import Event
+from zkcoord.znodes._stats import children_and_stat, stats
 
 
 class Listing:
@@ -39,8 +43,8 @@ class Listing:
         self._wake, self._small, self._changes, self._seen = wake, small, 1, 0
         self._began = self._again_at = 0.0  # start of the last listing; earliest next one of many names
         self._entries: list[Entry] = []
-        self._reading = Event()  # set once the last listing has ended
-        self._reading.set()
+        self._stamp: object = None  # of the last listing; None once the names are known to differ
+        self._shared = SharedRead()
         this = weakref.ref(self)
 
         def changed() -> None:
@@ -66,30 +70,69 @@ class Listing:
         self._changes += 1
         self._wake()
 
+    @property
+    def is_outdated(self) -> bool:
+        """Whether a change has been noted since the last listing began."""
+        return self._changes != self._seen
+
+    def correct(self, name: str, *, is_there: bool) -> None:
+        """Add or remove a name until the next listing."""
+        names = self.names
+        if is_there != (name in names):
+            (names.add if is_there else names.discard)(name)
+            self._changes += 1
+
     def read(self, since: float, **by: Any) -> None:
         """List the names if that is due, or if the last listing is older than `since`. `NoNodeError`: no such znode."""
-        now, patience = clock.now(), Deadline.of(by.get("timeout")).within(MOMENT_S)
-        while self._is_due(since, now) and not (self._reading.is_set() or patience.is_over):
-            self._reading.wait(patience)  # another thread lists them just now
-        if not self._is_due(since, now):
-            return
-        began, changes = clock.now(), self._changes
-        client = Coordinator.of(by.get("client"))
-        self._reading = reading = Event()
+        is_due = partial(self._is_due, since, clock.now())
+        if is_due():
+            ended = Event()
+            try:
+                if self._shared.take_turn(ended, is_due, by):
+                    self._list(by)
+            finally:
+                ended.set()
+
+    def _list(self, by: dict[str, Any]) -> None:
+        began, changes, client = clock.now(), self._changes, Coordinator.of(by.get("client"))
         try:
-            names = znodes.children(self.path, watch=self._changed, **by)
-            if names is None:
-                raise NoNodeError
-            now = clock.now()
-            self._seen, self._began = changes, began
-            self._again_at = now + min(LISTING_SHARE * (now - began), LONGEST_PAUSE_S)
-            self.names = set(names)
-            self.done &= self.names
-            known = {entry.name: entry for entry in self._entries}
-            self._entries = sorted(entry for name in names if (entry := known.get(name) or parse(name)))
+            found = children_and_stat(self.path, self._changed, **by)
         finally:
             self._watching = client  # only now: `close` may have been called meanwhile
-            reading.set()
+        if found is None:
+            raise NoNodeError
+        pause_s = min(LISTING_SHARE * (clock.now() - began), LONGEST_PAUSE_S)
+        again_at, names, stamp = clock.now() + pause_s, set(found[0]), _stamp_of(found[1], client)
+        known = {entry.name: entry for entry in self._entries}
+        entries = sorted(entry for name in found[0] if (entry := known.get(name) or parse(name)))
+        if began >= self._began:  # else this one has hung, and was overtaken
+            self.names, self._entries, self._stamp, self._again_at = names, entries, stamp, again_at
+            self.done &= names
+            self._seen, self._began = changes, began  # last: from now on, other threads trust the entries
+
+    @staticmethod
+    def confirm(listings: "list[Listing]", since: float, shared: SharedRead, **by: Any) -> None:
+        """Renew the listings that are due only by their age, if their stats show no change. One round trip for all."""
+        asked_at, ended = clock.now(), Event()
+
+        def aged() -> dict[Listing, object]:
+            return {
+                one: one._stamp
+                for one in listings
+                if one._stamp and not one.is_outdated and one._is_due(since, asked_at)
+            }
+
+        try:
+            if not (aged() and shared.take_turn(ended, lambda: bool(aged()), by)):
+                return
+            began, stamps, client = clock.now(), aged(), Coordinator.of(by.get("client"))
+            for one, stat in zip(stamps, stats([one.path for one in stamps], **by), strict=True):
+                if one._stamp == _stamp_of(stat, client) and not one.is_outdated:
+                    one._began, one._again_at = max(one._began, began), max(one._again_at, began)
+                elif one._stamp is stamps[one]:
+                    one._stamp = None
+        finally:
+            ended.set()
 
     def _is_due(self, since: float, now: float) -> bool:
         """Return whether a call that was made at `now` needs a new listing."""
@@ -97,14 +140,18 @@ class Listing:
 
     def _due_at(self) -> float:
         """Return when to list the names again; without a change, too, since a watch event can get lost."""
-        if self._changes == self._seen:
+        if not self.is_outdated:
             return self._again_at + LOOK_AGAIN_S
         return self._again_at if len(self.names) > self._small else 0.0
 
     def pick(self, busy: set[str], spread: int) -> Entry | None:
         """Return one of the first `spread` entries that are due and not `busy`, at random; None if there is none."""
-        now_ms, skipped = clock.wall() * 1000, busy | self.done
-        free = (entry for entry in self._entries if entry.due_ms <= now_ms and entry.name not in skipped)
+        now_ms, done = clock.wall() * 1000, self.done
+        free = (
+            one
+            for one in self._entries
+            if one.due_ms <= now_ms and one.name not in done and one.name not in busy
+        )
         return random.SystemRandom().choice(list(islice(free, spread)) or [None])
 
     def knows_next(self, busy: set[str]) -> bool:

@@ -9,15 +9,19 @@ import random
 import re
 import weakref
 from collections.abc import Callable
+from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple
 
 from kazoo.exceptions import NoNodeError
+from kazoo.protocol.states import ZnodeStat
 
 from zkcoord import ConfigError, Coordinator, znodes
 from zkcoord._runtime import clock
 from zkcoord._runtime.checks import seconds as check_seconds
-from zkcoord.znodes import AsyncEvent, Deadline
+from zkcoord.recipes._work_queue.turns_async import AsyncSharedRead
+from zkcoord.znodes import AsyncEvent
+from zkcoord.znodes._stats_async import children_and_stat_async, stats_async
 
 #: Up to SMALL names are listed after each change; more names for at most 1/LISTING_SHARE of the time. The pause is
 #: limited, since an outage can make a listing take many seconds.
@@ -63,6 +67,11 @@ def due_ms_after(delay: object) -> int:
     return int((clock.wall() + seconds) * 1000) if seconds else 0
 
 
+def _stamp_of(stat: ZnodeStat | None, client: Coordinator) -> object:
+    """Return a value that changes with a znode's children, and with the session that watches them."""
+    return stat and (client.session_id, stat.czxid, stat.pzxid, stat.cversion)
+
+
 class AsyncListing:
     """The names of a znode's children. Up to `small` are listed again after each change, more of them less often."""
 
@@ -73,8 +82,8 @@ class AsyncListing:
         self._wake, self._small, self._changes, self._seen = wake, small, 1, 0
         self._began = self._again_at = 0.0  # start of the last listing; earliest next one of many names
         self._entries: list[Entry] = []
-        self._reading = AsyncEvent()  # set once the last listing has ended
-        self._reading.set()
+        self._stamp: object = None  # of the last listing; None once the names are known to differ
+        self._shared = AsyncSharedRead()
         this = weakref.ref(self)
 
         def changed() -> None:
@@ -100,30 +109,71 @@ class AsyncListing:
         self._changes += 1
         self._wake()
 
+    @property
+    def is_outdated(self) -> bool:
+        """Whether a change has been noted since the last listing began."""
+        return self._changes != self._seen
+
+    def correct(self, name: str, *, is_there: bool) -> None:
+        """Add or remove a name until the next listing."""
+        names = self.names
+        if is_there != (name in names):
+            (names.add if is_there else names.discard)(name)
+            self._changes += 1
+
     async def read(self, since: float, **by: Any) -> None:
         """List the names if that is due, or if the last listing is older than `since`. `NoNodeError`: no such znode."""
-        now, patience = clock.now(), Deadline.of(by.get("timeout")).within(MOMENT_S)
-        while self._is_due(since, now) and not (self._reading.is_set() or patience.is_over):
-            await self._reading.wait(patience)  # another task lists them just now
-        if not self._is_due(since, now):
-            return
-        began, changes = clock.now(), self._changes
-        client = Coordinator.of(by.get("client"))
-        self._reading = reading = AsyncEvent()
+        is_due = partial(self._is_due, since, clock.now())
+        if is_due():
+            ended = AsyncEvent()
+            try:
+                if await self._shared.take_turn(ended, is_due, by):
+                    await self._list(by)
+            finally:
+                ended.set()
+
+    async def _list(self, by: dict[str, Any]) -> None:
+        began, changes, client = clock.now(), self._changes, Coordinator.of(by.get("client"))
         try:
-            names = await znodes.children_async(self.path, watch=self._changed, **by)
-            if names is None:
-                raise NoNodeError
-            now = clock.now()
-            self._seen, self._began = changes, began
-            self._again_at = now + min(LISTING_SHARE * (now - began), LONGEST_PAUSE_S)
-            self.names = set(names)
-            self.done &= self.names
-            known = {entry.name: entry for entry in self._entries}
-            self._entries = sorted(entry for name in names if (entry := known.get(name) or parse(name)))
+            found = await children_and_stat_async(self.path, self._changed, **by)
         finally:
             self._watching = client  # only now: `close` may have been called meanwhile
-            reading.set()
+        if found is None:
+            raise NoNodeError
+        pause_s = min(LISTING_SHARE * (clock.now() - began), LONGEST_PAUSE_S)
+        again_at, names, stamp = clock.now() + pause_s, set(found[0]), _stamp_of(found[1], client)
+        known = {entry.name: entry for entry in self._entries}
+        entries = sorted(entry for name in found[0] if (entry := known.get(name) or parse(name)))
+        if began >= self._began:  # else this one has hung, and was overtaken
+            self.names, self._entries, self._stamp, self._again_at = names, entries, stamp, again_at
+            self.done &= names
+            self._seen, self._began = changes, began  # last: from now on, other tasks trust the entries
+
+    @staticmethod
+    async def confirm(
+        listings: "list[AsyncListing]", since: float, shared: AsyncSharedRead, **by: Any
+    ) -> None:
+        """Renew the listings that are due only by their age, if their stats show no change. One round trip for all."""
+        asked_at, ended = clock.now(), AsyncEvent()
+
+        def aged() -> dict[AsyncListing, object]:
+            return {
+                one: one._stamp
+                for one in listings
+                if one._stamp and not one.is_outdated and one._is_due(since, asked_at)
+            }
+
+        try:
+            if not (aged() and await shared.take_turn(ended, lambda: bool(aged()), by)):
+                return
+            began, stamps, client = clock.now(), aged(), Coordinator.of(by.get("client"))
+            for one, stat in zip(stamps, await stats_async([one.path for one in stamps], **by), strict=True):
+                if one._stamp == _stamp_of(stat, client) and not one.is_outdated:
+                    one._began, one._again_at = max(one._began, began), max(one._again_at, began)
+                elif one._stamp is stamps[one]:
+                    one._stamp = None
+        finally:
+            ended.set()
 
     def _is_due(self, since: float, now: float) -> bool:
         """Return whether a call that was made at `now` needs a new listing."""
@@ -131,14 +181,18 @@ class AsyncListing:
 
     def _due_at(self) -> float:
         """Return when to list the names again; without a change, too, since a watch event can get lost."""
-        if self._changes == self._seen:
+        if not self.is_outdated:
             return self._again_at + LOOK_AGAIN_S
         return self._again_at if len(self.names) > self._small else 0.0
 
     def pick(self, busy: set[str], spread: int) -> Entry | None:
         """Return one of the first `spread` entries that are due and not `busy`, at random; None if there is none."""
-        now_ms, skipped = clock.wall() * 1000, busy | self.done
-        free = (entry for entry in self._entries if entry.due_ms <= now_ms and entry.name not in skipped)
+        now_ms, done = clock.wall() * 1000, self.done
+        free = (
+            one
+            for one in self._entries
+            if one.due_ms <= now_ms and one.name not in done and one.name not in busy
+        )
         return random.SystemRandom().choice(list(islice(free, spread)) or [None])
 
     def knows_next(self, busy: set[str]) -> bool:
