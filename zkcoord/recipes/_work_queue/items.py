@@ -28,6 +28,7 @@ from zkcoord.recipes._work_queue.items_async import _stamp_of
 from zkcoord.recipes._work_queue.items_async import due_ms_after as due_ms_after
 from zkcoord.recipes._work_queue.items_async import parse as parse
 from zkcoord.recipes._work_queue.items_async import prefix as prefix
+from zkcoord.recipes._work_queue.items_async import prefix_of as prefix_of
 from zkcoord.recipes._work_queue.turns import SharedRead
 from zkcoord.znodes import Event
 from zkcoord.znodes._stats import children_and_stat, stats

@@ -59,6 +59,11 @@ def prefix(priority: int, due_ms: int, before: int, item_id: str) -> str:
     return f"{priority:04d}-{due_ms}-{before}-{item_id}-"
 
 
+def prefix_of(name: str) -> str:
+    """Return the `prefix` of an item's name."""
+    return "-".join(name.split("-", 4)[:4]) + "-"
+
+
 def due_ms_after(delay: object) -> int:
     """Return the wall time after a delay; 0 for no delay."""
     seconds = check_seconds("delay", delay)

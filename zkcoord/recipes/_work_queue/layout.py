@@ -2,6 +2,7 @@
 """Creates the znodes of a work queue: its record, its directories and new items."""
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from zkcoord import (
@@ -10,9 +11,11 @@ from zkcoord import (
     QueueConflictError,
     znodes,
 )
+from zkcoord.recipes._work_queue.items import prefix_of
 from zkcoord.recipes._work_queue.layout_async import AsyncLayout as AsyncLayout
 from zkcoord.recipes._work_queue.old_items import begin_conversion, finish_conversion
 from zkcoord.znodes import Client, Deadline, Record
+from zkcoord.znodes._calls import check_transaction
 
 
 class Layout:
@@ -55,19 +58,32 @@ class Layout:
 
     def put(self, name: str, data: bytes, deadline: Deadline, dead_path: str = "") -> bool:
         """Create an item. If `dead_path` names a dead one, delete that in the same transaction; False if it is gone."""
-        directory, by, is_unsure = f"items/{name[:4]}", self.by(deadline), False
-        path, acl = f"{self.path}/{directory}", list(Coordinator.of(self.client).acl)
+        return self._add({name: data}, deadline, dead_path)
 
-        def write(writes: Any) -> None:
-            if dead_path:
-                writes.delete(dead_path)
-            writes.create(f"{path}/{name}", data, acl, sequence=True)
+    def put_many(self, items: dict[str, bytes], deadline: Deadline) -> None:
+        """Create items of one priority, by name, in one transaction. If that is too large, send nothing."""
+        writes = Coordinator.of(self.client).client.transaction()
+        # The server appends the sequence numbers before it logs the transaction.
+        self._write({f"{name}{0:010d}": data for name, data in items.items()}, "", writes)
+        check_transaction(f"the batch of {len(items)} items, with their paths,", writes)
+        self._add(items, deadline)
 
+    def _write(self, items: dict[str, bytes], dead_path: str, writes: Any) -> None:
+        acl = list(Coordinator.of(self.client).acl)
+        if dead_path:
+            writes.delete(dead_path)
+        for name, data in items.items():
+            writes.create(f"{self.path}/items/{name[:4]}/{name}", data, acl, sequence=True)
+
+    def _add(self, items: dict[str, bytes], deadline: Deadline, dead_path: str = "") -> bool:
+        """Send the transaction. After a lost reply, send it again unless one of its items is in the queue."""
+        priority, by, is_unsure = next(iter(items))[:4], self.by(deadline), False
+        directory, write = f"items/{priority}", partial(self._write, items, dead_path)
         while True:
             self.make(deadline, directory)
             try:
-                names = znodes.children(path, **by) if is_unsure else None
-                if any(name in each for each in names or ()):
+                names = znodes.children(f"{self.path}/{directory}", **by) if is_unsure else None
+                if any(prefix_of(each) in items for each in names or ()):
                     break
                 if znodes.transaction(write, **by):
                     break
@@ -78,5 +94,5 @@ class Layout:
                 error.maybe_applied = is_unsure = is_unsure or error.maybe_applied
                 if deadline.is_over:
                     raise
-        self.on_put(name[:4])
+        self.on_put(priority)
         return True
