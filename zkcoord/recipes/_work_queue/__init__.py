@@ -4,6 +4,7 @@ The parts of `zkcoord.recipes.work_queue`, whose head shows the znodes. Begin wi
 1. A producer creates a sequential znode in the directory of the item's priority (`layout_async`).
 2. A consumer lists the claims, the priorities and their items, and watches them (`items_async`).
 3. It picks the first item that is due and has no claim. If there is none, it waits for a change (`finder_async`).
+   Its claimers share the listings, and one of them waits for all (`turns_async`).
 4. Under a read lock, which tells it of a loss, it creates the item's ephemeral claim (`claims_async`). Only one
    consumer can do that. The others go back to step 3, and pick at random from more of the first items.
 5. The user works on the item (`claimed_item_async`).

@@ -168,13 +168,12 @@ class Finder:
             if not listing.names and parse_old(name):  # the listing of an old item watches its claim
                 self.wake()
             while entry := listing.pick(self._taken.names | {*self._trying}, self._spread):
-                claimer.leave()
-                if claimed := self._claim(entry, listing, deadline):
+                if claimed := self._claim(claimer, entry, listing, deadline):
                     return claimed
                 listing.read(0.0, **by)
         return None
 
-    def _claim(self, entry: Entry, listing: Listing, deadline: Deadline) -> Claimed | None:
+    def _claim(self, claimer: Claimer, entry: Entry, listing: Listing, deadline: Deadline) -> Claimed | None:
         """Claim an item; None if another consumer or thread has it, or it cannot be claimed."""
         self._claims.check_open()
         if deadline.is_over:
@@ -188,6 +187,7 @@ class Finder:
         try:
             if self._trying.setdefault(entry.name, claimed) is not claimed:
                 return None
+            claimer.leave()  # only now: the next one would pick the same item
             if not self._claims.take(claimed, deadline, is_race=self._spread > 1):
                 self._spread = min(2 * self._spread, WIDEST)  # other consumers try the same items
                 self._alone_from = clock.now() + LOOK_AGAIN_S

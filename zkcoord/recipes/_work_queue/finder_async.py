@@ -185,13 +185,14 @@ class AsyncFinder:
             if not listing.names and parse_old(name):  # the listing of an old item watches its claim
                 self.wake()
             while entry := listing.pick(self._taken.names | {*self._trying}, self._spread):
-                claimer.leave()
-                if claimed := await self._claim(entry, listing, deadline):
+                if claimed := await self._claim(claimer, entry, listing, deadline):
                     return claimed
                 await listing.read(0.0, **by)
         return None
 
-    async def _claim(self, entry: Entry, listing: AsyncListing, deadline: Deadline) -> Claimed | None:
+    async def _claim(
+        self, claimer: AsyncClaimer, entry: Entry, listing: AsyncListing, deadline: Deadline
+    ) -> Claimed | None:
         """Claim an item; None if another consumer or task has it, or it cannot be claimed."""
         self._claims.check_open()
         if deadline.is_over:
@@ -205,6 +206,7 @@ class AsyncFinder:
         try:
             if self._trying.setdefault(entry.name, claimed) is not claimed:
                 return None
+            claimer.leave()  # only now: the next one would pick the same item
             if not await self._claims.take(claimed, deadline, is_race=self._spread > 1):
                 self._spread = min(2 * self._spread, WIDEST)  # other consumers try the same items
                 self._alone_from = clock.now() + LOOK_AGAIN_S
