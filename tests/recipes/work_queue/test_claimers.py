@@ -32,12 +32,6 @@ def queue(client):
         yield made
 
 
-@pytest.fixture
-def producer(server):
-    with Coordinator(server.hosts, session_timeout=60) as client, WorkQueue("/q", client=client) as made:
-        yield made
-
-
 @pytest.fixture(autouse=True)
 def no_polls(monkeypatch):
     """A poll would hide a wake-up that was lost."""

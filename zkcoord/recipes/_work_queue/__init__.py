@@ -11,5 +11,6 @@ The parts of `zkcoord.recipes.work_queue`, whose head shows the znodes. Begin wi
 6. One transaction deletes the claim, and deletes, keeps or renames the item: see `claims_async.Ending`. If the consumer
    dies instead, the claim ends with its session.
 
+`pool_async` repeats steps 3 to 6 for ``run``, with `worker_async` and `line_async`.
 `dead_async` revives and discards dead letters. `old_items_async` converts a queue of version 1.
 """

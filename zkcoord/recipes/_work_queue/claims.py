@@ -110,7 +110,9 @@ class Claims:
         return bool(self._grants)
 
     def leave(self) -> None:
-        """Release the read lock."""
+        """Release the read lock, unless a pool's worker still needs it. That worker then does it, in `let_go`."""
+        if any(claimed.is_pooled for claimed in list(self._held)):
+            return
         with suppress(KeyError):  # none is left
             while True:  # only the last one waits for the server
                 lost, _ = self._grants.popitem()
@@ -151,7 +153,9 @@ class Claims:
                     self.check_open()
                     continue
                 if isinstance(error.__cause__, NoAuthError):
-                    raise ConfigError("these credentials may not claim it", item) from error
+                    refusal = ConfigError("these credentials may not claim it", item)
+                    refusal._is_rejection = True
+                    raise refusal from error
                 if isinstance(error.__cause__, NoNodeError):
                     if not error.index:  # the directory of claims was deleted
                         raise error.__cause__ from error
@@ -253,7 +257,7 @@ class Claims:
                     writes.delete(self._claim_path(claimed))
                     if ending is not Ending.FREE:
                         writes.delete(claimed.item_path)
-                    elif claimed.is_handed_back:
+                    elif claimed.is_handed_back and not claimed.is_excused:
                         writes.set_data(claimed.item_path, claimed.data)
                     if ending in (Ending.DELAYED, Ending.DEAD):
                         directory = f"{self._path}/dead" if ending is Ending.DEAD else claimed.listing.path
@@ -300,7 +304,7 @@ class Claims:
             touch_and_delete_later(claim, claimed.mark, claimed.client, item)
 
     def _give_back_all(self, grant: ZkGrant | None = None) -> None:
-        """Give back all claimed items, or those claimed under a lost grant; with a body, when that has ended."""
+        """Give back all items but those of pools, or those of a lost grant; with a body, when that has ended."""
         for claimed in list(self._held):
             if grant is not None and claimed.grant is grant and claimed.has_body:
                 self._staying.add(claimed)
@@ -308,7 +312,7 @@ class Claims:
                 on_left(grant, partial(self.give_back, claimed))
                 on_left(grant, partial(self._staying.discard, claimed))
                 self.on_stay()
-            elif grant is None or claimed.grant is grant:
+            elif claimed.grant is grant or (grant is None and not claimed.is_pooled):
                 self.give_back(claimed)
 
     def give_back_own(self) -> None:
@@ -329,18 +333,43 @@ class Claims:
             raise AcquireCancelledError(self._path, "closed", "make a new work queue")
 
     def close(self, deadline: Deadline) -> None:
-        """Hand all items back, and release the read lock."""
+        """Hand the items back, and release the read lock. Those of a pool stay claimed while their functions run."""
         for lost in list(self._grants):
             lost.set()
         held = list(self._held)
         for claimed in held:
-            claimed.is_handed_back = True
+            claimed.is_handed_back |= not claimed.is_pooled
             claimed.over.set()
         try:
             for claimed in held:
-                with suppress(ZkCoordError):
-                    # For its consumer, which may still work on it, it is lost.
-                    self._end(claimed, deadline, Ending.FREE, is_ended=False)
+                if not claimed.is_pooled:
+                    self._hand_back(claimed, deadline)
+            self.excuse_pooled(deadline)
         finally:
             self._give_back_all()
             self.leave()
+
+    def _hand_back(self, claimed: Claimed, deadline: Deadline) -> None:
+        claimed.is_handed_back = True
+        with suppress(ZkCoordError):
+            # For its consumer, which may still work on it, it is lost.
+            self._end(claimed, deadline, Ending.FREE, is_ended=False)
+
+    def let_go(self, claimed: Claimed, deadline: Deadline) -> None:
+        """Hand a pool's item back if its ``with`` has not ended it, and finish a `close` that was meanwhile called."""
+        try:
+            if not claimed.is_over:
+                self._hand_back(claimed, deadline)
+        finally:
+            self.give_back(claimed)
+            if self.is_closed:
+                self.leave()
+
+    def excuse_pooled(self, deadline: Deadline) -> None:
+        """Count the pools' items as handed back, but keep their claims: the process may exit while it works on them."""
+        for claimed in list(self._held):
+            if claimed.is_pooled and not (claimed.is_excused or deadline.is_over):
+                with suppress(ZkCoordError):
+                    with claimed.grant.transaction(deadline.remaining()) as writes:
+                        writes.set_data(claimed.item_path, claimed.data)
+                    claimed.is_excused = True

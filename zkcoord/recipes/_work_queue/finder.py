@@ -2,11 +2,13 @@
 """Finds the next free item of a work queue, and waits for one."""
 
 import os
+from collections.abc import Callable
 from datetime import timedelta
 
 from kazoo.exceptions import NoNodeError
 
 from zkcoord import (
+    AcquireCancelledError,
     AcquireTimeoutError,
     ConfigError,
     ConnectionLostError,
@@ -20,7 +22,7 @@ from zkcoord import (
 from zkcoord._runtime import clock
 from zkcoord._runtime.log import as_event
 from zkcoord.recipes._work_queue.claims import Claimed, Claims
-from zkcoord.recipes._work_queue.finder_async import _NO_ITEM, _UNFINISHED
+from zkcoord.recipes._work_queue.finder_async import _NO_ITEM, _UNFINISHED, _is_about_item
 from zkcoord.recipes._work_queue.finder_async import CLAIM_S as CLAIM_S
 from zkcoord.recipes._work_queue.finder_async import WIDEST as WIDEST
 from zkcoord.recipes._work_queue.finder_async import AsyncFinder as AsyncFinder
@@ -41,6 +43,7 @@ class Finder:
         self._path = layout.path
         self._claims = claims
         self.waiters = Waiters()
+        self.listeners: set[Callable[[], None]] = set()  # the pools, which have waiters of their own
         self._confirming = SharedRead()
         self._trying: dict[str, Claimed] = {}  # the names of items that threads are claiming now
         self._taken = Listing(f"{self._path}/claims", self.wake, small=0)
@@ -110,7 +113,7 @@ class Finder:
         self._claims.give_back_own()
         refusals = 0
         while True:
-            self._claims.check_open()
+            self._check(claimer)
             try:
                 self._layout.make(self._step(deadline))  # connects
                 return self._find(claimer, deadline, since)
@@ -131,6 +134,12 @@ class Finder:
                 if self._claims.is_closed:
                     self.close()
                     self._claims.leave()
+
+    def _check(self, claimer: Claimer) -> None:
+        """Raise `AcquireCancelledError` if the queue was closed, or the claimer's pool was stopped."""
+        self._claims.check_open()
+        if claimer.pool_stopped is not None and claimer.pool_stopped.is_set():
+            raise AcquireCancelledError(self._path, "cancelled")
 
     def _step(self, deadline: Deadline) -> Deadline:
         """Return how long to try before checking whether the queue was closed."""
@@ -175,7 +184,7 @@ class Finder:
 
     def _claim(self, claimer: Claimer, entry: Entry, listing: Listing, deadline: Deadline) -> Claimed | None:
         """Claim an item; None if another consumer or thread has it, or it cannot be claimed."""
-        self._claims.check_open()
+        self._check(claimer)
         if deadline.is_over:
             raise Coordinator.of(self._layout.client).error_for()
         lost = self._claims.enter(self._step(deadline).within(self._step_s() / 2))
@@ -184,6 +193,7 @@ class Finder:
         deadline = self._step(deadline).at_least(CLAIM_S)
         client, mark = Coordinator.of(self._layout.client), os.urandom(16)
         claimed = Claimed(entry, listing, lost.grant, lost, Event(), client, mark)
+        claimed.is_pooled = claimer.pool_stopped is not None
         try:
             if self._trying.setdefault(entry.name, claimed) is not claimed:
                 return None
@@ -199,6 +209,8 @@ class Finder:
             self._claims.give_back(claimed)
             if not isinstance(error, (ConfigError, TransactionError)):
                 raise
+            if claimed.is_pooled and isinstance(error, ConfigError) and not _is_about_item(error):
+                raise  # a pool would pass each item over for good
             event = as_event("queue.claim_refused", path=self._path, item=entry.id, error=str(error))
             log.warning("%s: cannot work on %s: %s", self._path, entry.name, error, extra=event)
             listing.done.add(entry.name)
@@ -224,6 +236,8 @@ class Finder:
     def wake(self) -> None:
         """Have a waiting claimer look again. From any thread."""
         self.waiters.wake()
+        for listener in list(self.listeners):
+            listener()
 
     def close(self) -> None:
         """Remove the watches."""

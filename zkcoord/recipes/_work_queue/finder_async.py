@@ -2,11 +2,13 @@
 
 import logging
 import os
+from collections.abc import Callable
 from datetime import timedelta
 
 from kazoo.exceptions import NoNodeError
 
 from zkcoord import (
+    AcquireCancelledError,
     AcquireTimeoutError,
     ConfigError,
     ConnectionLostError,
@@ -48,6 +50,12 @@ _NO_ITEM = "there was no item to claim"
 _UNFINISHED = "the queue may have items, but the requests to find and claim one did not finish"
 
 
+def _is_about_item(error: ConfigError) -> bool:
+    """Return whether a claim was refused at its item, and not at the directory of all claims, its first write."""
+    cause = error.__cause__
+    return not isinstance(cause, TransactionError) or bool(cause.index)
+
+
 class AsyncFinder:
     """The listings of one queue object, and the claimers that wait for them to change."""
 
@@ -56,6 +64,7 @@ class AsyncFinder:
         self._path = layout.path
         self._claims = claims
         self.waiters = AsyncWaiters()
+        self.listeners: set[Callable[[], None]] = set()  # the pools, which have waiters of their own
         self._confirming = AsyncSharedRead()
         self._trying: dict[str, Claimed] = {}  # the names of items that tasks are claiming now
         self._taken = AsyncListing(f"{self._path}/claims", self.wake, small=0)
@@ -125,7 +134,7 @@ class AsyncFinder:
         self._claims.give_back_own()
         refusals = 0
         while True:
-            self._claims.check_open()
+            self._check(claimer)
             try:
                 await self._layout.make(self._step(deadline))  # connects
                 return await self._find(claimer, deadline, since)
@@ -146,6 +155,12 @@ class AsyncFinder:
                 if self._claims.is_closed:
                     self.close()
                     await self._claims.leave()
+
+    def _check(self, claimer: AsyncClaimer) -> None:
+        """Raise `AcquireCancelledError` if the queue was closed, or the claimer's pool was stopped."""
+        self._claims.check_open()
+        if claimer.pool_stopped is not None and claimer.pool_stopped.is_set():
+            raise AcquireCancelledError(self._path, "cancelled")
 
     def _step(self, deadline: Deadline) -> Deadline:
         """Return how long to try before checking whether the queue was closed."""
@@ -194,7 +209,7 @@ class AsyncFinder:
         self, claimer: AsyncClaimer, entry: Entry, listing: AsyncListing, deadline: Deadline
     ) -> Claimed | None:
         """Claim an item; None if another consumer or task has it, or it cannot be claimed."""
-        self._claims.check_open()
+        self._check(claimer)
         if deadline.is_over:
             raise Coordinator.of(self._layout.client).error_for()
         lost = await self._claims.enter(self._step(deadline).within(self._step_s() / 2))
@@ -203,6 +218,7 @@ class AsyncFinder:
         deadline = self._step(deadline).at_least(CLAIM_S)
         client, mark = Coordinator.of(self._layout.client), os.urandom(16)
         claimed = Claimed(entry, listing, lost.grant, lost, AsyncEvent(), client, mark)
+        claimed.is_pooled = claimer.pool_stopped is not None
         try:
             if self._trying.setdefault(entry.name, claimed) is not claimed:
                 return None
@@ -218,6 +234,8 @@ class AsyncFinder:
             self._claims.give_back(claimed)
             if not isinstance(error, (ConfigError, TransactionError)):
                 raise
+            if claimed.is_pooled and isinstance(error, ConfigError) and not _is_about_item(error):
+                raise  # a pool would pass each item over for good
             event = as_event("queue.claim_refused", path=self._path, item=entry.id, error=str(error))
             log.warning("%s: cannot work on %s: %s", self._path, entry.name, error, extra=event)
             listing.done.add(entry.name)
@@ -243,6 +261,8 @@ class AsyncFinder:
     def wake(self) -> None:
         """Have a waiting claimer look again. From any thread."""
         self.waiters.wake()
+        for listener in list(self.listeners):
+            listener()
 
     def close(self) -> None:
         """Remove the watches."""

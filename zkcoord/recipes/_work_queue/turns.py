@@ -84,9 +84,15 @@ class Waiters:
 
 
 class Claimer:
-    """One search for an item."""
+    """
+    One search for an item.
 
-    def __init__(self, waiters: Waiters) -> None:
+    Args:
+        pool_stopped: for a worker of a pool, the event that ends its search.
+    """
+
+    def __init__(self, waiters: Waiters, pool_stopped: Event | None = None) -> None:
+        self.pool_stopped = pool_stopped
         self.home = home()
         self.woken = Event()
         self._waiters = waiters

@@ -82,9 +82,15 @@ class AsyncWaiters:
 
 
 class AsyncClaimer:
-    """One search for an item."""
+    """
+    One search for an item.
 
-    def __init__(self, waiters: AsyncWaiters) -> None:
+    Args:
+        pool_stopped: for a worker of a pool, the event that ends its search.
+    """
+
+    def __init__(self, waiters: AsyncWaiters, pool_stopped: AsyncEvent | None = None) -> None:
+        self.pool_stopped = pool_stopped
         self.home = home()
         self.woken = AsyncEvent()
         self._waiters = waiters

@@ -1,0 +1,247 @@
+"""
+One call of ``run``: its workers, how they get their items, and how they stop.
+
+1. A free worker looks for an item, so a backlog needs no line.
+2. If there is none, it joins the pool's idle workers. Only the first of these looks again, and wakes the next one when
+   it has picked an item.
+3. While a worker is idle, the pool stands in line (`line_async`). When it is the pool's turn, each change of the queue
+   wakes that first worker. At other times, it looks every few seconds.
+"""
+
+import logging
+import os
+import random
+from collections.abc import Callable
+from contextvars import ContextVar
+from typing import Any
+
+from zkcoord import ZkCoordError
+from zkcoord._runtime import clock, signals
+from zkcoord._runtime.retries import Retries, log_end
+from zkcoord._runtime.tasks import ASYNC, apart, name_current, spawn
+from zkcoord.recipes._work_queue.claimed_item_async import AsyncItem
+from zkcoord.recipes._work_queue.claims_async import AsyncClaims, Claimed
+from zkcoord.recipes._work_queue.finder_async import AsyncFinder
+from zkcoord.recipes._work_queue.layout_async import AsyncLayout
+from zkcoord.recipes._work_queue.line_async import AsyncLine
+from zkcoord.recipes._work_queue.turns_async import AsyncClaimer, AsyncWaiters
+from zkcoord.recipes._work_queue.worker_async import AsyncWorker
+from zkcoord.znodes import DEFAULT_TIMEOUT_S, AsyncEvent, Deadline
+
+log: logging.Logger = logging.getLogger("zkcoord.recipes.work_queue")
+
+#: Least and most seconds between two looks of a pool that waits in line. It is random, so that they do not coincide.
+OWN_LOOK_S = 3.0, 7.0
+
+#: Seconds between two checks whether the workers have ended, and for handing their items back in a hurry.
+STOP_LOOK_S, HURRY_S = 0.01, 1.0
+
+#: The worker to whose function the running code belongs.
+_calling_worker: ContextVar[Any] = ContextVar("zkcoord_calling_worker", default=None)
+
+
+def _must_not_wait() -> bool:
+    """Return whether the caller is a signal handler that may have interrupted a worker, under gevent."""
+    return signals.must_not_wait(is_awaited=True)  # `run` waits instead
+
+
+class AsyncPool:
+    """
+    Runs once.
+
+    Args:
+        item_of: returns the item for a claim.
+        name: shown to operators in the line.
+
+    Attributes:
+        is_abandoned: whether `run` has ended without waiting for its workers.
+    """
+
+    def __init__(
+        self,
+        layout: AsyncLayout,
+        finder: AsyncFinder,
+        claims: AsyncClaims,
+        item_of: Callable[[Claimed], AsyncItem],
+        name: str | None,
+    ) -> None:
+        self.is_abandoned = False
+        self._path = layout.path
+        self._finder = finder
+        self._claims = claims
+        self._item_of = item_of
+        self._pid = os.getpid()
+        self._stopped = AsyncEvent()
+        self._errors: list[BaseException] = []  # `run` raises the first
+        self._spawned: list[Any] = []
+        self._workers: set[AsyncWorker] = set()
+        self._idle = AsyncWaiters()
+        self._line = AsyncLine(layout, name, self._idle.wake)
+        self._retries = Retries(log, "queue", layout.path)
+
+    async def run(self, function: Callable[[AsyncItem], object], count: int) -> None:
+        """Work until `call_off`, an interruption or an error that does not pass."""
+        await apart(self._serve, function, count)
+        if self._errors:
+            raise self._errors[0]
+
+    async def _serve(self, function: Callable[[AsyncItem], object], count: int) -> None:
+        try:
+            self._finder.listeners.add(self._on_change)
+            self._spawned.append(spawn(self._stand_in_line))
+            while len(self._spawned) <= count and not self._stopped.is_set():
+                self._spawned.append(spawn(self._work, function))
+            await self._stopped.wait()
+            await self._join()
+        except BaseException as error:
+            self.call_off()
+            if not isinstance(error, GeneratorExit):
+                await self._join_unless_interrupted()
+            raise
+
+    # --- stopping
+
+    def call_off(self) -> None:
+        """Begin no more items. From any thread; does not wait."""
+        self._stopped.set()
+        self._finder.listeners.discard(self._on_change)
+        self._idle.wake_all()
+        self._line.stop()
+
+    def _end(self, error: BaseException) -> None:
+        """Stop, and have `run` raise an error."""
+        self._errors.append(error)
+        self.call_off()
+        if isinstance(error, Exception) and error is self._errors[0]:
+            log_end(log, "queue", self._path, error)
+
+    async def wait(self, deadline: Deadline) -> bool:
+        """Wait for the workers, after `call_off`. Return whether their items have ended, apart from the caller's."""
+        if _must_not_wait():
+            deadline = Deadline(0)
+        caller = _calling_worker.get()
+        try:
+            if caller is not None:
+                caller.is_stopping = True
+            while (others := self._others()) and not deadline.is_over:
+                await AsyncEvent().wait(deadline.within(STOP_LOOK_S))
+            return not any(worker.is_busy for worker in others)
+        finally:
+            if caller is not None:
+                caller.is_stopping = False
+
+    def _others(self) -> list[AsyncWorker]:
+        """Return the workers that the caller can wait for. Two functions must not wait for each other."""
+        caller = _calling_worker.get()
+        return [
+            one for one in list(self._workers) if caller is None or not (one is caller or one.is_stopping)
+        ]
+
+    if ASYNC:
+
+        def cancel(self) -> None:
+            """Cancel the running functions, apart from the caller's. From any thread."""
+            for worker in self._others():
+                worker.cancel()
+
+    async def _join(self, limit_s: float | None = None) -> None:
+        """Wait until all that was spawned has ended."""
+        deadline = Deadline(limit_s)
+        while self._is_alive() and not deadline.is_over:
+            self._line.cancel()
+            await AsyncEvent().wait(STOP_LOOK_S)
+
+    def _is_alive(self) -> bool:
+        if ASYNC:
+            return not all(one.done() for one in self._spawned)
+        else:  # Ctrl-C in `spawn` leaves a worker that is not among the spawned.
+            return bool(self._workers) or any(one.is_alive() for one in self._spawned)
+
+    async def _join_unless_interrupted(self) -> None:
+        try:
+            await self._join()
+        except BaseException as error:
+            self.is_abandoned = True
+            if ASYNC:
+                self.cancel()
+            if not isinstance(error, GeneratorExit):
+                if ASYNC:
+                    await self._join(HURRY_S)
+                await self._claims.excuse_pooled(Deadline(HURRY_S))
+            raise
+
+    # --- the line and the workers
+
+    def _on_change(self) -> None:
+        if self._line.is_watching:
+            self._idle.wake()
+
+    async def _stand_in_line(self) -> None:
+        name_current(f"zkcoord-idle {self._path}")
+        await self._line.stand()
+
+    async def _work(self, function: Callable[[AsyncItem], object]) -> None:
+        name_current(f"zkcoord-worker {self._path}")
+        worker = AsyncWorker(self._path, function, self._stopped, self._end)
+        _calling_worker.set(worker)
+        try:
+            self._workers.add(worker)
+            # A function may have forked, and returned in the child.
+            while os.getpid() == self._pid and not self._stopped.is_set():
+                try:
+                    if claimed := await self._next():
+                        await self._do(worker, claimed)
+                except BaseException as error:
+                    if not signals.hand_over(error):
+                        self._end(error)
+        finally:
+            self._workers.discard(worker)
+
+    async def _do(self, worker: AsyncWorker, claimed: Claimed) -> None:
+        item = self._item_of(claimed)
+        try:
+            worker.is_busy = True
+            await apart(worker.do, item)
+        finally:
+            await self._claims.let_go(claimed, Deadline(DEFAULT_TIMEOUT_S))
+            worker.is_busy = False
+
+    async def _next(self) -> Claimed | None:
+        """Wait for an item, and claim it. None once the pool is stopped."""
+        claimer, began = AsyncClaimer(self._idle, self._stopped), clock.now()
+        try:
+            while True:
+                claimer.join()
+                try:
+                    if claimed := await self._look_or_rest(claimer, began):
+                        self._line.note_item(claimer)
+                        return claimed
+                except ZkCoordError as error:
+                    if self._stopped.is_set():
+                        return None
+                    if not self._retries.survives(error):
+                        raise
+                    await self._stopped.wait(self._retries.pause_s)
+        finally:
+            claimer.leave()
+
+    async def _look_or_rest(self, claimer: AsyncClaimer, began: float) -> Claimed | None:
+        """Claim a free item, or else sleep until it is time for another look. A look waits out outages."""
+        finder, looked_at, no_limit = self._finder, clock.wall(), Deadline(None)
+        if claimed := await finder.look(claimer, no_limit, 0.0) or await finder.look(
+            claimer, no_limit, began
+        ):
+            self._retries.note_success()
+            return claimed
+        self._line.note_idle(claimer)
+        wait_s = None
+        if self._idle.is_first(claimer):
+            if not finder.may_have_item():  # else the server may be refusing its claim just now
+                self._retries.note_success()
+            wait_s = (
+                finder.wait_s(looked_at)
+                if self._line.is_watching
+                else random.SystemRandom().uniform(*OWN_LOOK_S)
+            )
+        await claimer.woken.wait(wait_s)
+        return None

@@ -1,0 +1,164 @@
+"""One worker of a pool: calls the user's function for an item, and decides what its ending means."""
+
+import asyncio
+import inspect
+import logging
+from collections.abc import Callable
+from typing import Any
+
+from zkcoord import ConfigError, GrantLostError
+from zkcoord._runtime import signals
+from zkcoord._runtime.blocks import end_task
+from zkcoord._runtime.checks import check_result
+from zkcoord._runtime.log import as_event
+from zkcoord._runtime.loops import tell
+from zkcoord._runtime.tasks import ASYNC, current
+from zkcoord._runtime.user_code import user_call_async
+from zkcoord.errors import explain
+from zkcoord.recipes._work_queue.claimed_item_async import AsyncItem
+from zkcoord.znodes import AsyncEvent
+
+log: logging.Logger = logging.getLogger("zkcoord.recipes.work_queue")
+
+#: How a function ends when its claim is lost.
+_AT_LOSS = GrantLostError, asyncio.CancelledError
+
+
+class _FailedError(Exception):
+    """Leaves an item's ``with`` as a failure, also for an error that is no `Exception`, such as gevent's timeout."""
+
+
+class _HandBack(BaseException):
+    """Leaves an item's ``with`` as Ctrl-C does: the item is free again, and has not failed."""
+
+
+def _check_done(function: object, result: object) -> None:
+    """Raise `ConfigError` if a function has returned its work instead of doing it."""
+    if inspect.iscoroutine(result):
+        result.close()
+        advice = "a coroutine, which has not run: await it, in a function for AsyncWorkQueue"
+    elif inspect.isgenerator(result) or inspect.isasyncgen(result):
+        advice = "a generator, which has not run"
+    else:
+        check_result(function, result)
+        return
+    raise ConfigError(f"{function!r:.80} returned {advice}")
+
+
+class AsyncWorker:
+    """
+    Does one item at a time. Make it in the task that it stands for.
+
+    Args:
+        stopped: set once its pool begins nothing more.
+        end_pool: stops the pool, whose ``run`` then raises the given error.
+
+    Attributes:
+        is_busy: whether it works on an item, or ends one.
+        is_stopping: whether its function waits for the other workers, in ``stop`` or ``close``.
+    """
+
+    def __init__(
+        self,
+        path: str,
+        function: Callable[[AsyncItem], Any],
+        stopped: AsyncEvent,
+        end_pool: Callable[[BaseException], None],
+    ) -> None:
+        self.is_busy = self.is_stopping = False
+        self._path = path
+        self._function = function
+        self._stopped = stopped
+        self._end_pool = end_pool
+        if ASYNC:
+            self._task: Any = current()
+            self._calling: Any = None  # the task of the function, while that runs
+            self._is_called_off = False
+
+    async def do(self, item: AsyncItem) -> None:
+        """Call the function in the item's ``with``, and log what goes wrong."""
+        failures: list[BaseException] = []  # of the function, as opposed to those of the claim
+        try:
+            async with user_call_async(has_caller=False), item:
+                await self._attempt(item, failures)
+        except (_HandBack, _FailedError):
+            pass
+        except Exception as error:
+            if not signals.hand_over(error):
+                why = explain(error)
+                event = as_event("queue.item_unfinished", path=self._path, item=item.id, error=why)
+                log.warning(
+                    "queue.item_unfinished: %s: item %s may be done again: %s",
+                    self._path,
+                    item.id,
+                    why,
+                    extra=event,
+                )
+        except BaseException as error:
+            if ASYNC and isinstance(error, asyncio.CancelledError | GeneratorExit):
+                raise
+            if not signals.hand_over(error):
+                self._end_pool(error)
+        if failures:  # logged only now, because a logging handler can take long
+            event = as_event("queue.item_failed", path=self._path, item=item.id, attempt=item.attempt)
+            log.error(
+                "queue.item_failed: %s: item %s, attempt %d",
+                self._path,
+                item.id,
+                item.attempt,
+                exc_info=failures.pop(),
+                extra=event,
+            )
+
+    async def _attempt(self, item: AsyncItem, failures: list[BaseException]) -> None:
+        """Return only if the function has done its work."""
+        if self._stopped.is_set():
+            raise _HandBack
+        try:
+            result = await self._call(item)
+        except BaseException as error:
+            if signals.hand_over(error):
+                raise _HandBack from None
+            if isinstance(error, SystemExit | KeyboardInterrupt):
+                self._end_pool(error)  # before the item is free: another worker would begin it
+                raise
+            if isinstance(error, _HandBack | GeneratorExit) or (isinstance(error, _AT_LOSS) and item.lost):
+                raise
+            failures.append(error)
+            raise _FailedError from None
+        try:
+            _check_done(self._function, result)
+        except ConfigError as error:
+            self._end_pool(error)
+            raise _HandBack from None
+
+    if not ASYNC:
+
+        def _call(self, item: AsyncItem) -> object:
+            return self._function(item)
+
+    else:
+
+        async def _call(self, item: AsyncItem) -> object:
+            work = self._function(item)
+            if not inspect.isawaitable(work):
+                self._end_pool(
+                    ConfigError(f"function must be a coroutine function: it returned {work!r:.80}")
+                )
+                raise _HandBack
+            self._calling = current()
+            try:
+                return await work
+            finally:
+                self._calling = None
+                if self._is_called_off or self._task.cancelling():
+                    raise _HandBack  # however the function has ended: it may have swallowed the cancellation
+
+        def cancel(self) -> None:
+            """Cancel the function if it runs, and hand its item back when it has ended. From any thread."""
+            tell(self._task.get_loop(), self._cancel)
+
+        def _cancel(self) -> None:
+            if self._calling is not None:
+                self._is_called_off = True
+                end_task(self._calling, "its work queue was stopped")
