@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import random
+import sys
 from itertools import count
 
 import pytest
@@ -14,6 +15,7 @@ from zkcoord._queues.deadlocks import WaitGraph
 from zkcoord.cli.commands.why import chain
 
 UUID = "_c_01234567-89ab-4cde-8f01-23456789abcd"
+PERMIT = "-permit-"
 
 
 class Stat:
@@ -339,3 +341,65 @@ def test_why_does_not_blame_a_job_of_cron_while_one_of_its_commands_waits():
 
     assert [("/a", "cannot be followed: its process waits for /data")] == why(*jobs, data)
     assert ("/a", "may wait for /data") == why(jobs[0], data)[0]
+
+
+def crowd(size, *markers):
+    return [(f"t{number}", markers[number % len(markers)]) for number in range(size)]
+
+
+HEALTHY = {
+    "lock": lambda size: [queue("/a", *crowd(size, "-lock-"))],
+    "readers between writers": lambda size: [
+        queue("/a", *crowd(size, "-__WRIT__", *["-__READ__"] * (size // 3)))
+    ],
+    "semaphore": lambda size: [queue("/a", *crowd(size, PERMIT), limit=4)],
+    "wide semaphore whose holders wait": lambda size: [
+        queue("/a", *crowd(size, PERMIT), limit=size // 3),
+        queue("/b", "other", *reversed(crowd(size // 3, "-lock-"))),
+    ],
+    "sessions of another library": lambda size: [queue("/a", *(1 + number % 3 for number in range(size)))],
+}
+
+
+def lines_run_by_search(queues):
+    lines, before = count(), sys.gettrace()
+
+    def trace(frame, event, value):
+        next(lines)
+        return trace
+
+    sys.settrace(lambda frame, *_: trace if frame.f_globals["__name__"] == WaitGraph.__module__ else None)
+    try:
+        assert [] == cycles(*queues)
+    finally:
+        sys.settrace(before)
+    return next(lines)
+
+
+@pytest.mark.parametrize("kind", HEALTHY)
+def test_search_in_a_healthy_queue_is_at_most_quadratic(kind):
+    few, many = (lines_run_by_search(HEALTHY[kind](size)) for size in (30, 120))
+
+    assert many <= 16 * few
+
+
+def random_queues(rng):
+    kinds = [["-lock-"], ["-__READ__", "-__WRIT__"], [PERMIT, PERMIT, "-permit3-"]]
+    for path, markers in enumerate(rng.choices(kinds, k=rng.randint(1, 4))):
+        entries = [
+            (who, rng.choice(markers)) for who in rng.choices([*"abcdefghij", 1, 2], k=rng.randint(1, 6))
+        ]
+        yield queue(f"/{path}", *entries, limit=rng.choice([None, 1, 2, 4]) if PERMIT in markers else None)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_stuck_actors_are_those_that_plain_elimination_leaves(seed):
+    rng = random.Random(seed)
+    for _ in range(150):
+        graph = WaitGraph(random_queues(rng))
+        actors = {actor for wait in graph.waits for actor in (wait.actor, graph.actor(wait.member))}
+        stuck = {actor.key for actor in actors}
+        for _ in actors:
+            stuck = {one.key for one in actors if any(wait.blockers(stuck) for wait in graph.waits_of(one))}
+
+        assert stuck == graph.stuck()
