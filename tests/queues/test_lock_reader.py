@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import random
 from typing import Any
 
 import pytest
@@ -149,3 +151,55 @@ def test_directory_is_followed_as_soon_as_it_may_be_read() -> None:
     refresh(reader, client)
 
     assert (set(), {"/r/a"}) == (reader.directories.unreadable, paths(reader))
+
+
+class Hurried(Client):
+    """Answers only `left` more requests."""
+
+    left = math.inf
+
+    def send(self, request: Any) -> Answer:
+        self.left -= 1
+        return super().send(request) if self.left >= 0 else Answer(KazooTimeoutError())
+
+    def hold(self, locks: set[str]) -> None:
+        """Have these locks, the directories above them, and nothing else."""
+        tree: dict[str, set[str]] = {}
+        for lock in locks:
+            path = f"{lock}/x-lock-0000000000"
+            while path:
+                path, _, name = path.rpartition("/")
+                tree.setdefault(path, set()).add(name)
+        self.listings = {path: sorted(names) for path, names in tree.items()}
+
+
+def finishes(reader: LockReader, client: Hurried, requests: float) -> bool:
+    client.left = requests
+    try:
+        refresh(reader, client)
+    except ConnectionLostError:
+        return False
+    return True
+
+
+def test_tree_that_takes_several_timeouts_is_read_in_the_end() -> None:
+    client, reader = Hurried(), LockReader("/r", slots_of)
+    client.hold({"/r/z/z/z"})
+    client.say(r=["a", "z"], r_a=[str(n) for n in range(2500)], **{f"r_a_{n}": [] for n in range(2500)})
+
+    assert [False, False, True] == [finishes(reader, client, 30) for _ in range(3)]
+    assert {"/r/z/z/z"} == paths(reader)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_no_lock_is_missed_or_kept_wherever_refreshes_time_out(seed: int) -> None:
+    rng, client, reader = random.Random(seed), Hurried(), LockReader("/r", slots_of)
+    locks: set[str] = set()
+    outcomes = set()
+    for _ in range(500):
+        locks = {lock for lock in sorted(locks) if rng.random() < 0.7}
+        locks |= {"/r/" + "/".join(rng.choices("ab", k=rng.randint(1, 4))) for _ in range(rng.randrange(3))}
+        client.hold(locks)
+        outcomes.add(is_complete := finishes(reader, client, rng.randrange(12)))
+        assert not is_complete or locks == paths(reader)
+    assert {True, False} == outcomes
