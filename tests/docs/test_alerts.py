@@ -15,6 +15,7 @@ import pytest
 from zkcoord._lock.members import Member
 from zkcoord._queues.table import Row
 from zkcoord.cli.commands.jobs import Job
+from zkcoord.cli.commands.queues import Backlog
 from zkcoord.cli.exporter.metrics import LockCollector
 from zkcoord.cli.exporter.scrape import Found
 from zkcoord.recipes._jobs.pauses import Pause, Pauses
@@ -127,6 +128,10 @@ class TestJobs:
         fires(series, {period + late: "", 2 * period: "", 2 * period + late: "JobDidNotRun"})
 
 
+def backlog(items, claimed="8x90"):
+    return {'zkcoord_queue_items{path="/a"}': items, 'zkcoord_queue_claimed{path="/a"}': claimed}
+
+
 #: Series that are fine for ten minutes and then go wrong, and the minute from which the alert fires.
 OTHERS = {
     "ZooKeeperDoesNotAnswer": ({"zkcoord_heartbeat_age_seconds": "0x9 60+60x30"}, 11),
@@ -144,6 +149,8 @@ OTHERS = {
     ),
     "LockQueueIsLong": ({'zkcoord_lock_waiters{path="/a"}': "100x9 101x30"}, 20),
     "LockSequencesEnd": ({"zkcoord_sequences_left": "300000000x9 100000000x30"}, 10),
+    "QueueHasDeadLetters": ({'zkcoord_queue_dead{path="/a"}': "0x9 1x30"}, 15),
+    "QueueBacklogDoesNotShrink": (backlog("108x9 109+5x40"), 40),
 }
 
 
@@ -192,12 +199,40 @@ HEALTHY = {
     "LockIsHeldLong": {'zkcoord_lock_hold_age_seconds{path="/a"}': "90000+60x30"},
     "LockQueueIsLong": {'zkcoord_lock_waiters{path="/a"}': "0x9 500x8 0x20"},
     "LockSequencesEnd": {"zkcoord_sequences_left": "2000000000-1000000x30"},
+    "QueueHasDeadLetters": {'zkcoord_queue_dead{path="/a"}': "0x9 2x3 0x20"},
+    "QueueBacklogDoesNotShrink": backlog("8 5000x25 8x5"),
 }
 
 
 @pytest.mark.parametrize("name", HEALTHY)
 def test_each_alert_is_quiet_on_a_healthy_history(fires, name):
     fires(HEALTHY[name], dict.fromkeys(range(30), ""))
+
+
+@pytest.mark.parametrize(
+    ("series", "firing"),
+    [
+        pytest.param(backlog("500x90", "0x90"), range(30, 90), id="no workers"),
+        pytest.param(backlog(" ".join(["520 500 480"] * 30)), range(30, 90), id="wavers"),
+        pytest.param(backlog("500x49 490-10x40"), range(30, 56), id="more workers come"),
+        pytest.param(backlog("8x9 100000-10x80"), (), id="a burst drains slowly"),
+        pytest.param(backlog("500x90", "450x90"), (), id="many are at work"),
+    ],
+)
+def test_backlog_fires_only_while_it_does_not_shrink(fires, series, firing):
+    fires(series, {minute: "QueueBacklogDoesNotShrink" * (minute in firing) for minute in range(0, 90, 4)})
+
+
+@pytest.mark.parametrize("depth", [None, 1])
+@pytest.mark.parametrize(
+    ("queue", "alerts"), [("/app/mail", ""), ("/app/other", "LockIsHeldLong LockQueueIsLong LockWaitIsLong")]
+)
+def test_idle_workers_are_quiet_but_a_lock_of_the_same_name_is_not(fires, depth, queue, alerts):
+    rows, backlogs = (row("/app/mail/consumers/idle", -30_000, -30_000, 150),), (Backlog(queue, 0, 0, 0),)
+    fires(
+        series_of([found_at(minute, rows=rows, backlogs=backlogs) for minute in range(21)], depth),
+        {20: alerts},
+    )
 
 
 def test_no_alert_is_without_a_test():

@@ -17,6 +17,7 @@ from zkcoord._lock.members import LeaseClient, sole_holder
 from zkcoord._queues.table import Row
 from zkcoord.cli.app import cli
 from zkcoord.cli.commands.jobs import Job
+from zkcoord.cli.commands.queues import Backlog
 from zkcoord.cli.common.liveness import Note
 from zkcoord.cli.exporter.metrics import LockCollector
 from zkcoord.cli.exporter.scrape import Found
@@ -40,7 +41,8 @@ class Scraper:
         # Two readers of one lock.
         notes = tuple(Note("/a", "copying", now - timedelta(seconds=ago), None) for ago in (3, 60, 5))
         jobs = (Job("/b", History((run,), failures=1, failed_at=0.0)),)
-        return Found(None, 0.1, 3, 0.01, 0.0, 2, 0, now, (row,), (1, 1), 0, jobs, notes)
+        backlogs = (Backlog("/c", 3, 1, 2),)
+        return Found(None, 0.1, 3, 0.01, 0.0, 2, 0, now, (row,), (1, 1), 0, jobs, notes, backlogs=backlogs)
 
 
 def samples() -> list[Sample]:
@@ -95,3 +97,4 @@ def test_dashboard_asks_for_metrics_that_there_are() -> None:
     assert len({panel["id"] for panel in dashboard["panels"]}) == len(dashboard["panels"])
     assert asked <= metrics() | OF_PROCESSES
     assert "zkcoord_losses_total" in asked
+    assert {"zkcoord_queue_items", "zkcoord_queue_dead"} <= asked

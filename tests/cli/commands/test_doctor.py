@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import json
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from kazoo.security import make_acl, make_digest_acl
 
 from tests.support.clock import FakeClock
 from tests.support.ensemble import Ensemble
-from tests.support.members import tree
+from tests.support.members import many_locks, tree
+from tests.support.proxy import Op
 from tests.support.waiting import PATIENCE_S
 from tests.support.zookeeper import NoZooKeeperError, ZooKeeperServer, is_real_required
 from zkcoord import ConnectionLostError, Coordinator, ZkCoordError, ZkLock
@@ -225,3 +227,21 @@ def test_hard_quota_that_is_used_up_is_a_fault(zkcoord):
         code, out, _ = zkcoord("doctor", "/app", "--json", at=server.hosts)
 
     assert (1, True) == (code, "setquota" in by_check(out)["writes"]["text"])
+
+
+def test_acls_of_a_batch_of_locks_are_requested_before_any_answer(zkcoord, zk, root, proxy):
+    many_locks(zk, f"{root}/many", 90)
+
+    def release_after_all_requests():
+        try:
+            return hold.wait() and proxy.wait_for_requests(Op.GET_ACL, 90)
+        finally:
+            hold.release()
+
+    hold = proxy.hold_reply(Op.GET_ACL)
+    with ThreadPoolExecutor(1) as threads:
+        were_sent = threads.submit(release_after_all_requests)
+        out = zkcoord("doctor", root, at=proxy.hosts)[1]
+
+    assert were_sent.result()
+    assert "90 of 90 lock directories" in out

@@ -34,10 +34,12 @@ _SHORT = 10
 GAP = 2
 
 #: Columns with paths. They are cut last, keep their end, and are repeated below the table for users to copy.
-_PATHS = frozenset(("LOCK", "HOLDS", "WAITS FOR", "ELECTION", "JOB", "NODE", "PARENT"))
+_PATHS = frozenset(("LOCK", "HOLDS", "WAITS FOR", "ELECTION", "JOB", "NODE", "PARENT", "QUEUE"))
 
 #: Columns with numbers and times, which are never cut.
-_WHOLE = frozenset(("PID", "TOKEN", "SESSION", "WHEN", "LAST", "BEGAN", "SINCE", "CREATED"))
+_WHOLE = frozenset(
+    ("PID", "TOKEN", "SESSION", "WHEN", "LAST", "BEGAN", "SINCE", "CREATED", "ITEMS", "DEAD", "ID")
+)
 
 
 def show(

@@ -1,0 +1,28 @@
+"""
+What a walk through the tree has to know about work queues; `recipes.work_queue` has their layout. No I/O.
+
+Only the record makes a znode a work queue. Anywhere else, the same names may well be those of locks.
+"""
+
+from zkcoord._lock.members import json_object
+
+RECIPE = "work-queue"
+
+#: The children of a work queue that walks leave out: they grow with the backlog, and contain no locks.
+ITEM_DIRECTORIES = frozenset(("items", "claims", "dead"))
+
+#: Each consumer holds a read lock at the work queue's path plus this suffix, for as long as it runs.
+CONSUMERS = "/consumers"
+
+#: Idle workers queue at a semaphore with the work queue's path plus this suffix. However long they wait, none is stuck.
+IDLE_LINE = f"{CONSUMERS}/idle"
+
+
+def is_work_queue(data: bytes) -> bool:
+    """Return whether a znode with this data is a work queue, of any version."""
+    return RECIPE.encode() in data and (json_object(data) or {}).get("recipe") == RECIPE
+
+
+def may_have_items(children: list[str]) -> bool:
+    """Return whether a znode's record is needed to decide which of its children to walk."""
+    return not ITEM_DIRECTORIES.isdisjoint(children)
