@@ -3,23 +3,33 @@ The round trips and the time of commands that list many locks, semaphores or run
 
 ``python -m tests.tools.bench.listings [STORE…]`` runs this alone. A round trip is counted for each packet that the
 command sends, so pipelined requests can count more than once.
+
+With ``--load``, it measures commands on ZooKeeper beside a work queue's backlog, and at a crowded semaphore.
 """
 
+import json
+import re
 import subprocess
 import sys
 import time
+from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime
+from pathlib import Path
 
 import click
 
 import zkcoord
 from tests.support.databases import Postgres, Redis
 from tests.support.distant import Distant
+from tests.support.exporter import Exporter
+from tests.support.members import identity
 from tests.tools.bench.cases import Case, Size, _summed_up
 from tests.tools.bench.report import table
+from zkcoord.recipes import WorkQueue, once
 from zkcoord.recipes._jobs.slots import RECIPE, Attempt, History, State, slot_at
+from zkcoord.recipes._work_queue.items import prefix as item_prefix
 from zkcoord.server import EmbeddedServer
 from zkcoord.stores.choose import store_for
 from zkcoord.znodes import Deadline, Record
@@ -33,6 +43,15 @@ STORES = {
 
 #: The commands that list each kind.
 COMMANDS = {"locks": ("locks", "top"), "semaphores": ("locks", "top"), "running jobs": ("jobs",)}
+
+#: Runs a command, and reports its memory. ``ru_maxrss`` would include that of the parent, with the server's znodes.
+_WITH_STATUS = """
+import sys
+from zkcoord.cli.app import run
+code = run(sys.argv[1:])
+print(open("/proc/self/status").read(), file=sys.stderr)
+sys.exit(code)
+"""
 
 
 @contextmanager
@@ -89,6 +108,76 @@ def measure(store, kinds, size):
     return _summed_up(found)
 
 
+def _create_all(client, nodes, **options):
+    """Create sequential znodes from pairs of path and data."""
+    for first in range(0, len(nodes), 500):
+        writes = client.transaction()
+        for path, data in nodes[first : first + 500]:
+            writes.create(path, data, sequence=True, **options)
+        assert all(isinstance(outcome, str) for outcome in writes.commit())
+
+
+def _peak_mb(status):
+    return int(re.search(r"VmHWM:\s*(\d+)", status)[1]) / 1024
+
+
+def _command(hosts, line):
+    words, began = [*line.split(), "--hosts", hosts, "--timeout", "60"], time.monotonic()
+    done = subprocess.run([sys.executable, "-c", _WITH_STATUS, *words], capture_output=True, text=True)
+    assert 0 == done.returncode, done.stderr
+    return {"s": time.monotonic() - began, "MB": _peak_mb(done.stderr)}
+
+
+def _scrape(hosts, root, items):
+    exporter = Exporter(hosts, root=root)
+    try:
+        began = time.monotonic()
+        assert items == exporter.scrape()["queue_items", "/mail"]
+        took_s = time.monotonic() - began
+        return {"s": took_s, "MB": _peak_mb(Path(f"/proc/{exporter.process.pid}/status").read_text())}
+    finally:
+        exporter.end()
+
+
+def _fill_under_load(client, backlogs, waiters):
+    for root, items in backlogs.items():
+        once(f"{root}/job", slot="day", client=client)(lambda: None)()
+        with WorkQueue(f"{root}/mail", client=client) as queue:
+            queue.put(b"")
+            queue.claim().ack()
+        names = (item_prefix(100, 0, 0, f"{number:024x}") for number in range(items))
+        _create_all(client.client, [(f"{root}/mail/items/0100/{name}", b"x" * 100) for name in names])
+    client.client.create("/crowd", json.dumps({"v": 1, "permits": 4}).encode())
+    threads = (identity(host="h", boot="b", pid=1, thread={"key": f"{one}/1"}) for one in range(4 + waiters))
+    _create_all(client.client, [("/crowd/x-permit-", data) for data in threads], ephemeral=True)
+
+
+def measure_under_load(size):
+    """Measure, in turns, the commands whose times are to be compared."""
+    found, backlogs = defaultdict(lambda: defaultdict(list)), {"/empty": 0, "/full": 10 * size.held}
+
+    def add(row, figures):
+        for name, value in figures.items():
+            found[row][name].append(value)
+
+    with (
+        EmbeddedServer() as server,
+        Distant(server.port, 0.020) as proxy,
+        zkcoord.Coordinator(f"127.0.0.1:{server.port}", session_timeout=40) as client,
+    ):
+        _fill_under_load(client, backlogs, size.crowd)
+        hosts = f"127.0.0.1:{proxy.port}"
+        for _ in range(size.contended_rounds):
+            for command in ("locks", "jobs --check", "queues"):
+                for root, items in backlogs.items():
+                    add(f"{command}: {items:,} items", _command(hosts, f"{command} {root}"))
+            for root, items in backlogs.items():
+                add(f"scrape: {items:,} items", _scrape(hosts, root, items))
+            for command in ("holders", "deadlocks"):
+                add(f"{command}: {size.crowd:,} waiters", _command(hosts, f"{command} /crowd"))
+    return _summed_up(found)
+
+
 def _case(store):
     def run(_lab, _subjects, size):
         return measure(store, tuple(COMMANDS), size)
@@ -97,6 +186,11 @@ def _case(store):
 
 
 CASES = {f"listings-{store}": _case(store) for store in STORES}
+CASES["listings-load"] = Case(
+    "commands beside a backlog and at a crowded semaphore, at 20 ms",
+    ("zkcoord",),
+    lambda _lab, _subjects, size: measure_under_load(size),
+)
 
 
 @click.command()
@@ -105,8 +199,14 @@ CASES = {f"listings-{store}": _case(store) for store in STORES}
     "--kind", "kinds", multiple=True, type=click.Choice(list(COMMANDS)), help="Only this one; repeatable."
 )
 @click.option("--count", type=click.IntRange(2), default=10_000, show_default=True)
-def main(stores, kinds, count):
+@click.option(
+    "--load", is_flag=True, help="Instead, measure beside ten times --count items, and 3,000 waiters."
+)
+def main(stores, kinds, count, load):
     """Measure the commands that list locks and jobs."""
+    if load:
+        click.echo(table({"cases": {"listings-load": {"figures": measure_under_load(Size(held=count))}}}))
+        return
     for store in stores or STORES:
         figures = measure(store, kinds or tuple(COMMANDS), Size(held=count))
         click.echo(table({"cases": {f"listings-{store}": {"figures": figures}}}))
