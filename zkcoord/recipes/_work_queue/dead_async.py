@@ -1,19 +1,21 @@
-"""The dead letters of a work queue: items that failed too often."""
+"""
+The dead letters of a work queue: items that failed too often. `WorkQueue` and `zkcoord dead` both use this.
 
-from zkcoord import (
-    ConnectionLostError,
-    znodes,
-)
-from zkcoord.recipes._work_queue.items_async import (
-    Entry,
-    parse,
-    prefix,
-)
+One transaction deletes a dead letter and creates its new item, so no interruption or race loses or doubles it. Two dead
+letters can have the same id, if `put` has added their item twice.
+"""
+
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+from zkcoord import ConnectionLostError, LoginRefusedError, znodes
+from zkcoord.recipes._work_queue.items_async import Entry, parse, prefix
 from zkcoord.recipes._work_queue.layout_async import AsyncLayout
-from zkcoord.recipes._work_queue.old_items_async import (
-    move_old_async,
-)
-from zkcoord.znodes import Deadline
+from zkcoord.recipes._work_queue.old_items_async import move_old_async, parse_old
+from zkcoord.znodes import Deadline, Znode
+
+#: Most bytes of one transaction, well below the server's limit. A larger item goes alone.
+_TRANSACTION_BYTES = 256_000
 
 
 class AsyncDeadLetters:
@@ -21,41 +23,115 @@ class AsyncDeadLetters:
 
     def __init__(self, layout: AsyncLayout) -> None:
         self._layout = layout
-        self._path = layout.path
+        self._directory = f"{layout.path}/dead"
+        self._by_id: dict[
+            str, list[Entry]
+        ] = {}  # of an earlier listing, so that a loop over ids needs only one
 
     async def read(self, limit: int, deadline: Deadline) -> list[tuple[Entry, bytes]]:
         """Return the first dead items, each with its data."""
-        entries = (await self._entries(deadline))[:limit]
-        paths = [f"{self._path}/dead/{entry.name}" for entry in entries]
-        found = zip(entries, await znodes.get_many_async(paths, **self._layout.by(deadline)), strict=True)
-        return [(entry, node.data) for entry, node in found if node]
+        found = await self.fetch((await self.converted_entries(deadline))[:limit], deadline)
+        return [(entry, node.data) for entry, node in found.items()]
 
     async def revive(self, item_id: str, deadline: Deadline) -> bool:
         """Put a dead item back into the queue; False if there is none with that id."""
-        for entry in await self._entries(deadline):
-            if entry.id != item_id:
-                continue
-            dead_path = f"{self._path}/dead/{entry.name}"
-            found = await znodes.get_async(dead_path, **self._layout.by(deadline))
-            name = prefix(entry.priority, 0, 0, item_id)
-            return found is not None and await self._layout.put(name, found.data, deadline, dead_path)
-        return False
+        return await self._remove_one(item_id, deadline, revives=True)
 
     async def discard(self, item_id: str, deadline: Deadline) -> bool:
         """Delete a dead item; False if there is none with that id."""
-        is_unsure = False
-        while found := [entry.name for entry in await self._entries(deadline) if entry.id == item_id]:
-            try:
-                return await znodes.delete_async(f"{self._path}/dead/{found[0]}", **self._layout.by(deadline))
-            except ConnectionLostError as error:
-                is_unsure = is_unsure or error.maybe_applied
-                if deadline.is_over:
-                    raise
-        return is_unsure
+        return await self._remove_one(item_id, deadline, revives=False)
 
-    async def _entries(self, deadline: Deadline) -> list[Entry]:
+    async def entries(self, deadline: Deadline) -> list[Entry]:
+        """Return all dead items, by priority and then oldest first. This writes nothing."""
+        names = await znodes.children_async(self._directory, **self._layout.by(deadline)) or []
+        return sorted(entry for name in names if (entry := parse(name) or parse_old(name)))
+
+    async def converted_entries(self, deadline: Deadline) -> list[Entry]:
+        """Return `entries`, after creating the queue or converting it from version 1."""
         await self._layout.make(deadline)
-        names = await znodes.children_async(f"{self._path}/dead", **self._layout.by(deadline)) or []
-        if await move_old_async(self._path, "dead", names, self._layout.client, deadline):
-            names = await znodes.children_async(f"{self._path}/dead", **self._layout.by(deadline)) or []
-        return sorted(entry for name in names if (entry := parse(name)))
+        entries = await self.entries(deadline)
+        names = (entry.name for entry in entries)
+        if await move_old_async(self._layout.path, "dead", names, self._layout.client, deadline):
+            return await self.entries(deadline)
+        return entries
+
+    async def fetch(self, entries: Sequence[Entry], deadline: Deadline) -> dict[Entry, Znode]:
+        """Return the znodes of those dead items that are still there, in the same order."""
+        paths = [f"{self._directory}/{entry.name}" for entry in entries]
+        nodes = await znodes.get_many_async(paths, **self._layout.by(deadline))
+        return {entry: node for entry, node in zip(entries, nodes, strict=True) if node}
+
+    async def remove(self, entries: Sequence[Entry], deadline: Deadline, *, revives: bool) -> list[Entry]:
+        """Revive or discard some of `converted_entries`. Return them, except those that another client has changed."""
+        done: list[Entry] = []
+        unsure: set[Entry] = set()  # the answer to their transaction was lost
+        while entries:
+            some: dict[Entry, bytes] = {}
+            try:
+                found = await self.fetch(entries, deadline)
+                done += [entry for entry in entries if entry in unsure and entry not in found]
+                entries = [entry for entry, node in found.items() if not node.stat.numChildren]
+                while (some := self._fitting(entries, found)) and await self._commit(some, deadline, revives):
+                    done += some
+                    entries = entries[len(some) :]
+            except ConnectionLostError as error:
+                unsure.update(some if error.maybe_applied else ())
+                if deadline.is_over or isinstance(error, LoginRefusedError):
+                    error.maybe_applied = bool(unsure)
+                    raise
+        for priority in _priorities(done) if revives else ():
+            self._layout.on_put(priority)
+        return done
+
+    async def _remove_one(self, item_id: str, deadline: Deadline, *, revives: bool) -> bool:
+        """Remove one dead item with this id. Only a new listing can show that there is none."""
+        known = self._by_id
+        for is_fresh in (False, True):
+            if is_fresh:
+                known = self._by_id = _by_id(await self.converted_entries(deadline))
+            copies = known.get(str(item_id), [])
+            for entry in copies:
+                if await self.remove([entry], deadline, revives=revives):
+                    if entry is copies[-1]:
+                        known.pop(item_id, None)
+                    return True
+        return False
+
+    def _fitting(self, entries: Sequence[Entry], found: dict[Entry, Znode]) -> dict[Entry, bytes]:
+        """Return the first entries that fit into one transaction, with their data."""
+        some: dict[Entry, bytes] = {}
+        size = 0
+        for entry in entries:
+            size += 2 * len(self._directory + entry.name) + len(found[entry].data)
+            if some and size > _TRANSACTION_BYTES:
+                break
+            some[entry] = found[entry].data
+        return some
+
+    async def _commit(self, some: dict[Entry, bytes], deadline: Deadline, revives: bool) -> bool:
+        """Remove all of these, or none. False if one of them, or the directory of a priority, was deleted."""
+
+        def write(writes: Any) -> None:
+            for entry, data in some.items():
+                writes.delete(f"{self._directory}/{entry.name}")
+                if revives:
+                    self._layout.write({prefix(entry.priority, 0, 0, entry.id): data}, writes)
+
+        for priority in _priorities(some) if revives else ():
+            await self._layout.make(deadline, f"items/{priority}")
+        if await znodes.transaction_async(write, **self._layout.by(deadline)):
+            return True
+        self._layout.forget()
+        return False
+
+
+def _priorities(entries: Iterable[Entry]) -> set[str]:
+    """Return the names of the directories for these items."""
+    return {f"{entry.priority:04d}" for entry in entries}
+
+
+def _by_id(entries: Iterable[Entry]) -> dict[str, list[Entry]]:
+    found: dict[str, list[Entry]] = {}
+    for entry in entries:
+        found.setdefault(entry.id, []).append(entry)
+    return found

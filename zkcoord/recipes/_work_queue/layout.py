@@ -56,29 +56,28 @@ class Layout:
         """Note that a directory was deleted, so that `make` creates it again."""
         self._made.clear()
 
-    def put(self, name: str, data: bytes, deadline: Deadline, dead_path: str = "") -> bool:
-        """Create an item. If `dead_path` names a dead one, delete that in the same transaction; False if it is gone."""
-        return self._add({name: data}, deadline, dead_path)
+    def put(self, name: str, data: bytes, deadline: Deadline) -> None:
+        """Create an item."""
+        self._add({name: data}, deadline)
 
     def put_many(self, items: dict[str, bytes], deadline: Deadline) -> None:
         """Create items of one priority, by name, in one transaction. If that is too large, send nothing."""
         writes = Coordinator.of(self.client).client.transaction()
         # The server appends the sequence numbers before it logs the transaction.
-        self._write({f"{name}{0:010d}": data for name, data in items.items()}, "", writes)
+        self.write({f"{name}{0:010d}": data for name, data in items.items()}, writes)
         check_transaction(f"the batch of {len(items)} items, with their paths,", writes)
         self._add(items, deadline)
 
-    def _write(self, items: dict[str, bytes], dead_path: str, writes: Any) -> None:
+    def write(self, items: dict[str, bytes], writes: Any) -> None:
+        """Add the creation of items, by name, to a transaction."""
         acl = list(Coordinator.of(self.client).acl)
-        if dead_path:
-            writes.delete(dead_path)
         for name, data in items.items():
             writes.create(f"{self.path}/items/{name[:4]}/{name}", data, acl, sequence=True)
 
-    def _add(self, items: dict[str, bytes], deadline: Deadline, dead_path: str = "") -> bool:
+    def _add(self, items: dict[str, bytes], deadline: Deadline) -> None:
         """Send the transaction. After a lost reply, send it again unless one of its items is in the queue."""
         priority, by, is_unsure = next(iter(items))[:4], self.by(deadline), False
-        directory, write = f"items/{priority}", partial(self._write, items, dead_path)
+        directory, write = f"items/{priority}", partial(self.write, items)
         while True:
             self.make(deadline, directory)
             try:
@@ -87,12 +86,9 @@ class Layout:
                     break
                 if znodes.transaction(write, **by):
                     break
-                if dead_path and znodes.get(dead_path, **by) is None:
-                    return is_unsure
                 self.forget()  # the directory was deleted
             except ConnectionLostError as error:
                 error.maybe_applied = is_unsure = is_unsure or error.maybe_applied
                 if deadline.is_over:
                     raise
         self.on_put(priority)
-        return True
