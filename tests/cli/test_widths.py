@@ -15,7 +15,7 @@ from zkcoord import RedisReadWriteLock, ZkLock, ZkReadWriteLock, close_connectio
 from zkcoord.cli.app import cli, run
 from zkcoord.coordinator import _default
 from zkcoord.leases.server import forget_servers
-from zkcoord.recipes import LeaderElection, RunOnce
+from zkcoord.recipes import LeaderElection, RunOnce, WorkQueue
 from zkcoord.server import EmbeddedServer
 
 pytestmark = pytest.mark.system
@@ -42,11 +42,12 @@ TABLES = {
     "break": [f"{LOCK} --yes --token TOKEN"],
 }
 OF_ZOOKEEPER = {"tree", "sessions", "gc", "revoke", "history"}
+OF_WORK_QUEUES = ("queues", "dead")
 WITHOUT_TABLE = "cron demo elect exporter forget lock-hold pause reschedule resize resume run serve".split()
 
 
 def test_no_command_is_left_out():
-    assert set(cli.list_commands(click.Context(cli))) == {*TABLES, *WITHOUT_TABLE}
+    assert set(cli.list_commands(click.Context(cli))) == {*TABLES, *OF_WORK_QUEUES, *WITHOUT_TABLE}
 
 
 @pytest.fixture(params=["zookeeper", "redis"])
@@ -102,6 +103,20 @@ def test_every_table_fits_80_columns(busy_store, capsys, monkeypatch):
             ):  # These change the store, or the store changes them.
                 run([*words, "-o", "plain"])
                 assert len(rows) == len(capsys.readouterr().out.splitlines()) - 1, out
+
+
+@pytest.mark.parametrize("command", OF_WORK_QUEUES)
+def test_tables_of_work_queues_keep_whole_paths_and_ids(zkcoord, coordinator, path, monkeypatch, command):
+    with WorkQueue(path, client=coordinator, max_attempts=1) as queue:
+        item_id = queue.put(LABEL.encode() * 10)
+        queue.claim().nack()
+    monkeypatch.setenv("COLUMNS", "80")
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+
+    _title, _headings, row = zkcoord(command, path)[1].splitlines()
+
+    assert len(row) <= 80
+    assert (item_id if command == "dead" else path) == row.split()[0]
 
 
 def test_top_keeps_read_or_write_and_why_the_process_id(busy_store, capsys, monkeypatch):

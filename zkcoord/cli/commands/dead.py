@@ -1,0 +1,186 @@
+"""`zkcoord dead`: lists, revives and discards the dead letters of a work queue."""
+
+import re
+from collections.abc import Iterable, Iterator
+
+import click
+from click.core import ParameterSource
+
+from zkcoord import znodes
+from zkcoord._core.paths import normalize
+from zkcoord._lock.members import TEXT_LIMIT, printable
+from zkcoord._queues.work_queues import RECIPE, is_work_queue
+from zkcoord._runtime.settings import shown
+from zkcoord.cli.common import exit_codes, views
+from zkcoord.cli.common.asking import confirm
+from zkcoord.cli.common.look import Look, reading
+from zkcoord.cli.common.options import Decorator, Settings, common_options
+from zkcoord.cli.common.stderr import say
+from zkcoord.cli.common.views import Json, View, path_text
+from zkcoord.errors import ConfigError
+from zkcoord.recipes._work_queue.dead import DeadLetters
+from zkcoord.recipes._work_queue.items import Entry
+from zkcoord.recipes._work_queue.layout import Layout
+
+#: So many dead letters are read or changed together. Each can have a megabyte.
+_BATCH = 50
+
+
+def _flag(*names: str, help: str) -> Decorator:
+    """Return a flag without an environment variable: a forgotten one must not delete anything."""
+    return click.option(*names, is_flag=True, allow_from_autoenv=False, help=help)
+
+
+@click.command()
+@click.argument("path")
+@click.argument("ids", nargs=-1, metavar="[ID]...")
+@_flag("--revive", help="Put them back into the queue, for a new first attempt.")
+@_flag("--discard", help="Delete them.")
+@_flag("--all", "is_all", help="All dead letters, instead of those with an ID.")
+@_flag("--yes", "-y", help="Do not ask for confirmation.")
+@click.option(
+    "--limit", type=click.IntRange(min=1), default=100, metavar="N", help="List at most N.  [default: 100]"
+)
+@common_options
+@click.pass_obj
+def dead(
+    settings: Settings,
+    /,
+    path: str,
+    ids: tuple[str, ...],
+    revive: bool,
+    discard: bool,
+    is_all: bool,
+    yes: bool,
+    limit: int,
+) -> int:
+    """
+    List, revive or discard the dead letters of the queue at PATH.
+
+    \b
+      zkcoord dead /app/mail
+      zkcoord dead /app/mail --discard 42ddedaa97a54d649ca19369
+      zkcoord dead /app/mail --revive --all
+
+    A dead letter is an item of a work queue that has failed too often. DATA is the start of its data, and BYTES the
+    whole length.
+
+    If one of the IDs is unknown, nothing is changed. If the command is interrupted, nothing is lost: the remaining dead
+    letters stay where they are.
+    """
+    changes = revive or discard
+    has_limit = click.get_current_context().get_parameter_source("limit") is ParameterSource.COMMANDLINE
+    for is_wrong, text in (
+        (not path.strip("/"), "name a work queue as PATH: `zkcoord queues` lists them"),
+        (revive and discard, "--revive and --discard exclude each other"),
+        (ids and is_all, "give either ids or --all"),
+        (changes and not (ids or is_all), "give the ids of dead letters after PATH, or --all"),
+        (has_limit and (changes or is_all), "use --limit without --all, --revive and --discard"),
+    ):
+        if is_wrong:
+            raise click.UsageError(text)
+    path = normalize(path)
+    with reading(settings) as look:
+        letters = _open(look, path)
+        entries = _chosen(letters.entries(look.deadline), ids, path)
+        if not (changes and entries):
+            _list(look, letters, path, entries, len(entries) if is_all else limit)
+            return exit_codes.OK
+        look.begin()
+        question = f"{'Revive' if revive else 'Discard'} {_counted(len(entries))} of {path_text(path)}?"
+        if not (yes or confirm(question)):
+            return exit_codes.FAILED
+        return _change(look, letters, path, {entry.id for entry in entries}, revives=revive)
+
+
+def _open(look: Look, path: str) -> DeadLetters:
+    """Refuse a path that is no work queue: the recipe would create one there."""
+    node = znodes.get(path, client=look.coordinator, timeout=look.deadline)
+    if node is None or not is_work_queue(node.data):
+        raise ConfigError(f"there is no work queue at {path_text(path)}: `zkcoord queues` lists them")
+    if (record := znodes.Record(path, RECIPE, 2)).is_newer(node.data):
+        record.decode(node.data)  # raises the error that asks for an upgrade
+    return DeadLetters(Layout(path, look.coordinator))
+
+
+def _chosen(entries: list[Entry], ids: tuple[str, ...], path: str) -> list[Entry]:
+    """Return the entries with these ids; without ids, all."""
+    wanted = set(ids)
+    if unknown := wanted - {entry.id for entry in entries}:
+        first = min(unknown)
+        named = repr(first) if re.fullmatch("[0-9a-f]{1,24}", first) else shown(first)  # which hides secrets
+        more = f", nor with {len(unknown) - 1} more of the ids" * (len(unknown) > 1)
+        raise ConfigError(f"{path_text(path)} has no dead letter with the id {named}{more}: nothing was done")
+    return [entry for entry in entries if entry.id in wanted] if ids else entries
+
+
+def _batches(look: Look, entries: list[Entry]) -> Iterator[list[Entry]]:
+    """Yield the entries in batches, and give each the whole of ``--timeout``."""
+    for first in range(0, len(entries), _BATCH):
+        look.restart()
+        yield entries[first : first + _BATCH]
+
+
+def _list(look: Look, letters: DeadLetters, path: str, entries: list[Entry], limit: int) -> None:
+    batches = (letters.fetch(some, look.deadline) for some in _batches(look, entries[:limit]))
+    look.show(dead_view(((entry, node.data) for some in batches for entry, node in some.items()), path))
+    if len(entries) > limit:
+        click.echo(f"{len(entries) - limit} more not shown: use --limit or --all", err=True)
+
+
+def _change(look: Look, letters: DeadLetters, path: str, ids: set[str], *, revives: bool) -> int:
+    """Revive or discard the dead letters with these ids, and so none that the user was not asked about."""
+    look.restart()
+    entries = [entry for entry in letters.converted_entries(look.deadline) if entry.id in ids]
+    outcome = "revived" if revives else "discarded"
+    done: list[str] = []
+    try:
+        for some in _batches(look, entries):
+            done += [entry.id for entry in letters.remove(some, look.deadline, revives=revives)]
+    except BaseException:
+        say(
+            f"stopped after at least {len(done)} of {len(entries)} were {outcome}: `zkcoord dead` lists the rest"
+        )
+        raise
+    finally:
+        look.show(changes_view(done, outcome, path))  # only now, so that a closed pipe stops no change
+    if missed := len(entries) - len(done) + len(ids - {entry.id for entry in entries}):
+        say(f"not {outcome}: {_counted(missed)} that another client has removed or changed")
+    return exit_codes.FAILED if missed else exit_codes.OK
+
+
+def _counted(count: int) -> str:
+    return f"{count} dead letter{'s' * (count != 1)}"
+
+
+def dead_view(letters: Iterable[tuple[Entry, bytes]], path: str) -> View:
+    def line(entry: Entry, data: bytes) -> views.Entry:
+        start = data[: 4 * (TEXT_LIMIT + 1)]  # a character has up to four bytes
+        fields: dict[str, Json] = {
+            "id": entry.id,
+            "priority": entry.priority,
+            "attempts": entry.before,
+            "data_bytes": len(data),
+            "data": printable(start.decode("utf-8", "backslashreplace")),
+        }
+        return views.Entry(dict(zip(columns, fields.values(), strict=True)), fields)
+
+    columns = ("ID", "PRIORITY", "ATTEMPTS", "BYTES", "DATA")
+    return View(
+        title=f"dead letters of {path_text(path)}",
+        columns=columns,
+        entries=(line(*each) for each in letters),
+        empty=f"no dead letters in {path_text(path)}",
+        spare=("BYTES", "PRIORITY"),
+    )
+
+
+def changes_view(ids: Iterable[str], outcome: str, path: str) -> View:
+    return View(
+        title=f"dead letters of {path_text(path)}",
+        columns=("OUTCOME", "ID"),
+        entries=(
+            views.Entry({"OUTCOME": outcome, "ID": one}, {"outcome": outcome, "id": one}) for one in ids
+        ),
+        empty=f"no dead letter is known to be {outcome}",
+    )
