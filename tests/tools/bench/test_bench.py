@@ -9,6 +9,7 @@ import pytest
 from click.testing import CliRunner
 
 from tests.support.zookeeper import find_classpath, find_java
+from tests.tools.bench import work_queues
 from tests.tools.bench.__main__ import main
 from tests.tools.bench.cases import QUICK, figure
 from tests.tools.bench.report import rows
@@ -62,6 +63,15 @@ def test_a_case_gives_its_figures(case, subjects, units, tmp_path):
     assert 0 == done.exit_code, done.output
     figures = json.loads(target.read_text())["cases"][case]["figures"]
     assert dict.fromkeys(subjects, units) == {subject: set(found) for subject, found in figures.items()}
+
+
+@pytest.mark.system
+@pytest.mark.skipif(not (find_java() and find_classpath()), reason="it starts an installed ZooKeeper")
+def test_work_queues_are_measured_beside_kazoos():
+    done = CliRunner().invoke(work_queues.main, ["--quick", "trickle-4", "backlog-1000"])
+
+    assert 0 == done.exit_code, done.output
+    assert 5 == done.output.count("requests an item")
 
 
 @pytest.mark.system
