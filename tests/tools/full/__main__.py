@@ -219,11 +219,11 @@ RUNS = {
         "the same on three real servers",
     ),
     "work-queue": Run(
-        "tests/recipes/work_queue/test_work_queue_kills.py",
+        "tests/recipes/work_queue/test_work_queue_kills.py tests/recipes/work_queue/mixed_fleet.py",
         "ZKCOORD_QUEUE_ITEMS",
         10_000,
         10_000,
-        "items of a work queue that eight processes do, of which three are killed, on a real server",
+        "items of a work queue whose pools and older consumers are killed and paused, while a real server restarts",
     ),
     "urgent": Run(
         "tests/recipes/work_queue/test_work_queue.py -k urgent",
