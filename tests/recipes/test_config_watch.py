@@ -549,3 +549,50 @@ def test_a_watch_of_a_module_starts_anew_in_each_test(server: EmbeddedServer) ->
                 znodes.create("/setting", value)
                 assert value == watch.get().value
     watch.close()
+
+
+def test_directories_of_a_tree_are_left_out_if_parse_rejects_them(make_watch, coordinator, zk, path):
+    zk.create(f"{path}/mail/smtp", b"25", makepath=True)
+    seen = []
+    watch = make_watch(path, seen.append, tree=True, parse=json.loads, client=coordinator)
+    assert {"mail/smtp": 25} == watch.get().value
+    texts = make_watch(path, tree=True, parse=bytes.decode, client=coordinator)
+    assert {"": "", "mail": "", "mail/smtp": "25"} == texts.get().value
+
+    zk.create(f"{path}/db")
+    texts.wait_for(lambda config: "db" in config.value, timeout=PATIENCE_S)
+    zk.delete(f"{path}/mail/smtp")
+    watch.wait_for(has({}), timeout=PATIENCE_S)
+    zk.set(f"{path}/db", b"5")
+
+    wait_until(lambda: {"db": 5} == seen[-1].value)
+    assert [{"mail/smtp": 25}, {}, {"db": 5}] == [config.value for config in seen]
+
+
+@pytest.mark.parametrize("data", [b"", b"True"])
+@pytest.mark.parametrize("what", ["tree", "children", "value"])
+def test_emptied_or_broken_setting_is_named(make_watch, coordinator, zk, path, caplog, what, data):
+    zk.create(f"{path}/good", b"1", makepath=True)
+    bad = zk.create(f"{path}/bad", b"2")
+    options = {"path": bad} if what == "value" else {"path": path, what: True}
+    running, starting = (make_watch(parse=json.loads, client=coordinator, **options) for _ in range(2))
+    before = running.get()
+
+    zk.set(bad, data)
+
+    with pytest.raises(json.JSONDecodeError) as caught:
+        starting.get()
+    wait_until(lambda: isinstance(running.problem, json.JSONDecodeError))
+    assert [f"in the data of {bad}"] == caught.value.__notes__ == running.problem.__notes__
+    assert before == running.get()
+    logged = [one for one in caplog.records if f"config.unreadable: {bad}:" in one.getMessage()]
+    assert {(options["path"], bad)} == {
+        (one.zkcoord_fields["path"], one.zkcoord_fields["znode"]) for one in logged
+    }
+
+
+def test_only_a_tree_has_directories(make_watch, coordinator, zk, path):
+    zk.create(f"{path}/empty", makepath=True)
+    for children in (False, True):
+        with pytest.raises(json.JSONDecodeError):
+            make_watch(path, children=children, parse=json.loads, client=coordinator).get()
