@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import time
 
 import pytest
 
 from tests.support.faults import end_session
 from tests.support.waiting import PATIENCE_S, ROOM_S, in_thread
+from tests.tools.bench.scenes import worker_id
+from tests.tools.bench.trips import traffic
 from zkcoord import (
     AcquireTimeoutError,
     AsyncZkLock,
@@ -21,6 +24,7 @@ from zkcoord import (
     ZkLock,
     ZkSemaphore,
 )
+from zkcoord.errors import explain
 from zkcoord.recipes import AsyncWorkerId, Counter, WorkerId
 
 pytestmark = pytest.mark.servers("embedded", "real")
@@ -189,3 +193,52 @@ def test_wrong_use(coordinator, path):
     Counter(f"{path}-counter", client=coordinator).add()
     with pytest.raises(QueueConflictError):
         WorkerId(f"{path}-counter", count=3, client=coordinator).acquire()
+
+
+@pytest.mark.slow
+def test_requests_do_not_grow_with_each_worker(hosts):
+    few, many = (traffic(worker_id, hosts, workers, 0)["get"][1] for workers in (3, 30))
+
+    assert many <= few + 3
+
+
+@pytest.mark.slow
+def test_lowest_free_number_is_found_among_hundreds(coordinator, zk, path):
+    zk.ensure_path(path)
+    with zk.transaction() as writes:
+        for number in range(600):
+            writes.create(f"{path}/{number}")
+            if number not in (517, 580):
+                writes.create(f"{path}/{number}/taken")
+
+    with WorkerId(path, count=1024, client=coordinator) as worker:
+        assert 517 == worker.number
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("kind", [WorkerId, AsyncWorkerId])
+def test_timeout_says_whether_others_were_choosing(make_coordinator, coordinator, path, kind):
+    ids = kind(path, count=1, client=make_coordinator(), timeout=ROOM_S)
+
+    def message():
+        with pytest.raises(AcquireTimeoutError) as caught:
+            ids.acquire() if kind is WorkerId else asyncio.run(ids.acquire())
+        return str(caught.value)
+
+    with ZkLock(f"{path}/lock", client=coordinator, owner="another worker"):
+        assert "a number is free, but other workers are still choosing" in message()
+    with WorkerId(path, count=1, client=coordinator, timeout=PATIENCE_S):
+        assert "choosing" not in message()
+
+
+@pytest.mark.timing
+def test_timeout_during_the_own_choice_mentions_the_wait_for_others(
+    make_coordinator, coordinator, proxy, path
+):
+    ids = WorkerId(path, count=2, client=make_coordinator(proxy.hosts, session_timeout=30), timeout=ROOM_S)
+    with WorkerId(path, count=2, client=coordinator):
+        with ZkLock(f"{path}/lock", client=coordinator):
+            late = in_thread(ids.acquire)
+            time.sleep(ROOM_S - 0.5)
+            proxy.delay(to_client=0.2)  # enough time to get the turn, but not to choose
+        assert "choosing" in explain(late.exception(PATIENCE_S))
