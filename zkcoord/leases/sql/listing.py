@@ -1,13 +1,14 @@
 """Reads the queues or records of many locks with few statements."""
 
 from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 from zkcoord._lock.records import Stored
 from zkcoord.leases.backend import SHARED, Listing, Standing, unescape
 from zkcoord.leases.rosters import owners_in
 from zkcoord.leases.sql.locks import _KINDS, _POSTGRES, _stored, _waiter
-from zkcoord.leases.sql.statements import Statements, all_rows, if_made
+from zkcoord.leases.sql.statements import Statements, all_rows, if_found, if_made
 
 #: The lengths of a statement's two lists, which are padded so that few statements have to be prepared. SQLite before
 #: 3.32 allows 999 values.
@@ -53,13 +54,15 @@ def queues(connection: Any, names: Sequence[str]) -> dict[str, Listing]:
 
 def _rows(connection: Any, what: str, pairs: Sequence[tuple[str, object]]) -> Iterator[Any]:
     """Yield the rows of a statement whose lists ``{names}`` and ``{owners}`` are given as pairs."""
+    table = "zkcoord_records" if what == "records" else "zkcoord_locks"
     for start in range(0, len(pairs), _SIZES[-1]):
         some = pairs[start : start + _SIZES[-1]]
         size = next(size for size in _SIZES if size >= len(some))
         values: dict[str, Any] = {"name": ""}
         for number in range(size):
             values[f"n{number}"], values[f"o{number}"] = some[min(number, len(some) - 1)]
-        yield from all_rows(if_made(_LISTINGS.run, connection, what, values, size))
+        read = partial(if_made, _LISTINGS.run, connection, what, values, size)
+        yield from all_rows(if_found(connection, table, read))
 
 
 def _parts(kind: str, size: int) -> dict[str, str]:

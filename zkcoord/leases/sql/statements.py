@@ -12,11 +12,17 @@ from typing import Any
 from zkcoord.leases.sql import together, together_mysql
 from zkcoord.leases.sql.client import prefix_of
 from zkcoord.leases.sql.errors import is_missing_table
-from zkcoord.leases.sql.session import Result, Session, kind_of, next_row
-from zkcoord.leases.sql.tables import prefixed
+from zkcoord.leases.sql.session import POSTGRES, Result, Session, kind_of, next_row
+from zkcoord.leases.sql.tables import TABLES, prefixed
 
 #: The result of a statement whose table is missing: it has no rows.
 NO_TABLE = Result([])
+
+# These return a row if a table exists.
+_FIND_IN_POSTGRES = "SELECT 1 AS one WHERE to_regclass('{table}') IS NOT NULL"
+_FIND_IN_MYSQL = (
+    "SELECT 1 FROM information_schema.tables WHERE table_schema = database() AND table_name = '{table}'"
+)
 
 
 class Statements:
@@ -87,6 +93,24 @@ def if_made(run: Callable[..., Any], *arguments: Any) -> Any:
         raise
 
 
+def if_found(connection: Any, table: str, read: Callable[[], Any]) -> Any:
+    """
+    Call `read`, which uses `if_made`, unless the server's catalog lacks the table. Then return `NO_TABLE`.
+
+    This is for polls of a table that nobody may ever create. A statement that fails is an error in PostgreSQL's log,
+    and the others of its batch are then sent one by one. The catalog may be a standby's, so this is no fresh read.
+    """
+    if not isinstance(connection, Session):  # SQLite has neither a log nor batches
+        return read()
+    # MySQL's catalog also hides a table for lack of privileges. There, a first read has to tell the two apart.
+    is_expected = connection.has_table.get(table, not connection.is_postgres)
+    if not is_expected and not all_rows(_CATALOG.run(connection, table, {"name": ""})):
+        return NO_TABLE
+    result = read()
+    connection.has_table[table] = result is not NO_TABLE
+    return result
+
+
 def all_rows(cursor: Any) -> list[Any]:
     """Return the remaining rows, each as `next_row` does."""
     return list(iter(partial(next_row, cursor), None))
@@ -97,3 +121,11 @@ def _check_file(connection: Any) -> None:
     path, opened = getattr(type(connection), "file", ("", None))
     if opened is not None and not os.path.samestat(opened, os.stat(path)):
         raise FileNotFoundError(f"{path} was replaced")  # in WAL mode, SQLite would go on with the old file
+
+
+def _catalog_parts(kind: str, size: int) -> dict[str, str]:
+    find = _FIND_IN_POSTGRES if kind in POSTGRES else _FIND_IN_MYSQL
+    return {table: find.format(table=table) for table in TABLES}
+
+
+_CATALOG = Statements(_catalog_parts)
