@@ -13,11 +13,15 @@ from kazoo.client import KazooClient
 from tests.support.trips import TripProxy
 from tests.support.waiting import PATIENCE_S
 from tests.support.zookeeper import find_zookeeper, first_address
+from tests.tools.bench.fleets import FLEETS
 from tests.tools.bench.scenes import SCENES, Scene, Stage
 from zkcoord import Coordinator
 
 #: The usual size, and ten times that.
 SIZES = 5, 50
+
+#: zkcoord's scene, kazoo's, and their sizes.
+ROWS = {name: (*scenes, SIZES) for name, scenes in SCENES.items()} | FLEETS
 
 #: kazoo's counter gives up at the first conflict, unless its client retries.
 _RETRY = {"max_tries": -1, "delay": 0.005, "max_delay": 0.5}
@@ -82,9 +86,11 @@ def memory(scene: Scene, hosts: str, size: int, is_kazoo: bool = False) -> dict[
     return found
 
 
-def _cells(scene: Scene, hosts: str, delay_s: float, is_kazoo: bool) -> dict[str, list[str]]:
-    sent = [traffic(scene, hosts, size, delay_s, is_kazoo) for size in SIZES]
-    peaks = [memory(scene, hosts, size, is_kazoo) for size in SIZES]
+def _cells(
+    scene: Scene, hosts: str, sizes: tuple[int, int], delay_s: float, is_kazoo: bool
+) -> dict[str, list[str]]:
+    sent = [traffic(scene, hosts, size, delay_s, is_kazoo) for size in sizes]
+    peaks = [memory(scene, hosts, size, is_kazoo) for size in sizes]
     return {
         step: [
             *(" / ".join(f"{round(one[step][column], 1):g}" for one in sent) for column in (0, 1)),
@@ -95,12 +101,12 @@ def _cells(scene: Scene, hosts: str, delay_s: float, is_kazoo: bool) -> dict[str
 
 
 @click.command()
-@click.argument("names", nargs=-1, type=click.Choice(list(SCENES)))
+@click.argument("names", nargs=-1, type=click.Choice(list(ROWS)))
 @click.option(
     "--delay", type=click.FloatRange(0.001, 1), default=0.005, help="Seconds; more on a busy machine."
 )
 def main(names: tuple[str, ...], delay: float) -> None:
-    """Print a table with the figures at size 5 / 50: round trips and requests for one call, memory for all."""
+    """Print a table with the figures at two sizes: round trips and requests for one call, memory for all."""
     server = find_zookeeper()
     server.start()
     try:
@@ -109,11 +115,11 @@ def main(names: tuple[str, ...], delay: float) -> None:
             + "|---" * 8
             + "|"
         )
-        for name in names or SCENES:
-            scene, peer = SCENES[name]
-            theirs = _cells(peer, server.hosts, delay, True) if peer else {}
-            title = f"{name} ({scene.__doc__})"
-            for step, ours in _cells(scene, server.hosts, delay, False).items():
+        for name in names or ROWS:
+            scene, peer, sizes = ROWS[name]
+            theirs = _cells(peer, server.hosts, sizes, delay, True) if peer else {}
+            title = f"{name} ({sizes[0]} / {sizes[1]} {scene.__doc__})"
+            for step, ours in _cells(scene, server.hosts, sizes, delay, False).items():
                 pairs = zip(ours, theirs.get(step, [""] * len(ours)), strict=True)
                 click.echo(f"| {title} | {step} | {' | '.join(cell for pair in pairs for cell in pair)} |")
                 title = ""
