@@ -8,7 +8,7 @@ import pytest
 from kazoo.client import KazooClient
 
 from tests.interop.conftest import Peer
-from tests.support.faults import members
+from tests.support.faults import end_session, members
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import Coordinator
 from zkcoord.recipes import LeaderElection, Term
@@ -51,3 +51,21 @@ def test_java_and_we_lead_one_after_the_other(
     assert election.stop()
     campaign.result(PATIENCE_S)
     peer.tell("release", kind, path)
+
+
+@pytest.mark.parametrize("kind", DIALECTS)
+def test_observer_follows_java_through_an_expired_session(peer, coordinator, hosts, path, kind):
+    election, seen = LeaderElection(path, client=coordinator, dialect=DIALECTS[kind]), []
+    observing = in_thread(lambda: [seen.append(leader and leader.name) for leader in election.observe()])
+    wait_until(lambda: seen)
+
+    for expires in (True, False):
+        assert "true" == peer.tell("acquire", kind, path, 10_000)
+        wait_until(lambda: peer.name == seen[-1])
+        if expires:
+            end_session(coordinator.client, hosts)
+        peer.tell("release", kind, path)
+        wait_until(lambda: seen[-1] is None)
+
+    election.stop()
+    observing.result(PATIENCE_S)

@@ -25,7 +25,7 @@ COSTS = {
     "election": (
         "leader_election",
         "One round trip to join, up to three to take over",
-        {"lead and resign": 4, "leader": 4},
+        {"lead and resign": 4, "leader": 3},
     ),
     "optimistic": (
         "optimistic",

@@ -59,8 +59,11 @@ class Store(Protocol):
     def lock(self, *, answer_by: Deadline | None = None, **options: Any) -> StoreLock:
         """Return the lock, with options of `ZkLock`. Its tries wait for a server until `answer_by`. No I/O."""
 
+    def holder(self, deadline: Deadline, **options: Any) -> Member | None:
+        """Return the holder of the `lock` with these options, or None. Raises as its `queue`, which may cost more."""
+
     def changes(self) -> Changes:
-        """Follow the lock, and the record at its path."""
+        """Follow which member holds the lock, and the record at its path."""
 
     def read(self, paths: Sequence[str], limit: Limit, *, is_fresh: bool = False) -> list[Stored | None]:
         """
