@@ -107,6 +107,24 @@ def test_pauses_of_a_check(machine, new_loop, load, others_load, pauses):
 
 
 @pytest.mark.parametrize(
+    ("load", "tasks", "pauses"),
+    [(1.0, 126, range(99, 103)), (0.5, 126, range(99, 103)), (0.1, 126, [0]), (1.0, 20, [0])],
+    ids=["tasks that compute", "on a shared core", "tasks that sleep", "a short batch"],
+)
+def test_tasks_pause_while_a_long_iteration_keeps_the_timer_from_running(machine, load, tasks, pauses):
+    async def batch():
+        for _ in range(tasks):
+            machine.work()
+            for _ in range(3):
+                busy_loops.give_way(asyncio.get_running_loop())
+        return len(machine.pauses)
+
+    machine.load = load
+
+    assert asyncio.run(batch()) in pauses
+
+
+@pytest.mark.parametrize(
     "wait",
     [lambda: off_loop(int), lambda: OneShotEvent().wait_until(clock.now() + 1.0)],
     ids=["thread", "mail"],

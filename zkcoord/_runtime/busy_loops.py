@@ -7,6 +7,8 @@ starts its 5 ms anew, and may not run for many seconds. It cannot help itself, s
 
 While a loop has a lock, or has lately begun to wait for zkcoord, a timer checks how much processor time its thread
 uses. If that is nearly all, the timer sleeps for a moment, and for longer if other threads make use of the pause.
+
+No timer runs during a long iteration, such as that of a gathered batch. Tasks that begin to wait then pause instead.
 """
 
 from __future__ import annotations
@@ -27,6 +29,9 @@ _BUSY_CHECK_S, _IDLE_CHECK_S = 0.01, 0.1
 
 #: Seconds between two checks of an idle loop that has no lock, and has not begun to wait for `_RECENT_S` seconds.
 _QUIET_CHECK_S, _RECENT_S = 0.5, 1.0
+
+#: If the timer is so many seconds late, tasks pause in its place.
+_OVERDUE_S = 0.25
 
 #: The share of a core from which a loop has work, and from which it may starve other threads.
 _WORKING, _SATURATED = 0.2, 0.8
@@ -58,6 +63,7 @@ class _Checks:
         self._until = float("inf")
         self._context = Context()  # not that of the first caller, whose variables would stay alive
         self._began, self._used_s = clock.now(), clock.thread_cpu_s()
+        self.overdue_at = self._began + _BUSY_CHECK_S + _OVERDUE_S
         loop.call_later(_BUSY_CHECK_S, self._check, context=self._context)
         self._offset_s = loop.time() - 2 * self._began  # after `call_later`, which updates uvloop's clock
 
@@ -75,9 +81,18 @@ class _Checks:
         idle_s = _QUIET_CHECK_S if is_quiet else _IDLE_CHECK_S
         next_s = _BUSY_CHECK_S if used_s > _WORKING * passed_s else idle_s
         self._loop.call_later(next_s, self._check, context=self._context)
+        self.overdue_at = now + next_s + _OVERDUE_S
         if used_s > _SATURATED * passed_s:
             _pause(now + min(_MOST_SHARE * passed_s, _MOST_S))
         self._began, self._used_s = clock.now(), clock.thread_cpu_s()
+
+    def stand_in(self) -> None:
+        """Pause in place of the overdue timer. The loop has no time to spare, even if it gets only a part of a core."""
+        now = clock.now()
+        if clock.thread_cpu_s() - self._used_s > _WORKING * (now - self._began):
+            _pause(now + _MOST_SHARE * _BUSY_CHECK_S)
+        self._began, self._used_s = clock.now(), clock.thread_cpu_s()
+        self.overdue_at = self._began + _BUSY_CHECK_S
 
 
 def _pause(latest: float) -> None:
@@ -102,3 +117,5 @@ def give_way(loop: AbstractEventLoop, locks: Sized | None = None) -> None:
     checks.is_wanted = True
     if locks is not None:
         checks.locks[id(locks)] = locks
+    elif clock.now() >= checks.overdue_at:
+        checks.stand_in()
