@@ -1,11 +1,23 @@
-"""recipes/share_work.py: each item goes to one free worker."""
+"""recipes/share_work.py: works on a queue; with arguments, adds them as items."""
 
-from zkcoord.recipes import WorkQueue
+import signal
+import sys
+import time
 
-with WorkQueue("/examples/mail", name="mailer") as queue:
-    queue.put(b"to: ada")
-    queue.put(b"to: grace", priority=10)  # lower comes first; the default is 100
-    for _ in range(2):
-        with queue.claim(timeout=5.0) as item:
-            item.check()  # before each critical step
-            print(item.data.decode())
+from zkcoord.recipes import Item, WorkQueue
+
+
+def send(item: Item) -> None:
+    print(f"sending {item.data.decode()}, attempt {item.attempt}", flush=True)
+    time.sleep(1)  # your work goes here
+    print(f"sent {item.data.decode()}", flush=True)
+
+
+with WorkQueue("/examples/mail") as queue:
+    if len(sys.argv) > 1:
+        queue.put_many(mail.encode() for mail in sys.argv[1:])
+    else:
+        for signum in (signal.SIGINT, signal.SIGTERM):
+            signal.signal(signum, lambda *_: queue.stop())
+        print("waiting for items", flush=True)
+        queue.run(send, workers=2)

@@ -55,7 +55,7 @@ def start(terminal):
     return lambda name, *arguments, **options: terminal(FOLDER / f"{name}.py", *arguments, **options)
 
 
-# --- programs that run until they are stopped
+# --- programs that run until they are stopped; test_work_queue_page.py has share_work.py
 
 each_signal = pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGTERM], ids=["Ctrl-C", "TERM"])
 LEADING = r"leading with token (\d+)"
@@ -277,8 +277,3 @@ def test_each_scheduled_run_happens_in_one_process(race):
     slots = race("schedule_a_function").shows(r"process \d+ runs (.*)")
 
     assert 0 < len(slots) == len(set(slots))
-
-
-@pytest.mark.system
-def test_each_item_goes_to_one_process(race):
-    assert ["ada"] * 3 + ["grace"] * 3 == sorted(race("share_work").shows("to: (.*)"))
