@@ -141,8 +141,8 @@ def test_worker_that_loses_its_number_gets_one_again(start, zk, root):
     worker = start("number_the_workers")
     worker.wait_for("worker 0 of 2")
 
-    for lock in zk.get_children(f"{root}/examples/workers"):
-        zk.delete(f"{root}/examples/workers/{lock}", recursive=True)
+    (holder,) = zk.get_children(f"{root}/examples/workers/0")
+    zk.delete(f"{root}/examples/workers/0/{holder}")
 
     wait_until(lambda: ["lost the number", "waiting for a number", "worker 0 of 2"] == worker.shows(".*")[2:])
 
