@@ -1,11 +1,14 @@
 """The commands and the exporter beside a work queue: they count its items, and do not walk over them."""
 
 import json
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 
 import pytest
 from kazoo.security import make_acl
 
 from tests.support.members import add_member, identity
+from tests.support.waiting import wait_until
 from zkcoord._queues.requests import MultiRead
 from zkcoord.cli.common import exit_codes
 from zkcoord.cli.common.look import Look
@@ -186,3 +189,19 @@ def test_path_of_a_queue_or_barrier_is_called_so(zkcoord, coordinator, queue, ro
             assert (exit_codes.OK, "") == (code, out)
             assert err.startswith(f"{path} is a {kind}, not a lock")
             assert "nobody" not in err
+
+
+@pytest.mark.slow
+def test_pools_that_wait_for_items_look_healthy(zkcoord, coordinator, make_coordinator, path):
+    queues = [WorkQueue(path, client=make_coordinator()) for _ in range(4)]
+    scraper = scraper_of(coordinator, path)
+    with ThreadPoolExecutor(len(queues)) as threads, ExitStack() as stack:
+        for queue in queues:
+            stack.enter_context(queue).put(b"")
+            stack.callback(queue.stop)
+            threads.submit(queue.run, lambda item: None, workers=2)
+        wait_until(lambda: any(row.waiters for row in scraper.scrape().rows))
+
+        assert not any(value for (name, _), value in gauges(scraper, path).items() if "_wait" in name)
+        assert "foreign child" not in zkcoord("doctor", path)[1]
+        assert (exit_codes.OK, "", f"no deadlock under {path}\n") == zkcoord("deadlocks", path)
