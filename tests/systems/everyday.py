@@ -7,7 +7,6 @@ ZKCOORD_TEST_STORES has URLs of Redis and SQL servers on 127.0.0.1, separated by
 import asyncio
 import json
 import os
-import runpy
 import socket
 import subprocess
 import sys
@@ -23,38 +22,42 @@ import pytest
 
 import zkcoord
 from tests.support.link import Link
-from tests.support.waiting import PATIENCE_S
-from zkcoord import AcquireTimeoutError, ConnectionLostError, Coordinator, ZkLock
+from tests.support.waiting import PATIENCE_S, wait_until
+from zkcoord import AcquireTimeoutError, ConnectionLostError, Coordinator, ZkLock, znodes
 from zkcoord.cli.app import run
+from zkcoord.recipes import LeaderElection, WorkQueue
 from zkcoord.server import EmbeddedServer
 from zkcoord.testing.installed import free_port
 
 RECIPES = sorted(Path(__file__).parents[2].glob("recipes/[!_]*.py"))
 URLS = {urlsplit(url).scheme: url for url in os.environ.get("ZKCOORD_TEST_STORES", "").split()}
 
-#: The command line, with Ctrl-C once a socket is closed: on Windows, a test could send that only to its whole console.
+#: The recipes' programs that run until Ctrl-C, with their exit codes.
+ENDLESS = dict.fromkeys(["elect_a_leader", "share_shards", "share_work"], 0) | dict.fromkeys(
+    ["follow_a_setting", "know_the_others", "number_the_workers", "register_a_service"], 130
+)
+
+#: Gives a program Ctrl-C once a socket is closed: on Windows, a test could send that only to its whole console.
 INTERRUPTIBLE = """
-import signal, socket, sys, threading
-from zkcoord.cli import main
+import runpy, signal, socket, sys, threading
 link = socket.create_connection(("127.0.0.1", int(sys.argv.pop(1))))
 threading.Thread(target=lambda: (link.recv(1), signal.raise_signal(signal.SIGINT)), daemon=True).start()
-sys.exit(main())
 """
 
 
 @contextmanager
-def running(*words):
-    """Run a command during the block. Ctrl-C must then end it with success."""
+def running(*words, program="from zkcoord.cli import main; sys.exit(main())", code=0):
+    """Run a program during the block, which gets its first line. Ctrl-C must then end it with this exit code."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         listener.settimeout(PATIENCE_S)
-        command = [sys.executable, "-c", INTERRUPTIBLE, str(listener.getsockname()[1]), *words]
+        command = [sys.executable, "-c", INTERRUPTIBLE + program, str(listener.getsockname()[1]), *words]
         with subprocess.Popen(
             command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
         ) as process:
             try:
                 with listener.accept()[0]:
                     yield process.stdout.readline()
-                assert 0 == process.wait(PATIENCE_S), process.stdout.read()
+                assert code == process.wait(PATIENCE_S), process.stdout.read()
             finally:
                 process.kill()
 
@@ -122,11 +125,23 @@ def test_a_timeout_holds_on_a_silent_network(store, zk_hosts, request):
 
 
 @pytest.mark.parametrize("program", RECIPES, ids=lambda path: path.stem)
-def test_the_program_of_each_recipe(program, zk_default, capsys, caplog):
-    runpy.run_path(str(program), run_name="__main__")
-
-    assert capsys.readouterr().out
-    assert [] == caplog.messages
+def test_the_program_of_each_recipe(program, zk_default):
+    if program.stem not in ENDLESS:
+        done = subprocess.run(
+            [sys.executable, program], input="", capture_output=True, text=True, timeout=PATIENCE_S
+        )
+        assert (0, True, "") == (done.returncode, bool(done.stdout), done.stderr)
+        return
+    with running(program=f"runpy.run_path({str(program)!r})", code=ENDLESS[program.stem]) as line:
+        assert line
+        if program.stem == "share_work":
+            with WorkQueue("/examples/mail") as queue:
+                queue.put(b"welcome")
+                wait_until(lambda: not queue.size())
+        elif program.stem == "elect_a_leader":
+            wait_until(LeaderElection("/examples/scheduler").leader)
+        elif program.stem == "number_the_workers":
+            wait_until(lambda: znodes.children("/examples/workers/0"))
 
 
 @pytest.mark.parametrize(
