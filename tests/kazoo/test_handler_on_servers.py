@@ -14,6 +14,7 @@ from kazoo.protocol.states import KazooState
 from kazoo.security import make_digest_acl
 
 from tests.support.fixtures import MakeCoordinator
+from tests.support.section import Section
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import Coordinator, ZkLock
 
@@ -30,22 +31,18 @@ def make_own(make_coordinator: MakeCoordinator) -> MakeClient:
 
 @pytest.mark.slow
 def test_kazoos_locks_take_turns(make_own: MakeClient, path: str) -> None:
-    inside: list[int] = []
-    most: list[int] = []
+    section = Section()
 
     def work(client: KazooClient) -> None:
         lock = client.Lock(path)
         for _ in range(20):
             with lock:
-                inside.append(1)
-                most.append(len(inside))
-                inside.pop()
+                section.visit()
 
     running = [in_thread(work, make_own()) for _ in range(4)]
     for one in running:
         one.result(PATIENCE_S)
-    assert 80 == len(most)
-    assert 1 == max(most)
+    section.check(visits=80)
 
 
 def test_kazoos_other_recipes_work(make_own: MakeClient, root: str) -> None:

@@ -11,6 +11,7 @@ import pytest
 from kazoo.client import KazooClient
 
 from tests.support.fixtures import MakeCoordinator
+from tests.support.section import Section
 from tests.support.tls import CERTIFICATE, KEY
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from tests.support.zookeeper import NoZooKeeperError, ZooKeeperServer, free_port, is_real_required
@@ -89,18 +90,16 @@ def make(secure: str, options: dict[str, Any], make_coordinator: MakeCoordinator
 
 
 def take_turns(coordinators: list[Coordinator], path: str) -> None:
-    inside: list[int] = []
+    section = Section()
 
-    def work(coordinator: Coordinator) -> int:
+    def work(coordinator: Coordinator) -> None:
         for _ in range(20):
             with ZkLock(path, client=coordinator, timeout=PATIENCE_S):
-                inside.append(1)
-                assert 1 == len(inside)
-                inside.pop()
-        return 20
+                section.visit()
 
-    running = [in_thread(work, one) for one in coordinators]
-    assert 20 * len(coordinators) == sum(one.result(2 * PATIENCE_S) for one in running)
+    for running in [in_thread(work, one) for one in coordinators]:
+        running.result(2 * PATIENCE_S)
+    section.check(visits=20 * len(coordinators))
 
 
 def test_locks_take_turns_on_own_clients(make: Make, path: str) -> None:

@@ -15,6 +15,7 @@ import redis.asyncio
 from tests.support.databases import Redis, Sentinel
 from tests.support.link import Link
 from tests.support.loops import loops, until
+from tests.support.section import Section
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from tests.support.zookeeper import free_port
 from zkcoord import AsyncRedisLock, ConfigError, ConnectionLostError, RedisLock, close_connections
@@ -346,24 +347,25 @@ def test_loops_and_threads_exclude_each_other_within_the_limit_of_connections(se
         for _ in range(10):
             await client.cycle(f"/own/{threading.get_ident()}/{number}")
         async with client.lock("/shared") as grant:
-            inside.append(grant.token)
-            await asyncio.sleep(0)
-            inside.append(grant.token)
+            await section.visit_async()
+            tokens.append(grant.token)
 
     async def main():
         await asyncio.gather(*map(work, range(20)))
 
-    client, inside, most = Client(server.port), [], 0
+    client, section, tokens, most = Client(server.port), Section(), [], 0
     calls = [in_thread(lambda: asyncio.run(main())) for _ in range(8)]
     while not all(call.done() for call in calls):
         most = max(most, len(client.connections(admin)))
         with RedisLock("/shared", client=client.client, timeout=PATIENCE_S) as grant:
-            inside += [grant.token] * 2
+            section.visit()
+            tokens.append(grant.token)
     for call in calls:
         call.result()
 
     assert sent
-    assert sorted(inside) == inside
+    section.check()
+    assert sorted(tokens) == tokens
     assert most <= MOST_CONNECTIONS + 2
 
 

@@ -12,6 +12,7 @@ import pytest
 from tests.support.databases import Redis
 from tests.support.lease_places import make_due
 from tests.support.link import Link
+from tests.support.section import Section
 from tests.support.stores import LEASE_S
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from tests.support.zookeeper import free_port
@@ -99,17 +100,14 @@ def until_on_all(servers, *grants):
 
 @pytest.mark.parametrize("fault", [killed, frozen, restarted_empty])
 def test_minority_that_fails_costs_no_lock_and_no_turn(servers, lock, fault):
-    grant, tokens, inside = lock().acquire(), [], []
+    grant, tokens, section = lock().acquire(), [], Section()
     until_on_all(servers, grant)
 
     def turns(mine):
         for _ in range(5):
             with mine as turn:
-                inside.append(turn)
-                time.sleep(0.002)
+                section.visit()
                 tokens.append(turn.token)
-                assert [turn] == inside
-                inside.clear()
 
     with fault(servers[0]):
         assert lock().try_acquire() is None
@@ -119,6 +117,7 @@ def test_minority_that_fails_costs_no_lock_and_no_turn(servers, lock, fault):
         assert grant.release()
         for rival in rivals:
             rival.result(PATIENCE_S)
+    section.check(visits=15)
     with lock() as last:
         tokens = [grant.token, *tokens, last.token]
     assert sorted(set(tokens)) == tokens

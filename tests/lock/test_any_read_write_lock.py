@@ -4,6 +4,7 @@ import threading
 
 import pytest
 
+from tests.support.section import READER, Section
 from tests.support.stores import queued
 from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread
 from zkcoord import (
@@ -84,21 +85,19 @@ def test_a_queued_writer_is_not_overtaken_by_later_readers(rw, other):
 
 
 def test_writers_exclude_each_other_and_their_tokens_rise(place):
-    inside, tokens = [], []
+    section, tokens = Section(), []
 
     def work(lock):
         for _ in range(5):
             with lock.write as grant:
-                inside.append(grant)
+                section.visit()
                 tokens.append(grant.token)
-                grant.lost.wait(0.001)
-                assert [grant] == inside
-                inside.clear()
             with lock.read:
-                assert not inside
+                section.visit(READER)
 
     for done in [in_thread(work, place.read_write(client=place.clients())) for _ in range(3)]:
         done.result(PATIENCE_S)
+    section.check(visits=30)
     assert (15, sorted(set(tokens))) == (len(tokens), tokens)
 
 

@@ -1,10 +1,10 @@
 """What a semaphore promises wherever it lives: on ZooKeeper, Redis and SQL, for threads and for asyncio."""
 
-import threading
 from random import Random
 
 import pytest
 
+from tests.support.section import Section
 from tests.support.stores import queued
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import (
@@ -196,24 +196,18 @@ def test_a_middle_holder_that_leaves_lets_the_next_in(place):
 
 def test_threads_with_mixed_weights_never_exceed_the_limit_and_all_get_their_turn(place):
     pools = [place.semaphore(5, client=place.clients()) for _ in range(3)]
-    counted, inside, seen = threading.Lock(), [], []
+    section = Section(limit=5)
 
     def work(number):
         random = Random(number)
         for _ in range(5):
             weight = random.randint(1, 5)
-            with pools[number % 3].acquire(permits=weight) as grant:
-                with counted:
-                    inside.append(weight)
-                    seen.append(sum(inside))
-                grant.lost.wait(0.001)
-                with counted:
-                    inside.remove(weight)
+            with pools[number % 3].acquire(permits=weight):
+                section.visit(weight)
 
     for each in [in_thread(work, number) for number in range(6)]:
         each.result(2 * PATIENCE_S)
-    assert 30 == len(seen)
-    assert max(seen) <= 5
+    section.check(visits=30)
     queued(pools[0], 0)
 
 

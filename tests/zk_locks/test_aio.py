@@ -16,6 +16,7 @@ from kazoo.client import KazooClient
 from tests.support.faults import members
 from tests.support.fixtures import MakeCoordinator
 from tests.support.loops import Run, lose, session_is_clean, until
+from tests.support.section import Section
 from tests.support.waiting import PATIENCE_S, ROOM_S, in_thread, wait_until
 from zkcoord import (
     AlreadyHeldError,
@@ -44,33 +45,17 @@ pytestmark = pytest.mark.servers("embedded")
 def test_tasks_exclude_each_other_and_threads(
     run: Run, coordinator: Coordinator, zk: KazooClient, path: str
 ) -> None:
-    inside = most = done = 0
-    counted = threading.Lock()
-
-    def enter() -> None:
-        nonlocal inside, most
-        with counted:
-            inside += 1
-            most = max(most, inside)
-
-    def leave() -> None:
-        nonlocal inside, done
-        with counted:
-            inside -= 1
-            done += 1
+    section = Section()
 
     def thread() -> None:
         for _ in range(10):
             with ZkLock(path, client=coordinator):
-                enter()
-                leave()
+                section.visit()
 
     async def task() -> None:
         for _ in range(10):
             async with AsyncZkLock(path, client=coordinator):
-                enter()
-                await asyncio.sleep(0)
-                leave()
+                await section.visit_async()
 
     async def main() -> None:
         await asyncio.gather(*(task() for _ in range(4)))
@@ -79,7 +64,7 @@ def test_tasks_exclude_each_other_and_threads(
     run(main())
     for each in threads:
         each.result(PATIENCE_S)
-    assert (1, 60) == (most, done)
+    section.check(visits=60)
     assert [] == members(zk, path)
 
 

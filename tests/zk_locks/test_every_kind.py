@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import signal
-import threading
 from collections.abc import Callable
 
 import pytest
@@ -16,6 +15,7 @@ from tests.support.lock_kinds import KINDS, Make, is_clean
 from tests.support.lock_kinds import kind as kind
 from tests.support.lock_kinds import make as make
 from tests.support.proxy import FaultProxy
+from tests.support.section import READER, Section
 from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from zkcoord import (
     AcquireCancelledError,
@@ -243,25 +243,17 @@ def test_threads_take_turns_and_all_get_their_turn(
     kind: str, make: Make, make_coordinator: MakeCoordinator, zk: KazooClient, path: str
 ) -> None:
     clients = [make_coordinator() for _ in range(2)]
-    counted = threading.Lock()
-    inside = most = done = 0
+    section = Section()
 
     def work(number: int) -> None:
-        nonlocal inside, most, done
         lock = make(clients[number % 2])
         for _ in range(5):
             with lock:
-                with counted:
-                    inside += 1
-                    most = max(most, inside)
-                with counted:
-                    inside -= 1
-                    done += 1
+                section.visit(READER if kind in SHARED else 1)
 
     for each in [in_thread(work, number) for number in range(6)]:
         each.result(60.0)
-    assert 30 == done
-    assert kind in SHARED or 1 == most
+    section.check(visits=30)
     assert is_clean(zk, path)
 
 

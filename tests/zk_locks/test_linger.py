@@ -15,6 +15,7 @@ from tests.support.faults import end_session, members
 from tests.support.fixtures import MakeCoordinator, RunScript
 from tests.support.leftovers import in_use
 from tests.support.proxy import FaultProxy
+from tests.support.section import READER, Section
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import (
     AcquireCancelledError,
@@ -503,7 +504,7 @@ def test_others_writing_is_left_alone(coordinator: Coordinator, zk: KazooClient,
 def test_threads_take_turns_as_without_it(
     coordinator: Coordinator, make_coordinator: MakeCoordinator, path: str, owner: str | None
 ) -> None:
-    inside: list[int] = []
+    section = Section()
     tokens: list[int] = []
     elsewhere = make_coordinator()
 
@@ -511,20 +512,16 @@ def test_threads_take_turns_as_without_it(
         lock = ZkLock(path, client=client, owner=name, linger=LONG_S, timeout=2 * PATIENCE_S)
         for turn in range(30):
             with lock as grant:
-                if name is None:
-                    inside.append(1)
-                    assert 1 == len(inside)
-                    inside.pop()
+                section.visit(1 if name is None else READER)  # the threads of one owner share the lock
                 tokens.append(grant.token)
             if turn % 10 == 9:
                 time.sleep(0.005)
 
     running = [in_thread(work, coordinator, owner) for _ in range(3)]
-    if owner is None:
-        running.append(in_thread(work, elsewhere, None))
+    running.append(in_thread(work, elsewhere, None))
     for one in running:
         one.result(4 * PATIENCE_S)
-    assert 30 * len(running) == len(tokens)
+    section.check(visits=120)
     assert sorted(tokens) == tokens or owner is not None
 
 

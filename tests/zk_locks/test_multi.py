@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 import time
 from random import Random
 
@@ -12,6 +11,7 @@ from kazoo.client import KazooClient
 from tests.support.faults import add_member, end_session, members
 from tests.support.fixtures import MakeCoordinator
 from tests.support.proxy import FaultProxy, Op
+from tests.support.section import READER, Section
 from tests.support.waiting import ANSWER_S, PATIENCE_S, ROOM_S, in_thread, wait_until
 from zkcoord import (
     AcquireTimeoutError,
@@ -270,15 +270,7 @@ def test_fifty_clients_with_overlapping_sets_in_any_order_never_deadlock(
     paths = [f"{root}/{number}" for number in range(8)]
     sides = [False, False, False, False, True, True, True, True]  # a path is read/write or exclusive
     clients = [make_coordinator() for _ in range(5)]
-    counted = threading.Lock()
-    inside: dict[str, list[str]] = {path: [] for path in paths}
-    wrong: list[object] = []
-
-    def enter(path: str, side: str) -> None:
-        with counted:
-            if inside[path] and (side != "read" or set(inside[path]) != {"read"}):
-                wrong.append((path, side, list(inside[path])))
-            inside[path].append(side)
+    sections = {path: Section() for path in paths}
 
     def work(number: int) -> int:
         random = Random(number)
@@ -294,15 +286,13 @@ def test_fifty_clients_with_overlapping_sets_in_any_order_never_deadlock(
             ]
             with ZkMultiLock(locks, client=client, timeout=60.0):
                 for path, side in plan:
-                    enter(path, side)
-                with counted:
-                    for path, side in plan:
-                        inside[path].remove(side)
+                    sections[path].visit(READER if side == "read" else 1)
         return 2
 
     jobs = [in_thread(work, number) for number in range(50)]
     assert 100 == sum(job.result(90.0) for job in jobs)
-    assert [] == wrong
+    for section in sections.values():
+        section.check()
     assert is_clean(zk, paths)
 
 

@@ -16,6 +16,7 @@ from tests.conftest import MakeClient
 from tests.support.faults import members
 from tests.support.fixtures import MakeCoordinator
 from tests.support.proxy import FaultProxy, Op
+from tests.support.section import READER, Section
 from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from zkcoord import (
     AcquireTimeoutError,
@@ -444,8 +445,7 @@ def test_kazoos_locks_and_ours_keep_each_other_out(
 def test_kazoos_writers_and_our_readers_and_writers_take_turns(
     make_client: MakeClient, make_coordinator: MakeCoordinator, zk: KazooClient, path: str
 ) -> None:
-    inside: list[str] = []
-    seen: list[tuple[str, ...]] = []
+    section = Section()
 
     def ours(side: str, count: int) -> None:
         lock = getattr(ZkReadWriteLock(path, client=make_coordinator(), dialect="kazoo"), side)
@@ -460,9 +460,7 @@ def test_kazoos_writers_and_our_readers_and_writers_take_turns(
                 visit(side)
 
     def visit(side: str) -> None:
-        inside.append(side)
-        seen.append(tuple(inside))
-        inside.remove(side)
+        section.visit(READER if side == "read" else 1)
 
     jobs = [
         in_thread(ours, "read", 30),
@@ -472,6 +470,5 @@ def test_kazoos_writers_and_our_readers_and_writers_take_turns(
     ]
     for job in jobs:
         job.result(60.0)
-    assert 120 == len(seen)
-    assert not [each for each in seen if "write" in each and len(each) > 1]
+    section.check(visits=120)
     assert [] == members(zk, path)

@@ -19,6 +19,7 @@ from kazoo.security import make_acl, make_digest_acl
 
 from tests.support.faults import Background
 from tests.support.members import add_member, tree
+from tests.support.section import Section
 from zkcoord import Coordinator, ZkLock, ZkMultiLock, ZkReadWriteLock, ZkSemaphore
 from zkcoord._runtime.deadline import Deadline
 from zkcoord.cli.commands.gc import Parent, delete_parents
@@ -163,7 +164,7 @@ def test_session_that_dies_gives_one_line(zkcoord, zk, root, embedded_server):
 def test_clients_that_lock_meanwhile_see_no_error(zkcoord, hosts, zk, root):
     zk.ensure_path(root)
     coordinators = [Coordinator(hosts) for _ in range(SESSIONS)]
-    inside = {f"{root}/{number}": threading.Lock() for number in range(PARENTS)}
+    sections = {f"{root}/{number}": Section() for number in range(PARENTS)}
     taken = threading.Barrier(CLIENTS + 1)
 
     def client(number):
@@ -171,7 +172,7 @@ def test_clients_that_lock_meanwhile_see_no_error(zkcoord, hosts, zk, root):
         coordinator = coordinators[number % SESSIONS]
         taken.wait(60)
         for _ in range(ROUNDS):
-            first, second = draw.sample(sorted(inside), 2)
+            first, second = draw.sample(sorted(sections), 2)
             kind = draw.randrange(3)
             if kind == 0:
                 lock = ZkLock(first, client=coordinator)
@@ -183,9 +184,7 @@ def test_clients_that_lock_meanwhile_see_no_error(zkcoord, hosts, zk, root):
             with lock:
                 paths = {0: (first,), 1: (), 2: (first, second)}[kind]
                 for path in paths:
-                    assert inside[path].acquire(blocking=False), "two holders"
-                for path in paths:
-                    inside[path].release()
+                    sections[path].visit()
 
     deleted = 0
     tasks = [Background(lambda number=number: client(number)) for number in range(CLIENTS)]
@@ -205,6 +204,8 @@ def test_clients_that_lock_meanwhile_see_no_error(zkcoord, hosts, zk, root):
     print(
         f"\n{CLIENTS} clients on {SESSIONS} sessions, {CLIENTS * ROUNDS:,} holds in {took_s:.1f} s, {deleted:,} deleted"
     )
+    for section in sections.values():
+        section.check()
     assert deleted > 0
 
 
