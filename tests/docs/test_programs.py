@@ -221,11 +221,16 @@ def test_barrier_holds_workers_back_only_while_it_is_shut(start):
 
 
 @pytest.fixture
-def race(start):
+def race(start, proxy):
     """``race(name)`` runs a program three times at once, and returns the terminal that shows all their output."""
 
     def race(name):
-        racers = [start(name, screen="shared") for _ in range(3)]
+        # Without a common start and a slow network, one would be done before the next has connected.
+        proxy.black_hole()
+        racers = [start(name, screen="shared", hosts=proxy.hosts) for _ in range(3)]
+        assert proxy.wait_for_connections(3, PATIENCE_S)
+        proxy.delay(to_client=0.03)
+        proxy.restore(deliver=True)
         assert [0, 0, 0] == [one.finish() for one in racers]
         return racers[0]
 

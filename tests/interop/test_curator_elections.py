@@ -31,7 +31,7 @@ def test_java_and_we_lead_one_after_the_other(
     assert "true" == peer.tell("acquire", kind, path, 10_000)
     campaign = in_thread(election.run, lead)
     wait_until(lambda: 2 == len(members(zk, path)))
-    assert not leading.is_set()
+    assert not leading.wait(0.2)
     leader = election.leader()
     assert leader is not None
     assert (peer.name, None) == (leader.name, leader.value)

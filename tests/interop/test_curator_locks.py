@@ -12,6 +12,7 @@ import json
 import re
 import time
 from collections.abc import Callable
+from concurrent.futures import wait
 from operator import itemgetter
 
 import pytest
@@ -118,7 +119,7 @@ def test_two_sides_hand_over_in_turns_and_are_never_inside_together(
     now = int(peer.tell("now"))
     assert before < now < time.monotonic_ns(), "the two sides' histories are on different clocks"
     turning = peer.turns(theirs, path, HAND_OVERS)
-    history = take_turns(zk, path, "python", ours(mine, path, coordinator))
+    history = take_turns(zk, path, "python", ours(mine, path, coordinator), turning)
     check_turns([*history, *peer.history(turning)])
     queued(zk, path, 0)  # a latch is deleted in the background
 
@@ -158,7 +159,7 @@ def test_our_downgrade_keeps_javas_waiting_writer_out_and_lets_its_readers_in(
     assert "released" == reader.tell("release", "read", path)
     queued(zk, path, 2)
     read.verify()
-    assert not writing.done()
+    assert not wait([writing], timeout=0.2).done
     read.release()
     assert "true" == writing.result(PATIENCE_S)
     writer.tell("release", "write", path)

@@ -2,6 +2,7 @@
 
 import asyncio
 import subprocess
+from concurrent.futures import wait
 
 import pytest
 from kazoo.client import KazooClient
@@ -41,7 +42,8 @@ def test_leadership_passes_both_ways_and_both_see_the_names(zk, coordinator, pat
         assert (name, "here", False) == (new.leader().name, new.leader().value, waiting.done())
     assert waiting.result(PATIENCE_S)
     waiting = in_thread(lead)
-    wait_until(lambda: ["old", name or ""] == old.contenders())
+    wait_until(lambda: waiting.done() or ["old", name or ""] == old.contenders())
+    assert not wait([waiting], timeout=0.2).done
     assert ("old", None, False) == (new.leader().name, new.leader().value, new.is_leading)
     old.lock.release()
     assert [name or ""] == waiting.result(PATIENCE_S)

@@ -86,7 +86,7 @@ def test_two_sides_hand_over_in_turns_and_are_never_inside_together(
 ) -> None:
     client = make_client()
     turning = in_thread(lambda: take_turns(client, path, "kazoo", THEIRS[theirs](client, path)))
-    history = take_turns(zk, path, "zkcoord", ours(mine, path, coordinator))
+    history = take_turns(zk, path, "zkcoord", ours(mine, path, coordinator), turning)
     check_turns([*history, *turning.result(60.0)])
     assert [] == members(zk, path)
 

@@ -18,6 +18,7 @@ from tests.support import batches, guest, new_paths, session_defaults
 from tests.support.databases import MySql, find_program
 from tests.support.fixtures import ROOT
 from tests.support.guest import ask, locked_table, new_user, url_of
+from tests.support.section import Section
 from tests.support.token_floor import check_released_rows
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import ConfigError, SqlLock
@@ -44,15 +45,17 @@ def test_eight_connections_beside_a_dump(mysql, driver):
 
 
 def test_waiters_take_turns_with_rising_tokens(mysql, driver):
-    url, tokens = url_of(mysql, driver, new_user(mysql)), []
+    url, section, tokens = url_of(mysql, driver, new_user(mysql)), Section(), []
 
     def take_turns():
         for _ in range(20):
             with SqlLock("/turns", client=url, timeout=PATIENCE_S) as grant:
+                section.visit()
                 tokens.append(grant.token)
 
     for thread in [in_thread(take_turns) for _ in range(4)]:
         thread.result(4 * PATIENCE_S)
+    section.check()
     assert (80, sorted(set(tokens))) == (len(tokens), tokens)
 
 

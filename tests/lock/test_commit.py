@@ -6,6 +6,7 @@ import gc
 import sqlite3
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import closing
@@ -281,6 +282,7 @@ def test_threads_with_connections_of_their_own_lose_no_update(lock: ZkLock, data
         for _ in range(10):
             with hold_until_commit(lock, connection):
                 (count,) = connection.execute("SELECT count FROM stock").fetchone()
+                time.sleep(0.002)  # where others would come in
                 connection.execute("UPDATE stock SET count = ?", (count - 1,))
         connection.close()
 

@@ -197,7 +197,7 @@ def test_a_directory_is_deleted_with_what_is_in_it_and_else_told(
 def test_money_is_moved_and_never_made(
     make_coordinator: MakeCoordinator, zk: KazooClient, root: str, front: str
 ) -> None:
-    """Three movers between four accounts: at each look the sum is what it was."""
+    """Three movers between four accounts: each balance is exact. In the sum, lost updates can cancel out."""
     zk.ensure_path(root)
     accounts = [f"{root}/account-{number}" for number in range(4)]
     for account in accounts:
@@ -217,7 +217,11 @@ def test_money_is_moved_and_never_made(
     running = [in_thread(move, make_coordinator(), pairs) for pairs in routes]
     for each in running:
         each.result(2 * PATIENCE_S)
-    assert 400 == sum(int(zk.get(account)[0]) for account in accounts)
+    moves = [pair for pairs in routes for pair in pairs]
+    balances = [
+        100 + sum((account == to) - (account == source) for source, to in moves) for account in accounts
+    ]
+    assert balances == [int(zk.get(account)[0]) for account in accounts]
     assert 72 == sum(zk.exists(account).version for account in accounts)
 
 

@@ -93,15 +93,15 @@ def test_number_for_tasks(hosts, path):
         async with Coordinator(hosts) as client:
             ids = AsyncWorkerId(path, count=3, client=client)
             workers = await asyncio.gather(*(ids.acquire() for _ in range(3)))
+            assert [0, 1, 2] == sorted(worker.number for worker in workers)
             async with workers[1]:
                 pass
             async with ids as again:
                 assert again.number == workers[1].number
             for worker in (workers[0], workers[2]):
                 assert await worker.release()
-            return sorted(worker.number for worker in workers)
 
-    assert [0, 1, 2] == asyncio.run(work())
+    asyncio.run(work())
 
 
 def test_another_task_gives_a_number_back_if_only_one_has_entered(coordinator, path):

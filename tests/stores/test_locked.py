@@ -39,13 +39,13 @@ def test_same_arguments_exclude_and_others_do_not(coordinator: Coordinator, root
     gate = Gate()
 
     @locked(f"{root}/{{order_id}}", client=coordinator, timeout=0, on_busy="skip")
-    def ship(order_id: int) -> str:
-        gate()
+    def ship(order_id: int, work=gate) -> str:
+        work()
         return "shipped"
 
     first = in_thread(ship, 1)
     assert gate.inside.acquire(timeout=PATIENCE_S)
-    assert None is ship(1)
+    assert None is ship(1, work=lambda: None)
     second = in_thread(ship, 2)
     assert gate.inside.acquire(timeout=PATIENCE_S)
     gate.leave.set()

@@ -47,7 +47,7 @@ def terminal(hosts, root, zk, tmp_path):
     zk.create(root)
     started = []
 
-    def start(*arguments, screen=None):
+    def start(*arguments, screen=None, hosts=hosts):
         env = {**programs.environment(), "ZKCOORD_HOSTS": hosts + root, "PYTHONUNBUFFERED": ""}
         name = f"terminal-{len(started)}"
         started.append(Terminal(arguments, env, tmp_path / (screen or name), tmp_path / f"{name}.err"))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable
+from concurrent.futures import Future
 from contextlib import AbstractContextManager
 from itertools import pairwise
 from typing import NamedTuple
@@ -25,16 +26,25 @@ class Turn(NamedTuple):
 
 
 def take_turns(
-    zk: KazooClient, path: str, who: str, lock: AbstractContextManager[object], count: int = HAND_OVERS
+    zk: KazooClient, path: str, who: str, lock: AbstractContextManager[object], other: Future | None = None
 ) -> list[Turn]:
-    """Hold again and again, each time until the other side queues up behind; the last time just once."""
+    """
+    Hold again and again, each time until the other side queues up behind; the last time just once.
+
+    A lock that does not exclude gets the sides out of step. So that both still finish, and their histories show the
+    fault, one of them is given the `other` side's future.
+    """
     history = []
-    for left in range(count, 0, -1):
+    for left in range(HAND_OVERS, 0, -1):
         with lock:
             begun = time.monotonic_ns()
             if left > 1:
-                wait_until(lambda: len(zk.get_children(path)) > 1, 2 * PATIENCE_S)
+                wait_until(lambda: len(zk.get_children(path)) > 1 or (other and other.done()), 2 * PATIENCE_S)
             history.append(Turn(begun, time.monotonic_ns(), who))
+    give_up = time.monotonic() + PATIENCE_S
+    while other and not other.done() and time.monotonic() < give_up:
+        with lock:
+            time.sleep(0.01)
     return history
 
 

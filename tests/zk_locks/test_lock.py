@@ -69,7 +69,10 @@ def test_two_coordinators_exclude_each_other(
     make_coordinator: MakeCoordinator, zk: KazooClient, path: str
 ) -> None:
     first = ZkLock(path, client=make_coordinator()).acquire()
-    second = in_thread(ZkLock(path, client=make_coordinator()).acquire)
+    other = ZkLock(path, client=make_coordinator())
+    assert other.try_acquire() is None
+    wait_until(lambda: [first.name] == members(zk, path))
+    second = in_thread(other.acquire)
     queued(zk, path, 2)
 
     assert not second.done()

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import threading
+import time
+
 import pytest
 from kazoo.client import KazooClient
 from kazoo.security import OPEN_ACL_UNSAFE, make_acl, make_digest_acl
@@ -9,6 +12,7 @@ from kazoo.security import OPEN_ACL_UNSAFE, make_acl, make_digest_acl
 from tests.support.faults import end_session, members
 from tests.support.fixtures import MakeCoordinator
 from tests.support.proxy import FaultProxy, Op
+from tests.support.section import FIRST_STAY_S, Section
 from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from zkcoord import (
     AcquireTimeoutError,
@@ -147,13 +151,22 @@ def test_who_is_first_records_the_limit_in_an_empty_directory_and_nobody_holds_t
 ) -> None:
     zk.ensure_path(path)
     pools = [ZkSemaphore(path, permits=2, client=make_coordinator()) for _ in range(4)]
-    taking = [in_thread(pool.acquire) for pool in pools]
+    section, all_have_joined = Section(limit=2), threading.Event()
+
+    def work(pool: ZkSemaphore) -> None:
+        with pool, section.occupied():
+            entered.append(pool)
+            assert all_have_joined.wait(PATIENCE_S)
+            time.sleep(FIRST_STAY_S)
+
+    entered: list[ZkSemaphore] = []
+    taking = [in_thread(work, pool) for pool in pools]
     queued(zk, path, 4)
-    for _ in pools:
-        wait_until(lambda: sum(each.done() for each in taking) == min(2, len(taking)))
-        done = next(each for each in taking if each.done())
-        taking.remove(done)
-        done.result().release()
+    wait_until(lambda: len(entered) >= 2)
+    all_have_joined.set()
+    for each in taking:
+        each.result(PATIENCE_S)
+    section.check(visits=4)
     assert (b'{"v":1,"permits":2}', []) == (zk.get(path)[0], members(zk, path))
 
 

@@ -505,10 +505,14 @@ def test_the_password_in_any_url_is_withheld(monkeypatch, scheme):
 @pytest.mark.smoke
 def test_shells_never_overlap(start, path, tmp_path):
     place, log = tmp_path / "place", tmp_path / "log"
-    script = f"mkdir {place} || echo overlap >> {log}; echo $ZKCOORD_LOCK_TOKEN >> {log}; sleep 0.02; rmdir {place}"
+    script = (
+        f"mkdir {place} || echo overlap >> {log}; echo $ZKCOORD_LOCK_TOKEN >> {log}; sleep 0.1; rmdir {place}"
+    )
     started = [start("run", "--quiet", path, "--", "sh", "-c", script) for _ in range(8)]
 
-    assert {(0, "", "")} == {cli.finish(process) for process in started}
+    results = {cli.finish(process) for process in started}
+    assert "overlap" not in log.read_text()
+    assert {(0, "", "")} == results
     tokens = [int(line) for line in log.read_text().splitlines()]
     assert 8 == len(tokens)
     assert sorted(set(tokens)) == tokens

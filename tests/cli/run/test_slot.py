@@ -90,8 +90,11 @@ def wait_for_waiters(zk, path, count):
 
 
 @pytest.mark.smoke
-def test_one_host_does_it_and_late_hosts_say_nothing(cron):
-    together = [cron.start("echo out; echo err >&2") for _ in range(2)]
+def test_one_host_does_it_and_late_hosts_say_nothing(cron, zk, path, tmp_path):
+    script = f"until [ -e {tmp_path}/go ]; do sleep 0.02; done; sleep 0.1; echo out; echo err >&2"
+    together = [cron.start(script) for _ in range(2)]
+    wait_for_waiters(zk, path, 2)
+    (tmp_path / "go").touch()
     found = sorted(cli.finish(process) for process in together)
     late = cli.finish(cron.start("echo out"))
 

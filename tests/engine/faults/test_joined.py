@@ -66,7 +66,7 @@ def test_only_some_tasks_ask_for_their_places_at_once(
     async def main() -> None:
         held_back = proxy.hold_reply(Op.CREATE2)
         flood = [asyncio.create_task(use(number)) for number in range(3 * MOST_JOINING)]
-        await until(lambda: MOST_JOINING == proxy.requests[Op.CREATE2] - before)
+        await until(lambda: MOST_JOINING <= proxy.requests[Op.CREATE2] - before)
         with pytest.raises(TimeoutError):
             await use(-1, timeout=0.1)
         flood.pop().cancel()

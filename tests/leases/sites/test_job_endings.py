@@ -4,6 +4,7 @@ import asyncio
 import os
 import signal
 import sys
+from concurrent.futures import wait
 from functools import partial
 
 import pytest
@@ -218,7 +219,8 @@ def test_revoked_function_that_goes_on_keeps_others_out_and_counts(attempt, path
     assert 0 == zkcoord("revoke", path)[0]
     wait_until(lambda: lock.queue()[0].lost_since)
     other = in_thread(once(path, slot=NAME)(lambda: "again"))
-    wait_until(lambda: 2 == len(lock.queue()))
+    wait_until(lambda: other.done() or 2 == len(lock.queue()))
+    assert not wait([other], timeout=0.2).done
     running.tell("return")
 
     assert (0, "done", "done 0\n", None) == outcome(running, path)

@@ -1,5 +1,6 @@
 """Jobs behind Pgpool-II, which sends each plain SELECT to a standby that lags."""
 
+import time
 from contextlib import ExitStack
 
 import pytest
@@ -36,6 +37,7 @@ def test_each_job_runs_once(servers, use, path):
     @once(path + "/{number}", slot=SlotName("a"), timeout=PATIENCE_S)
     def job(number):
         runs.append(number)
+        time.sleep(0.05)  # in which another host would start it, too
 
     for host in [in_thread(lambda: [job(number) for number in range(5)]) for _ in range(3)]:
         host.result(PATIENCE_S)

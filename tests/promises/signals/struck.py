@@ -106,7 +106,8 @@ def main(hosts: str, root: str, signals: int, seed: int) -> None:
                 errors.append(f"two at once have {path}")
             if not is_struck:  # or it might never take it off again
                 inside.add(path)
-                inside.remove(path)
+                time.sleep(0.001)  # where others would come in
+                inside.discard(path)
         if is_struck and striker.count % 3 == 2:
             with suppress(ConnectionClosedError):  # kazoo says so when it is struck while it wakes its thread
                 coordinator.client.exists(root)

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.faults import end_session
+from tests.support.section import Section
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import (
     ConfigError,
@@ -48,11 +49,17 @@ def job():
 
 
 def test_each_slot_is_done_once_on_all_hosts(make_coordinator, path, job):
+    def work(grant):
+        section.visit()
+        return job(grant)
+
+    section = Section()
     hosts = [RunOnce(path, client=make_coordinator(), busy="wait") for _ in range(3)]
-    runs = [in_thread(lambda host=host: host.run(job, slot="batch-1")) for host in hosts]
+    runs = [in_thread(lambda host=host: host.run(work, slot="batch-1")) for host in hosts]
 
     outcomes = sorted(run.result(PATIENCE_S).outcome for run in runs)
 
+    section.check()
     assert [Outcome.DONE, Outcome.DONE, Outcome.RAN] == outcomes
     assert 1 == len(job.tokens)
     again = hosts[0].run(job, slot="batch-2")

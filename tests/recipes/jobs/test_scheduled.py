@@ -15,6 +15,7 @@ from datetime import UTC, datetime
 import pytest
 
 from tests.support.faults import end_session
+from tests.support.section import Section
 from tests.support.waiting import PATIENCE_S, ROOM_S, frame_of, in_thread, wait_until
 from zkcoord import AcquireTimeoutError, AlreadyHeldError, ConfigError, Coordinator, ZkCoordError
 from zkcoord.recipes import once
@@ -49,9 +50,15 @@ def schedulers(request, make_coordinator, path):
 
 
 def test_one_process_does_it_and_the_others_return_nothing(schedulers):
-    calls = [in_thread(lambda each=each: each("a")) for each in schedulers(lambda name: f"sent {name}")]
+    def send(name):
+        section.visit()
+        return f"sent {name}"
+
+    section = Section()
+    calls = [in_thread(lambda each=each: each("a")) for each in schedulers(send)]
 
     assert [None, None, "sent a"] == sorted((call.result(PATIENCE_S) for call in calls), key=str)
+    section.check(visits=1)
 
 
 def test_next_process_takes_over_and_the_last_error_is_raised_once(schedulers, caplog):

@@ -6,6 +6,7 @@ import inspect
 import json
 import logging
 import threading
+import time
 from datetime import UTC, datetime, timedelta
 from zoneinfo import ZoneInfo
 
@@ -410,10 +411,11 @@ def test_on_zookeeper_in_real_time(make_coordinator, path, kind):
 
     def plain(name):
         names.append(name)
+        time.sleep(0.2)  # in which the other scheduler would start it, too
         has_run.set()
 
     async def task(name):
-        plain(name)
+        await asyncio.to_thread(plain, name)
 
     async def serve():
         async with first, second:

@@ -7,6 +7,7 @@ import signal
 import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import wait
 from contextlib import ExitStack
 from itertools import islice
 
@@ -56,7 +57,8 @@ def test_candidates_lead_one_after_the_other_with_growing_tokens(
     assert first.leader() is None
     with first.lead(timeout=5.0) as term:
         waiting = in_thread(lead)
-        wait_until(lambda: ["a", "b"] == [member.label for member in first.candidates()])
+        wait_until(lambda: waiting.done() or ["a", "b"] == [member.label for member in first.candidates()])
+        assert not wait([waiting], timeout=0.2).done
         term.check()
         assert not term.lost.is_set()
         leader = second.leader()

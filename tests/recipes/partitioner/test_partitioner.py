@@ -20,6 +20,7 @@ from tests.support.faults import end_session
 from tests.support.fixtures import MakeCoordinator
 from tests.support.fronts import Tasks
 from tests.support.recipe_helpers import in_tasks, on_threads
+from tests.support.section import Section
 from tests.support.shards import Notes, all_owned
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import (
@@ -43,10 +44,16 @@ class Threads:
 
     def __init__(self) -> None:
         self.members: list[tuple[Partitioner, Any]] = []
+        self.sections: dict[int, Section] = {}
 
     def add(self, path: str, shards: int, id: str, client: Coordinator, notes: Notes) -> Partitioner:
+        def work(shard: Any) -> None:
+            with self.sections.setdefault(shard.number, Section()).occupied() as stay_s:
+                worker(notes)(shard)
+                time.sleep(stay_s)  # the next owner must wait for this, too
+
         member = Partitioner(path, shards, id, client=client)
-        self.members.append((member, in_thread(member.run, worker(notes))))
+        self.members.append((member, in_thread(member.run, work)))
         return member
 
     def close(self) -> None:
@@ -81,6 +88,8 @@ def test_shards_are_shared_out_anew_when_members_come_and_go(
     assert members[0].stop(PATIENCE_S)
     wait_until(lambda: all_owned(members[1:], 10) and [5, 5] == shares(members[1:]))
     threads.close()
+    for shard in range(10):
+        threads.sections[shard].check()
     notes.check()
     assert [] == zk.get_children(f"{path}/members")
     wait_until(

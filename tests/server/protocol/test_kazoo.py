@@ -80,6 +80,7 @@ def test_semaphore_has_so_many_leases(zk: KazooClient, make_kazoo: Make, path: s
     for holder in holders:
         assert holder.acquire(timeout=WAIT_S)
     third = zk.Semaphore(path, max_leases=2)
+    assert not third.acquire(blocking=False)
     waiting = in_thread(third.acquire, True, WAIT_S)
     holders[0].release()
 
