@@ -34,7 +34,17 @@ SUITES: dict[str, tuple[str, ...]] = {
 #: Schedules of the simulation; those that matter are found within some hundreds.
 SEEDS = {"simulation": 100, "long-simulation": 6_000}
 
-_COPIED = ("zkcoord", "tests", "scripts", "stubs", "pyproject.toml", "README.md", "docs", "CHANGELOG.md")
+_COPIED = (
+    "zkcoord",
+    "recipes",
+    "tests",
+    "scripts",
+    "stubs",
+    "pyproject.toml",
+    "README.md",
+    "docs",
+    "CHANGELOG.md",
+)
 
 
 def mutate(mutant: Mutant, root: Path) -> None:
@@ -72,12 +82,19 @@ def copy() -> Iterator[Path]:
         yield Path(folder)
 
 
-def killers(mutant: Mutant, suites: Sequence[str], *, first_only: bool) -> Iterator[Kill]:
-    """Yield the suites that kill a mutant."""
+@contextmanager
+def mutated(mutant: Mutant) -> Iterator[Path]:
+    """Give a copy that has the fault, also in the code for threads."""
     with copy() as root:
         mutate(mutant, root)
         if any(name.endswith("_async.py") for name, _, _ in mutant.edits):
             subprocess.run([sys.executable, "scripts/make_sync.py"], cwd=root, check=True)
+        yield root
+
+
+def killers(mutant: Mutant, suites: Sequence[str], *, first_only: bool) -> Iterator[Kill]:
+    """Yield the suites that kill a mutant."""
+    with mutated(mutant) as root:
         for suite in suites:
             arguments, begun = SUITES[suite] or likely(mutant), time.monotonic()
             if arguments and (tests := failed(root, suite, arguments)):
@@ -98,12 +115,20 @@ def fail_anyway(kills: Sequence[Kill]) -> list[str]:
 
 def failed(root: Path, suite: str, arguments: Sequence[str]) -> tuple[str, ...]:
     """Return the test that fails, or `arguments` if pytest names none; nothing if all pass."""
-    command = [sys.executable, "-m", "pytest", "-x", "-q", "--tb=no", "--timeout=180"]
+    seeds = {"ZKCOORD_SIMULATION_SEEDS": str(SEEDS[suite])} if suite in SEEDS else {}
+    code, text = run_pytest(root, ["-x", "--tb=no", *arguments], **seeds)
+    if code not in (0, 1, 2, 3):  # 2 and 3: the mutant broke pytest's own run
+        raise RuntimeError(f"pytest {' '.join(arguments)} ended with {code}: {text[-500:]}")
+    named = re.findall(r"^(?:FAILED|ERROR) (tests/[^\s\[]+(?:\[.*?\])?)(?: - |$)", text, re.MULTILINE)
+    return tuple(named[:1] or arguments) if code else ()
+
+
+def run_pytest(root: Path, arguments: Sequence[str], **variables: str) -> tuple[int, str]:
+    """Run pytest in a copy. Return its exit code and its output."""
+    command = [sys.executable, "-m", "pytest", "-q", "--timeout=180"]
     command += [f"-pno:{name}" for name in ("cacheprovider", "xdist", "pytest_cov", "anyio")]
-    variables = {"PYTHONPATH": str(root), "PYTHONDONTWRITEBYTECODE": ""}
+    variables |= {"PYTHONPATH": str(root), "PYTHONDONTWRITEBYTECODE": ""}
     variables["HYPOTHESIS_STORAGE_DIRECTORY"] = str(ROOT / ".hypothesis")  # else it parses every module again
-    if suite in SEEDS:
-        variables["ZKCOORD_SIMULATION_SEEDS"] = str(SEEDS[suite])
     with tempfile.TemporaryFile("w+") as said:  # no pipe: a server that outlives its test would keep it open
         code = subprocess.run(
             [*command, *arguments],
@@ -114,8 +139,4 @@ def failed(root: Path, suite: str, arguments: Sequence[str]) -> tuple[str, ...]:
             check=False,
         ).returncode
         said.seek(0)
-        text = said.read()
-    if code not in (0, 1, 2, 3):  # 2 and 3: the mutant broke pytest's own run
-        raise RuntimeError(f"pytest {' '.join(arguments)} ended with {code}: {text[-500:]}")
-    named = re.findall(r"^(?:FAILED|ERROR) (tests/[^\s\[]+(?:\[.*?\])?)(?: - |$)", text, re.MULTILINE)
-    return tuple(named[:1] or arguments) if code else ()
+        return code, said.read()

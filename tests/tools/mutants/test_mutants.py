@@ -8,11 +8,12 @@ from pathlib import Path
 import pytest
 
 from tests.tools.mutants.faults import MUTANTS, Mutant
+from tests.tools.mutants.guarded_tests import GUARDED
 from tests.tools.mutants.kill import ROOT, mutate
 from tests.tools.mutants.likely import ELSEWHERE, likely
 
 
-@pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
+@pytest.mark.parametrize("mutant", [*MUTANTS, *GUARDED], ids=lambda mutant: mutant.name)
 def test_mutant_applies_and_is_python(mutant: Mutant, tmp_path: Path) -> None:
     for name, _, _ in mutant.edits:
         path = tmp_path / name

@@ -1,0 +1,131 @@
+"""
+Mutants that take a whole guard away: a lock that grants everybody, or a write that checks no version.
+
+Each also removes the checks behind the guard. Otherwise a second holder would get an error at its release, and a test
+would fail by that error even if it could not see two holders.
+"""
+
+from tests.tools.mutants.faults import Mutant
+
+_QUEUE = "zkcoord/_core/queue.py"
+_LEASE = "zkcoord/leases/lease.py"
+_FINDER = "zkcoord/recipes/_work_queue/finder_async.py"
+_ROSTER = "zkcoord/leases/shared/roster.py"
+
+_ON_ZOOKEEPER = (
+    (_QUEUE, "    return ahead\n", "    return []\n"),
+    (_QUEUE, "return any(number == oldest and", "return any(False and"),
+)
+_PLAIN_LEASES = (
+    (_LEASE, "self.lease_s, data, waits, place\n", "self.lease_s, data, False, place\n"),
+    (
+        _LEASE,
+        "            self.take_s = clock.now() - began\n",
+        """            if type(self) is Lease and isinstance(answer, Busy) and answer.left_s:
+                answer = __import__("time").time_ns() // 1000
+""",
+    ),
+    (_LEASE, "owner=self.id, lease_s=self.lease_s):", "owner=self.id, lease_s=self.lease_s) or True:"),
+    (_LEASE, "return was_ours or self._is_dropped_again", "return True"),
+    (_LEASE, "store.fence(connection, name=self.path, owner=self.id, token=token)", "True"),
+)
+_SHARED_LEASES = (
+    (_ROSTER, "if not (taken <= limit if limit else ahead.isdisjoint(rule.blockers)):", "if False:"),
+    (_ROSTER, "    return ANY_ROOM if seen and", "    return ANY_ROOM if True or seen and"),
+)
+_RECORDS_OF_HOLDERS = (
+    ("zkcoord/leases/memory/records.py", "if not (entry.is_held_by(", "if False and (entry.is_held_by("),
+    ("zkcoord/leases/redis/records.py", "me == '' and digits(token()) ~= ARGV[2] or me ~= ''", "false"),
+    ("zkcoord/leases/sql/records.py", "AND token = :token AND :owner IN ('', owner)", ""),
+)
+
+LOCK = Mutant("locks", (*_ON_ZOOKEEPER, *_PLAIN_LEASES, *_SHARED_LEASES, *_RECORDS_OF_HOLDERS))
+
+#: A writer that becomes a reader keeps its number, and so stays ahead of the waiting writers.
+DOWNGRADE = Mutant(
+    "downgrades",
+    (
+        (
+            "zkcoord/_core/contender.py",
+            "m.Create(self._prefix, self._number), ",
+            'm.Create(self._prefix, ""), ',
+        ),
+    ),
+)
+
+#: For tests of kazoo's locks on our server, or with our handler.
+KAZOOS_LOCK = Mutant(
+    "kazoo",
+    (
+        (
+            "tests/conftest.py",
+            "def pytest_configure() -> None:\n",
+            """def pytest_configure() -> None:
+    from kazoo.recipe.lock import Lock, Semaphore
+    Lock._get_predecessor = lambda *_: None
+    Semaphore._get_lease = lambda *_: True
+""",
+        ),
+    ),
+)
+
+VERSION = Mutant(
+    "versions",
+    (
+        ("zkcoord/znodes/_calls_async.py", "    version = found.stat.version\n", "    version = -1\n"),
+        (
+            "zkcoord/recipes/optimistic_async.py",
+            "set_data(path, data, one.stat.version)",
+            "set_data(path, data)",
+        ),
+    ),
+)
+
+#: Callers of one client do not get as far as a race for the version: they take turns in their process.
+VERSION_AND_TURNS = Mutant(
+    "counters",
+    (
+        *VERSION.edits,
+        ("zkcoord/recipes/_counter_line.py", "_lines.setdefault((os.getpid(), *key), Line())", "Line()"),
+        ("zkcoord/recipes/counter_async.py", "self._fetcher = self._fetcher or me", "self._fetcher = me"),
+    ),
+)
+
+CLAIM = Mutant(
+    "claims",
+    (
+        (
+            "zkcoord/recipes/_work_queue/claims_async.py",
+            "/claims/{claimed.entry.name}",
+            "/claims/{claimed.mark.hex()}",
+        ),
+        ("zkcoord/recipes/_work_queue/items_async.py", "not in done and one.name not in busy", "not in done"),
+        (_FINDER, "if entry.name in self._taken.names:", "if False:"),
+        (_FINDER, "if self._trying.setdefault(entry.name, claimed) is not claimed:", "if False:"),
+    ),
+)
+
+WORKER_NUMBER = Mutant(
+    "worker-ids",
+    (
+        *_ON_ZOOKEEPER,
+        ("zkcoord/recipes/worker_id_async.py", "taken = await self._numbers(deadline)", "taken = ()"),
+    ),
+)
+
+#: What a process limits by itself. The constants stay, since tests import them.
+OWN_LIMITS = Mutant(
+    "resources",
+    (
+        ("zkcoord/_engine/budget.py", "if ledger.spend(size) <= self.limit:", "if True:"),
+        ("zkcoord/_engine/turnstile.py", "self._most = most", "self._most = 10**6"),
+        (
+            "zkcoord/leases/local_queue.py",
+            "if len(running) >= FEW + min(self._free, MOST_FREE):",
+            "if False:",
+        ),
+        ("zkcoord/leases/connections.py", "self.count() < MOST_CONNECTIONS + bool(self.abandoned)", "True"),
+        ("zkcoord/leases/pool.py", "{Lane.CALLERS: MOST,", "{Lane.CALLERS: 100,"),
+        ("zkcoord/recipes/_jobs/pacing.py", "len(self._starting) >= MOST_STARTING or ", ""),
+    ),
+)
