@@ -7,6 +7,9 @@ from pathlib import Path
 
 from zkcoord import Coordinator, SqlLock, ZkLock
 
+#: Longer than a request spends outside its lock, so that two workers cannot miss each other by taking turns.
+INSIDE_S = 0.06
+
 LOCKS = {
     "default": ZkLock("/default", timeout=40),
     "explicit": ZkLock("/explicit", client=Coordinator(), timeout=40),
@@ -17,14 +20,19 @@ if os.environ.get("LOCKS_AT_IMPORT"):
     LOCKS["default"].acquire().release()
 
 
+def store(name, number):
+    with Path(name).open("r+") as file:  # not emptied first: a second holder must still find a number
+        file.write(f"{number:9}")
+
+
 def count(name):
     """Return the next number of a lock, and the process id. Without exclusion, numbers come twice."""
     time.sleep(0.05)  # other requests are under way during a worker's first lock
     with LOCKS[name] as grant:
         number = int(Path(name).read_text())
-        time.sleep(0.005)
+        time.sleep(INSIDE_S)
         grant.check()
-        Path(name).write_text(str(number + 1))
+        store(name, number + 1)
     return f"{number} {os.getpid()}"
 
 
@@ -44,8 +52,8 @@ async def asgi(scope, receive, send):
     if name == "default":
         async with AsyncZkLock("/default", timeout=40):
             number = int(Path(name).read_text())
-            await asyncio.sleep(0.005)
-            Path(name).write_text(str(number + 1))
+            await asyncio.sleep(INSIDE_S)
+            store(name, number + 1)
         body = f"{number} {os.getpid()}"
     else:
         body = await asyncio.to_thread(count, name)

@@ -32,7 +32,7 @@ def work(lock, inside):
     with lock:
         inside.append(1)
         gevent.sleep(0.01)
-        assert [inside.pop()] == [1] + inside
+        assert [inside.pop()] == [1] + inside, "two holders"
 
 def at_once(*call):
     return [one.get() for one in [gevent.spawn(*call) for _ in range(4)]]

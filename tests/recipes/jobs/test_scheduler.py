@@ -406,13 +406,15 @@ def test_async_scheduler_runs_plain_functions_on_threads_and_cancels_tasks_after
 
 @pytest.mark.servers("embedded")
 @pytest.mark.parametrize("kind", [Scheduler, AsyncScheduler])
+@pytest.mark.slow
 def test_on_zookeeper_in_real_time(make_coordinator, path, kind):
     names, has_run = [], threading.Event()
 
     def plain(name):
         names.append(name)
         time.sleep(0.2)  # in which the other scheduler would start it, too
-        has_run.set()
+        if len(names) >= 2:  # the first may have come before both were ready
+            has_run.set()
 
     async def task(name):
         await asyncio.to_thread(plain, name)

@@ -1,5 +1,7 @@
 """The line of idle pools saves work, and nothing depends on it."""
 
+import time
+
 import pytest
 from kazoo.security import READ_ACL_UNSAFE
 
@@ -105,5 +107,6 @@ def test_an_operators_write_lock_works_beside_the_line(start_pool, producer, gat
     with lock.write:
         producer.put(b"work")
         wait_until(lambda: 2 == len(lock.write.queue()))
+        time.sleep(0.1)  # in which the pool would claim it
         assert [] == gate.items
     gate.wait_for(1)
