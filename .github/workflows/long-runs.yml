@@ -108,3 +108,5 @@ jobs:
       - run: python -m venv .venv
       - run: scripts/test --version # sets everything up
       - run: .venv/bin/python -m tests.tools.mutants
+      - run: .venv/bin/python -m tests.tools.mutants.unguarded
+        if: ${{ !cancelled() }}

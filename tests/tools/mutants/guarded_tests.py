@@ -32,6 +32,10 @@ GUARDED = {
         "tests/cli/run/test_slot.py": {
             "test_one_host_does_it_and_late_hosts_say_nothing": "] == found",
         },
+        "tests/compat/test_compat.py": {
+            "test_others_wait_for_a_lost_leader_whose_session_lives": "assert not in_thread(switched.Lock(",
+            "test_holder_that_is_cut_off_knows_before_the_next_one_has_the_lock": "assert not first.is_acquired",
+        },
         "tests/core/test_contender_schedules.py": {
             "test_whatever_happens_acquires_end_once_keep_others_out_and_leave_nothing": (
                 "somebody is ahead | too much is ahead"
@@ -51,8 +55,8 @@ GUARDED = {
             "test_each_scheduled_run_happens_in_one_process": "len(set(slots))",
         },
         "tests/hosts/test_servers.py": {
-            "test_requests_exclude_each_other_and_no_worker_dies": "assert list(range(EACH)) ==",
-            "test_celery_tasks_exclude_each_other": "assert list(range(EACH)) ==",
+            "test_requests_exclude_each_other_and_no_worker_dies": "== sorted(counted)",
+            "test_celery_tasks_exclude_each_other": "== sorted(counted)",
         },
         "tests/interop/test_curator_elections.py": {
             "test_java_and_we_lead_one_after_the_other": "assert not leading.wait(",
@@ -146,11 +150,14 @@ GUARDED = {
         "tests/promises/ensemble/test_election_rounds.py": {
             "test_one_leader_at_a_time_whatever_happens_to_it": "assert believed_until <=",
         },
+        "tests/promises/ensemble/test_run_cut_off.py": {
+            "test_command_is_dead_before_another_clients_acquire_returns": "assert [] == alive",
+        },
         "tests/promises/signals/test_signals.py": {
             "test_signals_at_random_moments_leave_nothing_behind": "two at once",
         },
         "tests/promises/simulation/test_simulation.py": {
-            "test_no_schedule_breaks_a_promise": "all hold",
+            "test_no_schedule_breaks_a_promise": "is granted past | all hold",
         },
         "tests/recipes/jobs/test_run_once.py": {
             "test_each_slot_is_done_once_on_all_hosts": _CROWDED,
@@ -183,8 +190,11 @@ GUARDED = {
             "test_each_gets_the_lowest_free_number": "== sorted(worker.number",
             "test_number_for_tasks": "== sorted(worker.number",
         },
+        "tests/recipes/work_queue/test_idle_line.py": {
+            "test_an_operators_write_lock_works_beside_the_line": "assert [] == gate.items",
+        },
         "tests/runtime/test_green.py": {
-            "test_each_greenlet_is_an_owner_and_no_blocking_name_is_left": "assert [inside.pop()] ==",
+            "test_each_greenlet_is_an_owner_and_no_blocking_name_is_left": "AssertionError: two holders",
         },
         "tests/server/protocol/test_kazoo.py": {
             "test_zk_lock_is_exclusive_and_fenced": _TRY_IS_GRANTED,
@@ -270,8 +280,8 @@ GUARDED = {
         },
     },
     guards.CLAIM: {
-        "tests/docs/test_programs.py": {
-            "test_each_item_goes_to_one_process": "assert ['ada',",
+        "tests/recipes/work_queue/test_run.py": {
+            "test_workers_claim_only_when_they_are_free_and_do_each_item_once": "assert sorted(ids) ==",
         },
         "tests/recipes/work_queue/test_work_queue.py": {
             "test_an_item_that_is_claimed_is_nobody_elses_until_it_is_given_back": "assert other.try_claim() is None",

@@ -126,7 +126,7 @@ def failed(root: Path, suite: str, arguments: Sequence[str]) -> tuple[str, ...]:
 def run_pytest(root: Path, arguments: Sequence[str], **variables: str) -> tuple[int, str]:
     """Run pytest in a copy. Return its exit code and its output."""
     command = [sys.executable, "-m", "pytest", "-q", "--timeout=180"]
-    command += [f"-pno:{name}" for name in ("cacheprovider", "xdist", "pytest_cov", "anyio")]
+    command += [f"-pno:{name}" for name in ("cacheprovider", "xdist", "pytest_cov", "anyio", "randomly")]
     variables |= {"PYTHONPATH": str(root), "PYTHONDONTWRITEBYTECODE": ""}
     variables["HYPOTHESIS_STORAGE_DIRECTORY"] = str(ROOT / ".hypothesis")  # else it parses every module again
     with tempfile.TemporaryFile("w+") as said:  # no pipe: a server that outlives its test would keep it open

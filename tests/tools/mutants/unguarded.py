@@ -1,8 +1,8 @@
 """
 Takes each guard away in a copy, and checks that all tests that depend on it fail.
 
-For other mutants, one failing test is enough. Here each variant of each test in `guarded_tests.py` must fail, and in the
-way that is listed there: a timeout or a crash does not show that a test can see two holders. The exit code is 1
+For other mutants, one failing test is enough. Here each variant of each test in `guarded_tests.py` must fail, and in
+the way that is listed there: a timeout or a crash does not show that a test can see two holders. The exit code is 1
 otherwise. Variants that are skipped, for example without their server, are only counted.
 """
 
