@@ -183,6 +183,10 @@ GUARDED = {
         "tests/recipes/partitioner/test_partitioner_kills.py": {
             "test_no_shard_has_two_owners_and_none_is_without_for_long": "assert believed <=",
         },
+        "tests/recipes/partitioner/test_stopping_member.py": {
+            "test_with_threads": "assert slow not in other.owned()",
+            "test_with_tasks": "assert slow not in other.owned()",
+        },
         "tests/recipes/test_breaks.py": {
             "test_whatever_breaks_while_many_share_something_each_thing_happens_once": "== sorted(ran)",
         },
@@ -280,6 +284,9 @@ GUARDED = {
         },
     },
     guards.CLAIM: {
+        "tests/docs/test_work_queue_page.py": {
+            "test_stopped_worker_finishes_its_items_and_the_others_do_the_rest": "assert all_mail ==",
+        },
         "tests/recipes/work_queue/test_run.py": {
             "test_workers_claim_only_when_they_are_free_and_do_each_item_once": "assert sorted(ids) ==",
         },
