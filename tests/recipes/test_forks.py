@@ -49,7 +49,7 @@ zkcoord.configure(hosts=HOSTS)
 items.LOOK_AGAIN_S = 600.0
 
 def tell_when_asleep():
-    while not any(one.woken._waiting for one in queue._own_parts.finder.waiters._lines.get(None, ())):
+    while not any(one.woken._waiting for one in queue._own_parts.finder.waiters._lines.get("main", ())):
         time.sleep(0.01)
     zkcoord.znodes.create(ROOT + "/asleep")
 

@@ -3,6 +3,7 @@
 import asyncio
 import threading
 import time
+from contextlib import suppress
 
 import pytest
 
@@ -11,7 +12,7 @@ from tests.support.trips import ListingProxy
 from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from zkcoord import Coordinator
 from zkcoord.recipes import AsyncWorkQueue, WaitTimeoutError, WorkQueue
-from zkcoord.recipes._work_queue import finder, finder_async, items, items_async, turns
+from zkcoord.recipes._work_queue import finder, finder_async, items, items_async, turns, turns_async
 
 
 @pytest.fixture
@@ -180,6 +181,39 @@ def test_a_claimer_that_times_out_hands_over_the_wait_for_a_delayed_item(queue, 
     assert "there was no item" in str(first.exception(PATIENCE_S))
 
 
+def test_a_main_thread_that_stands_still_strands_no_item(queue, producer, monkeypatch):
+    """As in a signal handler that adds a last item, and waits for the other threads."""
+
+    def handler(*_):
+        monkeypatch.delattr(queue._own_parts.finder, "wait_s")
+        (other,) = idle_claimers(queue, 1)
+        producer.put(b"last")
+        raise SystemExit(other.result(PATIENCE_S).data)
+
+    monkeypatch.setattr(queue._own_parts.finder, "wait_s", handler)
+    with pytest.raises(SystemExit, match="last"):
+        queue.claim()
+
+
+def test_a_task_that_keeps_giving_up_its_read_does_not_starve_another():
+    shared, done = turns_async.AsyncSharedRead(), []
+
+    async def read():
+        done.append(True)
+
+    async def impatient():
+        for _ in range(3):
+            with suppress(TimeoutError):
+                async with asyncio.timeout(0.01):
+                    await shared.run(lambda: not done, asyncio.Event().wait, {})
+        assert done
+
+    async def main():
+        await asyncio.gather(impatient(), shared.run(lambda: not done, read, {}))
+
+    asyncio.run(main())
+
+
 def test_an_event_loop_that_stands_still_strands_no_item(client, producer):
     queue = AsyncWorkQueue("/q", client=client)
 
@@ -236,6 +270,6 @@ def test_a_poll_sees_changes_that_no_watch_has_reported(queue, producer, monkeyp
         item_id = producer.put(b"work", priority=priority)
         taken = producer.try_claim()
         assert queue.try_claim() is None
-        taken.nack(delay=0)
+        producer._client.client.delete(f"/q/claims/{taken._claimed.entry.name}")
         with queue.try_claim() as item:
             assert item_id == item.id

@@ -136,7 +136,7 @@ def test_threads_that_need_a_listing_at_the_same_time_share_it(
     monkeypatch.setattr(items, "children_and_stat", slow)
     monkeypatch.setattr("zkcoord.recipes._work_queue.turns.HUNG_S", PATIENCE_S)
     readers = [in_thread(lambda: listing.read(time.monotonic(), client=own)) for _ in range(8)]
-    wait_until(lambda: 7 == len(listing._shared._last[0]._waiting))
+    wait_until(lambda: 8 == len(listing._shared._turns))
     go_on.set()
     for reader in readers:
         reader.result(PATIENCE_S)

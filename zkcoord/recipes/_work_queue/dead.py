@@ -24,9 +24,8 @@ class DeadLetters:
     def __init__(self, layout: Layout) -> None:
         self._layout = layout
         self._directory = f"{layout.path}/dead"
-        self._by_id: dict[
-            str, list[Entry]
-        ] = {}  # of an earlier listing, so that a loop over ids needs only one
+        # Of an earlier listing, so that calls for many ids need only one.
+        self._by_id: dict[str, list[Entry]] = {}
 
     def read(self, limit: int, deadline: Deadline) -> list[tuple[Entry, bytes]]:
         """Return the first dead items, each with its data."""

@@ -30,7 +30,6 @@ from zkcoord.recipes._work_queue.items_async import parse as parse
 from zkcoord.recipes._work_queue.items_async import prefix as prefix
 from zkcoord.recipes._work_queue.items_async import prefix_of as prefix_of
 from zkcoord.recipes._work_queue.turns import SharedRead
-from zkcoord.znodes import Event
 from zkcoord.znodes._stats import children_and_stat, stats
 
 
@@ -85,14 +84,7 @@ class Listing:
 
     def read(self, since: float, **by: Any) -> None:
         """List the names if that is due, or if the last listing is older than `since`. `NoNodeError`: no such znode."""
-        is_due = partial(self._is_due, since, clock.now())
-        if is_due():
-            ended = Event()
-            try:
-                if self._shared.take_turn(ended, is_due, by):
-                    self._list(by)
-            finally:
-                ended.set()
+        self._shared.run(partial(self._is_due, since, clock.now()), partial(self._list, by), by)
 
     def _list(self, by: dict[str, Any]) -> None:
         began, changes, client = clock.now(), self._changes, Coordinator.of(by.get("client"))
@@ -114,7 +106,7 @@ class Listing:
     @staticmethod
     def confirm(listings: "list[Listing]", since: float, shared: SharedRead, **by: Any) -> None:
         """Renew the listings that are due only by their age, if their stats show no change. One round trip for all."""
-        asked_at, ended = clock.now(), Event()
+        asked_at = clock.now()
 
         def aged() -> dict[Listing, object]:
             return {
@@ -123,17 +115,15 @@ class Listing:
                 if one._stamp and not one.is_outdated and one._is_due(since, asked_at)
             }
 
-        try:
-            if not (aged() and shared.take_turn(ended, lambda: bool(aged()), by)):
-                return
+        def compare() -> None:
             began, stamps, client = clock.now(), aged(), Coordinator.of(by.get("client"))
             for one, stat in zip(stamps, stats([one.path for one in stamps], **by), strict=True):
                 if one._stamp == _stamp_of(stat, client) and not one.is_outdated:
                     one._began, one._again_at = max(one._began, began), max(one._again_at, began)
                 elif one._stamp is stamps[one]:
                     one._stamp = None
-        finally:
-            ended.set()
+
+        shared.run(aged, compare, by)
 
     def _is_due(self, since: float, now: float) -> bool:
         """Return whether a call that was made at `now` needs a new listing."""

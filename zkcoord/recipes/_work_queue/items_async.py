@@ -20,7 +20,6 @@ from zkcoord import ConfigError, Coordinator, znodes
 from zkcoord._runtime import clock
 from zkcoord._runtime.checks import seconds as check_seconds
 from zkcoord.recipes._work_queue.turns_async import AsyncSharedRead
-from zkcoord.znodes import AsyncEvent
 from zkcoord.znodes._stats_async import children_and_stat_async, stats_async
 
 #: Up to SMALL names are listed after each change; more names for at most 1/LISTING_SHARE of the time. The pause is
@@ -128,14 +127,7 @@ class AsyncListing:
 
     async def read(self, since: float, **by: Any) -> None:
         """List the names if that is due, or if the last listing is older than `since`. `NoNodeError`: no such znode."""
-        is_due = partial(self._is_due, since, clock.now())
-        if is_due():
-            ended = AsyncEvent()
-            try:
-                if await self._shared.take_turn(ended, is_due, by):
-                    await self._list(by)
-            finally:
-                ended.set()
+        await self._shared.run(partial(self._is_due, since, clock.now()), partial(self._list, by), by)
 
     async def _list(self, by: dict[str, Any]) -> None:
         began, changes, client = clock.now(), self._changes, Coordinator.of(by.get("client"))
@@ -159,7 +151,7 @@ class AsyncListing:
         listings: "list[AsyncListing]", since: float, shared: AsyncSharedRead, **by: Any
     ) -> None:
         """Renew the listings that are due only by their age, if their stats show no change. One round trip for all."""
-        asked_at, ended = clock.now(), AsyncEvent()
+        asked_at = clock.now()
 
         def aged() -> dict[AsyncListing, object]:
             return {
@@ -168,17 +160,15 @@ class AsyncListing:
                 if one._stamp and not one.is_outdated and one._is_due(since, asked_at)
             }
 
-        try:
-            if not (aged() and await shared.take_turn(ended, lambda: bool(aged()), by)):
-                return
+        async def compare() -> None:
             began, stamps, client = clock.now(), aged(), Coordinator.of(by.get("client"))
             for one, stat in zip(stamps, await stats_async([one.path for one in stamps], **by), strict=True):
                 if one._stamp == _stamp_of(stat, client) and not one.is_outdated:
                     one._began, one._again_at = max(one._began, began), max(one._again_at, began)
                 elif one._stamp is stamps[one]:
                     one._stamp = None
-        finally:
-            ended.set()
+
+        await shared.run(aged, compare, by)
 
     def _is_due(self, since: float, now: float) -> bool:
         """Return whether a call that was made at `now` needs a new listing."""

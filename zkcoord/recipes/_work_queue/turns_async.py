@@ -1,49 +1,73 @@
 """How the claimers of one queue object share their work: one reads for all, and one waits for changes."""
 
-from collections.abc import Callable
+import threading
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any
 
 from zkcoord import Coordinator
-from zkcoord._runtime import clock
-from zkcoord._runtime.tasks import home
+from zkcoord._runtime.tasks import ASYNC, current, home
 from zkcoord.znodes import AsyncEvent, Deadline
 
-#: Seconds after which one other claimer repeats a read that may hang: one of the same `home`, and one of another,
-#: since a whole event loop can stand still.
+#: Seconds after which the next claimer repeats a read that may hang: one of the same group, and one of another.
 HUNG_S, HUNG_ELSEWHERE_S = 5.0, 0.5
 
 
+def _group_async() -> object:
+    """Return what can stand still, with all its claimers, while the others go on."""
+    if ASYNC:
+        return home()
+    else:
+        return "main" if current() is threading.main_thread() else None  # it runs the signal handlers
+
+
+class _AsyncTurn:
+    def __init__(self) -> None:
+        self.group = _group_async()
+        self.ended = AsyncEvent()
+        self.hung_elsewhere = Deadline(HUNG_ELSEWHERE_S)
+        self.hung: Deadline | None = None  # counts from when its own group begins to wait for it
+
+
 class AsyncSharedRead:
-    """A read that many tasks need at the same time, and that only one of them sends."""
+    """A read that many tasks need at the same time. The one that has waited longest sends it."""
 
     def __init__(self) -> None:
-        self._last: tuple[AsyncEvent, float, object] | None = None  # its end, its start and its `home`
+        self._turns: dict[_AsyncTurn, None] = {}
 
-    async def take_turn(self, ended: AsyncEvent, is_needed: Callable[[], bool], by: dict[str, Any]) -> bool:
-        """Wait while another task reads. Return whether the caller must read; it sets `ended` in any case."""
-        deadline = Deadline.of(by.get("timeout"))
-        while True:
-            last, own = self._last, (ended, clock.now(), home())
-            left_s = self._patience_s()  # before `is_needed`, which the end of that read changes
-            if not is_needed():
-                return False
-            if last and left_s > 0:
+    async def run(
+        self, is_needed: Callable[[], object], read: Callable[[], Awaitable[None]], by: dict[str, Any]
+    ) -> None:
+        """Call `read`, unless it is no longer needed after the reads of the tasks ahead."""
+        if not is_needed():
+            return
+        own, deadline = _AsyncTurn(), Deadline.of(by.get("timeout"))
+        try:
+            self._turns[own] = None
+            while (first := self._first_for(own)) is not own and is_needed():
                 if deadline.is_over:
                     raise Coordinator.of(by.get("client")).error_for()
-                await last[0].wait(deadline.within(left_s))
-            elif self._last is last:
-                self._last = own
-                return True
+                await self._wait_for(first, own, deadline)
+            if is_needed():
+                await read()
+        finally:
+            self._end(own)
 
-    def _patience_s(self) -> float:
-        """Return how much longer to wait for the last read."""
-        if self._last is None:
-            return 0.0
-        ended, began, place = self._last
-        return (
-            0.0 if ended.is_set() else began + (HUNG_S if place is home() else HUNG_ELSEWHERE_S) - clock.now()
-        )
+    def _first_for(self, own: _AsyncTurn) -> _AsyncTurn:
+        turns = list(self._turns)
+        return next((one for one in turns if one.group is own.group or not one.hung_elsewhere.is_over), own)
+
+    async def _wait_for(self, first: _AsyncTurn, own: _AsyncTurn, deadline: Deadline) -> None:
+        hung = first.hung_elsewhere
+        if first.group is own.group:
+            hung = first.hung = first.hung or Deadline(HUNG_S)
+        await first.ended.wait(deadline.within(hung.remaining() or 0.0))
+        if first.hung is not None and first.hung.is_over:
+            self._end(first)
+
+    def _end(self, turn: _AsyncTurn) -> None:
+        self._turns.pop(turn, None)
+        turn.ended.set()
 
 
 class AsyncWaiters:
@@ -52,24 +76,24 @@ class AsyncWaiters:
 
     A claimer wakes the next one when it leaves: at a timeout, an error or a cancellation, and as soon as it has picked
     an item. So a burst reaches all of them without a round trip in between, and a slow claim holds up nobody.
-    Each `home` has a line of its own, since all its claimers can stand still together.
+    Each group that can stand still has a line of its own.
     """
 
     def __init__(self) -> None:
         self._lines: dict[object, list[AsyncClaimer]] = {}
 
     def add(self, claimer: "AsyncClaimer") -> None:
-        self._lines.setdefault(claimer.home, []).append(claimer)
+        self._lines.setdefault(claimer.group, []).append(claimer)
 
     def remove(self, claimer: "AsyncClaimer") -> None:
-        line = self._lines.get(claimer.home, [])
+        line = self._lines.get(claimer.group, [])
         with suppress(ValueError):
             line.remove(claimer)
-        if not line and claimer.home is not None:  # the line of threads stays, since one may be joining it
-            self._lines.pop(claimer.home, None)
+        if not line and claimer.group is not None:  # another thread may be joining that line
+            self._lines.pop(claimer.group, None)
 
     def is_first(self, claimer: "AsyncClaimer") -> bool:
-        return self._lines.get(claimer.home, [])[:1] == [claimer]
+        return self._lines.get(claimer.group, [])[:1] == [claimer]
 
     def wake(self, most: int | None = 1) -> None:
         """Wake the first claimers of each line; None = all. From any thread."""
@@ -91,7 +115,7 @@ class AsyncClaimer:
 
     def __init__(self, waiters: AsyncWaiters, pool_stopped: AsyncEvent | None = None) -> None:
         self.pool_stopped = pool_stopped
-        self.home = home()
+        self.group = _group_async()
         self.woken = AsyncEvent()
         self._waiters = waiters
         self._has_joined = False
