@@ -34,11 +34,16 @@ _reported: set[tuple[str, object]] = set()
 
 def warn_if_pending(function: Any, result: object) -> None:
     """Log once for each function that its result is a pending future. An error would make callers repeat the work."""
-    kind: type = type(result)
     with signals.ignoring_errors():  # subclasses and metaclasses may do anything
-        is_done = _done_check(kind)
-        if is_done is not None and not is_done(result):
+        if is_pending(result):
             _warn(function)
+
+
+def is_pending(result: object) -> bool:
+    """Return whether a function's result is a future that has not finished."""
+    kind: type = type(result)
+    is_done = _done_check(kind)
+    return is_done is not None and not is_done(result)
 
 
 def _warn(function: Any) -> None:

@@ -3,6 +3,7 @@
 import asyncio
 import sys
 import threading
+from concurrent.futures import Future
 
 import pytest
 from kazoo.security import OPEN_ACL_UNSAFE, READ_ACL_UNSAFE, make_acl
@@ -77,12 +78,20 @@ async def async_generator(item):
     yield
 
 
+def submits(item):
+    return Future()
+
+
+async def submits_in_task(item):
+    return Future()
+
+
 async def forgets_await(item):
     return coroutine(item)
 
 
 @pytest.mark.parametrize("is_wrapped", [False, True])
-@pytest.mark.parametrize("function", [generator, async_generator, forgets_await])
+@pytest.mark.parametrize("function", [generator, async_generator, forgets_await, submits, submits_in_task])
 def test_work_that_has_not_run_is_not_acknowledged(start_pool, producer, function, is_wrapped):
     def wrapper(item):
         return function(item)
@@ -222,7 +231,9 @@ def test_all_functions_may_call_stop_together(start_pool, producer, pool_front):
 @pytest.mark.parametrize("code", [0, 1])
 def test_an_exit_in_a_function_is_raised_after_the_other_items(start_pool, producer, gate, code):
     producer.put(b"slow")
-    running = start_pool(lambda item: gate(item) if item.data == b"slow" else sys.exit(code), workers=3)
+    running = start_pool(
+        lambda item: gate(item) if item.data == b"slow" else sys.exit(code), workers=3, max_attempts=1
+    )
     gate.wait_for(1)
     producer.put(b"exit")
     wait_until(lambda: all(one._stopped.is_set() for one in running.queue._own_parts.pools))
@@ -238,12 +249,64 @@ def test_close_frees_an_item_only_after_its_function(start_pool, producer, gate)
     gate.wait_for(1)
     running.close(0.2)
 
+    with pytest.raises(GrantLostError):
+        gate.items[0].check()
     assert gate.items[0].lost
     assert producer.try_claim() is None
     gate.open()
     running.call.result(PATIENCE_S)
     assert {"idle"} >= set(znodes.children("/q/consumers", client=producer._client))
     assert b"work" == producer.try_claim().data
+
+
+@pytest.mark.parametrize("kind", [WorkQueue, AsyncWorkQueue])
+def test_a_later_base_class_keeps_its_own_methods(producer, kind):
+    class Service:
+        def run(self):
+            return "the service's"
+
+        stop = put_many = run
+
+    class Mailer(kind, Service):
+        pass
+
+    mailer = Mailer("/q", client=producer._client)
+    assert {"the service's"} == {mailer.run(), mailer.stop(), mailer.put_many()}
+
+
+def test_a_task_that_has_outlived_its_item_waits_for_that_worker(producer):
+    began, stopping = asyncio.Event(), []
+
+    async def stop_later():
+        await began.wait()
+        return await queue.stop(0.01)
+
+    async def work(item):
+        if not stopping:
+            stopping.append(asyncio.create_task(stop_later()))
+        else:
+            began.set()
+            await asyncio.wait(stopping)
+
+    async def main():
+        async with queue:
+            await queue.run(work)
+        return await stopping[0]
+
+    producer.put_many([b"work"] * 2)
+    queue = AsyncWorkQueue("/q", client=producer._client)
+    assert asyncio.run(main()) is False
+
+
+@pytest.mark.parametrize("pool_front", ["threads"])
+def test_an_exit_after_the_timeout_of_stop_uses_up_no_attempt(start_pool, producer, gate):
+    ids = producer.put_many([b"work"] * 20)
+    running = start_pool(gate, workers=20)
+    gate.wait_for(20)
+    assert not running.queue.stop(0)
+    running.queue._client.close(PATIENCE_S)
+
+    assert set(ids) == {item.id for item in list(iter(producer.try_claim, None))}
 
 
 def test_close_calls_no_method_of_a_subclass(producer):

@@ -150,6 +150,8 @@ class Item:
         except GrantLostError:
             self._claimed.has_told = True
             raise
+        if self._claimed.is_pooled and self._claims.is_closed and self.lost:  # its claim outlives `close`
+            self._check_open()
 
     def ack(self, *, timeout: float | timedelta | None = DEFAULT_TIMEOUT_S) -> None:
         """

@@ -177,6 +177,8 @@ class AsyncItem:
         except GrantLostError:
             self._claimed.has_told = True
             raise
+        if self._claimed.is_pooled and self._claims.is_closed and self.lost:  # its claim outlives `close`
+            self._check_open()
 
     async def ack(self, *, timeout: float | timedelta | None = DEFAULT_TIMEOUT_S) -> None:
         """

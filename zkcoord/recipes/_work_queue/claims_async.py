@@ -305,7 +305,7 @@ class AsyncClaims:
                     writes.delete(self._claim_path(claimed))
                     if ending is not Ending.FREE:
                         writes.delete(claimed.item_path)
-                    elif claimed.is_handed_back and not claimed.is_excused:
+                    elif claimed.is_handed_back:
                         writes.set_data(claimed.item_path, claimed.data)
                     if ending in (Ending.DELAYED, Ending.DEAD):
                         directory = f"{self._path}/dead" if ending is Ending.DEAD else claimed.listing.path
@@ -389,10 +389,10 @@ class AsyncClaims:
             claimed.is_handed_back |= not claimed.is_pooled
             claimed.over.set()
         try:
+            self.excuse_pooled()
             for claimed in held:
                 if not claimed.is_pooled:
                     await self._hand_back(claimed, deadline)
-            await self.excuse_pooled(deadline)
         finally:
             self._give_back_all()
             await self.leave()
@@ -413,14 +413,16 @@ class AsyncClaims:
             if self.is_closed:
                 await self.leave()
 
-    async def excuse_pooled(self, deadline: Deadline) -> None:
-        """Count the pools' items as handed back, but keep their claims: the process may exit while it works on them."""
+    def excuse_pooled(self) -> None:
+        """
+        Count the pools' items as handed back, but keep their claims: the process may exit while it works on them.
+
+        It waits for no answer. The end of the session is sent after these writes.
+        """
         for claimed in list(self._held):
-            if claimed.is_pooled and not (claimed.is_excused or deadline.is_over):
-                with suppress(ZkCoordError):
-                    async with claimed.grant.transaction(deadline.remaining()) as writes:
-                        writes.set_data(claimed.item_path, claimed.data)
-                    claimed.is_excused = True
+            if claimed.is_pooled and not claimed.is_excused:
+                claimed.is_excused = True
+                claimed.client.client.set_async(claimed.item_path, claimed.data)
 
     if ASYNC:
 

@@ -28,7 +28,7 @@ from zkcoord.recipes._work_queue.pool_async import HURRY_S as HURRY_S
 from zkcoord.recipes._work_queue.pool_async import OWN_LOOK_S as OWN_LOOK_S
 from zkcoord.recipes._work_queue.pool_async import STOP_LOOK_S as STOP_LOOK_S
 from zkcoord.recipes._work_queue.pool_async import AsyncPool as AsyncPool
-from zkcoord.recipes._work_queue.pool_async import _calling_worker, _must_not_wait
+from zkcoord.recipes._work_queue.pool_async import _call, _calling_worker, _must_not_wait
 from zkcoord.recipes._work_queue.pool_async import log as log
 from zkcoord.recipes._work_queue.turns import Claimer, Waiters
 from zkcoord.recipes._work_queue.worker import AsyncWorker as AsyncWorker
@@ -110,20 +110,23 @@ class Pool:
         """Wait for the workers, after `call_off`. Return whether their items have ended, apart from the caller's."""
         if _must_not_wait():
             deadline = Deadline(0)
-        caller = _calling_worker.get()
+        caller = _calling_worker()
         try:
             if caller is not None:
                 caller.is_stopping = True
             while (others := self._others()) and not deadline.is_over:
                 Event().wait(deadline.within(STOP_LOOK_S))
-            return not any(worker.is_busy for worker in others)
+            has_ended = not any(worker.claimed for worker in others)
+            if not has_ended:
+                self._claims.excuse_pooled()
+            return has_ended
         finally:
             if caller is not None:
                 caller.is_stopping = False
 
     def _others(self) -> list[Worker]:
         """Return the workers that the caller can wait for. Two functions must not wait for each other."""
-        caller = _calling_worker.get()
+        caller = _calling_worker()
         return [
             one for one in list(self._workers) if caller is None or not (one is caller or one.is_stopping)
         ]
@@ -141,10 +144,9 @@ class Pool:
     def _join_unless_interrupted(self) -> None:
         try:
             self._join()
-        except BaseException as error:
+        except BaseException:
             self.is_abandoned = True
-            if not isinstance(error, GeneratorExit):
-                self._claims.excuse_pooled(Deadline(HURRY_S))
+            self._claims.excuse_pooled()
             raise
 
     # --- the line and the workers
@@ -160,13 +162,14 @@ class Pool:
     def _work(self, function: Callable[[Item], object]) -> None:
         name_current(f"zkcoord-worker {self._path}")
         worker = Worker(self._path, function, self._stopped, self._end)
-        _calling_worker.set(worker)
         try:
             self._workers.add(worker)
+            is_new = True
             # A function may have forked, and returned in the child.
             while os.getpid() == self._pid and not self._stopped.is_set():
                 try:
-                    if claimed := self._next():
+                    if claimed := self._next(is_new):
+                        is_new = False
                         self._do(worker, claimed)
                 except BaseException as error:
                     if not signals.hand_over(error):
@@ -177,16 +180,20 @@ class Pool:
     def _do(self, worker: Worker, claimed: Claimed) -> None:
         item = self._item_of(claimed)
         try:
-            worker.is_busy = True
+            worker.claimed = claimed
+            _call.set((worker, claimed.mark))
             apart(worker.do, item)
         finally:
             self._claims.let_go(claimed, Deadline(DEFAULT_TIMEOUT_S))
-            worker.is_busy = False
+            worker.claimed = None
 
-    def _next(self) -> Claimed | None:
+    def _next(self, is_new: bool) -> Claimed | None:
         """Wait for an item, and claim it. None once the pool is stopped."""
         claimer, began = Claimer(self._idle, self._stopped), clock.now()
         try:
+            claimer.join()
+            if is_new and not (self._idle.is_first(claimer) or self._stopped.is_set()):
+                claimer.woken.wait()  # one worker connects and creates the queue for all
             while True:
                 claimer.join()
                 try:

@@ -11,6 +11,7 @@ One call of ``run``: its workers, how they get their items, and how they stop.
 import logging
 import os
 import random
+import sys
 from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Any
@@ -36,8 +37,15 @@ OWN_LOOK_S = 3.0, 7.0
 #: Seconds between two checks whether the workers have ended, and for handing their items back in a hurry.
 STOP_LOOK_S, HURRY_S = 0.01, 1.0
 
-#: The worker to whose function the running code belongs.
-_calling_worker: ContextVar[Any] = ContextVar("zkcoord_calling_worker", default=None)
+#: The worker and the claim's mark of the call to which the running code belongs.
+_call: ContextVar[tuple[Any, bytes]] = ContextVar("zkcoord_queue_call", default=(None, b""))
+
+
+def _calling_worker() -> Any:
+    """Return the worker whose function is the caller. None in a task that has outlived the call that created it."""
+    worker, mark = _call.get()
+    claimed = worker and worker.claimed
+    return worker if claimed and claimed.mark is mark else None
 
 
 def _must_not_wait() -> bool:
@@ -119,20 +127,23 @@ class AsyncPool:
         """Wait for the workers, after `call_off`. Return whether their items have ended, apart from the caller's."""
         if _must_not_wait():
             deadline = Deadline(0)
-        caller = _calling_worker.get()
+        caller = _calling_worker()
         try:
             if caller is not None:
                 caller.is_stopping = True
             while (others := self._others()) and not deadline.is_over:
                 await AsyncEvent().wait(deadline.within(STOP_LOOK_S))
-            return not any(worker.is_busy for worker in others)
+            has_ended = not any(worker.claimed for worker in others)
+            if not has_ended:
+                self._claims.excuse_pooled()
+            return has_ended
         finally:
             if caller is not None:
                 caller.is_stopping = False
 
     def _others(self) -> list[AsyncWorker]:
         """Return the workers that the caller can wait for. Two functions must not wait for each other."""
-        caller = _calling_worker.get()
+        caller = _calling_worker()
         return [
             one for one in list(self._workers) if caller is None or not (one is caller or one.is_stopping)
         ]
@@ -160,14 +171,12 @@ class AsyncPool:
     async def _join_unless_interrupted(self) -> None:
         try:
             await self._join()
-        except BaseException as error:
+        except BaseException:
             self.is_abandoned = True
-            if ASYNC:
+            self._claims.excuse_pooled()
+            if ASYNC and not isinstance(sys.exception(), GeneratorExit):
                 self.cancel()
-            if not isinstance(error, GeneratorExit):
-                if ASYNC:
-                    await self._join(HURRY_S)
-                await self._claims.excuse_pooled(Deadline(HURRY_S))
+                await self._join(HURRY_S)
             raise
 
     # --- the line and the workers
@@ -183,13 +192,14 @@ class AsyncPool:
     async def _work(self, function: Callable[[AsyncItem], object]) -> None:
         name_current(f"zkcoord-worker {self._path}")
         worker = AsyncWorker(self._path, function, self._stopped, self._end)
-        _calling_worker.set(worker)
         try:
             self._workers.add(worker)
+            is_new = True
             # A function may have forked, and returned in the child.
             while os.getpid() == self._pid and not self._stopped.is_set():
                 try:
-                    if claimed := await self._next():
+                    if claimed := await self._next(is_new):
+                        is_new = False
                         await self._do(worker, claimed)
                 except BaseException as error:
                     if not signals.hand_over(error):
@@ -200,16 +210,20 @@ class AsyncPool:
     async def _do(self, worker: AsyncWorker, claimed: Claimed) -> None:
         item = self._item_of(claimed)
         try:
-            worker.is_busy = True
+            worker.claimed = claimed
+            _call.set((worker, claimed.mark))
             await apart(worker.do, item)
         finally:
             await self._claims.let_go(claimed, Deadline(DEFAULT_TIMEOUT_S))
-            worker.is_busy = False
+            worker.claimed = None
 
-    async def _next(self) -> Claimed | None:
+    async def _next(self, is_new: bool) -> Claimed | None:
         """Wait for an item, and claim it. None once the pool is stopped."""
         claimer, began = AsyncClaimer(self._idle, self._stopped), clock.now()
         try:
+            claimer.join()
+            if is_new and not (self._idle.is_first(claimer) or self._stopped.is_set()):
+                await claimer.woken.wait()  # one worker connects and creates the queue for all
             while True:
                 claimer.join()
                 try:

@@ -11,6 +11,7 @@ from zkcoord._runtime.user_code import user_call
 from zkcoord.errors import explain
 from zkcoord.recipes._work_queue.claimed_item import AsyncItem as AsyncItem
 from zkcoord.recipes._work_queue.claimed_item import Item as Item
+from zkcoord.recipes._work_queue.claims import Claimed
 from zkcoord.recipes._work_queue.worker_async import _AT_LOSS, _check_done, _FailedError, _HandBack
 from zkcoord.recipes._work_queue.worker_async import AsyncWorker as AsyncWorker
 from zkcoord.recipes._work_queue.worker_async import log as log
@@ -26,7 +27,7 @@ class Worker:
         end_pool: stops the pool, whose ``run`` then raises the given error.
 
     Attributes:
-        is_busy: whether it works on an item, or ends one.
+        claimed: the claim of the item that it works on or ends.
         is_stopping: whether its function waits for the other workers, in ``stop`` or ``close``.
     """
 
@@ -37,7 +38,8 @@ class Worker:
         stopped: Event,
         end_pool: Callable[[BaseException], None],
     ) -> None:
-        self.is_busy = self.is_stopping = False
+        self.claimed: Claimed | None = None
+        self.is_stopping = False
         self._path = path
         self._function = function
         self._stopped = stopped
@@ -87,13 +89,13 @@ class Worker:
                 raise _HandBack from None
             if isinstance(error, SystemExit | KeyboardInterrupt):
                 self._end_pool(error)  # before the item is free: another worker would begin it
-                raise
+                raise _HandBack from None
             if isinstance(error, _HandBack | GeneratorExit) or (isinstance(error, _AT_LOSS) and item.lost):
                 raise
             failures.append(error)
             raise _FailedError from None
         try:
-            _check_done(self._function, result)
+            _check_done(self._function, result, is_plain=True)
         except ConfigError as error:
             self._end_pool(error)
             raise _HandBack from None

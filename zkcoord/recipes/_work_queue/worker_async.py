@@ -10,12 +10,14 @@ from zkcoord import ConfigError, GrantLostError
 from zkcoord._runtime import signals
 from zkcoord._runtime.blocks import end_task
 from zkcoord._runtime.checks import check_result
+from zkcoord._runtime.futures import is_pending
 from zkcoord._runtime.log import as_event
 from zkcoord._runtime.loops import tell
 from zkcoord._runtime.tasks import ASYNC, current
 from zkcoord._runtime.user_code import user_call_async
 from zkcoord.errors import explain
 from zkcoord.recipes._work_queue.claimed_item_async import AsyncItem
+from zkcoord.recipes._work_queue.claims_async import Claimed
 from zkcoord.znodes import AsyncEvent
 
 log: logging.Logger = logging.getLogger("zkcoord.recipes.work_queue")
@@ -32,13 +34,19 @@ class _HandBack(BaseException):
     """Leaves an item's ``with`` as Ctrl-C does: the item is free again, and has not failed."""
 
 
-def _check_done(function: object, result: object) -> None:
+def _check_done(function: object, result: object, *, is_plain: bool) -> None:
     """Raise `ConfigError` if a function has returned its work instead of doing it."""
     if inspect.iscoroutine(result):
         result.close()
         advice = "a coroutine, which has not run: await it, in a function for AsyncWorkQueue"
     elif inspect.isgenerator(result) or inspect.isasyncgen(result):
         advice = "a generator, which has not run"
+    elif is_pending(result):
+        advice = "a future that has not finished: wait for it in the function"
+    elif is_plain and inspect.isawaitable(
+        result
+    ):  # a coroutine's result may be one by chance, as some ORMs' rows are
+        advice = "an awaitable, which has not run: use AsyncWorkQueue"
     else:
         check_result(function, result)
         return
@@ -54,7 +62,7 @@ class AsyncWorker:
         end_pool: stops the pool, whose ``run`` then raises the given error.
 
     Attributes:
-        is_busy: whether it works on an item, or ends one.
+        claimed: the claim of the item that it works on or ends.
         is_stopping: whether its function waits for the other workers, in ``stop`` or ``close``.
     """
 
@@ -65,7 +73,8 @@ class AsyncWorker:
         stopped: AsyncEvent,
         end_pool: Callable[[BaseException], None],
     ) -> None:
-        self.is_busy = self.is_stopping = False
+        self.claimed: Claimed | None = None
+        self.is_stopping = False
         self._path = path
         self._function = function
         self._stopped = stopped
@@ -121,13 +130,16 @@ class AsyncWorker:
                 raise _HandBack from None
             if isinstance(error, SystemExit | KeyboardInterrupt):
                 self._end_pool(error)  # before the item is free: another worker would begin it
-                raise
+                raise _HandBack from None
             if isinstance(error, _HandBack | GeneratorExit) or (isinstance(error, _AT_LOSS) and item.lost):
                 raise
             failures.append(error)
             raise _FailedError from None
         try:
-            _check_done(self._function, result)
+            if ASYNC:
+                _check_done(self._function, result, is_plain=False)
+            else:
+                _check_done(self._function, result, is_plain=True)
         except ConfigError as error:
             self._end_pool(error)
             raise _HandBack from None
