@@ -101,3 +101,22 @@ def test_a_recipe_that_begins_with_a_thread_works_after_a_late_patch(run_script,
     app = f"from zkcoord.recipes import Group, Scheduler, once\nrecipe = {recipe}\n"
 
     assert "True\n" == run_script(app + PATCH % "" + use, ZKCOORD_HOSTS=hosts)
+
+
+def test_hundreds_of_greenlets_send_at_the_same_moment(run_script):
+    """Their wake-ups fill the socket of kazoo's thread."""
+    printed = run_script(
+        PATCH % ""
+        + """
+import zkcoord
+zkcoord.configure(HOSTS + ROOT)
+
+def write(number):
+    with grant.transaction(45) as writes:
+        writes.create(f"/{number}", b"")
+
+with zkcoord.ZkLock("/lock") as grant:
+    print(len([one.get() for one in [gevent.spawn(write, number) for number in range(500)]]))
+"""
+    )
+    assert "500\n" == printed

@@ -106,8 +106,10 @@ def wake(client: KazooClient, count: int = 1) -> bool:
     wake_socket = client._connection._write_sock
     if wake_socket is None:
         return True  # closed meanwhile: the state listener ends the requests
+    # gevent's socket waits despite the flags, unless it gets a timeout, and raises if two greenlets wait.
+    options = (AT_ONCE, 0.0) if type(wake_socket).__module__.startswith("gevent.") else (AT_ONCE,)
     try:
-        return wake_socket.send(b"\0" * count, AT_ONCE) in (count, None)  # None: see `zkcoord._engine.owned`
+        return wake_socket.send(b"\0" * count, *options) in (count, None)  # None: see `zkcoord._engine.owned`
     except BlockingIOError:
         return False
     except OSError as error:
