@@ -6,6 +6,7 @@ from functools import partial
 from typing import Any
 
 from kazoo.client import KazooClient
+from kazoo.exceptions import NoAuthError, UnimplementedError
 from kazoo.protocol.serialization import GetData
 from kazoo.protocol.states import ZnodeStat
 
@@ -15,7 +16,7 @@ from zkcoord._kazoo.records import full_path
 from zkcoord._queues.requests import SMALL_DATA, MultiRead
 from zkcoord.znodes._calls import read_all
 from zkcoord.znodes._clients import Client
-from zkcoord.znodes._values import DEFAULT_TIMEOUT_S, Timeout
+from zkcoord.znodes._values import DEFAULT_TIMEOUT_S, Deadline, Timeout
 
 
 def stats(paths: Sequence[str], *, client: Client, timeout: Timeout) -> list[ZnodeStat | None]:
@@ -26,7 +27,12 @@ def stats(paths: Sequence[str], *, client: Client, timeout: Timeout) -> list[Zno
 
     firsts = range(0, len(paths), SMALL_DATA)
     requests = [(paths[first], partial(ask, paths[first : first + SMALL_DATA])) for first in firsts]
-    answers = read_all(requests, client, timeout)
+    deadline = Deadline.of(timeout)
+    answers = read_all(requests, client, deadline, (UnimplementedError,))
+    if None in answers:  # a server that only resembles ZooKeeper may lack multi-reads
+        return read_all(
+            [(path, KazooClient.exists_async) for path in paths], client, deadline, (NoAuthError,)
+        )
     return [one[1] if isinstance(one, tuple) else None for answer in answers for one in answer]
 
 
