@@ -164,3 +164,21 @@ def test_standby_of_another_library_is_a_conflict(election_front, coordinator, z
 
     with pytest.raises(QueueConflictError):
         LeaderElection(path, client=coordinator).leader()
+
+
+def test_a_standby_with_the_name_of_the_former_leader_is_not_taken_for_it(coordinator, zk, path, monkeypatch):
+    monkeypatch.setattr(_follow, "_FOLLOW_S", 10 * PATIENCE_S)
+    first, second = (f"{path}/{PREFIXES['kazoo']}{number:010d}" for number in range(2))
+    zk.create(second, b"b", ephemeral=True, makepath=True)
+    coordinator.connect(PATIENCE_S)
+    election = LeaderElection(path, client=coordinator, dialect="kazoo")
+    leaders = election.observe()
+    assert "b" == next(leaders).name
+    zk.delete(path, recursive=True)
+    zk.create(first, b"a", ephemeral=True, makepath=True)
+    zk.create(second, b"b", ephemeral=True)
+    assert "a" == next(leaders).name
+    zk.delete(first)
+
+    assert "b" == in_thread(next, leaders).result(PATIENCE_S).name
+    election.stop()
