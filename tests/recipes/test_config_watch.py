@@ -596,3 +596,17 @@ def test_only_a_tree_has_directories(make_watch, coordinator, zk, path):
     for children in (False, True):
         with pytest.raises(json.JSONDecodeError):
             make_watch(path, children=children, parse=json.loads, client=coordinator).get()
+
+
+def test_a_setting_that_is_replaced_by_an_empty_znode_keeps_its_value(make_watch, coordinator, zk, path):
+    limit = zk.create(f"{path}/limit", b"5", makepath=True)
+    watch = make_watch(path, tree=True, parse=json.loads, client=coordinator)
+    before = watch.get()
+    with zk.transaction() as writes:
+        writes.delete(limit)
+        writes.create(limit)
+
+    wait_until(lambda: watch.problem)
+    assert before == watch.get()
+    zk.create(f"{limit}/daily", b"7")
+    watch.wait_for(has({"limit/daily": 7}), timeout=PATIENCE_S)
