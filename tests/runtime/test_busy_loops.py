@@ -124,6 +124,31 @@ def test_tasks_pause_while_a_long_iteration_keeps_the_timer_from_running(machine
     assert asyncio.run(batch()) in pauses
 
 
+def test_tasks_pause_less_often_if_a_pause_costs_a_turn_at_the_gil(machine, monkeypatch):
+    async def batch():
+        for _ in range(200):
+            machine.work()
+            busy_loops.give_way(asyncio.get_running_loop())
+        return 0.005 * len(machine.pauses) / machine.now()
+
+    monkeypatch.setattr(busy_loops, "_PAUSE_S", 0.005)
+
+    assert 0.05 < asyncio.run(batch()) <= 0.2
+
+
+@pytest.mark.servers("embedded")
+def test_a_pause_calls_nothing_that_a_detector_of_blocking_calls_replaces(run_script):
+    printed = run_script("""
+import threading, time
+from zkcoord._runtime import clock
+time.sleep = threading.Event.wait = None
+until = clock.now() + 0.01
+clock.sleep(0.01)
+print(until <= clock.now())
+""")
+    assert "True\n" == printed
+
+
 @pytest.mark.parametrize(
     "wait",
     [lambda: off_loop(int), lambda: OneShotEvent().wait_until(clock.now() + 1.0)],

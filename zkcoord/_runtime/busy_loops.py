@@ -92,7 +92,8 @@ class _Checks:
         if clock.thread_cpu_s() - self._used_s > _WORKING * (now - self._began):
             _pause(now + _MOST_SHARE * _BUSY_CHECK_S)
         self._began, self._used_s = clock.now(), clock.thread_cpu_s()
-        self.overdue_at = self._began + _BUSY_CHECK_S
+        # Beside a thread that computes, even the shortest pause lasts for a whole turn at the GIL.
+        self.overdue_at = self._began + max(_BUSY_CHECK_S, min((self._began - now) / _MOST_SHARE, _OVERDUE_S))
 
 
 def _pause(latest: float) -> None:

@@ -13,6 +13,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import UTC, datetime
 from queue import Empty, SimpleQueue
 from types import BuiltinFunctionType
@@ -92,7 +93,10 @@ def sleep(seconds: float) -> None:
         finally:
             greenlets.stop_if_inherited()
     else:  # A test has replaced `time.sleep`. With a mock, zkcoord's threads would spin or die.
-        threading.Event().wait(seconds)
+        with suppress(
+            Empty
+        ):  # A detector of blocking calls would raise in the wait of a `threading.Event`, too.
+            get(SimpleQueue(), now() + seconds)
 
 
 def deadline_in(limit_s: float | None) -> float:
