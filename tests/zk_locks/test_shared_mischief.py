@@ -151,19 +151,20 @@ def test_who_is_first_records_the_limit_in_an_empty_directory_and_nobody_holds_t
 ) -> None:
     zk.ensure_path(path)
     pools = [ZkSemaphore(path, permits=2, client=make_coordinator()) for _ in range(4)]
-    section, all_have_joined = Section(limit=2), threading.Event()
+    section, may_leave = Section(limit=2), threading.Semaphore(0)
 
     def work(pool: ZkSemaphore) -> None:
         with pool, section.occupied():
             entered.append(pool)
-            assert all_have_joined.wait(PATIENCE_S)
+            assert may_leave.acquire(timeout=PATIENCE_S)
             time.sleep(FIRST_STAY_S)
 
     entered: list[ZkSemaphore] = []
     taking = [in_thread(work, pool) for pool in pools]
     queued(zk, path, 4)
-    wait_until(lambda: len(entered) >= 2)
-    all_have_joined.set()
+    for count in (2, 3, 4, 4):  # each release lets the next one in, while the other holder stays
+        wait_until(lambda count=count: len(entered) >= count)
+        may_leave.release()
     for each in taking:
         each.result(PATIENCE_S)
     section.check(visits=4)
