@@ -119,9 +119,12 @@ COMMANDS = {
     "forget": "--yes {job}",
     "break": "--yes --token {token} {held}",
     "revoke": "--wait 0 {held}",
+    "dead": "{root}/queue",
     "top": "--once {root}",
     **dict.fromkeys(("holders", "why"), "{held}"),
-    **dict.fromkeys("jobs locks deadlocks elections doctor history sessions tree gc".split(), "{root}"),
+    **dict.fromkeys(
+        "jobs locks deadlocks elections doctor history sessions tree gc queues".split(), "{root}"
+    ),
 }
 #: These start a program, or go on until they are ended; and what they write once they work.
 APART = {"run": "", "elect": "", "lock-hold": "held", "exporter": "/metrics"}
@@ -182,6 +185,8 @@ def test_commands(store, path, zkcoord, spawn, use, tmp_path):
     root, found = path.rpartition("/")[0], {}
     if column != "Redlock":
         recipes.once(path, slot="day", client=client)(lambda: None)()
+    if column == "ZooKeeper":
+        recipes.WorkQueue(f"{root}/queue", client=client).size()
     lock = getattr(library, f"{LOCKS[column]}Lock")
     for number, (name, words) in enumerate(COMMANDS.items()):
         grant = lock(f"{root}/held-{number}", client=client).acquire(timeout=PATIENCE_S)
