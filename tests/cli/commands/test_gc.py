@@ -24,6 +24,7 @@ from zkcoord import Coordinator, ZkLock, ZkMultiLock, ZkReadWriteLock, ZkSemapho
 from zkcoord._runtime.deadline import Deadline
 from zkcoord.cli.commands.gc import Parent, delete_parents
 from zkcoord.cli.common import exit_codes
+from zkcoord.recipes import WorkQueue
 
 pytestmark = pytest.mark.servers("embedded", "real")
 
@@ -221,3 +222,31 @@ def test_kazoo_makes_a_parent_once_for_each_lock_object(zkcoord, zk, root):
         lock.acquire()
     with zk.Lock(f"{root}/a"):
         pass
+
+
+@pytest.mark.slow
+def test_use_that_only_an_item_of_a_work_queue_dates_is_recent(zkcoord, coordinator, zk, root):
+    desert(zk, f"{root}/unused")
+    desert(zk, f"{root}/used")
+    queue = WorkQueue(f"{root}/queue", client=coordinator)
+    queue.put(b"x")
+    time.sleep(2.1)  # the server's clock has to advance
+    queue.put(b"x")
+    desert(zk, f"{root}/used")
+
+    zkcoord("gc", root, "--older-than", "2s", "--delete")
+    assert {"queue", "used"} == set(zk.get_children(root))
+    zkcoord("gc", root, "--older-than", "0", "--delete")
+    assert ["queue"] == zk.get_children(root)
+
+
+@pytest.mark.parametrize("inside", ["items", "items/0100"])
+@pytest.mark.parametrize("is_queue", [True, False])
+def test_root_inside_a_work_queue_loses_no_empty_item(zkcoord, coordinator, zk, path, inside, is_queue):
+    if is_queue:
+        WorkQueue(path, client=coordinator).size()
+    desert(zk, item := f"{path}/items/0100/item")
+
+    code, _, _ = zkcoord("gc", f"{path}/{inside}", "--older-than", "0", "--delete")
+
+    assert (exit_codes.OK, is_queue) == (code, bool(zk.exists(item)))
