@@ -253,3 +253,17 @@ def test_long_queue_of_which_the_store_sees_only_the_front_fires(fires, dialect)
 def test_standby_hosts_that_report_themselves_as_waiters_are_quiet(fires):
     series = {'zkcoord_lock_waiters{path="/leader",dialect="redis"}': "0x30", "zkcoord_waiters": "150x30"}
     fires(series, {30: ""})
+
+
+@pytest.mark.parametrize(
+    ("items", "alerts"),
+    [
+        pytest.param(lambda at: 1000 + 100 * at - 2000 * (at // 30), "QueueBacklogDoesNotShrink", id="dips"),
+        pytest.param(lambda at: "stale" if at % 25 == 24 else 500, "QueueBacklogDoesNotShrink", id="gaps"),
+        pytest.param(lambda at: 8 if at < 90 else 100_000 - 50 * at, "", id="a burst drains for hours"),
+    ],
+)
+def test_backlog_is_judged_by_its_trend_over_hours(fires, items, alerts):
+    values = [str(items(minute)) for minute in range(240)]
+    claimed = (value if value == "stale" else "8" for value in values)
+    fires(backlog(" ".join(values), " ".join(claimed)), dict.fromkeys(range(120, 240, 4), alerts))
