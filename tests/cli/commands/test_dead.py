@@ -7,6 +7,7 @@ import signal
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from kazoo.security import make_acl
 
 from tests.support import cli
 from tests.support.members import tree
@@ -258,3 +259,16 @@ def test_queue_of_a_later_format_is_not_called_empty(zkcoord, zk, path):
     zk.create(path, b'{"v":3,"recipe":"work-queue"}', makepath=True)
 
     assert exit_codes.USAGE == zkcoord("dead", path)[0]
+
+
+def test_unreadable_letter_is_listed_and_discarded(zkcoord, change, bury, queue, zk, path):
+    ids = bury(2)
+    secret = f"{path}/dead/{min(zk.get_children(f'{path}/dead'))}"
+    zk.set_acls(secret, [make_acl("world", "anyone", admin=True)])
+
+    _, out, err = zkcoord("dead", path, "--json")
+
+    assert change("discard", ids)
+    assert (0, 0) == counts(queue)
+    assert [(ids[0], None), (ids[1], "work")] == [(one["id"], one["data"]) for one in json.loads(out)]
+    assert secret in err

@@ -5,10 +5,12 @@ from collections.abc import Iterable, Iterator
 
 import click
 from click.core import ParameterSource
+from kazoo.exceptions import NoAuthError, NoNodeError
 
 from zkcoord import znodes
 from zkcoord._core.paths import normalize
 from zkcoord._lock.members import TEXT_LIMIT, printable
+from zkcoord._queues.requests import answer_of, get_data, read_each
 from zkcoord._queues.work_queues import RECIPE, is_work_queue
 from zkcoord._runtime.settings import shown
 from zkcoord.cli.common import exit_codes, views
@@ -84,7 +86,7 @@ def dead(
         letters = _open(look, path)
         entries = _chosen(letters.entries(look.deadline), ids, path)
         if not (changes and entries):
-            _list(look, letters, path, entries, len(entries) if is_all else limit)
+            _list(look, path, entries, len(entries) if is_all else limit)
             return exit_codes.OK
         look.begin()
         question = f"{'Revive' if revive else 'Discard'} {_counted(len(entries))} of {path_text(path)}?"
@@ -121,9 +123,22 @@ def _batches(look: Look, entries: list[Entry]) -> Iterator[list[Entry]]:
         yield entries[first : first + _BATCH]
 
 
-def _list(look: Look, letters: DeadLetters, path: str, entries: list[Entry], limit: int) -> None:
-    batches = (letters.fetch(some, look.deadline) for some in _batches(look, entries[:limit]))
-    look.show(dead_view(((entry, node.data) for some in batches for entry, node in some.items()), path))
+def _with_data(look: Look, path: str, entries: list[Entry]) -> Iterator[tuple[Entry, bytes | None]]:
+    """Yield the dead letters that are still there, with their data; None if these credentials may not read it."""
+    for some in _batches(look, entries):
+        by_path = {f"{path}/dead/{entry.name}": entry for entry in some}
+        for letter, answer in read_each(look.client, get_data, by_path):
+            try:
+                yield by_path[letter], answer_of(answer, look.deadline)[0]
+            except NoNodeError:
+                continue
+            except NoAuthError:
+                look.unreadable.append(letter)
+                yield by_path[letter], None
+
+
+def _list(look: Look, path: str, entries: list[Entry], limit: int) -> None:
+    look.show(dead_view(_with_data(look, path, entries[:limit]), path))
     if len(entries) > limit:
         click.echo(f"{len(entries) - limit} more not shown: use --limit or --all", err=True)
 
@@ -153,15 +168,15 @@ def _counted(count: int) -> str:
     return f"{count} dead letter{'s' * (count != 1)}"
 
 
-def dead_view(letters: Iterable[tuple[Entry, bytes]], path: str) -> View:
-    def line(entry: Entry, data: bytes) -> views.Entry:
-        start = data[: 4 * (TEXT_LIMIT + 1)]  # a character has up to four bytes
+def dead_view(letters: Iterable[tuple[Entry, bytes | None]], path: str) -> View:
+    def line(entry: Entry, data: bytes | None) -> views.Entry:
+        start = (data or b"")[: 4 * (TEXT_LIMIT + 1)]  # a character has up to four bytes
         fields: dict[str, Json] = {
             "id": entry.id,
             "priority": entry.priority,
             "attempts": entry.before,
-            "data_bytes": len(data),
-            "data": printable(start.decode("utf-8", "backslashreplace")),
+            "data_bytes": None if data is None else len(data),
+            "data": None if data is None else printable(start.decode("utf-8", "backslashreplace")),
         }
         return views.Entry(dict(zip(columns, fields.values(), strict=True)), fields)
 

@@ -29,7 +29,7 @@ class DeadLetters:
 
     def read(self, limit: int, deadline: Deadline) -> list[tuple[Entry, bytes]]:
         """Return the first dead items, each with its data."""
-        found = self.fetch((self.converted_entries(deadline))[:limit], deadline)
+        found = self._fetch((self.converted_entries(deadline))[:limit], deadline)
         return [(entry, node.data) for entry, node in found.items()]
 
     def revive(self, item_id: str, deadline: Deadline) -> bool:
@@ -54,7 +54,7 @@ class DeadLetters:
             return self.entries(deadline)
         return entries
 
-    def fetch(self, entries: Sequence[Entry], deadline: Deadline) -> dict[Entry, Znode]:
+    def _fetch(self, entries: Sequence[Entry], deadline: Deadline) -> dict[Entry, Znode]:
         """Return the znodes of those dead items that are still there, in the same order."""
         paths = [f"{self._directory}/{entry.name}" for entry in entries]
         nodes = znodes.get_many(paths, **self._layout.by(deadline))
@@ -64,14 +64,27 @@ class DeadLetters:
         """Revive or discard some of `converted_entries`. Return them, except those that another client has changed."""
         done: list[Entry] = []
         unsure: set[Entry] = set()  # the answer to their transaction was lost
+        most = len(entries)  # in one transaction
         while entries:
             some: dict[Entry, bytes] = {}
             try:
-                found = self.fetch(entries, deadline)
-                done += [entry for entry in entries if entry in unsure and entry not in found]
-                entries = [entry for entry, node in found.items() if not node.stat.numChildren]
-                while (some := self._fitting(entries, found)) and self._commit(some, deadline, revives):
-                    done += some
+                if revives:
+                    nodes = self._fetch(entries, deadline)
+                    present = set(nodes)
+                    found = {entry: node.data for entry, node in nodes.items() if not node.stat.numChildren}
+                else:  # even a stat would need the permission to read
+                    present = set(self.entries(deadline) if unsure else entries)
+                    found = {entry: b"" for entry in entries if entry in present}
+                done += [entry for entry in entries if entry in unsure and entry not in present]
+                entries = list(found)
+                while some := self._fitting(entries[:most], found):
+                    if self._commit(some, deadline, revives):
+                        done += some
+                    elif revives:
+                        break  # the next read shows which one has changed
+                    elif len(some) > 1:
+                        most = 1  # try each alone, and skip those that fail
+                        continue
                     entries = entries[len(some) :]
             except ConnectionLostError as error:
                 unsure.update(some if error.maybe_applied else ())
@@ -96,15 +109,15 @@ class DeadLetters:
                     return True
         return False
 
-    def _fitting(self, entries: Sequence[Entry], found: dict[Entry, Znode]) -> dict[Entry, bytes]:
+    def _fitting(self, entries: Sequence[Entry], found: dict[Entry, bytes]) -> dict[Entry, bytes]:
         """Return the first entries that fit into one transaction, with their data."""
         some: dict[Entry, bytes] = {}
         size = 0
         for entry in entries:
-            size += 2 * len(self._directory + entry.name) + len(found[entry].data)
+            size += 2 * len(self._directory + entry.name) + len(found[entry])
             if some and size > _TRANSACTION_BYTES:
                 break
-            some[entry] = found[entry].data
+            some[entry] = found[entry]
         return some
 
     def _commit(self, some: dict[Entry, bytes], deadline: Deadline, revives: bool) -> bool:
