@@ -169,7 +169,7 @@ def test_idle_workers_are_no_finding_but_a_semaphore_of_that_name_is(
     scraper = scraper_of(coordinator, path)
 
     reported = (
-        "idle" in zkcoord("doctor", path)[1].replace(path, ""),
+        "foreign child" in zkcoord("doctor", path)[1],
         zkcoord("deadlocks", path)[0],
         sum(scraper.scrape().deadlocks),
         gauges(scraper, path)["zkcoord_lock_waiters", "/consumers/idle"],
@@ -205,3 +205,25 @@ def test_pools_that_wait_for_items_look_healthy(zkcoord, coordinator, make_coord
         assert not any(value for (name, _), value in gauges(scraper, path).items() if "_wait" in name)
         assert "foreign child" not in zkcoord("doctor", path)[1]
         assert (exit_codes.OK, "", f"no deadlock under {path}\n") == zkcoord("deadlocks", path)
+
+
+def test_exporter_notices_a_record_that_comes_after_the_directories(coordinator, zk, root):
+    for name in ("items", "claims", "consumers", "dead"):
+        zk.ensure_path(f"{root}/mail/{name}")
+    scraper = scraper_of(coordinator, root)
+    scraper.scrape()
+
+    WorkQueue(f"{root}/mail", client=coordinator).put(b"")
+
+    assert 1 == gauges(scraper, root).get(("zkcoord_queue_items", "/mail"))
+
+
+def test_doctor_checks_sequence_and_acl_of_the_idle_line(zkcoord, coordinator, zk, path):
+    WorkQueue(path, client=coordinator).size()
+    line = f"{path}/consumers/idle"
+    add_member(zk, line, "-permit-")
+    zk.create(f"{line}/{zk.get_children(line)[0][:-10]}2000000000")
+
+    findings = json.loads(zkcoord("doctor", path, "--json")[1])
+
+    assert {"sequence", "acl"} == {one["check"] for one in findings if one["where"] == line}
