@@ -125,6 +125,17 @@ def test_a_burst_reaches_all_claimers(queue, producer, delay):
     assert ids == {call.result(PATIENCE_S).id for call in calls}
 
 
+def test_a_burst_does_not_flood_the_connection(queue, producer, server, monkeypatch):
+    monkeypatch.setattr(finder, "MOST_AT_ONCE", 3)
+    calls = idle_claimers(queue, 8)
+    with server.faults.stall(operation="multi", path="/q/claims/*"):
+        ids = producer.put_many([b"work"] * 8)
+        wait_until(lambda: 8 == asleep(queue) + len(queue._own_parts.finder._trying) > asleep(queue) + 2)
+        assert 5 == asleep(queue)
+
+    assert set(ids) == {call.result(PATIENCE_S).id for call in calls}
+
+
 def test_a_claimer_that_hangs_in_its_claim_holds_up_no_other_item(queue, producer, hang_once):
     _, second = idle_claimers(queue, 2)
     began, _ = hang_once(queue._own_parts.claims, "take")

@@ -3,7 +3,9 @@
 import asyncio
 import sys
 import threading
+from abc import ABC, abstractmethod
 from concurrent.futures import Future
+from typing import Protocol
 
 import pytest
 from kazoo.security import OPEN_ACL_UNSAFE, READ_ACL_UNSAFE, make_acl
@@ -240,7 +242,8 @@ def test_an_exit_in_a_function_is_raised_after_the_other_items(start_pool, produ
     assert not running.call.done()
     gate.open()
 
-    assert (code, 1) == (running.call.exception(PATIENCE_S).code, producer.size())
+    assert code == running.call.exception(PATIENCE_S).code
+    assert ((0, 1) if code else (1, 0)) == (producer.size(), len(producer.dead()))
 
 
 def test_close_frees_an_item_only_after_its_function(start_pool, producer, gate):
@@ -272,6 +275,18 @@ def test_a_later_base_class_keeps_its_own_methods(producer, kind):
 
     mailer = Mailer("/q", client=producer._client)
     assert {"the service's"} == {mailer.run(), mailer.stop(), mailer.put_many()}
+
+
+@pytest.mark.parametrize(("base", "mark"), [(Protocol, lambda method: method), (ABC, abstractmethod)])
+def test_a_stub_of_a_later_base_class_does_not_replace_stop(base, mark):
+    class Stoppable(base):
+        @mark
+        def stop(self): ...
+
+    class Mailer(WorkQueue, Stoppable):
+        pass
+
+    assert Mailer.stop is WorkQueue.stop
 
 
 def test_a_task_that_has_outlived_its_item_waits_for_that_worker(producer):

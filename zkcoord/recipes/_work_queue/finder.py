@@ -24,6 +24,7 @@ from zkcoord._runtime.log import as_event
 from zkcoord.recipes._work_queue.claims import Claimed, Claims
 from zkcoord.recipes._work_queue.finder_async import _NO_ITEM, _UNFINISHED, _is_about_item
 from zkcoord.recipes._work_queue.finder_async import CLAIM_S as CLAIM_S
+from zkcoord.recipes._work_queue.finder_async import MOST_AT_ONCE as MOST_AT_ONCE
 from zkcoord.recipes._work_queue.finder_async import WIDEST as WIDEST
 from zkcoord.recipes._work_queue.finder_async import AsyncFinder as AsyncFinder
 from zkcoord.recipes._work_queue.finder_async import log as log
@@ -197,7 +198,8 @@ class Finder:
         try:
             if self._trying.setdefault(entry.name, claimed) is not claimed:
                 return None
-            claimer.leave()  # only now: the next one would pick the same item
+            if len(self._trying) < MOST_AT_ONCE:
+                claimer.leave()  # only now: the next one would pick the same item
             if not self._claims.take(claimed, deadline, is_race=self._spread > 1):
                 self._spread = min(2 * self._spread, WIDEST)  # other consumers try the same items
                 self._alone_from = clock.now() + LOOK_AGAIN_S

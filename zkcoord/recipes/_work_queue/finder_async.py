@@ -42,6 +42,9 @@ log: logging.Logger = logging.getLogger("zkcoord.recipes.work_queue")
 #: A consumer that lost the race for an item picks at random from the first ones: twice as many each time, up to WIDEST.
 WIDEST = 1000
 
+#: With so many claims under way, the next waiter is woken only after this one. Heartbeats would queue behind a flood.
+MOST_AT_ONCE = 32
+
 #: Least time to write a claim and read its item, in seconds.
 CLAIM_S = 1.0
 
@@ -222,7 +225,8 @@ class AsyncFinder:
         try:
             if self._trying.setdefault(entry.name, claimed) is not claimed:
                 return None
-            claimer.leave()  # only now: the next one would pick the same item
+            if len(self._trying) < MOST_AT_ONCE:
+                claimer.leave()  # only now: the next one would pick the same item
             if not await self._claims.take(claimed, deadline, is_race=self._spread > 1):
                 self._spread = min(2 * self._spread, WIDEST)  # other consumers try the same items
                 self._alone_from = clock.now() + LOOK_AGAIN_S

@@ -130,7 +130,7 @@ class AsyncWorker:
                 raise _HandBack from None
             if isinstance(error, SystemExit | KeyboardInterrupt):
                 self._end_pool(error)  # before the item is free: another worker would begin it
-                raise _HandBack from None
+                raise  # an exit code other than 0 fails it, or one bad item would end each restart
             if isinstance(error, _HandBack | GeneratorExit) or (isinstance(error, _AT_LOSS) and item.lost):
                 raise
             failures.append(error)
