@@ -9,7 +9,7 @@ letters can have the same id, if `put` has added their item twice.
 from collections.abc import Sequence
 from typing import Any
 
-from zkcoord import ConnectionLostError, LoginRefusedError, znodes
+from zkcoord import ConfigError, ConnectionLostError, LoginRefusedError, znodes
 from zkcoord.recipes._work_queue.dead_async import _TRANSACTION_BYTES, _by_id, _priorities
 from zkcoord.recipes._work_queue.dead_async import AsyncDeadLetters as AsyncDeadLetters
 from zkcoord.recipes._work_queue.items import Entry, parse, prefix
@@ -103,6 +103,11 @@ class DeadLetters:
                 known = self._by_id = _by_id(self.converted_entries(deadline))
             copies = known.get(str(item_id), [])
             for entry in copies:
+                try:  # After a lost reply, a name that was gone before would count as discarded.
+                    if not (is_fresh or revives or self._fetch([entry], deadline)):
+                        continue
+                except ConfigError:  # it may not be read, so the new listing decides
+                    break
                 if self.remove([entry], deadline, revives=revives):
                     if entry is copies[-1]:
                         known.pop(item_id, None)

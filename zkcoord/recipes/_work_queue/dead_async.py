@@ -8,7 +8,7 @@ letters can have the same id, if `put` has added their item twice.
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from zkcoord import ConnectionLostError, LoginRefusedError, znodes
+from zkcoord import ConfigError, ConnectionLostError, LoginRefusedError, znodes
 from zkcoord.recipes._work_queue.items_async import Entry, parse, prefix
 from zkcoord.recipes._work_queue.layout_async import AsyncLayout
 from zkcoord.recipes._work_queue.old_items_async import move_old_async, parse_old
@@ -103,6 +103,11 @@ class AsyncDeadLetters:
                 known = self._by_id = _by_id(await self.converted_entries(deadline))
             copies = known.get(str(item_id), [])
             for entry in copies:
+                try:  # After a lost reply, a name that was gone before would count as discarded.
+                    if not (is_fresh or revives or await self._fetch([entry], deadline)):
+                        continue
+                except ConfigError:  # it may not be read, so the new listing decides
+                    break
                 if await self.remove([entry], deadline, revives=revives):
                     if entry is copies[-1]:
                         known.pop(item_id, None)
