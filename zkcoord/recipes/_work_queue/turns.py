@@ -73,7 +73,7 @@ class Waiters:
     The claimers that have no item yet, oldest first. A change wakes only the first one, which looks for all.
 
     A claimer wakes the next one when it leaves: at a timeout, an error or a cancellation, and as soon as it has picked
-    an item. So a burst reaches many of them without a round trip in between, and a slow claim holds up nobody.
+    an item. So a burst reaches many of them without a round trip in between, up to `MOST_AT_ONCE` claims.
     Each group that can stand still has a line of its own.
     """
 
