@@ -78,7 +78,8 @@ def test_a_listing_is_not_trusted_before_it_is_parsed(queue, producer, hang_once
     assert queue.try_claim() is None
     listing = queue._own_parts.finder._listings["0100"]
     producer.put(b"work")
-    monkeypatch.setattr(turns, "HUNG_S", 0.05)
+    wait_until(lambda: listing.is_outdated)
+    monkeypatch.setattr(turns, "HUNG_ELSEWHERE_S", 0.05)
     since = time.monotonic()
     began, go_on = hang_once(items, "parse")
     first = in_thread(lambda: listing.read(since, client=queue._client))
