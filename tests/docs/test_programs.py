@@ -2,6 +2,7 @@
 
 import json
 import signal
+import subprocess
 
 import pytest
 
@@ -261,7 +262,16 @@ def test_processes_bill_a_customer_in_turn(race):
 
 
 @pytest.mark.system
-def test_one_call_sends_the_report(race, coordinator, root):
+def test_one_call_sends_the_report(start, race, coordinator, root):
+    lock = Job(f"{root}/examples/jobs/report", coordinator).lock()
+    with lock:  # the job itself is too short for racers to meet in it
+        early = start("call_a_function_once")
+        wait_until(lambda: early.shows(".+") or 2 == len(lock.queue()))
+        with pytest.raises(subprocess.TimeoutExpired):
+            early.process.wait(1.0)
+        early.process.send_signal(signal.SIGINT)
+        early.process.wait(PATIENCE_S)
+
     results = race("call_a_function_once").shows(".* call: (.*)")
 
     runs = Job(f"{root}/examples/jobs/report", coordinator).read(Deadline(PATIENCE_S)).runs
@@ -271,7 +281,11 @@ def test_one_call_sends_the_report(race, coordinator, root):
 
 
 @pytest.mark.system
-def test_one_call_does_the_billing(race):
+def test_one_call_does_the_billing(start, race, coordinator, root):
+    with Job(f"{root}/examples/jobs/billing", coordinator).lock():
+        early = start("run_a_job_once")
+        assert (0, ["busy", "busy"]) == (early.finish(), early.shows(".*"))
+
     lines = race("run_a_job_once").shows(".*")
 
     assert ["billing", "ran"] == [line for line in lines if line not in ("busy", "done")]

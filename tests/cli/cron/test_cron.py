@@ -26,13 +26,16 @@ def test_each_line_runs_on_one_host_with_its_variables_and_named_output(cron, st
         cron.hosts = cron.client = f"sqlite:///{cron.folder}/jobs.db"
     hook = f"--on-end 'echo $WORD $ZKCOORD_OUTCOME | tee {cron.folder}/ended'"
     one = (hook, "echo $WORD ${BASH_VERSION:+bash} $ZKCOORD_ATTEMPT; cat; printf rest >&2")
-    other = "echo ran >> runs; until [ -e go ]; do sleep 0.02; done; sleep 0.1; echo other"
+    other = "echo ran >> runs; until [ -e go ]; do sleep 0.02; done; echo other"
     cron.write(one, other, top="SHELL=/bin/bash\nWORD=hello")
     processes = [cron.start(stdin=subprocess.PIPE) for _ in range(2)]
     wait_until(
         lambda: 2 in (len(cron.job(1).lock().queue()), len(cron.lines("runs")))
     )  # both hosts are there
+    wait_until(lambda: cron.lines("runs"))
+    time.sleep(0.3)  # in which the second host would start it, too
     (cron.folder / "go").touch()
+    assert ["ran"] == cron.lines("runs")
     wait_until(lambda: cron.lines("ended") and ["done"] == cron.states(1))
     codes, outs, errs = zip(*map(cron.end, processes), strict=True)
     assert (0, 0) == codes

@@ -24,7 +24,7 @@ GUARDED = {
             "test_clients_that_lock_meanwhile_see_no_error": _CROWDED,
         },
         "tests/cli/cron/test_cron.py": {
-            "test_each_line_runs_on_one_host_with_its_variables_and_named_output": '"/1: other"] ==',
+            "test_each_line_runs_on_one_host_with_its_variables_and_named_output": 'assert ["ran"] ==',
         },
         "tests/cli/run/test_run.py": {
             "test_shells_never_overlap": 'assert "overlap" not in',
@@ -50,8 +50,8 @@ GUARDED = {
         "tests/docs/test_programs.py": {
             "test_one_standby_takes_over_from_the_leader": "one.shows(LEADING) for",
             "test_processes_bill_a_customer_in_turn": 'assert ["billing", "billed"]',
-            "test_one_call_sends_the_report": "== sorted(results)",
-            "test_one_call_does_the_billing": 'assert ["billing", "ran"]',
+            "test_one_call_sends_the_report": _NO_TIMEOUT,
+            "test_one_call_does_the_billing": '["busy", "busy"]) ==',
             "test_each_scheduled_run_happens_in_one_process": "len(set(slots))",
         },
         "tests/hosts/test_servers.py": {
@@ -152,6 +152,12 @@ GUARDED = {
         },
         "tests/promises/ensemble/test_run_cut_off.py": {
             "test_command_is_dead_before_another_clients_acquire_returns": "assert [] == alive",
+        },
+        "tests/promises/ensemble/test_servers_fail.py": {
+            "test_leader_is_killed": "exclusion of /",
+            "test_followers_are_restarted_one_after_the_other": "exclusion of /",
+            "test_quorum_is_lost_and_regained": "exclusion of /",
+            "test_leader_is_stopped_and_goes_on": "exclusion of /",
         },
         "tests/promises/signals/test_signals.py": {
             "test_signals_at_random_moments_leave_nothing_behind": "two at once",

@@ -14,6 +14,8 @@ from pathlib import Path
 from typing import NamedTuple
 from xml.etree import ElementTree
 
+import pytest
+
 from tests.tools.mutants.guarded_tests import GUARDED, ONLY_READERS
 from tests.tools.mutants.kill import mutated, run_pytest
 
@@ -39,12 +41,14 @@ def results(root: Path, file: str, reasons: Mapping[str, str]) -> Iterator[Resul
     code, output = run_pytest(root, [*options, *(f"{file}::{test}" for test in reasons)])
     # A second entry with the same name is an error in the teardown, such as a grant that the failure has left held.
     cases: dict[str, ElementTree.Element] = {}
-    if code in (0, 1) and report.exists():
+    if code <= pytest.ExitCode.TESTS_FAILED and report.exists():  # also after a crash at exit
         for case in ElementTree.parse(report).iter("testcase"):
             cases.setdefault(case.attrib["name"], case)
     for test, reason in reasons.items():
         variants = [case for name, case in cases.items() if name.partition("[")[0] == test]
-        yield from [_judge(case, reason) for case in variants] or [Result(NOT_RUN, test, output)]
+        yield from [_judge(case, reason) for case in variants] or [
+            Result(NOT_RUN, test, f"{output}exit code {code}")
+        ]
 
 
 def _judge(case: ElementTree.Element, reason: str) -> Result:
