@@ -243,10 +243,10 @@ def test_each_server_has_eight_connections_at_most(servers, lock, path):
     client, most = urls(servers), 0
 
     def turns(number):
-        mine = RedisLock(f"{path}/{number % 4}", client=client, lease=30, timeout=PATIENCE_S)
+        mine = RedisLock(f"{path}/{number % 24}", client=client, lease=30, timeout=PATIENCE_S)
         return all(mine.acquire().release() for _ in range(5))
 
-    threads = [in_thread(turns, number) for number in range(16)]
+    threads = [in_thread(turns, number) for number in range(48)]
     with servers[0].client() as admin:
         while not all(thread.done() for thread in threads):
             most = max(most, sum(client[0].endswith(f"={one['name']}") for one in admin.client_list()))

@@ -85,7 +85,7 @@ def test_a_queued_writer_is_not_overtaken_by_later_readers(rw, other):
 
 
 def test_writers_exclude_each_other_and_their_tokens_rise(place):
-    section, tokens = Section(), []
+    section, tokens = Section(has_rival=lambda: len(place.read_write().write.queue()) > 1), []
 
     def work(lock):
         for _ in range(5):

@@ -196,7 +196,7 @@ def test_a_middle_holder_that_leaves_lets_the_next_in(place):
 
 def test_threads_with_mixed_weights_never_exceed_the_limit_and_all_get_their_turn(place):
     pools = [place.semaphore(5, client=place.clients()) for _ in range(3)]
-    section = Section(limit=5)
+    section = Section(limit=5, has_rival=lambda: len(pools[0].queue()) > 1)
 
     def work(number):
         random = Random(number)

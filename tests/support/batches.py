@@ -13,6 +13,7 @@ from queue import SimpleQueue
 import zkcoord
 from tests.support.distant import Distant
 from tests.support.link import Link
+from tests.support.section import Section
 from tests.support.seeds import SEED
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import GrantLostError, close_connections
@@ -166,18 +167,17 @@ def check_blocked_row(site):
 
 def check_breaking_connections(site):
     """Two clients, each with 24 tasks on 12 paths. Requests and answers are lost in the middle of batches."""
-    chance, holders, tokens, cycles = random.Random(SEED), {}, Counter(), Counter()
+    chance, cycles = random.Random(SEED), Counter()
+    sections, tokens = [Section() for _ in range(12)], [[] for _ in range(12)]
 
     async def work(port, name):
         kind = ("plain", "permit", "write")[name % 3]
         for _ in range(3):
             with suppress(GrantLostError):
                 async with site.lock(kind, name, port, timeout=PATIENCE_S, lease=PATIENCE_S) as grant:
-                    assert grant is holders.setdefault(name, grant)
-                    assert kind == "permit" or grant.token > tokens[name]
-                    tokens[name] = grant.token
-                    await asyncio.sleep(0.002)
-                    del holders[name]
+                    if kind != "permit":
+                        tokens[name].append(grant.token)
+                    await sections[name].visit_async()
                     cycles[name] += 1
 
     async def main():
@@ -195,4 +195,7 @@ def check_breaking_connections(site):
             link.restore()
         running.result(PATIENCE_S)
         close_connections(PATIENCE_S)
+    for section in sections:
+        section.check()
+    assert [sorted(set(each)) for each in tokens] == tokens
     assert dict.fromkeys(range(12), 12) == cycles

@@ -13,7 +13,7 @@ switch threads there. So each visitor stays for a moment.
 import asyncio
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 #: The weight of a reader. Readers may be inside together, but not with anybody else.
@@ -22,11 +22,19 @@ READER = 0
 #: Seconds that a visitor stays. The first stays longer, since the others may still have to start and to connect.
 STAY_S, FIRST_STAY_S = 0.002, 0.05
 
+#: Most seconds that the first visitor waits for a rival.
+RIVAL_S = 2.0
+
 
 class Section:
-    """Has room for visitors whose weights add up to `limit`. For the threads and tasks of one process."""
+    """
+    Has room for visitors whose weights add up to `limit`. For the threads and tasks of one process.
 
-    def __init__(self, limit: int = 1) -> None:
+    On a slow store, an acquire can outlast any stay. So the first `visit` also waits until the lock `has_rival`.
+    """
+
+    def __init__(self, limit: int = 1, has_rival: Callable[[], bool] = lambda: True) -> None:
+        self._has_rival = has_rival
         self._limit = limit
         self._mutex = threading.Lock()
         self._inside: list[int] = []
@@ -35,6 +43,9 @@ class Section:
     def visit(self, weight: int = 1) -> None:
         """Stay inside while other threads run."""
         with self.occupied(weight) as stay_s:
+            give_up = time.monotonic() + RIVAL_S
+            while len(self._seen) == 1 and not self._has_rival() and time.monotonic() < give_up:
+                time.sleep(STAY_S)
             time.sleep(stay_s)
 
     async def visit_async(self, weight: int = 1) -> None:

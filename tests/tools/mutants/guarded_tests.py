@@ -96,7 +96,7 @@ GUARDED = {
             "test_killed_and_paused_processes_never_make_too_many_holders": "assert 3 >= max(",
         },
         "tests/leases/test_batch.py": {
-            "test_holders_exclude_each_other_while_connections_break_at_random": "assert grant is holders",
+            "test_holders_exclude_each_other_while_connections_break_at_random": _CROWDED,
         },
         "tests/leases/test_django_inside_atomic.py": {
             "test_requests_under_atomic_requests_lose_no_update": "== outside.state()",
@@ -267,7 +267,7 @@ GUARDED = {
         },
         "tests/recipes/counter/test_counter.py": {
             "test_threads_and_processes_add_each_change_once": "== sorted(values)",
-            "test_numbers_of_many_are_unique_and_grow": "assert len(set(everything))",
+            "test_numbers_of_many_are_unique_and_grow": "assert len(set(everything)) | numbers == sorted(numbers)",
         },
         "tests/recipes/test_breaks.py": {
             "test_whatever_breaks_while_many_share_something_each_thing_happens_once": (
