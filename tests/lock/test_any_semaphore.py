@@ -200,8 +200,8 @@ def test_threads_with_mixed_weights_never_exceed_the_limit_and_all_get_their_tur
 
     def work(number):
         random = Random(number)
-        for _ in range(5):
-            weight = random.randint(1, 5)
+        for turn in range(5):
+            weight = random.randint(1 if turn else 3, 5)  # no rival fits beside the first holder
             with pools[number % 3].acquire(permits=weight):
                 section.visit(weight)
 
