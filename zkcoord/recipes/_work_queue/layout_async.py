@@ -63,7 +63,7 @@ class AsyncLayout:
         writes = Coordinator.of(self.client).client.transaction()
         # The server appends the sequence numbers before it logs the transaction.
         self.write({f"{name}{0:010d}": data for name, data in items.items()}, writes)
-        check_transaction(f"the batch of {len(items)} items, with their paths,", writes)
+        check_transaction(f"split this batch of {len(items)} items: with their paths, it", writes)
         await self._add(items, deadline)
 
     def write(self, items: dict[str, bytes], writes: Any) -> None:
