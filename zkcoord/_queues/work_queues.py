@@ -1,5 +1,5 @@
 """
-What a walk through the tree has to know about work queues; `recipes.work_queue` has their layout. No I/O.
+The rules for work queues in a walk through the tree; `recipes.work_queue` has their layout. No I/O.
 
 Only the record makes a znode a work queue. Anywhere else, the same names may well be those of locks.
 """
