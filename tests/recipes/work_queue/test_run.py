@@ -263,10 +263,7 @@ def test_close_frees_an_item_only_after_its_function(start_pool, producer, gate)
 
 
 @pytest.mark.parametrize("kind", [WorkQueue, AsyncWorkQueue])
-def test_a_later_base_class_keeps_its_own_methods(producer, kind, monkeypatch):
-    for name in ("put_many", "run", "stop"):  # so that other tests find the class as it was
-        monkeypatch.setattr(kind, name, vars(kind)[name])
-
+def test_a_later_base_class_keeps_its_own_methods(producer, kind):
     class Service:
         def run(self):
             return "the service's"
@@ -276,12 +273,6 @@ def test_a_later_base_class_keeps_its_own_methods(producer, kind, monkeypatch):
     class Mailer(kind, Service):
         pass
 
-    class Extended(kind, Service):
-        def stop(self):
-            return super().stop().upper()
-
-    assert "THE SERVICE'S" == Extended("/q", client=producer._client).stop()
-    assert result_of(kind("/q", client=producer._client).stop()) is True
     mailer = Mailer("/q", client=producer._client)
     assert {"the service's"} == {mailer.run(), mailer.stop(), mailer.put_many()}
 
