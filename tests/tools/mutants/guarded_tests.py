@@ -138,6 +138,7 @@ GUARDED = {
             "test_a_shrink_revokes_nothing_and_lets_nobody_in_until_enough_have_left": "assert not waiting.done()",
         },
         "tests/lock/test_any_store.py": {
+            "test_no_value_of_an_option_makes_a_second_holder": _TRY_IS_GRANTED,
             "test_threads_exclude_each_other": _CROWDED,
             "test_clients_exclude_each_other": _CROWDED,
             "test_not_reentrant_lock_still_excludes_other_threads": _TRY_IS_GRANTED,
