@@ -14,6 +14,11 @@ def has_who_am_i(version):
     return version >= (3, 7)
 
 
+def has_hard_quotas(version):
+    """ZOOKEEPER-3301."""
+    return version >= (3, 7)
+
+
 def withholds_events(version):
     """Of znodes that the watcher may not read. Debian has added that to its 3.8.0."""
     return version == (3, 8, 0) or exists_needs_read(version)

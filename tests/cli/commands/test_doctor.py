@@ -13,6 +13,7 @@ from tests.support.clock import FakeClock
 from tests.support.ensemble import Ensemble
 from tests.support.members import many_locks, tree
 from tests.support.proxy import Op
+from tests.support.versions import has_hard_quotas, version_of
 from tests.support.waiting import PATIENCE_S
 from tests.support.zookeeper import NoZooKeeperError, ZooKeeperServer, is_real_required
 from zkcoord import ConnectionLostError, Coordinator, ZkCoordError, ZkLock
@@ -213,6 +214,8 @@ def test_hard_quota_that_is_used_up_is_a_fault(zkcoord):
         ZooKeeperServer(java_options=("-Dzookeeper.enforceQuota=true",)) as server,
         Coordinator(server.hosts) as coordinator,
     ):
+        if not has_hard_quotas(version_of(server.hosts)):
+            pytest.skip("this version of ZooKeeper has no hard quotas")
         coordinator.connect(PATIENCE_S)
         zk, quota = coordinator.client, "/zookeeper/quota/app/zookeeper"
         zk.create("/app")
