@@ -130,3 +130,30 @@ def test_a_loop_reads_many_records_in_one_iteration(run, client, monkeypatch):
     monkeypatch.undo()
 
     assert iterations < replies / 4
+
+
+def test_a_loop_whose_thread_has_a_stale_error_keeps_the_connection(run, client, proxy, path, monkeypatch):
+    """Plays CPython's issue 148594, which only some builds have."""
+    monkeypatch.setattr(reader, "LOOP_S", PATIENCE_S)
+    session = client.session()
+
+    def recv_into(*arguments):
+        try:
+            return ssl.SSLSocket.recv_into(*arguments)
+        except ssl.SSLWantReadError:
+            if threading.current_thread().name == "stale":
+                raise BrokenPipeError from None
+            raise
+
+    async def work():
+        session.read_on(asyncio.get_running_loop())
+        wait_until(lambda: session._listening is session._loops_epoll)
+        for _ in range(5):
+            async with AsyncZkLock(path, client=client):
+                pass
+
+    monkeypatch.setattr(type(session._socket), "recv_into", recv_into)
+    in_thread(lambda: run(work()), name="stale").result(PATIENCE_S)
+    monkeypatch.undo()
+
+    assert 1 == proxy.accepted

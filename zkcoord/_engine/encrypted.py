@@ -68,6 +68,11 @@ class EncryptedReader(reader.Reader):
         if self._may_use_socket():
             super()._read_for(mailbox, until, count)
 
+    def _may_have_data(self) -> bool:
+        # After a failed write to any TLS socket, `ssl` may raise that error again whenever the same thread reads an
+        # empty one (CPython's issue 148594). The loop would then end each new connection.
+        return bool(self._readable.poll(0))
+
     def read_on(self, loop: AbstractEventLoop) -> None:
         if self._may_use_socket():
             super().read_on(loop)
