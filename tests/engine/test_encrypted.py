@@ -1,6 +1,8 @@
 """TLS on zkcoord's own loop: who uses the socket, and what happens to bytes in doubt."""
 
 import asyncio
+import errno
+import socket
 import ssl
 import sys
 import threading
@@ -142,7 +144,7 @@ def test_a_loop_whose_thread_has_a_stale_error_keeps_the_connection(run, client,
             return ssl.SSLSocket.recv_into(*arguments)
         except ssl.SSLWantReadError:
             if threading.current_thread().name == "stale":
-                raise BrokenPipeError from None
+                raise ssl.SSLError(ssl.SSL_ERROR_SSL, "stale") from None
             raise
 
     async def work():
@@ -157,3 +159,31 @@ def test_a_loop_whose_thread_has_a_stale_error_keeps_the_connection(run, client,
     monkeypatch.undo()
 
     assert 1 == proxy.accepted
+
+
+@pytest.mark.parametrize("name", ["send", "recv_into"])
+def test_a_stale_error_of_the_system_keeps_the_connection(client, proxy, path, monkeypatch, name):
+    """`ssl` raises it instead of "try again", for a full buffer or half a record."""
+    method, errors = getattr(ssl.SSLSocket, name), [OSError(errno.EPIPE, "stale") for _ in range(3)]
+
+    def call(*arguments):
+        if errors:
+            raise errors.pop()
+        return method(*arguments)
+
+    monkeypatch.setattr(type(client.session()._socket), name, call)
+    in_thread(use, client, path).result(PATIENCE_S)
+
+    assert ([], 1) == (errors, proxy.accepted)
+
+
+def test_a_stale_error_does_not_hide_the_end_of_a_connection(client, monkeypatch):
+    session, (ours, theirs) = client.session(), socket.socketpair()
+    client.close()
+    with ours, theirs:
+        monkeypatch.setattr(session, "_fd", ours.fileno())
+        assert session._must_wait(OSError(errno.EPIPE, "stale"))
+
+        theirs.shutdown(socket.SHUT_WR)
+
+        assert not session._must_wait(OSError(errno.EPIPE, "stale"))

@@ -4,6 +4,10 @@ A `Reader` on a TLS connection.
 Even the C methods of `ssl` run signal handlers, after OpenSSL has taken the bytes and before they return them, so
 Ctrl-C would lose those bytes. The main thread therefore never uses the socket: it leaves its requests and replies to
 the connection's thread. All other threads send and read by themselves.
+
+OpenSSL keeps its errors for each thread, and `ssl` does not always clear them (CPython's issue 148594). A read or write
+that only has to wait then raises the stale error, even one of another socket: an `SSLError` once, and the system's
+error of a failed write each time.
 """
 
 from __future__ import annotations
@@ -17,14 +21,13 @@ from contextlib import suppress
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any
 
+from zkcoord import _platform
 from zkcoord._engine import reader
 from zkcoord._runtime.mail import Mail
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
     from mmap import mmap
-
-_MUST_WAIT = (ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
 
 class EncryptedReader(reader.Reader):
@@ -69,9 +72,7 @@ class EncryptedReader(reader.Reader):
             super()._read_for(mailbox, until, count)
 
     def _may_have_data(self) -> bool:
-        # After a failed write to any TLS socket, `ssl` may raise that error again whenever the same thread reads an
-        # empty one (CPython's issue 148594). The loop would then end each new connection.
-        return bool(self._readable.poll(0))
+        return bool(self._readable.poll(0))  # a stale `SSLError` cannot be told from a real one
 
     def read_on(self, loop: AbstractEventLoop) -> None:
         if self._may_use_socket():
@@ -93,11 +94,11 @@ class EncryptedReader(reader.Reader):
             while sent < len(data):  # each call sends one record
                 sent += self._socket.send(memoryview(data)[sent:] if sent else data)
             return sent
-        except _MUST_WAIT:
-            if sent:
-                return sent
-            raise BlockingIOError from None
-        except BaseException:
+        except BaseException as error:
+            if self._must_wait(error):
+                if sent:
+                    return sent
+                raise BlockingIOError from None
             self._is_broken = True
             self._hang_up()
             raise
@@ -115,12 +116,22 @@ class EncryptedReader(reader.Reader):
                     return self._socket.recv_into(buffer, size)
             finally:
                 self._users.pop(ident, None)
-        except _MUST_WAIT:
-            raise BlockingIOError from None
-        except BaseException:
+        except BaseException as error:
+            if self._must_wait(error):
+                raise BlockingIOError from None
             self._is_broken = True
             self._hang_up()
             raise
+
+    def _must_wait(self, error: BaseException) -> bool:
+        """Whether an error only means that the socket is not ready. The system's is stale if the connection is open."""
+        if isinstance(error, ssl.SSLError):
+            return isinstance(error, ssl.SSLWantReadError | ssl.SSLWantWriteError)
+        if not isinstance(error, OSError) or error.errno is None:
+            return False
+        ended = select.poll()
+        ended.register(self._fd, _platform.EPOLLRDHUP)  # equal to POLLRDHUP
+        return not ended.poll(0)
 
     def _check_whole(self) -> None:
         """Refuse to go on after any exception: one that another thread throws into this one can lose bytes."""
