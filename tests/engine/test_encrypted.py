@@ -177,12 +177,17 @@ def test_a_stale_error_of_the_system_keeps_the_connection(client, proxy, path, m
     assert ([], 1) == (errors, proxy.accepted)
 
 
-def test_a_stale_error_does_not_hide_the_end_of_a_connection(client, monkeypatch):
+def test_only_an_error_of_the_system_on_an_open_connection_is_stale(client, monkeypatch):
+    class TimeLimitError(TimeoutError):
+        pass
+
+    others = TimeoutError(), TimeLimitError(errno.ETIMEDOUT, "late"), ssl.SSLError(ssl.SSL_ERROR_SSL, "bad")
     session, (ours, theirs) = client.session(), socket.socketpair()
     client.close()
     with ours, theirs:
         monkeypatch.setattr(session, "_fd", ours.fileno())
         assert session._must_wait(OSError(errno.EPIPE, "stale"))
+        assert not any(map(session._must_wait, others))
 
         theirs.shutdown(socket.SHUT_WR)
 

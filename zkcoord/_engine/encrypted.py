@@ -95,13 +95,13 @@ class EncryptedReader(reader.Reader):
                 sent += self._socket.send(memoryview(data)[sent:] if sent else data)
             return sent
         except BaseException as error:
-            if self._must_wait(error):
-                if sent:
-                    return sent
-                raise BlockingIOError from None
-            self._is_broken = True
-            self._hang_up()
-            raise
+            if not self._must_wait(error):
+                self._is_broken = True
+                self._hang_up()
+                raise
+            if sent:
+                return sent
+            raise BlockingIOError from None
 
     def _decrypt(self, buffer: mmap | bytearray, size: int, flags: int) -> int:
         """Receive one record. Without `flags`, wait for it for at most `READ_S`."""
@@ -117,18 +117,18 @@ class EncryptedReader(reader.Reader):
             finally:
                 self._users.pop(ident, None)
         except BaseException as error:
-            if self._must_wait(error):
-                raise BlockingIOError from None
-            self._is_broken = True
-            self._hang_up()
-            raise
+            if not self._must_wait(error):
+                self._is_broken = True
+                self._hang_up()
+                raise
+            raise BlockingIOError from None
 
     def _must_wait(self, error: BaseException) -> bool:
         """Whether an error only means that the socket is not ready. The system's is stale if the connection is open."""
         if isinstance(error, ssl.SSLError):
             return isinstance(error, ssl.SSLWantReadError | ssl.SSLWantWriteError)
-        if not isinstance(error, OSError) or error.errno is None:
-            return False
+        if not isinstance(error, OSError) or error.errno is None or type(error).__module__ != "builtins":
+            return False  # not the system's: see `_check_whole`
         ended = select.poll()
         ended.register(self._fd, _platform.EPOLLRDHUP)  # equal to POLLRDHUP
         return not ended.poll(0)
