@@ -91,6 +91,8 @@ def test_a_forked_child_runs_none_of_its_parents_greenlets(run_script, store):
 
 #: Sends itself a signal within one function call after the other, on any greenlet that is not the program's.
 SIGNALS = """
+import traceback
+
 class TimeLimit(Exception):
     pass
 
@@ -107,6 +109,8 @@ def strike(frame, event, _):
     is_ours = frame.f_globals.get("__name__", "").startswith(LIBRARIES) and frame.f_code.co_name != "_run_own"
     is_plain = not frame.f_code.co_flags & inspect.CO_GENERATOR  # no handler runs where a generator is dropped
     if event == "call" and is_plain and is_ours and gevent.getcurrent() not in programs:
+        if left == 1 and any(one.f_code.co_name == "__del__" for one, _ in traceback.walk_stack(frame)):
+            return  # Python drops the exceptions of a finalizer, such as redis-py's
         left -= 1
         if not left:
             places.append(f"{frame.f_code.co_filename}:{frame.f_code.co_name}")
@@ -121,26 +125,28 @@ def use(name):
 under_lock("first", lambda: None)
 places, arrived = [], []
 for number in range(1, int(os.environ["CALLS"]), int(os.environ["STEP"])):
-    users = [gevent.spawn(use, f"{number}-{n % 3}") for n in range(4)]
-    left, programs = number, {gevent.getcurrent(), gevent.get_hub(), *users}
-    try:
-        sys.setprofile(strike)
-        gevent.joinall(users)
-        sys.setprofile(None)
-        gevent.sleep(0.001)
-    except kind:
-        arrived.append(places[-1])
-        gevent.joinall(users)
+    left = number
+    while left > 0:  # if the store answers at once, the callers leave little work to other greenlets
+        users = [gevent.spawn(use, f"{number}-{n % 3}") for n in range(4)]
+        programs = {gevent.getcurrent(), gevent.get_hub(), *users}
+        try:
+            sys.setprofile(strike)
+            gevent.joinall(users)
+            sys.setprofile(None)
+            gevent.sleep(0.001)
+        except kind:
+            arrived.append(places[-1])
+            gevent.joinall(users)
     if len(arrived) != len(places):
         print("lost in", places.pop())
-print(len(places) > 5, under_lock("last", lambda: "works"))
+print(len(places), under_lock("last", lambda: "works"))
 """
 
 
 @pytest.mark.parametrize("kind", ["exit", "limit"])
 @pytest.mark.parametrize("store", ["zookeeper", "redis", "postgres"], indirect=True)
 def test_a_handlers_exception_reaches_the_program_from_any_greenlet(run_script, store, kind):
-    assert "True works\n" == run_script(HEAD + SIGNALS, STORE=store, KIND=kind, CALLS="300", STEP="13")
+    assert "23 works\n" == run_script(HEAD + SIGNALS, STORE=store, KIND=kind, CALLS="300", STEP="13")
 
 
 CALLBACKS = """
