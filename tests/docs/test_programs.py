@@ -51,6 +51,10 @@ def test_manual_shows_each_program():
         assert f"[{path.name}]" in (FOLDER / "README.md").read_text("utf-8"), "it needs a row there"
 
 
+def test_readme_leads_to_the_programs():
+    assert "](recipes/README.md)" in (REPOSITORY / "README.md").read_text("utf-8")
+
+
 @pytest.fixture
 def start(terminal):
     return lambda name, *arguments, **options: terminal(FOLDER / f"{name}.py", *arguments, **options)
