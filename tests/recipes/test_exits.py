@@ -9,12 +9,11 @@ from typing import Any
 import pytest
 
 from tests.support.alarms import (
-    LARGE,
-    STRIKE_S,
     Struck,
     _handler,  # noqa: F401  # a fixture
     strike_in,
     strike_no_more,
+    striking,
 )
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import Coordinator
@@ -96,8 +95,7 @@ def test_a_signal_in_the_last_step_of_the_body_leaves_nothing(kind: str, coordin
 
     with pytest.raises(Struck) as caught, manager:  # noqa: PT012
         assert is_left()
-        strike_in(STRIKE_S)
-        1 in LARGE  # noqa: B015
+        1 in striking()  # noqa: B015
     wait_until(lambda: not is_left(), timeout=5.0)
     assert caught.type is Struck  # with all its frames until now, as a notebook has it
 
@@ -133,9 +131,8 @@ def test_a_signal_between_acquire_and_with_leaves_no_lock(
 
 def test_a_watch_ends(coordinator: Coordinator) -> None:
     watch = ConfigWatch("/exits/watch", client=coordinator)
-    with pytest.raises(Struck), watch:  # noqa: PT012
-        strike_in(STRIKE_S)
-        1 in LARGE  # noqa: B015
+    with pytest.raises(Struck), watch:
+        1 in striking()  # noqa: B015
     assert watch._is_closed
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+from _thread import interrupt_main
 from collections.abc import Iterator
 from types import FrameType
 
@@ -10,9 +11,8 @@ import pytest
 
 from tests.support.unguarded import is_finalizing
 
-#: Looking through it is one step for Python, and takes longer than `STRIKE_S`.
+#: Looking through it is one long step for Python.
 LARGE = [0] * 4_000_000
-STRIKE_S = 0.005
 
 
 class Struck(Exception):
@@ -26,6 +26,12 @@ due: list[float] = []
 def strike_in(seconds: float) -> None:
     due.append(seconds)
     signal.setitimer(signal.ITIMER_REAL, seconds)
+
+
+def striking() -> Iterator[None]:
+    """The signal arrives during ``1 in striking()``. That is one step, so its handler runs only at the next call."""
+    due.append(0.0)
+    return map(interrupt_main, [signal.SIGALRM])
 
 
 def strike_no_more() -> None:

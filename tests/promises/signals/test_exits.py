@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.alarms import LARGE, STRIKE_S, Struck, strike_in, strike_no_more
+from tests.support.alarms import LARGE, Struck, strike_in, strike_no_more, striking
 from tests.support.alarms import _handler as _handler
 from tests.support.faults import Background
 from tests.support.seeds import SEED
@@ -78,9 +78,8 @@ def test_a_signal_in_the_last_step_of_the_body_leaves_nothing(
     path = f"/exits/{request.node.callspec.id}"
     seen = []
     for _ in range(3):
-        with pytest.raises(Struck) as caught, make(path, coordinator):  # noqa: PT012
-            strike_in(STRIKE_S)
-            1 in LARGE  # noqa: B015
+        with pytest.raises(Struck) as caught, make(path, coordinator):
+            1 in striking()  # noqa: B015
         seen.append(caught.value)  # as a notebook does, with all frames
     wait_until(lambda: is_free(path), timeout=5.0)
 
