@@ -1,4 +1,10 @@
-"""`zkcoord dead`: lists, revives and discards the dead letters of a work queue."""
+"""
+`zkcoord dead`: lists, revives and discards the dead letters of a work queue.
+
+``--all`` means the ids that were dead when the command began, so an item that fails again is not revived twice. After
+a lost reply, a dead letter that another client has removed meanwhile counts as revived or discarded. Like any other
+client, ``--revive`` and ``--discard`` convert a queue that is stored in version 1.
+"""
 
 import re
 from collections.abc import Iterable, Iterator
