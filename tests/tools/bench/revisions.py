@@ -11,11 +11,16 @@ from functools import partial
 
 import click
 
+from tests.support.databases import MariaDb
 from tests.tools.bench.cases import Case, Figures, Size, contend_in_turns, in_turns
+from tests.tools.bench.databases import url_of
 from tests.tools.bench.processes import HERE, ROOT, Lab, Worker
 
 PROGRAM = (sys.executable, str(HERE / "revision_worker.py"))
-WAYS = ("threads", "asyncio", "on kazoo", "on redis", "on postgres")
+WAYS = ("threads", "asyncio", "on kazoo", "on redis", "on postgres", "on mariadb", "on sqlite")
+
+#: The worker's command for each kind of case, and what it means.
+USES = {"free": ("cycle", "a free lock"), "new": ("new", "a free lock with a new object each time")}
 
 
 @contextmanager
@@ -35,7 +40,10 @@ def cases_against(revision: str) -> Iterator[dict[str, Case]]:
     """Yield a case for each way to use a lock; ratios are to the revision."""
     with unpacked(revision) as folders:
         yield {
-            f"free-{way.replace(' ', '-')}": Case(f"a free lock, {way}", (), partial(_cycles, folders, way))
+            f"{use}-{way.replace(' ', '-')}": Case(
+                f"{about}, {way}", (), partial(_cycles, folders, way, command)
+            )
+            for use, (command, about) in USES.items()
             for way in WAYS
         } | {
             f"contended-{count}": Case(
@@ -54,15 +62,25 @@ def _contended(folders: dict[str, str], count: int, lab: Lab, _: tuple[str, ...]
         return contend_in_turns(workers, size)
 
 
-def _cycles(folders: dict[str, str], way: str, lab: Lab, _: tuple[str, ...], size: Size) -> Figures:
-    hosts = lab.server.hosts
+def _hosts(way: str, lab: Lab, stack: ExitStack) -> str:
     if way == "on redis":
-        hosts = f"redis://{lab.redis.hosts}"
-    elif way == "on postgres":
-        hosts = f"postgresql+psycopg://postgres@{lab.postgres}/postgres"
+        return f"redis://{lab.redis.hosts}"
+    if way == "on postgres":
+        return f"postgresql+psycopg://postgres@{lab.postgres}/postgres"
+    if way == "on mariadb":
+        return url_of("pymysql", stack.enter_context(MariaDb()).port)
+    if way == "on sqlite":
+        return f"sqlite:///{stack.enter_context(tempfile.TemporaryDirectory())}/locks.db"
+    return lab.server.hosts
+
+
+def _cycles(
+    folders: dict[str, str], way: str, command: str, lab: Lab, _: tuple[str, ...], size: Size
+) -> Figures:
     with ExitStack() as stack:
+        hosts = _hosts(way, lab, stack)
         workers = {
             name: stack.enter_context(closing(Worker([*PROGRAM, folder, way, hosts, lab.path()])))
             for name, folder in folders.items()
         }
-        return in_turns(workers, size)
+        return in_turns(workers, size, command)
