@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 
 from tests.tools.bench.processes import CURATOR, ROOT, Lab, Worker
-from tests.tools.bench.subjects import REDIS, REDIS_LOCKS, SQL, TLS
+from tests.tools.bench.subjects import NO_TLS, REDIS, REDIS_LOCKS, SQL, TLS
 
 #: Median, lower and upper quartile, and how many samples.
 Figure = dict[str, float]
@@ -364,9 +364,9 @@ CASES = {
     "contended-2": Case("2 processes want one lock", LOCKS, contended(2)),
     "contended-8": Case("8 processes want one lock", LOCKS, contended(8)),
     "contended-32": Case("32 processes want one lock", LOCKS, contended(32)),
-    "tls-cycle": Case("a free lock over TLS", tuple(TLS), cycles),
-    "tls-2": Case("2 processes want one lock over TLS", tuple(TLS), contended(2)),
-    "tls-8": Case("8 processes want one lock over TLS", tuple(TLS), contended(8)),
+    "tls-cycle": Case("a free lock, with and without TLS", (*TLS, *NO_TLS), cycles),
+    "tls-2": Case("2 processes want one lock, with and without TLS", (*TLS, *NO_TLS), contended(2)),
+    "tls-8": Case("8 processes want one lock, with and without TLS", (*TLS, *NO_TLS), contended(8)),
     "busy": Case("a holder whose calls keep the GIL; 0 = lost", ("zkcoord", "zkcoord, TLS"), busy),
     "waiters-10": Case("10 waiters, each hand-over", ("kazoo", "zkcoord on kazoo", "zkcoord"), waiting(10)),
     "waiters-500": Case(

@@ -17,7 +17,7 @@ from typing import Any
 from tests.support.databases import PgBouncer, Postgres
 from tests.support.transports import pem_file
 from tests.support.zookeeper import ZooKeeperServer, four_letter, free_port
-from tests.tools.bench.subjects import POOLED, REDIS, SQL, SUBJECTS, TLS
+from tests.tools.bench.subjects import NO_TLS, POOLED, REDIS, SQL, SUBJECTS, TLS
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[2]
@@ -140,8 +140,8 @@ class Lab:
         return self._more.enter_context(Postgres())
 
     @cached_property
-    def secure(self) -> str:
-        """Where a ZooKeeper listens that wants TLS and client certificates, started for those who ask."""
+    def secure(self) -> dict[str, str]:
+        """By subject, where a ZooKeeper listens that also offers TLS, started for those who ask."""
         port = free_port()
         config = {
             "serverCnxnFactory": "org.apache.zookeeper.server.NettyServerCnxnFactory",
@@ -153,7 +153,7 @@ class Lab:
         server = ZooKeeperServer(config=config, java_options=JAVA_OPTIONS)
         server.start()
         self._more.callback(server.stop)
-        return f"127.0.0.1:{port}"
+        return dict.fromkeys(TLS, f"127.0.0.1:{port}") | dict.fromkeys(NO_TLS, server.hosts)
 
     def has(self, subject: str) -> bool:
         """Whether it can be measured here."""
@@ -195,7 +195,8 @@ class Lab:
             jars = os.pathsep.join([str(self._classes), *map(str, JARS)])
             return ["java", "-Xmx256m", "-cp", jars, "CuratorBench", self.server.hosts, path]
         server = self.redis if self.redis is not None and subject in REDIS else self.server
-        hosts = self.postgres if subject in SQL else self.secure if subject in TLS else server.hosts
+        hosts = self.postgres if subject in SQL else server.hosts
+        hosts = self.secure[subject] if subject in TLS | NO_TLS else hosts
         hosts = self.pooler if subject in POOLED else hosts
         return [sys.executable, "-m", "tests.tools.bench.worker", subject, hosts, path]
 

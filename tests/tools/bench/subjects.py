@@ -586,6 +586,9 @@ REDIS_LOCKS = tuple(name for name, kind in REDIS.items() if kind not in (OwnRedi
 #: Those on a ZooKeeper that wants TLS and client certificates.
 TLS: dict[str, Callable[[str, str], Subject]] = {"kazoo, TLS": KazooTls, "zkcoord, TLS": OwnTls}
 
+#: Those on the plain port of that server. TLS needs Netty, so the usual server is no fair comparison.
+NO_TLS: dict[str, Callable[[str, str], Subject]] = {"kazoo, no TLS": Kazoo, "zkcoord, no TLS": Own}
+
 #: Those on PostgreSQL.
 SQL: dict[str, Callable[[str, str], Subject]] = (
     {"two statements": Statements, "SqlLock": OwnSql, "advisory lock": Advisory}
@@ -618,6 +621,7 @@ SUBJECTS: dict[str, Callable[[str, str], Subject]] = {
     "zkcoord asyncio": OwnAsync,
     **({"aiozk": AioZk} if _is_installed("aiozk") else {}),
     **TLS,
+    **NO_TLS,
     **REDIS,
     **SQL,
     **POOLED,
