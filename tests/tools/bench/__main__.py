@@ -105,7 +105,7 @@ def main(
     if target is not None:
         target.write_text(json.dumps(result, indent=1, sort_keys=True) + "\n", "utf-8")
     if plots is not None:
-        draw(result, plots)
+        draw(result, plots, only if source else ())
     click.echo(table(result))
 
 

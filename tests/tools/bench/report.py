@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from pathlib import Path
 from typing import Any
+
+#: How the names of zkcoord's own subjects begin.
+OURS = ("zkcoord", "Redis", "Sql", "Async", "Scheduler")
 
 
 def _number(value: float) -> str:
@@ -32,8 +36,8 @@ def table(result: dict[str, Any]) -> str:
     return "\n".join(lines)
 
 
-def draw(result: dict[str, Any], target: Path) -> None:
-    """Draw one plot for each case into a directory, as SVG; needs matplotlib."""
+def draw(result: dict[str, Any], target: Path, only: Collection[str] = ()) -> None:
+    """Draw one plot for each case into a directory, as SVG, of all subjects or `only` some; needs matplotlib."""
     import matplotlib as mpl
 
     mpl.use("svg")
@@ -44,14 +48,14 @@ def draw(result: dict[str, Any], target: Path) -> None:
     for name, case in result["cases"].items():
         figures = case["figures"]
         unit = next(iter(next(iter(figures.values()))))
-        subjects = [subject for subject in figures if unit in figures[subject]]
+        subjects = [one for one in figures if unit in figures[one] and (not only or one in only)]
         medians = [figures[subject][unit]["median"] for subject in subjects]
         errors = [
             [figures[subject][unit]["median"] - figures[subject][unit]["low"] for subject in subjects],
             [figures[subject][unit]["high"] - figures[subject][unit]["median"] for subject in subjects],
         ]
         plot, axes = pyplot.subplots(figsize=(7, 0.5 * len(subjects) + 1.2))
-        colours = ["#3b6ea5" if subject.startswith("zkcoord") else "#b0b7bf" for subject in subjects]
+        colours = ["#3b6ea5" if subject.startswith(OURS) else "#b0b7bf" for subject in subjects]
         axes.barh(subjects, medians, xerr=errors, color=colours, error_kw={"ecolor": "#555", "capsize": 3})
         axes.invert_yaxis()
         axes.set_xlabel(f"{unit}, median and quartiles")
