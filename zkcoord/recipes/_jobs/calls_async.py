@@ -11,7 +11,7 @@ from typing import Any, cast
 
 from zkcoord import AlreadyHeldError, AsyncGrant, ConfigError, Grant, GrantLostError, NotHeldError
 from zkcoord._runtime import signals
-from zkcoord._runtime.checks import check_result, optional_seconds, seconds
+from zkcoord._runtime.checks import check_result_async, optional_seconds, seconds
 from zkcoord._runtime.log import as_event
 from zkcoord._runtime.tasks import ASYNC, current
 from zkcoord._runtime.user_code import user_call_async
@@ -261,7 +261,7 @@ class AsyncOnceCall(AsyncCall):
         worker = self.job.path, current()
         self._working.add(worker)
         try:
-            return check_result(self.function, await self.function(**keywords))
+            return check_result_async(self.function, await self.function(**keywords))
         finally:
             self._working.discard(worker)
 
