@@ -15,6 +15,7 @@ from zkcoord._lock.entered import Entry as Entry
 from zkcoord._lock.entered import find_entered as find_entered
 from zkcoord._lock.lock import here as here
 from zkcoord._lock.members import leader_task as leader_task
+from zkcoord._lock.observer import unreported_path
 
 if TYPE_CHECKING:
     from zkcoord._lock.grant import Grant
@@ -36,6 +37,11 @@ def end_work(grant: Grant) -> bool:
 def cause_of_stall(grant: Grant) -> str:
     """Return cause and remedy if the grant was lost because this process or the store was stalled; else nothing."""
     return grant._hold.stall
+
+
+def hide_from_telemetry(path: str) -> None:
+    """Leave the caller's waits and holds of one lock out of traces and metrics. For a thread of a recipe's own."""
+    unreported_path.set(path)
 
 
 # --- only on ZooKeeper, where a lost lock stays taken until the work under it has ended

@@ -5,8 +5,9 @@ import time
 import pytest
 from kazoo.security import READ_ACL_UNSAFE
 
+from tests.support.telemetry import Telemetry
 from tests.support.waiting import PATIENCE_S, wait_until
-from zkcoord import ZkReadWriteLock, ZkSemaphore, znodes
+from zkcoord import ZkLock, ZkReadWriteLock, ZkSemaphore, znodes
 from zkcoord.recipes._work_queue import items, items_async, line, line_async, pool, pool_async
 
 LINE = "/q/consumers/idle"
@@ -110,3 +111,23 @@ def test_an_operators_write_lock_works_beside_the_line(start_pool, producer, gat
         time.sleep(0.1)  # in which the pool would claim it
         assert [] == gate.items
     gate.wait_for(1)
+
+
+@pytest.mark.slow
+def test_idle_pools_are_not_reported_as_users_of_a_lock(start_pool, producer, monkeypatch, request):
+    for module in (line, line_async):
+        monkeypatch.setattr(module, "TURN_S", 0.05)
+    telemetry, seen = Telemetry(None), set()
+    request.addfinalizer(telemetry.instrumentation.uninstrument)
+    producer.size()
+    with ZkSemaphore(LINE, permits=2, client=producer._client).acquire(permits=2):
+        running = start_pool(lambda item: ZkLock("/own", client=producer._client).acquire().release())
+        wait_until(lambda: seen.update(members(producer)) or len(seen) > 2)  # a wait has timed out
+        assert [0] == [point.value for point in telemetry.points("zkcoord.waiters")]
+    producer.put(b"work")
+    wait_until(lambda: not producer.size())
+    running.stop()
+
+    waits = [span.attributes["zkcoord.path"] for span in telemetry.spans("zkcoord.wait")]
+    assert [LINE, "/q/consumers", "/own"] == waits  # the first is this test's
+    assert [3] == [point.count for point in telemetry.points("zkcoord.wait.duration")]

@@ -24,6 +24,7 @@ from zkcoord.recipes._work_queue.line_async import PERMITS as PERMITS
 from zkcoord.recipes._work_queue.line_async import TURN_S as TURN_S
 from zkcoord.recipes._work_queue.line_async import AsyncLine as AsyncLine
 from zkcoord.recipes._work_queue.line_async import log as log
+from zkcoord.stores.work import hide_from_telemetry
 from zkcoord.znodes import Deadline, Event
 
 
@@ -75,6 +76,7 @@ class Line:
 
     def stand(self) -> None:
         """Stand in line whenever a worker is idle, until `stop`."""
+        hide_from_telemetry(self._semaphore.path)  # having nothing to do would look like contention
         while not self._is_stopped:
             if not self._idle:
                 self._wait_for(lambda: bool(self._idle), None)

@@ -21,6 +21,7 @@ from zkcoord._runtime.log import as_event
 from zkcoord._runtime.tasks import ASYNC, current
 from zkcoord.errors import explain
 from zkcoord.recipes._work_queue.layout_async import AsyncLayout
+from zkcoord.stores.work_async import hide_from_telemetry
 from zkcoord.znodes import AsyncEvent, Deadline
 
 log: logging.Logger = logging.getLogger("zkcoord.recipes.work_queue")
@@ -91,6 +92,7 @@ class AsyncLine:
 
     async def stand(self) -> None:
         """Stand in line whenever a worker is idle, until `stop`."""
+        hide_from_telemetry(self._semaphore.path)  # having nothing to do would look like contention
         while not self._is_stopped:
             if not self._idle:
                 await self._wait_for(lambda: bool(self._idle), None)
