@@ -5,6 +5,7 @@ import signal
 import sqlite3
 import sys
 from contextlib import closing
+from contextvars import ContextVar
 from itertools import count
 
 import pytest
@@ -69,6 +70,62 @@ def test_item_of_a_killed_worker_gets_a_second_attempt(terminal, queue):
     slow.stop(signal.SIGKILL)
 
     other.wait_for("sending welcome, attempt 2")
+
+
+@pytest.mark.system
+@pytest.mark.servers("embedded")
+def test_worker_with_child_processes_finishes_its_items_and_stops(terminal, coordinator, root, tmp_path):
+    # Whether an inherited handler hangs a pool is a race, so the children also show theirs.
+    show_handler = "        print(repr(pool.apply(signal.getsignal, [signal.SIGTERM])))\n"
+    program = block_with("multiprocessing").replace("as pool:\n", "as pool:\n" + show_handler)
+    (tmp_path / "worker.py").write_text(program)
+    with WorkQueue(f"{root}/examples/texts", client=coordinator) as texts:
+        texts.put_many([b"two words"] * 3)
+        worker = terminal("worker.py")
+        wait_until(lambda: 3 == len(worker.shows("8 letters")))
+
+        assert (0, 0) == (worker.stop(), texts.size())
+    assert 3 == len(worker.shows(".*SIG_DFL.*"))
+
+
+@pytest.mark.parametrize(("workers", "dead"), [(2, [b"deadly", b"healthy"]), (1, [b"deadly"])])
+@pytest.mark.timing
+@pytest.mark.system
+@pytest.mark.servers("embedded")
+def test_item_that_kills_its_process_costs_its_neighbours_an_attempt(terminal, queue, workers, dead):
+    program = f"""
+import os, threading
+from zkcoord import Coordinator
+from zkcoord.recipes import WorkQueue
+
+all_work = threading.Barrier({workers}, action=lambda: os._exit(9))
+queue = WorkQueue("/examples/mail", client=Coordinator(session_timeout=4))
+queue.run(lambda item: all_work.wait(), workers={workers})
+"""
+    queue.put_many([b"deadly", b"healthy"])
+    assert 9 == terminal("-c", program).finish()
+
+    running = in_thread(queue.run, lambda item: None)
+    wait_until(lambda: 0 == queue.size())
+    queue.stop()
+    running.result(PATIENCE_S)
+
+    assert dead == sorted(letter.data for letter in queue.dead())
+
+
+def test_items_of_one_thread_share_context_variables(queue):
+    tenant, found = ContextVar("tenant", default=None), []
+
+    def work(item):
+        found.append(tenant.get())
+        tenant.set(item.data)
+        if item.data == b"last":
+            queue.stop()
+
+    queue.put_many([b"first", b"last"])
+    queue.run(work)
+
+    assert [None, b"first"] == found
 
 
 def test_closing_frees_the_item_of_a_thread_of_ones_own(queue, make_coordinator):
