@@ -89,7 +89,7 @@ def test_a_wrong_function_does_not_flood_the_log(start, pauses, caplog):
     start(Partitioner, 1, 0, lambda shard: asyncio.sleep(0))
     wait_until(lambda: any(len(one) >= 6 for one in pauses()))
 
-    assert ([0.1, 0.2, 0.4, 0.8, 1.6, 2], 1) == (pauses()[0][:6], len(logged(caplog)))
+    assert ([0.1, 0.2, 0.4, 0.8, 1.6, 3.2], 1) == (pauses()[0][:6], len(logged(caplog)))
 
 
 def test_no_number_of_shards_pauses_for_more_than_30_seconds():
