@@ -72,6 +72,11 @@ async def coroutine():
     return asyncio.sleep(0, "awaited")
 
 
+async def library_coroutine():
+    methods = dict.fromkeys(["__await__", "send", "throw", "close"], lambda *_: None)
+    return type("Request", (), methods)()
+
+
 async def pending_task():
     return asyncio.create_task(asyncio.Event().wait())
 
@@ -88,6 +93,7 @@ TABLE = [
         for job in ("run_once", "once", "scheduler")
         for row in [
             (job, coroutine, ["failed"], False),
+            (job, library_coroutine, ["failed"], False),
             (job, pending_task, ["done"], True),
             (job, finished_task, ["done"], False),
         ]
@@ -98,6 +104,7 @@ TABLE = [
         for row in [(holder, pending_task, [], True), (holder, finished_task, [], False)]
     ),
     ("queue", coroutine, ["queued"], False),
+    ("queue", library_coroutine, ["queued"], False),
     ("queue", pending_task, ["queued"], False),
     ("queue", finished_task, ["done"], False),
 ]
