@@ -11,12 +11,13 @@ from random import Random
 from typing import Any
 
 import pytest
+from kazoo.security import CREATOR_ALL_ACL
 
 from tests.support.power import Disk, PowerCutError
 from tests.support.seeds import SEED
 from tests.support.stored import Ended, compact_here
 from tests.support.zk_raw import RawClient, create, multi
-from zkcoord import ConfigError
+from zkcoord import ConfigError, Coordinator, znodes
 from zkcoord.server import EmbeddedServer, data_folder, journal
 from zkcoord.server import records as r
 from zkcoord.server.acl import OPEN_ACL
@@ -353,6 +354,17 @@ def test_a_folder_without_its_lock_file_can_be_served_from_a_full_disk(
     monkeypatch.setattr(data_folder, "os", disk)
     monkeypatch.setattr(journal, "os", disk)
     assert set(range(1, 7)) == reopened(tmp_path)
+
+
+def test_a_transaction_that_outgrows_the_reserved_room_is_kept(tmp_path: Path) -> None:
+    auth, paths = [("digest", f"{'u' * 3000}:example")], [f"/n{number}" for number in range(20)]
+    with (
+        EmbeddedServer(data=tmp_path, max_frame_bytes=FRAME_BYTES) as server,
+        Coordinator(server.hosts, auth=auth, acl=CREATOR_ALL_ACL) as client,
+    ):
+        assert znodes.transaction(lambda writes: [*map(writes.create, paths)], client=client)
+        assert znodes.create("/n20", client=client)
+    assert set(range(21)) == reopened(tmp_path)
 
 
 def test_heartbeats_take_no_room_on_a_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

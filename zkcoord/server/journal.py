@@ -137,6 +137,8 @@ class Journal:
         if not is_there:
             raise JournalError(f"cannot write to {self._folder}: the log was moved or deleted")
         self._end += len(self._buffer)
+        # With the ACL scheme "auth", an entry can outgrow the reserved space. The next zeros must not overwrite it.
+        self._size = max(self._size, self._end)
         self._buffer.clear()
         self._batch += 1
         is_due = self._count >= SNAPSHOT_EVERY or self._end >= SNAPSHOT_EVERY_BYTES
