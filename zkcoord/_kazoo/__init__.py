@@ -1,7 +1,7 @@
 """
 Makes kazoo clients, and wraps the private names of kazoo.
 
-- `client` makes a client, with `credentials`, `tls` and a `handler`.
+- `client` makes a client, with `credentials`, `tls` and a `handler`. `identities` measures its names in ACLs.
 - `servers` orders the hosts, `addresses` looks them up, and `admission` paces the attempts to connect.
 - `private` uses kazoo's private names. On the user's client too, it replaces the method that queues a request, which
   can block and swallows Ctrl-C.

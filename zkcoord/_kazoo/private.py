@@ -155,6 +155,11 @@ def requested_timeout_s(client: KazooClient) -> float:
     return client._session_timeout / 1000
 
 
+def sasl_options(client: KazooClient) -> dict[str, str] | None:
+    """Return the client's SASL login, if it has one."""
+    return client._connection.sasl_options
+
+
 def is_kazoo_thread(client: KazooClient, thread: threading.Thread) -> bool:
     """Whether `thread` belongs to the client. An acquire on such a thread would never end."""
     return is_connection_thread(client, thread) or thread in client.handler._workers
