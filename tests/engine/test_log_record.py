@@ -6,6 +6,7 @@ import subprocess
 
 import pytest
 from kazoo.client import KazooClient
+from kazoo.protocol.serialization import Create
 from kazoo.security import CREATOR_ALL_ACL, make_acl
 
 from tests.conftest import own_server
@@ -14,6 +15,7 @@ from tests.support.waiting import PATIENCE_S
 from tests.support.zookeeper import THRIFTY, ZooKeeperServer, free_port
 from zkcoord import AsyncZkLock, AsyncZkMultiLock, ConfigError, Coordinator, ZkLock, ZkMultiLock, znodes
 from zkcoord._engine.budget import RECORD_BYTES
+from zkcoord._engine.log_record import check_record
 from zkcoord._kazoo.identities import Identities
 from zkcoord.recipes import AsyncWorkQueue, WorkQueue
 from zkcoord.server import EmbeddedServer
@@ -143,6 +145,7 @@ def test_later_login_of_a_borrowed_client_counts(stored):
         kazoo.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "login",
     [
@@ -152,11 +155,12 @@ def test_later_login_of_a_borrowed_client_counts(stored):
         {"use_ssl": True, "certfile": __file__},
     ],
 )
-def test_unknown_name_counts_100_bytes(login):
+def test_unknown_name_counts_but_refuses_nothing_by_itself(login):
     identities = Identities(KazooClient(**login))
     identities.read_certificate()
 
-    assert [4 + 100] == identities.sizes()
+    assert [4 + 28] == identities.sizes()
+    check_record([Create("/n", b"", CREATOR_ALL_ACL, flags=2)] * 24_000, identities, 0)  # a full request
 
 
 # --- the sizes, against ZooKeeper itself

@@ -2,6 +2,7 @@
 How long the names are under which the servers know a client.
 
 The servers are not asked: ZooKeeper 3.6 lacks ``whoAmI``, and closes the connection after an unknown request.
+That would fail the requests of other threads, and end the watches of a borrowed client.
 
 Source: ZooKeeper's authentication providers. That for certificates uses Java's ``X500Principal.getName`` (RFC 2253).
 """
@@ -15,9 +16,9 @@ from kazoo.client import KazooClient
 
 from zkcoord._kazoo import private as kazoo_private
 
-#: Assumed for a name that the client does not know, such as a Kerberos principal. It has room for a service, a host and
-#: a realm. Much more would refuse full batches of a work queue, which are harmless with the usual names.
-_UNKNOWN_BYTES = 100
+#: Assumed for a name that the client does not know, such as a Kerberos principal. One such name cannot double the
+#: size of a request, so this guess alone never refuses a transaction.
+_UNKNOWN_BYTES = 28
 
 #: Behind the user of a digest: a colon, and a SHA-1 hash in base64.
 _HASH_BYTES = 29
