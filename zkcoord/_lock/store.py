@@ -56,6 +56,10 @@ class Store(Protocol):
     def has_ended(self) -> bool:
         """Whether the client is closed or stopped, or the process exits."""
 
+    @property
+    def failed_at(self) -> float:
+        """When this process last met an outage in which leases run out, by `clock.now`; else minus infinity."""
+
     def lock(self, *, answer_by: Deadline | None = None, **options: Any) -> StoreLock:
         """Return the lock, with options of `ZkLock`. Its tries wait for a server until `answer_by`. No I/O."""
 

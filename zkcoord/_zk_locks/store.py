@@ -50,6 +50,8 @@ class _Watches:
 class ZkStore:
     """Records are znodes."""
 
+    failed_at: float = float("-inf")  # ZooKeeper has no leases
+
     def __init__(self, driver: Driver, client: znodes.Client, lock_path: str) -> None:
         self.driver = driver
         self._client = client

@@ -13,6 +13,14 @@ RETRY_DELAY_S = 10.0
 #: The host that has failed waits longer than the others by this part of the delay, and at most these seconds.
 _HANDICAP, _HANDICAP_S = 1 / 4, 1.0
 
+#: After an outage, a host that has finished an attempt gets so many seconds to record it before a standby takes over.
+#: It retries less often than the standby asks for the lock, and may have to find a new primary first.
+HEAD_START_S = 2.0
+
+#: For so many seconds after a failed request, an outage has only just ended. A standby's next request may hang for 2 s,
+#: and the lock may be reserved for another waiter.
+_JUST_ENDED_S = 4.0
+
 
 @dataclass(frozen=True, slots=True)
 class Progress:
@@ -23,6 +31,7 @@ class Progress:
     failed_at: float | None = None  # by the server's clock, if the next attempt is to wait for a delay
     by: object = None  # the id of the call that wrote the record
     last: Attempt | None = None  # its last attempt, while that is in the job's history
+    is_running: bool = False  # whether its last attempt has begun, and no end is recorded
     pause: Pause | None = None  # keeps it from running
     instead: Slot | None = None  # the slot to ask for in its place; nothing has been recorded
 
@@ -31,12 +40,14 @@ def progress_of(
     slot: Slot, fields: dict[str, Any], changed: float, history: History, attempts: int | None
 ) -> Progress:
     """Return the progress from the fields of a slot's record, which was written at `changed`."""
+    state, number = rules.state_of(fields)
     return Progress(
         rules.settled(fields, attempts),
-        rules.state_of(fields)[1],
+        number,
         changed if needs_delay(fields) else None,
         fields.get("by"),
         last_of(slot, history),
+        is_running=state is State.RUNNING,
     )
 
 
@@ -64,6 +75,11 @@ def delay_s(slot: Slot, wanted_s: float, patience_s: float | None, now: float, *
         limits.append((min(following, slot.plan.next_at) - now) / 2)
     shared_s = max(0.0, min(limits))
     return shared_s + min(_HANDICAP_S, shared_s * _HANDICAP) if is_own else shared_s
+
+
+def may_give_head_start(since_outage_s: float, patience_s: float | None) -> bool:
+    """Return whether an outage has just ended, and a head start takes less than half of the caller's `patience_s`."""
+    return since_outage_s < _JUST_ENDED_S and (patience_s is None or patience_s > 2 * HEAD_START_S)
 
 
 def recalled(slot: Slot, history: History) -> dict[str, Any] | None:
