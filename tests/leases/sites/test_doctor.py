@@ -2,15 +2,17 @@
 
 import json
 import os
+from types import SimpleNamespace
 
 import psycopg
 import pymysql
 import pytest
 
 from tests.support.databases import MariaDb, PgBouncer, Postgres, Redis, Standby
-from tests.support.guest import ask
+from tests.support.guest import ask, locked_table, new_user, url_of
 from tests.support.redis_cluster import start_cluster, tell
 from tests.support.waiting import wait_until
+from zkcoord import close_connections
 from zkcoord.leases.redis.health import check_settings
 from zkcoord.recipes import RunOnce
 
@@ -196,3 +198,49 @@ def test_sqlite_that_is_not_writable_fails(doctor, tmp_path, monkeypatch, name):
     )  # chmod does not stop root
     code, findings = doctor(url)
     assert (1, True) == (code, f"make {tmp_path / name} writable" in findings["writes"])
+
+
+@pytest.mark.parametrize(
+    ("total", "free", "is_full"),
+    [(10**9, 0, True), (10**9, 4096, True), (10**9, 10**6, False), (0, 0, False)],
+)
+def test_sqlite_on_a_full_disk_fails(doctor, tmp_path, monkeypatch, total, free, is_full):
+    (tmp_path / "locks.db").touch()
+    monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(total=total, free=free))
+    code, findings = doctor(f"sqlite:///{tmp_path}/locks.db")
+    assert (is_full, is_full) == (code, "full disk" in findings.get("writes", ""))
+
+
+@pytest.mark.timing
+@pytest.mark.system
+@pytest.mark.parametrize(
+    ("kind", "driver", "read_only"),
+    [
+        (Postgres, "psycopg", "ALTER DATABASE postgres SET default_transaction_read_only = on"),
+        (MariaDb, "pymysql", "SET GLOBAL read_only = ON"),
+    ],
+)
+def test_locked_table_is_blamed_only_if_there_is_one(doctor, zkcoord, started, kind, driver, read_only):
+    server = started(kind)
+    url = url_of(server, driver, new_user(server))
+    RunOnce("/a", client=url).run(id, slot="day")
+    with locked_table(server):
+        assert "is locked" in "".join(zkcoord("doctor", "--hosts", url, "--timeout", "3", "--json")[1:])
+
+    ask(server, read_only)
+    close_connections()
+    code, findings = doctor(url)
+    assert (1, True, False) == (code, "read-only" in findings["role"], "is locked" in str(findings))
+
+
+@pytest.mark.system
+def test_galera_is_advised_to_write_to_one_node(doctor, hosts_of, monkeypatch):
+    url, execute = hosts_of("mariadb").replace("mysql:", "mysql+pymysql:"), pymysql.cursors.Cursor.execute
+    assert "Galera" not in str(doctor(url))
+
+    def as_galera(cursor, statement, *values):
+        return execute(cursor, "SELECT 'wsrep_on', 'ON'" if "wsrep_on" in statement else statement, *values)
+
+    monkeypatch.setattr(pymysql.cursors.Cursor, "execute", as_galera)
+    code, findings = doctor(url)
+    assert (0, True) == (code, "all writes to one node" in findings["replicas"])

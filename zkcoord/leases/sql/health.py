@@ -2,6 +2,7 @@
 
 import os
 import re
+import shutil
 from collections.abc import Iterator
 from typing import Any
 
@@ -10,7 +11,7 @@ from zkcoord.leases.backend import Backend
 from zkcoord.leases.health import Finding
 from zkcoord.leases.refusals import Verdict, describe
 from zkcoord.leases.sql.client import prefix_of
-from zkcoord.leases.sql.errors import classify, is_missing_table
+from zkcoord.leases.sql.errors import classify, code_of, is_missing_table
 from zkcoord.leases.sql.session import WHEN_FULL, Session
 from zkcoord.leases.sql.tables import TABLES, prefixed
 
@@ -34,10 +35,16 @@ _READ_ONLY_SWITCHES = (
     "SHOW VARIABLES WHERE Variable_name IN ('innodb_read_only', 'transaction_read_only', 'tx_read_only')"
 )
 
+#: The errors of a read-only server and of a full disk. They get no advice, which would guess why a statement hangs.
+_CANNOT_WRITE = "25006", "1290", "1792", "1836", "SQLITE_FULL", "SQLITE_IOERR"
+
 _FORGETS = "after a crash, the database can forget locks and finished runs of jobs"
 
 #: Share of the server's connections from which on they count as nearly used up.
 _FULL = 0.8
+
+#: A disk with less free space counts as full: SQLite copies each page that it changes to a journal.
+_JOURNAL_BYTES = 32 * 1024
 
 
 def examine(connection: Any, backend: Backend[Any]) -> Iterator[Finding]:
@@ -62,6 +69,16 @@ def _of_sqlite(connection: Any) -> Iterator[Finding]:
     if denied := [path for path in needed if path and not os.access(path, os.W_OK)]:
         text = f"SQLite grants no lock: make {' and '.join(denied)} writable for this user"
         yield Finding("fault", "writes", text)
+    elif file and _is_on_full_disk(file):
+        yield Finding("fault", "writes", f"SQLite grants no lock on a full disk: free some space for {file}")
+
+
+def _is_on_full_disk(file: str) -> bool:
+    try:
+        disk = shutil.disk_usage(os.path.dirname(file))
+    except OSError:
+        return False
+    return disk.total > 0 and disk.free < _JOURNAL_BYTES  # some file systems report no size
 
 
 def _of_postgres(connection: Session) -> Iterator[Finding]:
@@ -129,6 +146,11 @@ def _of_mysql(connection: Session) -> Iterator[Finding]:
         text = f"the server is read-only, and grants no lock: name the primary, or turn off {' and '.join(switches)}"
         yield Finding("fault", "writes", text)
     yield _persistence(["set innodb_flush_log_at_trx_commit = 1"] * (int(flush) in (0, 2)))
+    if any(value == "ON" for _, value in connection.rows("SHOW VARIABLES WHERE Variable_name = 'wsrep_on'")):
+        text = (
+            "on Galera, a waiter on another node can abort a fenced transaction: send all writes to one node"
+        )
+        yield Finding("note", "replicas", text)
     if int(session) != connection.server_id:
         yield Finding(
             "note",
@@ -175,8 +197,8 @@ def _check_rights(connection: Any, backend: Backend[Any]) -> Iterator[Finding]:
                 if is_missing_table(error):
                     missing.append(table)
                     break
-                if classify(error) is not Verdict.NO_RIGHT:
-                    advice = backend.advice(classify(error), connection)
+                if (verdict := classify(error)) is not Verdict.NO_RIGHT:
+                    advice = "" if code_of(error) in _CANNOT_WRITE else backend.advice(verdict, connection)
                     yield Finding(
                         "fault", "tables", f"{right} on {table} fails: {describe(error)}. {advice}".strip()
                     )
