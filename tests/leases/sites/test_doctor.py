@@ -201,12 +201,22 @@ def test_sqlite_that_is_not_writable_fails(doctor, tmp_path, monkeypatch, name):
 
 
 @pytest.mark.parametrize(
-    ("total", "free", "is_full"),
-    [(10**9, 0, True), (10**9, 4096, True), (10**9, 10**6, False), (0, 0, False)],
+    ("uid", "total", "free", "reserved", "is_full"),
+    [
+        (0, 10**9, 0, 0, True),
+        (0, 10**9, 0, 16 * 2**20, True),
+        (0, 10**9, 0, 17 * 2**20, False),
+        (0, 10**8, 0, 5 * 10**6, False),
+        (1000, 10**9, 4096, 10**8, True),
+        (1000, 10**9, 10**6, 0, False),
+        (1000, 0, 0, 0, False),
+    ],
 )
-def test_sqlite_on_a_full_disk_fails(doctor, tmp_path, monkeypatch, total, free, is_full):
+def test_sqlite_on_a_full_disk_fails(doctor, tmp_path, monkeypatch, uid, total, free, reserved, is_full):
     (tmp_path / "locks.db").touch()
-    monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(total=total, free=free))
+    disk = SimpleNamespace(total=total, used=total - free - reserved, free=free)
+    monkeypatch.setattr("shutil.disk_usage", lambda _: disk)
+    monkeypatch.setattr("os.geteuid", lambda: uid)
     code, findings = doctor(f"sqlite:///{tmp_path}/locks.db")
     assert (is_full, is_full) == (code, "full disk" in findings.get("writes", ""))
 

@@ -46,6 +46,9 @@ _FULL = 0.8
 #: A disk with less free space counts as full: SQLite copies each page that it changes to a journal.
 _JOURNAL_BYTES = 32 * 1024
 
+#: ext4 keeps about this share of a disk even from root, and at most so many bytes.
+_EXT4_SHARE, _EXT4_BYTES = 0.03, 16 * 2**20
+
 
 def examine(connection: Any, backend: Backend[Any]) -> Iterator[Finding]:
     """As `LeaseDriver.examine`."""
@@ -78,7 +81,10 @@ def _is_on_full_disk(file: str) -> bool:
         disk = shutil.disk_usage(os.path.dirname(file))
     except OSError:
         return False
-    return disk.total > 0 and disk.free < _JOURNAL_BYTES  # some file systems report no size
+    free = disk.free
+    if hasattr(os, "geteuid") and os.geteuid() == 0:  # root may use the reserved blocks
+        free = max(free, disk.total - disk.used - min(int(disk.total * _EXT4_SHARE), _EXT4_BYTES))
+    return disk.total > 0 and free < _JOURNAL_BYTES  # some file systems report no size
 
 
 def _of_postgres(connection: Session) -> Iterator[Finding]:
