@@ -8,7 +8,9 @@ the private names for that.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import math
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from zkcoord._lock.entered import Entry as Entry
@@ -16,6 +18,7 @@ from zkcoord._lock.entered import find_entered as find_entered
 from zkcoord._lock.lock import here as here
 from zkcoord._lock.members import leader_task as leader_task
 from zkcoord._lock.observer import unreported_path
+from zkcoord._runtime import clock
 
 if TYPE_CHECKING:
     from zkcoord._lock.grant import Grant
@@ -27,6 +30,17 @@ if TYPE_CHECKING:
 def end_on_revoke(grant: Grant) -> None:
     """From now on, treat an operator's request for the lock as its loss."""
     grant._end_on_revoke()
+
+
+@contextmanager
+def outside_max_hold(grant: Grant) -> Iterator[None]:
+    """Do not count the block's time against ``max_hold``. Only for Redis and SQL: ZooKeeper's service sets a timer."""
+    hold = grant._hold
+    left_s, hold.until = hold.until - clock.now(), math.inf
+    try:
+        yield
+    finally:
+        hold.until = clock.now() + left_s
 
 
 def end_work(grant: Grant) -> bool:

@@ -6,7 +6,9 @@ from tests.support import timer_hosts
 from tests.support.faulty_store import MemoryLock
 from tests.support.virtual_hosts import CALLERS, LEASE_S, Fleet, prepare
 from zkcoord import ZkCoordError
+from zkcoord.leases.backend import Busy
 from zkcoord.leases.refusals import BlockedError
+from zkcoord.recipes import SlotName
 
 pytestmark = [
     pytest.mark.slow,
@@ -34,7 +36,7 @@ def begin_outage(fleet, kind, seconds, late_host):
         if kind == "unresponsive":
             virtual.host.cut_until = until
         elif virtual.now < until and (kind == "down" or step != "read"):
-            raise BlockedError(kind) if kind == "locked table" else ConnectionError(kind)
+            raise ConnectionError(kind)
 
     fleet.memory.before = before
     return ends
@@ -48,7 +50,7 @@ def die_in_first_attempt(fleet):
 
 
 @each_caller
-@pytest.mark.parametrize("kind", ["read-only", "down", "unresponsive", "locked table"])
+@pytest.mark.parametrize("kind", ["read-only", "down", "unresponsive"])
 @pytest.mark.parametrize(("standbys", "attempts"), [(1, 1), (3, 3)])
 def test_finished_work_is_recorded_and_not_repeated(fleet, virtual, caller, kind, standbys, attempts):
     calls = [fleet.start(caller, attempts=attempts) for _ in range(1 + standbys)]
@@ -123,19 +125,62 @@ def test_short_timeout_of_another_lock_is_no_outage(fleet, virtual, memory):
     assert fleet.works[1].began < began + 1
 
 
-def test_store_that_keeps_failing_delays_the_takeover_once(fleet, virtual, memory):
-    def fail_each_new_acquire(step):
-        if step == "drop":
-            failures.clear()
-        elif step == "take" and len(failures) < 5:
-            failures.append(step)
-            raise ConnectionError
+@pytest.mark.parametrize("answer", [Busy(0.1, blocked="a fence"), BlockedError("a fence")])
+def test_locked_row_of_another_lock_is_no_outage(fleet, virtual, memory, monkeypatch, answer):
+    def take(*_, **__):
+        if isinstance(answer, Exception):
+            raise answer
+        return answer
 
     die_in_first_attempt(fleet)
-    failures, began, memory.before = [], virtual.now, fail_each_new_acquire
+    host, began = virtual.new_host(), virtual.now
+    with monkeypatch.context() as patch:
+        patch.setattr("zkcoord.leases.lease.Lease._store_take", lambda *_: take)
+        with pytest.raises(ZkCoordError):
+            host.run(lambda: MemoryLock("/other", client=memory.url_of()).acquire(timeout=0.3)).result(100)
 
-    assert 0 == fleet.start("once").result(100)
-    assert began + 2 < fleet.works[1].began < began + 4
+    assert 0 == fleet.start("once", host=host).result(100)
+    assert fleet.works[1].began < began + 1
+
+
+@each_caller
+def test_standby_stays_ahead_of_another_slot(fleet, virtual, memory, caller):
+    fleet.start(caller)
+    virtual.sleep(0.5)
+    fleet.works[0].host.kill()
+    standby = fleet.start(caller)
+    virtual.sleep(3)
+    other = fleet.start(caller, SlotName("b"))
+    virtual.sleep(0.5)
+    memory.go_down(0.6)
+
+    assert (0, 0) == (standby.result(100), other.result(100))
+    assert ["a", "a", "b"] == [work.slot for work in fleet.works]
+
+
+@each_caller
+@pytest.mark.parametrize("kind", ["read-only", "down"])
+def test_no_head_start_if_the_outage_has_used_up_the_timeout(fleet, virtual, caller, kind):
+    die_in_first_attempt(fleet)
+    began = virtual.now
+    begin_outage(fleet, kind, 11, None)
+
+    assert 0 == fleet.start(caller, timeout=12).result(100)
+    assert fleet.works[1].began < began + 12
+
+
+@each_caller
+def test_max_hold_counts_from_the_end_of_the_head_start(fleet, virtual, memory, caller):
+    die_in_first_attempt(fleet)
+    fleet.script = lambda work: vars(work).update(takes_s=5)
+    memory.go_down(0.3)
+    fleet.start(caller, max_hold=1.5)
+    virtual.sleep(3)
+    work, losses = fleet.works[1], []
+    work.grant.on_lost(lambda *_: losses.append(virtual.now - work.began))
+    virtual.sleep(2)
+
+    assert [pytest.approx(1.5, abs=0.1)] == losses
 
 
 def two_schedulers_in_an_outage(fleet):

@@ -28,6 +28,7 @@ from zkcoord.recipes._jobs.loop_async import T as T
 from zkcoord.recipes._jobs.loop_async import TooLate as TooLate
 from zkcoord.recipes._jobs.progress import HEAD_START_S, Progress, delay_s, last_of, may_give_head_start
 from zkcoord.recipes._jobs.slots import Slot, State
+from zkcoord.stores.work import outside_max_hold
 
 
 class Loop:
@@ -82,8 +83,6 @@ class Loop:
         self._was_asked = False
         self._delayed = 0  # the number of the last failed attempt that this call knows of
         self._resume_at = 0.0  # when the delay after that attempt is over
-        self._spared = 0  # the number of the last attempt whose host got a head start from this call
-        self._take_over_at = -math.inf  # when that head start is over
         self._failure: Result | None = None  # of this call's last attempt
 
     # --- what a caller gives
@@ -194,13 +193,14 @@ class Loop:
 
     def _round(self, now: _Round) -> Result | None:
         """Wait for this host's turn, and make at most one attempt. None = the call goes on."""
+        patience = Deadline(self.patience_s(is_own=False))
         try:
             if ended := self._wait_until_due():
                 return ended
             with self.lock() as grant:
                 now.is_held = True
-                if self._gives_head_start():
-                    return None
+                if may_give_head_start(clock.now() - self.job.store.failed_at, patience.remaining()):
+                    self._give_head_start(grant)
                 with user_call():
                     self._attempt(grant, now)
                 if now.ending is not None:
@@ -232,7 +232,7 @@ class Loop:
         return None
 
     def _wait_until_due(self) -> Result | None:
-        """Return how the slot has ended, or None once it is open and a retry delay or head start is over."""
+        """Return how the slot has ended, or None once it is open and the delay after a failure is over."""
         looks = 0
         while True:
             is_first = not self._was_asked
@@ -247,33 +247,33 @@ class Loop:
             if found.ended is not None:  # by this call, if the answer to its write was lost
                 return result_of(found, is_here=is_own and found.ended is State.FAILED)
             self._check_wanted(found)
-            if found.failed_at is None and not found.is_running:
+            if found.failed_at is None:
                 return None
-            if found.failed_at is not None and found.number != self._delayed:
+            if found.number != self._delayed:
                 # Clocks of hosts differ. So the time of the failure only counts for one from before this call.
                 age_s = max(0.0, clock.wall() - found.failed_at) if is_first else 0.0
                 self._delayed = found.number
                 self._resume_at = clock.now() + self.delay_s(is_own=is_own) - age_s
-            due_at = self._take_over_at if found.is_running else self._resume_at
-            if (left_s := due_at - clock.now()) <= 0:
+            if (left_s := self._resume_at - clock.now()) <= 0:
                 return None
             looks += 1
             self.waiting(partial(znodes.backoff, looks, timeout=Deadline(left_s)))
 
-    def _gives_head_start(self) -> bool:
+    def _give_head_start(self, grant: Grant) -> None:
         """
-        Return whether to release the lock again, so that a host that lost it in an outage can record its attempt.
+        Wait a moment for a host that lost the lock in an outage to record its attempt, which needs no lock.
 
-        Waiting with the lock would use up ``max_hold``. Each attempt gets one head start, so that a store that keeps
-        failing now and then cannot put off the takeover for ever.
+        This call keeps the lock, or a waiter for another slot would overtake it. `_attempt` then decides afresh.
         """
-        if not may_give_head_start(clock.now() - self.job.store.failed_at, self.patience_s(is_own=False)):
-            return False
-        found = self.ask(again=True)
-        if not found.is_running or found.by == self._id or found.number == self._spared:
-            return False
-        self._spared, self._take_over_at = found.number, clock.now() + HEAD_START_S
-        return True
+        head_start, looks = Deadline(HEAD_START_S), 0
+        with outside_max_hold(grant):
+            while not head_start.is_over:
+                found = self.ask(again=True)
+                if not found.is_running or found.by == self._id or self.is_called_off:
+                    break
+                looks += 1
+                self.waiting(partial(znodes.backoff, looks, timeout=head_start))
+        grant.check()
 
     def _attempt(self, grant: Grant, now: _Round) -> None:
         # This call may have waited for the lock while another host began.

@@ -23,6 +23,7 @@ from zkcoord.recipes._jobs.jobs_async import MOMENT_S, AsyncJob, Turn, log
 from zkcoord.recipes._jobs.late_starts import unexplained
 from zkcoord.recipes._jobs.progress import HEAD_START_S, Progress, delay_s, last_of, may_give_head_start
 from zkcoord.recipes._jobs.slots import Slot, State
+from zkcoord.stores.work_async import outside_max_hold
 
 T = TypeVar("T")
 
@@ -106,8 +107,6 @@ class AsyncLoop:
         self._was_asked = False
         self._delayed = 0  # the number of the last failed attempt that this call knows of
         self._resume_at = 0.0  # when the delay after that attempt is over
-        self._spared = 0  # the number of the last attempt whose host got a head start from this call
-        self._take_over_at = -math.inf  # when that head start is over
         self._failure: Result | None = None  # of this call's last attempt
 
     # --- what a caller gives
@@ -218,13 +217,14 @@ class AsyncLoop:
 
     async def _round(self, now: _Round) -> Result | None:
         """Wait for this host's turn, and make at most one attempt. None = the call goes on."""
+        patience = Deadline(self.patience_s(is_own=False))
         try:
             if ended := await self._wait_until_due():
                 return ended
             async with await self.lock() as grant:
                 now.is_held = True
-                if await self._gives_head_start():
-                    return None
+                if may_give_head_start(clock.now() - self.job.store.failed_at, patience.remaining()):
+                    await self._give_head_start(grant)
                 async with user_call_async():
                     await self._attempt(grant, now)
                 if now.ending is not None:
@@ -256,7 +256,7 @@ class AsyncLoop:
         return None
 
     async def _wait_until_due(self) -> Result | None:
-        """Return how the slot has ended, or None once it is open and a retry delay or head start is over."""
+        """Return how the slot has ended, or None once it is open and the delay after a failure is over."""
         looks = 0
         while True:
             is_first = not self._was_asked
@@ -271,33 +271,33 @@ class AsyncLoop:
             if found.ended is not None:  # by this call, if the answer to its write was lost
                 return result_of(found, is_here=is_own and found.ended is State.FAILED)
             self._check_wanted(found)
-            if found.failed_at is None and not found.is_running:
+            if found.failed_at is None:
                 return None
-            if found.failed_at is not None and found.number != self._delayed:
+            if found.number != self._delayed:
                 # Clocks of hosts differ. So the time of the failure only counts for one from before this call.
                 age_s = max(0.0, clock.wall() - found.failed_at) if is_first else 0.0
                 self._delayed = found.number
                 self._resume_at = clock.now() + self.delay_s(is_own=is_own) - age_s
-            due_at = self._take_over_at if found.is_running else self._resume_at
-            if (left_s := due_at - clock.now()) <= 0:
+            if (left_s := self._resume_at - clock.now()) <= 0:
                 return None
             looks += 1
             await self.waiting(partial(znodes.backoff_async, looks, timeout=Deadline(left_s)))
 
-    async def _gives_head_start(self) -> bool:
+    async def _give_head_start(self, grant: AsyncGrant) -> None:
         """
-        Return whether to release the lock again, so that a host that lost it in an outage can record its attempt.
+        Wait a moment for a host that lost the lock in an outage to record its attempt, which needs no lock.
 
-        Waiting with the lock would use up ``max_hold``. Each attempt gets one head start, so that a store that keeps
-        failing now and then cannot put off the takeover for ever.
+        This call keeps the lock, or a waiter for another slot would overtake it. `_attempt` then decides afresh.
         """
-        if not may_give_head_start(clock.now() - self.job.store.failed_at, self.patience_s(is_own=False)):
-            return False
-        found = await self.ask(again=True)
-        if not found.is_running or found.by == self._id or found.number == self._spared:
-            return False
-        self._spared, self._take_over_at = found.number, clock.now() + HEAD_START_S
-        return True
+        head_start, looks = Deadline(HEAD_START_S), 0
+        with outside_max_hold(grant):
+            while not head_start.is_over:
+                found = await self.ask(again=True)
+                if not found.is_running or found.by == self._id or self.is_called_off:
+                    break
+                looks += 1
+                await self.waiting(partial(znodes.backoff_async, looks, timeout=head_start))
+        grant.check()
 
     async def _attempt(self, grant: AsyncGrant, now: _Round) -> None:
         # This call may have waited for the lock while another host began.
