@@ -1,0 +1,174 @@
+"""A host has died without closing its ports. On Linux, a listener with a full backlog is just as unresponsive."""
+
+import socket
+import sys
+import time
+from contextlib import closing
+
+import django.db
+import psycopg
+import pytest
+import redis
+import redis.asyncio
+import sqlalchemy
+
+from tests.support import django_site  # noqa: F401 - configures Django
+from tests.support.databases import Sentinel
+from tests.support.waiting import PATIENCE_S, ROOM_S, in_thread
+from zkcoord import RedisLock, SqlLock
+from zkcoord.leases.redis.settings import settings_of
+from zkcoord.leases.sql import django as sql_django
+from zkcoord.leases.sql.engines import from_engine
+from zkcoord.leases.sql.url import engine_of
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="other systems refuse such a connect")
+
+NO_TIMEOUTS = {"socket_timeout": None, "socket_connect_timeout": None}
+
+
+@pytest.fixture
+def dead():
+    with (
+        socket.create_server(("127.0.0.1", 0), backlog=0) as listener,
+        socket.create_connection(listener.getsockname()),
+    ):
+        yield listener.getsockname()[1]
+
+
+@pytest.fixture
+def postgres(hosts_of):
+    return sqlalchemy.make_url(hosts_of("postgres")).port
+
+
+@pytest.fixture(scope="module")
+def sentinel(hosts_of):
+    with Sentinel(f"sentinel monitor shop 127.0.0.1 {hosts_of('redis').rpartition(':')[2]} 1") as server:
+        yield server.port
+
+
+@pytest.fixture
+def in_django(monkeypatch):
+    def add(host, port, **options):
+        where = {"HOST": host, "PORT": port, "NAME": "postgres", "USER": "postgres", "OPTIONS": options}
+        databases, alias = django.db.connections.settings, f"at {port}"
+        engine = {"ENGINE": "django.db.backends.postgresql"}
+        monkeypatch.setitem(databases, alias, databases["default"] | engine | where)
+        return django.db.connections.create_connection(alias)
+
+    return add
+
+
+def seconds_to_lock(lock):
+    began = time.monotonic()
+    with lock.acquire(timeout=10):
+        return time.monotonic() - began
+
+
+# --- PostgreSQL
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("kind", ["url", "django"])
+def test_the_second_host_is_reached(kind, dead, postgres, in_django, path):
+    client = f"postgresql://postgres@127.0.0.1:{dead},127.0.0.1:{postgres}/postgres"
+    if kind == "django":
+        client = in_django("127.0.0.1,127.0.0.1", f"{dead},{postgres}")
+    assert seconds_to_lock(SqlLock(path, client=client)) < 2 + ROOM_S
+
+
+def limit_ms(connection):
+    with closing(connection), socket.socket(fileno=socket.dup(connection.fileno())) as end:
+        return end.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT)
+
+
+@pytest.mark.parametrize(
+    ("options", "variables", "expected"),
+    [
+        ({}, {}, 2000),
+        ({"tcp_user_timeout": "7000"}, {}, 7000),
+        ({"tcp_user_timeout": "0"}, {}, 0),
+        ({"connect_timeout": "30"}, {}, 0),
+        ({}, {"PGCONNECT_TIMEOUT": "30"}, 0),
+        ({"service": "patient"}, {}, 9000),
+        ({}, {"PGSERVICE": "patient"}, 9000),
+        ({"service": "plain"}, {"PGSERVICE": "patient"}, 2000),
+    ],
+)
+@pytest.mark.parametrize("is_system_wide", [False, True])
+def test_the_users_timeouts_win(
+    options, variables, expected, is_system_wide, postgres, in_django, tmp_path, monkeypatch
+):
+    services = tmp_path / "pg_service.conf"
+    services.write_text("[plain]\nuser=postgres\n#tcp_user_timeout=1\n\n[patient]\n  tcp_user_timeout=9000\n")
+    where = {"PGSYSCONFDIR": tmp_path} if is_system_wide else {"PGSERVICEFILE": services}
+    for name, value in (variables | where).items():
+        monkeypatch.setenv(name, str(value))
+    url = sqlalchemy.make_url(f"postgresql://postgres@127.0.0.1:{postgres}/postgres").set(query=options)
+    assert expected == limit_ms(from_engine(engine_of(url)))
+    assert expected == limit_ms(sql_django.connect(in_django("127.0.0.1", postgres, **options).alias))
+
+
+def test_an_engine_keeps_its_settings(postgres):
+    engine = sqlalchemy.create_engine(f"postgresql+psycopg://postgres@127.0.0.1:{postgres}/postgres")
+    assert 0 == limit_ms(from_engine(engine))
+
+
+def test_an_old_libpq_gets_no_option_that_it_rejects(hosts_of, monkeypatch):
+    monkeypatch.setattr(psycopg.pq, "version", lambda: 110022)
+    assert 0 == limit_ms(from_engine(engine_of(hosts_of("postgres"))))
+
+
+# --- Sentinel
+
+
+def behind(ports, module=redis, **options):
+    if module is None:
+        query = "&".join(f"sentinel_{name}={value}" for name, value in options.items() if value)
+        return f"redis+sentinel://{','.join(f'127.0.0.1:{port}' for port in ports)}/shop?{query}"
+    return module.Sentinel([("127.0.0.1", port) for port in ports], **options).master_for("shop")
+
+
+def asked_by(client):
+    return settings_of(client).options["connection_pool"].sentinel_manager
+
+
+each_client = pytest.mark.parametrize(
+    "module", [None, redis, redis.asyncio], ids=["url", "threads", "asyncio"]
+)
+
+
+@pytest.mark.timing
+@each_client
+def test_the_second_sentinel_is_reached_and_remembered(module, dead, sentinel, path):
+    client = behind([dead, sentinel], module, **NO_TIMEOUTS)
+    key = settings_of(client).key
+    others = [in_thread(asked_by(client).discover_master, "shop") for _ in range(2)]
+    assert seconds_to_lock(RedisLock(path, client=client)) < 1 + ROOM_S
+    assert all(other.result(PATIENCE_S) for other in others)
+    order = [one.connection_pool.connection_kwargs["port"] for one in asked_by(client).sentinels]
+    assert ([sentinel, dead], key) == (order, settings_of(client).key)
+
+
+@each_client
+@pytest.mark.parametrize(
+    ("options", "connect_s"),
+    [({}, 1), (NO_TIMEOUTS, 1), ({"socket_connect_timeout": 5}, 5), ({"socket_timeout": 3}, 3)],
+)
+def test_the_timeouts_for_sentinels_win(module, options, connect_s):
+    used = asked_by(behind([1], module, **options)).sentinels[0].connection_pool.connection_kwargs
+    answer_s = options.get("socket_timeout") or (5 if module else 1)
+    assert (connect_s, answer_s) == (used["socket_connect_timeout"], used["socket_timeout"])
+
+
+@pytest.mark.parametrize("is_subclass", [True, False])
+def test_a_sentinel_that_finds_its_master_in_another_way_is_used(is_subclass, hosts_of, path):
+    def find(*_):
+        return "127.0.0.1", int(hosts_of("redis").rpartition(":")[2])
+
+    find()
+    theirs = (type("Own", (redis.Sentinel,), {"discover_master": find}) if is_subclass else redis.Sentinel)(
+        []
+    )
+    if not is_subclass:
+        theirs.discover_master = find
+    assert RedisLock(path, client=theirs.master_for(path)).acquire(timeout=PATIENCE_S).release()

@@ -1,0 +1,72 @@
+"""
+Limits a connect to a PostgreSQL host that has died without closing its port.
+
+By default, libpq waits two minutes for such a host before it tries the next one, and such connects use up the pool's
+threads. ``tcp_user_timeout`` ends only a connect that gets no packet back; ``connect_timeout`` would also end a slow
+login.
+"""
+
+import os
+import socket
+import sys
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from typing import Any
+
+from zkcoord import _platform
+from zkcoord._runtime import signals
+
+#: Long enough for Linux to repeat a lost first packet, which it does after a second.
+_DEAD_MS = 2000
+
+
+def with_dead_host_limit(driver: str, options: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return a driver's keyword arguments with ``tcp_user_timeout``, unless the user may have set a timeout."""
+    if not _has_user_timeout(driver):
+        return options
+    given = libpq_settings(driver, options)
+    if given.isdisjoint(("tcp_user_timeout", "connect_timeout", "service", "dsn", "conninfo")):
+        return {**options, "tcp_user_timeout": _DEAD_MS}
+    return options
+
+
+def libpq_settings(driver: str, options: Mapping[str, Any]) -> set[str]:
+    """Return the names of the settings in effect. ``service`` is among them if its definition was not found."""
+    given = {name for name, value in options.items() if value is not None} - {"service"}
+    if service := options.get("service") or os.environ.get("PGSERVICE"):
+        # psycopg 3 times a connect itself, and does not read the file for that.
+        given |= _of_service(service) - ({"connect_timeout"} if driver == "psycopg" else set())
+    if os.environ.get("PGCONNECT_TIMEOUT"):
+        given.add("connect_timeout")
+    return given
+
+
+def _of_service(service: str) -> set[str]:
+    files = [os.environ.get("PGSERVICEFILE") or os.path.expanduser("~/.pg_service.conf")]
+    if directory := os.environ.get("PGSYSCONFDIR"):  # only libpq knows its default
+        files.append(os.path.join(directory, "pg_service.conf"))
+    for path in files:
+        with suppress(OSError), open(path, encoding="utf-8", errors="replace") as file:
+            if names := set(_names_in(file, service)):
+                return names
+    return {"service"}
+
+
+def _names_in(lines: Iterable[str], section: str) -> Iterable[str]:
+    is_inside = False
+    for line in map(str.strip, lines):
+        if line.startswith("["):
+            is_inside = line.startswith(f"[{section}]")
+        elif is_inside:
+            yield line.partition("=")[0]
+
+
+def _has_user_timeout(driver: str) -> bool:
+    """Whether the option works here. It would fail each connect with libpq 11, or on a kernel that lacks it."""
+    if _platform.IS_LINUX and driver in ("psycopg", "psycopg2"):
+        with signals.ignoring_errors(), socket.socket() as probe:
+            probe.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _DEAD_MS)
+            module = sys.modules[driver]
+            version: int = module.pq.version() if driver == "psycopg" else module.extensions.libpq_version()
+            return version >= 120000
+    return False
