@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from zkcoord._lock.driver import Driver
 
 if TYPE_CHECKING:
-    from zkcoord.leases.backend import Backend, Finder, Records
+    from zkcoord.leases.backend import Backend, Finder, OpenTransaction, Records
     from zkcoord.leases.health import Finding
     from zkcoord.leases.rosters import Rosters
 
@@ -47,6 +47,10 @@ class LeaseDriver(Driver):
     def examine(self, connection: Any, backend: Backend[Any]) -> Iterable[Finding]:
         """Check the server's settings and this user's privileges, for ``zkcoord doctor``."""
         return ()
+
+    def open_transaction(self, connection: Any, name: str) -> OpenTransaction | None:
+        """Return the transaction that keeps a lock without a holder; None also if the server does not tell."""
+        return None
 
     def cache_key(self, client: object) -> Hashable:
         """Return a value that is cheap to get, and only equal for clients with the same `backend`; None if unknown."""

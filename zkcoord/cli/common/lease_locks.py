@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 
@@ -13,7 +14,7 @@ from zkcoord.cli.common.access import LeaseAccess
 from zkcoord.cli.common.look import BaseLook, Queue
 from zkcoord.cli.common.options import Settings
 from zkcoord.errors import ConfigError, ConnectionLostError
-from zkcoord.leases.backend import Finder
+from zkcoord.leases.backend import Finder, Standing
 from zkcoord.leases.listing import members_with_leases, unpack
 from zkcoord.leases.server import LeaseServer
 from zkcoord.leases.shared.stored_roster import stored_roster
@@ -71,6 +72,14 @@ class LeaseLook(BaseLook):
 
     def members(self, path: str) -> tuple[Member, ...]:
         return next((row.members for row in self._read([path])), ())
+
+    def open_transaction(self, path: str) -> tuple[Member, int | None] | None:
+        find = partial(self.server.driver.open_transaction, name=path)
+        with suppress(ConfigError, ConnectionLostError):  # the rest of the answer holds without it
+            if found := ask(self.server, find, (self.deadline.remaining() or 0.0) / 2, each_s=math.inf):
+                last = Standing("", found.data.encode(), found.token, 0)
+                return members_with_leases(path, [last])[0], found.backend_pid
+        return None
 
     def limit_of(self, path: str) -> int | None:
         return next((row.limit for row in self._read([path])), None)

@@ -4,7 +4,7 @@ Leases in PostgreSQL, MySQL and SQLite.
 `locks`, `rosters` and `records` have the steps, as `statements` on the `tables`. `client` makes the connections: from a
 `url`, from `django`, from `engines`, from the user's other `sources`, or through the `bridge` to a driver for asyncio.
 Each is a `session`. `errors` classifies what goes wrong, and `notifications` receives PostgreSQL's NOTIFY for the next
-waiter. `health` checks a server.
+waiter. `health` checks a server, and `open_transactions` finds a fence that has outlasted its lease.
 
 A connection carries its client's prefix. Write statements with ``zkcoord_…``: `prefixed` renames the tables just before
 they run. A new table goes into `tables.TABLES`, from which the message about missing privileges is generated.
@@ -24,7 +24,7 @@ from zkcoord.leases.prefix import split_prefix, unwrapped
 from zkcoord.leases.urls import shown, store_of
 
 if TYPE_CHECKING:
-    from zkcoord.leases.backend import Backend, Records
+    from zkcoord.leases.backend import Backend, OpenTransaction, Records
     from zkcoord.leases.health import Finding
     from zkcoord.leases.rosters import Rosters
 
@@ -70,6 +70,11 @@ class SqlDriver(LeaseDriver):
         from zkcoord.leases.sql.health import examine
 
         return examine(connection, backend)
+
+    def open_transaction(self, connection: Any, name: str) -> OpenTransaction | None:
+        from zkcoord.leases.sql.open_transactions import open_transaction
+
+        return open_transaction(connection, name)
 
     def address(self, client: object) -> str:
         given = split_prefix(client)[0]
