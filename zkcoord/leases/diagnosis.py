@@ -40,6 +40,7 @@ class Diagnosis(Generic[C]):
         self._probation = Probation()
         self._blocked = "", float("-inf")  # the cause, and when it was seen
         self._is_silent = False  # whether the last step has ended without any answer
+        self._has_advised = False  # about a connect that hangs
         self._logs_from: dict[str, float] = {}  # when each event may be logged again
 
     def note_success(self) -> None:
@@ -68,6 +69,14 @@ class Diagnosis(Generic[C]):
         if cause:
             self._blocked = cause, clock.now()
             self.log("lease.blocked", cause)
+
+    def note_hanging_connect(self) -> None:
+        """Name the setting that limits a connect; once."""
+        if not self._has_advised and (advice := self._store.connect_advice()):
+            self._has_advised = True
+            self.log(
+                "lease.connect_hangs", f"a connect hangs, which can delay a failover by minutes: {advice}"
+            )
 
     def judge(self, error: Exception, connection: C | None, *, is_aborted: bool) -> Exception:
         """Return what callers get for an error of a step or of its driver."""

@@ -3,7 +3,8 @@
 import socket
 import sys
 import time
-from contextlib import closing
+from contextlib import closing, suppress
+from functools import partial
 
 import django.db
 import psycopg
@@ -11,13 +12,18 @@ import pytest
 import redis
 import redis.asyncio
 import sqlalchemy
+from sqlalchemy import create_engine
+from sqlalchemy.ext.asyncio import create_async_engine
 
 from tests.support import django_site  # noqa: F401 - configures Django
 from tests.support.databases import Sentinel
 from tests.support.waiting import PATIENCE_S, ROOM_S, in_thread
+from tests.support.zookeeper import free_port
 from zkcoord import RedisLock, SqlLock
+from zkcoord.leases.redis.client import RedisClient
 from zkcoord.leases.redis.settings import settings_of
 from zkcoord.leases.sql import django as sql_django
+from zkcoord.leases.sql.client import SqlClient
 from zkcoord.leases.sql.engines import from_engine
 from zkcoord.leases.sql.url import engine_of
 
@@ -109,7 +115,7 @@ def test_the_users_timeouts_win(
 
 
 def test_an_engine_keeps_its_settings(postgres):
-    engine = sqlalchemy.create_engine(f"postgresql+psycopg://postgres@127.0.0.1:{postgres}/postgres")
+    engine = create_engine(f"postgresql+psycopg://postgres@127.0.0.1:{postgres}/postgres")
     assert 0 == limit_ms(from_engine(engine))
 
 
@@ -162,13 +168,67 @@ def test_the_timeouts_for_sentinels_win(module, options, connect_s):
 
 @pytest.mark.parametrize("is_subclass", [True, False])
 def test_a_sentinel_that_finds_its_master_in_another_way_is_used(is_subclass, hosts_of, path):
-    def find(*_):
-        return "127.0.0.1", int(hosts_of("redis").rpartition(":")[2])
+    port = int(hosts_of("redis").rpartition(":")[2])
 
-    find()
+    def find(*_):
+        return "127.0.0.1", port
+
     theirs = (type("Own", (redis.Sentinel,), {"discover_master": find}) if is_subclass else redis.Sentinel)(
         []
     )
     if not is_subclass:
         theirs.discover_master = find
     assert RedisLock(path, client=theirs.master_for(path)).acquire(timeout=PATIENCE_S).release()
+
+
+# --- the warning
+
+
+def advice_for(client):
+    store = SqlClient(client)
+    with suppress(Exception):  # nobody listens
+        store.connect()
+    return store.connect_advice()
+
+
+@pytest.mark.parametrize(
+    ("scheme", "make", "expected"),
+    [
+        ("postgresql+psycopg", str, ""),
+        ("postgresql+psycopg", create_engine, "connect_timeout=2"),
+        ("postgresql+psycopg", create_async_engine, "connect_timeout=2"),
+        ("postgresql+psycopg", lambda url: f"{url}?keepalives=0", "connect_timeout=2"),
+        ("postgresql+psycopg", lambda url: create_engine(f"{url}?connect_timeout=60"), ""),
+        ("postgresql+psycopg", lambda url: create_engine(f"{url}?connect_timeout=0"), "connect_timeout=2"),
+        ("postgresql+psycopg", partial(create_engine, connect_args={"connect_timeout": 60}), ""),
+        ("postgresql+asyncpg", str, "?timeout=2"),
+        ("postgresql+asyncpg", lambda url: f"{url}?connect_timeout=60", ""),
+        ("postgresql+asyncpg", create_async_engine, "{'timeout': 2}"),
+        ("postgresql+asyncpg", partial(create_async_engine, connect_args={"timeout": 60}), ""),
+        ("mysql+pymysql", create_engine, ""),
+        ("postgresql", lambda url: lambda: psycopg.connect(url), "connect_timeout=2"),
+        ("postgresql", lambda url: lambda: psycopg.connect(url, connect_timeout=60), ""),
+        ("postgresql", lambda url: partial(psycopg.connect, url, connect_timeout=60), ""),
+        ("postgresql", lambda url: partial(psycopg.connect, f"{url}?connect_timeout=60"), ""),
+    ],
+)
+def test_the_advice_fits_the_driver_and_its_settings(scheme, make, expected):
+    advice = advice_for(make(f"{scheme}://app@127.0.0.1:{free_port()}/shop"))
+    assert expected in advice if expected else not advice
+
+
+def test_the_environment_and_djangos_options_count(in_django, monkeypatch):
+    assert "connect_timeout" in advice_for(in_django("127.0.0.1", free_port(), keepalives=0))
+    assert not advice_for(in_django("127.0.0.1", free_port(), connect_timeout=60))
+    monkeypatch.setenv("PGCONNECT_TIMEOUT", "60")
+    assert not advice_for(create_engine(f"postgresql+psycopg://app@127.0.0.1:{free_port()}/shop"))
+
+
+def test_only_sentinels_that_are_used_unchanged_need_advice():
+    def advice(kind, **options):
+        return RedisClient(kind([("127.0.0.1", 1)], **options).master_for("shop")).connect_advice()
+
+    own = type("Own", (redis.Sentinel,), {})
+    assert "socket_connect_timeout" in advice(own, **NO_TIMEOUTS)
+    assert not advice(own, socket_timeout=60)
+    assert not advice(redis.Sentinel, **NO_TIMEOUTS)

@@ -95,6 +95,13 @@ class Settings:
         found = [one.get(name) for one in servers for name in ("password", "ssl_password")]
         return [one.decode(errors="replace") if isinstance(one, bytes) else str(one) for one in found if one]
 
+    @property
+    def has_unlimited_sentinel(self) -> bool:
+        """Whether a connect may wait for a sentinel without a timeout. All other connects have one."""
+        pool = self.options.get("connection_pool")
+        sentinels = _sentinels_of(pool) if pool else ()
+        return not all(one.get("socket_connect_timeout") or one.get("socket_timeout") for one in sentinels)
+
     def check_files(self) -> None:
         """Raise if a file for TLS is missing, which redis-py would report like a server that is down."""
         for name in ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile"):
@@ -218,7 +225,7 @@ def _pool_behind_sentinel(url: str) -> Any:
     master, asked = _of_url(parts.of_master), _of_url(parts.of_sentinels)
     once = redis.retry.Retry(redis.backoff.NoBackoff(), 0)
     timeout_s = redis.connection.parse_url(parts.of_sentinels).get("socket_timeout") or _SENTINEL_S
-    timeouts = {"socket_timeout": timeout_s, "socket_connect_timeout": timeout_s}
+    timeouts: dict[str, Any] = {"socket_timeout": timeout_s, "socket_connect_timeout": timeout_s}
     sentinels = sentinel.thread_safe_class()([])
     for host, port in parts.sentinels:
         options: dict[str, Any] = {"host": host, "port": port, "retry": once}
@@ -290,8 +297,8 @@ def _copy_sentinels(theirs: Any, clients: list[Any]) -> Any:
     forced = {"force_master_ip": ip} if ip else {}
     ours = sentinel.thread_safe_class()([], theirs.min_other_sentinels, **forced)
     for one in clients:
-        settings = settings_of(one)
-        options = dict(_DEFAULTS) | settings.options | _sentinel_timeouts(one, theirs.sentinel_kwargs)
+        settings, timeouts = settings_of(one), _sentinel_timeouts(one, theirs.sentinel_kwargs)
+        options: dict[str, Any] = dict(_DEFAULTS) | settings.options | timeouts
         ours.sentinels.append(redis.Redis(connection_pool=redis.ConnectionPool(settings.kind, **options)))
     return ours
 

@@ -24,6 +24,7 @@ from zkcoord.leases.prefix import OPTION, one_prefix, split_prefix
 from zkcoord.leases.refusals import Verdict, rejected
 from zkcoord.leases.sql import django as sql_django
 from zkcoord.leases.sql import engines, errors, sources
+from zkcoord.leases.sql.connect_timeouts import advice_for, options_in
 from zkcoord.leases.sql.destination import destination_of
 from zkcoord.leases.sql.session import DRIVERS, POSTGRES, WHEN_FULL, Session, why_blocked
 from zkcoord.leases.sql.session import kind_of as kind_of
@@ -66,6 +67,9 @@ class SqlClient(Pooled[Any]):
     #: Whether PostgreSQL has accepted a login. A full pgbouncer does that, too, and then delays the first statement.
     _has_logged_in = False
 
+    #: Found before the first connect, since that may read a file.
+    _connect_advice: str | None = None
+
     _is_unfenced_reported = False
 
     def __init__(self, client: Any) -> None:
@@ -106,6 +110,9 @@ class SqlClient(Pooled[Any]):
     def connect(self) -> Any:
         """Return a new connection, not one of the user's pool."""
         sql_django.make_way_for_tests()
+        if self._connect_advice is None:
+            with signals.ignoring_errors():  # the connect reports wrong settings
+                self._connect_advice = self._find_connect_advice()
         with connecting(self._passwords(), errors.classify):
             try:
                 connection = self._open()
@@ -150,6 +157,16 @@ class SqlClient(Pooled[Any]):
                 raise TimeoutError(f"query_wait_timeout: {_POOLER} {WHEN_FULL}") from error
             raise
         return connection
+
+    def connect_advice(self) -> str:
+        return self._connect_advice or ""
+
+    def _find_connect_advice(self) -> str:
+        if self._alias is not None:
+            return sql_django.connect_advice(self._alias)
+        if self._is_engine:
+            return engines.connect_advice(self._client)
+        return advice_for("", options_in(self._uses))
 
     def _open(self) -> Any:
         if not self._is_engine:

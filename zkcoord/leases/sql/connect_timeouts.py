@@ -1,5 +1,5 @@
 """
-Limits a connect to a PostgreSQL host that has died without closing its port.
+Limits a connect to a host that has died without closing its port, or tells the user how to.
 
 By default, libpq waits two minutes for such a host before it tries the next one, and such connects use up the pool's
 threads. ``tcp_user_timeout`` ends only a connect that gets no packet back; ``connect_timeout`` would also end a slow
@@ -7,10 +7,12 @@ login.
 """
 
 import os
+import re
 import socket
 import sys
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from types import CodeType
 from typing import Any
 
 from zkcoord import _platform
@@ -19,18 +21,50 @@ from zkcoord._runtime import signals
 #: Long enough for Linux to repeat a lost first packet, which it does after a second.
 _DEAD_MS = 2000
 
+_FOR_ASYNCPG = (
+    "give asyncpg a shorter timeout, with connect_args={'timeout': 2} for an engine, or ?timeout=2 if the client is a"
+    " URL; with several hosts, give the locks a postgresql+psycopg:// URL instead"
+)
+
 
 def with_dead_host_limit(driver: str, options: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return a driver's keyword arguments with ``tcp_user_timeout``, unless the user may have set a timeout."""
     if not _has_user_timeout(driver):
         return options
-    given = libpq_settings(driver, options)
+    given = _libpq_settings(driver, options)
     if given.isdisjoint(("tcp_user_timeout", "connect_timeout", "service", "dsn", "conninfo")):
         return {**options, "tcp_user_timeout": _DEAD_MS}
     return options
 
 
-def libpq_settings(driver: str, options: Mapping[str, Any]) -> set[str]:
+def advice_for(driver: str, options: Mapping[str, Any]) -> str:
+    """As `Pooled.connect_advice`. `driver` is empty for a function; all drivers for threads have the same setting."""
+    given = {name: value for name, value in options.items() if value not in (None, 0, "0")}
+    if driver == "asyncpg":
+        return "" if "timeout" in given else _FOR_ASYNCPG
+    if driver == "pymysql" or "sqlite" in driver:  # PyMySQL's default is 10 s
+        return ""
+    names = given.keys() if "mysql" in driver.lower() else _libpq_settings(driver, given)
+    has_keepalives = options.get("keepalives") not in (0, "0")  # without them, libpq sets no TCP option
+    is_limited = "connect_timeout" in names or ("tcp_user_timeout" in names and has_keepalives)
+    return "" if is_limited else "give the client a connect timeout, such as connect_timeout=2"
+
+
+def options_in(uses: Iterable[Any]) -> dict[str, Any]:
+    """Return the options that a function seems to pass to its driver. `uses` is the result of `uses_of`."""
+    found: dict[str, Any] = {}
+    for one in uses:
+        kind = type(one)  # `isinstance` wakes lazy objects
+        if issubclass(kind, dict):
+            found |= one
+        elif kind in (list, tuple, CodeType):  # the constants of code include the names of keyword arguments
+            found |= options_in(getattr(one, "co_consts", one))
+        elif kind is str:
+            found |= {one: True} if one.isidentifier() else dict(re.findall(r"\b(\w+) *= *([\w.-]+)", one))
+    return found
+
+
+def _libpq_settings(driver: str, options: Mapping[str, Any]) -> set[str]:
     """Return the names of the settings in effect. ``service`` is among them if its definition was not found."""
     given = {name for name, value in options.items() if value is not None} - {"service"}
     if service := options.get("service") or os.environ.get("PGSERVICE"):

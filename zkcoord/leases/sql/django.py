@@ -6,7 +6,7 @@ from typing import Any
 
 from zkcoord._runtime import process
 from zkcoord.leases.pool import close_connections
-from zkcoord.leases.sql.connect_timeouts import with_dead_host_limit
+from zkcoord.leases.sql.connect_timeouts import advice_for, with_dead_host_limit
 
 #: The folder for the locks of test databases in memory, by process: each has such databases of its own.
 _folders: dict[int, str] = {}
@@ -34,6 +34,13 @@ def connect(alias: str) -> Any:
             connection.close()
             raise
     return connection
+
+
+def connect_advice(alias: str) -> str:
+    """As `Pooled.connect_advice`."""
+    new = sys.modules["django.db"].connections.create_connection(alias)
+    driver = new.Database.__name__
+    return advice_for(driver, with_dead_host_limit(driver, new.settings_dict["OPTIONS"]))
 
 
 def make_way_for_tests() -> None:

@@ -25,7 +25,7 @@ from zkcoord._runtime.log import EventLog, get_logger
 from zkcoord._runtime.private_names import missing_error, warn_missing
 from zkcoord.errors import ConfigError
 from zkcoord.leases.refusals import describe
-from zkcoord.leases.sql.connect_timeouts import with_dead_host_limit
+from zkcoord.leases.sql.connect_timeouts import advice_for, options_in, with_dead_host_limit
 from zkcoord.leases.sql.session import DRIVERS, MULTI_STATEMENTS, kind_of
 from zkcoord.leases.sql.sources import check_function, own_connection, uses_of
 
@@ -75,6 +75,13 @@ def check_engine(engine: Any) -> None:
     is_wrapped = getattr(creator, "__qualname__", "").startswith("create_async_engine.")
     for function in uses_of(creator) if is_wrapped else [creator]:
         check_function(function)
+
+
+def connect_advice(engine: Any) -> str:
+    """As `Pooled.connect_advice`."""
+    if engine in _of_urls:
+        return advice_for(engine.driver, with_dead_host_limit(engine.driver, _of_urls[engine][1]))
+    return advice_for(engine.driver, options_in(uses_of(engine.pool._creator)))
 
 
 def from_engine(engine: Any) -> Any:

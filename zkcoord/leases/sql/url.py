@@ -154,10 +154,11 @@ def _respell_postgres(options: dict[str, Any], driver: str) -> dict[str, Any]:
             options["options"] = f"{options.get('options', '')} -csearch_path=" + path.replace(" ", "\\ ")
         return {}
     settings = {name: options.pop(name) for name in ("application_name", "options") if name in options}
+    timeout = options.pop("connect_timeout", options.pop("timeout", None))
     return {
         **_libpq_options_for_asyncpg(options),
         "server_settings": settings | ({"search_path": path} if path else {}),
-        "timeout": float(options.pop("connect_timeout", options.pop("timeout", 60))),
+        **({} if timeout is None else {"timeout": float(timeout)}),
         # Behind a pooler, statements must have no names.
         "statement_cache_size": 0,
         "prepared_statement_cache_size": 0,
