@@ -7,8 +7,10 @@ from contextlib import closing
 import pytest
 import sqlalchemy
 
+from tests.support.databases import Postgres
 from tests.support.waiting import wait_until
 from zkcoord.leases.sql.locks import SqlBackend
+from zkcoord.leases.sql.open_transactions import open_transaction
 from zkcoord.leases.sql.url import engine_of
 
 on_postgres = pytest.mark.parametrize("url", ["postgres"], indirect=True)
@@ -69,10 +71,9 @@ def test_the_transaction_is_named_while_it_is_open(holder, why, zkcoord, path):
 @pytest.mark.parametrize("is_in_savepoint", [False, True])
 @pytest.mark.parametrize("then", ["renewed with others", "renewed", "released"])
 def test_it_is_found_whatever_has_followed_the_fence(holder, why, path, then, is_in_savepoint):
-    savepoint = is_in_savepoint and holder.db.begin_nested()
+    if is_in_savepoint:
+        holder.db.begin_nested()
     holder.fence()
-    if savepoint:
-        savepoint.commit()
     if then == "released":
         assert holder.store.drop(holder.own, path, holder.id)
     elif then == "renewed":
@@ -81,7 +82,36 @@ def test_it_is_found_whatever_has_followed_the_fence(holder, why, path, then, is
         assert holder.store.renew_many(holder.own, {holder.id: path}, 600)
     holder.expire()
     assert [("web-1", True)] == why()
+    if then == "renewed with others":  # a multixact's id is no proof
+        assert open_transaction(holder.own, path).backend_pid is None
     holder.db.commit()
+    assert [] == why()
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("table", ["orders", "zkcoord_locks"])
+def test_a_multixact_with_the_id_of_an_old_fence_blames_no_session(table):
+    with Postgres() as server, server.connect() as innocent, server.connect() as db:
+        store = SqlBackend(f"postgresql://postgres@127.0.0.1:{server.port}/postgres")
+        with closing(store.connect()) as own:
+            dead, _ = (Holder(store, own, db, path) for path in ("/dead", "/other"))
+            dead.expire()
+            db.execute("CREATE TABLE orders AS SELECT '/other' AS name")
+            dead.fence()
+            (old_id,) = db.execute("SELECT txid_current()").fetchone()
+            db.commit()
+            row = f"FROM {table} WHERE name = '/other' FOR KEY SHARE"
+            innocent.execute(f"SELECT {row}")
+            db.autocommit = True
+            db.execute(f"DO $$ BEGIN FOR i IN 0..{old_id} LOOP PERFORM {row}; COMMIT; END LOOP; END $$")
+            assert open_transaction(own, "/dead") is None
+
+
+@on_postgres
+def test_an_acquire_that_waits_for_its_commit_is_no_fence(holder, why):
+    holder.expire()
+    for statement in "SELECT FROM {} WHERE {} FOR UPDATE", "UPDATE {} SET until = 2 WHERE {}":
+        holder.db.exec_driver_sql(statement.format("fenced_zkcoord_locks", f"owner = '{holder.id}'"))
     assert [] == why()
 
 

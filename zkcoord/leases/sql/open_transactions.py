@@ -22,16 +22,15 @@ _STATEMENTS = {
     # MySQL. A release waits for the fence there, so a released lock needs no probe.
     "expired": "SELECT token, data FROM zkcoord_locks WHERE {unheld} AND owner <> ''",
     "unlocked": "SELECT 1 FROM zkcoord_locks WHERE name = :name FOR UPDATE SKIP LOCKED",
-    # PostgreSQL. `xmax` names the transaction that has locked a row, or a group of them, as after a renewal.
-    "locked": """SELECT token, data, (SELECT min(pid) FROM pg_locks WHERE transactionid = locker AND granted) AS pid
- FROM zkcoord_locks AS kept, txid_snapshot_xmin(txid_current_snapshot()) AS oldest,
- LATERAL (SELECT kept.xmax AS locker UNION ALL SELECT xid FROM pg_get_multixact_members({group})) AS lockers
- WHERE {unheld} AND txid_status({with_epoch}) = 'in progress' ORDER BY age(locker) DESC LIMIT 1""",
-    # Both functions raise for an id that is out of range. `pg_locks` alone lacks the ids of released savepoints.
-    "group": """CASE WHEN mxid_age(kept.xmax)
+    # PostgreSQL. `xmax` is the id of the row's locker, or of a multixact, as after a batch of renewals. SQL cannot
+    # tell which. So only fences count, which lock rows but write none, and a pid is given only if there is no doubt.
+    "locked": """SELECT token, data, CASE WHEN {multixact} IS NULL THEN pid END FROM zkcoord_locks AS kept, pg_locks
+ WHERE {unheld} AND granted AND pid IN ({on_table} 'RowShareLock' EXCEPT {on_table} 'RowExclusiveLock')
+ AND (transactionid = kept.xmax OR transactionid IN ({before_renewal}))""",
+    "before_renewal": "SELECT xid FROM pg_get_multixact_members({multixact}) WHERE age(xid) > age(kept.xmin)",
+    "on_table": "SELECT pid FROM pg_locks WHERE relation = kept.tableoid AND mode =",
+    "multixact": """CASE WHEN mxid_age(kept.xmax)
  BETWEEN 1 AND (SELECT mxid_age(relminmxid) FROM pg_class WHERE oid = kept.tableoid) THEN kept.xmax END""",
-    "with_epoch": "CASE WHEN age(locker) BETWEEN 1 AND {oldest_age} THEN oldest + {oldest_age} - age(locker) END",
-    "oldest_age": "age(CAST(CAST(mod(oldest, 4294967296) AS TEXT) AS XID))",
 }
 
 
