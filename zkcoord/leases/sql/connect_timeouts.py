@@ -6,25 +6,43 @@ threads. ``tcp_user_timeout`` ends only a connect that gets no packet back; ``co
 login.
 """
 
+import errno
 import os
 import re
-import socket
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from types import CodeType
 from typing import Any
 
-from zkcoord import _platform
 from zkcoord._runtime import signals
-
-#: Long enough for Linux to repeat a lost first packet, which it does after a second.
-_DEAD_MS = 2000
+from zkcoord.leases.dead_hosts import DEAD_S, USUAL_WAIT_S, has_tcp_user_timeout
+from zkcoord.leases.sql.errors import is_rejection
 
 _FOR_ASYNCPG = (
     "give asyncpg a shorter timeout, with connect_args={'timeout': 2} for an engine, or ?timeout=2 if the client is a"
     " URL; with several hosts, give the locks a postgresql+psycopg:// URL instead"
 )
+
+
+def connect_past_dead_hosts(
+    connect: Callable[[Mapping[str, Any]], Any], driver: str, options: Mapping[str, Any]
+) -> Any:
+    """
+    Call `connect` with our limit, and again if that ends it, for about as long as it would have waited without one.
+
+    So no caller fails because the network was down for a moment. Each try resolves the names and asks all hosts.
+    """
+    limited = with_dead_host_limit(driver, options)
+    for _ in range(0 if limited is options else USUAL_WAIT_S // DEAD_S):
+        try:
+            return connect(limited)
+        except Exception as error:
+            signals.pass_on(error)
+            # libpq gives no code. Another host may have rejected the login.
+            if os.strerror(errno.ETIMEDOUT) not in str(error) or is_rejection(error):
+                raise
+    return connect(limited)
 
 
 def with_dead_host_limit(driver: str, options: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -33,7 +51,7 @@ def with_dead_host_limit(driver: str, options: Mapping[str, Any]) -> Mapping[str
         return options
     given = _libpq_settings(driver, options)
     if given.isdisjoint(("tcp_user_timeout", "connect_timeout", "service", "dsn", "conninfo")):
-        return {**options, "tcp_user_timeout": _DEAD_MS}
+        return {**options, "tcp_user_timeout": 1000 * DEAD_S}
     return options
 
 
@@ -97,9 +115,8 @@ def _names_in(lines: Iterable[str], section: str) -> Iterable[str]:
 
 def _has_user_timeout(driver: str) -> bool:
     """Whether the option works here. It would fail each connect with libpq 11, or on a kernel that lacks it."""
-    if _platform.IS_LINUX and driver in ("psycopg", "psycopg2"):
-        with signals.ignoring_errors(), socket.socket() as probe:
-            probe.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _DEAD_MS)
+    if driver in ("psycopg", "psycopg2") and has_tcp_user_timeout():
+        with signals.ignoring_errors():
             module = sys.modules[driver]
             version: int = module.pq.version() if driver == "psycopg" else module.extensions.libpq_version()
             return version >= 120000

@@ -1,0 +1,21 @@
+"""Tells a dead host from a slow server: only the second acknowledges packets."""
+
+import socket
+from contextlib import suppress
+
+from zkcoord import _platform
+
+#: Seconds without an acknowledgement after which a host is left. Linux repeats a lost first packet after one.
+DEAD_S = 2
+
+#: About how many seconds Linux waits for a connect that has no timeout.
+USUAL_WAIT_S = 130
+
+
+def has_tcp_user_timeout() -> bool:
+    """Whether the kernel can limit that time. If not, the option would fail each connect."""
+    if _platform.IS_LINUX:
+        with suppress(OSError, AttributeError), socket.socket() as probe:
+            probe.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 1000 * DEAD_S)
+            return True
+    return False
