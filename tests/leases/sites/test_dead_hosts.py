@@ -19,8 +19,9 @@ from tests.support import django_site  # noqa: F401 - configures Django
 from tests.support.databases import Sentinel
 from tests.support.waiting import PATIENCE_S, ROOM_S, in_thread
 from tests.support.zookeeper import free_port
-from zkcoord import RedisLock, SqlLock
+from zkcoord import ConfigError, ConnectionLostError, RedisLock, SqlLock
 from zkcoord.leases.redis.client import RedisClient
+from zkcoord.leases.redis.discovery import with_own_sentinels
 from zkcoord.leases.redis.settings import settings_of
 from zkcoord.leases.sql import django as sql_django
 from zkcoord.leases.sql.client import SqlClient
@@ -82,6 +83,55 @@ def test_the_second_host_is_reached(kind, dead, postgres, in_django, path):
     assert seconds_to_lock(SqlLock(path, client=client)) < 2 + ROOM_S
 
 
+@pytest.fixture
+def after_a_blip(monkeypatch):
+    """Return a port that leads to another one, except that the first tries find a dead host."""
+
+    def install(dead, port, tries):
+        ports = iter([dead] * tries)
+        connect, resolve = psycopg.connect, socket.getaddrinfo
+        monkeypatch.setattr(
+            psycopg, "connect", lambda *words, **given: connect(*words, **given | {"port": next(ports, port)})
+        )
+        monkeypatch.setattr(
+            socket,
+            "getaddrinfo",
+            lambda host, to, *more, **given: resolve(
+                host, next(ports, port) if to == dead else to, *more, **given
+            ),
+        )
+        return dead
+
+    return install
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["url", "django"])
+def test_a_single_request_outlasts_a_blip(kind, dead, postgres, after_a_blip, in_django, path):
+    port = after_a_blip(dead, postgres, tries=1)
+    client = (
+        f"postgresql://postgres@127.0.0.1:{port}/postgres" if kind == "url" else in_django("127.0.0.1", port)
+    )
+    assert () == SqlLock(path, client=client).queue(timeout=30)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "place",
+    [
+        "127.0.0.1:{closed}/postgres",
+        "127.0.0.1:{dead}/postgres?connect_timeout=2",
+        "127.0.0.1:{dead}/postgres?tcp_user_timeout=500",
+        "127.0.0.1:{dead},127.0.0.1:{postgres}/missing",
+    ],
+)
+def test_a_refusal_or_the_users_timeout_is_not_retried(place, dead, postgres, path):
+    url = "postgresql://postgres@" + place.format(closed=free_port(), dead=dead, postgres=postgres)
+    with pytest.raises((ConnectionLostError, ConfigError)) as caught:
+        SqlLock(path, client=url).queue(timeout=20)
+    assert isinstance(caught.value.__cause__, psycopg.OperationalError)
+
+
 def limit_ms(connection):
     with closing(connection), socket.socket(fileno=socket.dup(connection.fileno())) as end:
         return end.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT)
@@ -135,7 +185,7 @@ def behind(ports, module=redis, **options):
 
 
 def asked_by(client):
-    return settings_of(client).options["connection_pool"].sentinel_manager
+    return with_own_sentinels(settings_of(client).options["connection_pool"]).sentinel_manager
 
 
 each_client = pytest.mark.parametrize(
@@ -162,8 +212,33 @@ def test_the_second_sentinel_is_reached_and_remembered(module, dead, sentinel, p
 )
 def test_the_timeouts_for_sentinels_win(module, options, connect_s):
     used = asked_by(behind([1], module, **options)).sentinels[0].connection_pool.connection_kwargs
-    answer_s = options.get("socket_timeout") or (5 if module else 1)
+    usual_s = redis.Redis().connection_pool.connection_kwargs["socket_timeout"]
+    answer_s = options.get("socket_timeout", usual_s) if module else options.get("socket_timeout") or 1
     assert (connect_s, answer_s) == (used["socket_connect_timeout"], used["socket_timeout"])
+
+
+def test_the_kernel_watches_a_sentinel_that_may_take_any_time(sentinel):
+    with asked_by(behind([sentinel], **NO_TIMEOUTS)).sentinels[0].client() as asked:
+        end = asked.connection._sock
+        assert end.gettimeout() is None
+        assert end.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+        assert 2000 == end.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT)
+
+
+@pytest.mark.slow
+def test_a_search_for_the_master_outlasts_a_blip(dead, sentinel, after_a_blip, path):
+    client = behind([after_a_blip(dead, sentinel, tries=2)], **NO_TIMEOUTS)
+    assert () == RedisLock(path, client=client).queue(timeout=30)
+
+
+@pytest.mark.parametrize("module", [redis, redis.asyncio])
+def test_a_lock_follows_a_change_of_the_sentinels(module, sentinel, path):
+    theirs = module.Sentinel([("127.0.0.1", free_port())])
+    lock = RedisLock(path, client=theirs.master_for("shop"))
+    with pytest.raises(ConnectionLostError):
+        lock.queue()
+    theirs.sentinels = module.Sentinel([("127.0.0.1", sentinel)]).sentinels
+    assert () == lock.queue()
 
 
 @pytest.mark.parametrize("is_subclass", [True, False])

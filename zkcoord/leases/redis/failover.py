@@ -30,10 +30,9 @@ _WAIT_SHARE = 1 / 4
 
 
 class MasterWatch:
-    """Serves all connections of one client. `pool` is redis-py's pool for the master. Thread-safe."""
+    """Serves all connections of one client. Thread-safe."""
 
-    def __init__(self, pool: Any) -> None:
-        self._discover = partial(pool.sentinel_manager.discover_master, pool.service_name)
+    def __init__(self) -> None:
         self._thread = Callbacks("zkcoord-lease-sentinel", 1)
         self._master: Address | None = None
         self._asked_at = float("-inf")
@@ -43,6 +42,8 @@ class MasterWatch:
     def attach(self, connection: Any) -> None:
         """Watch a connection that was just made, to the master that the sentinels have just named."""
         self._master = connection.host, connection.port
+        pool = connection.connection_pool
+        self._discover = partial(pool.sentinel_manager.discover_master, pool.service_name)
         connection.zkcoord_watch = self
 
     def check(self, connection: Any) -> None:

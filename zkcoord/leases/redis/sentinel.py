@@ -9,8 +9,6 @@ In each, the password is the master's. Options that begin with ``sentinel_`` are
 """
 
 import re
-from copy import copy
-from functools import cache
 from typing import Any, NamedTuple
 from urllib.parse import parse_qsl, unquote, urlencode
 
@@ -87,26 +85,6 @@ def parse(url: str) -> SentinelUrl:
         f"{scheme}://{login}localhost/{''.join(databases)}?{urlencode(options)}",
         f"{scheme}://localhost?{urlencode(shared | own)}",
     )
-
-
-@cache
-def thread_safe_class() -> Any:
-    """
-    Return a subclass of redis-py's ``Sentinel`` that keeps all its sentinels.
-
-    redis-py swaps the one that answers with the first. If two threads have waited for an unresponsive first one, the
-    second swap overwrites it for good. So each search reorders a list of its own.
-    """
-    import redis
-
-    def discover_master(self: Any, service_name: str) -> Any:
-        search = copy(self)
-        search.sentinels = [*self.sentinels]
-        master = redis.Sentinel.discover_master(search, service_name)
-        self.sentinels = search.sentinels
-        return master
-
-    return type("Sentinel", (redis.Sentinel,), {"discover_master": discover_master})
 
 
 def no_master(pool: Any) -> Exception:

@@ -8,7 +8,7 @@ import os
 import re
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field, replace
-from functools import cache, cached_property, lru_cache, partial
+from functools import cache, cached_property, lru_cache
 from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 from weakref import WeakKeyDictionary
@@ -37,10 +37,7 @@ _DEFAULTS = (("host", "localhost"), ("port", 6379), ("db", 0))
 NAMESPACE = "zkcoord:"
 
 #: Seconds after which the next sentinel is asked, unless the client has timeouts.
-_SENTINEL_S = 1.0
-
-#: The same for an answer, with a user's client that has no timeout. Its sentinels may be slow.
-_SLOW_SENTINEL_S = 5.0
+SENTINEL_S = 1.0
 
 _NO_URL = "client is not the URL of a Redis server"
 
@@ -95,13 +92,6 @@ class Settings:
         found = [one.get(name) for one in servers for name in ("password", "ssl_password")]
         return [one.decode(errors="replace") if isinstance(one, bytes) else str(one) for one in found if one]
 
-    @property
-    def has_unlimited_sentinel(self) -> bool:
-        """Whether a connect may wait for a sentinel without a timeout. All other connects have one."""
-        pool = self.options.get("connection_pool")
-        sentinels = _sentinels_of(pool) if pool else ()
-        return not all(one.get("socket_connect_timeout") or one.get("socket_timeout") for one in sentinels)
-
     def check_files(self) -> None:
         """Raise if a file for TLS is missing, which redis-py would report like a server that is down."""
         for name in ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile"):
@@ -111,9 +101,6 @@ class Settings:
 
 #: For each of the user's pools, the values that were read, and the settings that were made of them.
 _known_pools: WeakKeyDictionary[Any, tuple[list[object], Settings]] = WeakKeyDictionary()
-
-#: For each of the user's ``Sentinel`` objects, the clients that it had, and what returns the pools of our copy.
-_known_sentinels: WeakKeyDictionary[Any, tuple[set[Any], Callable[..., Any]]] = WeakKeyDictionary()
 
 
 def settings_of(client: Any) -> Settings:
@@ -151,8 +138,12 @@ def _of_client(client: Any) -> Settings:
     if not isinstance(pool, redis.SentinelConnectionPool | for_asyncio.SentinelConnectionPool):
         return _of_pool(pool)
     settings = _copy(pool.connection_class, pool.connection_kwargs)
-    if isinstance(pool, for_asyncio.SentinelConnectionPool) or _is_plain(pool):
-        settings.options["connection_pool"] = _with_own_sentinels(pool)
+    if isinstance(pool, for_asyncio.SentinelConnectionPool):
+        settings.options["connection_pool"] = pool  # its own is a weak reference
+        if not hasattr(pool.sentinel_manager, "_force_master_ip") and "force_master_ip" in _parameters(
+            redis.Sentinel
+        ):
+            warn_missing("redis", "Sentinel._force_master_ip", "follow a client's force_master_ip")
     return settings
 
 
@@ -188,8 +179,7 @@ def _of_url(text: str) -> Settings:
         raise ConfigError(f"{_NO_URL}: it must begin with redis://, rediss://, unix:// or redis+sentinel://")
     url = clean(text)
     if sentinel.is_sentinel(url):
-        pool = _pool_behind_sentinel(url)
-        return _copy(pool.connection_class, pool.connection_kwargs)
+        return _of_client(_pool_behind_sentinel(url))
     try:
         parts, options = urlsplit(url), redis.connection.parse_url(url)
     except ValueError:  # its text may have a part of the password
@@ -223,12 +213,11 @@ def _pool_behind_sentinel(url: str) -> Any:
 
     parts = sentinel.parse(url)
     master, asked = _of_url(parts.of_master), _of_url(parts.of_sentinels)
-    once = redis.retry.Retry(redis.backoff.NoBackoff(), 0)
-    timeout_s = redis.connection.parse_url(parts.of_sentinels).get("socket_timeout") or _SENTINEL_S
+    timeout_s = redis.connection.parse_url(parts.of_sentinels).get("socket_timeout") or SENTINEL_S
     timeouts: dict[str, Any] = {"socket_timeout": timeout_s, "socket_connect_timeout": timeout_s}
-    sentinels = sentinel.thread_safe_class()([])
+    sentinels = redis.Sentinel([], sentinel_kwargs=timeouts)
     for host, port in parts.sentinels:
-        options: dict[str, Any] = {"host": host, "port": port, "retry": once}
+        options: dict[str, Any] = {"host": host, "port": port}
         pool = redis.ConnectionPool(asked.kind, **timeouts | asked.options | options)
         sentinels.sentinels.append(redis.Redis(connection_pool=pool))
     is_tls = master.kind is redis.SSLConnection
@@ -262,64 +251,6 @@ def _of_cluster(client: Any) -> Settings:
     return Settings(settings.kind, settings.options, nodes, manager.address_remap)
 
 
-def _is_plain(pool: Any) -> bool:
-    """Whether a copy would find the same master. A subclass, a replaced method or a mock may find another."""
-    import redis
-
-    theirs = pool.sentinel_manager
-    return (
-        (type(pool), type(theirs)) == (redis.SentinelConnectionPool, redis.Sentinel)
-        and not any(map(callable, vars(theirs).values()))
-        and all(type(one) is redis.Redis for one in theirs.sentinels)
-    )
-
-
-def _with_own_sentinels(pool: Any) -> Any:
-    """Return a pool for threads that asks the same sentinels. It is kept, since it remembers which one answers."""
-    import redis
-
-    theirs = pool.sentinel_manager
-    clients, known = [*theirs.sentinels], _known_sentinels.get(theirs)  # another thread may reorder them
-    if known is None or not known[0].issuperset(clients):
-        pools = partial(redis.SentinelConnectionPool, sentinel_manager=_copy_sentinels(theirs, clients))
-        known = _known_sentinels[theirs] = set(clients), cache(pools)
-    return known[1](pool.service_name, is_master=pool.is_master)
-
-
-def _copy_sentinels(theirs: Any, clients: list[Any]) -> Any:
-    import redis
-
-    if "force_master_ip" in inspect.signature(redis.Sentinel).parameters and not hasattr(
-        theirs, "_force_master_ip"
-    ):
-        warn_missing("redis", "Sentinel._force_master_ip", "follow a client's force_master_ip")
-    ip = getattr(theirs, "_force_master_ip", None)
-    forced = {"force_master_ip": ip} if ip else {}
-    ours = sentinel.thread_safe_class()([], theirs.min_other_sentinels, **forced)
-    for one in clients:
-        settings, timeouts = settings_of(one), _sentinel_timeouts(one, theirs.sentinel_kwargs)
-        options: dict[str, Any] = dict(_DEFAULTS) | settings.options | timeouts
-        ours.sentinels.append(redis.Redis(connection_pool=redis.ConnectionPool(settings.kind, **options)))
-    return ours
-
-
-def _sentinel_timeouts(client: Any, given: dict[str, Any]) -> dict[str, float]:
-    """Return the timeouts that the user has chosen, or else ours. redis-py 8 defaults to 5 s, earlier ones to none."""
-    import redis
-
-    options = client.connection_pool.connection_kwargs
-    usual = inspect.signature(redis.Redis.__init__).parameters
-    answer_s, connect_s = (
-        options.get(name) if name in given or options.get(name) != usual[name].default else None
-        for name in ("socket_timeout", "socket_connect_timeout")
-    )
-    most_s = options.get("socket_connect_timeout") or float("inf")
-    return {
-        "socket_timeout": answer_s or _SLOW_SENTINEL_S,
-        "socket_connect_timeout": connect_s or min(answer_s or _SENTINEL_S, most_s),
-    }
-
-
 def _copy(kind: Any, given: dict[str, Any]) -> Settings:
     import redis
 
@@ -330,10 +261,11 @@ def _copy(kind: Any, given: dict[str, Any]) -> Settings:
             raise ConfigError(
                 f"client has connections of the class {name}, for asyncio: use a client for threads"
             )
+    arguments = _arguments(kind)
     options = {
         name: value
         for name, value in given.items()
-        if (name in _arguments(kind) or name.startswith("ssl_"))
+        if (name in arguments or name.startswith("ssl_"))
         and (value is not None or name in ("ssl_cert_reqs", "driver_info", "lib_name", "lib_version"))
         and type(value) is not object  # redis-py's mark for "not given"
         and (name, value) not in _DEFAULTS
