@@ -1,5 +1,7 @@
 """Tells a dead host from a slow server: only the second acknowledges packets."""
 
+import errno
+import os
 import socket
 from contextlib import suppress
 
@@ -7,9 +9,6 @@ from zkcoord import _platform
 
 #: Seconds without an acknowledgement after which a host is left. Linux repeats a lost first packet after one.
 DEAD_S = 2
-
-#: About how many seconds Linux waits for a connect that has no timeout.
-USUAL_WAIT_S = 130
 
 
 def has_tcp_user_timeout() -> bool:
@@ -19,3 +18,13 @@ def has_tcp_user_timeout() -> bool:
             probe.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 1000 * DEAD_S)
             return True
     return False
+
+
+def was_host_left(answer: object) -> bool:
+    """Whether a request has failed because a database host or sentinel was unresponsive. Drivers give no code."""
+    if not isinstance(answer, Exception):
+        return False
+    search = answer.__context__
+    if type(search).__name__ == "MasterNotFoundError":
+        return "TimeoutError" in str(search)
+    return os.strerror(errno.ETIMEDOUT) in str(answer)

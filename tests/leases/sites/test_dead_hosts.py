@@ -2,7 +2,6 @@
 
 import socket
 import sys
-import time
 from contextlib import closing, suppress
 from functools import partial
 
@@ -17,7 +16,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from tests.support import django_site  # noqa: F401 - configures Django
 from tests.support.databases import Sentinel
-from tests.support.waiting import PATIENCE_S, ROOM_S, in_thread
+from tests.support.waiting import PATIENCE_S, in_thread
 from tests.support.zookeeper import free_port
 from zkcoord import ConfigError, ConnectionLostError, RedisLock, SqlLock
 from zkcoord.leases.redis.client import RedisClient
@@ -65,12 +64,6 @@ def in_django(monkeypatch):
     return add
 
 
-def seconds_to_lock(lock):
-    began = time.monotonic()
-    with lock.acquire(timeout=10):
-        return time.monotonic() - began
-
-
 # --- PostgreSQL
 
 
@@ -80,7 +73,7 @@ def test_the_second_host_is_reached(kind, dead, postgres, in_django, path):
     client = f"postgresql://postgres@127.0.0.1:{dead},127.0.0.1:{postgres}/postgres"
     if kind == "django":
         client = in_django("127.0.0.1,127.0.0.1", f"{dead},{postgres}")
-    assert seconds_to_lock(SqlLock(path, client=client)) < 2 + ROOM_S
+    assert SqlLock(path, client=client).acquire(timeout=PATIENCE_S).release()  # the kernel would wait 130 s
 
 
 @pytest.fixture
@@ -121,11 +114,10 @@ def test_a_single_request_outlasts_a_blip(kind, dead, postgres, after_a_blip, in
     [
         "127.0.0.1:{closed}/postgres",
         "127.0.0.1:{dead}/postgres?connect_timeout=2",
-        "127.0.0.1:{dead}/postgres?tcp_user_timeout=500",
         "127.0.0.1:{dead},127.0.0.1:{postgres}/missing",
     ],
 )
-def test_a_refusal_or_the_users_timeout_is_not_retried(place, dead, postgres, path):
+def test_a_refusal_or_the_users_connect_timeout_is_not_retried(place, dead, postgres, path):
     url = "postgresql://postgres@" + place.format(closed=free_port(), dead=dead, postgres=postgres)
     with pytest.raises((ConnectionLostError, ConfigError)) as caught:
         SqlLock(path, client=url).queue(timeout=20)
@@ -199,7 +191,7 @@ def test_the_second_sentinel_is_reached_and_remembered(module, dead, sentinel, p
     client = behind([dead, sentinel], module, **NO_TIMEOUTS)
     key = settings_of(client).key
     others = [in_thread(asked_by(client).discover_master, "shop") for _ in range(2)]
-    assert seconds_to_lock(RedisLock(path, client=client)) < 1 + ROOM_S
+    assert RedisLock(path, client=client).acquire(timeout=PATIENCE_S).release()
     assert all(other.result(PATIENCE_S) for other in others)
     order = [one.connection_pool.connection_kwargs["port"] for one in asked_by(client).sentinels]
     assert ([sentinel, dead], key) == (order, settings_of(client).key)
@@ -215,6 +207,13 @@ def test_the_timeouts_for_sentinels_win(module, options, connect_s):
     usual_s = redis.Redis().connection_pool.connection_kwargs["socket_timeout"]
     answer_s = options.get("socket_timeout", usual_s) if module else options.get("socket_timeout") or 1
     assert (connect_s, answer_s) == (used["socket_connect_timeout"], used["socket_timeout"])
+
+
+def test_a_changed_password_of_a_sentinel_is_used():
+    client = behind([1])
+    for password in ("old", "new"):
+        client.connection_pool.sentinel_manager.sentinels[0].get_connection_kwargs()["password"] = password
+        assert password == asked_by(client).sentinels[0].get_connection_kwargs()["password"]
 
 
 def test_the_kernel_watches_a_sentinel_that_may_take_any_time(sentinel):

@@ -6,17 +6,18 @@ redis-py 8 waits 5 s for a dead sentinel by default, and earlier versions wait f
 
 import inspect
 import socket
+from math import inf
 from typing import Any
 from weakref import WeakKeyDictionary
 
 from zkcoord._runtime import clock
-from zkcoord.leases.dead_hosts import DEAD_S, USUAL_WAIT_S, has_tcp_user_timeout
+from zkcoord.leases.dead_hosts import DEAD_S, has_tcp_user_timeout
 from zkcoord.leases.redis.settings import SENTINEL_S, Address, settings_of
 
 _TIMEOUTS = ("socket_timeout", "socket_connect_timeout")
 
-#: Our client for each of the user's clients of a sentinel.
-_copies: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()
+#: For each of the user's clients of a sentinel, the key of its settings, and our client with these.
+_copies: WeakKeyDictionary[Any, tuple[str, Any]] = WeakKeyDictionary()
 
 #: When each of our clients last named a master.
 _answered_at: WeakKeyDictionary[Any, float] = WeakKeyDictionary()
@@ -46,30 +47,23 @@ class _Sentinels:
     @property
     def sentinels(self) -> list[Any]:
         """Our clients, beginning with the one that has answered last."""
-        ours = [
-            _copies.get(one) or _copies.setdefault(one, _copy(one, self._theirs.sentinel_kwargs))
-            for one in [*self._theirs.sentinels]
-        ]
+        ours = map(self._copy_of, [*self._theirs.sentinels])
         return sorted(ours, key=lambda one: _answered_at.get(one, float("-inf")), reverse=True)
 
     def discover_master(self, service_name: str) -> Address:
-        import redis
-
-        until = clock.now() + sum(map(_patience_s, self._theirs.sentinels))
-        while True:
-            search = self._search()
-            try:
-                master: Address = search.discover_master(service_name)
-            except redis.sentinel.MasterNotFoundError as error:
-                # If all have timed out, the network may be down for a moment. Wait as the user's client would.
-                if str(error).count("TimeoutError") < len(search.sentinels) or clock.now() >= until:
-                    raise
-            else:
-                _answered_at[search.sentinels[0]] = clock.now()
-                return master
+        search = self._search()
+        master: Address = search.discover_master(service_name)
+        _answered_at[search.sentinels[0]] = clock.now()
+        return master
 
     def discover_slaves(self, service_name: str) -> Any:
         return self._search().discover_slaves(service_name)
+
+    def _copy_of(self, client: Any) -> Any:
+        key, known = settings_of(client).key, _copies.get(client)
+        if known is None or known[0] != key:
+            known = _copies[client] = key, _copy(client, self._theirs.sentinel_kwargs)
+        return known[1]
 
     def _search(self) -> Any:
         """Return a new ``Sentinel``. It swaps the one that answers to the front, and two threads could lose one."""
@@ -83,12 +77,6 @@ class _Sentinels:
         return search
 
 
-def _patience_s(client: Any) -> float:
-    return min(
-        float(client.connection_pool.connection_kwargs.get(name) or USUAL_WAIT_S) for name in _TIMEOUTS
-    )
-
-
 def _copy(client: Any, given: dict[str, Any]) -> Any:
     """Return a client for threads. It has our limits only where the user has chosen no timeout."""
     import redis
@@ -99,7 +87,7 @@ def _copy(client: Any, given: dict[str, Any]) -> Any:
         theirs.get(name) if name in given or theirs.get(name) != usual[name].default else None
         for name in _TIMEOUTS
     )
-    connect_s = connect_s or (_patience_s(client) if answer_s else SENTINEL_S)
+    connect_s = connect_s or min(answer_s or SENTINEL_S, theirs.get("socket_connect_timeout") or inf)
     options = settings.options | {name: theirs[name] for name in ("host", "port") if name in theirs}
     options |= {"socket_timeout": theirs.get("socket_timeout"), "socket_connect_timeout": connect_s}
     if not answer_s and "path" not in options and has_tcp_user_timeout():
@@ -108,7 +96,7 @@ def _copy(client: Any, given: dict[str, Any]) -> Any:
         probes = {socket.TCP_USER_TIMEOUT: limit_ms, socket.TCP_KEEPIDLE: DEAD_S, socket.TCP_KEEPINTVL: 1}
         options["socket_keepalive"] = True
         options["socket_keepalive_options"] = probes | (given.get("socket_keepalive_options") or {})
-        # A lost probe may have closed the idle connection.
-        options["retry"] = redis.retry.Retry(redis.backoff.NoBackoff(), 1, (redis.ConnectionError,))
-        options["retry_on_error"] = [redis.ConnectionError]
+    # An idle connection may have been closed, as by a lost probe.
+    options["retry"] = redis.retry.Retry(redis.backoff.NoBackoff(), 1, (redis.ConnectionError,))
+    options["retry_on_error"] = [redis.ConnectionError]
     return redis.Redis(connection_pool=redis.ConnectionPool(settings.kind, **options))

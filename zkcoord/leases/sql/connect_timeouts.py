@@ -6,43 +6,21 @@ threads. ``tcp_user_timeout`` ends only a connect that gets no packet back; ``co
 login.
 """
 
-import errno
 import os
 import re
 import sys
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from types import CodeType
 from typing import Any
 
 from zkcoord._runtime import signals
-from zkcoord.leases.dead_hosts import DEAD_S, USUAL_WAIT_S, has_tcp_user_timeout
-from zkcoord.leases.sql.errors import is_rejection
+from zkcoord.leases.dead_hosts import DEAD_S, has_tcp_user_timeout
 
 _FOR_ASYNCPG = (
     "give asyncpg a shorter timeout, with connect_args={'timeout': 2} for an engine, or ?timeout=2 if the client is a"
     " URL; with several hosts, give the locks a postgresql+psycopg:// URL instead"
 )
-
-
-def connect_past_dead_hosts(
-    connect: Callable[[Mapping[str, Any]], Any], driver: str, options: Mapping[str, Any]
-) -> Any:
-    """
-    Call `connect` with our limit, and again if that ends it, for about as long as it would have waited without one.
-
-    So no caller fails because the network was down for a moment. Each try resolves the names and asks all hosts.
-    """
-    limited = with_dead_host_limit(driver, options)
-    for _ in range(0 if limited is options else USUAL_WAIT_S // DEAD_S):
-        try:
-            return connect(limited)
-        except Exception as error:
-            signals.pass_on(error)
-            # libpq gives no code. Another host may have rejected the login.
-            if os.strerror(errno.ETIMEDOUT) not in str(error) or is_rejection(error):
-                raise
-    return connect(limited)
 
 
 def with_dead_host_limit(driver: str, options: Mapping[str, Any]) -> Mapping[str, Any]:

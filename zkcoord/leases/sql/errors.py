@@ -124,11 +124,6 @@ def is_missing_table(error: Exception) -> bool:
     return code_of(error) in ("42P01", "1146") or bool(re.search(r"no such table: \w*zkcoord_", str(error)))
 
 
-def is_rejection(error: Exception) -> bool:
-    """Whether a connect of libpq has failed with a server's own error, or because of a wrong setting."""
-    return bool(_OF_SERVER.search(str(error)) or _REFUSED.search(str(error)))
-
-
 def is_duplicate_table(error: Exception) -> bool:
     """Whether ``CREATE TABLE`` has failed because another client was faster."""
     is_in_sqlite = code_of(error) == "SQLITE_ERROR" and "already exists" in str(error)
