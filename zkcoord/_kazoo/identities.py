@@ -17,7 +17,7 @@ from kazoo.client import KazooClient
 from zkcoord._kazoo import private as kazoo_private
 
 #: Assumed for a name that the client does not know, such as a Kerberos principal. One such name cannot double the
-#: size of a request, so this guess alone never refuses a transaction.
+#: size of a request, so with one ``auth`` entry for each znode, this guess alone refuses nothing.
 _UNKNOWN_BYTES = 28
 
 #: Behind the user of a digest: a colon, and a SHA-1 hash in base64.
@@ -77,7 +77,7 @@ class Identities:
 
 def subject_of(pem: bytes) -> str:
     """Return the subject of a file's first certificate, as ZooKeeper writes it."""
-    der = b64decode(re.findall(rb"(?m)^[^#\n]*-----BEGIN [\w ]*CERTIFICATE-----([^-]*)", pem)[0])
+    der = b64decode(re.findall(rb"(?m)^(?:\xef\xbb\xbf)?-----BEGIN [\w ]*CERTIFICATE-----([^-]*)", pem)[0])
     signed, *_ = _parts(der)
     _serial, _algorithm, _issuer, _validity, subject, *_ = (
         one for one in _parts(signed) if one[0] != _VERSION
