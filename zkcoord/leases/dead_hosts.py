@@ -2,6 +2,7 @@
 
 import errno
 import os
+import re
 import socket
 from contextlib import suppress
 
@@ -26,5 +27,5 @@ def was_host_left(answer: object) -> bool:
         return False
     search = answer.__context__
     if type(search).__name__ == "MasterNotFoundError":
-        return "TimeoutError" in str(search)
+        return bool(re.search(r"(?<!\.)TimeoutError", str(search)))  # not a class among a client's settings
     return os.strerror(errno.ETIMEDOUT) in str(answer)

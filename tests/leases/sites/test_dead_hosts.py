@@ -2,7 +2,7 @@
 
 import socket
 import sys
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from functools import partial
 
 import django.db
@@ -16,6 +16,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from tests.support import django_site  # noqa: F401 - configures Django
 from tests.support.databases import Sentinel
+from tests.support.runs import shared_server
 from tests.support.waiting import PATIENCE_S, in_thread
 from tests.support.zookeeper import free_port
 from zkcoord import ConfigError, ConnectionLostError, RedisLock, SqlLock
@@ -48,7 +49,10 @@ def postgres(hosts_of):
 
 @pytest.fixture(scope="module")
 def sentinel(hosts_of):
-    with Sentinel(f"sentinel monitor shop 127.0.0.1 {hosts_of('redis').rpartition(':')[2]} 1") as server:
+    watched = f"sentinel monitor shop 127.0.0.1 {hosts_of('redis').rpartition(':')[2]} 1"
+    with ExitStack() as stack:
+        with shared_server():
+            server = stack.enter_context(Sentinel(watched))
         yield server.port
 
 
@@ -122,6 +126,14 @@ def test_a_refusal_or_the_users_connect_timeout_is_not_retried(place, dead, post
     with pytest.raises((ConnectionLostError, ConfigError)) as caught:
         SqlLock(path, client=url).queue(timeout=20)
     assert isinstance(caught.value.__cause__, psycopg.OperationalError)
+
+
+@pytest.mark.timing
+def test_a_repeated_request_still_names_the_host(dead, path):
+    url = f"postgresql://postgres@127.0.0.1:{dead}/postgres"
+    with pytest.raises(ConnectionLostError) as caught:
+        SqlLock(path, client=url).queue(timeout=5.5)
+    assert str(dead) in str(caught.value.__cause__)
 
 
 def limit_ms(connection):
