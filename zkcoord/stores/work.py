@@ -8,7 +8,6 @@ the private names for that.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
@@ -33,14 +32,15 @@ def end_on_revoke(grant: Grant) -> None:
 
 
 @contextmanager
-def outside_max_hold(grant: Grant) -> Iterator[None]:
-    """Do not count the block's time against ``max_hold``. Only for Redis and SQL: ZooKeeper's service sets a timer."""
+def outside_max_hold(grant: Grant, most_s: float) -> Iterator[None]:
+    """Extend ``max_hold`` by the block's time, up to `most_s`. Not for ZooKeeper, whose service sets a timer."""
     hold = grant._hold
-    left_s, hold.until = hold.until - clock.now(), math.inf
+    left_s = hold.until - clock.now()
+    hold.until += most_s
     try:
         yield
     finally:
-        hold.until = clock.now() + left_s
+        hold.until = min(hold.until, clock.now() + left_s)
 
 
 def end_work(grant: Grant) -> bool:

@@ -183,6 +183,25 @@ def test_max_hold_counts_from_the_end_of_the_head_start(fleet, virtual, memory, 
     assert [pytest.approx(1.5, abs=0.1)] == losses
 
 
+@each_caller
+def test_max_hold_frees_the_lock_of_a_standby_that_stalls_in_the_head_start(fleet, virtual, memory, caller):
+    die_in_first_attempt(fleet)
+    memory.go_down(0.3)
+    stalled, began = virtual.new_host(), virtual.now
+
+    def before(step):
+        if virtual.host is stalled and step == "read":
+            raise ConnectionError("its renewals still work")
+
+    fleet.start(caller, host=stalled, max_hold=3)
+    virtual.sleep(1)
+    memory.before = before
+
+    assert 0 == fleet.start(caller).result(100)
+    assert fleet.works[1].began < began + 3 + 2 + 1
+    stalled.kill()
+
+
 def two_schedulers_in_an_outage(fleet):
     """Return the host that works and the standby, a moment after the standby has reached the store again."""
     hosts = [fleet.start(fleet.job(slot="CRON_TZ=UTC 1 * * * *", takes_s=5)) for _ in range(2)]

@@ -290,7 +290,7 @@ class AsyncLoop:
         This call keeps the lock, or a waiter for another slot would overtake it. `_attempt` then decides afresh.
         """
         head_start, looks = Deadline(HEAD_START_S), 0
-        with outside_max_hold(grant):
+        with outside_max_hold(grant, HEAD_START_S):
             while not head_start.is_over:
                 found = await self.ask(again=True)
                 if not found.is_running or found.by == self._id or self.is_called_off:
