@@ -60,13 +60,18 @@ jobs:
           python -m pip install pykerberos
       - if: matrix.name == 'windows'
         run: sudo apt-get install -y --no-install-recommends wine wine64
-      - if: matrix.name == 'stores' || matrix.name == 'mysql'
+      - if: matrix.name == 'stores' || matrix.name == 'mysql' || matrix.name == 'network'
         run: |
           sudo apt-get install -y --no-install-recommends libmariadb-dev pkg-config
           python -m pip install aiomysql mysqlclient psycopg2-binary
       - if: matrix.name == 'windows' || matrix.name == 'mysql' || matrix.name == 'pythons'
         uses: mamba-org/setup-micromamba@v2
-      - run: python -m tests.tools.full "$NAME"
+      - if: matrix.name == 'network'
+        run: |
+          sudo apt-get install -y --no-install-recommends iproute2 nftables
+          sudo env "PATH=$PATH" ZKCOORD_REQUIRE_REAL=1 python -m tests.tools.full network
+      - if: matrix.name != 'network'
+        run: python -m tests.tools.full "$NAME"
         env:
           NAME: ${{ matrix.name }}
 

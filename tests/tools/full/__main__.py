@@ -333,6 +333,14 @@ RUNS = {
         1,
         "runs on MySQL itself beside dumps and locked tables; micromamba installs it, unless $MYSQLD names it",
     ),
+    "network": Run(
+        # A cell mostly waits, so two run at a time.
+        "tests/promises/network/cells.py -p tests.promises.network.report -n2 --dist=loadgroup --tb=short",
+        "ZKCOORD_NETWORK",
+        1,
+        1,
+        "rounds of five stores under five faults of a real network, which need root, iproute2 and nftables",
+    ),
     "compare": Run(
         "tests/leases/test_store_failover.py -k comparison",
         "ZKCOORD_COMPARED_S",

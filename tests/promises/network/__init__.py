@@ -1,0 +1,6 @@
+"""
+The long run ``network``: clients and real servers on a kernel network, where a dead host answers nothing.
+
+Begin with `cells`, which crosses `stores` with `faults` on `hosts`. Each of a store's `clients` runs the `service`,
+`history` judges what the services have logged, and `report` prints the table.
+"""

@@ -1,0 +1,115 @@
+"""Each store under each fault. All kinds of client share a cell's servers and its fault, with threads and asyncio."""
+
+import math
+import os
+import random
+import time
+from importlib.util import find_spec
+
+import pytest
+
+from tests.promises.network.apps import App
+from tests.promises.network.clients import TARGET_S
+from tests.promises.network.faults import ENDPOINT, FAULTS, OUTAGE_S, Scene
+from tests.promises.network.history import successions
+from tests.promises.network.hosts import new_network
+from tests.promises.network.report import Row
+from tests.promises.network.service import LOCKS
+from tests.promises.network.stores import STORES
+from tests.support.seeds import SEED
+from tests.support.waiting import PATIENCE_S
+from tests.support.zookeeper import is_real_required
+
+#: The kinds of client to run; empty = all.
+ONLY = os.environ.get("ZKCOORD_NETWORK_CLIENTS", "").split()
+
+#: These cells need the most CPU, since each connection is a process. So no two of them run together.
+MARKS = {"postgres": pytest.mark.xdist_group("postgres")}
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("fault", FAULTS.values(), ids=FAULTS)
+@pytest.mark.parametrize("store_name", [pytest.param(name, marks=MARKS.get(name, ())) for name in STORES])
+def test_cell(store_name, fault, record_property):
+    with new_network() as network:
+        play(set_up(network, store_name, fault, record_property), fault, record_property)
+
+
+def play(scene, fault, record_property):
+    apps = scene.holder, scene.waiter
+    struck_at = time.monotonic()
+
+    usable_at = fault.strike(scene)
+
+    for app in apps:
+        left_s = usable_at + PATIENCE_S - time.monotonic()
+        app.stragglers(lambda history: history.recovery_s(usable_at) < math.inf, left_s)
+    recovered_at = time.monotonic()
+    stuck = hand_over(apps)
+    twins = {name: [app.histories[name] for app in apps] for name in scene.holder.histories}
+    rows = [
+        Row.of(name, histories, struck_at, usable_at, target_s(scene.store, fault, name))
+        for name, histories in twins.items()
+    ]
+    record_property("rows", [tuple(row) for row in rows])
+    may_forget = fault.is_failover and not scene.store.keeps_locks
+    for name, histories in twins.items():
+        for first, second in successions(*histories):
+            # Only the dead primary's last grants can be missing on its successor.
+            is_excused = may_forget and first.since < usable_at and second.since > struck_at
+            assert first.at < second.since or is_excused, f"two holders in {name}: {first}, {second}"
+            assert first.token < second.token, f"a token has not increased in {name}: {first}, {second}"
+    assert [] == [row for row in rows if row.is_late], "recovery has missed its target"
+    assert [] == stuck, "these no longer get a contended lock"
+    for app in apps:
+        assert [] == app.stragglers(lambda history: not history.unanswered(recovered_at)), "a request hangs"
+
+
+def target_s(store, fault, name):
+    return store.clients[name.partition("/")[0]].failover_s if fault.is_failover else TARGET_S
+
+
+def hand_over(apps):
+    """End the long holds. Return the processes that do not have a whole turn at each lock after that."""
+    now = time.monotonic()
+
+    def has_had_turns(history):
+        return set(LOCKS) == {hold.path for hold in history.find("released") if hold.since > now}
+
+    for app in apps:
+        app.hand_over()
+    return [
+        name for app in apps for name in app.stragglers(has_had_turns, now + PATIENCE_S - time.monotonic())
+    ]
+
+
+def set_up(network, store_name, fault, record_property):
+    """Start the servers and the services, and return once all of them work."""
+    store = STORES[store_name](network)
+    network.point(ENDPOINT, store.hosts[0].address)
+    servers = [ENDPOINT] if fault.has_endpoint else [host.name for host in store.hosts]
+    clients = list(choose_clients(store_name, fault, record_property))
+    assert clients, "no client is chosen and installed"
+    holder = App(network.add("holder"), store_name, servers, clients)
+    holder.expect("granted", path="held")
+    waiter = App(network.add("waiter"), store_name, servers, clients)
+    waiter.expect("released", path="turns")
+    for app in holder, waiter:
+        failing = app.stragglers(lambda history: history.recovery_s(0) < math.inf)
+        assert [] == failing, "requests fail before the fault; is the machine too busy?"
+    chance = random.Random(f"{SEED} {store_name}")
+    return Scene(network, store, holder, waiter, chance.uniform(*OUTAGE_S))
+
+
+def choose_clients(store_name, fault, record_property):
+    for name, client in STORES[store_name].clients.items():
+        if client.needs_one_name and fault.is_failover and not fault.has_endpoint:
+            continue
+        absent = [module for module in client.modules.split() if not find_spec(module.partition(".")[0])]
+        if ONLY and name not in ONLY:
+            record_property("left out", f"{store_name} {name}")
+        elif absent:
+            assert not is_real_required(), f"ZKCOORD_REQUIRE_REAL is set, but {absent[0]} is not installed"
+            record_property("left out", f"{store_name} {name}, which needs {absent[0]}")
+        else:
+            yield name
