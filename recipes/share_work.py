@@ -8,9 +8,10 @@ from zkcoord.recipes import Item, WorkQueue
 
 
 def send(item: Item) -> None:
-    print(f"sending {item.data.decode()}, attempt {item.attempt}", flush=True)
+    # With the newline in the same string, the lines of several threads do not mix.
+    print(f"sending {item.data.decode()}, attempt {item.attempt}\n", end="", flush=True)
     time.sleep(1)  # your work goes here
-    print(f"sent {item.data.decode()}", flush=True)
+    print(f"sent {item.data.decode()}\n", end="", flush=True)
 
 
 with WorkQueue("/examples/mail") as queue:

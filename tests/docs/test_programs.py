@@ -2,10 +2,13 @@
 
 import json
 import signal
+import socket
 import subprocess
+import sys
 
 import pytest
 
+from tests.support import programs
 from tests.support.doc_pages import read_blocks
 from tests.support.manual import PAGES, REPOSITORY
 from tests.support.terminals import terminal as terminal
@@ -123,6 +126,31 @@ def test_shards_are_shared_and_taken_over(start, signum):
 
     assert set() == shards_of(first)
     wait_until(lambda: divide_the_shards(others, [4, 4]))
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(("name", "threads"), [("share_shards", 8), ("share_work", 2)])
+def test_unbuffered_threads_write_whole_lines(start, hosts, root, name, threads):
+    assert 0 == start("share_work", "a", "b").finish()
+    env = {**programs.environment(), "ZKCOORD_HOSTS": hosts + root, "PYTHONUNBUFFERED": "1"}
+    screen, stdout = socket.socketpair(type=socket.SOCK_DGRAM)  # it keeps the writes apart
+    screen.settimeout(PATIENCE_S)
+    writes = iter(lambda: screen.recv(1000), None)
+    of_threads = (one for one in writes if one.strip() not in (b"", b"waiting for items"))
+
+    with (
+        screen,
+        stdout,
+        programs.start([sys.executable, FOLDER / f"{name}.py"], env=env, stdout=stdout) as program,
+    ):
+        try:
+            written = [next(of_threads) for _ in range(threads)]
+            program.terminate()
+            written += [next(of_threads) for _ in range(threads)]
+        finally:
+            program.kill()
+
+    assert [] == [one for one in written if not one.endswith(b"\n")]
 
 
 @pytest.mark.system
