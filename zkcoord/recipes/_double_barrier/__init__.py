@@ -1,1 +1,13 @@
-"""The parts of `zkcoord.recipes.DoubleBarrier`."""
+"""
+The parts of `zkcoord.recipes.DoubleBarrier`. Begin with `rounds`, which has the record in the barrier's znode.
+
+1. A member creates the ephemeral child ``m-ID``, which shows that it is alive (`member_async`).
+2. It announces that it wants to enter, and waits.
+3. A member that finds enough others writes into the record that the round has begun, and with whom.
+4. After its work, each member announces that it wants to leave, and waits.
+5. The last one writes that the round has ended. A member that times out, or finds that another has died before step 4,
+   writes that the round is broken. Each write checks the record's version, so a round has one outcome.
+6. Each member reads the outcome, and deletes its child.
+
+In steps 2 and 4, a member writes itself into the record (`roll_call_async`).
+"""

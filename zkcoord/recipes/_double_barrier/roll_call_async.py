@@ -1,0 +1,66 @@
+"""
+The roll call: each member of a double barrier writes itself into the record, and watches it and all children.
+
+Every waiter notices a death at once. But each arrival wakes all, so the requests grow with the square of the members.
+"""
+
+from collections.abc import Set
+from contextlib import closing
+
+from zkcoord import znodes
+from zkcoord.recipes._double_barrier.member_async import (
+    ALIVE,
+    PATIENCE_S,
+    AsyncMember,
+    ids_in,
+    ignoring_lost_answer,
+)
+from zkcoord.recipes._double_barrier.rounds import Past
+from zkcoord.znodes import Deadline
+
+
+class AsyncRollCallMember(AsyncMember):
+    """A member that writes itself into the record."""
+
+    async def _wait_to_enter(self, failed: Set[str], deadline: Deadline) -> int | None:
+        with closing(znodes.follow_async(self._path, "tree", client=self._client, timeout=deadline)) as trees:
+            async for tree in trees:
+                found, own = (tree[""], tree.get(ALIVE + self._me)) if tree else (None, None)
+                state = self._decode(found)
+                if not await self._is_present(found, own, deadline):
+                    continue
+                self.has_joined |= self._me in state.members
+                if number := self._round_in(state):
+                    return number
+                if new := state.entered(self._me, ids_in(tree, ALIVE) - failed):
+                    await self._write(found, new, deadline)
+        return None
+
+    async def _withdraw(self) -> int:
+        while True:
+            found = await znodes.get_async(self._path, client=self._client, timeout=PATIENCE_S)
+            state = self._decode(found)
+            if (new := state.withdrawn(self._me)) is None:
+                return state.round_of(self._me)
+            with ignoring_lost_answer():
+                await self._write(found, new, Deadline(PATIENCE_S))
+
+    async def _wait_to_leave(self, number: int, deadline: Deadline) -> Past | None:
+        with closing(znodes.follow_async(self._path, "tree", client=self._client, timeout=deadline)) as trees:
+            async for tree in trees:
+                found = tree and tree[""]
+                state = self._decode(found)
+                if past := state.outcome(number, self._me):
+                    return past
+                if new := state.left_by(self._me, ids_in(tree, ALIVE)):
+                    await self._write(found, new, deadline)
+        return None
+
+    async def _break(self, number: int) -> Past:
+        while True:
+            found = await znodes.get_async(self._path, client=self._client, timeout=PATIENCE_S)
+            state = self._decode(found)
+            if past := state.outcome(number, self._me):
+                return past
+            with ignoring_lost_answer():
+                await self._write(found, state.broken_by(self._me), Deadline(PATIENCE_S))
