@@ -51,6 +51,21 @@ def barrier_front(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatc
         yield request.param
 
 
+@pytest.fixture
+def barrier_tickets(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let double barriers of any size use tickets."""
+    for module in ("barrier", "barrier_async"):
+        monkeypatch.setattr(f"zkcoord.recipes.{module}._FEW", 0)
+
+
+@pytest.fixture(params=["roll-call", "tickets"])
+def barrier_protocol(request: pytest.FixtureRequest) -> str:
+    """The protocol of small double barriers."""
+    if request.param == "tickets":
+        request.getfixturevalue("barrier_tickets")
+    return request.param
+
+
 @pytest.fixture(params=["threads", "asyncio"])
 def registry_front(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     """The front end of the module's ``ServiceRegistry``."""

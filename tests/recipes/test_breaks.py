@@ -159,6 +159,12 @@ def test_a_break_at_each_request_changes_no_outcome(
     raise AssertionError(f"more than {MANY} requests")
 
 
+@pytest.mark.usefixtures("barrier_tickets")
+@pytest.mark.parametrize("fault", ["cut_before", "cut_after", "expire"])
+def test_a_break_at_each_request_changes_no_outcome_of_a_barrier_with_tickets(server, other, make, fault):
+    test_a_break_at_each_request_changes_no_outcome(server, other, make, meet, fault)
+
+
 #: Something breaks for one of the hosts at its so-manieth request.
 BREAKS = st.lists(
     st.tuples(st.integers(0, 2), st.sampled_from(["cut_before", "cut_after"]), st.integers(0, 20)), max_size=6

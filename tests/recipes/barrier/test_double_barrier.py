@@ -6,9 +6,11 @@ import asyncio
 import signal
 import threading
 from contextlib import suppress
+from itertools import pairwise
 
 import pytest
 
+from tests.support.barriers import alive, entrants, has_begun, leavers
 from tests.support.faults import end_session
 from tests.support.waiting import PATIENCE_S, frame_of, in_thread, wait_until
 from zkcoord import (
@@ -30,14 +32,17 @@ from zkcoord.recipes import (
 )
 from zkcoord.server import EmbeddedServer
 
-pytestmark = [pytest.mark.servers("embedded", "real"), pytest.mark.usefixtures("barrier_front")]
+pytestmark = [
+    pytest.mark.servers("embedded", "real"),
+    pytest.mark.usefixtures("barrier_front", "barrier_protocol"),
+]
 
 
 def test_members_enter_and_leave_together_round_after_round(make_coordinator, zk, path):
     members = [DoubleBarrier(path, 3, client=make_coordinator()) for _ in range(3)]
     for _ in range(2):
         entering = [in_thread(member.enter) for member in members[:2]]
-        wait_until(lambda: 2 == len(zk.get_children(path)) if zk.exists(path) else False)
+        wait_until(lambda: 2 == len(alive(zk, path)))
         assert not any(one.done() for one in entering)
         members[2].enter(timeout=PATIENCE_S)
         for one in entering:
@@ -59,7 +64,7 @@ def test_members_enter_and_leave_together_round_after_round(make_coordinator, zk
 def test_one_object_is_one_member(make_coordinator, zk, path):
     shared, other = (DoubleBarrier(path, 2, client=make_coordinator()) for _ in range(2))
     entering = in_thread(shared.enter)
-    wait_until(lambda: 1 == len(zk.get_children(path)) if zk.exists(path) else False)
+    wait_until(lambda: 1 == len(alive(zk, path)))
     with pytest.raises(AlreadyHeldError, match="an object for each"):
         shared.enter(timeout=PATIENCE_S)
     other.enter(timeout=PATIENCE_S)
@@ -101,7 +106,7 @@ def test_who_dies_inside_breaks_the_round_for_all_others(make_coordinator, zk, p
     for one in [in_thread(lambda member=member: member.enter(timeout=PATIENCE_S)) for member in members]:
         one.result(PATIENCE_S)
     leaving = in_thread(members[0].leave)
-    wait_until(lambda: b'"left":["' in zk.get(path)[0])
+    wait_until(lambda: leavers(zk, path))
 
     mortal.close()
 
@@ -182,7 +187,7 @@ def is_asleep():
     while frame is not None:
         names.append(frame.f_code.co_name)
         frame = frame.f_back
-    return "__next__" in names[1:] and "wait_until" == names[names.index("__next__") - 1]
+    return any(call in pairwise(names) for call in [("wait_until", "__next__"), ("wait_until", "wait")])
 
 
 def test_a_barrier_that_somebody_deletes_breaks_the_round(make_coordinator, zk, path):
@@ -211,10 +216,8 @@ def test_an_interrupted_thread_breaks_the_round_that_it_is_in(make_coordinator, 
 
     before = signal.signal(signal.SIGUSR1, interrupt)
     try:
-        has_come = b'"members":["' if state == "entering" else b'"left":["'
-        waits = in_thread(
-            lambda: wait_until(lambda: zk.exists(path) and has_come in zk.get(path)[0] and is_asleep())
-        )
+        has_come = entrants if state == "entering" else leavers
+        waits = in_thread(lambda: wait_until(lambda: has_come(zk, path) and is_asleep()))
         waits.add_done_callback(lambda _: signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1))
         with pytest.raises(KeyboardInterrupt):
             member.enter() if state == "entering" else member.leave()
@@ -243,8 +246,8 @@ def test_a_cancelled_task_leaves_nothing_and_breaks_the_round_that_it_is_in(
         task = asyncio.create_task(take_part())
         if state != "waiting":
             await other.enter(timeout=PATIENCE_S)
-        needle = {"waiting": b'"members":["', "inside": b'"inside":true', "leaving": b'"left":["'}[state]
-        await asyncio.to_thread(wait_until, lambda: zk.exists(path) and needle in zk.get(path)[0])
+        is_reached = {"waiting": entrants, "inside": has_begun, "leaving": leavers}[state]
+        await asyncio.to_thread(wait_until, lambda: is_reached(zk, path))
         await asyncio.sleep(0.05)
         task.cancel()
         with pytest.raises(asyncio.CancelledError):

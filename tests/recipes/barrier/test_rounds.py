@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -109,3 +110,91 @@ def test_all_members_of_a_round_learn_one_outcome(count, steps):
     assert all(1 == len(set(outcomes)) for outcomes in learned.values())
     assert all(len(outcomes) <= count for outcomes in learned.values())
     assert all(len(outcomes) == count for outcomes in learned.values() if outcomes[0] == () and not inside)
+
+
+def test_tickets_begin_a_round_only_when_enough_of_their_owners_are_alive():
+    assert State(3).entered_by_ticket("a", {*"abc"}, {*"ab"}) is None
+    assert State(3).entered_by_ticket("a", {*"ab"}, {*"abc"}) is None
+    assert {*"abc"} == {*State(3).entered_by_ticket("a", {*"abcd"}, {*"bc"}).members}
+
+
+def test_no_surplus_member_is_always_left_out():
+    everyone = {*"abcdefghi"}
+    rounds = [State(3, number).entered_by_ticket("a", everyone, everyone) for number in range(1, 41)]
+    assert everyone == {member for state in rounds for member in state.members}
+
+
+def test_a_leaver_that_times_out_blames_only_members_without_a_ticket():
+    state = State(3, inside=True, members=("a", "b", "c"))
+    assert ("c",) == state.broken_by_ticket("a", {*"abx"}).outcome(1, "a").missing
+    assert () == state.broken_by_ticket("a", {*"abc"}).outcome(1, "a").missing
+
+
+def test_living_leavers_of_the_round_form_a_chain():
+    state = State(5, inside=True, members=(*"fedcb",))
+    assert [None, "b", "e"] == [state.leaver_before(me, {*"abdef"}, {*"abcef"}) for me in "bef"]
+
+
+class Model:
+    """The record and the children of a barrier. Each step of a member is atomic, as the version check makes it."""
+
+    def __init__(self, count):
+        self.state = State(count)
+        self.alive, self.entering, self.leaving = set(), set(), set()
+        self.round_of, self.outcomes = {}, {}
+        self.done, self.failed = set(), set()  # have asked to leave; have died or timed out
+
+    def step(self, me, has_tickets, act):
+        self.alive.add(me)
+        state, number = self.state, self.round_of.get(me)
+        if number and (past := state.outcome(number, me)):
+            assert past.missing in (self.outcomes[number], ("?",))
+            self.alive.remove(me)
+        elif act == "die" or (act == "time out" and not number):
+            self.write(state.withdrawn(me) if act == "time out" else None)
+            self.failed.add(me)
+            self.alive.remove(me)
+            self.entering.discard(me)
+        elif act == "time out":
+            self.failed.add(me)
+            self.write(state.broken_by_ticket(me, self.leaving) if has_tickets else state.broken_by(me))
+        elif not has_tickets:
+            self.done |= {me} if number else set()
+            self.write(state.left_by(me, self.alive) if number else state.entered(me, self.alive))
+        elif number:
+            self.done.add(me)
+            self.leaving.add(me)
+            self.write(state.left_by_ticket(me, self.alive, self.leaving))
+            assert not (self.state.inside and {*state.members} <= self.done)
+        else:
+            self.entering.add(me)
+            self.write(state.with_leavers(self.leaving).entered_by_ticket(me, self.alive, self.entering))
+            waiters = self.alive & {*self.entering, *state.members}
+            assert state.inside or self.state.inside or len(waiters) < state.count
+
+    def write(self, new):
+        old, new = self.state, new or self.state
+        if new.inside and not old.inside:
+            assert old.count == len(new.members) == len({*new.members} & self.alive - {*self.round_of})
+            self.round_of |= dict.fromkeys(new.members, new.round)
+            self.entering -= {*new.members}
+        if old.inside and not new.inside:
+            assert old.round not in self.outcomes
+            missing = self.outcomes[old.round] = new.past[0].missing
+            assert self.failed & {*old.members} if missing else self.done >= {*old.members}
+        self.state = new
+
+
+ACTS = st.sampled_from(["go on"] * 6 + ["die", "time out"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("with_tickets", [(), range(5), (0, 2, 4)], ids=["roll-call", "tickets", "mixed"])
+@settings(deadline=None)
+@given(st.integers(1, 4), st.lists(st.tuples(st.integers(0, 4), ACTS), min_size=30, max_size=80))
+def test_a_round_begins_full_and_has_one_true_outcome_in_any_protocol(with_tickets, count, steps):
+    model, ids = Model(count), {}
+    for at, (process, act) in enumerate(steps):
+        if ids.get(process) not in model.alive:
+            ids[process] = f"{process}-{at}"
+        model.step(ids[process], process in with_tickets, act)

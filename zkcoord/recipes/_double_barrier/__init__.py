@@ -9,5 +9,7 @@ The parts of `zkcoord.recipes.DoubleBarrier`. Begin with `rounds`, which has the
    writes that the round is broken. Each write checks the record's version, so a round has one outcome.
 6. Each member reads the outcome, and deletes its child.
 
-In steps 2 and 4, a member writes itself into the record (`roll_call_async`).
+Steps 2 and 4 have two protocols. Up to 30 members, each writes itself into the record, and watches all the others
+(`roll_call_async`). Above that, each creates a child as its ticket, and watches the record and at most one other
+member; only the first leaver watches them all (`tickets_async`).
 """

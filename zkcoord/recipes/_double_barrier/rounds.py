@@ -2,6 +2,7 @@
 
 from collections.abc import Collection, Set
 from dataclasses import dataclass, replace
+from random import Random
 from typing import Any, NamedTuple
 
 #: Limits of what one znode has to hold: members of a round, and earlier rounds that late members may ask for.
@@ -71,11 +72,44 @@ class State:
     def left_by(self, me: str, alive: Collection[str]) -> "State | None":
         """Let this member leave; None = wait. The last one ends the round; a member that died inside breaks it."""
         left = self.left if me in self.left else (*self.left, me)
-        dead = tuple(member for member in self.members if member not in left and member not in alive)
+        dead = tuple(member for member in self.members if member not in alive and member not in left)
         if dead or len(left) == len(self.members):
             return self.ended(dead)
         return None if me in self.left else replace(self, left=left)
 
     def broken_by(self, me: str) -> "State":
         """Break the round: this member has waited too long for those that have not left."""
-        return self.ended(tuple(member for member in self.members if member not in (*self.left, me)) or (me,))
+        left = {*self.left, me}
+        return self.ended(tuple(member for member in self.members if member not in left) or (me,))
+
+    # With tickets, the record changes only when a round begins or ends. `tickets` are the ids of their owners.
+
+    def entered_by_ticket(self, me: str, alive: Set[str], tickets: Set[str]) -> "State | None":
+        """As `entered`, but None unless a round begins or ends. Members in the record come first, then this one."""
+        if self.inside:
+            return self.entered(me, alive)
+        members = (*(member for member in self.members if member in alive), me)
+        others, needed = (tickets & alive) - {*members}, self.count - len(members)
+        if len(others) < needed:
+            return None
+        # Each round draws anew, so that the same surplus members are not always left out.
+        drawn = Random(self.round).sample(sorted(others), needed)
+        return replace(self, members=(*members, *drawn), inside=True)
+
+    def left_by_ticket(self, me: str, alive: Set[str], tickets: Set[str]) -> "State | None":
+        """As `left_by`, but None unless the round ends."""
+        return self.with_leavers(tickets | {me}).left_by(me, alive)
+
+    def broken_by_ticket(self, me: str, tickets: Set[str]) -> "State":
+        """As `broken_by`. But if all have asked to leave, only the write was missing, and the round succeeds."""
+        state = self.with_leavers(tickets)
+        return state.ended(()) if len(state.left) == len(state.members) else state.broken_by(me)
+
+    def with_leavers(self, tickets: Set[str]) -> "State":
+        """Add the members with a ticket to leave to `left`."""
+        left = tickets | {*self.left}
+        return replace(self, left=tuple(member for member in self.members if member in left))
+
+    def leaver_before(self, me: str, alive: Set[str], tickets: Set[str]) -> str | None:
+        """Return the living leaver with the next lower id; None for the first one, which watches all members."""
+        return max((member for member in alive & tickets & {*self.members} if member < me), default=None)

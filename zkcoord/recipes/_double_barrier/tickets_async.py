@@ -1,0 +1,172 @@
+"""
+Tickets: each member of a double barrier creates a child, and the last one writes the record for all.
+
+The ticket to enter, ``e-ID``, is ephemeral. The write that begins a round deletes its members' tickets, so it fails if
+one of them has withdrawn. The ticket to leave, ``l-ID``, is persistent: it still counts if its member dies.
+
+Members of releases up to 1.1.0 use the roll call at any count, and are counted from the record. They see no tickets, so
+they may break a round that could have succeeded. The record alone decides, so all still learn the same outcome.
+"""
+
+from collections.abc import Set
+from contextlib import closing
+from typing import NamedTuple
+
+from kazoo.client import TransactionRequest
+
+from zkcoord import znodes
+from zkcoord.recipes._double_barrier.member_async import (
+    ALIVE,
+    PATIENCE_S,
+    AsyncMember,
+    ids_in,
+    ignoring_lost_answer,
+)
+from zkcoord.recipes._double_barrier.rounds import Past, State
+from zkcoord.znodes import Deadline, Znode
+from zkcoord.znodes._clean_up import discard
+from zkcoord.znodes._watches_async import AsyncWatches
+
+#: Before a member's id, the names of its tickets.
+ENTERS, LEAVES = "e-", "l-"
+
+#: Seconds after which a waiter reads again without an event: the member that should write the record may hang.
+RECHECK_S = 30.0
+
+
+class Children(NamedTuple):
+    """The ids of the members that are alive, that have a ticket to enter, and that have one to leave."""
+
+    alive: Set[str]
+    entering: Set[str]
+    leaving: Set[str]
+
+    @classmethod
+    def of(cls, names: list[str]) -> "Children":
+        return cls(ids_in(names, ALIVE), ids_in(names, ENTERS), ids_in(names, LEAVES))
+
+
+class AsyncTicketMember(AsyncMember):
+    """A member that creates tickets. It writes the record only to begin or end a round."""
+
+    async def remove(self) -> None:
+        ticket = self._child(LEAVES)  # still there if the member that ended the round did not see it
+        try:
+            await znodes.delete_async(ticket, client=self._client, timeout=PATIENCE_S)
+        except BaseException:
+            discard(ticket, self._client)
+            raise
+        await super().remove()
+
+    def give_up(self) -> None:
+        super().give_up()
+        discard(self._child(ENTERS), self._client)
+
+    async def _wait_to_enter(self, failed: Set[str], deadline: Deadline) -> int | None:
+        with closing(AsyncWatches(self._client, deadline)) as watches:
+            while not deadline.is_over:
+                found, own = await watches.get(self._path, self._node)
+                state = self._decode(found)
+                if not await self._is_present(found, own, deadline) or found is None:
+                    continue
+                if number := self._round_in(state):
+                    return number
+                children = await self._list(deadline)
+                if await watches.wait(0):  # saves most of a crowd a large write that would fail
+                    continue
+                state, alive = state.with_leavers(children.leaving), children.alive - failed
+                if new := state.entered_by_ticket(self._me, alive, children.entering):
+                    await self._write_for_all(found, new, children, deadline)
+                elif self._me not in children.entering:
+                    await self._create_ticket(ENTERS, found, deadline)
+                elif (
+                    state.inside
+                ):  # it waits for the next round, and has to end this one if all its members die
+                    await self._wait_for(self._child(ALIVE, max(alive & {*state.members})), watches)
+                else:
+                    self.has_joined = True
+                    await self._wait_for(
+                        self._child(ENTERS), watches
+                    )  # it may expire with an earlier session
+        return None
+
+    async def _withdraw(self) -> int:
+        ticket = self._child(ENTERS)
+        while True:
+            # In this order: once the ticket is gone, the record shows whether a round has used it.
+            unused, found = await znodes.get_many_async(
+                [ticket, self._path], client=self._client, timeout=PATIENCE_S
+            )
+            if unused is None:
+                return self._decode(found).round_of(self._me)
+            with ignoring_lost_answer():
+                await znodes.delete_async(ticket, client=self._client, timeout=PATIENCE_S)
+
+    async def _wait_to_leave(self, number: int, deadline: Deadline) -> Past | None:
+        with closing(AsyncWatches(self._client, deadline)) as watches:
+            while not deadline.is_over:
+                (found,) = await watches.get(self._path)
+                state = self._decode(found)
+                if past := state.outcome(number, self._me):
+                    return past
+                assert found, "without a record, every round has ended"
+                children = await self._list(deadline)
+                if await watches.wait(0):
+                    continue
+                if new := state.left_by_ticket(self._me, children.alive, children.leaving):
+                    await self._write_for_all(found, new, children, deadline)
+                elif self._me not in children.leaving:
+                    await self._create_ticket(LEAVES, found, deadline)
+                elif before := state.leaver_before(self._me, children.alive, children.leaving):
+                    await self._wait_for(self._child(ALIVE, before), watches)
+                elif children == Children.of(await watches.children(self._path)):
+                    await watches.wait(RECHECK_S)  # the first leaver watches for deaths
+        return None
+
+    async def _break(self, number: int) -> Past:
+        while True:
+            found = await znodes.get_async(self._path, client=self._client, timeout=PATIENCE_S)
+            state = self._decode(found)
+            if past := state.outcome(number, self._me):
+                return past
+            assert found, "without a record, every round has ended"
+            children = await self._list(Deadline(PATIENCE_S))
+            new = state.broken_by_ticket(self._me, children.leaving)
+            # Hundreds may time out together, so keep the write small: the living delete their own tickets.
+            children = children._replace(leaving=children.leaving - children.alive)
+            with ignoring_lost_answer():
+                await self._write_for_all(found, new, children, Deadline(PATIENCE_S))
+
+    def _child(self, prefix: str, member: str = "") -> str:
+        return f"{self._path}/{prefix}{member or self._me}"
+
+    async def _list(self, deadline: Deadline) -> Children:
+        return Children.of(
+            await znodes.children_async(self._path, client=self._client, timeout=deadline) or []
+        )
+
+    async def _wait_for(self, child: str, watches: AsyncWatches) -> None:
+        """Wait until a child is gone, or one of the other watches fires."""
+        if await watches.get(child) != [None]:
+            await watches.wait(RECHECK_S)
+
+    async def _create_ticket(self, prefix: str, found: Znode, deadline: Deadline) -> None:
+        def create(writes: TransactionRequest) -> None:
+            writes.check(
+                self._path, found.stat.version
+            )  # else the ticket may be missing because it was just used
+            writes.create(self._child(prefix), ephemeral=prefix == ENTERS)
+
+        await znodes.transaction_async(create, client=self._client, timeout=deadline)
+
+    async def _write_for_all(self, found: Znode, new: State, children: Children, deadline: Deadline) -> None:
+        """Begin or end a round, and delete the used tickets. Do nothing if the record or one of these has changed."""
+
+        def write(writes: TransactionRequest) -> None:
+            writes.set_data(self._path, self._record.encode(**vars(new)), found.stat.version)
+            for member in children.entering & {*new.members}:
+                writes.delete(self._child(ENTERS, member))
+            for member in children.leaving:  # also those that dead members of earlier rounds have left behind
+                writes.delete(self._child(LEAVES, member))
+
+        await znodes.transaction_async(write, client=self._client, timeout=deadline)
