@@ -45,26 +45,35 @@ def kazoo_contenders(on):
         assert "host-0" == on.client.Election(on.path).contenders()[0]
 
 
-def meeting(make):
+def meeting(make, gap_s):
     def scene(on):
         """parties"""
         parties = [make(on) for _ in range(on.size)]
-        with ThreadPoolExecutor(on.size) as threads:
-            with on.step("all enter"):
-                list(threads.map(lambda party: party.enter(), parties))
-            with on.step("all leave"):
-                list(threads.map(lambda party: party.leave(), parties))
+        with ThreadPoolExecutor(on.size) as threads, on.step("enter and leave", on.size):
+            for method in ("enter", "leave"):
+                calls = []
+                for party in parties:
+                    calls.append(threads.submit(getattr(party, method)))
+                    time.sleep(gap_s)
+                for call in calls:
+                    call.result()
 
     return scene
+
+
+def _barriers(gap_s):
+    """Return the row for parties that share a client, and enter and leave `gap_s` seconds apart."""
+    return (
+        meeting(lambda on: recipes.DoubleBarrier(on.path, on.size, client=on.client), gap_s),
+        meeting(lambda on: on.client.DoubleBarrier(on.path, on.size), gap_s),
+        (10, 60, 200, 500),
+    )
 
 
 #: As `trips.ROWS`.
 FLEETS = {
     "fleet-election": (observer, kazoo_contenders, (30, 300)),
     "fleet-worker-id": (worker_id, None, (30, 300)),
-    "fleet-barrier": (
-        meeting(lambda on: recipes.DoubleBarrier(on.path, on.size, client=on.client)),
-        meeting(lambda on: on.client.DoubleBarrier(on.path, on.size)),
-        (10, 60),
-    ),
+    "fleet-barrier": _barriers(0),
+    "fleet-barrier-one-by-one": _barriers(0.05),
 }

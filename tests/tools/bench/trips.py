@@ -87,7 +87,7 @@ def memory(scene: Scene, hosts: str, size: int, is_kazoo: bool = False) -> dict[
 
 
 def _cells(
-    scene: Scene, hosts: str, sizes: tuple[int, int], delay_s: float, is_kazoo: bool
+    scene: Scene, hosts: str, sizes: tuple[int, ...], delay_s: float, is_kazoo: bool
 ) -> dict[str, list[str]]:
     sent = [traffic(scene, hosts, size, delay_s, is_kazoo) for size in sizes]
     peaks = [memory(scene, hosts, size, is_kazoo) for size in sizes]
@@ -105,8 +105,9 @@ def _cells(
 @click.option(
     "--delay", type=click.FloatRange(0.001, 1), default=0.005, help="Seconds; more on a busy machine."
 )
-def main(names: tuple[str, ...], delay: float) -> None:
-    """Print a table with the figures at two sizes: round trips and requests for one call, memory for all."""
+@click.option("--size", type=click.IntRange(2), multiple=True, help="In place of each row's own sizes.")
+def main(names: tuple[str, ...], delay: float, size: tuple[int, ...]) -> None:
+    """Print a table with the figures at each size: round trips and requests for one call, memory for all."""
     server = find_zookeeper()
     server.start()
     try:
@@ -117,8 +118,9 @@ def main(names: tuple[str, ...], delay: float) -> None:
         )
         for name in names or ROWS:
             scene, peer, sizes = ROWS[name]
+            sizes = size or sizes
             theirs = _cells(peer, server.hosts, sizes, delay, True) if peer else {}
-            title = f"{name} ({sizes[0]} / {sizes[1]} {scene.__doc__})"
+            title = f"{name} ({' / '.join(map(str, sizes))} {scene.__doc__})"
             for step, ours in _cells(scene, server.hosts, sizes, delay, False).items():
                 pairs = zip(ours, theirs.get(step, [""] * len(ours)), strict=True)
                 click.echo(f"| {title} | {step} | {' | '.join(cell for pair in pairs for cell in pair)} |")
