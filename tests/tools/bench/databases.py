@@ -141,6 +141,22 @@ def on_mariadb(_lab, _subjects, size, *, reuses_paths=False):
         return _rates_in_turns(subjects, size)
 
 
+def free_lock(_lab, _subjects, size):
+    """Let one thread take a free lock on MariaDB, and on a SQLite file. Both have their data in memory if they can."""
+    import pymysql
+
+    with (
+        MariaDb() as server,
+        closing(pymysql.connect(host="127.0.0.1", port=server.port, user="root")) as connection,
+    ):
+        subjects = {
+            "GET_LOCK": [partial(get_lock, connection, "/orders")],
+            "SqlLock, MariaDB": [partial(cycle, url_of("pymysql", server.port), "/orders")],
+            "SqlLock, SQLite": [partial(cycle, f"sqlite:///{server.folder}/locks.db", "/orders")],
+        }
+        return _rates_in_turns(subjects, size)
+
+
 def _rates_in_turns(subjects, size):
     found = {name: {"cycles a second": []} for name in subjects}
     for cycles in subjects.values():
@@ -231,6 +247,7 @@ ONLY = ("SqlLock",)
 CASES = {
     "sql-trips": Case("round trips of a free lock on a new path, by driver", ONLY, round_trips),
     "sql-rows": Case("rows that PostgreSQL reads for a lock, in a burst of new paths", ONLY, rows_read),
+    "sql-free": Case("a free lock on MariaDB and on SQLite", ONLY, free_lock),
     "sql-mariadb": Case("30 threads on free locks on MariaDB, at 20 ms", ONLY, on_mariadb),
     "sql-mariadb-used": Case(
         "30 threads on free locks on MariaDB, on used paths, at 20 ms",
