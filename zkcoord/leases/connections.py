@@ -2,6 +2,7 @@
 `Connections`: opens, counts, aborts and closes the connections of a `Pool`.
 
 * **There is a limit**, `MOST_CONNECTIONS`, as the server counts them.
+* **One connection is enough** if the server refuses more; see `zkcoord.leases.sharing`.
 * **A late step is aborted** by shutting its socket. The idle connections are closed with it: what has silenced one
   connection, such as a failover, has probably silenced them all.
 * **An aborted statement still counts as a connection**, since a database does not notice a closed socket while the
@@ -20,9 +21,10 @@ from typing import Any, Generic, TypeVar
 from zkcoord._runtime import clock, signals
 from zkcoord._runtime.callbacks import Callbacks
 from zkcoord._runtime.mutex import BriefMutex
-from zkcoord.leases.backend import Lane, Pooled
+from zkcoord.leases.backend import MISTAKES, Lane, Pooled, describe
 from zkcoord.leases.batch import Batch
 from zkcoord.leases.diagnosis import SLOW_S, Diagnosis
+from zkcoord.leases.sharing import Sharing, Turn
 
 #: Most connections for steps, as the server counts them. One more may be opened to end aborted statements, and
 #: `Waiters` has one: eight in all.
@@ -111,6 +113,7 @@ class Connections(Generic[C]):
         self.abandoned: dict[Use[C], C] = {}
         self.era: int = 0
         self.are_kept: bool = True
+        self.sharing: Sharing = Sharing()
         self.on_connect: Callable[[], object] = lambda: None
         self.on_unused: Callable[[], object] = lambda: None
         self._store = store
@@ -164,21 +167,64 @@ class Connections(Generic[C]):
         return use.connection
 
     def find(self, use: Use[C], wants_new: bool) -> C:
-        """Give a try a free connection, or a new one as soon as the limit allows that."""
-        while True:
+        """Give a try a free connection, or a new one as soon as the limit and the server allow that."""
+        if not wants_new and clock.now() >= self.sharing.until:
             with self._lock:
-                has_room = self.count() < MOST_CONNECTIONS + bool(self.abandoned)
-                if not (wants_new and has_room):
-                    with suppress(IndexError):
-                        return self.take_free(use)
-                use.since, use.is_new = clock.now() if has_room else None, has_room
-            if has_room:
-                break
-            if clock.now() >= use.deadline:
-                raise self._diagnosis.no_answer(None)
-            clock.sleep(_ROOM_S)
+                with suppress(IndexError):
+                    return self.take_free(use)
+                use.since = None
+        turn = Turn(use)
+        while (connection := self._wait_for_turn(use, turn, wants_new)) is None:
+            try:
+                return self._connect(use)
+            except MISTAKES:
+                raise
+            except Exception as error:
+                signals.pass_on(error)
+                if not self._has_open():
+                    if self._close_listeners is not None:  # one may have the server's last connection
+                        self._close_listeners(0.0)
+                    raise
+                refusal = f"requests share the open connections, since a connect failed: {describe(error)}"
+                self.sharing.begin(refusal)
+                self._diagnosis.log("lease.no_answer", refusal)
+                wants_new = False
+        return connection
+
+    def _wait_for_turn(self, use: Use[C], turn: Turn, wants_new: bool) -> C | None:
+        """Return a free connection, or None as soon as the try may open one."""
+        sharing = self.sharing
+        try:
+            sharing.join(turn)
+            while True:
+                with self._lock:
+                    now, use.since, use.is_new = clock.now(), None, False
+                    is_shared = now < sharing.until and self._has_open()
+                    has_room = self.count() < MOST_CONNECTIONS + bool(self.abandoned)
+                    if not (wants_new and has_room) and (not is_shared or sharing.is_next(turn)):
+                        with suppress(IndexError):
+                            return self.take_free(use)
+                    if has_room and (wants_new or not is_shared or sharing.claim_connect(turn, now)):
+                        use.since, use.is_new = now, True
+                        return None
+                    use.since = None
+                if now >= use.deadline:
+                    raise sharing.explain(self._diagnosis.no_answer(None))
+                turn.wait(_ROOM_S)
+        finally:
+            sharing.turns.pop(turn, None)
+
+    def _has_open(self) -> bool:
+        """Return whether a connection is free, or may become free."""
+        with self._lock:
+            return bool(self.free) or any(
+                use.connection is not None and not use.is_aborted for use in list(self.running)
+            )
+
+    def _connect(self, use: Use[C]) -> C:
         began = clock.now()
         use.connection = connection = self._store.connect()
+        self.sharing.end()
         if clock.now() >= began + SLOW_S:
             self._diagnosis.note_waking()
         self.on_connect()
@@ -207,6 +253,8 @@ class Connections(Generic[C]):
                 return
             connection, use.connection = use.connection, None  # |
             self.free.append((connection, now))  # |
+            if now < self.sharing.until:
+                self.sharing.note_free(now)
         if use.era != self.era or not self.are_kept:
             _close(self._store.close, self.free)
 

@@ -5,7 +5,8 @@ The loop borrows a free connection of the pool, and gives it back as soon as no 
 and owns nothing that would have to be closed: the limit of connections, idle ones and forks stay the pool's business.
 
 * **A request leaves before its task runs again**, so never after its caller has given up. If no connection is free,
-  another loop has borrowed one, or answers are slow to come, the request goes to the pool's threads.
+  another loop has borrowed one, answers are slow to come, or the server refuses further connections, the request goes
+  to the pool's threads.
 * **Answers belong to requests, not to tasks.** They come in order, and each one goes on with its step, even if that
   step's task was cancelled. The step then frees what it was granted, as it does on a thread.
 * **Any error ends the loan and closes the connection.** The pool's threads repeat the unanswered steps, and so only

@@ -25,6 +25,9 @@ _SILENT_S = 60.0
 #: Seconds until the next attempt to listen: after an error, and if the server cannot call this client.
 _RETRY_S, _UNABLE_S = 1.0, 600.0
 
+#: The same after a failed connect. The server has just answered a poll, so it probably has no connection left.
+_FULL_S = 5.0
+
 #: Each poll pays for counting at most this many waiters. In a larger crowd, polls share a count.
 _COUNTED_PER_POLL = 16
 
@@ -132,7 +135,7 @@ class _Listener:
             self._pass_on()
         except Exception as error:
             signals.hand_over(error)
-            self._rest(_RETRY_S, describe(error))
+            self._rest(_FULL_S if self._connection is None else _RETRY_S, describe(error))
         finally:
             greenlets.stop_if_inherited()
             self.is_listening = False
