@@ -194,10 +194,6 @@ def check_breaking_connections(site):
             time.sleep(chance.uniform(0, 0.02))
             link.restore()
         running.result(PATIENCE_S)
-        # Releases are repeated until their leases end, although the links are gone. If PyMySQL is connecting for one
-        # while Python exits, OpenSSL crashes.
-        for link in links:
-            site.lock("plain", 0, link.port)._renewer().leases.clear()
         close_connections(PATIENCE_S)
     for section in sections:
         section.check()

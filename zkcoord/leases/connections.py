@@ -18,7 +18,7 @@ from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any, Generic, TypeVar
 
-from zkcoord._runtime import clock, signals
+from zkcoord._runtime import clock, connects, signals
 from zkcoord._runtime.callbacks import Callbacks
 from zkcoord._runtime.mutex import BriefMutex
 from zkcoord.leases.backend import MISTAKES, Lane, Pooled, describe
@@ -223,7 +223,8 @@ class Connections(Generic[C]):
 
     def _connect(self, use: Use[C]) -> C:
         began = clock.now()
-        use.connection = connection = self._store.connect()
+        with connects.under_way():
+            use.connection = connection = self._store.connect()
         self.sharing.end()
         if clock.now() >= began + SLOW_S:
             self._diagnosis.note_waking()

@@ -8,7 +8,7 @@ from contextlib import closing, suppress
 from itertools import count
 from typing import Any, NamedTuple, Protocol
 
-from zkcoord._runtime import clock, greenlets, signals
+from zkcoord._runtime import clock, connects, greenlets, signals
 from zkcoord._runtime.callbacks import Callbacks, log_later
 from zkcoord._runtime.log import EventLog, get_logger
 from zkcoord._runtime.mutex import Mutex
@@ -131,7 +131,8 @@ class _Listener:
         if not self._not_before <= clock.now() < self._needed_until:
             return
         try:
-            self._connection = self._server.connect()
+            with connects.under_way():
+                self._connection = self._server.connect()
             self._pass_on()
         except Exception as error:
             signals.hand_over(error)

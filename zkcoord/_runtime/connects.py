@@ -1,0 +1,66 @@
+"""
+Keeps the exit of the process apart from the connects of zkcoord's threads.
+
+Drivers load certificates without the GIL, PyMySQL even for a connection without TLS. If the process exits meanwhile,
+OpenSSL frees what that thread is using, and the process ends with a segmentation fault.
+"""
+
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from zkcoord._runtime import clock
+
+#: Longest wait of the exit, in seconds.
+_WAIT_S = 0.9
+
+#: A connect that is so many seconds old is waiting for the network, even on a busy machine. The exit ignores it.
+_CONNECT_S = 2.5
+
+#: No connect begins for so many seconds after the exit's wait; by then, Python has stopped its threads. Connects
+#: cannot be refused for good, since an `atexit` function that runs after zkcoord's may use a lock.
+_PAUSE_S = 0.1
+
+#: When each connect began that is under way, by its thread.
+_began: dict[int, float] = {}
+_paused_until: float | None = None
+
+
+@contextmanager
+def under_way() -> Iterator[None]:
+    """Make the exit wait for the connect in the body. Can be nested."""
+    thread = threading.get_ident()
+    if thread in _began:
+        yield
+        return
+    try:
+        _began[thread] = clock.now()  # first: then either the exit sees this connect, or this sees the pause
+        while _paused_until is not None and clock.now() < _paused_until:
+            del _began[thread]
+            clock.sleep(0.01)
+            _began[thread] = clock.now()
+        yield
+    finally:
+        _began.pop(thread, None)
+
+
+def finish() -> None:
+    """Wait for the connects that are under way, and hold back new ones. The last thing that zkcoord does at exit."""
+    global _paused_until
+    latest = clock.now() + _WAIT_S
+    _paused_until = latest + _PAUSE_S
+    while (began := list(_began.values())) and clock.now() < min(latest, max(began) + _CONNECT_S):
+        clock.sleep(0.001)
+    _paused_until = clock.now() + _PAUSE_S
+
+
+def are_finished() -> bool:
+    """Return whether the exit would no longer wait for a new connect."""
+    return _paused_until is not None
+
+
+def forget() -> None:
+    """Forget the parent's connects, in a forked child."""
+    global _paused_until
+    _began.clear()
+    _paused_until = None
