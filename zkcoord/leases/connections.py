@@ -59,6 +59,7 @@ class Use(Generic[C]):
         path: as in `Request`.
         era: see `Connections.era`.
         is_new: whether the connection was made for it.
+        is_kept: whether the server has refused a write, and a new connection is not worth a try.
         is_silent: whether it was aborted because the server did not answer.
     """
 
@@ -69,6 +70,7 @@ class Use(Generic[C]):
     path = ""
     era = 0
     is_new = False
+    is_kept = False
     is_aborted = False
     is_silent = False
 

@@ -220,6 +220,9 @@ class SqlClient(Pooled[Any]):
     def classify(self, error: Exception) -> Verdict:
         return errors.classify(error)
 
+    def refuses_writes(self, error: Exception) -> bool:
+        return errors.refuses_writes(error)
+
     def advice(self, verdict: Verdict, connection: Any) -> str:
         if verdict is Verdict.OUTAGE:
             if self._is_pooled or (self._is_pooled is None and self._has_logged_in):

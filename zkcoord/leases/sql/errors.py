@@ -31,6 +31,9 @@ _CODES = {
 }
 _VERDICTS = {code: verdict for verdict, codes in _CODES.items() for code in codes.split()}
 
+#: A read-only transaction, server, storage engine or table; and a full disk or table. The session stays usable.
+_REFUSES_WRITES = {"25006", "1792", "1290", "1836", "1874", "1036", "53100", "1021", "1114"}
+
 #: MySQL's drivers give these numbers to errors of their own.
 _OF_CLIENTS = re.compile(r"0|2\d\d\d")
 
@@ -117,6 +120,11 @@ def classify(error: Exception) -> Verdict:
     if has_answered and not (is_vague and _PASSES.search(said[1] if said else text)):
         return Verdict.UNKNOWN
     return Verdict.OUTAGE
+
+
+def refuses_writes(error: Exception) -> bool:
+    """As `Pooled.refuses_writes`."""
+    return any(code_of(one) in _REFUSES_WRITES for one in (error, error.__cause__) if one is not None)
 
 
 def is_missing_table(error: Exception) -> bool:

@@ -1,0 +1,148 @@
+"""A database that refuses writes gets few logins, and a name that moves to a new primary is still followed."""
+
+import asyncio
+import uuid
+from contextlib import contextmanager
+from functools import cache
+
+import pytest
+
+from tests.support.databases import MariaDb, Postgres
+from tests.support.faulty_store import MemoryLock
+from tests.support.guest import ask, new_user, url_of
+from tests.support.waiting import PATIENCE_S, in_thread, wait_until
+from zkcoord import AsyncSqlLock, SqlLock, close_connections
+from zkcoord.leases.backend import Lane
+from zkcoord.leases.memory.locks import MemoryBackend
+from zkcoord.leases.read_only import ReadOnly
+from zkcoord.leases.sql.client import SqlClient
+
+pytestmark = pytest.mark.slow
+
+
+class Switchover:
+    """Connections that were opened before `moves_at` refuse writes from `begin` on, and for good."""
+
+    def __init__(self, virtual, memory):
+        self._time, self._memory, self._step = virtual, memory, memory.step
+        self._old, self.moves_at = set(), float("-inf")
+
+    def begin(self, seconds):
+        self._old, self.moves_at = set(self._memory.connections), self._time.now + seconds
+
+    @contextmanager
+    def step(self, connection, kind):
+        if kind == "connect" and self._time.now < self.moves_at:
+            self._old.add(connection)
+        if kind != "connect" and connection in self._old:
+            self._time.sleep(2 * self._memory.latency_s)
+            raise PermissionError("read-only")
+        with self._step(connection, kind):
+            yield
+
+
+@pytest.fixture
+def switchover(virtual, memory, monkeypatch):
+    made = Switchover(virtual, memory)
+    monkeypatch.setattr(memory, "step", made.step)
+    monkeypatch.setattr(MemoryBackend, "refuses_writes", lambda _, error: isinstance(error, PermissionError))
+    return made
+
+
+def test_waiting_threads_rarely_log_in_and_find_the_new_primary(virtual, memory, switchover):
+    def cycle(number):
+        return MemoryLock(f"/{number}", client=memory.url).acquire().release()
+
+    switchover.begin(10)
+    threads = [in_thread(cycle, number) for number in range(8)]
+    for thread in threads:
+        thread.result()
+
+    assert virtual.now < switchover.moves_at + 1.5
+    assert memory.steps["connect"] <= 30
+
+
+@pytest.mark.parametrize(("lease_s", "outage_s"), [(1, 0.4), (3, 1.4), (10, 5)])
+def test_holder_keeps_its_lock_in_a_switchover(virtual, memory, switchover, lease_s, outage_s):
+    with MemoryLock("/held", client=memory.url, lease=lease_s) as grant:
+        virtual.sleep(lease_s / 4)
+        switchover.begin(outage_s)
+        other = in_thread(lambda: MemoryLock("/other", client=memory.url).acquire().release())
+        virtual.sleep(lease_s * 2)
+        grant.check()
+    other.result()
+
+
+@pytest.mark.parametrize(("left_s", "keeps"), [(2.0, True), (0.3, False)])
+def test_request_with_little_time_reconnects_sooner(virtual, left_s, keeps):
+    read_only = ReadOnly()
+    assert read_only.keeps(Lane.CALLERS, virtual.now + 2, is_new=True)
+    virtual.sleep(0.1)
+
+    assert keeps == read_only.keeps(Lane.CALLERS, virtual.now + left_s, is_new=False)
+
+
+def test_all_requests_reconnect_until_a_new_connection_is_refused(virtual):
+    read_only = ReadOnly()
+
+    assert not any(read_only.keeps(Lane.CALLERS, virtual.now + 2, is_new=False) for _ in range(3))
+
+
+#: The server and the module of each driver.
+DRIVERS = {
+    "psycopg": (Postgres, "psycopg"),
+    "psycopg_async": (Postgres, "psycopg"),
+    "psycopg2": (Postgres, "psycopg2"),
+    "asyncpg": (Postgres, "asyncpg"),
+    "pymysql": (MariaDb, "pymysql"),
+    "mysqldb": (MariaDb, "MySQLdb"),
+    "aiomysql": (MariaDb, "aiomysql"),
+}
+
+
+@pytest.fixture(scope="module")
+def server_of(started):
+    return cache(started)
+
+
+def set_read_only(server, value):
+    if isinstance(server, Postgres):
+        change = f"ALTER SYSTEM SET default_transaction_read_only = {value}"
+        ask(server, change, "SELECT pg_reload_conf()")
+        wait_until(lambda: [(value,)] == ask(server, "SHOW default_transaction_read_only"))
+    else:
+        ask(server, f"SET GLOBAL read_only = {value}")
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("driver", DRIVERS)
+def test_each_driver_keeps_its_connections(server_of, monkeypatch, driver):
+    async def cycle():
+        async with AsyncSqlLock(f"/{uuid.uuid4()}", client=url, timeout=PATIENCE_S):
+            pass
+
+    async def tasks():
+        await asyncio.gather(*(cycle() for _ in range(30)))
+
+    def calls_of(name):
+        calls, real = [], getattr(SqlClient, name)
+        monkeypatch.setattr(SqlClient, name, lambda *given: calls.append(None) or real(*given))
+        return calls
+
+    kind, module = DRIVERS[driver]
+    pytest.importorskip(module)
+    server = server_of(kind)
+    url = url_of(server, driver, "postgres" if kind is Postgres else new_user(server))
+    SqlLock("/table", client=url).acquire(timeout=PATIENCE_S).release()
+    logins, steps = calls_of("connect"), calls_of("begin")
+    set_read_only(server, "on")
+    try:
+        running = in_thread(asyncio.run, tasks())
+        wait_until(lambda: len(steps) >= 200 or running.done())
+        assert not running.done()
+    finally:
+        set_read_only(server, "off")
+    running.result(PATIENCE_S)
+    close_connections(PATIENCE_S)
+
+    assert len(logins) <= 40
