@@ -35,13 +35,20 @@ def under_way() -> Iterator[None]:
         return
     try:
         _began[thread] = clock.now()  # first: then either the exit sees this connect, or this sees the pause
-        while _paused_until is not None and clock.now() < _paused_until:
+        while _is_paused():
             del _began[thread]
             clock.sleep(0.01)
             _began[thread] = clock.now()
         yield
     finally:
         _began.pop(thread, None)
+        # The caller may start a thread next, as for logging. Python 3.11.2 crashes if it exits at that moment.
+        while _is_paused():
+            clock.sleep(0.01)
+
+
+def _is_paused() -> bool:
+    return _paused_until is not None and clock.now() < _paused_until
 
 
 def finish() -> None:
