@@ -11,7 +11,8 @@ from tests.support.databases import MariaDb, Postgres
 from tests.support.faulty_store import MemoryLock
 from tests.support.guest import ask, new_user, url_of
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
-from zkcoord import AsyncSqlLock, SqlLock, close_connections
+from zkcoord import AsyncSqlLock, ConnectionLostError, SqlLock, close_connections
+from zkcoord._runtime import process
 from zkcoord.leases.backend import Lane
 from zkcoord.leases.memory.locks import MemoryBackend
 from zkcoord.leases.read_only import ReadOnly
@@ -71,6 +72,37 @@ def test_holder_keeps_its_lock_in_a_switchover(virtual, memory, switchover, leas
         virtual.sleep(lease_s * 2)
         grant.check()
     other.result()
+
+
+def move_after_a_refusal(virtual, memory, switchover):
+    switchover.begin(60)
+    with pytest.raises(ConnectionLostError):
+        MemoryLock("/refused", client=memory.url).acquire(timeout=0.1)
+    switchover.moves_at = virtual.now
+
+
+@pytest.mark.parametrize("is_exit", [False, True])
+def test_releases_just_after_a_switchover_free_their_locks(virtual, memory, switchover, monkeypatch, is_exit):
+    grants = [MemoryLock(f"/{number}", client=memory.url).acquire() for number in range(10)]
+    move_after_a_refusal(virtual, memory, switchover)
+    if is_exit:
+        monkeypatch.setattr(process, "is_exiting", lambda: True)
+        grants[0]._renewer.close()
+    else:
+        assert all(grant.release() for grant in grants)
+
+    for number in range(10):
+        assert MemoryLock(f"/{number}", client=f"{memory.url}/other").try_acquire().release()
+
+
+def test_many_releases_rarely_log_in(virtual, memory, switchover):
+    grants = [MemoryLock(f"/{number}", client=memory.url).acquire() for number in range(100)]
+    switchover.begin(5)
+    for grant in grants:
+        grant.release()
+    virtual.sleep(8)
+
+    assert memory.steps["connect"] <= 30
 
 
 @pytest.mark.parametrize(("left_s", "keeps"), [(2.0, True), (0.3, False)])
