@@ -105,6 +105,21 @@ def test_many_releases_rarely_log_in(virtual, memory, switchover):
     assert memory.steps["connect"] <= 30
 
 
+def test_reads_follow_a_moved_name_after_a_refused_write(virtual, memory, switchover):
+    def write(connection):
+        with memory.step(connection, "take"):
+            pass
+
+    pool, read_on = MemoryLock("/a", client=memory.url)._renewer().pool, []
+    switchover.begin(0.1)
+    for step in [write] + [read_on.append] * 8:
+        pool.start(step, virtual.now + 2)
+        virtual.sleep(0.2)
+
+    assert 8 == len(read_on)
+    assert read_on[-1] not in switchover._old
+
+
 @pytest.mark.parametrize(("left_s", "keeps"), [(2.0, True), (0.3, False)])
 def test_request_with_little_time_reconnects_sooner(virtual, left_s, keeps):
     read_only = ReadOnly()

@@ -39,6 +39,9 @@ _UNHEARD_S = 1.0
 #: A connection is closed after so many seconds without use. Later, a firewall might drop it silently.
 IDLE_S = 60.0
 
+#: A connection is used for so many seconds after it has refused a write. Reads would never notice a new primary.
+_READ_ONLY_S = 1.0
+
 #: Seconds between two checks of a step that waits for a connection.
 _ROOM_S = 0.01
 
@@ -123,6 +126,7 @@ class Connections(Generic[C]):
         self._close_listeners = close_listeners
         self._lock = BriefMutex()  # to count connections, and so that an abort cannot hit a later step
         self._silent_at = float("-inf")  # when a connection was last aborted for its silence
+        self._refused_at: dict[int, float] = {}  # when a connection first refused a write, by its `id`
         self._idle_timer = Callbacks("zkcoord-lease-idle", 1)
         self._idle_alarm: SimpleQueue[None] = SimpleQueue()  # wakes the idle timer early
         end = weakref.finalize(self, _end, store.close, self.free, self._idle_timer, self._idle_alarm)
@@ -166,6 +170,8 @@ class Connections(Generic[C]):
             raise TimeoutError(
                 "the connection was idle for too long, or since before another one stopped answering"
             )
+        if self._refused_at and now >= self._refused_at.get(id(use.connection), now) + _READ_ONLY_S:
+            raise TimeoutError("the connection has refused a write, and may lead to a former primary")
         return use.connection
 
     def find(self, use: Use[C], wants_new: bool) -> C:
@@ -227,6 +233,7 @@ class Connections(Generic[C]):
         began = clock.now()
         with connects.under_way():
             use.connection = connection = self._store.connect()
+        self._refused_at.pop(id(connection), None)  # a closed connection may have had this `id`
         self.sharing.end()
         if clock.now() >= began + SLOW_S:
             self._diagnosis.note_waking()
@@ -261,11 +268,18 @@ class Connections(Generic[C]):
         if use.era != self.era or not self.are_kept:
             _close(self._store.close, self.free)
 
+    def keep_briefly(self, use: Use[C]) -> None:
+        """As `give_back`, for a connection that has refused a write."""
+        use.is_kept = True
+        self._refused_at.setdefault(id(use.connection), clock.now())
+        self.give_back(use)
+
     def discard(self, use: Use[C]) -> None:
         """Close the connection of a try that has failed, and all idle ones if it was unresponsive."""
         with self._lock:
             connection, use.connection = use.connection, None
         if connection is not None:
+            self._refused_at.pop(id(connection), None)
             _close(self._store.close, [(connection, 0.0)])
         if use.is_silent:
             _close(self._store.close, self.free)
