@@ -94,8 +94,28 @@ last = lambda: (time.sleep(0.3), tries.clear(), time.sleep(1.2), print(len(tries
     assert ["0"] == output_of(source)
 
 
-def test_later_exit_hook_can_use_a_lock(output_of):
-    assert ["True"] == output_of("last = lambda: print(lock.acquire().release())")
+def test_later_exit_hook_can_use_a_lock_at_once(output_of):
+    source = """
+zkcoord._runtime.connects._PAUSE_S = 600
+last = lambda: print(lock.acquire(timeout=10).release())
+"""
+    assert ["True"] == output_of(source)
+
+
+def test_failed_release_of_a_later_exit_hook_is_repeated(output_of):
+    source = """
+def refuse():
+    raise ConnectionRefusedError
+def last():
+    global before_connect
+    grant = zkcoord.SqlLock("/a", client=connect, lease=60).acquire()
+    zkcoord.close_connections()
+    before_connect = refuse
+    grant.release()
+    before_connect = lambda: None
+    print(zkcoord.SqlLock("/a", client=lambda: connect()).acquire(timeout=10).release())
+"""
+    assert ["True"] == output_of(source)
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")

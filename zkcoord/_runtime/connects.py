@@ -61,8 +61,15 @@ def finish() -> None:
     _paused_until = clock.now() + _PAUSE_S
 
 
+def resume() -> None:
+    """Undo `finish`, since a later `atexit` function uses a lock. A daemon thread cannot cut the pause short."""
+    global _paused_until
+    if _paused_until is not None and not (_is_paused() and threading.current_thread().daemon):
+        _paused_until = None
+
+
 def are_finished() -> bool:
-    """Return whether the exit would no longer wait for a new connect."""
+    """Return whether the exit has waited for connects, and no lock was used since."""
     return _paused_until is not None
 
 
