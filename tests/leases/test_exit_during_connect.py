@@ -56,6 +56,23 @@ def test_exit_does_not_wait_for_a_connect_that_hangs(output_of):
     assert [] == output_of("begin_connect(threading.Event().wait)")
 
 
+def test_ctrl_c_ends_the_wait_without_a_traceback(output_of):
+    source = """
+import signal
+signal.signal(signal.SIGINT, signal.default_int_handler)
+sys.stderr, connects = sys.stdout, zkcoord._runtime.connects
+connects._CONNECT_S = connects._WAIT_S = 600
+def interrupt():
+    while not connects.are_finished():
+        time.sleep(0.001)
+    time.sleep(0.1)
+    signal.raise_signal(signal.SIGINT)
+    threading.Event().wait()
+begin_connect(interrupt)
+"""
+    assert [] == output_of(source)
+
+
 def test_connect_that_ends_during_the_exit_starts_no_thread(output_of):
     source = """
 connects = zkcoord._runtime.connects

@@ -7,7 +7,7 @@ OpenSSL frees what that thread is using, and the process ends with a segmentatio
 
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 from zkcoord._runtime import clock
 
@@ -56,8 +56,9 @@ def finish() -> None:
     global _paused_until
     latest = clock.now() + _WAIT_S
     _paused_until = latest + _PAUSE_S
-    while (began := list(_began.values())) and clock.now() < min(latest, max(began) + _CONNECT_S):
-        clock.sleep(0.001)
+    with suppress(KeyboardInterrupt):  # it only ends the wait: the process is exiting already
+        while (began := list(_began.values())) and clock.now() < min(latest, max(began) + _CONNECT_S):
+            clock.sleep(0.001)
     _paused_until = clock.now() + _PAUSE_S
 
 
