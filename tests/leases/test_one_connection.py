@@ -127,6 +127,24 @@ def test_request_does_not_wait_long_beside_a_connection_that_hangs(virtual, memo
     assert hanging.result()
 
 
+def test_restart_is_reported_with_the_error_of_the_connect(virtual, memory, limit):
+    pool, answers = MemoryLock("/a", client=memory.url)._renewer().pool, []
+    limit.most = 100
+    busy_threads(virtual, memory, 0.2)
+    limit.most = 0
+    for connection in limit.open():
+        connection.is_broken = True
+
+    def write(connection):
+        with memory.step(connection, "take"):
+            pass
+
+    pool.start(write, virtual.now + 2, answers.append)
+    virtual.sleep(1)
+
+    assert ["too many clients"] == list(map(str, answers))
+
+
 def test_timeout_quotes_the_refusal(virtual, memory, limit):
     lock = MemoryLock("/a", client=memory.url)
     lock.acquire().release()
@@ -206,5 +224,4 @@ def test_real_server_with_one_connection(full_server, caplog, is_async):
     finally:
         close_connections(PATIENCE_S)
 
-    wait_until(lambda: "share the open connections" in caplog.text)
-    assert re.search(refusal, caplog.text)
+    wait_until(lambda: re.search(refusal, caplog.text))

@@ -193,10 +193,10 @@ class Connections(Generic[C]):
                     if self._close_listeners is not None:  # one may have the server's last connection
                         self._close_listeners(0.0)
                     raise
-                refusal = f"requests share the open connections, since a connect failed: {describe(error)}"
-                self.sharing.begin(refusal)
-                self._diagnosis.log("lease.no_answer", refusal)
-                wants_new = False
+                if wants_new:  # one connection has just failed, so the others may be dead too
+                    raise
+                self.sharing.begin(describe(error))
+                self._diagnosis.log("lease.no_answer", describe(error))
         return connection
 
     def _wait_for_turn(self, use: Use[C], turn: Turn, wants_new: bool) -> C | None:

@@ -104,5 +104,5 @@ class Sharing:
     def explain(self, error: Exception) -> Exception:
         """Return the error of a late request, with the refusal if that may be its cause."""
         if type(error) is TimeoutError and clock.now() < self.until:
-            return TimeoutError(f"{error}; {self._refusal}")
+            return TimeoutError(f"{error}; a connect failed: {self._refusal}")
         return error
