@@ -145,6 +145,19 @@ def test_restart_is_reported_with_the_error_of_the_connect(virtual, memory, limi
     assert ["too many clients"] == list(map(str, answers))
 
 
+def test_one_failed_connect_hardly_delays_a_request(virtual, memory, limit):
+    lock = MemoryLock("/a", client=memory.url)
+    lock._renewer().pool.start(lambda _: virtual.sleep(1), virtual.now + 2)
+    virtual.sleep(0.1)
+    running = virtual.host.run(lambda: lock.acquire().release())
+    while limit.logins < 2:
+        virtual.sleep(0.005)
+    limit.most, failed_at = 100, virtual.now
+
+    assert running.result()
+    assert virtual.now < failed_at + 0.2
+
+
 def test_timeout_quotes_the_refusal(virtual, memory, limit):
     lock = MemoryLock("/a", client=memory.url)
     lock.acquire().release()

@@ -22,6 +22,9 @@ _PROBE_S = 2.0
 #: If no connection comes back, a step connects after a quarter of its time, but within these bounds in seconds.
 _LEAST_PATIENCE_S, _MOST_PATIENCE_S = 0.1, 0.5
 
+#: The same after a single failed connect, which may have been an accident.
+_FIRST_PATIENCE_S = 0.05
+
 
 class Waiting(Protocol):
     """A `Use` that has no connection yet."""
@@ -64,11 +67,13 @@ class Sharing:
         self.until: float = -inf
         self.turns: dict[Turn, None] = {}
         self._refusal = ""
+        self._most_patience_s = _FIRST_PATIENCE_S
         self._tried_at = self._freed_at = -inf
 
     def begin(self, refusal: str) -> None:
         """Note that a connect has failed beside an open connection."""
         self._refusal, self._tried_at = refusal, clock.now()
+        self._most_patience_s = _MOST_PATIENCE_S if self._tried_at < self.until else _FIRST_PATIENCE_S
         self.until = self._tried_at + 2 * _PROBE_S
 
     def end(self) -> None:
@@ -86,7 +91,7 @@ class Sharing:
 
     def claim_connect(self, turn: Turn, now: float) -> bool:
         """Return whether a step should try another connect. If so, the others keep waiting."""
-        patience_s = min(max(turn.allowed_s / 4, _LEAST_PATIENCE_S), _MOST_PATIENCE_S)
+        patience_s = min(max(turn.allowed_s / 4, _LEAST_PATIENCE_S), self._most_patience_s)
         may_hang = now >= max(self._tried_at, self._freed_at) + patience_s
         # A renewal does not probe, since it would miss its turn meanwhile.
         if may_hang or (turn.use.lane is Lane.CALLERS and now >= self._tried_at + _PROBE_S):
