@@ -11,7 +11,7 @@ from zkcoord.leases.backend import Backend
 from zkcoord.leases.health import Finding
 from zkcoord.leases.refusals import Verdict, describe
 from zkcoord.leases.sql.client import prefix_of
-from zkcoord.leases.sql.errors import classify, code_of, is_missing_table
+from zkcoord.leases.sql.errors import classify, code_of, is_missing_table, refuses_writes
 from zkcoord.leases.sql.session import WHEN_FULL, Session
 from zkcoord.leases.sql.tables import TABLES, prefixed
 
@@ -35,8 +35,8 @@ _READ_ONLY_SWITCHES = (
     "SHOW VARIABLES WHERE Variable_name IN ('innodb_read_only', 'transaction_read_only', 'tx_read_only')"
 )
 
-#: The errors of a read-only server and of a full disk. They get no advice, which would guess why a statement hangs.
-_CANNOT_WRITE = "25006", "1290", "1792", "1836", "SQLITE_FULL", "SQLITE_IOERR"
+#: SQLite's errors on a full disk. Like a refused write, they get no advice, which would guess why a statement hangs.
+_DISK_ERRORS = "SQLITE_FULL", "SQLITE_IOERR"
 
 _FORGETS = "after a crash, the database can forget locks and finished runs of jobs"
 
@@ -204,7 +204,8 @@ def _check_rights(connection: Any, backend: Backend[Any]) -> Iterator[Finding]:
                     missing.append(table)
                     break
                 if (verdict := classify(error)) is not Verdict.NO_RIGHT:
-                    advice = "" if code_of(error) in _CANNOT_WRITE else backend.advice(verdict, connection)
+                    cannot_write = refuses_writes(error) or code_of(error) in _DISK_ERRORS
+                    advice = "" if cannot_write else backend.advice(verdict, connection)
                     yield Finding(
                         "fault", "tables", f"{right} on {table} fails: {describe(error)}. {advice}".strip()
                     )
