@@ -126,7 +126,7 @@ class Connections(Generic[C]):
         self._close_listeners = close_listeners
         self._lock = BriefMutex()  # to count connections, and so that an abort cannot hit a later step
         self._silent_at = float("-inf")  # when a connection was last aborted for its silence
-        self._refused_at: dict[int, float] = {}  # when a connection first refused a write, by its `id`
+        self._refused_at: dict[int, float] = {}  # when a connection last refused a write, by its `id`
         self._idle_timer = Callbacks("zkcoord-lease-idle", 1)
         self._idle_alarm: SimpleQueue[None] = SimpleQueue()  # wakes the idle timer early
         end = weakref.finalize(self, _end, store.close, self.free, self._idle_timer, self._idle_alarm)
@@ -271,7 +271,7 @@ class Connections(Generic[C]):
     def keep_briefly(self, use: Use[C]) -> None:
         """As `give_back`, for a connection that has refused a write."""
         use.is_kept = True
-        self._refused_at.setdefault(id(use.connection), clock.now())
+        self._refused_at[id(use.connection)] = clock.now()
         self.give_back(use)
 
     def discard(self, use: Use[C]) -> None:
