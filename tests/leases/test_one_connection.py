@@ -130,7 +130,11 @@ def test_request_does_not_wait_long_beside_a_connection_that_hangs(virtual, memo
 def test_restart_is_reported_with_the_error_of_the_connect(virtual, memory, limit):
     pool, answers = MemoryLock("/a", client=memory.url)._renewer().pool, []
     limit.most = 100
-    busy_threads(virtual, memory, 0.2)
+    for _ in range(MOST):
+        pool.start(lambda _: virtual.sleep(0.1), virtual.now + 2)
+        virtual.sleep(0.03)
+    virtual.sleep(0.2)
+    assert len(pool.connections.free) > 1
     limit.most = 0
     for connection in limit.open():
         connection.is_broken = True
