@@ -120,6 +120,24 @@ def test_reads_follow_a_moved_name_after_a_refused_write(virtual, memory, switch
     assert read_on[-1] not in switchover._old
 
 
+def test_idle_connections_to_a_former_primary_are_replaced_too(virtual, memory, switchover):
+    def read_side_by_side():
+        used = set()
+        for _ in range(3):
+            lock._renewer().pool.start(lambda one: (used.add(one), virtual.sleep(0.2)), virtual.now + 2)
+            virtual.sleep(0.03)
+        virtual.sleep(0.3)
+        assert 3 == len(used)
+        return used
+
+    lock = MemoryLock("/a", client=memory.url)
+    read_side_by_side()
+    move_after_a_refusal(virtual, memory, switchover)
+    virtual.sleep(1.5)
+
+    assert not read_side_by_side() & switchover._old
+
+
 @pytest.mark.parametrize(("left_s", "keeps"), [(2.0, True), (0.3, False)])
 def test_request_with_little_time_reconnects_sooner(virtual, left_s, keeps):
     read_only = ReadOnly()
