@@ -6,6 +6,7 @@ import shutil
 from collections.abc import Iterator
 from typing import Any
 
+from zkcoord import _platform
 from zkcoord._runtime import signals
 from zkcoord.leases.backend import Backend
 from zkcoord.leases.health import Finding
@@ -82,7 +83,7 @@ def _is_on_full_disk(file: str) -> bool:
     except OSError:
         return False
     free = disk.free
-    if hasattr(os, "geteuid") and os.geteuid() == 0:  # root may use the reserved blocks
+    if not _platform.IS_WINDOWS and os.geteuid() == 0:  # root may use the reserved blocks
         free = max(free, disk.total - disk.used - min(int(disk.total * _EXT4_SHARE), _EXT4_BYTES))
     return disk.total > 0 and free < _JOURNAL_BYTES  # some file systems report no size
 
