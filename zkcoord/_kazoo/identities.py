@@ -7,6 +7,7 @@ That would fail the requests of other threads, and end the watches of a borrowed
 Source: ZooKeeper's authentication providers. That for certificates uses Java's ``X500Principal.getName`` (RFC 2253).
 """
 
+import os
 import re
 from base64 import b64decode
 from collections.abc import Iterator
@@ -55,8 +56,9 @@ class Identities:
 
     def read_certificate(self) -> None:
         """Note the subject of a new connection, since the file may be replaced or deleted while that lasts."""
-        if self._client.use_ssl and self._client.certfile:
-            with suppress(OSError, ValueError, IndexError), open(self._client.certfile, "rb") as file:
+        path = self._client.certfile
+        if self._client.use_ssl and path and os.path.isfile(path):  # a pipe would block
+            with suppress(OSError, ValueError, IndexError), open(path, "rb") as file:
                 self._subject_bytes = len(subject_of(file.read()).encode())
 
     def sizes(self) -> list[int]:
