@@ -34,7 +34,7 @@ NEVER_S = 20 * PATIENCE_S
 class EarlierRelease(DoubleBarrier):
     """Uses the roll call at any count, as the releases up to 1.1.0 do."""
 
-    def _member(self):
+    def _in_protocol(self):
         return RollCallMember(self._record, self.count, self._node, self._client)
 
 
