@@ -1,5 +1,6 @@
 """In chosen orders of events, a double barrier does not spin, hang, break needlessly or leave znodes behind."""
 
+import asyncio
 import math
 import time
 from contextlib import ExitStack
@@ -15,7 +16,7 @@ from tests.support.recipe_helpers import in_tasks, on_threads
 from tests.support.trips import READS
 from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from zkcoord import ConfigError, Coordinator
-from zkcoord.recipes import BarrierBrokenError, DoubleBarrier, WaitTimeoutError
+from zkcoord.recipes import AsyncDoubleBarrier, BarrierBrokenError, DoubleBarrier, WaitTimeoutError
 from zkcoord.recipes._double_barrier.roll_call import RollCallMember
 from zkcoord.recipes._double_barrier.rounds import REMEMBERED
 from zkcoord.server import EmbeddedServer
@@ -395,4 +396,22 @@ def test_a_round_that_an_earlier_release_breaks_needlessly_has_one_outcome(here,
     assert {BarrierBrokenError} == errors([survivor, *start("leave", [old])])
 
     finish(start("leave", entered(here.members(3))))  # the next round deletes the dead member's ticket
+    assert [] == zk.get_children(PATH)
+
+
+@both_protocols
+def test_cancelled_leavers_leave_no_znodes_and_still_count(here, zk):
+    async def main():
+        last, *others = members = [AsyncDoubleBarrier(PATH, 3, client=here.client) for _ in range(3)]
+        await asyncio.gather(*(one.enter(timeout=PATIENCE_S) for one in members))
+        leaving = [asyncio.create_task(one.leave()) for one in others]
+        await asyncio.to_thread(wait_until, lambda: 2 == len(leavers(zk, PATH)))
+
+        for task in leaving:
+            task.cancel()
+
+        await asyncio.to_thread(wait_until, lambda: 1 == len(zk.get_children(PATH)))
+        await last.leave(timeout=PATIENCE_S)
+
+    asyncio.run(main())
     assert [] == zk.get_children(PATH)

@@ -15,6 +15,7 @@ from contextlib import closing
 from kazoo.client import TransactionRequest
 
 from zkcoord import znodes
+from zkcoord.recipes._double_barrier.abandoned import remove_ticket_later
 from zkcoord.recipes._double_barrier.member import ALIVE, PATIENCE_S, Member, ignoring_lost_answer
 from zkcoord.recipes._double_barrier.rounds import Past, State
 from zkcoord.recipes._double_barrier.tickets_async import ENTERS as ENTERS
@@ -29,6 +30,13 @@ from zkcoord.znodes._watches import Watches
 
 class TicketMember(Member):
     """A member that creates tickets. It writes the record only to begin or end a round."""
+
+    def leave(self, number: int, deadline: Deadline) -> Past:
+        try:
+            return super().leave(number, deadline)
+        except BaseException:
+            remove_ticket_later(self._record, LEAVES, self._me, self._client)
+            raise
 
     def remove(self) -> None:
         ticket = self._child(LEAVES)  # still there if the member that ended the round did not see it
@@ -60,13 +68,13 @@ class TicketMember(Member):
                     self._write_for_all(found, new, children, deadline)
                 elif self._me not in children.entering:
                     self._create_ticket(ENTERS, found, deadline)
-                elif (
-                    state.inside
-                ):  # it waits for the next round, and has to end this one if all its members die
+                elif state.inside:
+                    # It waits for the next round, and has to end this one if all its members die.
                     self._wait_for(self._child(ALIVE, max(alive & {*state.members})), watches)
                 else:
                     self.has_joined = True
-                    self._wait_for(self._child(ENTERS), watches)  # it may expire with an earlier session
+                    # The ticket may expire with an earlier session.
+                    self._wait_for(self._child(ENTERS), watches)
         return None
 
     def _withdraw(self) -> int:
@@ -127,9 +135,8 @@ class TicketMember(Member):
 
     def _create_ticket(self, prefix: str, found: Znode, deadline: Deadline) -> None:
         def create(writes: TransactionRequest) -> None:
-            writes.check(
-                self._path, found.stat.version
-            )  # else the ticket may be missing because it was just used
+            # If the record has changed, the ticket may be missing because it was just used.
+            writes.check(self._path, found.stat.version)
             writes.create(self._child(prefix), ephemeral=prefix == ENTERS)
 
         znodes.transaction(create, client=self._client, timeout=deadline)

@@ -15,6 +15,7 @@ from typing import NamedTuple
 from kazoo.client import TransactionRequest
 
 from zkcoord import znodes
+from zkcoord.recipes._double_barrier.abandoned import remove_ticket_later
 from zkcoord.recipes._double_barrier.member_async import (
     ALIVE,
     PATIENCE_S,
@@ -49,6 +50,13 @@ class Children(NamedTuple):
 class AsyncTicketMember(AsyncMember):
     """A member that creates tickets. It writes the record only to begin or end a round."""
 
+    async def leave(self, number: int, deadline: Deadline) -> Past:
+        try:
+            return await super().leave(number, deadline)
+        except BaseException:
+            remove_ticket_later(self._record, LEAVES, self._me, self._client)
+            raise
+
     async def remove(self) -> None:
         ticket = self._child(LEAVES)  # still there if the member that ended the round did not see it
         try:
@@ -79,15 +87,13 @@ class AsyncTicketMember(AsyncMember):
                     await self._write_for_all(found, new, children, deadline)
                 elif self._me not in children.entering:
                     await self._create_ticket(ENTERS, found, deadline)
-                elif (
-                    state.inside
-                ):  # it waits for the next round, and has to end this one if all its members die
+                elif state.inside:
+                    # It waits for the next round, and has to end this one if all its members die.
                     await self._wait_for(self._child(ALIVE, max(alive & {*state.members})), watches)
                 else:
                     self.has_joined = True
-                    await self._wait_for(
-                        self._child(ENTERS), watches
-                    )  # it may expire with an earlier session
+                    # The ticket may expire with an earlier session.
+                    await self._wait_for(self._child(ENTERS), watches)
         return None
 
     async def _withdraw(self) -> int:
@@ -152,9 +158,8 @@ class AsyncTicketMember(AsyncMember):
 
     async def _create_ticket(self, prefix: str, found: Znode, deadline: Deadline) -> None:
         def create(writes: TransactionRequest) -> None:
-            writes.check(
-                self._path, found.stat.version
-            )  # else the ticket may be missing because it was just used
+            # If the record has changed, the ticket may be missing because it was just used.
+            writes.check(self._path, found.stat.version)
             writes.create(self._child(prefix), ephemeral=prefix == ENTERS)
 
         await znodes.transaction_async(create, client=self._client, timeout=deadline)

@@ -1,0 +1,36 @@
+"""
+Removes the persistent ticket of a member whose `leave` was interrupted, in the background.
+
+Its wish to leave still counts, so it first goes into the record. If that fails, the next round deletes the ticket.
+"""
+
+import sys
+import threading
+from contextlib import suppress
+
+from zkcoord import ZkCoordError, znodes
+from zkcoord._runtime import process
+from zkcoord.recipes._double_barrier.member_async import ids_in
+from zkcoord.recipes._double_barrier.rounds import State
+from zkcoord.znodes import Client, Record
+
+
+def remove_ticket_later(record: Record, prefix: str, me: str, client: Client) -> None:
+    """Start to remove the child whose name is `prefix` and the id `me`. Does not block."""
+
+    def remove() -> None:
+        with suppress(ZkCoordError):
+            while fields := record.found(found := znodes.get(record.path, client=client)):
+                state = State.of(fields)
+                if not state.round_of(me) or me in state.left:
+                    break
+                leaving = ids_in(znodes.children(record.path, client=client) or (), prefix)
+                if me not in leaving:
+                    return
+                # With all leavers, since hundreds may be cancelled together.
+                data = record.encode(**vars(state.with_leavers(leaving)))
+                znodes.replace(record.path, found, data, client=client)
+            znodes.delete(f"{record.path}/{prefix}{me}", client=client)
+
+    if not sys.is_finalizing():
+        process.start(threading.Thread(target=remove, name="zkcoord-delete", daemon=True))
