@@ -43,6 +43,7 @@ EXEMPT = {
     "only commands call it": ["leases/sql/__init__.py:doubt", "leases/sql/health.py:_check_rights"],
     "it catches what it has just raised": ["_runtime/asyncio_names.py:_clean_up_after"],
     "it guards a logging handler, which may drop the exception itself": ["_runtime/callbacks.py:_work"],
+    "Ctrl-C only ends the last wait of an exit": ["_runtime/connects.py:finish"],
     "the greenlet must never go on": ["_runtime/greenlets.py:stop_if_inherited"],
 }
 
