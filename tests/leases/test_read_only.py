@@ -138,6 +138,27 @@ def test_idle_connections_to_a_former_primary_are_replaced_too(virtual, memory, 
     assert not read_side_by_side() & switchover._old
 
 
+def test_one_refused_write_on_a_full_server_spares_the_other_connections(virtual, memory, switchover):
+    lock = MemoryLock("/a", client=memory.url, lease=4)
+    for _ in range(3):
+        lock._renewer().pool.start(lambda _: virtual.sleep(0.2), virtual.now + 2)
+        virtual.sleep(0.03)
+    virtual.sleep(0.3)
+    lock.acquire().release()  # after a quick answer, the calling thread sends by itself
+    refusals = [PermissionError("disk full")]
+
+    def before(step):
+        if step == "connect":
+            raise ConnectionError("too many clients")
+        if refusals:
+            raise refusals.pop()
+
+    memory.before = before
+    with lock.acquire(timeout=2) as grant:
+        virtual.sleep(10)
+        assert not grant.lost
+
+
 @pytest.mark.parametrize(("left_s", "keeps"), [(2.0, True), (0.3, False)])
 def test_request_with_little_time_reconnects_sooner(virtual, left_s, keeps):
     read_only = ReadOnly()

@@ -272,8 +272,9 @@ class Connections(Generic[C]):
         """As `give_back`, for a connection that has refused a write."""
         use.is_kept = True
         self._refused_at[id(use.connection)] = now = clock.now()
-        for other in self.in_use() + [connection for connection, _ in list(self.free)]:
-            self._refused_at.setdefault(id(other), now)  # it probably leads to the same server
+        if use.is_new:  # so the server accepts logins, and the others can be replaced
+            for other in self.in_use() + [connection for connection, _ in list(self.free)]:
+                self._refused_at.setdefault(id(other), now)  # it probably leads to the same server
         self.give_back(use)
 
     def discard(self, use: Use[C]) -> None:
