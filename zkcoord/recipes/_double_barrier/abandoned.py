@@ -8,7 +8,7 @@ import sys
 import threading
 from contextlib import suppress
 
-from zkcoord import ZkCoordError, znodes
+from zkcoord import Coordinator, ZkCoordError, znodes
 from zkcoord._runtime import process
 from zkcoord.recipes._double_barrier.member_async import ids_in
 from zkcoord.recipes._double_barrier.rounds import State
@@ -32,5 +32,7 @@ def remove_ticket_later(record: Record, prefix: str, me: str, client: Client) ->
                 znodes.replace(record.path, found, data, client=client)
             znodes.delete(f"{record.path}/{prefix}{me}", client=client)
 
-    if not sys.is_finalizing():
-        process.start(threading.Thread(target=remove, name="zkcoord-delete", daemon=True))
+    with suppress(ZkCoordError):
+        client = Coordinator.of(client)  # once, or the thread would reopen a closed default coordinator
+        if not sys.is_finalizing():
+            process.start(threading.Thread(target=remove, name="zkcoord-delete", daemon=True))
