@@ -103,7 +103,7 @@ def main(
     else:
         result = measure({name: CASES[name] for name in names or CASES}, size, only)
     if target is not None:
-        target.write_text(json.dumps(result, indent=1, sort_keys=True) + "\n", "utf-8")
+        target.write_text(json.dumps(result, indent=1) + "\n", "utf-8")
     if plots is not None:
         draw(result, plots, only if source else ())
     click.echo(table(result))
