@@ -95,6 +95,25 @@ def test_releases_just_after_a_switchover_free_their_locks(virtual, memory, swit
         assert MemoryLock(f"/{number}", client=f"{memory.url}/other").try_acquire().release()
 
 
+@pytest.mark.parametrize("has_moved", [True, False])
+def test_exit_reconnects_even_after_many_refused_releases(
+    virtual, memory, switchover, monkeypatch, has_moved
+):
+    grants = [MemoryLock(f"/{number}", client=memory.url).acquire() for number in range(100)]
+    switchover.begin(60)
+    for grant in grants[:4]:
+        grant.release()
+    if has_moved:
+        switchover.moves_at = virtual.now
+    monkeypatch.setattr(process, "is_exiting", lambda: True)
+    grants[0]._renewer.close()
+
+    assert memory.steps["connect"] <= 30
+    switchover.moves_at = virtual.now
+    others = [MemoryLock(f"/{number}", client=f"{memory.url}/other").try_acquire() for number in range(100)]
+    assert [has_moved] * 100 == [bool(grant and grant.release()) for grant in others]
+
+
 def test_many_releases_rarely_log_in(virtual, memory, switchover):
     grants = [MemoryLock(f"/{number}", client=memory.url).acquire() for number in range(100)]
     switchover.begin(5)

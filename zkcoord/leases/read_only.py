@@ -11,7 +11,7 @@ A release reconnects at once, since its caller does not ask again and may be abo
 from collections import deque
 from math import inf
 
-from zkcoord._runtime import clock
+from zkcoord._runtime import clock, process
 from zkcoord.leases.backend import Lane
 
 #: Longest time between two reconnects, in seconds.
@@ -31,16 +31,18 @@ class ReadOnly:
         self._confirmed_at = -inf  # when a new connection was last refused
         self._tried_at = -inf  # the same, or when a request has set out to reconnect since then
         self._releases = deque([-inf] * _RELEASES, _RELEASES)  # when they were refused on new connections
+        self._releases_at_exit = self._releases.copy()  # counted apart, since nothing repeats them
 
     def keeps(self, lane: Lane, ends_at: float, *, is_new: bool, is_release: bool = False) -> bool:
         """Note a refusal. Return False if the request, which fails at `ends_at`, should try a new connection."""
         now = clock.now()
+        releases = self._releases_at_exit if process.is_exiting() else self._releases
         if is_new:
             self._confirmed_at = self._tried_at = now
             if is_release:
-                self._releases.append(now)
+                releases.append(now)
             return True
-        if is_release and now >= self._releases[0] + 1.0:
+        if is_release and now >= releases[0] + 1.0:
             return False
         interval_s = min(_LONGEST_S, (ends_at - now) * _SHARE[lane])
         # If the last reconnect has confirmed nothing for an interval, it has probably found a new primary.
