@@ -8,7 +8,7 @@ from functools import cache
 import pytest
 
 from tests.support.databases import MariaDb, Postgres
-from tests.support.faulty_store import MemoryLock
+from tests.support.faulty_store import AsyncMemorySemaphore, MemoryLock, MemorySemaphore
 from tests.support.guest import ask, new_user, url_of
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import AsyncSqlLock, ConnectionLostError, SqlLock, close_connections
@@ -122,6 +122,25 @@ def test_many_releases_rarely_log_in(virtual, memory, switchover):
     virtual.sleep(8)
 
     assert memory.steps["connect"] <= 30
+
+
+def resize(memory, is_async, timeout):
+    if is_async:
+        return asyncio.run(
+            AsyncMemorySemaphore("/s", permits=1, client=memory.url).resize(2, timeout=timeout)
+        )
+    return MemorySemaphore("/s", permits=1, client=memory.url).resize(2, timeout=timeout)
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_resize_just_after_a_switchover_succeeds(virtual, memory, switchover, is_async):
+    switchover.begin(60)
+    with pytest.raises(ConnectionLostError, match="read-only"):
+        resize(memory, is_async, 0.05)
+    switchover.moves_at = virtual.now
+    resize(memory, is_async, 10)
+
+    assert 2 == MemorySemaphore("/s", permits=None, client=memory.url).available()
 
 
 def test_reads_follow_a_moved_name_after_a_refused_write(virtual, memory, switchover):
