@@ -11,11 +11,19 @@ from tests.support.databases import MariaDb, Postgres
 from tests.support.faulty_store import AsyncMemorySemaphore, MemoryLock, MemorySemaphore
 from tests.support.guest import ask, new_user, url_of
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
-from zkcoord import AsyncSqlLock, ConnectionLostError, SqlLock, close_connections
+from zkcoord import (
+    AsyncSqlLock,
+    AsyncSqlSemaphore,
+    ConnectionLostError,
+    SqlLock,
+    SqlSemaphore,
+    close_connections,
+)
 from zkcoord._runtime import process
 from zkcoord.leases.backend import Lane
 from zkcoord.leases.memory.locks import MemoryBackend
 from zkcoord.leases.read_only import ReadOnly
+from zkcoord.leases.shared.stored_roster import StoredRoster
 from zkcoord.leases.sql.client import SqlClient
 
 pytestmark = pytest.mark.slow
@@ -141,6 +149,17 @@ def test_resize_just_after_a_switchover_succeeds(virtual, memory, switchover, is
     resize(memory, is_async, 10)
 
     assert 2 == MemorySemaphore("/s", permits=None, client=memory.url).available()
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_refused_resize_fails_at_once(virtual, memory, switchover, is_async):
+    """At its deadline, `zkcoord resize` would replace the cause by the advice to wait longer."""
+    switchover.begin(60)
+    began = virtual.now
+    with pytest.raises(ConnectionLostError, match="read-only"):
+        resize(memory, is_async, 10)
+
+    assert virtual.now < began + 1
 
 
 def test_reads_follow_a_moved_name_after_a_refused_write(virtual, memory, switchover):
@@ -270,3 +289,31 @@ def test_each_driver_keeps_its_connections(server_of, monkeypatch, driver):
     close_connections(PATIENCE_S)
 
     assert len(logins) <= 40
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("is_async", [False, True])
+def test_resize_does_not_trust_the_limit_on_a_former_primary(server_of, monkeypatch, is_async):
+    """A resize that finds its limit writes nothing, so no refusal would reveal the old connection."""
+
+    def set_limit(permits):
+        if is_async:
+            return asyncio.run(AsyncSqlSemaphore(path, permits=None, client=url).resize(permits))
+        return SqlSemaphore(path, permits=None, client=url).resize(permits)
+
+    server, path = server_of(Postgres), f"/{uuid.uuid4()}"
+    url, used, read = url_of(server, "psycopg", "postgres"), [], StoredRoster.read
+    set_limit(2)
+    monkeypatch.setattr(StoredRoster, "read", lambda one, on: used.append(on) or read(one, on))
+    set_read_only(server, "on")
+    try:
+        close_connections(PATIENCE_S)
+        with pytest.raises(ConnectionLostError, match="read-only"):
+            set_limit(4)
+        refused = used[-1]
+        set_limit(2)
+    finally:
+        set_read_only(server, "off")
+        close_connections(PATIENCE_S)
+
+    assert used[-1] is not refused

@@ -171,8 +171,13 @@ class Connections(Generic[C]):
                 "the connection was idle for too long, or since before another one stopped answering"
             )
         if self._refused_at and now >= self._refused_at.get(id(use.connection), now) + _READ_ONLY_S:
-            raise TimeoutError("the connection has refused a write, and may lead to a former primary")
+            self.reject_if_refused(use.connection)
         return use.connection
+
+    def reject_if_refused(self, connection: C) -> None:
+        """Fail a try whose connection has refused a write. The pool then repeats it on a new one."""
+        if id(connection) in self._refused_at:
+            raise TimeoutError("the connection has refused a write, and may lead to a former primary")
 
     def find(self, use: Use[C], wants_new: bool) -> C:
         """Give a try a free connection, or a new one as soon as the limit and the server allow that."""

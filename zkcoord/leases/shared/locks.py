@@ -184,7 +184,14 @@ class LeaseSemaphore(RosterLock):
             QueueConflictError: as for `queue`.
         """
         limit = check_count("permits", permits)
-        self._on_roster(lambda stored, connection: stored.resize(connection, limit), timeout)
+        connections = self._renewer().pool.connections
+
+        def resize(stored: StoredRoster, connection: object) -> ZkCoordError | None:
+            # A former primary would refuse the write, or show a stale limit that needs none.
+            connections.reject_if_refused(connection)
+            return stored.resize(connection, limit)
+
+        self._on_roster(resize, timeout)
 
     def _with_weight(self, permits: int) -> Self:
         """Return a semaphore whose acquires take so many permits. `cancel` of this one ends them as well."""
