@@ -16,7 +16,7 @@ def has_tcp_user_timeout() -> bool:
     """Whether the kernel can limit that time. If not, the option would fail each connect."""
     if _platform.IS_LINUX:
         with suppress(OSError, AttributeError), socket.socket() as probe:
-            probe.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 1000 * DEAD_S)
+            probe.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 1000 * DEAD_S)  # type: ignore[attr-defined, unused-ignore]
             return True
     return False
 

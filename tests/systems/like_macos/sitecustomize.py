@@ -7,7 +7,7 @@ import signal
 import time
 
 del os.eventfd, select.epoll, signal.sigtimedwait, time.CLOCK_BOOTTIME, _socket.MSG_NOSIGNAL
-del select.EPOLLIN, select.EPOLLRDHUP
+del select.EPOLLIN, select.EPOLLRDHUP, _socket.TCP_USER_TIMEOUT, _socket.TCP_KEEPIDLE
 
 from zkcoord import _platform  # noqa: E402
 

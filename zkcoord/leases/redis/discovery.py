@@ -93,7 +93,7 @@ def _copy(client: Any, given: dict[str, Any]) -> Any:
     if not answer_s and "path" not in options and has_tcp_user_timeout():
         # A slow sentinel's host acknowledges packets, and a dead one does not. The limit also applies to a connect.
         limit_ms = int(1000 * max(DEAD_S, connect_s))
-        probes = {socket.TCP_USER_TIMEOUT: limit_ms, socket.TCP_KEEPIDLE: DEAD_S, socket.TCP_KEEPINTVL: 1}
+        probes = {socket.TCP_USER_TIMEOUT: limit_ms, socket.TCP_KEEPIDLE: DEAD_S, socket.TCP_KEEPINTVL: 1}  # type: ignore[attr-defined, unused-ignore]
         options["socket_keepalive"] = True
         options["socket_keepalive_options"] = probes | (given.get("socket_keepalive_options") or {})
     # An idle connection may have been closed, as by a lost probe.
