@@ -112,10 +112,13 @@ def test_an_item_wakes_two_of_many_claimers(queue, producer, monkeypatch):
         finder.Finder, "look", lambda *given: woken.add(threading.get_ident()) or look(*given)
     )
     producer.put(b"work")
-    calls[0].result(PATIENCE_S).ack()
+    item = calls[0].result(PATIENCE_S)
     wait_until(lambda: 11 == asleep(queue))
-
     assert 2 == len(woken)
+
+    item.ack()  # a claimer that looks meanwhile can think that the item is free, and then wakes the next one
+    wait_until(lambda: 11 == asleep(queue))
+    assert len(woken) < len(calls) / 2
 
 
 @pytest.mark.parametrize("delay", [0, 0.2])
