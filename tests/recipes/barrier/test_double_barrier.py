@@ -9,6 +9,7 @@ from contextlib import suppress
 from itertools import pairwise
 
 import pytest
+from kazoo.security import OPEN_ACL_UNSAFE, make_acl
 
 from tests.support.barriers import alive, entrants, has_begun, leavers
 from tests.support.faults import end_session
@@ -58,6 +59,22 @@ def test_members_enter_and_leave_together_round_after_round(make_coordinator, zk
         assert [] == zk.get_children(path)
     with pytest.raises(AlreadyHeldError):
         members[0].leave()
+
+
+@pytest.mark.timing
+def test_the_permission_to_delete_is_not_needed(make_coordinator, zk, path):
+    zk.ensure_path(path)
+    zk.set_acls(path, [make_acl("world", "anyone", read=True, write=True, create=True, admin=True)])
+    hasty, *members = [DoubleBarrier(path, 2, client=make_coordinator()) for _ in range(3)]
+    try:
+        with pytest.raises(WaitTimeoutError, match="not all 2 members came"):
+            hasty.enter(timeout=0)
+        assert not entrants(zk, path)
+        for method in ("enter", "leave") * 2:
+            for call in [in_thread(getattr(member, method)) for member in members]:
+                call.result(PATIENCE_S)
+    finally:
+        zk.set_acls(path, OPEN_ACL_UNSAFE)
 
 
 @pytest.mark.timing

@@ -5,9 +5,10 @@ import math
 import time
 from contextlib import ExitStack
 from functools import partial
+from itertools import permutations
 
 import pytest
-from kazoo.security import OPEN_ACL_UNSAFE, make_acl
+from kazoo.security import make_acl, make_digest_acl
 
 from tests.support.barriers import alive, children, entrants, has_begun, leavers, record
 from tests.support.fronts import Tasks
@@ -15,7 +16,7 @@ from tests.support.proxy import FaultProxy, Op
 from tests.support.recipe_helpers import in_tasks, on_threads
 from tests.support.trips import READS
 from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
-from zkcoord import ConfigError, Coordinator
+from zkcoord import Coordinator
 from zkcoord.recipes import AsyncDoubleBarrier, BarrierBrokenError, DoubleBarrier, WaitTimeoutError
 from zkcoord.recipes._double_barrier.roll_call import RollCallMember
 from zkcoord.recipes._double_barrier.rounds import REMEMBERED
@@ -27,6 +28,8 @@ both_protocols = pytest.mark.usefixtures("barrier_protocol")
 with_tickets = pytest.mark.usefixtures("barrier_tickets")
 
 PATH = "/barrier"
+
+NO_DELETE = [make_acl("world", "anyone", read=True, write=True, create=True)]
 
 #: Longer than any test, so that neither an expiry nor a periodic read hides a missed event.
 NEVER_S = 20 * PATIENCE_S
@@ -223,11 +226,11 @@ def test_a_ticket_that_expires_with_an_abandoned_session_is_created_again(here, 
 
 
 @with_tickets
-def test_the_ticket_of_a_failed_entry_is_not_counted_before_it_is_deleted(here, zk):
+def test_the_ticket_of_a_failed_entry_is_not_counted_before_it_is_deleted(here, far, zk):
     waiting("enter", here.members(1), zk)
-    zk.set_acls(PATH, [make_acl("world", "anyone", read=True, write=True, create=True, admin=True)])
-    (failed,) = here.members(1)
+    (failed,) = far.members(1)
     waiting("enter", [failed], zk)
+    far.cut()
     failed._give_up()  # as an interrupt would
 
     calls = waiting("enter", here.members(1), zk)
@@ -236,15 +239,30 @@ def test_the_ticket_of_a_failed_entry_is_not_counted_before_it_is_deleted(here, 
 
 
 @with_tickets
-def test_without_the_permission_to_delete_the_last_arrival_says_so(here, zk):
-    calls = waiting("enter", here.members(2), zk)
-    zk.set_acls(PATH, [make_acl("world", "anyone", read=True, write=True, create=True, admin=True)])
+@pytest.mark.parametrize("method", ["enter", "leave"])
+def test_a_round_goes_on_if_the_permission_to_delete_is_taken_away(here, zk, method):
+    members = here.members(3) if method == "enter" else entered(here.members(3))
+    calls = waiting(method, members[:2], zk)
+    zk.set_acls(PATH, NO_DELETE)
 
-    with pytest.raises(ConfigError, match="DELETE"):
-        here.members(1)[0].enter(timeout=PATIENCE_S)
+    finish(calls + start(method, members[2:]))
 
-    zk.set_acls(PATH, OPEN_ACL_UNSAFE)
-    finish(calls + start("enter", here.members(1)))
+
+def test_31_members_need_no_permission_to_delete(here, zk):
+    zk.create(PATH, acl=NO_DELETE)
+
+    finish(start("leave", entered(here.members(31, count=31))))
+
+
+@with_tickets
+def test_members_with_and_without_the_permission_to_delete_share_rounds(here, far, zk):
+    here.client.client.add_auth("digest", "tidy:example")
+    finish(start("leave", entered(here.members(3))))
+    zk.set_acls(PATH, [*NO_DELETE, make_digest_acl("tidy", "example", all=True)])
+    for members in permutations([*here.members(2), *far.members(1)]):
+        for method in ("enter", "leave"):
+            calls = [call for member in members[:2] for call in waiting(method, [member], zk)]
+            finish(calls + start(method, members[2:]))
 
 
 @pytest.mark.timing

@@ -7,6 +7,8 @@ one of them has withdrawn. The ticket to leave, ``l-ID``, is persistent: it stil
 
 Members of releases up to 1.1.0 use the roll call at any count, and are counted from the record. They see no tickets, so
 they may break a round that could have succeeded. The record alone decides, so all still learn the same outcome.
+
+A member that may not delete tickets uses the roll call, too.
 """
 
 from collections.abc import Set
@@ -14,15 +16,17 @@ from contextlib import closing
 
 from kazoo.client import TransactionRequest
 
-from zkcoord import znodes
+from zkcoord import ConfigError, znodes
 from zkcoord.recipes._double_barrier.abandoned import remove_ticket_later
 from zkcoord.recipes._double_barrier.member import ALIVE, PATIENCE_S, Member, ignoring_lost_answer
+from zkcoord.recipes._double_barrier.roll_call import RollCallMember
 from zkcoord.recipes._double_barrier.rounds import Past, State
 from zkcoord.recipes._double_barrier.tickets_async import ENTERS as ENTERS
 from zkcoord.recipes._double_barrier.tickets_async import LEAVES as LEAVES
 from zkcoord.recipes._double_barrier.tickets_async import RECHECK_S as RECHECK_S
 from zkcoord.recipes._double_barrier.tickets_async import AsyncTicketMember as AsyncTicketMember
 from zkcoord.recipes._double_barrier.tickets_async import Children as Children
+from zkcoord.recipes._double_barrier.tickets_async import _is_forbidden
 from zkcoord.znodes import Deadline, Znode
 from zkcoord.znodes._clean_up import discard
 from zkcoord.znodes._watches import Watches
@@ -31,9 +35,25 @@ from zkcoord.znodes._watches import Watches
 class TicketMember(Member):
     """A member that creates tickets. It writes the record only to begin or end a round."""
 
+    def enter(self, deadline: Deadline) -> int:
+        try:
+            return super().enter(deadline)
+        except ConfigError as error:
+            if not _is_forbidden(error):
+                raise
+        member = self._in_roll_call()
+        number = member.enter(deadline)
+        self.has_joined |= member.has_joined
+        return number
+
     def leave(self, number: int, deadline: Deadline) -> Past:
         try:
-            return super().leave(number, deadline)
+            try:
+                return super().leave(number, deadline)
+            except ConfigError as error:
+                if not _is_forbidden(error):
+                    raise
+            return self._in_roll_call().leave(number, deadline)
         except BaseException:
             remove_ticket_later(self._record, LEAVES, self._me, self._client)
             raise
@@ -122,6 +142,9 @@ class TicketMember(Member):
             with ignoring_lost_answer():
                 self._write_for_all(found, new, children, Deadline(PATIENCE_S))
 
+    def _in_roll_call(self) -> RollCallMember:
+        return RollCallMember(self._record, self._count, self._node, self._client)
+
     def _child(self, prefix: str, member: str = "") -> str:
         return f"{self._path}/{prefix}{member or self._me}"
 
@@ -137,7 +160,12 @@ class TicketMember(Member):
         def create(writes: TransactionRequest) -> None:
             # If the record has changed, the ticket may be missing because it was just used.
             writes.check(self._path, found.stat.version)
-            writes.create(self._child(prefix), ephemeral=prefix == ENTERS)
+            ticket = self._child(prefix)
+            writes.create(ticket)
+            writes.delete(
+                ticket
+            )  # fails without the permission, so no ticket is made that could not be withdrawn
+            writes.create(ticket, ephemeral=prefix == ENTERS)
 
         znodes.transaction(create, client=self._client, timeout=deadline)
 

@@ -6,6 +6,8 @@ one of them has withdrawn. The ticket to leave, ``l-ID``, is persistent: it stil
 
 Members of releases up to 1.1.0 use the roll call at any count, and are counted from the record. They see no tickets, so
 they may break a round that could have succeeded. The record alone decides, so all still learn the same outcome.
+
+A member that may not delete tickets uses the roll call, too.
 """
 
 from collections.abc import Set
@@ -13,8 +15,9 @@ from contextlib import closing
 from typing import NamedTuple
 
 from kazoo.client import TransactionRequest
+from kazoo.exceptions import NoAuthError
 
-from zkcoord import znodes
+from zkcoord import ConfigError, znodes
 from zkcoord.recipes._double_barrier.abandoned import remove_ticket_later
 from zkcoord.recipes._double_barrier.member_async import (
     ALIVE,
@@ -23,6 +26,7 @@ from zkcoord.recipes._double_barrier.member_async import (
     ids_in,
     ignoring_lost_answer,
 )
+from zkcoord.recipes._double_barrier.roll_call_async import AsyncRollCallMember
 from zkcoord.recipes._double_barrier.rounds import Past, State
 from zkcoord.znodes import Deadline, Znode
 from zkcoord.znodes._clean_up import discard
@@ -50,9 +54,25 @@ class Children(NamedTuple):
 class AsyncTicketMember(AsyncMember):
     """A member that creates tickets. It writes the record only to begin or end a round."""
 
+    async def enter(self, deadline: Deadline) -> int:
+        try:
+            return await super().enter(deadline)
+        except ConfigError as error:
+            if not _is_forbidden(error):
+                raise
+        member = self._in_roll_call()
+        number = await member.enter(deadline)
+        self.has_joined |= member.has_joined
+        return number
+
     async def leave(self, number: int, deadline: Deadline) -> Past:
         try:
-            return await super().leave(number, deadline)
+            try:
+                return await super().leave(number, deadline)
+            except ConfigError as error:
+                if not _is_forbidden(error):
+                    raise
+            return await self._in_roll_call().leave(number, deadline)
         except BaseException:
             remove_ticket_later(self._record, LEAVES, self._me, self._client)
             raise
@@ -143,6 +163,9 @@ class AsyncTicketMember(AsyncMember):
             with ignoring_lost_answer():
                 await self._write_for_all(found, new, children, Deadline(PATIENCE_S))
 
+    def _in_roll_call(self) -> AsyncRollCallMember:
+        return AsyncRollCallMember(self._record, self._count, self._node, self._client)
+
     def _child(self, prefix: str, member: str = "") -> str:
         return f"{self._path}/{prefix}{member or self._me}"
 
@@ -160,7 +183,12 @@ class AsyncTicketMember(AsyncMember):
         def create(writes: TransactionRequest) -> None:
             # If the record has changed, the ticket may be missing because it was just used.
             writes.check(self._path, found.stat.version)
-            writes.create(self._child(prefix), ephemeral=prefix == ENTERS)
+            ticket = self._child(prefix)
+            writes.create(ticket)
+            writes.delete(
+                ticket
+            )  # fails without the permission, so no ticket is made that could not be withdrawn
+            writes.create(ticket, ephemeral=prefix == ENTERS)
 
         await znodes.transaction_async(create, client=self._client, timeout=deadline)
 
@@ -175,3 +203,8 @@ class AsyncTicketMember(AsyncMember):
                 writes.delete(self._child(LEAVES, member))
 
         await znodes.transaction_async(write, client=self._client, timeout=deadline)
+
+
+def _is_forbidden(error: ConfigError) -> bool:
+    """Return whether an ACL has refused the request."""
+    return isinstance(error.__cause__, NoAuthError)
