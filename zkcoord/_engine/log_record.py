@@ -1,9 +1,12 @@
 """
-Refuses a transaction that the servers would accept, but could not read from their logs.
+Finds a transaction that the servers would accept, but could not read from their logs.
 
 A server accepts a request of up to ``jute.maxbuffer`` bytes, and reads a record of twice that size. But it logs all of
 the client's identities in place of each ACL entry with the scheme ``auth``, and does not check the result. Nothing else
 can double the size of a transaction.
+
+A client cannot see the servers' ``jute.maxbuffer``, so such a transaction may be harmless. It is refused only on
+request.
 
 Source: ZooKeeper's ``BinaryInputArchive.checkLength``, ``PrepRequestProcessor.fixupACL``, ``zookeeper.jute``.
 """
@@ -17,7 +20,10 @@ from kazoo.security import ACL
 from zkcoord._core.names import DIGITS
 from zkcoord._kazoo.identities import Identities
 from zkcoord._kazoo.records import USUAL_REQUEST_BYTES
+from zkcoord._runtime.log import get_logger
 from zkcoord.errors import ConfigError
+
+log = get_logger("session")
 
 #: ``TxnHeader``, the number of operations, and ``TxnDigest``.
 _FRAME_BYTES = 32 + 4 + 12
@@ -36,14 +42,23 @@ _VERSION_BYTES = 4
 
 _SEQUENTIAL = 2
 
+_ADVICE = (
+    "The ACL scheme 'auth' (CREATOR_ALL_ACL) adds all of this client's identities to each new znode: split the batch,"
+    " lock fewer paths together, or name one identity in acl=. If you have raised jute.maxbuffer on all servers, raise"
+    " max_ephemeral_bytes= too"
+)
 
-def check_record(operations: Sequence[Any], identities: Identities, readable_bytes: int) -> None:
+
+def check_record(
+    operations: Sequence[Any], identities: Identities, readable_bytes: int, refuses: bool = True
+) -> None:
     """
-    Raise `ConfigError` if the servers could not read the record of a transaction.
+    Raise `ConfigError`, or warn, if the servers could not read the record of a transaction.
 
     Args:
         operations: kazoo's records, with full paths.
         readable_bytes: ``max_ephemeral_bytes``, by which the user says that the servers can read that much.
+        refuses: False = only warn.
     """
     if not any(
         entry.id.scheme == "auth" for one in operations if isinstance(one, Create) for entry in one.acl
@@ -51,13 +66,19 @@ def check_record(operations: Sequence[Any], identities: Identities, readable_byt
         return
     size, most = record_bytes(operations, identities), max(2 * USUAL_REQUEST_BYTES, readable_bytes)
     # Whatever its setting is, a server that accepts the request can read twice as much.
-    if size > most and size > 2 * len(Transaction(list(operations)).serialize()):
-        raise ConfigError(
-            f"this transaction would take {size} bytes in ZooKeeper's log, and a server cannot restart with more than"
-            f" {most}, so it was not sent. The ACL scheme 'auth' (CREATOR_ALL_ACL) adds all of this client's identities"
-            " to each new znode: split the batch, lock fewer paths together, or name one identity in acl=. If you have"
-            " raised jute.maxbuffer on all servers, raise max_ephemeral_bytes= too"
-        )
+    if size <= most or size <= 2 * len(Transaction(list(operations)).serialize()):
+        return
+    problem = (
+        f"this transaction would take {size} bytes in ZooKeeper's log, and a server cannot restart with more than"
+        f" {most}"
+    )
+    if refuses:
+        raise ConfigError(f"{problem}, so it was not sent. {_ADVICE}")
+    log.warning(
+        "transaction.too_large",
+        problem=f"{problem}. It is sent anyway, unless you pass refuse_large_transactions=True",
+        hint=_ADVICE,
+    )
 
 
 def record_bytes(operations: Sequence[Any], identities: Identities) -> int:
