@@ -184,10 +184,9 @@ class AsyncTicketMember(AsyncMember):
             # If the record has changed, the ticket may be missing because it was just used.
             writes.check(self._path, found.stat.version)
             ticket = self._child(prefix)
+            # The delete fails without the permission, so no ticket is made that could not be withdrawn.
             writes.create(ticket)
-            writes.delete(
-                ticket
-            )  # fails without the permission, so no ticket is made that could not be withdrawn
+            writes.delete(ticket)
             writes.create(ticket, ephemeral=prefix == ENTERS)
 
         await znodes.transaction_async(create, client=self._client, timeout=deadline)
