@@ -13,10 +13,20 @@ from tests.conftest import own_server
 from tests.support.tls import CERTIFICATE, KEY
 from tests.support.waiting import PATIENCE_S
 from tests.support.zookeeper import THRIFTY, ZooKeeperServer, free_port
-from zkcoord import AsyncZkLock, AsyncZkMultiLock, ConfigError, Coordinator, ZkLock, ZkMultiLock, znodes
+from zkcoord import (
+    AsyncZkLock,
+    AsyncZkMultiLock,
+    ConfigError,
+    Coordinator,
+    ZkLock,
+    ZkMultiLock,
+    configure,
+    znodes,
+)
 from zkcoord._engine.budget import RECORD_BYTES
 from zkcoord._engine.log_record import check_record
 from zkcoord._kazoo.identities import Identities
+from zkcoord.coordinator import _default
 from zkcoord.recipes import AsyncWorkQueue, WorkQueue
 from zkcoord.server import EmbeddedServer
 
@@ -120,6 +130,19 @@ def test_only_a_readable_transaction_is_sent(stored, tmp_path, way):
         send(way, client, 20)
 
     assert 2_000_000 < max(long_records(tmp_path)) <= RECORD_BYTES
+
+
+def test_configure_refuses_also_on_a_test_server(stored):
+    with _default.redirected(stored):
+        configure(**STRICT)
+        kazoo = Coordinator.of().connect(PATIENCE_S)
+        for login in LOGINS:
+            kazoo.add_auth(*login)
+
+        with pytest.raises(ConfigError, match="split the batch"):
+            znodes.transaction(
+                lambda writes: [writes.create(f"/{n}", acl=CREATOR_ALL_ACL) for n in range(21)]
+            )
 
 
 @pytest.mark.slow

@@ -236,6 +236,7 @@ def test_the_ticket_of_a_failed_entry_is_not_counted_before_it_is_deleted(here, 
     calls = waiting("enter", here.members(1), zk)
 
     assert not calls[0].done()
+    assert not has_begun(zk, PATH)
 
 
 @with_tickets
