@@ -16,7 +16,7 @@ from tests.support.proxy import FaultProxy, Op
 from tests.support.recipe_helpers import in_tasks, on_threads
 from tests.support.trips import READS
 from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
-from zkcoord import Coordinator
+from zkcoord import ConfigError, Coordinator
 from zkcoord.recipes import AsyncDoubleBarrier, BarrierBrokenError, DoubleBarrier, WaitTimeoutError
 from zkcoord.recipes._double_barrier.roll_call import RollCallMember
 from zkcoord.recipes._double_barrier.rounds import REMEMBERED
@@ -255,11 +255,49 @@ def test_31_members_need_no_permission_to_delete(here, zk):
     finish(start("leave", entered(here.members(31, count=31))))
 
 
+@pytest.mark.timing
+@with_tickets
+def test_a_member_that_can_no_longer_delete_its_ticket_says_so(here, zk):
+    finish(start("leave", entered(here.members(3))))
+    with here.proxy.hold(Op.DELETE) as withdrawal:
+        calls = start("enter", here.members(1), timeout=ANSWER_S)
+        assert withdrawal.wait()
+        zk.set_acls(PATH, NO_DELETE)
+
+    with pytest.raises(ConfigError, match="DELETE"):
+        finish(calls)
+
+
+def let_only(host, zk):
+    """Give no other host the permission DELETE."""
+    host.client.client.add_auth("digest", "tidy:example")
+    finish(start("leave", entered(host.members(3))))
+    zk.set_acls(PATH, [*NO_DELETE, make_digest_acl("tidy", "example", all=True)])
+
+
+@with_tickets
+def test_a_member_without_the_permission_to_delete_counts_the_ticket_of_a_dead_one(here, far, zk):
+    let_only(far, zk)
+    mortal, *others = entered(far.members(1) + here.members(2))
+    waiting("leave", [mortal], zk)
+    far.client.close()
+
+    finish(waiting("leave", others[:1], zk) + start("leave", others[1:]))
+
+
+@with_tickets
+def test_a_member_without_the_permission_to_delete_blames_nobody_with_a_ticket(here, far, zk):
+    let_only(far, zk)
+    early, late, hasty = entered(far.members(2) + here.members(1))
+
+    calls = waiting("leave", [early], zk) + start("leave", [hasty], timeout=0.01)
+
+    assert {(late._me,)} == {call.exception(PATIENCE_S).missing for call in calls}
+
+
 @with_tickets
 def test_members_with_and_without_the_permission_to_delete_share_rounds(here, far, zk):
-    here.client.client.add_auth("digest", "tidy:example")
-    finish(start("leave", entered(here.members(3))))
-    zk.set_acls(PATH, [*NO_DELETE, make_digest_acl("tidy", "example", all=True)])
+    let_only(here, zk)
     for members in permutations([*here.members(2), *far.members(1)]):
         for method in ("enter", "leave"):
             calls = [call for member in members[:2] for call in waiting(method, [member], zk)]

@@ -5,13 +5,13 @@ The roll call: each member of a double barrier writes itself into the record, an
 Every waiter notices a death at once. But each arrival wakes all, so the requests grow with the square of the members.
 """
 
-from collections.abc import Set
+from collections.abc import Iterable, Set
 from contextlib import closing
 
 from zkcoord import znodes
 from zkcoord.recipes._double_barrier.member import ALIVE, PATIENCE_S, Member, ids_in, ignoring_lost_answer
 from zkcoord.recipes._double_barrier.roll_call_async import AsyncRollCallMember as AsyncRollCallMember
-from zkcoord.recipes._double_barrier.rounds import Past
+from zkcoord.recipes._double_barrier.rounds import Past, State
 from zkcoord.znodes import Deadline
 
 
@@ -48,7 +48,7 @@ class RollCallMember(Member):
                 state = self._decode(found)
                 if past := state.outcome(number, self._me):
                     return past
-                if new := state.left_by(self._me, ids_in(tree, ALIVE)):
+                if new := self._with_leavers(state, tree).left_by(self._me, ids_in(tree, ALIVE)):
                     self._write(found, new, deadline)
         return None
 
@@ -58,5 +58,14 @@ class RollCallMember(Member):
             state = self._decode(found)
             if past := state.outcome(number, self._me):
                 return past
+            new = self._broken(state)
             with ignoring_lost_answer():
-                self._write(found, state.broken_by(self._me), Deadline(PATIENCE_S))
+                self._write(found, new, Deadline(PATIENCE_S))
+
+    def _with_leavers(self, state: State, children: Iterable[str]) -> State:
+        """Return the state with all members that are known to want to leave."""
+        return state
+
+    def _broken(self, state: State) -> State:
+        """Return the state after this member has waited too long."""
+        return state.broken_by(self._me)

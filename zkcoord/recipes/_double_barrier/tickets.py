@@ -7,29 +7,39 @@ one of them has withdrawn. The ticket to leave, ``l-ID``, is persistent: it stil
 
 Members of releases up to 1.1.0 use the roll call at any count, and are counted from the record. They see no tickets, so
 they may break a round that could have succeeded. The record alone decides, so all still learn the same outcome.
-
-A member that may not delete tickets uses the roll call, too.
 """
 
-from collections.abc import Set
+from collections.abc import Iterable, Set
 from contextlib import closing
 
 from kazoo.client import TransactionRequest
 
 from zkcoord import ConfigError, znodes
 from zkcoord.recipes._double_barrier.abandoned import remove_ticket_later
-from zkcoord.recipes._double_barrier.member import ALIVE, PATIENCE_S, Member, ignoring_lost_answer
+from zkcoord.recipes._double_barrier.member import ALIVE, PATIENCE_S, Member, ids_in, ignoring_lost_answer
 from zkcoord.recipes._double_barrier.roll_call import RollCallMember
 from zkcoord.recipes._double_barrier.rounds import Past, State
 from zkcoord.recipes._double_barrier.tickets_async import ENTERS as ENTERS
 from zkcoord.recipes._double_barrier.tickets_async import LEAVES as LEAVES
 from zkcoord.recipes._double_barrier.tickets_async import RECHECK_S as RECHECK_S
+from zkcoord.recipes._double_barrier.tickets_async import AsyncTicketlessMember as AsyncTicketlessMember
 from zkcoord.recipes._double_barrier.tickets_async import AsyncTicketMember as AsyncTicketMember
 from zkcoord.recipes._double_barrier.tickets_async import Children as Children
 from zkcoord.recipes._double_barrier.tickets_async import _is_forbidden
 from zkcoord.znodes import Deadline, Znode
 from zkcoord.znodes._clean_up import discard
 from zkcoord.znodes._watches import Watches
+
+
+class TicketlessMember(RollCallMember):
+    """A member that may not delete tickets. It writes itself into the record, and counts the tickets of the others."""
+
+    def _with_leavers(self, state: State, children: Iterable[str]) -> State:
+        return state.with_leavers(ids_in(children, LEAVES))
+
+    def _broken(self, state: State) -> State:
+        names = znodes.children(self._path, client=self._client, timeout=PATIENCE_S)
+        return state.broken_by_ticket(self._me, ids_in(names or (), LEAVES))
 
 
 class TicketMember(Member):
@@ -41,10 +51,10 @@ class TicketMember(Member):
         except ConfigError as error:
             if not _is_forbidden(error):
                 raise
-        member = self._in_roll_call()
+        member = self._without_tickets()
         number = member.enter(deadline)
         self.has_joined |= member.has_joined
-        return number
+        return number or self._withdraw()  # it has a ticket if the ACL was changed while it waited
 
     def leave(self, number: int, deadline: Deadline) -> Past:
         try:
@@ -53,7 +63,7 @@ class TicketMember(Member):
             except ConfigError as error:
                 if not _is_forbidden(error):
                     raise
-            return self._in_roll_call().leave(number, deadline)
+            return self._without_tickets().leave(number, deadline)
         except BaseException:
             remove_ticket_later(self._record, LEAVES, self._me, self._client)
             raise
@@ -142,8 +152,8 @@ class TicketMember(Member):
             with ignoring_lost_answer():
                 self._write_for_all(found, new, children, Deadline(PATIENCE_S))
 
-    def _in_roll_call(self) -> RollCallMember:
-        return RollCallMember(self._record, self._count, self._node, self._client)
+    def _without_tickets(self) -> TicketlessMember:
+        return TicketlessMember(self._record, self._count, self._node, self._client)
 
     def _child(self, prefix: str, member: str = "") -> str:
         return f"{self._path}/{prefix}{member or self._me}"

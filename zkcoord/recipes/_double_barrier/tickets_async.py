@@ -6,11 +6,9 @@ one of them has withdrawn. The ticket to leave, ``l-ID``, is persistent: it stil
 
 Members of releases up to 1.1.0 use the roll call at any count, and are counted from the record. They see no tickets, so
 they may break a round that could have succeeded. The record alone decides, so all still learn the same outcome.
-
-A member that may not delete tickets uses the roll call, too.
 """
 
-from collections.abc import Set
+from collections.abc import Iterable, Set
 from contextlib import closing
 from typing import NamedTuple
 
@@ -51,6 +49,17 @@ class Children(NamedTuple):
         return cls(ids_in(names, ALIVE), ids_in(names, ENTERS), ids_in(names, LEAVES))
 
 
+class AsyncTicketlessMember(AsyncRollCallMember):
+    """A member that may not delete tickets. It writes itself into the record, and counts the tickets of the others."""
+
+    def _with_leavers(self, state: State, children: Iterable[str]) -> State:
+        return state.with_leavers(ids_in(children, LEAVES))
+
+    async def _broken(self, state: State) -> State:
+        names = await znodes.children_async(self._path, client=self._client, timeout=PATIENCE_S)
+        return state.broken_by_ticket(self._me, ids_in(names or (), LEAVES))
+
+
 class AsyncTicketMember(AsyncMember):
     """A member that creates tickets. It writes the record only to begin or end a round."""
 
@@ -60,10 +69,10 @@ class AsyncTicketMember(AsyncMember):
         except ConfigError as error:
             if not _is_forbidden(error):
                 raise
-        member = self._in_roll_call()
+        member = self._without_tickets()
         number = await member.enter(deadline)
         self.has_joined |= member.has_joined
-        return number
+        return number or await self._withdraw()  # it has a ticket if the ACL was changed while it waited
 
     async def leave(self, number: int, deadline: Deadline) -> Past:
         try:
@@ -72,7 +81,7 @@ class AsyncTicketMember(AsyncMember):
             except ConfigError as error:
                 if not _is_forbidden(error):
                     raise
-            return await self._in_roll_call().leave(number, deadline)
+            return await self._without_tickets().leave(number, deadline)
         except BaseException:
             remove_ticket_later(self._record, LEAVES, self._me, self._client)
             raise
@@ -163,8 +172,8 @@ class AsyncTicketMember(AsyncMember):
             with ignoring_lost_answer():
                 await self._write_for_all(found, new, children, Deadline(PATIENCE_S))
 
-    def _in_roll_call(self) -> AsyncRollCallMember:
-        return AsyncRollCallMember(self._record, self._count, self._node, self._client)
+    def _without_tickets(self) -> AsyncTicketlessMember:
+        return AsyncTicketlessMember(self._record, self._count, self._node, self._client)
 
     def _child(self, prefix: str, member: str = "") -> str:
         return f"{self._path}/{prefix}{member or self._me}"
