@@ -286,6 +286,22 @@ def test_a_member_without_the_permission_to_delete_counts_the_ticket_of_a_dead_o
 
 
 @with_tickets
+def test_a_member_without_the_permission_to_delete_finds_a_ticket_that_is_newer_than_its_listing(
+    here, far, zk
+):
+    let_only(far, zk)
+    mortal, slow, last = entered(far.members(1) + here.members(2))
+    with here.proxy.hold(Op.GET_DATA, path=mortal._node) as read:
+        calls = start("leave", [slow])
+        assert read.wait()
+        waiting("leave", [mortal], zk)
+        far.client.close()
+
+    wait_until(lambda: calls[0].done() or slow._me in leavers(zk, PATH))
+    finish(calls + start("leave", [last]))
+
+
+@with_tickets
 def test_a_member_without_the_permission_to_delete_blames_nobody_with_a_ticket(here, far, zk):
     let_only(far, zk)
     early, late, hasty = entered(far.members(2) + here.members(1))

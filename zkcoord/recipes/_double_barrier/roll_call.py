@@ -5,7 +5,7 @@ The roll call: each member of a double barrier writes itself into the record, an
 Every waiter notices a death at once. But each arrival wakes all, so the requests grow with the square of the members.
 """
 
-from collections.abc import Iterable, Set
+from collections.abc import Collection, Set
 from contextlib import closing
 
 from zkcoord import znodes
@@ -48,7 +48,7 @@ class RollCallMember(Member):
                 state = self._decode(found)
                 if past := state.outcome(number, self._me):
                     return past
-                if new := self._with_leavers(state, tree).left_by(self._me, ids_in(tree, ALIVE)):
+                if new := self._left(state, tree, deadline):
                     self._write(found, new, deadline)
         return None
 
@@ -62,9 +62,9 @@ class RollCallMember(Member):
             with ignoring_lost_answer():
                 self._write(found, new, Deadline(PATIENCE_S))
 
-    def _with_leavers(self, state: State, children: Iterable[str]) -> State:
-        """Return the state with all members that are known to want to leave."""
-        return state
+    def _left(self, state: State, children: Collection[str], deadline: Deadline) -> State | None:
+        """Return the state after this member has asked to leave; None = wait."""
+        return state.left_by(self._me, ids_in(children, ALIVE))
 
     def _broken(self, state: State) -> State:
         """Return the state after this member has waited too long."""

@@ -8,7 +8,7 @@ Members of releases up to 1.1.0 use the roll call at any count, and are counted 
 they may break a round that could have succeeded. The record alone decides, so all still learn the same outcome.
 """
 
-from collections.abc import Iterable, Set
+from collections.abc import Collection, Set
 from contextlib import closing
 from typing import NamedTuple
 
@@ -52,8 +52,11 @@ class Children(NamedTuple):
 class AsyncTicketlessMember(AsyncRollCallMember):
     """A member that may not delete tickets. It writes itself into the record, and counts the tickets of the others."""
 
-    def _with_leavers(self, state: State, children: Iterable[str]) -> State:
-        return state.with_leavers(ids_in(children, LEAVES))
+    async def _left(self, state: State, children: Collection[str], deadline: Deadline) -> State | None:
+        if {*state.members} - ids_in(children, ALIVE):
+            # A tree is not read at one instant, so it may lack the ticket of a member that it shows as dead.
+            children = await znodes.children_async(self._path, client=self._client, timeout=deadline) or ()
+        return await super()._left(state.with_leavers(ids_in(children, LEAVES)), children, deadline)
 
     async def _broken(self, state: State) -> State:
         names = await znodes.children_async(self._path, client=self._client, timeout=PATIENCE_S)
