@@ -302,6 +302,15 @@ def test_a_member_without_the_permission_to_delete_finds_a_ticket_that_is_newer_
 
 
 @with_tickets
+def test_a_member_without_the_permission_to_delete_waits_for_nobody_whom_it_cannot_watch(here, far, zk):
+    let_only(far, zk)
+    hidden, _, leaver = entered(far.members(2) + here.members(1))
+    zk.set_acls(hidden._node, [make_digest_acl("tidy", "example", all=True)])
+
+    assert {BarrierBrokenError} == errors(start("leave", [leaver]))
+
+
+@with_tickets
 def test_a_member_without_the_permission_to_delete_blames_nobody_with_a_ticket(here, far, zk):
     let_only(far, zk)
     early, late, hasty = entered(far.members(2) + here.members(1))

@@ -35,10 +35,11 @@ class TicketlessMember(RollCallMember):
     """A member that may not delete tickets. It writes itself into the record, and counts the tickets of the others."""
 
     def _left(self, state: State, children: Collection[str], deadline: Deadline) -> State | None:
+        names = children
         if {*state.members} - ids_in(children, ALIVE):
             # A tree is not read at one instant, so it may lack the ticket of a member that it shows as dead.
-            children = znodes.children(self._path, client=self._client, timeout=deadline) or ()
-        return super()._left(state.with_leavers(ids_in(children, LEAVES)), children, deadline)
+            names = znodes.children(self._path, client=self._client, timeout=deadline) or ()
+        return super()._left(state.with_leavers(ids_in(names, LEAVES)), children, deadline)
 
     def _broken(self, state: State) -> State:
         names = znodes.children(self._path, client=self._client, timeout=PATIENCE_S)

@@ -53,10 +53,11 @@ class AsyncTicketlessMember(AsyncRollCallMember):
     """A member that may not delete tickets. It writes itself into the record, and counts the tickets of the others."""
 
     async def _left(self, state: State, children: Collection[str], deadline: Deadline) -> State | None:
+        names = children
         if {*state.members} - ids_in(children, ALIVE):
             # A tree is not read at one instant, so it may lack the ticket of a member that it shows as dead.
-            children = await znodes.children_async(self._path, client=self._client, timeout=deadline) or ()
-        return await super()._left(state.with_leavers(ids_in(children, LEAVES)), children, deadline)
+            names = await znodes.children_async(self._path, client=self._client, timeout=deadline) or ()
+        return await super()._left(state.with_leavers(ids_in(names, LEAVES)), children, deadline)
 
     async def _broken(self, state: State) -> State:
         names = await znodes.children_async(self._path, client=self._client, timeout=PATIENCE_S)
