@@ -223,7 +223,10 @@ def full_server(request, started):
 
 @pytest.mark.timing
 @pytest.mark.parametrize("is_async", [False, True])
-def test_real_server_with_one_connection(full_server, caplog, is_async):
+def test_real_server_with_one_connection(full_server, caplog, monkeypatch, is_async):
+    # On a slow machine, the tasks would never fill the loop's pipeline, so nobody would try a second connection.
+    monkeypatch.setattr("zkcoord.leases.pipeline.MOST_UNANSWERED", 1)
+
     def cycle(path):
         return lock_at(url, path, client=url).try_acquire().release()
 
