@@ -4,6 +4,7 @@ import asyncio
 from contextlib import suppress
 
 import pytest
+from django.utils.functional import SimpleLazyObject
 
 from tests.support.waiting import PATIENCE_S
 from zkcoord import ConfigError, locked
@@ -134,3 +135,18 @@ def test_where_nothing_is_recorded_the_caller_may_await_a_returned_coroutine(
 
     assert "awaited" == asyncio.run(returned)
     assert "release.before_future" not in caplog.text
+
+
+@pytest.mark.parametrize("entry", ["locked", "run_once", "run_once_without_slot", "leader", "shard"])
+def test_a_lazy_result_is_not_evaluated(coordinator, path, entry):
+    async def lazy():
+        return SimpleLazyObject(lambda: queries.append("SELECT 1"))
+
+    async def main():  # asyncio itself may look at the result of a task
+        await getattr(EntryPoints(coordinator, path, lazy), entry)()
+
+    queries = []
+
+    asyncio.run(asyncio.wait_for(main(), PATIENCE_S))
+
+    assert [] == queries
