@@ -367,6 +367,22 @@ def test_surplus_members_pass_in_the_following_rounds(here, zk):
 
 
 @both_protocols
+def test_a_spare_that_comes_and_dies_during_a_round_is_not_counted_for_the_next(here, far, zk):
+    members = entered(here.members(3))
+    start("enter", far.members(1))
+    wait_until(lambda: 4 == len(alive(zk, PATH)))
+    far.wait_quiet()
+    far.cut()
+    finish(start("leave", members))
+
+    calls = waiting("enter", members[:1], zk) + waiting("enter", members[1:2], zk)
+
+    assert not has_begun(zk, PATH)
+    finish(calls + start("enter", members[2:]))
+    finish(start("leave", members))
+
+
+@both_protocols
 def test_surplus_members_end_a_round_whose_members_all_die(here, far, zk):
     waiting("leave", entered(far.members(3))[:1], zk)
     members = here.members(3)
