@@ -366,20 +366,17 @@ def test_surplus_members_pass_in_the_following_rounds(here, zk):
     assert [] == zk.get_children(PATH)
 
 
-@both_protocols
-def test_a_spare_that_comes_and_dies_during_a_round_is_not_counted_for_the_next(here, far, zk):
+@with_tickets
+def test_a_slow_spare_needs_no_request_between_two_rounds(here, far, zk):
     members = entered(here.members(3))
-    start("enter", far.members(1))
-    wait_until(lambda: 4 == len(alive(zk, PATH)))
-    far.wait_quiet()
+    calls = waiting("enter", far.members(1), zk)
     far.cut()
     finish(start("leave", members))
 
-    calls = waiting("enter", members[:1], zk) + waiting("enter", members[1:2], zk)
+    entered(members[:2])
 
-    assert not has_begun(zk, PATH)
-    finish(calls + start("enter", members[2:]))
-    finish(start("leave", members))
+    far.proxy.restore()
+    finish(calls)
 
 
 @both_protocols

@@ -100,12 +100,11 @@ class TicketMember(Member):
                 state, alive = state.with_leavers(children.leaving), children.alive - failed
                 if new := state.entered_by_ticket(self._me, alive, children.entering):
                     self._write_for_all(found, new, children, deadline)
-                elif state.inside:
-                    # It waits for the next round, and has to end this one if all its members die.
-                    # It takes no ticket yet, which would still count if it died meanwhile.
-                    self._wait_for(self._child(ALIVE, max(alive & {*state.members})), watches)
                 elif self._me not in children.entering:
                     self._create_ticket(ENTERS, found, deadline)
+                elif state.inside:
+                    # It waits for the next round, and has to end this one if all its members die.
+                    self._wait_for(self._child(ALIVE, max(alive & {*state.members})), watches)
                 else:
                     self.has_joined = True
                     # The ticket may expire with an earlier session.

@@ -118,12 +118,11 @@ class AsyncTicketMember(AsyncMember):
                 state, alive = state.with_leavers(children.leaving), children.alive - failed
                 if new := state.entered_by_ticket(self._me, alive, children.entering):
                     await self._write_for_all(found, new, children, deadline)
-                elif state.inside:
-                    # It waits for the next round, and has to end this one if all its members die.
-                    # It takes no ticket yet, which would still count if it died meanwhile.
-                    await self._wait_for(self._child(ALIVE, max(alive & {*state.members})), watches)
                 elif self._me not in children.entering:
                     await self._create_ticket(ENTERS, found, deadline)
+                elif state.inside:
+                    # It waits for the next round, and has to end this one if all its members die.
+                    await self._wait_for(self._child(ALIVE, max(alive & {*state.members})), watches)
                 else:
                     self.has_joined = True
                     # The ticket may expire with an earlier session.
