@@ -11,8 +11,10 @@ from zkcoord import AsyncZkLock
 
 pytestmark = [pytest.mark.servers("embedded"), pytest.mark.timing]
 
-WORK_S = 0.008
-SESSION_S = 2.0
+# After the long iteration, heartbeats queue behind the batch's requests, while the loop competes for the GIL with
+# kazoo's thread, the proxy and the server. On a slow machine each takes up to a second, and the deadline needs four.
+WORK_S = 0.04
+SESSION_S = 6.0
 
 
 @pytest.fixture(params=["plain", "tls", "borrowed", "no epoll"])
