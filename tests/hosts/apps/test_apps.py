@@ -42,7 +42,8 @@ def scenarios(request, tmp_path_factory):
     """
     Start the scenarios of the selected tests, and yield their futures by name.
 
-    They run side by side, since they spend most of their time waiting for schedules and leases to run out.
+    With the usual traffic they run side by side, since they mostly wait for schedules and leases to run out.
+    With more, each needs two cores for itself.
     """
     round_trip_ms, scale = request.param
     is_busy = (
@@ -50,7 +51,7 @@ def scenarios(request, tmp_path_factory):
     )  # Other tests run beside the short version, and the bursts saturate two cores.
     selected = [item.callspec.params for item in request.session.items if "scenarios" in item.fixturenames]
     names = {params["name"] for params in selected if params["scenarios"] == request.param}
-    with ThreadPoolExecutor(3 if scale == 1 else 2) as pool:
+    with ThreadPoolExecutor(3 if scale == 1 else 1) as pool:
         futures = {}
         for name in APPLICATIONS:
             if name in names and not missing_for(name):

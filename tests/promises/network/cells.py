@@ -23,13 +23,10 @@ from tests.support.zookeeper import is_real_required
 #: The kinds of client to run; empty = all.
 ONLY = os.environ.get("ZKCOORD_NETWORK_CLIENTS", "").split()
 
-#: These cells need the most CPU, since each connection is a process. So no two of them run together.
-MARKS = {"postgres": pytest.mark.xdist_group("postgres")}
-
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("fault", FAULTS.values(), ids=FAULTS)
-@pytest.mark.parametrize("store_name", [pytest.param(name, marks=MARKS.get(name, ())) for name in STORES])
+@pytest.mark.parametrize("store_name", STORES)
 def test_cell(store_name, fault, record_property):
     with new_network() as network:
         play(set_up(network, store_name, fault, record_property), fault, record_property)

@@ -334,8 +334,8 @@ RUNS = {
         "runs on MySQL itself beside dumps and locked tables; micromamba installs it, unless $MYSQLD names it",
     ),
     "network": Run(
-        # A cell mostly waits, so two run at a time.
-        "tests/promises/network/cells.py -p tests.promises.network.report -n2 --dist=loadgroup --tb=short",
+        # One cell at a time: its clients can take most of two cores, and a second cell would add to their times.
+        "tests/promises/network/cells.py -p tests.promises.network.report --tb=short",
         "ZKCOORD_NETWORK",
         1,
         1,
