@@ -78,6 +78,10 @@ async def library_coroutine():
     return type("Request", (), methods)()
 
 
+async def result_of_stop():
+    return AsyncScheduler(once("/unused", slot="1d")(coroutine)).stop()
+
+
 async def pending_task():
     return asyncio.create_task(asyncio.Event().wait())
 
@@ -95,6 +99,7 @@ TABLE = [
         for row in [
             (job, coroutine, ["failed"], False),
             (job, library_coroutine, ["failed"], False),
+            (job, result_of_stop, ["done"], False),
             (job, pending_task, ["done"], True),
             (job, finished_task, ["done"], False),
         ]
@@ -106,6 +111,7 @@ TABLE = [
     ),
     ("queue", coroutine, ["queued"], False),
     ("queue", library_coroutine, ["queued"], False),
+    ("queue", result_of_stop, ["done"], False),
     ("queue", pending_task, ["queued"], False),
     ("queue", finished_task, ["done"], False),
 ]
