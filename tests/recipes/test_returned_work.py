@@ -82,6 +82,11 @@ async def result_of_stop():
     return AsyncScheduler(once("/unused", slot="1d")(coroutine)).stop()
 
 
+async def of_unhashable_class():
+    metaclass = type("Comparable", (type,), {"__hash__": None})
+    return metaclass("Row", (), {})()
+
+
 async def pending_task():
     return asyncio.create_task(asyncio.Event().wait())
 
@@ -100,6 +105,7 @@ TABLE = [
             (job, coroutine, ["failed"], False),
             (job, library_coroutine, ["failed"], False),
             (job, result_of_stop, ["done"], False),
+            (job, of_unhashable_class, ["done"], False),
             (job, pending_task, ["done"], True),
             (job, finished_task, ["done"], False),
         ]
