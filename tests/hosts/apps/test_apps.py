@@ -61,6 +61,7 @@ def scenarios(request, tmp_path_factory):
                     f"--keep={tmp_path_factory.mktemp(name)}",
                 )
                 command = [
+                    *("timeout", "--foreground", str(LIMIT_S)),  # TERM lets it stop its hosts and servers
                     sys.executable,
                     "-m",
                     "tests.hosts.apps",
@@ -68,8 +69,9 @@ def scenarios(request, tmp_path_factory):
                     *options,
                     *["--busy"] * is_busy,
                 ]
-                futures[name] = pool.submit(programs.run, command, timeout=LIMIT_S)
+                futures[name] = pool.submit(programs.run, command, timeout=2 * LIMIT_S)
         yield futures
+        pool.shutdown(cancel_futures=True)  # after Ctrl-C
 
 
 @pytest.mark.timeout(3 * LIMIT_S)
@@ -79,7 +81,7 @@ def test_an_operator_sees_no_problem(scenarios, name):
 
     done = scenarios[name].result()
 
-    print(*done.args[1:], f"\n{done.stdout}{done.stderr}")
+    print(*done.args, f"\n{done.stdout}{done.stderr}")
     assert 0 == done.returncode
 
 
