@@ -79,7 +79,9 @@ async def library_coroutine():
 
 
 async def result_of_stop():
-    return AsyncScheduler(once("/unused", slot="1d")(coroutine)).stop()
+    result = AsyncScheduler(once("/unused", slot="1d")(coroutine)).stop()
+    asyncio.get_running_loop().call_soon(result.close)  # the cycle collector would warn, in a later test
+    return result
 
 
 async def of_unhashable_class():
