@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.servers("embedded"), pytest.mark.timing]
 
 # After the long iteration, heartbeats queue behind the batch's requests, while the loop competes for the GIL with
 # kazoo's thread, the proxy and the server. On a slow machine each takes up to a second, and the deadline needs four.
-WORK_S = 0.024
+WORK_S = 0.04
 SESSION_S = 6.0
 
 
