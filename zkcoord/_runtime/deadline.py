@@ -24,7 +24,7 @@ class Deadline:
     A time limit for several calls together: pass it to each of them as ``timeout=``.
 
     Args:
-        timeout: seconds from now; None = no limit.
+        timeout: seconds from now; None = no limit, 0 = no more time.
 
     Raises:
         ConfigError: `timeout` is not a number of seconds.
@@ -38,16 +38,27 @@ class Deadline:
 
     @classmethod
     def of(cls, timeout: "float | timedelta | Deadline | None") -> "Deadline":
-        """Return the deadline for a call's ``timeout=``."""
+        """Return the deadline for the ``timeout=`` of a wait. With 0, it has passed already."""
         return timeout if isinstance(timeout, Deadline) else cls(timeout)
 
     @classmethod
-    def for_try(cls, timeout: float | timedelta | None, client: object = None) -> "Deadline":
-        """As `Deadline`, but 0 means one try, as for a lock: it leaves time for the server's answer."""
+    def for_try(cls, timeout: "float | timedelta | Deadline | None", client: object = None) -> "Deadline":
+        """
+        Return the deadline for the ``timeout=`` of a call that asks a server. 0 means one try.
+
+        A try has a second for all of the call's requests, and a few more for the client's first connection. A
+        `Deadline` is returned as it is, even if it has passed.
+        """
+        if isinstance(timeout, Deadline):
+            return timeout
         return cls(try_s(client) if timeout in (0, timedelta(0)) else timeout)
 
     def remaining(self) -> float | None:
-        """Return the seconds left, 0 if it has passed, None if there is no limit."""
+        """
+        Return the seconds left, 0 if it has passed, None if there is no limit.
+
+        To limit a call of `zkcoord.znodes`, pass the deadline itself: ``timeout=0`` would allow another try.
+        """
         return None if self.at is None else max(0.0, self.at - clock.now())
 
     def within(self, seconds: float) -> "Deadline":

@@ -91,25 +91,25 @@ class ZkStore:
 
     def read(self, paths: Sequence[str], limit: Limit, *, is_fresh: bool = False) -> list[Stored | None]:
         # Always fresh for a holder: its server has applied the lock's znode, and so all that came before.
-        found = znodes.get_many(paths, client=self._client, timeout=limit.remaining())
+        found = znodes.get_many(paths, client=self._client, timeout=_rest_of(limit))
         return [None if one is None else Stored(one.data, one.stat.version, one.stat.mtime) for one in found]
 
     def children(self, path: str, limit: Limit) -> list[str]:
-        return znodes.children(path, client=self._client, timeout=limit.remaining()) or []
+        return znodes.children(path, client=self._client, timeout=_rest_of(limit)) or []
 
     def make(self, record: Format, children: Sequence[str], limit: Limit) -> None:
         assert isinstance(record, znodes.Record)
-        znodes.make(record, *children, client=self._client, timeout=limit.remaining())
+        znodes.make(record, *children, client=self._client, timeout=_rest_of(limit))
 
     def put(self, path: str, found: Stored | None, data: bytes, limit: Limit) -> bool:
-        client, timeout = self._client, limit.remaining()
+        client, timeout = self._client, _rest_of(limit)
         if found is None:
             return znodes.create(path, data, client=client, timeout=timeout)
         return znodes.set(path, data, version=found.version, client=client, timeout=timeout) is not None
 
     def delete(self, path: str, found: Stored | None, limit: Limit) -> None:
         version = -1 if found is None else found.version
-        znodes.delete(path, version=version, client=self._client, timeout=limit.remaining())
+        znodes.delete(path, version=version, client=self._client, timeout=_rest_of(limit))
 
     def write(
         self, grant: Grant, values: dict[str, bytes], old: Collection[str], timeout: float | None
@@ -126,3 +126,8 @@ class ZkStore:
         for path, data in values.items():
             writes.set_data(path, data)
         return grant._commit_late(writes, timeout)
+
+
+def _rest_of(limit: Limit) -> znodes.Deadline:
+    """Return the time left as a deadline. As a number it could be 0, which would allow another try."""
+    return znodes.Deadline(limit.remaining())

@@ -165,7 +165,7 @@ class Item:
             ConnectionLostError: no answer in time; see `maybe_applied`. You can call it again.
         """
         self._check_open()
-        self._claims.ack(self._claimed, Deadline(timeout))
+        self._claims.ack(self._claimed, Deadline.for_try(timeout, self._queue._client))
 
     def nack(
         self, *, delay: float | timedelta | None = None, timeout: float | timedelta | None = DEFAULT_TIMEOUT_S
@@ -180,7 +180,8 @@ class Item:
         if delay is None:
             delay = min(FIRST_RETRY_S * 2.0 ** min(self._claimed.tries - 1, 30), LONGEST_RETRY_S)
         self._check_open()
-        self._claims.nack(self._claimed, due_ms_after(delay), Deadline(timeout))
+        deadline = Deadline.for_try(timeout, self._queue._client)
+        self._claims.nack(self._claimed, due_ms_after(delay), deadline)
 
     def _check_open(self) -> None:
         """Leave the item to `close`, if the work has seen `lost`: it may have returned early."""

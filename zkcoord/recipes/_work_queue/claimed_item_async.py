@@ -194,7 +194,7 @@ class AsyncItem:
         if ASYNC and self._claimed.grant.loss_reason is not None:
             self._end_work()
         self._check_open()
-        await self._claims.ack(self._claimed, Deadline(timeout))
+        await self._claims.ack(self._claimed, Deadline.for_try(timeout, self._queue._client))
 
     async def nack(
         self, *, delay: float | timedelta | None = None, timeout: float | timedelta | None = DEFAULT_TIMEOUT_S
@@ -209,7 +209,8 @@ class AsyncItem:
         if delay is None:
             delay = min(FIRST_RETRY_S * 2.0 ** min(self._claimed.tries - 1, 30), LONGEST_RETRY_S)
         self._check_open()
-        await self._claims.nack(self._claimed, due_ms_after(delay), Deadline(timeout))
+        deadline = Deadline.for_try(timeout, self._queue._client)
+        await self._claims.nack(self._claimed, due_ms_after(delay), deadline)
 
     def _check_open(self) -> None:
         """Leave the item to `close`, if the work has seen `lost`: it may have returned early."""
