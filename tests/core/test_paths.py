@@ -1,5 +1,8 @@
 """Paths: one spelling, what ZooKeeper refuses is refused here, and any text can be quoted."""
 
+from enum import Enum, IntEnum
+from uuid import UUID
+
 import pytest
 
 from zkcoord._core.paths import MAX_PATH_BYTES, check_path, normalize, parent, quote, unquote
@@ -108,10 +111,30 @@ def test_unquote_refuses_what_quote_never_makes(segment):
         unquote(segment)
 
 
-@pytest.mark.parametrize(("function", "name"), [(quote, "quote"), (unquote, "unquote")])
-def test_quoting_takes_text_only(function, name):
-    with pytest.raises(ConfigError, match=rf"{name}\(\) takes str, not bytes: b'a'"):
-        function(b"a")
+@pytest.mark.parametrize(
+    ("value", "segment"),
+    [
+        (17, "17"),
+        (0, "0"),
+        (-1, "-1"),
+        (UUID(int=10), "00000000-0000-0000-0000-00000000000a"),
+        (IntEnum("Shard", {"FIRST": 1}).FIRST, "1"),
+        (Enum("Region", {"WEST": "eu/west"}, type=str).WEST, "eu%2Fwest"),
+    ],
+)
+def test_quote_takes_ids(value, segment):
+    assert segment == quote(value)
+
+
+@pytest.mark.parametrize("value", [b"a", True, 1.0, None])
+def test_quote_refuses_other_types(value):
+    with pytest.raises(ConfigError, match=f"takes str, int or UUID, not {type(value).__name__}: {value!r}"):
+        quote(value)
+
+
+def test_unquote_takes_text_only():
+    with pytest.raises(ConfigError, match=r"unquote\(\) takes str, not bytes: b'a'"):
+        unquote(b"a")
 
 
 @pytest.mark.parametrize(("check", "most"), [(normalize, 256), (check_path, 250)])
