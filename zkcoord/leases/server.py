@@ -7,6 +7,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING
 
 from zkcoord._runtime import configured, process
+from zkcoord._runtime.settings import Seconds
 from zkcoord.errors import ConfigError
 from zkcoord.leases.driver import LeaseDriver
 from zkcoord.leases.prefix import OPTION, split_prefix
@@ -49,7 +50,8 @@ class LeaseServer:
         self.renewer()
         prefix = split_prefix(client)[1]
         self.hosts: str = driver.address(client) + (prefix and f"?{OPTION}={prefix}")
-        self.lease_s = lease_s
+        # The locks that get it must not warn of its unit: the caller knows how it was written.
+        self.lease_s: float | None = None if lease_s is None else Seconds(lease_s)
         self.spares_connections: bool = has_one_lock and driver.has_few_connections(client)
         self.steps: int = 0
 

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from zkcoord._kazoo.environment import warn_misspelt
 from zkcoord._lock.records import needs_zookeeper
+from zkcoord._runtime.settings import warn_if_milliseconds
 from zkcoord.cli.common.options import Settings
 
 if TYPE_CHECKING:
@@ -115,5 +116,6 @@ def make_server(
     for name in sorted(settings.given.keys() - {"hosts", "timeout", "session_timeout", "output"}):
         if getattr(settings, name) != getattr(Settings(), name):
             raise needs_zookeeper(f"--{name.replace('_', '-')} (ZKCOORD_{name.upper()})")
+    warn_if_milliseconds("session_timeout", settings.session_timeout)
     lease_s = settings.session_timeout or session_timeout
     return LeaseServer(driver, settings.hosts, lease_s, has_one_lock=has_one_lock)
