@@ -9,7 +9,7 @@ from zkcoord._runtime.tasks import ASYNC
 from zkcoord.leases.driver import LeaseDriver
 from zkcoord.leases.server import JOB_LEASE_S, LEASE_S, LeaseServer
 from zkcoord.stores.default import server_of
-from zkcoord.stores.drivers import ZOOKEEPER, driver_for
+from zkcoord.stores.drivers import ZOOKEEPER, check_scheme, driver_for
 
 #: The options of a lock that every store checks alike, with their defaults.
 _COMMON: dict[str, Any] = {
@@ -70,4 +70,5 @@ def check_store(client: Any) -> None:
         return
     from zkcoord.znodes import check_client
 
+    check_scheme(client)
     check_client(client)

@@ -1,8 +1,10 @@
 """The table of all kinds of store."""
 
+import re
 from functools import cache
 
 from zkcoord._lock.driver import Driver, comes_from
+from zkcoord.errors import ConfigError
 
 
 class ZooKeeperDriver(Driver):
@@ -29,6 +31,16 @@ def drivers() -> tuple[Driver, ...]:
     from zkcoord.leases import memory, redis, sql
 
     return ZOOKEEPER, redis.DRIVER, memory.DRIVER, sql.DRIVER
+
+
+def check_scheme(client: object) -> None:
+    """Raise `ConfigError` for a URL that belongs to no store. For callers that take any store."""
+    if isinstance(client, str) and re.match(r"[^/#]*://", client) and driver_for(client) is ZOOKEEPER:
+        raise ConfigError(
+            "the URL has an unknown scheme: use redis://, rediss://, unix://, redis+sentinel://, postgresql://,"
+            " mysql://, mariadb:// or sqlite://. ZooKeeper has no scheme: write 'host:port,host:port/chroot'"
+            " as the hosts of Coordinator or configure()"
+        )
 
 
 def driver_for(client: object) -> Driver:

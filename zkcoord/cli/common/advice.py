@@ -20,6 +20,7 @@ PHRASES = {
     "give permits=None to use the recorded limit": "give --permits K without /N to use the recorded limit",
     "resize() or `zkcoord resize`, or give permits= to the semaphore, or": "`zkcoord resize`, or give",
     "names that come from data with zkcoord.quote()": "such names, for example as in a URL (%2F)",
+    " as the hosts of Coordinator or configure()": "",
     " or SlotName()": "",
     " or late=": "",
     "use a longer timeout": "give a longer --timeout",

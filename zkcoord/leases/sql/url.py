@@ -51,6 +51,7 @@ _HOST = r"(?:\[[\da-fA-F:.]+\]|[\w.-]+)(?::\d{1,5})?"
 _SEVERAL_HOSTS = re.compile(rf"([\w+]+://(?:[^/?]*@)?)({_HOST}(?:,{_HOST})+)(/[^?@]*)?(?:\?(.*))?")
 
 _UNUSABLE = "client is not a URL that SQLAlchemy can use"
+_SCHEMES = "use postgresql://, mysql://, mariadb:// or sqlite://"
 
 #: The engines, by their URL and the working directory from which a relative path starts.
 _engines: dict[tuple[Any, str], Any] = {}
@@ -85,12 +86,16 @@ def _new_engine(given: Any) -> Any:
         raise
     except ModuleNotFoundError as error:
         cure = "install that driver, or choose another one, as in postgresql+psycopg:// or mysql+pymysql://"
-        if error.name == "sqlalchemy":
+        if store_of(str(given)) is None:
+            cure = _SCHEMES
+        elif error.name == "sqlalchemy":
             cure = "pip install sqlalchemy, or pass a function that returns a new connection"
         raise ConfigError(f"client is a URL, which needs the module {error.name}: {cure}") from error
     except Exception as error:
         signals.pass_on(error)
         problem = hide(f"{type(error).__name__}: {error}", passwords_in(str(given)))
+        if store_of(str(given)) is None:
+            problem += f"; {_SCHEMES}"
     raise ConfigError(f"{_UNUSABLE}: {problem}")  # not in the handler, whose error may have the password
 
 
