@@ -73,7 +73,7 @@ def test_arguments_make_the_path(
         ("/locks/{rest}", ship, "ship\\(\\) has order_id, region"),
         ("/locks/{more}", ship, "ship\\(\\) has order_id, region"),
         ("/locks/{order_id.name}", ship, "only {self.…} may have attributes"),
-        ("/locks/{order_id[0]}", ship, "cannot index an argument .* key=lambda"),
+        ("/locks/{order_id[0]}", ship, "cannot index an argument .* lambda"),
         ("/locks/{order_id[a.b]}", ship, "cannot index"),
         ("/locks/{item[sku]}", ship, "name one of them"),
         ("/locks/{self.name[0]}", Shop.ship, "cannot index"),

@@ -98,7 +98,7 @@ def test_seconds_refuses_what_is_no_number(value):
 
 @pytest.mark.parametrize("value", [float("nan"), float("inf"), float("-inf"), 10**400])
 def test_seconds_refuses_what_is_not_finite(value):
-    with pytest.raises(ConfigError, match=r"timeout must be at least 0 and finite, not (nan|-?inf);"):
+    with pytest.raises(ConfigError, match=r"timeout must be at least 0 and finite, not (nan|-?inf)$"):
         seconds("timeout", value)
 
 

@@ -11,6 +11,11 @@ ELSEWHERE = (
     " postgresql://, mysql:// or sqlite://"
 )
 
+#: Where credentials go, since a lock or a recipe takes none.
+GIVE_AUTH = (
+    "give auth=[('digest', 'user:password')] to Coordinator or configure() (auth_data= to a KazooClient)"
+)
+
 #: Hosts with ports, and a chroot. Any other string may contain a password.
 _HOSTS = r"(?:(?:[\w.-]+|\[[\da-fA-F:]+\]):\d{1,5}\b(?:, ?)?)+(?:/[\w./-]*)?"
 

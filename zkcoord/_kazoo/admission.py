@@ -121,8 +121,9 @@ class Admission:
     def demand_login(self) -> None:
         """Note the error `LOGIN_REQUIRED`."""
         text = (
-            "the server requires a login, by SASL or a scheme of its enforce.auth.schemes: give credentials with"
-            " auth= or sasl_options=, or with --auth sasl:USER:PASSWORD or --kerberos"
+            "the server requires a login, by SASL or a scheme of its enforce.auth.schemes: give credentials"
+            " to Coordinator or configure() with auth= or sasl_options=, or with --auth sasl:USER:PASSWORD"
+            " or --kerberos"
         )
         self._note(Refusal(text, is_login=True, is_certain=True))
 

@@ -5,7 +5,7 @@ from datetime import timedelta
 from typing import Any
 
 from zkcoord._runtime import clock
-from zkcoord._runtime.checks import seconds
+from zkcoord._runtime.checks import optional_seconds
 
 #: Default timeout in seconds.
 DEFAULT_TIMEOUT_S = 10.0
@@ -33,7 +33,7 @@ class Deadline:
     __slots__ = ("at", "limit_s")
 
     def __init__(self, timeout: float | timedelta | None) -> None:
-        self.limit_s: float | None = None if timeout is None else seconds("timeout", timeout)  # for messages
+        self.limit_s: float | None = optional_seconds("timeout", timeout)  # for messages
         self.at: float | None = None if self.limit_s is None else clock.now() + self.limit_s
 
     @classmethod

@@ -24,6 +24,10 @@ _REJECTS = (
     "the server rejects this client: check the user, password, TLS settings, database, tables and permissions that"
     " client= leads to"
 )
+_NO_FILE = (
+    "the server rejects this client: SQLite cannot open its file. Create its directory, and let this user"
+    " write there"
+)
 
 
 class Verdict(Enum):
@@ -64,7 +68,8 @@ def describe(error: BaseException) -> str:
 
 def rejected(error: Exception, rights: str = "") -> ConfigError:
     """Return the error for a refusal. The driver's text is only a note, since the message may reach a web page."""
-    refused = rejection(f"{_REJECTS}. {rights}" if rights else _REJECTS, describe(error))
+    text = _NO_FILE if "unable to open database file" in str(error) else _REJECTS
+    refused = rejection(f"{text}. {rights}" if rights else text, describe(error))
     refused.__cause__ = error
     return refused
 

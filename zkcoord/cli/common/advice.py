@@ -7,6 +7,8 @@ from zkcoord import errors
 #: Phrases of the library, and what a command says instead.
 PHRASES = {
     "auth=[('digest', 'user:password')]": "--auth digest:USER:PASSWORD",
+    " to Coordinator or configure()": "",
+    " (auth_data= to a KazooClient)": "",
     "auth= or sasl_options=, or with ": "",
     "auth= and sasl_options=": "--auth and --kerberos",
     "auth= or --auth": "--auth",

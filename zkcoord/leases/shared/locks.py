@@ -258,7 +258,7 @@ class LeaseReadWriteLock(ByPublicName):
 
         def __getattr__(self, name):
             if name.startswith("_") or not hasattr(RosterLock, name):
-                raise missing(self, name)
+                raise missing(self, name, is_pair=True)
             raise AttributeError(
                 f"{type(self).__name__} has two sides, and no {name}() itself: call .read.{name}() or .write.{name}()"
             )

@@ -263,7 +263,7 @@ class AsyncLeaseReadWriteLock(ByPublicName):
 
         def __getattr__(self, name):
             if name.startswith("_") or not hasattr(AsyncRosterLock, name):
-                raise missing(self, name)
+                raise missing(self, name, is_pair=True)
             raise AttributeError(
                 f"{type(self).__name__} has two sides, and no {name}() itself: call .read.{name}() or .write.{name}()"
             )
