@@ -401,7 +401,7 @@ def check_schedule(path: str, slot: Slot, history: History) -> str | None:
     text = (
         f"{path} has the schedule {schedule_text(history.every, history.plan)}, but this host has"
         f" {schedule_text(slot.every, slot.plan)}: give all hosts the same schedule and time zone, or change the job's"
-        f" with `zkcoord reschedule --slot {shlex.quote(wanted)} {shlex.quote(path)}`"
+        f" with `zkcoord reschedule --slot {shlex.quote(wanted)} {shlex.quote(path)}`, with its store in ZKCOORD_HOSTS"
     )
     if not any(simple) and slot.every != history.every:
         text += (
