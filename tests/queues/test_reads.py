@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import struct
+
 import pytest
 from kazoo.exceptions import NoAuthError, NoNodeError
+from kazoo.protocol.serialization import GetChildren, GetData
 from kazoo.security import make_digest_acl
 
-from zkcoord._queues.requests import get_data, list_children
+from zkcoord._queues.requests import MultiRead, get_data, list_children
 
 
 @pytest.mark.parametrize("chroot", ["", "/inner"])
@@ -40,3 +43,18 @@ def test_long_paths_are_divided_over_requests(zk, root):
     assert b"found" == answers[4].get(timeout=20)[0]
     with pytest.raises(NoNodeError):
         answers[5].get(timeout=20)
+
+
+@pytest.mark.parametrize("operation", [GetChildren, GetData])
+def test_failed_read_may_have_its_own_type_and_no_body_as_on_clickhouse_keeper(operation):
+    header = struct.Struct(">i?i").pack
+    answer = [
+        header(operation.type, False, NoNodeError.code),
+        header(GetChildren.type, False, 0) + struct.pack(">ii1s", 1, 1, b"a"),
+        header(operation.type, False, NoAuthError.code),
+        header(-1, True, -1),
+    ]
+
+    missing, children, secret = MultiRead.deserialize(b"".join(answer), 0)
+
+    assert (NoNodeError, ["a"], NoAuthError) == (type(missing), children, type(secret))
