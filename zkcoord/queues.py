@@ -11,6 +11,7 @@ from zkcoord._core.paths import normalize
 from zkcoord._lock.members import Member, printable
 from zkcoord._queues import reading
 from zkcoord._queues.requests import deadline_of
+from zkcoord._queues.unreadable import report_unreadable
 
 __all__ = [
     "LockView",
@@ -54,7 +55,7 @@ class Told:
 
     Attributes:
         progress: gets the numbers of directories that are listed and that are known so far.
-        unreadable: gets each path that these credentials may not list.
+        unreadable: gets each path that these credentials may not list. None = log a warning.
     """
 
     progress: Callable[[int, int], object] | None = None
@@ -114,10 +115,11 @@ def _walk(
     **more: int,
 ) -> Iterator[T]:
     refused: list[str] = []
+    report = report_unreadable if told.unreadable is None else told.unreadable
 
     def tell(listed: int, known: int) -> None:
-        while refused and told.unreadable is not None:
-            told.unreadable(refused.pop(0))
+        while refused:
+            report(refused.pop(0))
         if told.progress is not None:
             told.progress(listed, known)
 

@@ -17,7 +17,7 @@ def test_only_levels_below_the_chroot_that_were_not_used_lately_are_doubted():
 def test_a_directory_that_outlives_its_pauses_is_trusted_until_it_is_missed():
     known = Directories("")
     known.outlived("/a", LASTING_S / 2)
-    known.made("/a")
+    known.made("/a", 7)
     known.outlived("/a", LASTING_S / 2)
     assert known.doubtful("/a", 1000)
 
@@ -26,6 +26,26 @@ def test_a_directory_that_outlives_its_pauses_is_trusted_until_it_is_missed():
 
     known.forget("/a/b")
     assert known.doubtful("/a", 2000)
+
+
+def test_many_containers_are_forgotten_but_not_their_parent():
+    known = Directories("")
+    known.made("/a", 1)
+    for number in range(MOST):
+        known.made(f"/a/{number}", 2)
+
+    assert not known.is_container("/a/0", 2)
+    assert known.is_container("/a", 1)
+    assert known.is_container(f"/a/{MOST - 1}", 2)
+
+
+def test_a_persistent_znode_keeps_only_the_containers_above_it():
+    known = Directories("")
+    for path in (paths := ["/a", "/a/b", "/a/c"]):
+        known.made(path, 1)
+    known.made_persistent("/a/b/data")
+
+    assert ["/a/c"] == [path for path in paths if known.is_container(path, 1)]
 
 
 def test_memory_is_bounded():

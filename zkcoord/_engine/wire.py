@@ -105,6 +105,12 @@ def created(data: bytes, at: int) -> tuple[str, int, int]:
     return path, czxid, session
 
 
+def created_zxid(data: bytes, at: int) -> int:
+    """Return the czxid from the reply to a CREATE_CONTAINER."""
+    at += 4 + _INT.unpack_from(data, at)[0]
+    return int.from_bytes(data[at : at + 8])
+
+
 def created_path(data: bytes, at: int) -> str:
     """Return the path from the reply to a CREATE."""
     return _text(data, at)[0]

@@ -85,7 +85,7 @@ def _kazoo_semaphores(
 ) -> Iterator[LockView]:
     leases = {path: names for path in batch if (names := [*filter(_LEASE_NAME.fullmatch, batch[path])])}
     for lock, answer in read_each(client, list_children, [path + OF_SEMAPHORE for path in leases]):
-        path, queued = lock.removesuffix(OF_SEMAPHORE), answer_if_any(answer, deadline)
+        path, queued = lock.removesuffix(OF_SEMAPHORE), answer_if_any(answer, deadline, lock)
         if queued is None:  # `zkcoord gc` may have deleted it: then the limit in the data is the only sign
             node = answer_if_any(client.get_async(path), deadline)
             if node is None or not (node[0] or b"").isdigit():

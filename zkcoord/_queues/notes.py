@@ -32,6 +32,7 @@ from zkcoord._lock import identity
 from zkcoord._lock.hold import Hold
 from zkcoord._lock.members import shown_name, who
 from zkcoord._queues import reading
+from zkcoord._queues.unreadable import collecting_unreadable
 from zkcoord._runtime import process, settings
 from zkcoord._runtime.clock import now
 from zkcoord._runtime.log import get_logger
@@ -176,7 +177,7 @@ class BackgroundWriter:
 
     def _next(self, path: str, token: object) -> dict[str, object] | None:
         """Return the next holder of a lock whose holder was lost; None if there is none or it cannot be read."""
-        with suppress(ConfigError):
+        with suppress(ConfigError), collecting_unreadable(set()):  # no caller has asked
             for holder in reading.read_queue(self._client, path, with_waiters=False):
                 # With shared locks, another holder may have been there before.
                 if holder.token != token and holder.kind not in ("read", "permit"):

@@ -1,0 +1,137 @@
+"""Each znode of a recipe is hidden by an ACL in turn. An answer then stays the same, fails, or says what it lacks."""
+
+import asyncio
+from contextlib import ExitStack, closing
+
+import pytest
+from kazoo.security import OPEN_ACL_UNSAFE, make_acl
+
+from tests.support.waiting import PATIENCE_S
+from zkcoord import ZkCoordError, ZkLock, queues, recipes, znodes
+from zkcoord._queues import unreadable
+from zkcoord._runtime.rate_limit import RateLimit
+from zkcoord.cli.app import run as run_command
+from zkcoord.recipes import ConfigWatch, Group, LeaderElection, ServiceInstance, ServiceRegistry, WorkQueue
+
+pytestmark = pytest.mark.servers("embedded")
+
+HIDDEN = [make_acl("world", "anyone", admin=True)]
+
+
+def group(stack, path, client):
+    for name in "ab":
+        stack.enter_context(Group(path, name, client=client))
+
+
+def service(stack, path, client):
+    stack.enter_context(ServiceRegistry(path, client=client)).register(ServiceInstance("s"))
+
+
+def election(stack, path, client):
+    stack.enter_context(LeaderElection(path, client=client, name="me").lead()).proclaim("here")
+
+
+def backlog(stack, path, client):
+    with WorkQueue(path, client=client) as queue:
+        queue.put(b"work")
+
+
+def job(stack, path, client):
+    recipes.once(path, slot="1d", client=client)(lambda: None)()
+    assert 0 == run_command(["--hosts", client.hosts, "pause", path, "--for", "1h"])
+
+
+def key(stack, path, client):
+    znodes.create(f"{path}/leader", ephemeral=True, client=client)
+
+
+def asking(kind, ask, **options):
+    def call(path, client):
+        with kind(path, client=client, **options) as recipe:
+            return ask(recipe)
+
+    return call
+
+
+def first_tree(path, client):
+    with closing(znodes.follow(path, "tree", client=client)) as trees:
+        return set(next(trees))
+
+
+CALLS = {
+    "members": (group, lambda path, client: set(Group(path, client=client).members())),
+    "values_async": (group, lambda path, client: set(asyncio.run(znodes.values_async(path, client=client)))),
+    "follow": (service, first_tree),
+    "ConfigWatch": (group, asking(ConfigWatch, lambda it: it.get(timeout=PATIENCE_S).value, children=True)),
+    "names": (service, asking(ServiceRegistry, lambda it: it.names())),
+    "instances": (service, asking(ServiceRegistry, lambda it: it.instances("s"))),
+    "size": (backlog, asking(WorkQueue, lambda it: it.size())),
+    "leader": (election, lambda path, client: LeaderElection(path, client=client).leader().name),
+    "queue": (election, lambda path, client: [one.label for one in ZkLock(path, client=client).queue()]),
+    "find_locks": (election, lambda path, client: len(queues.find_locks(client.client, path))),
+}
+
+
+def tree(zk, path):
+    return [path, *(below for name in zk.get_children(path) for below in tree(zk, f"{path}/{name}"))]
+
+
+def hiding_each(zk, path):
+    for hidden in tree(zk, path):
+        zk.set_acls(hidden, HIDDEN)
+        yield hidden
+        zk.set_acls(hidden, OPEN_ACL_UNSAFE)
+
+
+def logged(caplog):
+    return [one.zkcoord_fields["path"] for one in caplog.records if one.zkcoord_event == "znode.unreadable"]
+
+
+@pytest.mark.parametrize("name", CALLS)
+def test_an_incomplete_answer_is_logged_once(coordinator, zk, path, caplog, monkeypatch, name):
+    (prepare, ask), warnings = CALLS[name], {}
+    with ExitStack() as stack:
+        prepare(stack, path, coordinator)
+        whole = ask(path, coordinator)
+        assert [] == logged(caplog)
+        for hidden in hiding_each(zk, path):
+            monkeypatch.setattr(unreadable, "_warnings", RateLimit())
+            caplog.clear()
+            try:
+                if whole != ask(path, coordinator) == ask(path, coordinator):
+                    warnings[hidden] = logged(caplog)
+            except ZkCoordError:
+                continue
+
+    assert warnings
+    assert {hidden: [hidden] for hidden in warnings} == warnings
+
+
+@pytest.mark.parametrize(
+    ("prepare", "command", "name"),
+    [
+        *(
+            (election, one, "lock-")
+            for one in ("holders", "why", "locks", "elections", "tree", "top --once", "break --yes --token 1")
+        ),
+        (job, "jobs", "pause"),
+        (job, "jobs --check", "pause"),
+        (job, "jobs --check", "lock"),
+        (key, "locks", "leader"),
+    ],
+)
+def test_a_command_names_what_it_leaves_out_once(
+    coordinator, hosts, zk, path, capsys, prepare, command, name
+):
+    def complaints():
+        run_command(["--hosts", hosts, *command.split(), path])
+        return [line for line in capsys.readouterr().err.splitlines() if "credentials" in line]
+
+    with ExitStack() as stack:
+        prepare(stack, path, coordinator)
+        assert [] == complaints()
+        zk.ensure_path(f"{path}/lock" if prepare is job else path)
+        (hidden,) = (f"{path}/{child}" for child in zk.get_children(path) if name in child)
+        zk.set_acls(hidden, HIDDEN)
+
+        assert [f"left out, not readable with these credentials: {hidden} (1 in all)"] == complaints()

@@ -1,0 +1,25 @@
+"""Warns that a recipe has destroyed an application's data. Elections use it on any store, so this loads no kazoo."""
+
+import re
+
+from zkcoord._runtime.log import get_logger
+from zkcoord._runtime.rate_limit import RateLimit
+
+log = get_logger("znodes")
+
+#: Curator's default data: the host's IPv4 or IPv6 address, or a few bytes of gzip if the client compresses.
+_CURATOR_DEFAULT = rb"(?s)(\d{1,3}\.){3}\d{1,3}|([\da-f]{0,4}:){2,7}[\da-f]{0,4}(%\S+)?|\x1f\x8b.{,80}"
+
+_warnings = RateLimit()
+
+
+def warn_destroyed(path: str, data: bytes) -> None:
+    """Warn that a recipe has removed `data`, which was not its own, unless Curator may have written it."""
+    if data and not re.fullmatch(_CURATOR_DEFAULT, data) and _warnings.admit(path):
+        hint = "a recipe uses this znode, and has removed data that was not its own: move such data to another path"
+        log.warning("znode.data_destroyed", path=path, hint=hint)
+
+
+def may_be_host_name(data: bytes) -> bool:
+    """Return whether `data` looks like a host's name, which Java programs can set as Curator's default data."""
+    return re.fullmatch(rb"[A-Za-z][A-Za-z\d.-]{,252}", data) is not None
