@@ -46,8 +46,8 @@ class Deadline:
         """
         Return the deadline for the ``timeout=`` of a call that asks a server. 0 means one try.
 
-        A try has a second for all of the call's requests, and a few more for the client's first connection. A
-        `Deadline` is returned as it is, even if it has passed.
+        A try has a second for all of the call's requests and retries, and a few more for the client's first
+        connection. A `Deadline` is returned as it is, even if it has passed.
         """
         if isinstance(timeout, Deadline):
             return timeout
