@@ -54,7 +54,7 @@ def ask(monkeypatch, capsys):
 
 def jaas(tmp_path, module):
     (tmp_path / "jaas").write_text(f"Server {{ {module}; }};")
-    return SASL, f"-Djava.security.auth.login.config={tmp_path / 'jaas'}"
+    return SASL, "-Dzookeeper.fips-mode=false", f"-Djava.security.auth.login.config={tmp_path / 'jaas'}"
 
 
 @pytest.mark.parametrize("is_required", [False, True])

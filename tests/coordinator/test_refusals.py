@@ -95,6 +95,13 @@ def test_a_refused_login_ends_a_wait_without_a_limit(loop, wait, code, auth, wor
     assert "quorum" not in explain(caught.value)
 
 
+@pytest.mark.parametrize("code", [-115, -124])
+def test_a_refused_sasl_password_names_the_setting_that_turns_passwords_off(code):
+    wanted = pytest.raises(LoginRefusedError, match=r"-Dzookeeper\.fips-mode=false")
+    with answering(code) as hosts, Coordinator(hosts, auth=[("sasl", "app:example")]) as client, wanted:
+        client.connect(PATIENCE_S)
+
+
 def test_a_server_without_sasl_is_not_asked_for_ever(loop):
     wanted = pytest.raises(LoginRefusedError, match="does not offer SASL")
     with (

@@ -256,7 +256,10 @@ def _of_login(error: Exception, sasl: dict[str, Any] | None, client: Any) -> Ref
             )
             detail = str(causes[-1])
     elif is_said or is_dropped:
-        text = _REFUSES + "the SASL user or password is wrong, or it does not offer SASL with this mechanism"
+        text = (
+            _REFUSES + "the SASL user or password is wrong, or it does not offer SASL with this mechanism;"
+            " it may need -Dzookeeper.fips-mode=false"
+        )
     else:
         text = _REFUSES + "it does not offer SASL with this mechanism; check its JAAS file"
     is_known = isinstance(error, AuthFailedError | SessionClosedRequireSaslError | SASLException)
