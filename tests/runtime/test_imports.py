@@ -61,6 +61,14 @@ asyncio.run(election.run(lead))
 }
 
 ON_ZOOKEEPER = {
+    "traceback": """
+logging.root.addHandler(logging.FileHandler(os.devnull))
+@recipes.once("/job", slot="1s", on_end=lambda end: done.set())
+def job():
+    return os.pth
+with recipes.Scheduler(job):
+    assert done.wait(30)
+""",
     "partitioner": """
 partitioner = recipes.Partitioner("/shards", 1)
 partitioner.run(lambda shard: partitioner.stop())

@@ -1,12 +1,12 @@
 """`Settings`: what a lock takes over from a Redis URL or from the user's client."""
 
-# redis-py would import these two with its first connection, on a background thread.
-import email.parser  # noqa: F401
-import encodings.idna  # noqa: F401
+import encodings.idna  # noqa: F401 - the first lookup of a host would import it on a background thread
+import importlib.metadata
 import inspect
 import os
 import re
 from collections.abc import Callable, Hashable
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cache, cached_property, lru_cache
 from typing import Any
@@ -19,6 +19,10 @@ from zkcoord.leases.prefix import OPTION, one_prefix, split_prefix
 from zkcoord.leases.redis import sentinel
 from zkcoord.leases.unknown_options import warn_of_options
 from zkcoord.leases.urls import ESCAPE, clean, store_of
+
+# redis-py asks for its version in each connection, on a background thread. The first such call imports modules.
+with suppress(importlib.metadata.PackageNotFoundError):
+    importlib.metadata.version("redis")
 
 Address = tuple[str, int]
 
