@@ -19,6 +19,7 @@ from tests.support.java import (
     JAVA,
     JAVA_PEERS,
     JAVAC,
+    OTHER_JARS,
     TIMEOUT_S,
     class_path,
     need,
@@ -29,9 +30,6 @@ from tests.support.zookeeper import Server
 from zkcoord import Coordinator
 
 HERE = Path(__file__).parent
-
-#: Other jars than Debian's Curator 5.4, separated like a class path.
-OTHER_JARS = os.environ.get("ZKCOORD_CURATOR_JARS", "")
 
 
 class Java:

@@ -10,9 +10,9 @@ from collections.abc import Iterator
 import pytest
 from kazoo.client import KazooClient
 
-from tests.interop.conftest import HERE, OTHER_JARS, Java, Peer
+from tests.interop.conftest import HERE, Java, Peer
 from tests.support.faults import end_session
-from tests.support.java import CURATOR_JARS, FLAGS, JAVA, JAVAC, TIMEOUT_S, class_path, need
+from tests.support.java import CURATOR_JARS, FLAGS, JAVA, JAVAC, OTHER_JARS, TIMEOUT_S, class_path, need
 from tests.support.waiting import wait_until
 from tests.support.zookeeper import Server
 from zkcoord import Coordinator

@@ -1,7 +1,7 @@
 """
 zkcoord and Java's Curator on one path: exclusion, hand-over, downgrade, names and revocation, both ways.
 
-By default against Debian's Curator 5.4. ``ZKCOORD_CURATOR_JARS`` names other jars, separated like a class path: those
+By default against the system's Curator. ``ZKCOORD_CURATOR_JARS`` names other jars, separated like a class path: those
 of 5.5 and later keep a downgraded writer's place, which 5.4 does not (CURATOR-621; only Java's side is concerned).
 """
 
@@ -18,8 +18,9 @@ from operator import itemgetter
 import pytest
 from kazoo.client import KazooClient
 
-from tests.interop.conftest import OTHER_JARS, Peer
+from tests.interop.conftest import Peer
 from tests.support.faults import members
+from tests.support.java import curator_version
 from tests.support.turns import HAND_OVERS, check_turns, take_turns
 from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from zkcoord import AcquireTimeoutError, Coordinator, Grant, QueueConflictError, ZkLock, ZkReadWriteLock
@@ -42,8 +43,6 @@ MARKERS = {
 UUID = "[0-9a-f]{8}-[0-9a-f]{4}-4[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}"
 
 LABEL = "from Python"
-
-NEWER = "ZKCOORD_CURATOR_JARS does not name the jars of Curator 5.5 or later"
 
 
 def ours(kind: str, path: str, coordinator: Coordinator) -> ZkLock:
@@ -165,9 +164,12 @@ def test_our_downgrade_keeps_javas_waiting_writer_out_and_lets_its_readers_in(
     writer.tell("release", "write", path)
 
 
-def javas_downgrade_keeps_our_waiting_writer_out(
-    peer: Peer, lock: ZkLock, zk: KazooClient, path: str
-) -> bool:
+@pytest.mark.timing
+def test_javas_downgrade_keeps_our_waiting_writer_out_from_curator_5_5_on(
+    peer: Peer, coordinator: Coordinator, zk: KazooClient, path: str
+) -> None:
+    """Curator 5.4 gives a downgraded reader a later number than the waiting writer (CURATOR-621)."""
+    lock = ours("write", path, coordinator)
     assert "true" == peer.tell("acquire", "write", path, 10_000)
     waiting = in_thread(lambda: lock.acquire(timeout=1.0))
     queued(zk, path, 2)
@@ -177,33 +179,14 @@ def javas_downgrade_keeps_our_waiting_writer_out(
     if not is_kept_out:
         waiting.result().release()
     peer.tell("release", "read", path)
-    return is_kept_out
+    assert is_kept_out == (curator_version() >= (5, 5))
 
 
-@pytest.mark.timing
-@pytest.mark.skipif(bool(OTHER_JARS), reason="ZKCOORD_CURATOR_JARS names other jars than Debian's 5.4")
-@pytest.mark.xfail(
-    reason="Curator 5.4 gives a downgraded reader a later number than the waiting writer (CURATOR-621)",
-    strict=True,
-)
-def test_downgrade_of_curator_5_4_keeps_our_waiting_writer_out(
-    peer: Peer, coordinator: Coordinator, zk: KazooClient, path: str
-) -> None:
-    assert javas_downgrade_keeps_our_waiting_writer_out(peer, ours("write", path, coordinator), zk, path)
-
-
-@pytest.mark.timing
-@pytest.mark.skipif(not OTHER_JARS, reason=NEWER)
-def test_downgrade_of_a_newer_curator_keeps_our_waiting_writer_out(
-    peer: Peer, coordinator: Coordinator, zk: KazooClient, path: str
-) -> None:
-    assert javas_downgrade_keeps_our_waiting_writer_out(peer, ours("write", path, coordinator), zk, path)
-
-
-@pytest.mark.skipif(not OTHER_JARS, reason=NEWER)
 def test_names_of_a_newer_curators_downgrade_are_those_of_the_transcript(
     peer: Peer, zk: KazooClient, path: str
 ) -> None:
+    if curator_version() < (5, 5):
+        pytest.skip("needs Curator 5.5 or later")
     for kind in ("write", "read"):
         assert "true" == peer.tell("acquire", kind, path, 10_000)
     assert ["__READ__0000000000", "__WRIT__0000000000"] == sorted(name[-18:] for name in members(zk, path))

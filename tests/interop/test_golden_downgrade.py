@@ -1,7 +1,7 @@
 """
 The layout of a downgrade, byte for byte as Curator 5.9 left it in a run against a Python peer.
 
-Debian has Curator 5.4, whose downgrade is broken (CURATOR-621), so what newer ones write and how they read ours is held
+The downgrade of Debian 12's Curator is broken (CURATOR-621), so what newer ones write and how they read ours is held
 fast here as a transcript: both sides' names, in both directions.
 """
 

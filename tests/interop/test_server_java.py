@@ -10,12 +10,23 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.java import CURATOR_JARS, FLAGS, JAVA, JAVA_PEERS, JAVAC, TIMEOUT_S, class_path, need
+from tests.support.java import (
+    CURATOR_JARS,
+    FLAGS,
+    JAVA,
+    JAVA_PEERS,
+    JAVAC,
+    OTHER_JARS,
+    TIMEOUT_S,
+    class_path,
+    need,
+)
 from zkcoord.server import EmbeddedServer
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(120)]
 
 HERE = Path(__file__).parent
+CURATOR = OTHER_JARS or class_path(CURATOR_JARS)
 ZOOKEEPER_JARS = ("zookeeper.jar", "commons-cli.jar")
 
 RECIPES = [
@@ -42,13 +53,13 @@ def compiled(tmp_path_factory: pytest.TempPathFactory) -> Path:
     need(JAVA_PEERS, shutil.which("javac") is not None and (JAVA / CURATOR_JARS[0]).exists())
     target = tmp_path_factory.mktemp("classes")
     source = HERE / "EmbeddedCheck.java"
-    command = [*JAVAC, "-d", str(target), "-cp", class_path(CURATOR_JARS), str(source)]
+    command = [*JAVAC, "-d", str(target), "-cp", CURATOR, str(source)]
     subprocess.run(command, check=True, capture_output=True, timeout=TIMEOUT_S)
     return target
 
 
 def test_curators_recipes_work(server: EmbeddedServer, compiled: Path) -> None:
-    path = f"{compiled}{os.pathsep}{class_path(CURATOR_JARS)}"
+    path = f"{compiled}{os.pathsep}{CURATOR}"
     command = ["java", *FLAGS, "-cp", path, "EmbeddedCheck", server.hosts]
     done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S)
 

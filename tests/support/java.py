@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+import re
 from pathlib import Path
+from zipfile import ZipFile
 
 import pytest
 
@@ -15,6 +17,9 @@ CURATOR_JARS = ("curator-recipes.jar", "curator-framework.jar", "curator-client.
 FLAGS = ("-Xmx128m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Djava.net.preferIPv4Stack=true")
 JAVAC = ("javac", "-J-XX:TieredStopAtLevel=1", "-J-XX:+UseSerialGC", "-proc:none")
 TIMEOUT_S = 90
+
+#: Other jars than the system's Curator, separated like a class path.
+OTHER_JARS = os.environ.get("ZKCOORD_CURATOR_JARS", "")
 
 #: Only a JRE is needed for the real server; the peers come with ``scripts/test``.
 JAVA_PEERS = "javac or no Curator (apt-get install libcurator-recipes-java default-jdk-headless)"
@@ -30,3 +35,12 @@ def need(what: str, is_there: bool) -> None:
 
 def class_path(jars: tuple[str, ...]) -> str:
     return os.pathsep.join(str(JAVA / jar) for jar in jars)
+
+
+def curator_version() -> tuple[int, ...]:
+    """Return the major and minor version of the Curator that the peers use."""
+    entries = map(Path, (OTHER_JARS or class_path(CURATOR_JARS)).split(os.pathsep))
+    jars = (jar for entry in entries for jar in entry.parent.glob(entry.name))  # an entry may end in *
+    with ZipFile(next(jar for jar in jars if jar.name.startswith("curator-recipes"))) as archive:
+        properties = archive.read("META-INF/maven/org.apache.curator/curator-recipes/pom.properties")
+    return tuple(map(int, re.findall(rb"version=(\d+)\.(\d+)", properties)[0]))
