@@ -467,7 +467,7 @@ zkcoord.configure(hosts=HOSTS)
 path = ROOT + "/config"
 update(path, lambda data: b"1")
 watch = ConfigWatch(path)
-print(watch.get().value)
+print(watch.get().value, flush=True)
 child = os.fork()
 if not child:
     print(watch.get().value, flush=True)
