@@ -70,7 +70,11 @@ jobs:
         run: |
           sudo apt-get install -y --no-install-recommends iproute2 nftables
           sudo env "PATH=$PATH" ZKCOORD_REQUIRE_REAL=1 python -m tests.tools.full network
-      - if: matrix.name != 'network'
+      - if: matrix.name == 'debian'
+        run: |
+          sudo apt-get install -y --no-install-recommends debootstrap debian-archive-keyring
+          sudo env "PATH=$PATH" python -m tests.tools.full debian
+      - if: matrix.name != 'network' && matrix.name != 'debian'
         run: python -m tests.tools.full "$NAME"
         env:
           NAME: ${{ matrix.name }}

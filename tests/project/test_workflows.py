@@ -21,7 +21,7 @@ def test_each_runner_names_its_version():
     assert [] == [path.name for path in WORKFLOWS.iterdir() if "-latest" in path.read_text()]
 
 
-@pytest.mark.parametrize("job", ["tests", "oldest-dependencies"])
+@pytest.mark.parametrize("job", ["tests", "debian", "oldest-dependencies"])
 def test_job_that_a_release_needs_has_enough_time(job):
     assert int(job_setting(job, "timeout-minutes")) > SLOWEST_RUN_MINUTES
 

@@ -61,13 +61,26 @@ def test_macos():
     fetch.run("mypy", "--platform=darwin", "--cache-dir=.mypy_cache/darwin", cwd=fetch.ROOT)
 
 
-@pytest.mark.parametrize("version", fetch.ZOOKEEPERS)
-def test_zookeeper(version, monkeypatch):
+@pytest.fixture
+def on_zookeeper(version, monkeypatch):
+    """Starts this version of ZooKeeper, and gives the variables with which tests use it."""
     home = fetch.zookeeper(version)
     monkeypatch.setenv("ZOOKEEPER_HOME", str(home))
     with ZooKeeperServer() as server:
-        assert version == "{}.{}".format(*version_of(server.hosts))
+        assert "{}.{}.{}.".format(*version_of(server.hosts)).startswith(f"{version}.")
         print(f"\n{server.description}, with ZOOKEEPER_HOME={home}")
-        variables = {**os.environ, "ZKCOORD_TEST_HOSTS": server.hosts, "ZKCOORD_REQUIRE_REAL": "1"}
+        yield {**os.environ, "ZKCOORD_TEST_HOSTS": server.hosts, "ZKCOORD_REQUIRE_REAL": "1"}
 
-        assert passes([sys.executable], ["-m", "real", *OF_SERVERS], variables)
+
+@pytest.mark.parametrize("version", fetch.ZOOKEEPERS)
+def test_zookeeper(on_zookeeper):
+    assert passes([sys.executable], ["-m", "real", *OF_SERVERS], on_zookeeper)
+
+
+@pytest.mark.parametrize("version", [fetch.NEWEST])
+def test_curator(version, on_zookeeper):
+    jars = os.pathsep.join(map(str, sorted(fetch.zookeeper(version).glob("lib/*.jar"))))
+    tests = ["tests/interop", "--ignore=tests/interop/test_curator_discovery.py"]
+
+    assert "curator-recipes-5.9." in jars
+    assert passes([sys.executable], tests, {**on_zookeeper, "ZKCOORD_CURATOR_JARS": jars})

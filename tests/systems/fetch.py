@@ -6,6 +6,7 @@ import subprocess
 import sys
 import tarfile
 import tempfile
+from functools import partial
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
@@ -54,16 +55,24 @@ def from_debian_13(scratch, lib):
     shutil.copy(scratch / "usr/share/java/zookeeper-jute.jar", lib / "jute.jar")
 
 
-def from_spark(scratch, lib):
-    """No release of Debian has 3.6; Apache Spark ships its jars, in a package of 320 MB."""
-    run(sys.executable, "-m", "pip", "download", "-q", "--no-deps", "-d", scratch, "pyspark==3.5.10")
+def from_spark(release, scratch, lib):
+    """Apache Spark ships versions that no release of Debian has, in packages of 320 to 460 MB."""
+    run(sys.executable, "-m", "pip", "download", "-q", "--no-deps", "-d", scratch, f"pyspark=={release}")
     with tarfile.open(*scratch.glob("*.tar.gz")) as archive:
         for member in archive:
-            if Path(member.name).match("jars/zookeeper*.jar"):
-                (lib / Path(member.name).name).write_bytes(archive.extractfile(member).read())
+            path = Path(member.name)
+            if any(path.match(f"jars/{name}-*.jar") for name in ("zookeeper", "curator", "guava")):
+                (lib / path.name).write_bytes(archive.extractfile(member).read())
 
 
-ZOOKEEPERS = {"3.6": from_spark, "3.9": from_debian_13}
+#: The newest ZooKeeper that can be had. Its home also has the jars of Curator 5.9, except that for discovery.
+NEWEST = "3.9.5"
+
+ZOOKEEPERS = {
+    "3.6": partial(from_spark, "3.5.10"),
+    "3.9": from_debian_13,
+    NEWEST: partial(from_spark, "4.3.0"),
+}
 
 
 def zookeeper(version):

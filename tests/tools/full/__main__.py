@@ -391,11 +391,18 @@ RUNS = {
         "runs of everyday use without what macOS lacks, and of mypy for macOS",
     ),
     "zookeepers": Run(
-        "tests/systems/elsewhere.py::test_zookeeper",
+        "tests/systems/elsewhere.py::test_zookeeper tests/systems/elsewhere.py::test_curator",
         "ZKCOORD_ELSEWHERE",
         1,
         1,
-        "runs of what depends on the server's version, on ZooKeeper 3.6 and 3.9",
+        "runs of what depends on the server's version, on ZooKeeper 3.6 and 3.9, and with Curator 5.9",
+    ),
+    "debian": Run(
+        "tests/tools/full/debian.py",
+        "ZKCOORD_DEBIAN",
+        1,
+        1,
+        "runs of scripts/demo and scripts/test all on a minimal Debian, which need root and debootstrap",
     ),
     "compat": Run(
         "tests/compat/their_suites.py",
@@ -441,6 +448,19 @@ RUNS = {
     ),
 }
 
+#: The options of the run ``debian``, each with its default and its help. They reach the test as variables.
+DEBIAN_OPTIONS = {
+    "release": ("trixie", "its code name"),
+    "mirror": ("http://deb.debian.org/debian", "where its packages come from"),
+    "apt_config": ("", "a file of settings for its apt, such as a proxy"),
+    "certificates": ("", "a file of the certificates that its pip and uv trust"),
+    "tests": ("all", "the arguments of scripts/test"),
+}
+
+
+def debian_option(name: str) -> str:
+    return os.environ.get(f"ZKCOORD_DEBIAN_{name.upper()}", DEBIAN_OPTIONS[name][0])
+
 
 def main(arguments: list[str]) -> int:
     about = "; ".join(f"{name}: {run.about} ({run.count:,})" for name, run in RUNS.items())
@@ -453,16 +473,23 @@ def main(arguments: list[str]) -> int:
     parser.add_argument(
         "-k", metavar="WORDS", help="only these tests, as in `apps -k shop`; saves no progress"
     )
+    group = parser.add_argument_group("options of the run debian", "With any of them, it saves no progress.")
+    for name, (default, text) in DEBIAN_OPTIONS.items():
+        group.add_argument(f"--{name.replace('_', '-')}", help=f"{text} (default: {default or 'none'})")
     options = parser.parse_args(arguments)
     if options.list:
         print(json.dumps(sorted(RUNS)))
         return 0
     if options.name is None:
         parser.error("name a run")
+    of_debian = {name: value for name in DEBIAN_OPTIONS if (value := getattr(options, name))}
+    if of_debian and options.name != "debian":
+        parser.error("these options are only for the run debian")
+    is_custom = bool(options.k or of_debian)
     run = RUNS[options.name]
     count = options.count or run.count
     state = json.loads(STATE.read_text()) if STATE.exists() else {}
-    if options.again or options.k or options.seed is not None or options.name not in state:
+    if options.again or is_custom or options.seed is not None or options.name not in state:
         state[options.name] = 0, random.randrange(10**9) if options.seed is None else options.seed
     done, first = state[options.name]
     if run.has_margins and not done:
@@ -489,12 +516,13 @@ def main(arguments: list[str]) -> int:
             "ZKCOORD_FULL_DONE": str(done),
             "ZKCOORD_SEED": str(seed),
             margins.VARIABLE: str(MARGINS) if run.has_margins else "",
+            **{f"ZKCOORD_DEBIAN_{name.upper()}": value for name, value in of_debian.items()},
         }
         code = subprocess.run(command, cwd=ROOT, env={**os.environ, **variables}, check=False).returncode
         if code:
             return code
         done += size
-        if not options.k:
+        if not is_custom:
             STATE.write_text(json.dumps({**state, options.name: (done, first)}))
     if run.has_margins and MARGINS.exists():
         print(margins.table(margins.load(MARGINS)))
