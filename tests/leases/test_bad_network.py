@@ -14,6 +14,7 @@ from zkcoord import RedisLock, ZkCoordError, close_connections
 from zkcoord.leases.backend import Writer
 from zkcoord.leases.memory.locks import MemoryBackend
 from zkcoord.leases.pace import LONG
+from zkcoord.leases.sql.session import Session
 
 place = lease_places.place
 
@@ -65,6 +66,34 @@ def test_server_that_has_only_taken_connections_for_long_is_used_again(virtual, 
     virtual.sleep(30)
     hangs.clear()
     assert waiting.result(5).release()
+
+
+@pytest.mark.parametrize("is_postgres", [True, False])
+def test_slow_clean_up_of_aborted_statements_ends(is_postgres, virtual, memory, monkeypatch):
+    """On a starved CPU, each statement of the clean-up is in time, but not all of them together."""
+
+    class SlowSession(Session):
+        tag, server_id = "/* aborted */", 1
+
+        def __init__(self, link):
+            self.link, self.on_answer, self.is_postgres = link, link.on_answer, is_postgres
+
+        def rows(self, text):
+            virtual.sleep(1.6)
+            if self.link.is_broken:
+                raise ConnectionResetError("aborted")
+            return [(1, "", "", "", "", 0, "", self.tag)] if text == "SHOW PROCESSLIST" else []
+
+    def end_statements(_, connection, aborted):
+        SlowSession(connection).end_statements([SlowSession(one) for one in aborted])
+        return [None] * len(aborted)
+
+    monkeypatch.setattr(MemoryBackend, "statements_wait", True)
+    monkeypatch.setattr(MemoryBackend, "end_statements", end_statements)
+    lock, delays = MemoryLock("/a", client=memory.url), [3.0]
+    memory.before = lambda kind: kind == "take" and delays and virtual.sleep(delays.pop())
+    assert lock.acquire(timeout=60).release()
+    assert not lock._renewer().pool.connections.abandoned
 
 
 @pytest.mark.slow
