@@ -26,6 +26,7 @@ from zkcoord.leases.redis.settings import settings_of
 from zkcoord.leases.sql import django as sql_django
 from zkcoord.leases.sql.client import SqlClient
 from zkcoord.leases.sql.engines import from_engine
+from zkcoord.leases.sql.session import Session
 from zkcoord.leases.sql.url import engine_of
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="other systems refuse such a connect")
@@ -136,9 +137,37 @@ def test_a_repeated_request_still_names_the_host(dead, path):
     assert str(dead) in str(caught.value.__cause__)
 
 
-def limit_ms(connection):
-    with closing(connection), socket.socket(fileno=socket.dup(connection.fileno())) as end:
+def current_limit_ms(connection):
+    with socket.socket(
+        fileno=socket.dup(getattr(connection, "driver_connection", connection).fileno())
+    ) as end:
         return end.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT)
+
+
+def limit_ms(connection):
+    with closing(connection):
+        return current_limit_ms(connection)
+
+
+@pytest.mark.parametrize(("options", "when_open"), [({}, 0), ({"tcp_user_timeout": "2000"}, 2000)])
+@pytest.mark.parametrize("kind", ["psycopg", "psycopg_async", "psycopg2", "django", "django-pool"])
+def test_only_our_limit_ends_with_the_set_up(kind, options, when_open, postgres, in_django, monkeypatch):
+    """The pool cannot abort the set-up. Later, the limit would keep a close in a blip from reaching the server."""
+    if kind.startswith("django"):
+        client = in_django("127.0.0.1", postgres, assume_role="postgres", pool="pool" in kind, **options)
+    else:
+        pytest.importorskip(kind.removesuffix("_async"))
+        url = f"postgresql+{kind}://postgres@127.0.0.1:{postgres}/postgres"
+        client = sqlalchemy.make_url(url).set(query=options)
+    in_set_up, rows = {}, Session.rows
+
+    def note_limit(session, text):
+        in_set_up[session] = current_limit_ms(session.raw)
+        return rows(session, text)
+
+    monkeypatch.setattr(Session, "rows", note_limit)
+    session = SqlClient(client).connect()
+    assert (2000, when_open) == (in_set_up[session], limit_ms(session.raw))
 
 
 @pytest.mark.parametrize(

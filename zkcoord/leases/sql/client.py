@@ -24,7 +24,7 @@ from zkcoord.leases.prefix import OPTION, one_prefix, split_prefix
 from zkcoord.leases.refusals import Verdict, rejected
 from zkcoord.leases.sql import django as sql_django
 from zkcoord.leases.sql import engines, errors, sources
-from zkcoord.leases.sql.connect_timeouts import advice_for, options_in
+from zkcoord.leases.sql.connect_timeouts import advice_for, lift_limit, options_in
 from zkcoord.leases.sql.destination import destination_of
 from zkcoord.leases.sql.session import DRIVERS, POSTGRES, WHEN_FULL, Session, why_blocked
 from zkcoord.leases.sql.session import kind_of as kind_of
@@ -141,6 +141,8 @@ class SqlClient(Pooled[Any]):
         self._has_logged_in = kind_of(connection) in POSTGRES
         try:
             connection = _prepare(connection, self._stand_in)
+            if isinstance(connection, Session):
+                lift_limit(connection.raw)
             self._is_pooled = isinstance(connection, Session) and connection.is_pooled
             self.locks_rows = isinstance(connection, Session)  # SQLite locks its file
             connection.on_answer = do_nothing

@@ -4,15 +4,20 @@ Limits a connect to a host that has died without closing its port, or tells the 
 By default, libpq waits two minutes for such a host before it tries the next one, and such connects use up the pool's
 threads. ``tcp_user_timeout`` ends only a connect that gets no packet back; ``connect_timeout`` would also end a slow
 login.
+
+The limit ends with the session's set-up, since the pool can abort any later statement. On an open connection, it would
+make the kernel give up a close during a short outage, and the server would keep that session for hours.
 """
 
 import os
 import re
+import socket
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from types import CodeType
 from typing import Any
+from weakref import WeakSet
 
 from zkcoord._runtime import signals
 from zkcoord.leases.dead_hosts import DEAD_S, has_tcp_user_timeout
@@ -21,6 +26,30 @@ _FOR_ASYNCPG = (
     "give asyncpg a shorter timeout, with connect_args={'timeout': 2} for an engine, or ?timeout=2 if the client is a"
     " URL; with several hosts, give the locks a postgresql+psycopg:// URL instead"
 )
+
+#: The drivers' connections whose ``tcp_user_timeout`` is ours, and not the user's.
+_limited: WeakSet[Any] = WeakSet()
+
+
+def connect_with_limit(
+    connect: Callable[[Mapping[str, Any]], Any], driver: str, options: Mapping[str, Any]
+) -> Any:
+    """Return a connection that is made `with_dead_host_limit`. Call `lift_limit` once it is set up."""
+    limited = with_dead_host_limit(driver, options)
+    connection = connect(limited)
+    if limited is not options:
+        with suppress(TypeError):  # a tracer's proxy may allow no weak reference
+            _limited.add(getattr(connection, "driver_connection", connection))
+    return connection
+
+
+def lift_limit(connection: Any) -> None:
+    """Remove the limit of `connect_with_limit`, if the connection has it."""
+    connection = getattr(connection, "driver_connection", connection)
+    with suppress(OSError, TypeError):  # a Unix socket has no such option, and a proxy may have no hash
+        if connection in _limited:
+            with socket.socket(fileno=socket.dup(connection.fileno())) as end:
+                end.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 0)  # type: ignore[attr-defined, unused-ignore]
 
 
 def with_dead_host_limit(driver: str, options: Mapping[str, Any]) -> Mapping[str, Any]:

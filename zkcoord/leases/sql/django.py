@@ -6,7 +6,7 @@ from typing import Any
 
 from zkcoord._runtime import process
 from zkcoord.leases.pool import close_connections
-from zkcoord.leases.sql.connect_timeouts import advice_for, with_dead_host_limit
+from zkcoord.leases.sql.connect_timeouts import advice_for, connect_with_limit, with_dead_host_limit
 
 #: The folder for the locks of test databases in memory, by process: each has such databases of its own.
 _folders: dict[int, str] = {}
@@ -22,10 +22,8 @@ def connect(alias: str) -> Any:
     new = sys.modules["django.db"].connections.create_connection(alias)
     options = {name: value for name, value in new.settings_dict["OPTIONS"].items() if name != "pool"}
     new.settings_dict = {**new.settings_dict, "OPTIONS": options}
-    arguments = new.get_connection_params()
-    if new.vendor == "postgresql":
-        arguments = with_dead_host_limit(new.Database.__name__, arguments)
-    connection = new.get_new_connection(arguments)
+    driver = new.Database.__name__ if new.vendor == "postgresql" else ""
+    connection = connect_with_limit(new.get_new_connection, driver, new.get_connection_params())
     if role := options.get("assume_role"):
         try:
             connection.cursor().execute("SELECT set_config('role', %s, false)", [role])

@@ -25,7 +25,12 @@ from zkcoord._runtime.log import EventLog, get_logger
 from zkcoord._runtime.private_names import missing_error, warn_missing
 from zkcoord.errors import ConfigError
 from zkcoord.leases.refusals import describe
-from zkcoord.leases.sql.connect_timeouts import advice_for, options_in, with_dead_host_limit
+from zkcoord.leases.sql.connect_timeouts import (
+    advice_for,
+    connect_with_limit,
+    options_in,
+    with_dead_host_limit,
+)
 from zkcoord.leases.sql.session import DRIVERS, MULTI_STATEMENTS, kind_of
 from zkcoord.leases.sql.sources import check_function, own_connection, uses_of
 
@@ -128,7 +133,7 @@ def _connect_by_url(engine: Any) -> "_Entry":
         for listener in dialect.dispatch.do_connect:
             if (connection := listener(dialect, record, arguments, options)) is not None:
                 return connection
-        return dialect.connect(*arguments, **with_dead_host_limit(engine.driver, options))
+        return connect_with_limit(lambda given: dialect.connect(*arguments, **given), engine.driver, options)
 
     connection = own_connection(connect, None, engine if dialect.dispatch.do_connect else None, None)
     record.dbapi_connection = record.connection = connection
