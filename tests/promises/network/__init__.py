@@ -2,5 +2,5 @@
 The long run ``network``: clients and real servers on a kernel network, where a dead host answers nothing.
 
 Begin with `cells`, which crosses `stores` with `faults` on `hosts`. Each of a store's `clients` runs the `service`,
-`history` judges what the services have logged, and `report` prints the table.
+`history` judges what the services have logged, `sessions` counts what they leave, and `report` prints the tables.
 """

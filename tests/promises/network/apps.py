@@ -17,7 +17,9 @@ class App:
         self.histories = {f"{client}/{front}": History() for client in clients for front in FRONTS}
         self._events, self._read_bytes = host.directory / "events.log", 0
         self._events.touch()
-        host.start(sys.executable, "-m", f"{__package__}.service", store_name, ",".join(servers), *clients)
+        self._process = host.start(
+            sys.executable, "-m", f"{__package__}.service", store_name, ",".join(servers), *clients
+        )
 
     def read(self):
         for line in self._events.read_bytes()[self._read_bytes :].split(b"\n")[:-1]:
@@ -43,3 +45,8 @@ class App:
 
     def hand_over(self):
         (self.host.directory / "hand-over").touch()
+
+    def exit(self):
+        """End the processes. The host stays up, so its kernel goes on closing their connections."""
+        (self.host.directory / "exit").touch()
+        assert 0 == self._process.wait(PATIENCE_S)

@@ -15,6 +15,7 @@ from tests.promises.network.history import successions
 from tests.promises.network.hosts import new_network
 from tests.promises.network.report import Row
 from tests.promises.network.service import LOCKS
+from tests.promises.network.sessions import left_sessions, open_sessions
 from tests.promises.network.stores import STORES
 from tests.support.seeds import SEED
 from tests.support.waiting import PATIENCE_S
@@ -49,6 +50,9 @@ def play(scene, fault, record_property):
         for name, histories in twins.items()
     ]
     record_property("rows", [tuple(row) for row in rows])
+    hanging = [name for app in apps for name in app.stragglers(lambda one: not one.unanswered(recovered_at))]
+    in_use, left = open_sessions(scene, fault), left_sessions(scene, fault)
+    record_property("sessions", (len(in_use), [session.why_left for session in left]))
     may_forget = fault.is_failover and not scene.store.keeps_locks
     for name, histories in twins.items():
         for first, second in successions(*histories):
@@ -56,10 +60,11 @@ def play(scene, fault, record_property):
             is_excused = may_forget and first.since < usable_at and second.since > struck_at
             assert first.at < second.since or is_excused, f"two holders in {name}: {first}, {second}"
             assert first.token < second.token, f"a token has not increased in {name}: {first}, {second}"
+    assert in_use, "the count misses the sessions of running clients"
+    assert [] == [session for session in left if not session.why_left], "sessions outlast their clients"
     assert [] == [row for row in rows if row.is_late], "recovery has missed its target"
     assert [] == stuck, "these no longer get a contended lock"
-    for app in apps:
-        assert [] == app.stragglers(lambda history: not history.unanswered(recovered_at)), "a request hangs"
+    assert [] == hanging, "a request hangs"
 
 
 def target_s(store, fault, name):

@@ -18,6 +18,9 @@ OUTAGE_S = 24.0, 29.0
 #: Longer than a lease or a session, so that a fault has time to cost a lock.
 LASTING_S = 15.0
 
+#: Long enough for clients to close their connections, and shorter than a lease or a session.
+BLIP_S = 4.0
+
 
 class Scene(NamedTuple):
     """At first, each process of `holder` has its lock ``held``, and its twin in `waiter` waits for it."""
@@ -61,6 +64,16 @@ def holder_cut_off(scene):
     return time.monotonic()
 
 
+def blip(scene):
+    """Holders and waiters reach nothing for a few seconds."""
+    for app in scene.holder, scene.waiter:
+        scene.network.drop(app.host)
+    time.sleep(BLIP_S)
+    assert scene.network.dropped()
+    scene.network.heal()
+    return time.monotonic()
+
+
 def nat_forgets(scene):
     """The open connections of holders and waiters go unanswered for good. New ones work at once."""
     for app in scene.holder, scene.waiter:
@@ -88,12 +101,14 @@ class Fault(NamedTuple):
     strike: Callable[[Scene], float]
     is_failover: bool = False
     has_endpoint: bool = False
+    is_on_link: bool = False  # any connection of a client may lose packets
 
 
 FAULTS = {
     "host_dies": Fault(host_dies, is_failover=True),
     "name_moves": Fault(name_moves, is_failover=True, has_endpoint=True),
-    "holder_cut_off": Fault(holder_cut_off),
+    "holder_cut_off": Fault(holder_cut_off, is_on_link=True),
+    "blip": Fault(blip, is_on_link=True),
     "nat_forgets": Fault(nat_forgets),
-    "packets_lost": Fault(packets_lost),
+    "packets_lost": Fault(packets_lost, is_on_link=True),
 }

@@ -46,7 +46,12 @@ class Host:
         self.directory.mkdir()
         self.directory.chmod(0o755)
         self.log = self.directory / "output.log"
+        self.forgotten_ports = range(0)
         self._processes = ExitStack()
+
+    @property
+    def is_on(self):
+        return self.init.poll() is None
 
     def power_on(self):
         command = [*UNSHARE, "sh", "-c", INIT]
@@ -72,7 +77,7 @@ class Host:
             process = programs.start(
                 self._inside(words, user), stdout=log, stderr=log, start_new_session=True
             )
-        self._processes.enter_context(process)
+        return self._processes.enter_context(process)
 
     def ip(self, *commands, **options):
         self.run("ip", "-batch", "-", input="".join(f"{command}\n" for command in commands), **options)
@@ -81,7 +86,7 @@ class Host:
         name, *arguments = map(str, words)
         if not (program := find_program(name)):
             raise NoServerError(f"{name} is not installed")
-        assert self.init.poll() is None, f"{self.name} is off"
+        assert self.is_on, f"{self.name} is off"
         pid = self.init.pid
         spaces = [f"--target={pid}", "--net", "--ipc", "--mount", f"--pid=/proc/{pid}/ns/pid_for_children"]
         as_user = ["setpriv", f"--reuid={user}", f"--regid={user}", "--clear-groups"] if user else []
@@ -150,6 +155,7 @@ class Network:
         """Drop all packets of the connections that a host has opened so far. New ones get lower ports, and work."""
         first = int(host.run("sysctl", "-n", "net.ipv4.ip_local_port_range").split()[0])
         host.run("sysctl", f"net.ipv4.ip_local_port_range={first // 2} {first - 1}")
+        host.forgotten_ports = range(first, 2**16)
         self._drop(f"iifname {host.link} tcp sport >= {first}", f"oifname {host.link} tcp dport >= {first}")
 
     def dropped(self):

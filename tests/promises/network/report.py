@@ -1,5 +1,6 @@
-"""A plugin for pytest that says what the machine lacks before the run, and prints the table after it."""
+"""A plugin for pytest that says what the machine lacks before the run, and prints the tables after it."""
 
+from collections import Counter
 from typing import NamedTuple
 
 import pytest
@@ -52,13 +53,23 @@ def pytest_configure():
 
 def pytest_terminal_summary(terminalreporter):
     reports = terminalreporter.getreports("passed") + terminalreporter.getreports("failed")
+    cells = {
+        report.nodeid.partition("[")[2].partition("]")[0]: dict(report.user_properties)
+        for report in sorted(reports, key=lambda report: report.nodeid)
+    }
     terminalreporter.section("seconds to recovery")
     terminalreporter.line(f"{'cell':26}{'client':37}  next  steady  target   failed  holder")
-    for report in sorted(reports, key=lambda report: report.nodeid):
-        cell = report.nodeid.partition("[")[2].partition("]")[0]
-        for row in dict(report.user_properties).get("rows", ()):
+    for cell, results in cells.items():
+        for row in results.get("rows", ()):
             terminalreporter.line(f"{cell:26}{Row(*row)}")
     terminalreporter.line(LEGEND)
+    terminalreporter.section("sessions on the servers, before and after the clients' exit")
+    terminalreporter.line(f"{'cell':26}before  after")
+    for cell, results in cells.items():
+        if "sessions" in results:
+            before, left = results["sessions"]
+            reasons = "".join(f"  {count}: {why or 'LEAKED'}" for why, count in Counter(left).items())
+            terminalreporter.line(f"{cell:26}{before:6}{len(left):7}{reasons}")
     left_out = {text for report in reports for name, text in report.user_properties if name == "left out"}
     for text in sorted(left_out):
         terminalreporter.line(f"not run: {text}", yellow=True)

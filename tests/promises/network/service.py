@@ -7,7 +7,8 @@ It forks a process for each client and front end, so that none profits from anot
 * takes turns at the lock ``turns`` with its twin on the other host;
 * holds the lock ``held``, or waits for it. Once the file ``hand-over`` exists, the twins take turns at it too.
 
-Leases and sessions have their default length. All processes append to the file ``events.log``.
+Leases and sessions have their default length. All processes append to the file ``events.log``. They are
+terminated once the file ``exit`` exists.
 """
 
 import asyncio
@@ -16,6 +17,7 @@ import itertools
 import json
 import logging
 import os
+import signal
 import sys
 import threading
 import time
@@ -143,12 +145,19 @@ def main(store_name, servers, *clients):
             import_module(module)
     locks = {front: getattr(zkcoord, service.prefix + store.lock) for front, service in FRONTS.items()}
     gc.freeze()
+    children = []
     for client, front in itertools.product(clients, FRONTS):
-        if os.fork() == 0:
+        if (child := os.fork()) == 0:
             name = f"{client}/{front}"
             logging.basicConfig(format=f"%(asctime)s {name} %(message)s")
             FRONTS[front](name, locks[front], store.clients[client].make(servers.split(","))).run()
-    sys.exit(f"a service has ended: {os.wait()}")
+        children.append(child)
+    while not os.path.exists("exit"):
+        time.sleep(CHECK_S)
+    for child in children:
+        os.kill(child, signal.SIGTERM)
+    for child in children:
+        print(f"a service has ended: {os.waitpid(child, 0)}")
 
 
 if __name__ == "__main__":
