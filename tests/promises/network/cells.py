@@ -1,5 +1,6 @@
-"""Each store under each fault. All kinds of client share a cell's servers and its fault, with threads and asyncio."""
+"""Each store under each fault. Several kinds of client share a cell's servers and fault, with threads and asyncio."""
 
+import itertools
 import math
 import os
 import random
@@ -24,13 +25,40 @@ from tests.support.zookeeper import is_real_required
 #: The kinds of client to run; empty = all.
 ONLY = os.environ.get("ZKCOORD_NETWORK_CLIENTS", "").split()
 
+NEEDS = ", which needs "
+
+
+def cells():
+    """Yield each store with each fault; several times, numbered, if its clients are too many to run at once."""
+    for (store_name, store), (fault_name, fault) in itertools.product(STORES.items(), FAULTS.items()):
+        must_choose = fault.is_failover and not fault.has_endpoint
+        names = [name for name, one in store.clients.items() if not (must_choose and one.needs_one_name)]
+        reasons = {name: why_left_out(store_name, name) for name in names}
+        chosen, left_out = [name for name in names if not reasons[name]], list(filter(None, reasons.values()))
+        parts = max(1, math.ceil(len(chosen) / store.most_clients))
+        for part in range(parts):
+            label = f"{store_name}-{fault_name}" + f"-{part + 1}" * (parts > 1)
+            yield pytest.param(store_name, fault, chosen[part::parts], left_out, id=label)
+
+
+def why_left_out(store_name, name):
+    """Return the report's line for a client that does not run; else an empty string."""
+    if ONLY and name not in ONLY:
+        return f"{store_name} {name}"
+    modules = STORES[store_name].clients[name].modules.split()
+    absent = [module for module in modules if not find_spec(module.partition(".")[0])]
+    return f"{store_name} {name}{NEEDS}{absent[0]}" if absent else ""
+
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("fault", FAULTS.values(), ids=FAULTS)
-@pytest.mark.parametrize("store_name", STORES)
-def test_cell(store_name, fault, record_property):
+@pytest.mark.parametrize(("store_name", "fault", "clients", "left_out"), list(cells()))
+def test_cell(store_name, fault, clients, left_out, record_property):
+    for line in left_out:
+        assert not (NEEDS in line and is_real_required()), f"ZKCOORD_REQUIRE_REAL forbids leaving out {line}"
+        record_property("left out", line)
+    assert clients, "no client is chosen and installed"
     with new_network() as network:
-        play(set_up(network, store_name, fault, record_property), fault, record_property)
+        play(set_up(network, store_name, fault, clients), fault, record_property)
 
 
 def play(scene, fault, record_property):
@@ -85,13 +113,11 @@ def hand_over(apps):
     ]
 
 
-def set_up(network, store_name, fault, record_property):
+def set_up(network, store_name, fault, clients):
     """Start the servers and the services, and return once all of them work."""
     store = STORES[store_name](network)
     network.point(ENDPOINT, store.hosts[0].address)
     servers = [ENDPOINT] if fault.has_endpoint else [host.name for host in store.hosts]
-    clients = list(choose_clients(store_name, fault, record_property))
-    assert clients, "no client is chosen and installed"
     holder = App(network.add("holder"), store_name, servers, clients)
     holder.expect("granted", path="held")
     waiter = App(network.add("waiter"), store_name, servers, clients)
@@ -101,17 +127,3 @@ def set_up(network, store_name, fault, record_property):
         assert [] == failing, "requests fail before the fault; is the machine too busy?"
     chance = random.Random(f"{SEED} {store_name}")
     return Scene(network, store, holder, waiter, chance.uniform(*OUTAGE_S))
-
-
-def choose_clients(store_name, fault, record_property):
-    for name, client in STORES[store_name].clients.items():
-        if client.needs_one_name and fault.is_failover and not fault.has_endpoint:
-            continue
-        absent = [module for module in client.modules.split() if not find_spec(module.partition(".")[0])]
-        if ONLY and name not in ONLY:
-            record_property("left out", f"{store_name} {name}")
-        elif absent:
-            assert not is_real_required(), f"ZKCOORD_REQUIRE_REAL is set, but {absent[0]} is not installed"
-            record_property("left out", f"{store_name} {name}, which needs {absent[0]}")
-        else:
-            yield name

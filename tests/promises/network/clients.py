@@ -143,12 +143,13 @@ CLUSTER = {
     "RedisCluster": Client(redis_cluster, "redis"),
     "RedisCluster-async": Client(partial(redis_cluster, is_async=True), "redis"),
 }
+# Neighbors run in different cells, which spreads the costly engines for asyncio.
 POSTGRES = {
     "url": Client(postgres_url, f"psycopg {ALCHEMY}", QUICK_S),
     "django": Client(postgres_django, "psycopg django.db.models", QUICK_S),
     "psycopg-engine": Client(psycopg_engine, f"psycopg {ALCHEMY}"),
-    "psycopg-engine-async": Client(partial(psycopg_engine, is_async=True), f"psycopg {ALCHEMY}"),
     "psycopg-function": Client(psycopg_function, "psycopg"),
+    "psycopg-engine-async": Client(partial(psycopg_engine, is_async=True), f"psycopg {ALCHEMY}"),
     "asyncpg-engine": Client(asyncpg_engine, f"asyncpg {ALCHEMY}", needs_one_name=True),
 }
 MARIADB = {

@@ -28,10 +28,12 @@ class Store:
         hosts: the servers that clients list. The first is the primary.
         keeps_locks: whether a failover keeps all locks, so that exclusion is promised throughout.
         has_standby: if not, clients cannot know the successor's address in advance.
+        most_clients: how many kinds of client may share a cell and leave two slow cores time to spare.
     """
 
     keeps_locks = True
     has_standby = True
+    most_clients = 5
 
     def fail_over(self):
         """Return the successor of the dead primary as soon as it serves."""
@@ -148,6 +150,7 @@ class Postgres(Store):
     """A primary with a synchronous standby, which is promoted at once."""
 
     lock, clients = "SqlLock", clients.POSTGRES
+    most_clients = 3  # each login starts a process
 
     def __init__(self, network):
         primary, standby = self.hosts = [network.add("db-1"), network.add("db-2")]
