@@ -1,5 +1,6 @@
 """The gateway in the scenario: uvicorn on two hosts, Redis with a replica behind Sentinel, and the upstream API."""
 
+import asyncio
 import json
 import shutil
 import threading
@@ -9,15 +10,23 @@ from contextlib import contextmanager
 from functools import partial
 from itertools import count
 
+import httpx
+
 from tests.hosts.apps import checks
 from tests.hosts.apps.scenario import RECOVERY_S, edit
 from tests.hosts.apps.site import Service, environment
 from tests.hosts.apps.web import JOB_S, PERIODS, WebApplication
 from tests.support.databases import Redis, Sentinel
-from tests.support.waiting import ROOM_S, wait_until
+from tests.support.waiting import PATIENCE_S, ROOM_S, wait_until
 
 #: The limits in the gateway's source.
 SEARCHES, DOWNLOADS = 5, 20
+
+#: The files that each host mirrors in a burst, at scale 1.
+FILES = 150
+
+#: Most seconds that httpx alone may need for one host's files. Beside the other traffic, they take several times that.
+HTTPX_S = 4.0
 
 EXPORT = [f"row {number}\n" for number in range(5)]
 
@@ -104,12 +113,38 @@ class Upstream:
         return ""
 
 
+def fitting_scale(wanted):
+    """Return the scale of a burst that this machine can serve. No lock takes part, so a slow one cannot lower it."""
+
+    async def time_downloads(url):
+        permits = asyncio.Semaphore(DOWNLOADS)
+
+        async def download(number):
+            async with permits:
+                await client.get("/files", params={"number": number})
+
+        async with httpx.AsyncClient(base_url=url, timeout=PATIENCE_S, trust_env=False) as client:
+            await download(0)  # imports
+            began = time.monotonic()
+            await asyncio.gather(*map(download, range(FILES)))
+            return time.monotonic() - began
+
+    with Service(Upstream()) as service:
+        took_s = asyncio.run(time_downloads(service.url))
+    scale = max(1, min(wanted, int(HTTPX_S / took_s)))
+    print(
+        f"gateway: httpx takes {took_s:.1f} s for {FILES} files, so the burst has scale {scale} of {wanted}"
+    )
+    return scale
+
+
 class Gateway(WebApplication):
     name = "gateway"
     job = "/gateway/jobs/usage"
     usual = r"^host-\d+: INFO: "
 
     def start(self):
+        self._burst_scale = fitting_scale(self.scale) if self.scale > 1 else 1
         self._tenants = count()
         self._failover = (0, 0)
         self._upstream = Upstream()
@@ -201,11 +236,12 @@ class Gateway(WebApplication):
 
     def burst(self):
         """Both hosts mirror files. Meanwhile, one tenant exceeds its limit, others reach it, and exports collide."""
-        mirrors = [partial(self._mirror, 150 * self.scale, host) for host in self.hosts]
-        greedy = [partial(self._search, "greedy", may_be_refused=True)] * 30 * self.scale
-        tenants = [f"tenant-{next(self._tenants)}" for _ in range(4 * self.scale)]
+        scale = self._burst_scale
+        mirrors = [partial(self._mirror, FILES * scale, host) for host in self.hosts]
+        greedy = [partial(self._search, "greedy", may_be_refused=True)] * 30 * scale
+        tenants = [f"tenant-{next(self._tenants)}" for _ in range(4 * scale)]
         modest = [partial(self._search, tenant) for tenant in tenants for _ in range(SEARCHES)]
-        exports = [partial(self._export, tenant) for tenant in tenants[: self.scale] for _ in range(3)]
+        exports = [partial(self._export, tenant) for tenant in tenants[:scale] for _ in range(3)]
         statuses = self.at_once(greedy + mirrors + exports + modest)[: len(greedy)]
         if statuses.count(200) < SEARCHES:
             yield f"a tenant with {SEARCHES} permits got {statuses.count(200)} of {len(greedy)} searches"
