@@ -339,7 +339,7 @@ RUNS = {
         "ZKCOORD_NETWORK",
         1,
         1,
-        "rounds of five stores under five faults of a real network, which need root, iproute2 and nftables",
+        "rounds of five stores under six faults of a real network, which need root, iproute2 and nftables",
     ),
     "compare": Run(
         "tests/leases/test_store_failover.py -k comparison",
