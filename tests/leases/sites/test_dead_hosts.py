@@ -26,6 +26,7 @@ from zkcoord.leases.redis.settings import settings_of
 from zkcoord.leases.sql import django as sql_django
 from zkcoord.leases.sql.client import SqlClient
 from zkcoord.leases.sql.engines import from_engine
+from zkcoord.leases.sql.notifications import notifications
 from zkcoord.leases.sql.session import Session
 from zkcoord.leases.sql.url import engine_of
 
@@ -167,6 +168,9 @@ def test_only_our_limit_ends_with_the_set_up(kind, options, when_open, postgres,
 
     monkeypatch.setattr(Session, "rows", note_limit)
     session = SqlClient(client).connect()
+    assert (2000, when_open) == (in_set_up.pop(session), current_limit_ms(session.raw))
+    with closing(notifications(session, "channel")) as calls:  # Nor can it abort a LISTEN.
+        next(calls)
     assert (2000, when_open) == (in_set_up[session], limit_ms(session.raw))
 
 

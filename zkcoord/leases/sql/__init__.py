@@ -106,13 +106,15 @@ class SqlDriver(LeaseDriver):
             raise ConfigError(f"there is no database {file}")
 
     def doubt(self, client: object) -> str:
+        from zkcoord.leases.sql.connect_timeouts import limit_restored
         from zkcoord.leases.sql.errors import is_missing_table
         from zkcoord.leases.sql.locks import SqlBackend
 
         backend = SqlBackend(client)
         with closing(backend.connect()) as connection:
             try:
-                connection.cursor().execute(f"SELECT 1 FROM {backend.prefix}zkcoord_locks WHERE 1 = 0")
+                with limit_restored(getattr(connection, "raw", None)):
+                    connection.cursor().execute(f"SELECT 1 FROM {backend.prefix}zkcoord_locks WHERE 1 = 0")
             except Exception as error:
                 if is_missing_table(error):
                     return "no SqlLock was ever used there: is it the right database, and the right schema?"

@@ -5,7 +5,7 @@ By default, libpq waits two minutes for such a host before it tries the next one
 threads. ``tcp_user_timeout`` ends only a connect that gets no packet back; ``connect_timeout`` would also end a slow
 login.
 
-The limit ends with the session's set-up, since the pool can abort any later statement. On an open connection, it would
+The limit ends with the session's set-up, since the pool aborts its late statements. On an open connection, it would
 make the kernel give up a close during a short outage, and the server would keep that session for hours.
 """
 
@@ -13,8 +13,8 @@ import os
 import re
 import socket
 import sys
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from types import CodeType
 from typing import Any
 from weakref import WeakSet
@@ -26,6 +26,8 @@ _FOR_ASYNCPG = (
     "give asyncpg a shorter timeout, with connect_args={'timeout': 2} for an engine, or ?timeout=2 if the client is a"
     " URL; with several hosts, give the locks a postgresql+psycopg:// URL instead"
 )
+
+_LIMIT_MS = 1000 * DEAD_S
 
 #: The drivers' connections whose ``tcp_user_timeout`` is ours, and not the user's.
 _limited: WeakSet[Any] = WeakSet()
@@ -45,11 +47,23 @@ def connect_with_limit(
 
 def lift_limit(connection: Any) -> None:
     """Remove the limit of `connect_with_limit`, if the connection has it."""
+    _set_limit(connection, 0)
+
+
+@contextmanager
+def limit_restored(connection: Any) -> Iterator[None]:
+    """Restore the limit for a statement outside the pool, which nothing else would abort."""
+    _set_limit(connection, _LIMIT_MS)
+    yield  # After an error, the caller closes the connection.
+    lift_limit(connection)
+
+
+def _set_limit(connection: Any, limit_ms: int) -> None:
     connection = getattr(connection, "driver_connection", connection)
     with suppress(OSError, TypeError):  # a Unix socket has no such option, and a proxy may have no hash
         if connection in _limited:
             with socket.socket(fileno=socket.dup(connection.fileno())) as end:
-                end.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 0)  # type: ignore[attr-defined, unused-ignore]
+                end.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, limit_ms)  # type: ignore[attr-defined, unused-ignore]
 
 
 def with_dead_host_limit(driver: str, options: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -58,7 +72,7 @@ def with_dead_host_limit(driver: str, options: Mapping[str, Any]) -> Mapping[str
         return options
     given = _libpq_settings(driver, options)
     if given.isdisjoint(("tcp_user_timeout", "connect_timeout", "service", "dsn", "conninfo")):
-        return {**options, "tcp_user_timeout": 1000 * DEAD_S}
+        return {**options, "tcp_user_timeout": _LIMIT_MS}
     return options
 
 

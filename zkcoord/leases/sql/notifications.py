@@ -7,6 +7,7 @@ from collections.abc import Generator, Iterator
 from typing import Any
 
 from zkcoord.leases.backend import LISTEN_S
+from zkcoord.leases.sql.connect_timeouts import limit_restored
 from zkcoord.leases.sql.session import Session, kind_of
 
 
@@ -17,7 +18,8 @@ def notifications(session: Session, channel: str) -> Generator[str, None, None]:
     connection = getattr(session.raw, "driver_connection", session.raw)
     if kind_of(connection) == "asyncpg":
         yield from session.raw.listen(channel)
-    session.rows(f"LISTEN {channel}")
+    with limit_restored(connection):
+        session.rows(f"LISTEN {channel}")
     received = _of_psycopg if kind_of(connection) == "psycopg" else _of_psycopg2
     with selectors.DefaultSelector() as selector:
         selector.register(connection.fileno(), selectors.EVENT_READ)
