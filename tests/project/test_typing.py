@@ -162,6 +162,27 @@ def test_decorator_keeps_the_types(tmp_path: Path) -> None:
     }, output
 
 
+MESSAGES = """
+from zkcoord._runtime.mail import Inbox
+
+def discard(path: str, is_whole: bool) -> None: ...
+
+inbox = Inbox()
+inbox.put((discard, "/a", True))
+inbox.put((discard, True, "/a"))  # error
+inbox.put((discard, "/a"))  # error
+inbox.put((discard, "/a", True, None))  # error
+inbox.put((discard, None, True))  # error
+"""
+
+
+def test_a_message_to_a_background_thread_must_fit_its_function(tmp_path: Path) -> None:
+    output = check(MESSAGES, tmp_path)
+
+    wrong = {number for number, line in enumerate(MESSAGES.splitlines(), 1) if line.endswith("# error")}
+    assert wrong == set(map(int, ERROR.findall(output))), output
+
+
 WRONG = """
 from kazoo.client import KazooClient
 from zkcoord import AsyncZkLock, Coordinator, ZkLock, ZkReadWriteLock, ZkSemaphore, configure, locked
