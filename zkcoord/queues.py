@@ -9,9 +9,9 @@ from kazoo.client import KazooClient
 
 from zkcoord._core.paths import normalize
 from zkcoord._lock.members import Member, printable
-from zkcoord._queues import reading
-from zkcoord._queues.requests import deadline_of
-from zkcoord._queues.unreadable import report_unreadable
+from zkcoord._stores.zookeeper.monitoring import reading
+from zkcoord._stores.zookeeper.monitoring.requests import deadline_of
+from zkcoord._stores.zookeeper.monitoring.unreadable import report_unreadable
 
 __all__ = [
     "LockView",

@@ -42,7 +42,7 @@ class KazooClient:
     WriteLock: Callable[..., Any]
     Semaphore: Callable[..., Any]
 
-    # Private: used only through zkcoord._kazoo.private.
+    # Private: used only through zkcoord._stores.zookeeper.kazoo.private.
     _state: str
     _live: threading.Event
     _stopped: threading.Event

@@ -12,9 +12,9 @@ import pytest
 from tests.support.databases import Redis
 from tests.support.sites import deadlock, lock_at
 from zkcoord import RedisReadWriteLock, ZkLock, ZkReadWriteLock, close_connections
+from zkcoord._stores.leases.server import forget_servers
+from zkcoord._stores.zookeeper.coordinator import default as _default
 from zkcoord.cli.app import cli, run
-from zkcoord.coordinator import _default
-from zkcoord.leases.server import forget_servers
 from zkcoord.recipes import LeaderElection, RunOnce, WorkQueue
 from zkcoord.server import EmbeddedServer
 

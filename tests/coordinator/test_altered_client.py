@@ -8,8 +8,8 @@ from kazoo.protocol.connection import WATCH_XID, ConnectionHandler
 
 from tests.support.waiting import ANSWER_S, PATIENCE_S, coordinator_threads, in_thread, wait_until
 from zkcoord import ConfigError, Coordinator, ZkLock
-from zkcoord._engine import wire
-from zkcoord._kazoo import private as kazoo_private
+from zkcoord._stores.zookeeper.kazoo import private as kazoo_private
+from zkcoord._stores.zookeeper.session import wire
 
 pytestmark = [pytest.mark.timing, pytest.mark.servers("embedded")]
 

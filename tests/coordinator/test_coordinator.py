@@ -25,9 +25,9 @@ from tests.support.proxy import FaultProxy
 from tests.support.waiting import PATIENCE_S, ROOM_S, coordinator_threads, in_thread, wait_until
 from zkcoord import AcquireCancelledError, ConfigError, Coordinator, Grant, GrantLostError, Status, ZkLock
 from zkcoord._core.messages import Cancelled, Stop
-from zkcoord._engine import owned as loop
-from zkcoord._engine.acquire import Acquire
 from zkcoord._runtime import callbacks
+from zkcoord._stores.zookeeper.session import owned as loop
+from zkcoord._stores.zookeeper.session.acquire import Acquire
 
 
 def loss(grant: Grant) -> str:
@@ -114,7 +114,7 @@ def test_acquire_that_waits_for_a_server_ends_at_once_too(
 @pytest.mark.timing
 def test_close_waits_for_the_last_records(coordinator: Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:
     """They were lost if the process ended right after."""
-    monkeypatch.setattr("zkcoord.coordinator._coordinator._FLUSH_S", PATIENCE_S)
+    monkeypatch.setattr("zkcoord._stores.zookeeper.coordinator.coordinator._FLUSH_S", PATIENCE_S)
     coordinator.connect()
     logged: list[str] = []
 

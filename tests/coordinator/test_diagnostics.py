@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from zkcoord import AsyncZkLock, ConfigError, ZkLock
-from zkcoord._engine import service
+from zkcoord._stores.zookeeper.session import service
 from zkcoord.recipes import Counter, LeaderElection
 
 

@@ -13,8 +13,8 @@ from kazoo.client import KazooClient
 from tests.support.proxy import FaultProxy, Op
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import AsyncZkLock, Coordinator, ZkLock
-from zkcoord._engine import owned
-from zkcoord._kazoo import admission
+from zkcoord._stores.zookeeper.kazoo import admission
+from zkcoord._stores.zookeeper.session import owned
 from zkcoord.cli.app import run
 from zkcoord.errors import LoginRefusedError, explain
 from zkcoord.recipes import (

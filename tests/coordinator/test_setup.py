@@ -27,7 +27,7 @@ from zkcoord import (
     GrantLostError,
     ZkLock,
 )
-from zkcoord._engine import service
+from zkcoord._stores.zookeeper.session import service
 from zkcoord.errors import explain
 from zkcoord.server import EmbeddedServer
 

@@ -4,7 +4,6 @@ from itertools import count
 
 import pytest
 
-from zkcoord._core.contender import Contender, Phase
 from zkcoord._core.messages import (
     Abandon,
     Busy,
@@ -40,6 +39,7 @@ from zkcoord._core.messages import (
     Won,
 )
 from zkcoord._core.names import EXCLUSIVE
+from zkcoord._stores.zookeeper.rules.contender import Contender, Phase
 
 RULE = EXCLUSIVE["curator"]
 P1, P2, P3 = (f"_c_u{i}-lock-" for i in (1, 2, 3))

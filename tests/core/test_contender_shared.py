@@ -4,7 +4,6 @@ from itertools import count
 
 import pytest
 
-from zkcoord._core.contender import Contender
 from zkcoord._core.messages import (
     Abandon,
     BadLimit,
@@ -41,7 +40,8 @@ from zkcoord._core.messages import (
     Won,
 )
 from zkcoord._core.names import READ, WRITE, permits
-from zkcoord._core.queue import prefix_of
+from zkcoord._stores.zookeeper.rules.contender import Contender
+from zkcoord._stores.zookeeper.rules.queue import prefix_of
 
 WRITER = Node("/a", "_c_u0-__WRIT__0000000005", czxid=50, session=7)
 READER = Node("/a", "_c_u0-__READ__0000000005", czxid=50, session=7)

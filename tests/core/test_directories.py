@@ -1,6 +1,6 @@
 """Which directories a client creates in front of a member."""
 
-from zkcoord._core.directories import LASTING_S, MOST, TRUSTED_S, Directories
+from zkcoord._stores.zookeeper.rules.directories import LASTING_S, MOST, TRUSTED_S, Directories
 
 
 def test_only_levels_below_the_chroot_that_were_not_used_lately_are_doubted():

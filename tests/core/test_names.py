@@ -4,7 +4,7 @@ import pytest
 
 from zkcoord._core.messages import Node
 from zkcoord._core.names import EXCLUSIVE, MAX_SEQUENCE, SEQUENCE_HEADROOM, ParsedName, parse
-from zkcoord._core.queue import Place, prefix_of
+from zkcoord._stores.zookeeper.rules.queue import Place, prefix_of
 
 UUID = "01234567-89ab-4cde-8f01-23456789abcd"
 

@@ -3,7 +3,16 @@
 import pytest
 
 from zkcoord._core.names import EXCLUSIVE, READ, WRITE, Rule, permits
-from zkcoord._core.queue import Conflict, Gone, Granted, Wait, decide, decide_permits, find_conflicts, is_busy
+from zkcoord._stores.zookeeper.rules.queue import (
+    Conflict,
+    Gone,
+    Granted,
+    Wait,
+    decide,
+    decide_permits,
+    find_conflicts,
+    is_busy,
+)
 
 CURATOR = EXCLUSIVE["curator"]
 LATCH = EXCLUSIVE["curator-latch"]

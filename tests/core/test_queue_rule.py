@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from zkcoord._core.names import EXCLUSIVE
-from zkcoord._core.queue import Conflict, Gone, Granted, Wait, decide
+from zkcoord._stores.zookeeper.rules.queue import Conflict, Gone, Granted, Wait, decide
 
 RULES = {"curator": "lock-", "curator-latch": "latch-"}
 

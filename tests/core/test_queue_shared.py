@@ -3,7 +3,7 @@
 import pytest
 
 from zkcoord._core.names import READ, WRITE, parse, permits
-from zkcoord._core.queue import (
+from zkcoord._stores.zookeeper.rules.queue import (
     Conflict,
     Gone,
     Granted,

@@ -3,9 +3,9 @@
 import pytest
 
 from zkcoord._core import messages as m
-from zkcoord._core.contender import Contender
 from zkcoord._core.names import permits
-from zkcoord._core.relay import must_tell, survey
+from zkcoord._stores.zookeeper.rules.contender import Contender
+from zkcoord._stores.zookeeper.rules.relay import must_tell, survey
 
 PREFIX = "_c_u-permit-"
 

@@ -5,7 +5,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from zkcoord._core.names import READ, WRITE, parse, permits
-from zkcoord._core.queue import Conflict, Granted, Wait, decide, decide_permits, free_permits
+from zkcoord._stores.zookeeper.rules.queue import (
+    Conflict,
+    Granted,
+    Wait,
+    decide,
+    decide_permits,
+    free_permits,
+)
 
 numbers = st.one_of(st.integers(0, 30), st.integers(0, 2**31 - 1))
 strangers = st.one_of(

@@ -1,6 +1,6 @@
 """When a silent server is pinged, and left."""
 
-from zkcoord._core.silence import Silence
+from zkcoord._stores.zookeeper.rules.silence import Silence
 
 
 def test_a_server_gets_its_time_from_when_the_ping_was_sent():

@@ -13,7 +13,7 @@ from types import SimpleNamespace
 import pytest
 
 from zkcoord._lock.members import Member
-from zkcoord._queues.table import Row
+from zkcoord._stores.zookeeper.monitoring.table import Row
 from zkcoord.cli.commands.jobs import Job
 from zkcoord.cli.commands.queues import Backlog
 from zkcoord.cli.exporter.metrics import LockCollector

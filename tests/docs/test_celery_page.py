@@ -4,7 +4,7 @@ import pytest
 
 from tests.support.doc_pages import python_blocks
 from tests.support.programs import ROOT
-from zkcoord.coordinator import _default
+from zkcoord._stores.zookeeper.coordinator import default as _default
 
 exceptions = pytest.importorskip("celery.exceptions")
 

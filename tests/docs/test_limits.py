@@ -4,10 +4,10 @@ import re
 from pathlib import Path
 
 from zkcoord._core.paths import MAX_PATH_BYTES
-from zkcoord._engine.budget import DEFAULT_LIMIT
 from zkcoord._lock.spec import _MAX_TEXT
 from zkcoord._runtime.checks import MOST_BYTES
-from zkcoord._zk_locks.grant import _LONGEST_NOTE
+from zkcoord._stores.zookeeper.locks.grant import _LONGEST_NOTE
+from zkcoord._stores.zookeeper.session.budget import DEFAULT_LIMIT
 from zkcoord.recipes._jobs.slot_names import LONGEST_SLOT
 
 

@@ -14,7 +14,7 @@ from prometheus_client.registry import Collector
 from prometheus_client.samples import Sample
 
 from zkcoord._lock.members import LeaseClient, sole_holder
-from zkcoord._queues.table import Row
+from zkcoord._stores.zookeeper.monitoring.table import Row
 from zkcoord.cli.app import cli
 from zkcoord.cli.commands.jobs import Job
 from zkcoord.cli.commands.queues import Backlog

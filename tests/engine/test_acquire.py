@@ -1,4 +1,4 @@
-"""What `zkcoord._engine.acquire.Acquire` asks the server, against a session that only notes it."""
+"""What `zookeeper.session.acquire.Acquire` asks the server, against a session that only notes it."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from typing import Any
 
 from zkcoord import ZkLock
 from zkcoord._core import messages as m
-from zkcoord._engine import wire
-from zkcoord._engine.acquire import Acquire
-from zkcoord._engine.tables import Tables
 from zkcoord._lock.identity import current_thread_owner
+from zkcoord._stores.zookeeper.session import wire
+from zkcoord._stores.zookeeper.session.acquire import Acquire
+from zkcoord._stores.zookeeper.session.tables import Tables
 
 
 def test_a_recovery_catches_up_with_the_majority() -> None:

@@ -9,8 +9,8 @@ import pytest
 
 from zkcoord._core import messages as m
 from zkcoord._core.names import EXCLUSIVE
-from zkcoord._engine import ahead, wire
-from zkcoord._engine.ahead import Ahead
+from zkcoord._stores.zookeeper.session import ahead, wire
+from zkcoord._stores.zookeeper.session.ahead import Ahead
 
 
 def test_a_former_member_that_is_now_waited_for_counts_as_another_one() -> None:

@@ -15,7 +15,7 @@ from tests.support.faults import add_member
 from tests.support.loops import Run, until
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import AsyncZkLock, Coordinator, ZkLock
-from zkcoord._engine.reader import Reader
+from zkcoord._stores.zookeeper.session.reader import Reader
 
 pytestmark = [
     pytest.mark.servers("embedded"),

@@ -15,7 +15,7 @@ from tests.support.proxy import Op
 from tests.support.transports import options_for
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import AsyncZkLock, ZkLock
-from zkcoord._engine import encrypted, reader, wire
+from zkcoord._stores.zookeeper.session import encrypted, reader, wire
 
 pytestmark = pytest.mark.servers("embedded")
 

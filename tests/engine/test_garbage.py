@@ -7,7 +7,7 @@ import weakref
 import pytest
 
 from zkcoord import AsyncZkLock, Coordinator, ZkLock
-from zkcoord._engine.places import Places
+from zkcoord._stores.zookeeper.session.places import Places
 
 
 def in_thread(path, client):

@@ -15,11 +15,11 @@ from tests.support.trips import ListingProxy
 from tests.support.waiting import PATIENCE_S
 from tests.support.zookeeper import first_address
 from zkcoord import AcquireTimeoutError, AsyncZkLock, AsyncZkReadWriteLock, AsyncZkSemaphore, ZkLock
-from zkcoord._engine.connection import Connection
-from zkcoord._engine.lookout import Lookout
-from zkcoord._engine.tables import Tables
-from zkcoord._engine.turnstile import LONG_QUEUE, MOST_JOINING, MOST_THREADS, Joining
 from zkcoord._runtime.clock import now
+from zkcoord._stores.zookeeper.session.connection import Connection
+from zkcoord._stores.zookeeper.session.lookout import Lookout
+from zkcoord._stores.zookeeper.session.tables import Tables
+from zkcoord._stores.zookeeper.session.turnstile import LONG_QUEUE, MOST_JOINING, MOST_THREADS, Joining
 
 pytestmark = pytest.mark.servers("embedded")
 

@@ -11,9 +11,9 @@ from kazoo.protocol.states import ZnodeStat
 
 from tests.support.clock import FakeClock
 from zkcoord._core.messages import Node, Won
-from zkcoord._engine import linger as _lingering
-from zkcoord._engine.linger import Lingerer
 from zkcoord._lock import hold as holds
+from zkcoord._stores.zookeeper.session import linger as _lingering
+from zkcoord._stores.zookeeper.session.linger import Lingerer
 
 NODE = Node("/a", "x-lock-0000000001", czxid=17, session=7)
 LINGER_S = 5.0

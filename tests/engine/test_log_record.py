@@ -23,10 +23,10 @@ from zkcoord import (
     configure,
     znodes,
 )
-from zkcoord._engine.budget import RECORD_BYTES
-from zkcoord._engine.log_record import check_record
-from zkcoord._kazoo.identities import Identities
-from zkcoord.coordinator import _default
+from zkcoord._stores.zookeeper.coordinator import default as _default
+from zkcoord._stores.zookeeper.kazoo.identities import Identities
+from zkcoord._stores.zookeeper.session.budget import RECORD_BYTES
+from zkcoord._stores.zookeeper.session.log_record import check_record
 from zkcoord.recipes import AsyncWorkQueue, WorkQueue
 from zkcoord.server import EmbeddedServer
 

@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 
 from zkcoord import Coordinator, ZkLock
-from zkcoord._engine.service import OWN_WATCH_AFTER_S, Service
+from zkcoord._stores.zookeeper.session.service import OWN_WATCH_AFTER_S, Service
 from zkcoord.server import EmbeddedServer
 
 

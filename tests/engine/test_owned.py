@@ -25,17 +25,17 @@ from tests.support.faults import end_session
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord._core.messages import Won
 from zkcoord._core.names import EXCLUSIVE
-from zkcoord._engine import wire
-from zkcoord._engine.acquire import Acquire
-from zkcoord._engine.owned import serve
-from zkcoord._engine.reader import Reader
-from zkcoord._kazoo.handler import Handler
 from zkcoord._lock.attempt import Owners
 from zkcoord._lock.hold import Hold
 from zkcoord._lock.identity import Owner
 from zkcoord._lock.spec import spec_of
 from zkcoord._runtime.clock import now
 from zkcoord._runtime.mail import Mail, Mailbox
+from zkcoord._stores.zookeeper.kazoo.handler import Handler
+from zkcoord._stores.zookeeper.session import wire
+from zkcoord._stores.zookeeper.session.acquire import Acquire
+from zkcoord._stores.zookeeper.session.owned import serve
+from zkcoord._stores.zookeeper.session.reader import Reader
 
 pytestmark = [
     pytest.mark.servers("embedded", "real"),
@@ -305,7 +305,7 @@ def test_a_wait_for_somebody_who_goes_while_we_look_leaves_no_watch(
             delete(hold)
         return False
 
-    monkeypatch.setattr("zkcoord._engine.ahead.is_known_here", gone)
+    monkeypatch.setattr("zkcoord._stores.zookeeper.session.ahead.is_known_here", gone)
     assert isinstance(run(behind), Won)
     wait_until(lambda: hold.members[0] not in session.watches)
 

@@ -7,10 +7,10 @@ import socket
 from types import SimpleNamespace
 from typing import Any
 
-from zkcoord._engine import wire
-from zkcoord._engine.reader import Reader
-from zkcoord._kazoo import private as kazoo_private
 from zkcoord._lock import identity
+from zkcoord._stores.zookeeper.kazoo import private as kazoo_private
+from zkcoord._stores.zookeeper.session import wire
+from zkcoord._stores.zookeeper.session.reader import Reader
 
 
 def make_reader() -> Reader:

@@ -8,8 +8,8 @@ from tests.support.trips import TripProxy
 from tests.support.waiting import PATIENCE_S, wait_until
 from tests.support.zookeeper import first_address
 from zkcoord import ZkLock, ZkMultiLock, ZkReadWriteLock, ZkSemaphore
-from zkcoord._core import directories
-from zkcoord._engine.operations import CLOSINGS
+from zkcoord._stores.zookeeper.rules import directories
+from zkcoord._stores.zookeeper.session.operations import CLOSINGS
 
 pytestmark = [pytest.mark.servers("embedded", "real"), pytest.mark.fronts("threads", "asyncio")]
 

@@ -13,7 +13,7 @@ from kazoo.protocol.serialization import Create
 from tests.support.faults import members
 from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from zkcoord import AsyncZkLock, ConfigError, Coordinator, SessionFullError, ZkLock, ZkMultiLock, znodes
-from zkcoord._engine.budget import DEFAULT_LIMIT, RECORD_BYTES
+from zkcoord._stores.zookeeper.session.budget import DEFAULT_LIMIT, RECORD_BYTES
 from zkcoord.cli import app
 from zkcoord.cli.commands import doctor
 from zkcoord.cli.common.views import session_text

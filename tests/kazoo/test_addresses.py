@@ -8,9 +8,9 @@ import pytest
 
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import ConnectionLostError, ZkLock
-from zkcoord._engine import owned
-from zkcoord._kazoo import addresses
-from zkcoord._kazoo.addresses import AddressBook
+from zkcoord._stores.zookeeper.kazoo import addresses
+from zkcoord._stores.zookeeper.kazoo.addresses import AddressBook
+from zkcoord._stores.zookeeper.session import owned
 
 pytestmark = pytest.mark.servers("embedded")
 

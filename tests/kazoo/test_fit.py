@@ -9,7 +9,7 @@ import pytest
 from kazoo.client import KazooClient
 
 import zkcoord
-from zkcoord._kazoo import fit
+from zkcoord._stores.zookeeper.kazoo import fit
 
 USE = """
 import kazoo.client, zkcoord
@@ -54,6 +54,10 @@ def test_each_private_name_that_the_code_uses_is_checked():
     code = "".join(file.read_text("utf-8") for file in package.rglob("*.py"))
     used = set(re.findall(r"(?:client|connection|handler)\.(_[a-z]\w*)", code))
     for name in ("owned", "borrowed"):
-        used |= set(re.findall(r"\b_[a-z]\w*", (package / "_engine" / f"{name}.py").read_text("utf-8")))
+        used |= set(
+            re.findall(
+                r"\b_[a-z]\w*", (package / "_stores/zookeeper/session" / f"{name}.py").read_text("utf-8")
+            )
+        )
 
     assert used & private == set(re.findall(r"\b_\w+", " ".join(fit.NEEDED + fit.FOR_OWN_LOOP)))

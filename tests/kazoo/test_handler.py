@@ -18,8 +18,8 @@ from kazoo.protocol.serialization import Auth, Delete, Exists
 from kazoo.protocol.states import Callback
 
 from tests.support.waiting import PATIENCE_S
-from zkcoord._engine.borrowed import _Hooks
-from zkcoord._kazoo.handler import Handler, QuickHandler, _poll
+from zkcoord._stores.zookeeper.kazoo.handler import Handler, QuickHandler, _poll
+from zkcoord._stores.zookeeper.session.borrowed import _Hooks
 
 
 @pytest.fixture
@@ -160,7 +160,7 @@ def test_a_connect_has_our_bound_or_a_shorter_one(asked, bound):
 
 def test_answers_have_our_bound_until_kazoo_waits_for_requests_too(pair, monkeypatch):
     waits = []
-    monkeypatch.setattr("zkcoord._kazoo.handler._poll", lambda *args: waits.append(args[3]))
+    monkeypatch.setattr("zkcoord._stores.zookeeper.kazoo.handler._poll", lambda *args: waits.append(args[3]))
     handler = Probe(0.5)
     handler.create_connection(("zk1", 2181))
     for readers in ([pair[0]], [*pair], [pair[0]]):
@@ -185,7 +185,7 @@ def test_a_connect_goes_to_the_hosts_current_address(now, expected, monkeypatch)
         return [(socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", (one, port)) for one in now]
 
     monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
-    monkeypatch.setattr("zkcoord._kazoo.addresses.AT_ONCE_S", PATIENCE_S)
+    monkeypatch.setattr("zkcoord._stores.zookeeper.kazoo.addresses.AT_ONCE_S", PATIENCE_S)
     _, asked = Probe(PATIENCE_S).create_connection(address=("10.0.0.1", 2181), hostname="zk1")
     assert (expected, 2181) == asked["address"]
 
@@ -201,7 +201,7 @@ def test_a_connect_does_not_wait_long_for_dns(monkeypatch):
 
 def test_command_over_tls_goes_to_the_host_that_the_client_is_connected_to(monkeypatch):
     """kazoo passes its address, and its port in the place of the host name: this was a KeyError."""
-    monkeypatch.setattr("zkcoord._kazoo.handler.connect_encrypted", lambda _, *asked: asked)
+    monkeypatch.setattr("zkcoord._stores.zookeeper.kazoo.handler.connect_encrypted", lambda _, *asked: asked)
     handler, server = Handler(0.5, ssl.create_default_context), ("10.0.0.1", 2281)
     connected = handler.create_connection(address=server, hostname="10.0.0.1", use_ssl=True)
     assert (server, "10.0.0.1", 0.5) == connected

@@ -19,10 +19,10 @@ from kazoo.protocol.states import KazooState, KeeperState
 
 from tests.conftest import MakeClient
 from tests.support.waiting import PATIENCE_S, ROOM_S, wait_until
-from zkcoord._engine.borrowed import Borrowed
-from zkcoord._kazoo import private as kazoo_private
-from zkcoord._kazoo.handler import QuickHandler
 from zkcoord._runtime.clock import now
+from zkcoord._stores.zookeeper.kazoo import private as kazoo_private
+from zkcoord._stores.zookeeper.kazoo.handler import QuickHandler
+from zkcoord._stores.zookeeper.session.borrowed import Borrowed
 
 
 def enqueue(client: KazooClient, request: Any, sink: Any) -> bool:

@@ -16,7 +16,7 @@ from tests.support.tls import CERTIFICATE, KEY
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from tests.support.zookeeper import NoZooKeeperError, ZooKeeperServer, free_port, is_real_required
 from zkcoord import AsyncZkLock, ConnectionLostError, Coordinator, ZkLock
-from zkcoord._kazoo.addresses import AddressBook
+from zkcoord._stores.zookeeper.kazoo.addresses import AddressBook
 from zkcoord.cli.app import run
 from zkcoord.cli.commands.serve import server_tls
 from zkcoord.cli.common import exit_codes

@@ -155,7 +155,7 @@ def test_a_broken_connection_does_not_end_a_program_that_lets_sigpipe_do_that(fi
     code = f"""
 import signal, socket, ssl
 from functools import partial
-from zkcoord._kazoo.tls import connect_encrypted, make_context
+from zkcoord._stores.zookeeper.kazoo.tls import connect_encrypted, make_context
 from zkcoord.server import EmbeddedServer
 signal.signal(signal.SIGPIPE, signal.SIG_DFL)
 options = dict.fromkeys(["ca", "certfile", "keyfile", "keyfile_password", "verify_certs", "check_hostname"])

@@ -10,8 +10,8 @@ from tests.support.faulty_store import EXCLUSIVE_KINDS, MemoryLock, memory_lock
 from tests.support.waiting import in_thread
 from zkcoord import AcquireTimeoutError, ConnectionLostError
 from zkcoord._runtime import clock
-from zkcoord.leases.backend import Priority
-from zkcoord.leases.pool import MOST
+from zkcoord._stores.leases.backend import Priority
+from zkcoord._stores.leases.pool import MOST
 
 # Hosts end with the test, and need not release what they hold.
 pytestmark = pytest.mark.filterwarnings("ignore:.*dropped without release:ResourceWarning")

@@ -11,10 +11,10 @@ from tests.support.faulty_store import MemoryLock
 from tests.support.lease_places import make_due, on
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import RedisLock, ZkCoordError, close_connections
-from zkcoord.leases.backend import Writer
-from zkcoord.leases.memory.locks import MemoryBackend
-from zkcoord.leases.pace import LONG
-from zkcoord.leases.sql.session import Session
+from zkcoord._stores.leases.backend import Writer
+from zkcoord._stores.leases.pace import LONG
+from zkcoord._stores.memory.backend import MemoryBackend
+from zkcoord._stores.sql.session import Session
 
 place = lease_places.place
 

@@ -35,11 +35,11 @@ from tests.support.waiting import PATIENCE_S, ROOM_S, in_thread, wait_until
 from zkcoord import ConnectionLostError, close_connections
 from zkcoord._runtime.clock import now
 from zkcoord._runtime.tasks import Mailbox
-from zkcoord.leases import batch
-from zkcoord.leases.backend import Pooled
-from zkcoord.leases.backlog import Request
-from zkcoord.leases.pool import Pool
-from zkcoord.leases.refusals import Verdict
+from zkcoord._stores.leases import batch
+from zkcoord._stores.leases.backend import Pooled
+from zkcoord._stores.leases.backlog import Request
+from zkcoord._stores.leases.pool import Pool
+from zkcoord._stores.leases.refusals import Verdict
 
 # --- on a store that echoes
 

@@ -9,10 +9,10 @@ from tests.support.faulty_store import EXCLUSIVE_KINDS, memory_lock
 from tests.support.waiting import PATIENCE_S, in_thread
 from zkcoord import AcquireTimeoutError, ConnectionLostError, SqlLock, Status
 from zkcoord._runtime import clock
-from zkcoord.leases.backend import Busy
-from zkcoord.leases.memory.locks import MemoryBackend
-from zkcoord.leases.memory.rosters import MemoryRosters
-from zkcoord.leases.refusals import BlockedError
+from zkcoord._stores.leases.backend import Busy
+from zkcoord._stores.leases.refusals import BlockedError
+from zkcoord._stores.memory.backend import MemoryBackend
+from zkcoord._stores.memory.rosters import MemoryRosters
 
 CAUSE = "an open transaction blocks it"
 

@@ -3,8 +3,8 @@
 import pymysql
 import pytest
 
-from zkcoord.leases.refusals import Verdict
-from zkcoord.leases.sql.errors import classify, is_locked
+from zkcoord._stores.leases.refusals import Verdict
+from zkcoord._stores.sql.errors import classify, is_locked
 
 
 @pytest.mark.parametrize("number", [1213, 1020], ids=["deadlock", "snapshot isolation"])

@@ -9,7 +9,7 @@ from werkzeug.local import LocalProxy
 
 from tests.support.waiting import PATIENCE_S
 from zkcoord import SqlLock
-from zkcoord.leases.sql import DRIVER
+from zkcoord._stores.sql import DRIVER
 
 
 def cyclic(**settings):

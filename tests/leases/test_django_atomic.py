@@ -15,9 +15,9 @@ from tests.support.django_site import database as database
 from tests.support.django_site import execute, in_stock
 from tests.support.waiting import PATIENCE_S
 from zkcoord import ConfigError, SqlLock, SqlReadWriteLock, SqlSemaphore, hold_until_commit
-from zkcoord.coordinator import _default
-from zkcoord.leases.server import forget_servers
-from zkcoord.leases.sql import atomic
+from zkcoord._stores.leases import django_atomic as atomic
+from zkcoord._stores.leases.server import forget_servers
+from zkcoord._stores.zookeeper.coordinator import default as _default
 from zkcoord.recipes import once
 from zkcoord.testing import fake_store
 

@@ -37,7 +37,7 @@ from zkcoord import (
     hold_until_commit,
 )
 from zkcoord._runtime import private_names
-from zkcoord.leases.sql import atomic
+from zkcoord._stores.leases import django_atomic as atomic
 from zkcoord.testing import fake_store
 
 pytestmark = pytest.mark.system

@@ -20,9 +20,9 @@ from tests.support.doc_pages import read_blocks
 from tests.support.stores import LEASE_S, Place
 from tests.support.waiting import PATIENCE_S, in_thread
 from zkcoord import ConfigError, GrantLostError, NotHeldError, hold_until_commit
-from zkcoord.leases.lease import Renewer
-from zkcoord.leases.sql.client import kind_of
-from zkcoord.leases.sql.locks import _LOCKS
+from zkcoord._stores.leases.lease import Renewer
+from zkcoord._stores.sql.backend import _LOCKS
+from zkcoord._stores.sql.client import kind_of
 
 SQL = [kind for kind in stores.KINDS if kind not in (*stores.ZOOKEEPERS, "redis", "redlock", "memory")]
 pytestmark = pytest.mark.parametrize("place", SQL, indirect=True)

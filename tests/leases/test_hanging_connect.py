@@ -7,7 +7,7 @@ import pytest
 from tests.support.faulty_store import MemoryLock
 from zkcoord import ConnectionLostError
 from zkcoord._runtime import clock
-from zkcoord.leases.memory import DRIVER
+from zkcoord._stores.memory import DRIVER
 
 
 @pytest.mark.parametrize(

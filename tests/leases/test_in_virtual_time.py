@@ -10,7 +10,7 @@ from tests.support.faulty_store import EXCLUSIVE_KINDS, memory_lock
 from tests.support.memory_wire import add_wires, lock_on_the_loop
 from tests.support.waiting import in_thread
 from zkcoord import AcquireTimeoutError, ConnectionLostError, GrantLostError, Status
-from zkcoord.leases.backend import NEWCOMER, TURN_S
+from zkcoord._stores.leases.backend import NEWCOMER, TURN_S
 
 LEASE_S = 10.0
 

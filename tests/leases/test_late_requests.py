@@ -20,12 +20,12 @@ from tests.support.lease_places import on
 from tests.support.memory_wire import add_wires
 from tests.support.virtual import VirtualTime
 from zkcoord import ConnectionLostError, GrantLostError
-from zkcoord.leases.backend import LATER_WRITES, SHARED, Writer
-from zkcoord.leases.memory import DRIVER
-from zkcoord.leases.memory.rosters import _snapshot
-from zkcoord.leases.server import LeaseServer
-from zkcoord.leases.shared.roster import Roster
-from zkcoord.leases.store_async import ask_async
+from zkcoord._stores.leases.backend import LATER_WRITES, SHARED, Writer
+from zkcoord._stores.leases.server import LeaseServer
+from zkcoord._stores.leases.shared.roster import Roster
+from zkcoord._stores.leases.store_async import ask_async
+from zkcoord._stores.memory import DRIVER
+from zkcoord._stores.memory.rosters import _snapshot
 from zkcoord.recipes import AsyncRunOnce, Outcome, RunOnce, SlotName
 
 SEEDS = int(os.environ.get("ZKCOORD_LATE_SEEDS", "3"))

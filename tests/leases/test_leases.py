@@ -42,16 +42,16 @@ from zkcoord import (
 from zkcoord._runtime.callbacks import wait_logged
 from zkcoord._runtime.clock import now
 from zkcoord._runtime.mail import Steps
+from zkcoord._stores import sql
+from zkcoord._stores.leases.acquire import Acquire
+from zkcoord._stores.leases.backend import Busy, Lane
+from zkcoord._stores.leases.lease import Renewer
+from zkcoord._stores.leases.pace import USUAL
+from zkcoord._stores.leases.pool import MOST
+from zkcoord._stores.redis.backend import RedisBackend
+from zkcoord._stores.sql.backend import SqlBackend
 from zkcoord.cli.app import run
 from zkcoord.errors import explain
-from zkcoord.leases import sql
-from zkcoord.leases.acquire import Acquire
-from zkcoord.leases.backend import Busy, Lane
-from zkcoord.leases.lease import Renewer
-from zkcoord.leases.pace import USUAL
-from zkcoord.leases.pool import MOST
-from zkcoord.leases.redis.locks import RedisBackend
-from zkcoord.leases.sql.locks import SqlBackend
 
 
 @pytest.fixture
@@ -357,7 +357,7 @@ def test_who_becomes_next_in_line_asks_often_again(connect: Any, monkeypatch: py
     lock = SqlLock("/a", client=connect)
     renewer = lock._renewer()
     monkeypatch.setattr(renewer, "call", answer)
-    monkeypatch.setattr("zkcoord.leases.acquire.clock", SimpleNamespace(now=lambda: 60.0))
+    monkeypatch.setattr("zkcoord._stores.leases.acquire.clock", SimpleNamespace(now=lambda: 60.0))
     call = Acquire(renewer, SimpleQueue(), lock._spec, lock._owner(), 10.0, USUAL, None)
     call._waits_since = 0.0
     steps = call.run()
@@ -370,7 +370,7 @@ def test_interrupt_before_a_release_is_sent_frees_the_lock_at_once(
     connect: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
-        "zkcoord.leases.lease.ASK_S", 10 * PATIENCE_S
+        "zkcoord._stores.leases.lease.ASK_S", 10 * PATIENCE_S
     )  # the renewer would look again after it
     grant = SqlLock("/a", client=connect, lease=3_600.0).acquire()
     with monkeypatch.context() as patched:
@@ -469,7 +469,7 @@ def test_conflict_under_a_strict_isolation_level_is_no_outage(
     def conflict(*_: object) -> None:
         raise SerializationFailure("could not serialize access due to concurrent update")
 
-    monkeypatch.setattr("zkcoord.leases.sql.locks._run", conflict)
+    monkeypatch.setattr("zkcoord._stores.sql.backend._run", conflict)
     with contextlib.closing(connect()) as connection:
         answer = SqlBackend(connect).take(
             connection, waits=True, name="/a", owner="me", lease_s=1.0, data="{}"
@@ -560,7 +560,7 @@ def test_connections_that_were_idle_for_long_are_not_used_again(
     before = len(made)
     lock.acquire().release()
     assert before == len(made)
-    monkeypatch.setattr("zkcoord.leases.connections.IDLE_S", 0.0)
+    monkeypatch.setattr("zkcoord._stores.leases.connections.IDLE_S", 0.0)
     lock.acquire().release()
     assert before < len(made)
 
@@ -583,7 +583,7 @@ def test_threads_that_are_stuck_in_a_driver_are_replaced(
     connect: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """After a failover from a server that fell silent, PyMySQL waits for that one for ever."""
-    monkeypatch.setattr("zkcoord.leases.pool._STUCK_S", 0.1)
+    monkeypatch.setattr("zkcoord._stores.leases.pool._STUCK_S", 0.1)
     gate, silent = threading.Event(), [None] * MOST
 
     def connect_to_silent_server_first() -> Any:
@@ -707,7 +707,7 @@ def test_clients_of_one_sentinel_are_the_same() -> None:
 @pytest.mark.timing
 def test_server_that_hangs_while_a_lock_connects_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """Else every thread that asks would be stuck for good."""
-    monkeypatch.setattr("zkcoord.leases.redis.client._SILENT_S", 0.1)
+    monkeypatch.setattr("zkcoord._stores.redis.client._SILENT_S", 0.1)
     with socket.create_server(("127.0.0.1", 0)) as server, contextlib.ExitStack() as accepted:
         server.setblocking(False)
         lock = RedisLock("/a", client=f"redis://127.0.0.1:{server.getsockname()[1]}")
@@ -744,7 +744,7 @@ def test_owner_does_not_wait_for_itself_through_another_client(connect: Any, own
 
 def test_logging_handler_that_blocks_delays_no_lock(connect: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """Such as one that writes to a pipe that nobody reads."""
-    monkeypatch.setattr("zkcoord.leases.diagnosis._LOG_EVERY_S", 0.0)
+    monkeypatch.setattr("zkcoord._stores.leases.diagnosis._LOG_EVERY_S", 0.0)
     gate, failed = threading.Event(), SimpleQueue[object]()
     handler = Mock(level=0, handle=lambda _: gate.wait(PATIENCE_S))
     logger = logging.getLogger("zkcoord.lease")

@@ -12,10 +12,10 @@ from tests.support.lease_places import make_due, on
 from tests.support.lease_places import place as place
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord._runtime.clock import now
-from zkcoord.leases import backend
-from zkcoord.leases.acquire import Acquire
-from zkcoord.leases.backend import Busy
-from zkcoord.leases.sql import locks as sql
+from zkcoord._stores.leases import backend
+from zkcoord._stores.leases.acquire import Acquire
+from zkcoord._stores.leases.backend import Busy
+from zkcoord._stores.sql import backend as sql
 
 
 @pytest.fixture
@@ -46,8 +46,8 @@ def no_polls(monkeypatch):
 
     monkeypatch.setattr(Acquire, "_pause_s", pause)
     monkeypatch.setattr(Acquire, "_place", backend.Place(0, 600.0))
-    monkeypatch.setattr("zkcoord.leases.acquire.NEWCOMER", Acquire._place)
-    monkeypatch.setattr("zkcoord.leases.waiters._UNUSED_S", 600.0)
+    monkeypatch.setattr("zkcoord._stores.leases.acquire.NEWCOMER", Acquire._place)
+    monkeypatch.setattr("zkcoord._stores.leases.waiters._UNUSED_S", 600.0)
     return asleep
 
 
@@ -158,7 +158,7 @@ def test_one_release_wakes_one_waiter(place, no_polls, monkeypatch):
 
 @on("redis", "postgres")
 def test_broken_listener_is_replaced(place, monkeypatch):
-    monkeypatch.setattr("zkcoord.leases.waiters._RETRY_S", 0.0)
+    monkeypatch.setattr("zkcoord._stores.leases.waiters._RETRY_S", 0.0)
     with place.lock():
         waiting, call = in_line(place.lock(client=place.clients()))
         waiters = call.renewer.waiters
@@ -209,8 +209,8 @@ def test_release_between_a_newcomers_statements_is_not_missed(place, no_polls, m
             return cursor
 
         monkeypatch.setattr(sql, "_run", run_and_let_others_pass)
-        monkeypatch.setattr("zkcoord.leases.pool._HERE_S", PATIENCE_S)
-        monkeypatch.setattr("zkcoord.leases.acquire.ASK_S", PATIENCE_S)
+        monkeypatch.setattr("zkcoord._stores.leases.pool._HERE_S", PATIENCE_S)
+        monkeypatch.setattr("zkcoord._stores.leases.acquire.ASK_S", PATIENCE_S)
         assert newcomer.acquire(timeout=PATIENCE_S).release()
     assert other.result(PATIENCE_S)
 
@@ -273,7 +273,7 @@ def test_late_news_of_a_hand_over_grants_nothing(place):
 
 @on("postgres", "pgbouncer")
 def test_free_lock_takes_two_statements_on_a_new_and_on_a_used_path(place, monkeypatch):
-    monkeypatch.setattr("zkcoord.leases.pool._HERE_S", PATIENCE_S)
+    monkeypatch.setattr("zkcoord._stores.leases.pool._HERE_S", PATIENCE_S)
     first = place.lock(f"{place.path}/first")
     first.acquire().release()
     run = spy(monkeypatch, sql, "_run")
@@ -284,7 +284,7 @@ def test_free_lock_takes_two_statements_on_a_new_and_on_a_used_path(place, monke
 
 @pytest.mark.timing
 def test_leases_are_renewed_together_and_a_lost_one_is_told(place, monkeypatch):
-    monkeypatch.setattr("zkcoord.leases.lease._BATCH", 7)
+    monkeypatch.setattr("zkcoord._stores.leases.lease._BATCH", 7)
     names = [*range(18), "Größe", "x" * 300, "a\"b'c,{d}%s:e\\"]
     lost, *kept = grants = [place.lock(f"{place.path}/{name}", lease=600).acquire() for name in names]
     store = lost._renewer.store

@@ -22,8 +22,8 @@ from zkcoord import (
     RedisLock,
     UpgradeError,
 )
-from zkcoord.leases.acquire import Acquire
-from zkcoord.leases.local_queue import FEW
+from zkcoord._stores.leases.acquire import Acquire
+from zkcoord._stores.leases.local_queue import FEW
 
 CROWD = FEW + 6
 
@@ -549,7 +549,9 @@ def test_each_timeout_of_a_crowd_costs_the_same(virtual, memory, lock, held_else
 @pytest.mark.slow
 @each_kind
 def test_dead_waiters_of_many_paths_block_nobody_for_more_than_a_lease(virtual, memory, kind, monkeypatch):
-    monkeypatch.setattr("zkcoord.leases.acquire._PAUSE_EACH_S", 0.5)  # each waiter stands for a hundred
+    monkeypatch.setattr(
+        "zkcoord._stores.leases.acquire._PAUSE_EACH_S", 0.5
+    )  # each waiter stands for a hundred
     paths, crawler = [f"/{number}" for number in range(5)], virtual.new_host()
     held = [memory_lock(kind, path, client=memory.url).acquire() for path in paths]
     for path in paths * FEW:

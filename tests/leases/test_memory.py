@@ -4,7 +4,7 @@ import pytest
 
 from tests.support.faulty_store import MemoryLock
 from zkcoord import ConfigError
-from zkcoord.leases.memory.store import MemoryStore
+from zkcoord._stores.memory.store import MemoryStore
 
 
 def test_url_alone_makes_no_store():

@@ -19,9 +19,9 @@ from tests.support.section import Section
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from tests.support.zookeeper import free_port
 from zkcoord import AsyncRedisLock, ConfigError, ConnectionLostError, RedisLock, close_connections
-from zkcoord.leases import pipeline, pool
-from zkcoord.leases.connections import MOST_CONNECTIONS
-from zkcoord.leases.redis.wire import RedisWire
+from zkcoord._stores.leases import pipeline, pool
+from zkcoord._stores.leases.connections import MOST_CONNECTIONS
+from zkcoord._stores.redis.wire import RedisWire
 
 pytestmark = [pytest.mark.system, pytest.mark.filterwarnings("error")]
 
@@ -73,7 +73,7 @@ def sent(monkeypatch):
 def patient(monkeypatch):
     """No request is given up while a test holds it back."""
     monkeypatch.setattr(pool, "_PATIENCE_S", PATIENCE_S)
-    monkeypatch.setattr("zkcoord.leases.acquire.ASK_S", PATIENCE_S)
+    monkeypatch.setattr("zkcoord._stores.leases.acquire.ASK_S", PATIENCE_S)
 
 
 class Client:

@@ -17,10 +17,10 @@ from tests.support.memory_wire import add_wires
 from tests.support.sites import async_lock_at, lock_at
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import ConnectionLostError, close_connections
+from zkcoord._stores.leases.backend import Lane
+from zkcoord._stores.leases.pool import MOST
+from zkcoord._stores.memory.backend import MemoryBackend
 from zkcoord.errors import explain
-from zkcoord.leases.backend import Lane
-from zkcoord.leases.memory.locks import MemoryBackend
-from zkcoord.leases.pool import MOST
 
 pytestmark = pytest.mark.slow
 
@@ -225,7 +225,7 @@ def full_server(request, started):
 @pytest.mark.parametrize("is_async", [False, True])
 def test_real_server_with_one_connection(full_server, caplog, monkeypatch, is_async):
     # On a slow machine, the tasks would never fill the loop's pipeline, so nobody would try a second connection.
-    monkeypatch.setattr("zkcoord.leases.pipeline.MOST_UNANSWERED", 1)
+    monkeypatch.setattr("zkcoord._stores.leases.pipeline.MOST_UNANSWERED", 1)
 
     def cycle(path):
         return lock_at(url, path, client=url).try_acquire().release()

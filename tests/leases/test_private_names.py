@@ -13,9 +13,9 @@ from tests.support.databases import Redis
 from tests.support.waiting import PATIENCE_S
 from zkcoord import ConfigError, RedisLock, SqlLock
 from zkcoord._runtime import private_names
-from zkcoord.leases.redis.settings import settings_of
-from zkcoord.leases.sql import engines, sources
-from zkcoord.leases.sql.session import Session
+from zkcoord._stores.redis.settings import settings_of
+from zkcoord._stores.sql import engines, sources
+from zkcoord._stores.sql.session import Session
 
 
 @pytest.fixture(autouse=True)

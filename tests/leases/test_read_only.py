@@ -20,11 +20,11 @@ from zkcoord import (
     close_connections,
 )
 from zkcoord._runtime import process
-from zkcoord.leases.backend import Lane
-from zkcoord.leases.memory.locks import MemoryBackend
-from zkcoord.leases.read_only import ReadOnly
-from zkcoord.leases.shared.stored_roster import StoredRoster
-from zkcoord.leases.sql.client import SqlClient
+from zkcoord._stores.leases.backend import Lane
+from zkcoord._stores.leases.read_only import ReadOnly
+from zkcoord._stores.leases.shared.stored_roster import StoredRoster
+from zkcoord._stores.memory.backend import MemoryBackend
+from zkcoord._stores.sql.client import SqlClient
 
 pytestmark = pytest.mark.slow
 

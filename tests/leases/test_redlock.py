@@ -17,8 +17,8 @@ from tests.support.stores import LEASE_S
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from tests.support.zookeeper import free_port
 from zkcoord import AsyncRedisLock, ConfigError, ConnectionLostError, RedisLock
+from zkcoord._stores.redis import redlock
 from zkcoord.errors import explain
-from zkcoord.leases.redis import redlock
 
 pytestmark = pytest.mark.system
 
@@ -275,7 +275,7 @@ def test_list_that_survives_no_failure_is_refused(ports, problem):
 
 
 def test_wrong_password_for_one_server_is_told(servers, lock, monkeypatch):
-    monkeypatch.setattr("zkcoord.leases.redis.majority._GRACE_S", PATIENCE_S)
+    monkeypatch.setattr("zkcoord._stores.redis.majority._GRACE_S", PATIENCE_S)
     first, *others = urls(servers)
     with pytest.raises(ConfigError, match="rejects this client"):
         lock(client=[first.replace("//", "//nobody:wrong@"), *others]).acquire()
@@ -283,7 +283,7 @@ def test_wrong_password_for_one_server_is_told(servers, lock, monkeypatch):
 
 @pytest.mark.parametrize("problem", ["one server twice", "a replica", "a node of a cluster"])
 def test_servers_that_depend_on_each_other_are_refused(servers, started, lock, problem, monkeypatch):
-    monkeypatch.setattr("zkcoord.leases.redis.majority._GRACE_S", PATIENCE_S)
+    monkeypatch.setattr("zkcoord._stores.redis.majority._GRACE_S", PATIENCE_S)
     third = servers[0]
     if "replica" in problem:
         third = started(Redis, "--replicaof", "127.0.0.1", str(third.port))

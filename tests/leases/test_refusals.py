@@ -13,17 +13,17 @@ import pymysql
 import pytest
 from redis._parsers import BaseParser
 
-import zkcoord.leases.redis
+import zkcoord._stores.redis
 from tests.support.databases import MariaDb, Postgres, Redis
 from tests.support.faulty_store import MemoryLock
 from tests.support.guest import ask, check_rights_at_once, url_of
 from tests.support.stores import IS_FULL
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import ConfigError, ConnectionLostError, RedisLock, RedisSemaphore, SqlLock
-from zkcoord.leases.memory.locks import MemoryBackend
-from zkcoord.leases.redis import errors as of_redis
-from zkcoord.leases.refusals import Verdict
-from zkcoord.leases.sql import errors as of_sql
+from zkcoord._stores.leases.refusals import Verdict
+from zkcoord._stores.memory.backend import MemoryBackend
+from zkcoord._stores.redis import errors as of_redis
+from zkcoord._stores.sql import errors as of_sql
 from zkcoord.recipes import RunOnce
 
 WAITED_FOR = (Verdict.OUTAGE, Verdict.STARTING)
@@ -202,7 +202,7 @@ def test_server_that_is_down_at_first_is_waited_for(virtual, memory):
 
 @pytest.fixture
 def impatient(monkeypatch):
-    monkeypatch.setattr("zkcoord.leases.refusals._LASTS_S", 0.0)
+    monkeypatch.setattr("zkcoord._stores.leases.refusals._LASTS_S", 0.0)
 
 
 def test_trigger_that_rejects_each_lock_is_quoted(tmp_path, impatient):
@@ -217,7 +217,7 @@ def test_trigger_that_rejects_each_lock_is_quoted(tmp_path, impatient):
 
 
 def test_all_commands_of_the_scripts_are_among_the_rights():
-    source = "".join(path.read_text() for path in Path(zkcoord.leases.redis.__file__).parent.glob("*.py"))
+    source = "".join(path.read_text() for path in Path(zkcoord._stores.redis.__file__).parent.glob("*.py"))
     used = set(re.findall(r"redis\.p?call\('(\w+)'", source))
     assert len(used) > 15
     assert set() == used - {command.partition("|")[0] for command in of_redis.COMMANDS}

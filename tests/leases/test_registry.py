@@ -13,10 +13,10 @@ from tests.support.databases import Postgres
 from tests.support.faulty_store import EXCLUSIVE_KINDS, MemoryLock, memory_lock
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import RedisLock, SqlLock, close_connections
-from zkcoord.leases import redis as redis_store
-from zkcoord.leases.memory.locks import MemoryBackend
-from zkcoord.leases.sql import url as sql_url
-from zkcoord.leases.sql.client import SqlClient
+from zkcoord._stores import redis as redis_store
+from zkcoord._stores.memory.backend import MemoryBackend
+from zkcoord._stores.sql import url as sql_url
+from zkcoord._stores.sql.client import SqlClient
 
 
 def open_connections(memory):
@@ -82,7 +82,7 @@ def test_connection_that_is_opened_after_a_pause_closes_soon_too(virtual, memory
 
 def test_close_connections_closes_those_of_lock_objects_that_are_gone(virtual, memory, monkeypatch):
     # The pools of earlier tests may still be busy with servers that are gone.
-    monkeypatch.setattr("zkcoord.leases.pool._pools", weakref.WeakValueDictionary())
+    monkeypatch.setattr("zkcoord._stores.leases.pool._pools", weakref.WeakValueDictionary())
     MemoryLock("/a", client=memory.url).acquire().release()
     virtual.sleep(1)
     assert 1 == open_connections(memory)
@@ -92,7 +92,7 @@ def test_close_connections_closes_those_of_lock_objects_that_are_gone(virtual, m
 
 def test_new_client_for_each_request_does_not_pile_up_connections(virtual, memory, monkeypatch):
     """As with a new engine each time, which cannot be told to lead to the same database."""
-    monkeypatch.setattr("zkcoord.leases.memory.DRIVER.address", lambda _: "one server")
+    monkeypatch.setattr("zkcoord._stores.memory.DRIVER.address", lambda _: "one server")
     for _ in range(20):
         MemoryLock("/a", client=memory.url_of(virtual.new_host())).acquire().release()
         virtual.sleep(1)
@@ -141,7 +141,7 @@ def postgres(started):
 @pytest.mark.system
 def test_listener_does_not_keep_a_former_waiter_alive(postgres, monkeypatch):
     """That would keep all connections open for longer than DROP DATABASE waits."""
-    monkeypatch.setattr("zkcoord.leases.waiters._UNUSED_S", 10 * PATIENCE_S)
+    monkeypatch.setattr("zkcoord._stores.leases.waiters._UNUSED_S", 10 * PATIENCE_S)
     lock = SqlLock("/a", client=partial(postgres.connect), lease=600)
     with lock:
         call = in_thread(lambda: lock.acquire().release())
@@ -193,8 +193,8 @@ import gc, os, sys, psycopg
 from tests.support.processes import fork_without_hooks
 from tests.support.waiting import wait_until
 from zkcoord import SqlLock
-from zkcoord.leases.registry import kept
-from zkcoord.leases.sql.client import SqlClient
+from zkcoord._stores.leases.registry import kept
+from zkcoord._stores.sql.client import SqlClient
 
 SqlClient.kept_s = 600  # on a busy machine, the children can take longer than a connection is kept
 url = "postgresql://postgres@127.0.0.1:{port}/postgres?application_name=parent"
@@ -226,8 +226,8 @@ def test_forked_child_leaves_a_kept_connection_to_its_parent(postgres):
 IDLE = """
 from tests.support.waiting import wait_until
 from zkcoord import SqlLock
-from zkcoord.leases.registry import kept
-from zkcoord.leases.sql.client import SqlClient
+from zkcoord._stores.leases.registry import kept
+from zkcoord._stores.sql.client import SqlClient
 
 SqlClient.kept_s = 0.1
 lock = SqlLock("/idle", client="postgresql+psycopg://postgres@127.0.0.1:{port}/postgres")

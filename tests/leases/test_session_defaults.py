@@ -12,8 +12,8 @@ from tests.support.guest import ask
 from tests.support.session_defaults import HARMLESS, OF_COMMITS, check_all_works, database_with
 from tests.support.waiting import ANSWER_S, PATIENCE_S
 from zkcoord import ConfigError, ConnectionLostError, SqlLock, close_connections
+from zkcoord._stores.sql.backend import SqlBackend
 from zkcoord.errors import explain
-from zkcoord.leases.sql.locks import SqlBackend
 
 pytestmark = pytest.mark.system
 

@@ -21,8 +21,8 @@ from tests.support.new_paths import (
 )
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import AsyncSqlLock, SqlLock, close_connections
-from zkcoord.leases.backend import Place
-from zkcoord.leases.sql.locks import SqlBackend
+from zkcoord._stores.leases.backend import Place
+from zkcoord._stores.sql.backend import SqlBackend
 
 pytestmark = pytest.mark.system
 

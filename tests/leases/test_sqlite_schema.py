@@ -5,8 +5,8 @@ from contextlib import closing
 
 import pytest
 
-from zkcoord.leases.sql.locks import SqlBackend
-from zkcoord.leases.sql.records import SqlRecords
+from zkcoord._stores.sql.backend import SqlBackend
+from zkcoord._stores.sql.records import SqlRecords
 
 OWNER = "o" * 32
 

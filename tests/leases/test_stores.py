@@ -38,9 +38,9 @@ from zkcoord import (
     Status,
 )
 from zkcoord._runtime.clock import now
-from zkcoord.leases.connections import MOST_CONNECTIONS
-from zkcoord.leases.lease import ASK_S
-from zkcoord.leases.shared.membership import Membership
+from zkcoord._stores.leases.connections import MOST_CONNECTIONS
+from zkcoord._stores.leases.lease import ASK_S
+from zkcoord._stores.leases.shared.membership import Membership
 
 pytestmark = pytest.mark.system
 

@@ -10,7 +10,7 @@ from tests.support.lease_places import on
 from tests.support.token_floor import HOUR_US, check_released_rows, run
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import Prefixed, RedisLock
-from zkcoord.leases.backend import RELEASED_S
+from zkcoord._stores.leases.backend import RELEASED_S
 
 place = lease_places.place
 

@@ -6,10 +6,10 @@ import traceback
 import pytest
 
 from zkcoord import ConfigError, RedisLock, SqlLock
-from zkcoord.leases import unknown_options
-from zkcoord.leases.redis.settings import settings_of
-from zkcoord.leases.sql.url import engine_of
-from zkcoord.leases.urls import clean, store_of
+from zkcoord._stores.leases import unknown_options
+from zkcoord._stores.leases.urls import clean, store_of
+from zkcoord._stores.redis.settings import settings_of
+from zkcoord._stores.sql.url import engine_of
 
 MARK = "NotARealSecret"
 
@@ -83,7 +83,7 @@ def test_password_may_have_an_at_sign():
 
 
 def test_url_without_a_driver_gets_one_that_is_installed(monkeypatch):
-    monkeypatch.setattr("zkcoord.leases.sql.url.find_spec", {"pymysql", "asyncpg"}.__contains__)
+    monkeypatch.setattr("zkcoord._stores.sql.url.find_spec", {"pymysql", "asyncpg"}.__contains__)
     assert "pymysql" == engine_of("mysql2://127.0.0.1:1/only").driver
     assert "asyncpg" == engine_of("postgres://127.0.0.1:1/only").driver
 

@@ -29,7 +29,7 @@ from zkcoord import (
     hold_until_commit,
     hold_until_commit_async,
 )
-from zkcoord.leases.sql import DRIVER
+from zkcoord._stores.sql import DRIVER
 from zkcoord.recipes import RunOnce
 
 

@@ -14,12 +14,12 @@ from tests.support.proxy import FaultProxy, Op
 from tests.support.waiting import PATIENCE_S, ROOM_S, in_thread
 from tests.support.zookeeper import first_address
 from zkcoord import AcquireTimeoutError, AsyncZkLock, AsyncZkReadWriteLock, ConnectionLostError
-from zkcoord._engine.turnstile import MOST_JOINING
 from zkcoord._runtime.callbacks import wait_logged
-from zkcoord.leases.backend import Busy
-from zkcoord.leases.lease import Lease
+from zkcoord._stores.leases.backend import Busy
+from zkcoord._stores.leases.lease import Lease
+from zkcoord._stores.work_async import try_by
+from zkcoord._stores.zookeeper.session.turnstile import MOST_JOINING
 from zkcoord.server import EmbeddedServer
-from zkcoord.stores.work_async import try_by
 from zkcoord.znodes import Deadline
 
 KINDS = ("plain", "permit", "read", "write")
@@ -281,7 +281,7 @@ class TestZooKeeper:
         assert 1 == len(overload_warnings(caplog))
 
     def test_timeout_that_is_merely_short_does_not_blame_the_process(self, client, proxy, monkeypatch):
-        monkeypatch.setattr("zkcoord._engine.acquire._STALLED_S", ROOM_S)
+        monkeypatch.setattr("zkcoord._stores.zookeeper.session.acquire._STALLED_S", ROOM_S)
         proxy.delay(to_client=0.3)
         pairs = [
             zkcoord.AsyncZkMultiLock([f"/a{number}", f"/b{number}"], client=client) for number in range(3)

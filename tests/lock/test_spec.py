@@ -11,12 +11,12 @@ from kazoo.security import OPEN_ACL_UNSAFE
 from tests.support.specs import ARGUMENTS, Ended
 from zkcoord._core.messages import Busy, Cancelled, Conflicted, Exhausted, Refused, Stopped, TimedOut
 from zkcoord._core.names import EXCLUSIVE
-from zkcoord._kazoo.client import check_hosts
 from zkcoord._lock.spec import DEFAULT
 from zkcoord._runtime.checks import optional_seconds, seconds
-from zkcoord._zk_locks.specs import zk_spec
+from zkcoord._stores.zookeeper.coordinator.refusals import error_for
+from zkcoord._stores.zookeeper.kazoo.client import check_hosts
+from zkcoord._stores.zookeeper.locks.specs import zk_spec
 from zkcoord.coordinator import Coordinator
-from zkcoord.coordinator._refusals import error_for
 from zkcoord.errors import (
     AcquireCancelledError,
     AcquireTimeoutError,

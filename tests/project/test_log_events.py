@@ -10,14 +10,17 @@ import structlog
 
 import zkcoord
 from tests.support.waiting import PATIENCE_S
-from zkcoord._kazoo.log import KazooLog
+from zkcoord._stores.zookeeper.kazoo.log import KazooLog
 from zkcoord.recipes import WorkQueue
 
 PACKAGE = Path(zkcoord.__file__).parent
 METHODS = {"debug", "info", "warning", "error", "exception", "critical", "log"}
 
 #: These write to the logger of a `KazooLog`, which adds the event itself.
-WITH_KAZOOS_LOGGER = {"_engine/owned.py": "self.logger", "_kazoo/addresses.py": "logger"}
+WITH_KAZOOS_LOGGER = {
+    "_stores/zookeeper/session/owned.py": "self.logger",
+    "_stores/zookeeper/kazoo/addresses.py": "logger",
+}
 
 
 def calls_without_event(file):

@@ -11,9 +11,9 @@ import pytest
 
 from tests.support.tls import CERTIFICATE, KEY
 from zkcoord import Coordinator, RedisLock, SqlLock, ZkCoordError, ZkLock
-from zkcoord._kazoo.environment import VARIABLES
 from zkcoord._runtime import settings
 from zkcoord._runtime.callbacks import wait_logged
+from zkcoord._stores.zookeeper.kazoo.environment import VARIABLES
 from zkcoord.cli.app import cli, run
 from zkcoord.server import EmbeddedServer
 

@@ -48,6 +48,7 @@ def test_core_and_errors_have_no_branch_that_their_fixed_examples_leave_out(tmp_
         *("-p", "no:zkcoord"),  # our own plugin would import them before anybody counts
         *(
             "--cov=zkcoord._core",
+            "--cov=zkcoord._stores.zookeeper.rules",
             "--cov=zkcoord.errors",
             "--cov-report=term:skip-covered",
             "--cov-fail-under=100",

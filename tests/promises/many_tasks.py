@@ -22,7 +22,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from zkcoord import AsyncZkLock, Coordinator
-from zkcoord._engine.session import Session
+from zkcoord._stores.zookeeper.session.session import Session
 
 #: Started at a time; the next ones when these are in their queues.
 BATCH = 200

@@ -9,9 +9,9 @@ from tests.support.proxy import FaultProxy
 from tests.support.waiting import wait_until
 from zkcoord import Coordinator, ZkLock
 from zkcoord._core.deadline import Proof, SessionDeadline
-from zkcoord._engine import owned as loop
-from zkcoord._kazoo.servers import Servers
 from zkcoord._runtime.clock import now
+from zkcoord._stores.zookeeper.kazoo.servers import Servers
+from zkcoord._stores.zookeeper.session import owned as loop
 from zkcoord.server import EmbeddedServer
 
 

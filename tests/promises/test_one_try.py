@@ -17,8 +17,8 @@ from tests.support.fronts import FRONTS, Tasks
 from tests.support.link import Link
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import ConfigError, ConnectionLostError, Coordinator, compat, queues, recipes, znodes
+from zkcoord._stores.choose import store_for
 from zkcoord.recipes import ServiceInstance
-from zkcoord.stores.choose import store_for
 from zkcoord.znodes import Deadline
 
 pytestmark = pytest.mark.filterwarnings("ignore:(Async)?StripedLock is deprecated")

@@ -26,7 +26,7 @@ from tests.support.proxy import FaultProxy
 from tests.support.waiting import PATIENCE_S, wait_until
 from tests.support.zookeeper import Server, ZooKeeperServer, first_address
 from zkcoord import Coordinator, Grant, GrantLostError, ZkLock
-from zkcoord._engine import service
+from zkcoord._stores.zookeeper.session import service
 
 pytestmark = [pytest.mark.timing, pytest.mark.fronts("threads", "asyncio")]
 
@@ -337,7 +337,8 @@ def test_a_holder_is_kept_alive_while_the_silence_of_the_servers_is_logged(
     is_over, is_logging = threading.Event(), threading.Event()
     monkeypatch.setattr(service, "_SAID_AFTER_S", 0.0)
     monkeypatch.setattr(
-        "zkcoord._engine.service.log.log", lambda *_, **__: is_logging.set() or is_over.wait(PATIENCE_S)
+        "zkcoord._stores.zookeeper.session.service.log.log",
+        lambda *_, **__: is_logging.set() or is_over.wait(PATIENCE_S),
     )
     grant = ZkLock(f"{root}/held", client=proxied).acquire()
     waiting = Background(lambda: ZkLock(f"{root}/held", client=proxied, owner="next").acquire())

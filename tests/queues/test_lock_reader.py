@@ -11,8 +11,8 @@ from kazoo.exceptions import ConnectionClosedError, NoAuthError, NoNodeError
 from kazoo.handlers.threading import KazooTimeoutError
 from kazoo.protocol.serialization import GetChildren
 
-from zkcoord._queues.refresh import LockReader
 from zkcoord._runtime.deadline import Deadline
+from zkcoord._stores.zookeeper.monitoring.refresh import LockReader
 from zkcoord.cli.common.look import slots_of
 from zkcoord.errors import ConnectionLostError
 

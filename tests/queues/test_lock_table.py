@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 
 from zkcoord._core.names import MAX_SEQUENCE
 from zkcoord._lock.members import ordered
-from zkcoord._queues.table import LockTable, Row
+from zkcoord._stores.zookeeper.monitoring.table import LockTable, Row
 from zkcoord.cli.exporter.metrics import grouped, shortened
 
 NOW = datetime(2026, 11, 30, 12, tzinfo=UTC)

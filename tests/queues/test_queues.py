@@ -7,8 +7,8 @@ from kazoo.exceptions import ConnectionLoss, NoAuthError, NoNodeError, SessionEx
 from kazoo.handlers.threading import KazooTimeoutError
 from kazoo.protocol.serialization import GetChildren
 
-from zkcoord._queues.reading import iter_locks, read_queue
 from zkcoord._runtime.deadline import Deadline
+from zkcoord._stores.zookeeper.monitoring.reading import iter_locks, read_queue
 from zkcoord.errors import ConfigError, ConnectionLostError
 
 UUID = "_c_01234567-89ab-4cde-8f01-23456789abcd"

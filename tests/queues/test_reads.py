@@ -9,7 +9,7 @@ from kazoo.exceptions import NoAuthError, NoNodeError
 from kazoo.protocol.serialization import GetChildren, GetData
 from kazoo.security import make_digest_acl
 
-from zkcoord._queues.requests import MultiRead, get_data, list_children
+from zkcoord._stores.zookeeper.monitoring.requests import MultiRead, get_data, list_children
 
 
 @pytest.mark.parametrize("chroot", ["", "/inner"])

@@ -13,11 +13,11 @@ import pytest
 
 from tests.support.waiting import PATIENCE_S
 from zkcoord import ConfigError, ConnectionLostError, QueueConflictError, ZkSemaphore, recipes
-from zkcoord._zk_locks.grant import Transaction
+from zkcoord._stores.zookeeper.locks.grant import Transaction
+from zkcoord._stores.zookeeper.znodes import calls as znodes
 from zkcoord.recipes import AsyncRunOnce, AsyncWorkQueue, RunOnce, WorkQueue
 from zkcoord.recipes._jobs.jobs import Job
 from zkcoord.recipes._jobs.slots import Slot
-from zkcoord.znodes import _calls as znodes
 
 SLOTS = ["2026-11", "Zoë / 12"]
 ITEMS = [(b"urgent", 1, 1), (b"tried", 100, 4), (b"plain", 100, 1)]

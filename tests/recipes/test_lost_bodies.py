@@ -20,7 +20,7 @@ from zkcoord import (
     hold_until_commit,
     locked,
 )
-from zkcoord._engine import staying
+from zkcoord._stores.zookeeper.session import staying
 from zkcoord.cli.common.views import queue_view
 from zkcoord.recipes import (
     AsyncLeaderElection,

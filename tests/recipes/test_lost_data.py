@@ -20,12 +20,12 @@ from zkcoord import (
     recipes,
     znodes,
 )
-from zkcoord._engine.places import Places
-from zkcoord._zk_locks.grant import Transaction
+from zkcoord._stores.zookeeper.locks.grant import Transaction
+from zkcoord._stores.zookeeper.session.places import Places
+from zkcoord._stores.zookeeper.znodes import calls_async as _calls_async
 from zkcoord.recipes import Barrier, LeaderElection, ServiceInstance, ServiceRegistry, ServiceType
 from zkcoord.recipes.leader_election_async import AsyncTerm
 from zkcoord.recipes.service_registry import encode
-from zkcoord.znodes import _calls_async
 
 pytestmark = pytest.mark.servers("embedded")
 

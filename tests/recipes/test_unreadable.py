@@ -8,8 +8,8 @@ from kazoo.security import OPEN_ACL_UNSAFE, make_acl
 
 from tests.support.waiting import PATIENCE_S
 from zkcoord import ZkCoordError, ZkLock, queues, recipes, znodes
-from zkcoord._queues import unreadable
 from zkcoord._runtime.rate_limit import RateLimit
+from zkcoord._stores.zookeeper.monitoring import unreadable
 from zkcoord.cli.app import run as run_command
 from zkcoord.recipes import ConfigWatch, Group, LeaderElection, ServiceInstance, ServiceRegistry, WorkQueue
 

@@ -156,8 +156,8 @@ def test_only_tables_and_aliases_import_by_a_string():
 
 @pytest.mark.parametrize("package", ["", "recipes", "testing", "znodes"])
 def test_each_lazy_name_has_an_import_statement(package):
-    path = PACKAGE / package / "__init__.py"
     module = __import__(f"zkcoord.{package}".rstrip("."), fromlist=["__all__"])
+    path = Path(module.__file__)
     nodes = [node for node in ast.walk(ast.parse(path.read_bytes())) if isinstance(node, ast.ImportFrom)]
     stated = {alias.asname or alias.name for node in nodes for alias in node.names}
     homes = {found for found in re.findall(r'"(zkcoord\.[\w.]+)"', path.read_text("utf-8"))}

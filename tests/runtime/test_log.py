@@ -9,8 +9,8 @@ import pytest
 import structlog
 
 from tests.support.waiting import PATIENCE_S, in_thread
-from zkcoord._kazoo.log import KazooLog
 from zkcoord._runtime.log import as_event, get_logger
+from zkcoord._stores.zookeeper.kazoo.log import KazooLog
 from zkcoord.coordinator import Coordinator
 
 
@@ -90,7 +90,7 @@ get_logger("x").warning("event", a=1)
 def test_an_application_that_configured_nothing_sees_warnings_on_stderr_and_nothing_on_stdout():
     code = """
 from zkcoord._runtime.log import get_logger
-from zkcoord._kazoo.log import KazooLog
+from zkcoord._stores.zookeeper.kazoo.log import KazooLog
 log = get_logger("x")
 log.debug("debug"); log.info("info"); log.warning("warning")
 kazoo = KazooLog(False, lambda emit: emit()).logger

@@ -13,9 +13,9 @@ from sqlalchemy.ext.asyncio import create_async_engine
 import zkcoord
 from zkcoord import ConfigError, Prefixed, SqlLock
 from zkcoord._runtime import configured
-from zkcoord.coordinator import _default
-from zkcoord.leases.server import forget_servers
-from zkcoord.stores.default import server_of
+from zkcoord._stores.default import server_of
+from zkcoord._stores.leases.server import forget_servers
+from zkcoord._stores.zookeeper.coordinator import default as _default
 
 # Nothing connects to these.
 URL = "postgresql+psycopg://shop:secret@db.invalid/shop"

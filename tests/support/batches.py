@@ -18,9 +18,9 @@ from tests.support.seeds import SEED
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import GrantLostError, close_connections
 from zkcoord._runtime.clock import now
-from zkcoord.leases.backend import Lane, Writer
-from zkcoord.leases.connections import MOST_CONNECTIONS
-from zkcoord.leases.pool import MOST
+from zkcoord._stores.leases.backend import Lane, Writer
+from zkcoord._stores.leases.connections import MOST_CONNECTIONS
+from zkcoord._stores.leases.pool import MOST
 
 KINDS = ("plain", "permit", "read", "write")
 

@@ -6,12 +6,12 @@ import weakref
 from collections import Counter
 from contextlib import contextmanager
 
-from zkcoord.leases import memory
-from zkcoord.leases.locks import LeaseGrant, LeaseLock
-from zkcoord.leases.locks_async import AsyncLeaseGrant, AsyncLeaseLock
-from zkcoord.leases.memory.store import MemoryStore
-from zkcoord.leases.shared import locks as shared
-from zkcoord.leases.shared import locks_async as shared_async
+from zkcoord._stores import memory
+from zkcoord._stores.leases.locks import LeaseGrant, LeaseLock
+from zkcoord._stores.leases.locks_async import AsyncLeaseGrant, AsyncLeaseLock
+from zkcoord._stores.leases.shared import locks as shared
+from zkcoord._stores.leases.shared import locks_async as shared_async
+from zkcoord._stores.memory.store import MemoryStore
 
 
 class MemoryLock(LeaseLock[LeaseGrant]):

@@ -6,8 +6,8 @@ import sys
 import pytest
 
 from zkcoord._runtime import process
+from zkcoord._stores.zookeeper.coordinator import default as _default
 from zkcoord.cli.common.signals import FORWARDED
-from zkcoord.coordinator import _default
 
 _failures = []
 
@@ -31,7 +31,7 @@ def _same_signal_handlers():
 def _no_kept_connections():
     """They would lead to servers that are gone, and count against the limit of clients that a later test may keep."""
     yield
-    if registry := sys.modules.get("zkcoord.leases.registry"):
+    if registry := sys.modules.get("zkcoord._stores.leases.registry"):
         registry.kept._servers.clear()
 
 

@@ -2,10 +2,10 @@
 
 import pytest
 
-from zkcoord.leases.memory.locks import MemoryBackend
-from zkcoord.leases.memory.records import MemoryRecords
-from zkcoord.leases.memory.rosters import MemoryRosters
-from zkcoord.leases.memory.store import MemoryConnection
+from zkcoord._stores.memory.backend import MemoryBackend
+from zkcoord._stores.memory.records import MemoryRecords
+from zkcoord._stores.memory.rosters import MemoryRosters
+from zkcoord._stores.memory.store import MemoryConnection
 
 #: The requests that change something.
 WRITES = {

@@ -7,8 +7,8 @@ from collections import deque
 from tests.support.faulty_store import AsyncMemoryLock
 from tests.support.fronts import Face, Tasks
 from zkcoord._runtime.loops import tell
-from zkcoord.leases.memory.locks import MemoryBackend
-from zkcoord.leases.memory.store import MemoryConnection
+from zkcoord._stores.memory.backend import MemoryBackend
+from zkcoord._stores.memory.store import MemoryConnection
 
 
 class MemoryWire:

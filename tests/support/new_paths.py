@@ -8,7 +8,7 @@ from tests.support.distant import Distant
 from tests.support.guest import ask, url_of
 from tests.support.waiting import PATIENCE_S
 from zkcoord import SqlLock, close_connections
-from zkcoord.leases.sql.locks import SqlBackend
+from zkcoord._stores.sql.backend import SqlBackend
 
 OWNER = "o" * 32
 

@@ -3,7 +3,6 @@
 from collections import deque
 from dataclasses import dataclass, field, replace
 
-from zkcoord._core.contender import Contender
 from zkcoord._core.messages import (
     Abandon,
     CatchUp,
@@ -39,7 +38,8 @@ from zkcoord._core.messages import (
     Won,
 )
 from zkcoord._core.names import Rule, parse
-from zkcoord._core.queue import Wait, decide, decide_permits
+from zkcoord._stores.zookeeper.rules.contender import Contender
+from zkcoord._stores.zookeeper.rules.queue import Wait, decide, decide_permits
 
 # Rounds in which everything runs to its end; a fair run of five contenders needs some tens.
 ROUNDS = 400

@@ -10,8 +10,8 @@ from tests.support.databases import MariaDb, MySql, Postgres
 from tests.support.guest import ask, new_user, url_of
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import SqlLock, SqlSemaphore, close_connections
-from zkcoord.leases.sql.locks import SqlBackend
-from zkcoord.leases.sql.records import SqlRecords
+from zkcoord._stores.sql.backend import SqlBackend
+from zkcoord._stores.sql.records import SqlRecords
 from zkcoord.recipes import RunOnce
 
 _LABEL = "it's \\ 100% ü"

@@ -18,10 +18,10 @@ from zkcoord import (
     ZkLock,
     ZkSemaphore,
 )
+from zkcoord._stores.leases.store import queue
 from zkcoord.cli.common.access import make_server
 from zkcoord.cli.common.looking import looking
 from zkcoord.cli.common.options import Settings
-from zkcoord.leases.store import queue
 
 
 def lock_at(hosts, path, *, permits=None, **options):

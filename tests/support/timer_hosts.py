@@ -4,11 +4,11 @@ import asyncio
 from datetime import UTC, datetime
 
 from zkcoord._runtime import clock
+from zkcoord._stores.leases.server import LeaseServer
+from zkcoord._stores.memory import DRIVER
 from zkcoord.cli.commands.jobs import MISSING, read_jobs
 from zkcoord.cli.common.lease_locks import LeaseLook
 from zkcoord.cli.common.options import Settings
-from zkcoord.leases.memory import DRIVER
-from zkcoord.leases.server import LeaseServer
 from zkcoord.recipes import AsyncScheduler, Scheduler, once
 
 HOURLY = "CRON_TZ=UTC 0 * * * *"

@@ -7,7 +7,7 @@ from functools import partial
 from tests.support.stores import Apart
 from tests.support.waiting import PATIENCE_S
 from zkcoord import Prefixed, SqlLock
-from zkcoord.leases.backend import RELEASED_S
+from zkcoord._stores.leases.backend import RELEASED_S
 
 HOUR_US = 3_600_000_000
 

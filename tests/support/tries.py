@@ -10,8 +10,8 @@ from functools import wraps
 import pytest
 
 from zkcoord import Coordinator
+from zkcoord._stores.leases import acquire
 from zkcoord.cli.common import liveness
-from zkcoord.leases import acquire
 
 #: So many seconds more. A test whose try gets no answer takes that much longer.
 MORE_S = 9.0

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from tests.support.proxy import LENGTH, XID_OPCODE, FaultProxy, Op, _Link, _Pipe
-from zkcoord._engine import wire
+from zkcoord._stores.zookeeper.session import wire
 
 LISTINGS = {Op.GET_CHILDREN, Op.GET_CHILDREN2}
 READS = {Op.EXISTS, Op.GET_DATA, *LISTINGS}

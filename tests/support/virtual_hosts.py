@@ -9,11 +9,11 @@ from types import SimpleNamespace
 
 from zkcoord import ZkCoordError
 from zkcoord._runtime import clock
+from zkcoord._stores.leases.server import LeaseServer
+from zkcoord._stores.memory import DRIVER
 from zkcoord.cli.common.access import LeaseAccess
 from zkcoord.cli.run import slots as command
 from zkcoord.cli.run.loop import Busy, Holding, Plan
-from zkcoord.leases.memory import DRIVER
-from zkcoord.leases.server import LeaseServer
 from zkcoord.recipes import AsyncRunOnce, Outcome, RunOnce, SlotFailedError, SlotName, once
 
 PATH, NAME = "/job", SlotName("a")
@@ -176,6 +176,6 @@ def _run_hook(line, variables, limit_s, holding, streams, say):
 
 def prepare(monkeypatch):
     """The loop of ``zkcoord run --slot`` starts no program, since none would keep virtual time. Waiters look rarely."""
-    monkeypatch.setattr("zkcoord.leases.acquire._BACKUP_POLL_S", 0.5)
+    monkeypatch.setattr("zkcoord._stores.leases.acquire._BACKUP_POLL_S", 0.5)
     monkeypatch.setattr(command, "Command", _Command)
     monkeypatch.setattr(command, "run_hook", _run_hook)

@@ -26,12 +26,12 @@ from zkcoord import (
     ZkLock,
     ZkMultiLock,
 )
-from zkcoord._engine import wire
-from zkcoord._engine.connection import Request
-from zkcoord._engine.session import Session
 from zkcoord._lock.hold import Hold
 from zkcoord._runtime import clock
 from zkcoord._runtime.mail import Mailbox
+from zkcoord._stores.zookeeper.session import wire
+from zkcoord._stores.zookeeper.session.connection import Request
+from zkcoord._stores.zookeeper.session.session import Session
 
 pytestmark = [pytest.mark.servers("embedded", "real"), pytest.mark.fronts("threads", "asyncio")]
 

@@ -15,11 +15,11 @@ from tests.support.faults import end_session
 from tests.support.fronts import Tasks
 from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from zkcoord import AlreadyHeldError, ConnectionLostError, Coordinator, QueueConflictError
+from zkcoord._stores.zookeeper.znodes import upkeep as _keeping
 from zkcoord.coordinator import redirected
 from zkcoord.recipes import ServiceInstance, ServiceRegistry
 from zkcoord.server import EmbeddedServer
 from zkcoord.znodes import AsyncKept, Kept, get, in_background
-from zkcoord.znodes import _upkeep as _keeping
 
 Make = Callable[..., Any]
 
@@ -403,7 +403,7 @@ def test_a_znode_is_kept_with_a_client_that_is_started_again(
 def test_nothing_is_kept_with_a_client_that_was_stopped(
     make_client: Callable[..., KazooClient], path: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("zkcoord.znodes._upkeep.RESTART_S", 0.2)
+    monkeypatch.setattr("zkcoord._stores.zookeeper.znodes.upkeep.RESTART_S", 0.2)
     client = make_client()
     kept = Kept(path, client=client)
     kept.set(b"")

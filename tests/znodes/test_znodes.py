@@ -22,11 +22,11 @@ from tests.support.faults import end_session
 from tests.support.fronts import Tasks
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import AcquireCancelledError, ConfigError, ConnectionLostError, Coordinator, znodes
-from zkcoord._kazoo import private as kazoo_private
+from zkcoord._stores.zookeeper.kazoo import private as kazoo_private
+from zkcoord._stores.zookeeper.znodes import follow as for_threads
+from zkcoord._stores.zookeeper.znodes import follow_async as for_tasks
 from zkcoord.recipes import update_many
 from zkcoord.server import EmbeddedServer
-from zkcoord.znodes import _follow as for_threads
-from zkcoord.znodes import _follow_async as for_tasks
 
 Front = Callable[..., Any]
 
@@ -606,7 +606,7 @@ def test_a_clean_up_spares_what_another_client_has_created_since(
             wait_until(lambda: coordinator.session_id != ended and coordinator.client.connected)
             return delete(path, **more)
 
-        monkeypatch.setattr("zkcoord.znodes._calls.delete", late)
+        monkeypatch.setattr("zkcoord._stores.zookeeper.znodes.calls.delete", late)
         znodes.delete_later("/claim", b"mine", client=coordinator)
         for thread in threading.enumerate():
             if thread.name == "zkcoord-delete":
@@ -634,6 +634,6 @@ def test_watch_must_be_a_plain_function(do: Front, path: str) -> None:
 def test_nothing_is_imported_at_exit(monkeypatch: pytest.MonkeyPatch) -> None:
     """An item of a module ended with the traceback of an ImportError."""
     monkeypatch.delattr(znodes, "_calls", raising=False)
-    monkeypatch.setitem(sys.modules, "zkcoord.znodes._calls", None)  # cannot be imported
+    monkeypatch.setitem(sys.modules, "zkcoord._stores.zookeeper.znodes.calls", None)  # cannot be imported
     monkeypatch.setattr(sys, "is_finalizing", lambda: True)
     znodes.delete_later("/claim", b"", client=Coordinator("127.0.0.1:1"))

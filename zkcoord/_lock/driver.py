@@ -5,7 +5,7 @@ from abc import ABC, abstractmethod
 
 class Driver(ABC):
     """
-    One object for each kind of store; `zkcoord.stores.drivers` lists them.
+    One object for each kind of store; `drivers` lists them.
 
     Recipes and commands ask it what the store can do, and never which one it is. To load a driver must not load the
     store's library: its methods import that.

@@ -1,7 +1,7 @@
 """
 What `zkcoord.configure` was told. The locks of every store read it, so it lies below all of them.
 
-`stores.default` checks and sets it, and `coordinator._default` makes the default coordinator from it.
+`_stores.default` checks and sets it, and `zookeeper.coordinator.default` makes the default coordinator from it.
 """
 
 import os

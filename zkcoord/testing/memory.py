@@ -8,12 +8,12 @@ from zkcoord._core.paths import normalize
 from zkcoord._core.status import LossReason
 from zkcoord._lock.members import Member
 from zkcoord._runtime import configured
+from zkcoord._stores import memory
+from zkcoord._stores.leases.server import LeaseServer
+from zkcoord._stores.leases.store import queue
+from zkcoord._stores.memory.store import MemoryStore
 from zkcoord.coordinator import redirected
 from zkcoord.errors import NotHeldError
-from zkcoord.leases import memory
-from zkcoord.leases.memory.store import MemoryStore
-from zkcoord.leases.server import LeaseServer
-from zkcoord.leases.store import queue
 
 
 class FakeStore:

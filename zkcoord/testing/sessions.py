@@ -4,7 +4,7 @@ from typing import Any
 
 from kazoo.client import KazooClient
 
-from zkcoord._kazoo.client import address_of
+from zkcoord._stores.zookeeper.kazoo.client import address_of
 from zkcoord.coordinator import Coordinator
 from zkcoord.errors import ConfigError
 

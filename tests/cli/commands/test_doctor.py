@@ -17,7 +17,7 @@ from tests.support.versions import has_hard_quotas, version_of
 from tests.support.waiting import PATIENCE_S
 from tests.support.zookeeper import NoZooKeeperError, ZooKeeperServer, is_real_required
 from zkcoord import ConnectionLostError, Coordinator, ZkCoordError, ZkLock
-from zkcoord._queues.requests import walk_batches
+from zkcoord._stores.zookeeper.monitoring.requests import walk_batches
 from zkcoord.cli.commands.doctor import measure_latency
 from zkcoord.cli.common import exit_codes
 

@@ -15,7 +15,7 @@ import pytest
 from kazoo.client import KazooClient
 
 from tests.tools import incident
-from zkcoord._queues.reading import read_queue
+from zkcoord._stores.zookeeper.monitoring.reading import read_queue
 from zkcoord.cli.app import run
 from zkcoord.cli.common import exit_codes
 from zkcoord.server import EmbeddedServer

@@ -9,7 +9,7 @@ from kazoo.security import make_acl
 
 from tests.support.members import add_member, identity
 from tests.support.waiting import wait_until
-from zkcoord._queues.requests import MultiRead
+from zkcoord._stores.zookeeper.monitoring.requests import MultiRead
 from zkcoord.cli.common import exit_codes
 from zkcoord.cli.common.look import Look
 from zkcoord.cli.common.options import Settings

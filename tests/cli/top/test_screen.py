@@ -12,8 +12,8 @@ from rich.cells import cell_len
 from rich.console import Console
 
 from zkcoord._lock.members import Member
-from zkcoord._queues.deadlocks import WaitGraph
-from zkcoord._queues.table import Row
+from zkcoord._stores.zookeeper.monitoring.deadlocks import WaitGraph
+from zkcoord._stores.zookeeper.monitoring.table import Row
 from zkcoord.cli.commands.history import entry_of
 from zkcoord.cli.common.liveness import Connection, Connections
 from zkcoord.cli.top.keys import HELP, Controls, Intent, Page, ordered

@@ -13,7 +13,7 @@ from tests.support.loops import until
 from tests.support.proxy import FaultProxy, Op
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import AsyncZkLock, Coordinator, ZkLock
-from zkcoord._engine.turnstile import MOST_JOINING
+from zkcoord._stores.zookeeper.session.turnstile import MOST_JOINING
 
 pytestmark = pytest.mark.timing
 

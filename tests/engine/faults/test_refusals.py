@@ -25,8 +25,8 @@ from zkcoord import (
     ZkReadWriteLock,
     ZkSemaphore,
 )
-from zkcoord._engine import ahead
 from zkcoord._lock.identity import current_thread_owner, encode, new_uuid
+from zkcoord._stores.zookeeper.session import ahead
 from zkcoord.server import EmbeddedServer
 
 pytestmark = [pytest.mark.timing, pytest.mark.fronts("threads", "asyncio")]

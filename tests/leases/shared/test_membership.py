@@ -12,9 +12,9 @@ import pytest
 from tests.support.stores import KINDS, ZOOKEEPERS
 from tests.support.waiting import PATIENCE_S
 from zkcoord._core.names import READ, WRITE, permits
-from zkcoord.leases.backend import CHANNEL, SHARED
-from zkcoord.leases.shared.membership import Behind, Membership, renew_members
-from zkcoord.leases.shared.stored_roster import stored_roster
+from zkcoord._stores.leases.backend import CHANNEL, SHARED
+from zkcoord._stores.leases.shared.membership import Behind, Membership, renew_members
+from zkcoord._stores.leases.shared.stored_roster import stored_roster
 
 pytestmark = [
     pytest.mark.fronts("threads"),

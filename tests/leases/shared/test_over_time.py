@@ -8,7 +8,7 @@ import pytest
 from tests.support.faulty_store import FaultyStore, MemoryReadWriteLock, MemorySemaphore
 from tests.support.virtual import VirtualTime
 from zkcoord import ConnectionLostError, GrantLostError, NotHeldError, Status
-from zkcoord.leases.backend import NEWCOMER
+from zkcoord._stores.leases.backend import NEWCOMER
 
 LEASE_S = 10.0
 

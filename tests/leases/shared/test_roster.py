@@ -6,10 +6,10 @@ import pytest
 
 from zkcoord import QueueConflictError
 from zkcoord._core.names import READ, permits
-from zkcoord._core.queue import Granted, Place, free_permits, prefix_of
-from zkcoord.leases.backend import SHARED
-from zkcoord.leases.rosters import END, Snapshot
-from zkcoord.leases.shared.roster import Entry, Roster, head_of, rule_of
+from zkcoord._stores.leases.backend import SHARED
+from zkcoord._stores.leases.rosters import END, Snapshot
+from zkcoord._stores.leases.shared.roster import Entry, Roster, head_of, rule_of
+from zkcoord._stores.zookeeper.rules.queue import Granted, Place, free_permits, prefix_of
 
 
 def roster_of(wants, limit=None, expired=()):

@@ -14,9 +14,9 @@ from kazoo.security import make_digest_acl
 import zkcoord as z
 from tests.support.waiting import PATIENCE_S
 from zkcoord._runtime import settings
+from zkcoord._stores.drivers import driver_for
 from zkcoord.errors import explain
 from zkcoord.recipes import Counter, LeaderElection, RunOnce, once
-from zkcoord.stores.drivers import driver_for
 
 pytestmark = pytest.mark.slow
 

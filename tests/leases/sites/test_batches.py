@@ -9,10 +9,10 @@ import pytest
 from tests.leases.sites.conftest import KINDS
 from tests.support.distant import Distant
 from tests.tools.bench.listings import COMMANDS, filled
-from zkcoord._kazoo import private as kazoo_private
+from zkcoord._stores.redis import listing
+from zkcoord._stores.zookeeper.kazoo import private as kazoo_private
 from zkcoord.cli.common import exit_codes, lease_locks
 from zkcoord.cli.common.look import Look
-from zkcoord.leases.redis import listing
 
 COUNT = 500
 

@@ -29,10 +29,10 @@ from zkcoord import (
     configure_from_env,
     locked,
 )
+from zkcoord._stores.drivers import driver_for, drivers
+from zkcoord._stores.sql.url import engine_of
 from zkcoord.coordinator import redirected
-from zkcoord.leases.sql.url import engine_of
 from zkcoord.recipes import AsyncLeaderElection, LeaderElection, RunOnce, once
-from zkcoord.stores.drivers import driver_for, drivers
 
 #: The kind of server, and what makes a client of its URL.
 CLIENTS = {
@@ -130,7 +130,7 @@ assert asyncio.run(once("/b", slot="day", client=client)(work)())
 assert RunOnce("/c", client=client).run(lambda run: None, slot="batch-1").ran
 assert locked("/d", client=client)(lambda: True)()
 with LeaderElection("/e", client=client).lead(): pass
-print([name for name in sys.modules if name.startswith(("kazoo", "redis", "zkcoord._engine"))])
+print([name for name in sys.modules if name.startswith(("kazoo", "redis", "zkcoord._stores.zookeeper.session"))])
 """
     assert "[]\n" == subprocess.check_output([sys.executable, "-c", program], text=True)
 

@@ -20,15 +20,15 @@ from tests.support.runs import shared_server
 from tests.support.waiting import PATIENCE_S, in_thread
 from tests.support.zookeeper import free_port
 from zkcoord import ConfigError, ConnectionLostError, RedisLock, SqlLock
-from zkcoord.leases.redis.client import RedisClient
-from zkcoord.leases.redis.discovery import with_own_sentinels
-from zkcoord.leases.redis.settings import settings_of
-from zkcoord.leases.sql import django as sql_django
-from zkcoord.leases.sql.client import SqlClient
-from zkcoord.leases.sql.engines import from_engine
-from zkcoord.leases.sql.notifications import notifications
-from zkcoord.leases.sql.session import Session
-from zkcoord.leases.sql.url import engine_of
+from zkcoord._stores.redis.client import RedisClient
+from zkcoord._stores.redis.discovery import with_own_sentinels
+from zkcoord._stores.redis.settings import settings_of
+from zkcoord._stores.sql import django as sql_django
+from zkcoord._stores.sql.client import SqlClient
+from zkcoord._stores.sql.engines import from_engine
+from zkcoord._stores.sql.notifications import notifications
+from zkcoord._stores.sql.session import Session
+from zkcoord._stores.sql.url import engine_of
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="other systems refuse such a connect")
 

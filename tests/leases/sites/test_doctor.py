@@ -13,7 +13,7 @@ from tests.support.guest import ask, locked_table, new_user, url_of
 from tests.support.redis_cluster import start_cluster, tell
 from tests.support.waiting import wait_until
 from zkcoord import close_connections
-from zkcoord.leases.redis.health import check_settings
+from zkcoord._stores.redis.health import check_settings
 from zkcoord.recipes import RunOnce
 
 GOOD = {"maxmemory_policy": "noeviction", "maxmemory": "0", "aof_enabled": "1", "role": "master"}

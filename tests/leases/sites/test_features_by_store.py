@@ -10,9 +10,9 @@ import zkcoord as library
 from tests.support.databases import Redis
 from tests.support.waiting import PATIENCE_S
 from zkcoord import ConfigError, Coordinator, locked, recipes
+from zkcoord._stores.sql.url import engine_of
 from zkcoord.cli.app import _MODULES
 from zkcoord.cli.common import exit_codes
-from zkcoord.leases.sql.url import engine_of
 
 PAGE = Path(__file__).parents[3] / "docs" / "concepts" / "choosing.md"
 STORES = {"ZooKeeper": "zookeeper", "Redis": "redis", "SQL": "sqlite", "Redlock": "redlock"}

@@ -13,10 +13,10 @@ from tests.support.databases import MariaDb, Postgres, Redis
 from tests.support.guest import ask
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import ConnectionLostError, RedisLock, RedisReadWriteLock, RedisSemaphore, SqlLock, SqlSemaphore
+from zkcoord._stores.leases import refusals
+from zkcoord._stores.redis.client import RedisClient
+from zkcoord._stores.sql.client import SqlClient
 from zkcoord.errors import explain
-from zkcoord.leases import refusals
-from zkcoord.leases.redis.client import RedisClient
-from zkcoord.leases.sql.client import SqlClient
 from zkcoord.recipes import LeaderElection, RunOnce
 
 pytestmark = pytest.mark.system
@@ -176,9 +176,7 @@ def test_command_waits_until_there_is_room(full, servers, spawn, path, command):
     url, make_room = full
     admin = servers[Redis].client()
     admin.config_resetstat()
-    code = (
-        "import sys, zkcoord.cli, zkcoord.leases.refusals as r; r._LASTS_S = 0; sys.exit(zkcoord.cli.main())"
-    )
+    code = "import sys, zkcoord.cli, zkcoord._stores.leases.refusals as r; r._LASTS_S = 0; sys.exit(zkcoord.cli.main())"
     words = *command.split(), "--timeout", str(PATIENCE_S), path, "--", "echo", "ran"
     process = spawn(url, *words, program=[sys.executable, "-c", code])
 

@@ -9,10 +9,10 @@ import zkcoord as package
 from tests.support.sites import lock_at, members
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import ConfigError, znodes
+from zkcoord._stores.leases.store import ask
 from zkcoord.cli.common import exit_codes
 from zkcoord.cli.common.access import make_server
 from zkcoord.cli.common.options import Settings
-from zkcoord.leases.store import ask
 
 
 def semaphore(hosts, path, permits=None):

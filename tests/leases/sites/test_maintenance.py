@@ -13,8 +13,8 @@ from tests.support.guest import ask, new_user, url_of
 from tests.support.manual import REPOSITORY
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import ConnectionLostError
+from zkcoord._stores.choose import lock_for, store_for
 from zkcoord.recipes import Outcome, RunOnce
-from zkcoord.stores.choose import lock_for, store_for
 
 pytestmark = pytest.mark.system
 

@@ -18,14 +18,14 @@ from zkcoord import (
     RedisReadWriteLock,
 )
 from zkcoord._lock.members import LeaseClient
+from zkcoord._stores.leases.backend import Standing
+from zkcoord._stores.leases.listing import members_with_leases
 from zkcoord.cli.common.access import make_server
 from zkcoord.cli.common.lease_locks import LeaseLook
 from zkcoord.cli.common.looking import watching
 from zkcoord.cli.common.options import Settings
 from zkcoord.cli.exporter.metrics import LockCollector
 from zkcoord.cli.exporter.scrape import Scraper
-from zkcoord.leases.backend import Standing
-from zkcoord.leases.listing import members_with_leases
 from zkcoord.recipes import LeaderElection, RunOnce
 
 
@@ -234,8 +234,8 @@ def test_exporter_counts_no_standby_host_as_a_waiter(anywhere, path, kind):
 def test_commands_on_a_url_ask_for_no_more_than_they_did(hosts_of, use, path, zkcoord, monkeypatch):
     """A user of plain locks may lack the permissions for records, and for tracking keys."""
     url = use(hosts_of("redis"))
-    monkeypatch.setattr("zkcoord.leases.redis.records.RedisRecords.read_many", None)
-    monkeypatch.setattr("zkcoord.leases.redis.search.TrackedLocks", None)
+    monkeypatch.setattr("zkcoord._stores.redis.records.RedisRecords.read_many", None)
+    monkeypatch.setattr("zkcoord._stores.redis.search.TrackedLocks", None)
 
     with lock_at(url, f"{path}/a"):
         assert [0, 0] == [zkcoord(command, path)[0] for command in ("elections", "top")]

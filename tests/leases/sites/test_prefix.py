@@ -22,7 +22,7 @@ from zkcoord import (
     SqlReadWriteLock,
     SqlSemaphore,
 )
-from zkcoord.leases.sql.url import engine_of
+from zkcoord._stores.sql.url import engine_of
 from zkcoord.recipes import once
 
 

@@ -10,10 +10,10 @@ from tests.support.redis_cluster import start_cluster
 from tests.support.waiting import PATIENCE_S
 from zkcoord import RedisLock
 from zkcoord._runtime.deadline import Deadline
+from zkcoord._stores.redis import search
 from zkcoord.cli.common.access import make_server
 from zkcoord.cli.common.lease_locks import LeaseLook
 from zkcoord.cli.common.options import Settings
-from zkcoord.leases.redis import search
 from zkcoord.recipes import RunOnce
 
 pytestmark = pytest.mark.system

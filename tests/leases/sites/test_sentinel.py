@@ -13,8 +13,8 @@ from tests.support.link import Link
 from tests.support.waiting import PATIENCE_S, ROOM_S, in_thread, wait_until
 from tests.support.zookeeper import free_port
 from zkcoord import ConfigError, ConnectionLostError, RedisLock, RedisReadWriteLock, RedisSemaphore, Status
-from zkcoord.leases.redis.settings import settings_of
-from zkcoord.leases.urls import without_password
+from zkcoord._stores.leases.urls import without_password
+from zkcoord._stores.redis.settings import settings_of
 from zkcoord.recipes import once
 
 

@@ -18,8 +18,8 @@ from tests.support import programs
 from tests.support.stores import queued
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import ConfigError, Prefixed, QueueConflictError
+from zkcoord._stores.sql.url import engine_of
 from zkcoord.cli.common import exit_codes
-from zkcoord.leases.sql.url import engine_of
 
 
 def make(url, kind, path, **options):

@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.waiting import PATIENCE_S
 from zkcoord import RedisLock, SqlLock
-from zkcoord.leases.pool import Pool
+from zkcoord._stores.leases.pool import Pool
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="requests never run in the caller's thread")
 
@@ -28,7 +28,7 @@ class Handler:
 @pytest.fixture
 def lock(url, path, monkeypatch):
     """A lock with an open connection, whose requests run in this thread however busy the machine is."""
-    monkeypatch.setattr("zkcoord.leases.pool._HERE_S", PATIENCE_S)
+    monkeypatch.setattr("zkcoord._stores.leases.pool._HERE_S", PATIENCE_S)
     lock = (RedisLock if url.startswith("redis") else SqlLock)(path, timeout=PATIENCE_S)
     lock.acquire().release()
     if not lock._renewer().pool._runs_here:

@@ -9,9 +9,9 @@ import sqlalchemy
 
 from tests.support.databases import Postgres
 from tests.support.waiting import wait_until
-from zkcoord.leases.sql.locks import SqlBackend
-from zkcoord.leases.sql.open_transactions import open_transaction
-from zkcoord.leases.sql.url import engine_of
+from zkcoord._stores.sql.backend import SqlBackend
+from zkcoord._stores.sql.open_transactions import open_transaction
+from zkcoord._stores.sql.url import engine_of
 
 on_postgres = pytest.mark.parametrize("url", ["postgres"], indirect=True)
 on_both = pytest.mark.parametrize(

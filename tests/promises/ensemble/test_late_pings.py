@@ -24,7 +24,7 @@ from tests.support.faults import Background
 from tests.support.seeds import SEED
 from zkcoord import Coordinator, Status, ZkCoordError, ZkLock
 from zkcoord._core.deadline import SessionDeadline
-from zkcoord._engine import session
+from zkcoord._stores.zookeeper.session import session
 
 pytestmark = pytest.mark.timing
 

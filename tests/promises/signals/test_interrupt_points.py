@@ -29,8 +29,8 @@ from tests.support.strikes import Strike, is_entering, moment
 from tests.support.unguarded import is_unguarded
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import Coordinator, ZkLock, ZkMultiLock, ZkReadWriteLock, hold_until_commit, locked
-from zkcoord._kazoo.handler import Handler
 from zkcoord._lock.lock import Lock
+from zkcoord._stores.zookeeper.kazoo.handler import Handler
 from zkcoord.server import EmbeddedServer
 
 pytestmark = pytest.mark.timing

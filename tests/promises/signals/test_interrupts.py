@@ -22,11 +22,11 @@ from tests.support.faults import Background, add_member, members
 from tests.support.proxy import FaultProxy, Hold, Op
 from tests.support.waiting import PATIENCE_S, ROOM_S, in_thread, wait_until
 from zkcoord import AcquireCancelledError, ConfigError, Coordinator, ZkLock
-from zkcoord._engine.connection import Request
-from zkcoord._engine.reader import Reader
-from zkcoord._engine.session import Session
-from zkcoord._zk_locks import queue_lock
-from zkcoord.coordinator._waiting import session_of
+from zkcoord._stores.zookeeper.coordinator.waiting import session_of
+from zkcoord._stores.zookeeper.locks import queue_lock
+from zkcoord._stores.zookeeper.session.connection import Request
+from zkcoord._stores.zookeeper.session.reader import Reader
+from zkcoord._stores.zookeeper.session.session import Session
 
 pytestmark = pytest.mark.timing
 

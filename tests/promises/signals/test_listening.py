@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from zkcoord._engine.reader import Reader
+from zkcoord._stores.zookeeper.session.reader import Reader
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only epoll silences a socket")
 

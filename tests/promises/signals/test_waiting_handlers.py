@@ -9,7 +9,7 @@ import pytest
 from tests.support.proxy import FaultProxy, Op
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import Coordinator, ZkLock
-from zkcoord._engine import encrypted, reader
+from zkcoord._stores.zookeeper.session import encrypted, reader
 from zkcoord.server import EmbeddedServer
 
 pytestmark = pytest.mark.timing
@@ -78,7 +78,7 @@ def test_no_part_of_a_lock_keeps_other_threads_out_while_a_handler_waits(
         module = frame.f_globals["__name__"]
         place = module, frame.f_code.co_name, frame.f_lineno
         is_above_the_connection = module.startswith(
-            ("zkcoord._lock", "zkcoord._zk_locks", "zkcoord.coordinator")
+            ("zkcoord._lock", "zkcoord._stores.zookeeper.locks", "zkcoord._stores.zookeeper.coordinator")
         )
         if event in ("call", "c_return") and is_above_the_connection and place not in seen:
             seen.add(place)

@@ -22,7 +22,7 @@ from tests.promises.simulation.wasteful_rules import WASTEFUL
 from tests.promises.simulation.weaker_rules import WEAKER, FromTheCreateAlone
 from tests.support.seeds import SEED
 from zkcoord._core.deadline import SessionDeadline
-from zkcoord._engine import session
+from zkcoord._stores.zookeeper.session import session
 
 #: The same ones in each ordinary run, so that a red run is the fault of the change; mutants get more.
 COUNT = int(os.environ.get("ZKCOORD_SIMULATION_SEEDS", "1000"))

@@ -1,7 +1,7 @@
 """Rules that never allow two holders, but give locks up without need. The simulation must find that of each."""
 
 from zkcoord._core import deadline as lease
-from zkcoord._core.silence import Silence
+from zkcoord._stores.zookeeper.rules.silence import Silence
 
 
 def stays_with_a_silent_server(patch):

@@ -6,8 +6,8 @@ from tests.support import timer_hosts
 from tests.support.faulty_store import MemoryLock
 from tests.support.virtual_hosts import CALLERS, LEASE_S, Fleet, prepare
 from zkcoord import ZkCoordError
-from zkcoord.leases.backend import Busy
-from zkcoord.leases.refusals import BlockedError
+from zkcoord._stores.leases.backend import Busy
+from zkcoord._stores.leases.refusals import BlockedError
 from zkcoord.recipes import SlotName
 
 pytestmark = [
@@ -135,7 +135,7 @@ def test_locked_row_of_another_lock_is_no_outage(fleet, virtual, memory, monkeyp
     die_in_first_attempt(fleet)
     host, began = virtual.new_host(), virtual.now
     with monkeypatch.context() as patch:
-        patch.setattr("zkcoord.leases.lease.Lease._store_take", lambda *_: take)
+        patch.setattr("zkcoord._stores.leases.lease.Lease._store_take", lambda *_: take)
         with pytest.raises(ZkCoordError):
             host.run(lambda: MemoryLock("/other", client=memory.url_of()).acquire(timeout=0.3)).result(100)
 

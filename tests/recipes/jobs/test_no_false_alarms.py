@@ -4,11 +4,11 @@ import pytest
 
 from tests.support.virtual_hosts import CALLERS, LEASE_S, PATH, RETRYING, Fleet, prepare
 from zkcoord._runtime import clock
+from zkcoord._stores.leases.server import LeaseServer
+from zkcoord._stores.memory import DRIVER
 from zkcoord.cli.commands.jobs import MISSING, read_jobs
 from zkcoord.cli.common.lease_locks import LeaseLook
 from zkcoord.cli.common.options import Settings
-from zkcoord.leases.memory import DRIVER
-from zkcoord.leases.server import LeaseServer
 from zkcoord.recipes._jobs.loop import Loop
 
 pytestmark = pytest.mark.filterwarnings("ignore::ResourceWarning")  # hosts die with their grants

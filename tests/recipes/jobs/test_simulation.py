@@ -139,7 +139,7 @@ def test_no_slot_is_lost_in_silence_or_run_after_its_record(batch, monkeypatch, 
     faults = Counter()
     for seed in range(batch, SEEDS, BATCHES):
         with VirtualTime(seed=seed) as virtual, LateNetwork(virtual) as network:
-            monkeypatch.setattr("zkcoord.znodes._waits_async._random", virtual.random)
+            monkeypatch.setattr("zkcoord._stores.zookeeper.znodes.waits_async._random", virtual.random)
             simulation = Simulation(virtual, network)
             try:
                 problems = [*simulation.run()]  # now: threads that are ended may add more

@@ -11,8 +11,9 @@ from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from tests.tools.bench.fleets import observer
 from tests.tools.bench.trips import traffic
 from zkcoord import AcquireTimeoutError, QueueConflictError
+from zkcoord._stores.zookeeper.znodes import follow as _follow
+from zkcoord._stores.zookeeper.znodes import follow_async as _follow_async
 from zkcoord.recipes import LeaderElection
-from zkcoord.znodes import _follow, _follow_async
 
 pytestmark = pytest.mark.servers("embedded", "real")
 

@@ -37,9 +37,9 @@ from zkcoord import (
     ZkLock,
     ZkReadWriteLock,
 )
+from zkcoord._stores.zookeeper.znodes import calls as for_threads
 from zkcoord.recipes import AsyncWorkQueue, Counter, WaitTimeoutError, WorkQueue
 from zkcoord.recipes._work_queue.items import LOOK_AGAIN_S, SMALL, prefix
-from zkcoord.znodes import _calls as for_threads
 
 pytestmark = pytest.mark.servers("embedded", "real")
 
@@ -676,7 +676,7 @@ def test_a_session_keeps_nothing_of_a_queue_whose_calls_were_interrupted(queue, 
         raise StrikeError
 
     with monkeypatch.context() as struck:
-        struck.setattr("zkcoord._zk_locks.grant.answer_to", strike)
+        struck.setattr("zkcoord._stores.zookeeper.locks.grant.answer_to", strike)
         with pytest.raises(StrikeError):
             queue.claim(timeout=PATIENCE_S)
 

@@ -27,11 +27,11 @@ from tests.support.exporter import Exporter
 from tests.support.members import identity
 from tests.tools.bench.cases import Case, Size, _summed_up
 from tests.tools.bench.report import table
+from zkcoord._stores.choose import store_for
 from zkcoord.recipes import WorkQueue, once
 from zkcoord.recipes._jobs.slots import RECIPE, Attempt, History, State, slot_at
 from zkcoord.recipes._work_queue.items import prefix as item_prefix
 from zkcoord.server import EmbeddedServer
-from zkcoord.stores.choose import store_for
 from zkcoord.znodes import Deadline, Record
 
 #: The server of each store, and its hosts for a port.

@@ -29,7 +29,7 @@ import zkcoord
 from tests.promises.many_tasks import Watchdog
 from tests.support.databases import find_program
 from tests.support.transports import pem_file
-from zkcoord._engine import wire
+from zkcoord._stores.zookeeper.session import wire
 
 
 class Subject:

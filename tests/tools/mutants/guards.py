@@ -7,10 +7,10 @@ would fail by that error even if it could not see two holders.
 
 from tests.tools.mutants.faults import Mutant
 
-_QUEUE = "zkcoord/_core/queue.py"
-_LEASE = "zkcoord/leases/lease.py"
+_QUEUE = "zkcoord/_stores/zookeeper/rules/queue.py"
+_LEASE = "zkcoord/_stores/leases/lease.py"
 _FINDER = "zkcoord/recipes/_work_queue/finder_async.py"
-_ROSTER = "zkcoord/leases/shared/roster.py"
+_ROSTER = "zkcoord/_stores/leases/shared/roster.py"
 
 _ON_ZOOKEEPER = (
     (_QUEUE, "    return ahead\n", "    return []\n"),
@@ -34,9 +34,9 @@ _SHARED_LEASES = (
     (_ROSTER, "    return ANY_ROOM if seen and", "    return ANY_ROOM if True or seen and"),
 )
 _RECORDS_OF_HOLDERS = (
-    ("zkcoord/leases/memory/records.py", "if not (entry.is_held_by(", "if False and (entry.is_held_by("),
-    ("zkcoord/leases/redis/records.py", "me == '' and digits(token()) ~= ARGV[2] or me ~= ''", "false"),
-    ("zkcoord/leases/sql/records.py", "AND token = :token AND :owner IN ('', owner)", ""),
+    ("zkcoord/_stores/memory/records.py", "if not (entry.is_held_by(", "if False and (entry.is_held_by("),
+    ("zkcoord/_stores/redis/records.py", "me == '' and digits(token()) ~= ARGV[2] or me ~= ''", "false"),
+    ("zkcoord/_stores/sql/records.py", "AND token = :token AND :owner IN ('', owner)", ""),
 )
 
 LOCK = Mutant("locks", (*_ON_ZOOKEEPER, *_PLAIN_LEASES, *_SHARED_LEASES, *_RECORDS_OF_HOLDERS))
@@ -46,7 +46,7 @@ DOWNGRADE = Mutant(
     "downgrades",
     (
         (
-            "zkcoord/_core/contender.py",
+            "zkcoord/_stores/zookeeper/rules/contender.py",
             "m.Create(self._prefix, self._number), ",
             'm.Create(self._prefix, ""), ',
         ),
@@ -72,7 +72,11 @@ KAZOOS_LOCK = Mutant(
 VERSION = Mutant(
     "versions",
     (
-        ("zkcoord/znodes/_calls_async.py", "    version = found.stat.version\n", "    version = -1\n"),
+        (
+            "zkcoord/_stores/zookeeper/znodes/calls_async.py",
+            "    version = found.stat.version\n",
+            "    version = -1\n",
+        ),
         (
             "zkcoord/recipes/optimistic_async.py",
             "set_data(path, data, one.stat.version)",
@@ -117,15 +121,19 @@ WORKER_NUMBER = Mutant(
 OWN_LIMITS = Mutant(
     "resources",
     (
-        ("zkcoord/_engine/budget.py", "if ledger.spend(size) <= self.limit:", "if True:"),
-        ("zkcoord/_engine/turnstile.py", "self._most = most", "self._most = 10**6"),
+        ("zkcoord/_stores/zookeeper/session/budget.py", "if ledger.spend(size) <= self.limit:", "if True:"),
+        ("zkcoord/_stores/zookeeper/session/turnstile.py", "self._most = most", "self._most = 10**6"),
         (
-            "zkcoord/leases/local_queue.py",
+            "zkcoord/_stores/leases/local_queue.py",
             "if len(running) >= FEW + min(self._free, MOST_FREE):",
             "if False:",
         ),
-        ("zkcoord/leases/connections.py", "self.count() < MOST_CONNECTIONS + bool(self.abandoned)", "True"),
-        ("zkcoord/leases/pool.py", "{Lane.CALLERS: MOST,", "{Lane.CALLERS: 100,"),
+        (
+            "zkcoord/_stores/leases/connections.py",
+            "self.count() < MOST_CONNECTIONS + bool(self.abandoned)",
+            "True",
+        ),
+        ("zkcoord/_stores/leases/pool.py", "{Lane.CALLERS: MOST,", "{Lane.CALLERS: 100,"),
         ("zkcoord/recipes/_jobs/pacing.py", "len(self._starting) >= MOST_STARTING or ", ""),
     ),
 )

@@ -120,10 +120,12 @@ def likely(mutant: Mutant) -> list[str]:
         return [_JOB_LOOP]
     if mutant.name.startswith("timer: "):
         return [_EDITS]
-    if mutant.edits[0][0].startswith("zkcoord/leases/shared/"):
+    if mutant.edits[0][0].startswith("zkcoord/_stores/leases/shared/"):
         ordered = [f"tests/leases/shared/test_{name}.py" for name in ("roster", "membership", "over_time")]
         return [*ordered, "-k", "not redis and not postgres and not sqlite"]
-    if mutant.edits[0][0].startswith("zkcoord/leases/"):
+    if mutant.edits[0][0].startswith(
+        tuple(f"zkcoord/_stores/{name}/" for name in ("leases", "memory", "redis", "sql"))
+    ):
         return ["tests/leases/test_in_virtual_time.py"]
     files = {
         path

@@ -16,9 +16,9 @@ from kazoo.exceptions import NoAuthError, NoNodeError
 from zkcoord import znodes
 from zkcoord._core.paths import normalize
 from zkcoord._lock.members import TEXT_LIMIT, printable
-from zkcoord._queues.requests import answer_of, get_data, read_each
-from zkcoord._queues.work_queues import RECIPE, is_work_queue
 from zkcoord._runtime.settings import shown
+from zkcoord._stores.zookeeper.monitoring.requests import answer_of, get_data, read_each
+from zkcoord._stores.zookeeper.monitoring.work_queues import RECIPE, is_work_queue
 from zkcoord.cli.common import exit_codes, views
 from zkcoord.cli.common.asking import confirm
 from zkcoord.cli.common.look import Look, reading

@@ -1,4 +1,4 @@
-"""Finds sessions with so many ephemeral znodes that their end could stop the servers; see `zkcoord._engine.budget`."""
+"""Finds sessions with so many ephemeral znodes that their end could stop the servers; see `session.budget`."""
 
 import re
 from collections import Counter
@@ -6,9 +6,9 @@ from collections.abc import Iterator, Mapping
 
 from kazoo.protocol.paths import join
 
-from zkcoord._engine.budget import RECORD_BYTES, size_of
-from zkcoord._kazoo.records import full_path
-from zkcoord._queues.requests import read_stats
+from zkcoord._stores.zookeeper.kazoo.records import full_path
+from zkcoord._stores.zookeeper.monitoring.requests import read_stats
+from zkcoord._stores.zookeeper.session.budget import RECORD_BYTES, size_of
 from zkcoord.cli.commands.doctor_rules import Finding
 from zkcoord.cli.common.look import Look
 from zkcoord.cli.common.views import session_text

@@ -6,7 +6,7 @@ from posixpath import commonpath
 
 from zkcoord._core.paths import parent
 from zkcoord._lock.members import printable
-from zkcoord._queues.requests import read_stats
+from zkcoord._stores.zookeeper.monitoring.requests import read_stats
 from zkcoord.cli.commands.doctor_rules import Finding
 from zkcoord.cli.common.look import Look
 

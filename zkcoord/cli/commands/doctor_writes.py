@@ -8,7 +8,7 @@ from kazoo.handlers.threading import KazooTimeoutError
 from kazoo.security import Permissions
 
 from zkcoord._core.paths import parent
-from zkcoord._queues.requests import answer_if_any
+from zkcoord._stores.zookeeper.monitoring.requests import answer_if_any
 from zkcoord.cli.commands.doctor_rules import Finding
 from zkcoord.cli.common.look import Look
 from zkcoord.cli.common.views import path_text

@@ -8,9 +8,9 @@ from kazoo.client import KazooClient
 from kazoo.exceptions import NoAuthError, NoNodeError
 
 from zkcoord._lock.members import json_object, printable, text_of, time_of
-from zkcoord._queues.notes import state_path
-from zkcoord._queues.requests import answer_of, get_data, read_each
 from zkcoord._runtime.deadline import Deadline
+from zkcoord._stores.zookeeper.monitoring.notes import state_path
+from zkcoord._stores.zookeeper.monitoring.requests import answer_of, get_data, read_each
 from zkcoord.cli.common import views
 from zkcoord.cli.common.look import reading
 from zkcoord.cli.common.options import Settings, common_options, root_argument

@@ -7,7 +7,7 @@ import click
 from kazoo.exceptions import NoAuthError, NoNodeError
 
 from zkcoord._lock.members import json_object
-from zkcoord._queues.requests import (
+from zkcoord._stores.zookeeper.monitoring.requests import (
     answer_if_any,
     answer_of,
     get_data,
@@ -16,7 +16,7 @@ from zkcoord._queues.requests import (
     read_nodes,
     walk_batches,
 )
-from zkcoord._queues.work_queues import ITEM_DIRECTORIES, is_work_queue, may_have_items
+from zkcoord._stores.zookeeper.monitoring.work_queues import ITEM_DIRECTORIES, is_work_queue, may_have_items
 from zkcoord.cli.common.look import Look, reading
 from zkcoord.cli.common.options import Settings, common_options, root_argument
 from zkcoord.cli.common.views import Entry, View, path_text

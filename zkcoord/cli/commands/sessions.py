@@ -6,10 +6,10 @@ from datetime import datetime
 
 import click
 
-from zkcoord._kazoo.client import check_hosts
 from zkcoord._lock.members import Client, Member, printable, server_time
-from zkcoord._queues.reading import iter_queues
 from zkcoord._runtime import clock
+from zkcoord._stores.zookeeper.kazoo.client import check_hosts
+from zkcoord._stores.zookeeper.monitoring.reading import iter_queues
 from zkcoord.cli.common import views
 from zkcoord.cli.common.connect import check_znodes
 from zkcoord.cli.common.filters import naming_filters

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Protocol
 
-from zkcoord._kazoo.environment import warn_misspelt
 from zkcoord._lock.records import needs_zookeeper
 from zkcoord._runtime.settings import warn_if_milliseconds
+from zkcoord._stores.zookeeper.kazoo.environment import warn_misspelt
 from zkcoord.cli.common.options import Settings
 
 if TYPE_CHECKING:
     from zkcoord import Grant
     from zkcoord._lock.driver import Driver
-    from zkcoord.leases.server import LeaseServer
+    from zkcoord._stores.leases.server import LeaseServer
 
 #: Longest wait for the session to close on exit.
 CLOSE_S = 1.0
@@ -26,7 +26,7 @@ class Access(Protocol):
 
     @property
     def client(self) -> object:
-        """The ``client=`` for `zkcoord.stores.choose` and for recipes."""
+        """The ``client=`` for `choose` and for recipes."""
 
     @property
     def hosts(self) -> str:
@@ -74,7 +74,7 @@ class LeaseAccess:
         self.session_s = server.lease_s
 
     def connect(self, timeout: float) -> None:
-        from zkcoord.leases.store import queue
+        from zkcoord._stores.leases.store import queue
 
         queue(self.client, "/", timeout)
 
@@ -85,12 +85,12 @@ class LeaseAccess:
         return grant.path
 
     def semaphore(self, path: str, **options: Any) -> Any:
-        from zkcoord.leases.shared.on_server import ServerSemaphore
+        from zkcoord._stores.leases.shared.on_server import ServerSemaphore
 
         return ServerSemaphore(path, client=self.client, **options)
 
     def read_write_lock(self, path: str, *, dialect: str = "curator", **options: Any) -> Any:
-        from zkcoord.leases.shared.on_server import ServerReadWriteLock
+        from zkcoord._stores.leases.shared.on_server import ServerReadWriteLock
 
         if dialect != "curator":
             raise needs_zookeeper("--dialect")
@@ -107,8 +107,8 @@ def make_server(
     settings: Settings, *, session_timeout: float | None = None, has_one_lock: bool = False
 ) -> LeaseServer:
     """Return the server of a URL. Credentials and TLS belong into the URL, so their options are refused."""
-    from zkcoord.leases.driver import LeaseDriver
-    from zkcoord.leases.server import LeaseServer
+    from zkcoord._stores.leases.driver import LeaseDriver
+    from zkcoord._stores.leases.server import LeaseServer
 
     driver = settings.driver
     assert isinstance(driver, LeaseDriver), "a store without znodes keeps leases"

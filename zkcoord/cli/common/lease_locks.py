@@ -7,18 +7,18 @@ from functools import partial
 from typing import Any, TypeVar
 
 from zkcoord._lock.members import LockView, Member
-from zkcoord._queues.deadlocks import Step, WaitGraph, is_standby
-from zkcoord._queues.table import Row
 from zkcoord._runtime import clock
+from zkcoord._stores.leases.backend import Finder, Standing
+from zkcoord._stores.leases.listing import members_with_leases, unpack
+from zkcoord._stores.leases.server import LeaseServer
+from zkcoord._stores.leases.shared.stored_roster import stored_roster
+from zkcoord._stores.leases.store import ask, disown, queue
+from zkcoord._stores.zookeeper.monitoring.deadlocks import Step, WaitGraph, is_standby
+from zkcoord._stores.zookeeper.monitoring.table import Row
 from zkcoord.cli.common.access import LeaseAccess
 from zkcoord.cli.common.look import BaseLook, Queue
 from zkcoord.cli.common.options import Settings
 from zkcoord.errors import ConfigError, ConnectionLostError
-from zkcoord.leases.backend import Finder, Standing
-from zkcoord.leases.listing import members_with_leases, unpack
-from zkcoord.leases.server import LeaseServer
-from zkcoord.leases.shared.stored_roster import stored_roster
-from zkcoord.leases.store import ask, disown, queue
 
 T = TypeVar("T")
 

@@ -14,6 +14,7 @@ import click
 from zkcoord import _platform
 from zkcoord._core.paths import normalize
 from zkcoord._runtime import clock
+from zkcoord._stores.leases.server import JOB_LEASE_S
 from zkcoord.cli.common import exit_codes
 from zkcoord.cli.common.access import Access
 from zkcoord.cli.common.masking import exact_stdout
@@ -28,7 +29,6 @@ from zkcoord.cli.cron.orders import Order, comment_parser, order_of
 from zkcoord.cli.cron.runs import CronEntry
 from zkcoord.cli.run.loop import SESSION_TIMEOUT_S, Holding, say_later, wait_said
 from zkcoord.errors import ConfigError
-from zkcoord.leases.server import JOB_LEASE_S
 from zkcoord.recipes._jobs.timer import Timer
 from zkcoord.recipes._jobs.zones import zone_named
 

@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 from typing import Literal
 
 from zkcoord._lock.members import Member
-from zkcoord._queues.table import Row
+from zkcoord._stores.zookeeper.monitoring.table import Row
 
 #: The values of ``--sort``.
 ORDERS = ("waiters", "age", "path")

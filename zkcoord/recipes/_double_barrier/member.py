@@ -8,6 +8,7 @@ from functools import partial
 from kazoo.client import TransactionRequest
 
 from zkcoord import ConnectionLostError, Coordinator, LoginRefusedError, znodes
+from zkcoord._stores.zookeeper.znodes.clean_up import discard, discarded
 from zkcoord.recipes._double_barrier.member_async import _T
 from zkcoord.recipes._double_barrier.member_async import ALIVE as ALIVE
 from zkcoord.recipes._double_barrier.member_async import PATIENCE_S as PATIENCE_S
@@ -18,7 +19,6 @@ from zkcoord.recipes._double_barrier.rounds import Past, State
 from zkcoord.recipes.errors import BarrierBrokenError as BarrierBrokenError
 from zkcoord.recipes.errors import CountMismatchError as CountMismatchError
 from zkcoord.znodes import Client, Deadline, Record, Znode
-from zkcoord.znodes._clean_up import discard, discarded
 
 
 class Member(ABC):

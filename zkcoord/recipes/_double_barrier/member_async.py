@@ -9,10 +9,10 @@ from typing import TypeVar
 from kazoo.client import TransactionRequest
 
 from zkcoord import ConnectionLostError, Coordinator, LoginRefusedError, znodes
+from zkcoord._stores.zookeeper.znodes.clean_up import discard, discarded
 from zkcoord.recipes._double_barrier.rounds import Past, State
 from zkcoord.recipes.errors import BarrierBrokenError, CountMismatchError
 from zkcoord.znodes import Client, Deadline, Record, Znode
-from zkcoord.znodes._clean_up import discard, discarded
 
 #: Seconds to wait for the answer to each request of a member that gives up.
 PATIENCE_S = 1.0

@@ -15,6 +15,8 @@ from contextlib import closing
 from kazoo.client import TransactionRequest
 
 from zkcoord import ConfigError, znodes
+from zkcoord._stores.zookeeper.znodes.clean_up import discard
+from zkcoord._stores.zookeeper.znodes.watches import Watches
 from zkcoord.recipes._double_barrier.abandoned import remove_ticket_later
 from zkcoord.recipes._double_barrier.member import ALIVE, PATIENCE_S, Member, ids_in, ignoring_lost_answer
 from zkcoord.recipes._double_barrier.roll_call import RollCallMember
@@ -27,8 +29,6 @@ from zkcoord.recipes._double_barrier.tickets_async import AsyncTicketMember as A
 from zkcoord.recipes._double_barrier.tickets_async import Children as Children
 from zkcoord.recipes._double_barrier.tickets_async import _is_forbidden
 from zkcoord.znodes import Deadline, Znode
-from zkcoord.znodes._clean_up import discard
-from zkcoord.znodes._watches import Watches
 
 
 class TicketlessMember(RollCallMember):

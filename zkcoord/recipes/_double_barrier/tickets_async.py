@@ -16,6 +16,8 @@ from kazoo.client import TransactionRequest
 from kazoo.exceptions import NoAuthError
 
 from zkcoord import ConfigError, znodes
+from zkcoord._stores.zookeeper.znodes.clean_up import discard
+from zkcoord._stores.zookeeper.znodes.watches_async import AsyncWatches
 from zkcoord.recipes._double_barrier.abandoned import remove_ticket_later
 from zkcoord.recipes._double_barrier.member_async import (
     ALIVE,
@@ -27,8 +29,6 @@ from zkcoord.recipes._double_barrier.member_async import (
 from zkcoord.recipes._double_barrier.roll_call_async import AsyncRollCallMember
 from zkcoord.recipes._double_barrier.rounds import Past, State
 from zkcoord.znodes import Deadline, Znode
-from zkcoord.znodes._clean_up import discard
-from zkcoord.znodes._watches_async import AsyncWatches
 
 #: Before a member's id, the names of its tickets.
 ENTERS, LEAVES = "e-", "l-"

@@ -12,6 +12,8 @@ from zkcoord._runtime.checks import check_result
 from zkcoord._runtime.log import as_event
 from zkcoord._runtime.threads import current
 from zkcoord._runtime.user_code import user_call
+from zkcoord._stores.rerun import Rerun, borrow, rerun_of
+from zkcoord._stores.work import end_on_revoke, end_work
 from zkcoord.recipes._jobs import reruns, under_test
 from zkcoord.recipes._jobs.calls_async import AsyncCall as AsyncCall
 from zkcoord.recipes._jobs.calls_async import AsyncOnceCall as AsyncOnceCall
@@ -29,8 +31,6 @@ from zkcoord.recipes._jobs.jobs import Job, Turn
 from zkcoord.recipes._jobs.loop import Loop
 from zkcoord.recipes._jobs.slots import Slot, State
 from zkcoord.recipes.errors import SlotFailedError as SlotFailedError
-from zkcoord.stores.rerun import Rerun, borrow, rerun_of
-from zkcoord.stores.work import end_on_revoke, end_work
 
 
 class Call(Loop):

@@ -15,6 +15,8 @@ from zkcoord._runtime.checks import check_result_async, optional_seconds, second
 from zkcoord._runtime.log import as_event
 from zkcoord._runtime.tasks import ASYNC, current
 from zkcoord._runtime.user_code import user_call_async
+from zkcoord._stores.rerun_async import Rerun, borrow_async, rerun_of
+from zkcoord._stores.work_async import end_on_revoke, end_work
 from zkcoord.recipes._jobs import reruns, under_test
 from zkcoord.recipes._jobs.endings import Ending, Result, ending_of
 from zkcoord.recipes._jobs.hooks_async import ON_END_S, SlotEnd, call_hook_async
@@ -23,8 +25,6 @@ from zkcoord.recipes._jobs.loop_async import AsyncLoop
 from zkcoord.recipes._jobs.progress import RETRY_DELAY_S
 from zkcoord.recipes._jobs.slots import Slot, State
 from zkcoord.recipes.errors import SlotFailedError
-from zkcoord.stores.rerun_async import Rerun, borrow_async, rerun_of
-from zkcoord.stores.work_async import end_on_revoke, end_work
 
 _log = logging.getLogger("zkcoord.recipes.scheduled")
 

@@ -34,6 +34,7 @@ from zkcoord._lock.records import JOB_LOCK, Stored, job_lock
 from zkcoord._lock.store import Store, StoreLock
 from zkcoord._runtime import clock
 from zkcoord._runtime.log import as_event
+from zkcoord._stores.choose import check_store, store_for
 from zkcoord.recipes._jobs import pauses
 from zkcoord.recipes._jobs import slots as rules
 from zkcoord.recipes._jobs.jobs_async import _CROWDED, _FAILED_S, _FORGET_S, _LOOKED_AT, _ByPath
@@ -51,7 +52,6 @@ from zkcoord.recipes._jobs.slots import SLOT_PREFIX, Attempt, History, Slot, Sta
 from zkcoord.recipes._jobs.turns import next_step, reason_not_to_begin
 from zkcoord.recipes._record_after_loss import commit_late
 from zkcoord.recipes.errors import SlotFailedError as SlotFailedError
-from zkcoord.stores.choose import check_store, store_for
 from zkcoord.znodes import DEFAULT_TIMEOUT_S, Deadline, Record, check_path
 
 

@@ -34,6 +34,7 @@ from zkcoord._lock.records import JOB_LOCK, Stored, job_lock
 from zkcoord._lock.store_async import AsyncStore, AsyncStoreLock
 from zkcoord._runtime import clock
 from zkcoord._runtime.log import as_event
+from zkcoord._stores.choose_async import check_store, store_for_async
 from zkcoord.recipes._jobs import pauses
 from zkcoord.recipes._jobs import slots as rules
 from zkcoord.recipes._jobs.old_slots_async import CONVERTED, listed, upgrade_async, with_former_run
@@ -45,7 +46,6 @@ from zkcoord.recipes._jobs.slots import SLOT_PREFIX, Attempt, History, Slot, Sta
 from zkcoord.recipes._jobs.turns import next_step, reason_not_to_begin
 from zkcoord.recipes._record_after_loss_async import commit_late_async
 from zkcoord.recipes.errors import SlotFailedError
-from zkcoord.stores.choose_async import check_store, store_for_async
 from zkcoord.znodes import DEFAULT_TIMEOUT_S, Deadline, Record, check_path
 
 log: logging.Logger = logging.getLogger("zkcoord.recipes.jobs")

@@ -18,6 +18,7 @@ from zkcoord._runtime import clock
 from zkcoord._runtime.deadline import Deadline
 from zkcoord._runtime.log import as_event
 from zkcoord._runtime.user_code import user_call
+from zkcoord._stores.work import outside_max_hold
 from zkcoord.recipes._jobs.endings import Ending, Result, ending_of, result_of
 from zkcoord.recipes._jobs.jobs import MOMENT_S, Job, Turn, log
 from zkcoord.recipes._jobs.late_starts import unexplained
@@ -28,7 +29,6 @@ from zkcoord.recipes._jobs.loop_async import T as T
 from zkcoord.recipes._jobs.loop_async import TooLate as TooLate
 from zkcoord.recipes._jobs.progress import HEAD_START_S, Progress, delay_s, last_of, may_give_head_start
 from zkcoord.recipes._jobs.slots import Slot, State
-from zkcoord.stores.work import outside_max_hold
 
 
 class Loop:

@@ -18,12 +18,12 @@ from zkcoord._runtime import clock
 from zkcoord._runtime.deadline import Deadline
 from zkcoord._runtime.log import as_event
 from zkcoord._runtime.user_code import user_call_async
+from zkcoord._stores.work_async import outside_max_hold
 from zkcoord.recipes._jobs.endings import Ending, Result, ending_of, result_of
 from zkcoord.recipes._jobs.jobs_async import MOMENT_S, AsyncJob, Turn, log
 from zkcoord.recipes._jobs.late_starts import unexplained
 from zkcoord.recipes._jobs.progress import HEAD_START_S, Progress, delay_s, last_of, may_give_head_start
 from zkcoord.recipes._jobs.slots import Slot, State
-from zkcoord.stores.work_async import outside_max_hold
 
 T = TypeVar("T")
 

@@ -3,10 +3,10 @@
 import os
 import shlex
 
+from zkcoord._stores.rerun_async import Rerun, job_run_again
 from zkcoord.recipes._jobs.slot_names import SlotName
 from zkcoord.recipes._jobs.slots import Slot
 from zkcoord.recipes._jobs.zones import intended_zone
-from zkcoord.stores.rerun_async import Rerun, job_run_again
 
 #: The id of the call that is the attempt of the surrounding ``zkcoord run --again``, and whether it has done the work.
 claims: dict[Rerun, str] = {}

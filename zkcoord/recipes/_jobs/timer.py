@@ -22,6 +22,7 @@ from zkcoord import ZkCoordError
 from zkcoord._runtime import clock, signals
 from zkcoord._runtime.threads import OneShotEvent, current, spawn
 from zkcoord._runtime.user_code import hook_caller
+from zkcoord._stores.choose import import_store
 from zkcoord.errors import explain
 from zkcoord.recipes._jobs.agenda import Agenda, Due, first_missed, is_owed, planned_slot
 from zkcoord.recipes._jobs.disputes import Rival, stored_table
@@ -35,7 +36,6 @@ from zkcoord.recipes._jobs.timer_async import LOOK_S as LOOK_S
 from zkcoord.recipes._jobs.timer_async import MOST_HUNG as MOST_HUNG
 from zkcoord.recipes._jobs.timer_async import STOP_LOOK_S as STOP_LOOK_S
 from zkcoord.recipes._jobs.timer_async import AsyncTimer as AsyncTimer
-from zkcoord.stores.choose import import_store
 
 
 class _JobState:

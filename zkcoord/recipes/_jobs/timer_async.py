@@ -22,6 +22,7 @@ from zkcoord._runtime import clock, signals
 from zkcoord._runtime.blocks import end_task
 from zkcoord._runtime.tasks import ASYNC, OneShotEvent, current, spawn
 from zkcoord._runtime.user_code import hook_caller
+from zkcoord._stores.choose_async import import_store_async
 from zkcoord.errors import explain
 from zkcoord.recipes._jobs.agenda import Agenda, Due, first_missed, is_owed, planned_slot
 from zkcoord.recipes._jobs.disputes import Rival, stored_table
@@ -29,7 +30,6 @@ from zkcoord.recipes._jobs.entries_async import AGAIN_S, AsyncEntry, AsyncRun, i
 from zkcoord.recipes._jobs.pacing import Pace
 from zkcoord.recipes._jobs.schedule_keeper_async import AsyncScheduleKeeper, Standing
 from zkcoord.recipes._jobs.slots import History, Slot, schedule_text
-from zkcoord.stores.choose_async import import_store_async
 
 #: Longest sleep in seconds. A sleep neither counts a suspend nor notices a step of the time of day.
 LOOK_S = 5.0

@@ -15,15 +15,15 @@ from zkcoord._runtime.threads import (
     at_end,
     safe_exit,
 )
+from zkcoord._stores.work import (
+    begin_body,
+)
 from zkcoord.recipes._work_queue.claimed_item_async import FIRST_RETRY_S as FIRST_RETRY_S
 from zkcoord.recipes._work_queue.claimed_item_async import LONGEST_RETRY_S as LONGEST_RETRY_S
 from zkcoord.recipes._work_queue.claimed_item_async import AsyncItem as AsyncItem
 from zkcoord.recipes._work_queue.claimed_item_async import AsyncItemSignal as AsyncItemSignal
 from zkcoord.recipes._work_queue.claims import Claimed, Claims
 from zkcoord.recipes._work_queue.items import due_ms_after
-from zkcoord.stores.work import (
-    begin_body,
-)
 from zkcoord.znodes import DEFAULT_TIMEOUT_S, Deadline
 
 

@@ -16,11 +16,11 @@ from zkcoord._runtime.tasks import (
     at_end,
     safe_exit,
 )
-from zkcoord.recipes._work_queue.claims_async import AsyncClaims, Claimed
-from zkcoord.recipes._work_queue.items_async import due_ms_after
-from zkcoord.stores.work_async import (
+from zkcoord._stores.work_async import (
     begin_body,
 )
+from zkcoord.recipes._work_queue.claims_async import AsyncClaims, Claimed
+from zkcoord.recipes._work_queue.items_async import due_ms_after
 from zkcoord.znodes import DEFAULT_TIMEOUT_S, Deadline
 
 #: Seconds until a failed item is tried again: after the first failure, and the maximum. It doubles with each failure.

@@ -26,6 +26,14 @@ from zkcoord._runtime.log import as_event
 from zkcoord._runtime.threads import (
     home,
 )
+from zkcoord._stores.work import (
+    cause_of_stall,
+    commit_after_loss,
+    end_body,
+    is_in_body,
+    on_left,
+)
+from zkcoord._stores.zookeeper.znodes.clean_up import touch_and_delete_later
 from zkcoord.recipes._record_after_loss import commit_late
 from zkcoord.recipes._term_signal import TermSignal
 from zkcoord.recipes._work_queue.claims_async import MOST_HAND_BACKS as MOST_HAND_BACKS
@@ -35,15 +43,7 @@ from zkcoord.recipes._work_queue.claims_async import Ending as Ending
 from zkcoord.recipes._work_queue.claims_async import log as log
 from zkcoord.recipes._work_queue.items import prefix
 from zkcoord.recipes._work_queue.layout import Layout
-from zkcoord.stores.work import (
-    cause_of_stall,
-    commit_after_loss,
-    end_body,
-    is_in_body,
-    on_left,
-)
 from zkcoord.znodes import Deadline, Event, Znode
-from zkcoord.znodes._clean_up import touch_and_delete_later
 
 
 class Claims:

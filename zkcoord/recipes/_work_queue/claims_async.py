@@ -31,6 +31,14 @@ from zkcoord._runtime.tasks import (
     ASYNC,
     home,
 )
+from zkcoord._stores.work_async import (
+    cause_of_stall,
+    commit_after_loss,
+    end_body,
+    is_in_body,
+    on_left,
+)
+from zkcoord._stores.zookeeper.znodes.clean_up import touch_and_delete_later
 from zkcoord.recipes._record_after_loss_async import commit_late_async
 from zkcoord.recipes._term_signal_async import AsyncTermSignal
 from zkcoord.recipes._work_queue.items_async import (
@@ -38,15 +46,7 @@ from zkcoord.recipes._work_queue.items_async import (
     prefix,
 )
 from zkcoord.recipes._work_queue.layout_async import AsyncLayout
-from zkcoord.stores.work_async import (
-    cause_of_stall,
-    commit_after_loss,
-    end_body,
-    is_in_body,
-    on_left,
-)
 from zkcoord.znodes import AsyncEvent, Deadline, Znode
-from zkcoord.znodes._clean_up import touch_and_delete_later
 
 log: logging.Logger = logging.getLogger("zkcoord.recipes.work_queue")
 

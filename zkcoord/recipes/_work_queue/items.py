@@ -17,6 +17,7 @@ from kazoo.exceptions import NoNodeError
 
 from zkcoord import Coordinator, znodes
 from zkcoord._runtime import clock
+from zkcoord._stores.zookeeper.znodes.stats import children_and_stat, stats
 from zkcoord.recipes._work_queue.items_async import LISTING_SHARE as LISTING_SHARE
 from zkcoord.recipes._work_queue.items_async import LONGEST_PAUSE_S as LONGEST_PAUSE_S
 from zkcoord.recipes._work_queue.items_async import LOOK_AGAIN_S as LOOK_AGAIN_S
@@ -30,7 +31,6 @@ from zkcoord.recipes._work_queue.items_async import parse as parse
 from zkcoord.recipes._work_queue.items_async import prefix as prefix
 from zkcoord.recipes._work_queue.items_async import prefix_of as prefix_of
 from zkcoord.recipes._work_queue.turns import SharedRead
-from zkcoord.znodes._stats import children_and_stat, stats
 
 
 class Listing:

@@ -19,8 +19,8 @@ from kazoo.protocol.states import ZnodeStat
 from zkcoord import ConfigError, Coordinator, znodes
 from zkcoord._runtime import clock
 from zkcoord._runtime.checks import seconds as check_seconds
+from zkcoord._stores.zookeeper.znodes.stats_async import children_and_stat_async, stats_async
 from zkcoord.recipes._work_queue.turns_async import AsyncSharedRead
-from zkcoord.znodes._stats_async import children_and_stat_async, stats_async
 
 #: Up to SMALL names are listed after each change; more names for at most 1/LISTING_SHARE of the time. The pause is
 #: limited, since an outage can make a listing take many seconds.

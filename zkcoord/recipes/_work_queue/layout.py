@@ -11,11 +11,11 @@ from zkcoord import (
     QueueConflictError,
     znodes,
 )
+from zkcoord._stores.zookeeper.znodes.calls import check_transaction
 from zkcoord.recipes._work_queue.items import prefix_of
 from zkcoord.recipes._work_queue.layout_async import AsyncLayout as AsyncLayout
 from zkcoord.recipes._work_queue.old_items import begin_conversion, finish_conversion
 from zkcoord.znodes import Client, Deadline, Record
-from zkcoord.znodes._calls import check_transaction
 
 
 class Layout:

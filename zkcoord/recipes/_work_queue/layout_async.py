@@ -10,10 +10,10 @@ from zkcoord import (
     QueueConflictError,
     znodes,
 )
+from zkcoord._stores.zookeeper.znodes.calls_async import check_transaction
 from zkcoord.recipes._work_queue.items_async import prefix_of
 from zkcoord.recipes._work_queue.old_items_async import begin_conversion_async, finish_conversion_async
 from zkcoord.znodes import Client, Deadline, Record
-from zkcoord.znodes._calls_async import check_transaction
 
 
 class AsyncLayout:

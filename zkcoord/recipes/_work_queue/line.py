@@ -17,6 +17,7 @@ from zkcoord import (
     ZkSemaphore,
 )
 from zkcoord._runtime.log import as_event
+from zkcoord._stores.work import hide_from_telemetry
 from zkcoord.errors import explain
 from zkcoord.recipes._work_queue.layout import Layout
 from zkcoord.recipes._work_queue.line_async import AGAIN_S as AGAIN_S
@@ -24,7 +25,6 @@ from zkcoord.recipes._work_queue.line_async import PERMITS as PERMITS
 from zkcoord.recipes._work_queue.line_async import TURN_S as TURN_S
 from zkcoord.recipes._work_queue.line_async import AsyncLine as AsyncLine
 from zkcoord.recipes._work_queue.line_async import log as log
-from zkcoord.stores.work import hide_from_telemetry
 from zkcoord.znodes import Deadline, Event
 
 

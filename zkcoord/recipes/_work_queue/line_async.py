@@ -19,9 +19,9 @@ from zkcoord import (
 )
 from zkcoord._runtime.log import as_event
 from zkcoord._runtime.tasks import ASYNC, current
+from zkcoord._stores.work_async import hide_from_telemetry
 from zkcoord.errors import explain
 from zkcoord.recipes._work_queue.layout_async import AsyncLayout
-from zkcoord.stores.work_async import hide_from_telemetry
 from zkcoord.znodes import AsyncEvent, Deadline
 
 log: logging.Logger = logging.getLogger("zkcoord.recipes.work_queue")

@@ -2,7 +2,7 @@
 A client process in virtual time: the real engine, on a connection to a simulated server.
 
 `Client` stands in for what blocks: it is the threads of the process, each of which goes on when it has mail or when its
-time has come, and `zkcoord._engine.owned`, which connects. All else is the code that users run. A process may be
+time has come, and `zookeeper.session.owned`, which connects. All else is the code that users run. A process may be
 paused: then nothing of it runs, while its clock goes on.
 """
 
@@ -21,9 +21,13 @@ import pytest
 from tests.promises.simulation.simulated.followers import Server, Wire
 from tests.promises.simulation.simulated.leader import Quorum
 from tests.promises.simulation.simulated.virtual import Worker
-from zkcoord._core.silence import Silence
 from zkcoord._core.status import LossReason
-from zkcoord._engine import (
+from zkcoord._lock import hold as holds
+from zkcoord._lock import identity
+from zkcoord._runtime.mail import Mail, Steps
+from zkcoord._stores.zookeeper.kazoo.servers import Address, Servers
+from zkcoord._stores.zookeeper.rules.silence import Silence
+from zkcoord._stores.zookeeper.session import (
     acquire,
     ahead,
     connection,
@@ -34,11 +38,7 @@ from zkcoord._engine import (
     session,
     wire,
 )
-from zkcoord._engine.reader import Reader
-from zkcoord._kazoo.servers import Address, Servers
-from zkcoord._lock import hold as holds
-from zkcoord._lock import identity
-from zkcoord._runtime.mail import Mail, Steps
+from zkcoord._stores.zookeeper.session.reader import Reader
 from zkcoord.server.requests import Request, decode_request
 
 #: How often a thread that could go on does not at once, and for how long at most.
@@ -223,7 +223,7 @@ class Client(Worker):
             self._planned = _NEVER
             self.run(_nothing)
 
-    # --- what `zkcoord._engine.owned` does
+    # --- what `zookeeper.session.owned` does
 
     def _patient_until(self) -> float:
         session = self.session

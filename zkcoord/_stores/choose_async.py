@@ -1,0 +1,74 @@
+"""Gives recipes and commands the `AsyncStore` that a ``client=`` leads to."""
+
+from typing import Any
+
+from zkcoord._core.names import EXCLUSIVE
+from zkcoord._lock.spec import spec_of, with_on_lost
+from zkcoord._lock.store_async import AsyncStore, AsyncStoreLock
+from zkcoord._runtime.tasks import ASYNC
+from zkcoord._stores.default import server_of
+from zkcoord._stores.drivers import ZOOKEEPER, check_scheme, driver_for
+from zkcoord._stores.leases.driver import LeaseDriver
+from zkcoord._stores.leases.server import JOB_LEASE_S, LEASE_S, LeaseServer
+
+#: The options of a lock that every store checks alike, with their defaults.
+_COMMON: dict[str, Any] = {
+    **dict.fromkeys(("timeout", "owner", "label", "max_hold", "linger")),
+    "reentrant": True,
+    "dialect": "curator",
+}
+
+
+def store_for_async(client: Any, lock_path: str, *, is_job: bool = False) -> AsyncStore:
+    """Return the store of a lock. Call this for each use: `configure` may come after a constructor or decorator."""
+    server = server_of(client)
+    if server is None:
+        from zkcoord._stores.zookeeper.locks.store_async import AsyncZkStore
+
+        return AsyncZkStore(ZOOKEEPER, client, lock_path)
+    from zkcoord._stores.leases.store_async import AsyncLeaseStore
+
+    return AsyncLeaseStore(server, lock_path, JOB_LEASE_S if is_job else LEASE_S)
+
+
+def import_store_async(client: Any) -> None:
+    """Import all that the store of a client needs. Call this before starting threads that use it."""
+    store_for_async(client, "/")
+    if (server := server_of(client)) is not None:
+        server.driver.records(server.client)
+    else:
+        from zkcoord._stores.zookeeper.znodes import clean_up  # noqa: F401
+
+
+def lock_for_async(path: str, *, client: object = None, **options: Any) -> AsyncStoreLock:
+    """Return an exclusive lock on the store that `client` leads to."""
+    return store_for_async(client, path).lock(**options)
+
+
+def check_lock_async(path: str, *, client: object = None, **options: Any) -> str:
+    """Check the arguments of `lock_for_async`, and return the clean path. The default store is not chosen yet."""
+    if client is not None or "lease" in options:
+        return lock_for_async(path, client=client, **options).path
+    common = _COMMON | options
+    if ASYNC:
+        on_lost = common.pop("on_lost", "cancel")
+    if common.keys() == _COMMON.keys():
+        spec = spec_of(path, EXCLUSIVE, **common)
+        return with_on_lost(spec, on_lost).path
+    from zkcoord._stores.zookeeper.locks.locks_async import AsyncZkLock
+
+    return AsyncZkLock(path, **options).path
+
+
+def check_store(client: Any) -> None:
+    """Raise `ConfigError` if `client` leads to no store with records. The default one is not chosen yet."""
+    if isinstance(client, LeaseServer | None):
+        return
+    if isinstance(driver := driver_for(client), LeaseDriver):
+        driver.records(client)
+        server_of(client)
+        return
+    from zkcoord._stores.zookeeper.znodes.clients import check_client
+
+    check_scheme(client)
+    check_client(client)

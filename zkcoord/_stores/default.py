@@ -1,0 +1,205 @@
+"""`configure` sets the store of all that has no ``client=``, and `server_of` finds it again."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, cast, overload
+
+from zkcoord._lock.driver import comes_from
+from zkcoord._lock.records import needs_zookeeper
+from zkcoord._runtime import configured, settings
+from zkcoord._runtime.checks import optional_seconds
+from zkcoord._stores.drivers import check_scheme, driver_for
+from zkcoord.errors import ConfigError
+
+P = ParamSpec("P")
+
+if TYPE_CHECKING:
+    from zkcoord._stores.leases.driver import LeaseDriver
+    from zkcoord._stores.leases.server import LeaseServer
+    from zkcoord._stores.zookeeper.coordinator.coordinator import Coordinator
+
+    class _Configure(Protocol[P]):
+        """A function with the parameters of `Coordinator`, or with those for another store."""
+
+        @overload
+        def __call__(self, *given: P.args, **named: P.kwargs) -> None: ...
+        @overload
+        def __call__(self, *, client: object, session_timeout: float | timedelta = ...) -> None: ...
+
+    def _as_for(_: Callable[P, Coordinator]) -> Callable[[Callable[..., None]], _Configure[P]]: ...
+
+    _typed = _as_for(Coordinator)
+else:
+
+    def _typed(function):
+        return function
+
+
+@_typed
+def configure(hosts: object = None, *, client: object = None, **options: Any) -> None:
+    """
+    Set the default store, which locks and recipes without ``client=`` use. Call this before the first of them.
+
+        configure(hosts="zk1:2181,zk2:2181,zk3:2181")
+        configure(client=engine)
+
+    A later call may give another client for the same Redis server or database, as an application factory does. Its
+    host, port, user, database, schema and prefix must be spelt as before, and the other arguments must be the same.
+    A database's password may differ, but that of Redis may not.
+
+    To change ZooKeeper's options later, first close the default coordinator: ``Coordinator.of().close()``.
+
+    This does not connect. Forked children inherit the options. Those that `multiprocessing` starts by "spawn" or
+    "forkserver" do not, which are the default on macOS, and on Linux from Python 3.14 on: call this at module level for
+    them, not below ``if __name__ == "__main__":``, or set ``ZKCOORD_HOSTS``. The workers of joblib and of a Dask
+    cluster never import your script: set that variable for them, or call this in the task.
+
+    Args:
+        hosts, options: the arguments of `Coordinator`. `hosts` can also be the URL of Redis or a database.
+        client: instead of `hosts`, anything that `RedisLock` or `SqlLock` takes, or a started `KazooClient`. Redis or
+            a database then serves jobs, elections, `locked` and the locks of its own kind. The only option there is
+            `session_timeout`, which sets the lease of the first three.
+
+    Raises:
+        ConfigError: an option is unknown or wrong, or the default store is already in use with others.
+    """
+    wanted = _arguments(hosts, client, options)
+    with configured.lock:
+        default = configured.current
+        is_in_use = default.is_used or (default.coordinator is not None and not default.coordinator.is_closed)
+        if is_in_use and wanted != default.options:  # a notebook may run it again
+            if not (default.is_used and _is_same_store(wanted, default.options)):
+                hint = (
+                    "another store or other options are in use; in tests, use the fixture zk_fake_store"
+                    if default.is_used
+                    else "or first release all such locks, with Coordinator.of().close()"
+                )
+                raise ConfigError("call configure() before the first use of a lock without client=", hint)
+            if _url_of(wanted) == _url_of(default.options):
+                return  # The first client stays, so that the locks that are held through it can be re-entered.
+        if wanted.keys() - {"hosts", "session_timeout"} and (unknown := options.keys() - _defaults().keys()):
+            raise ConfigError(f"configure() does not know {', '.join(sorted(unknown))}")
+        if _server_with(configured.hosts_in(wanted), wanted) is None:
+            _coordinator()(**wanted).close()  # checks the values without connecting
+        # Not `default`: after gevent's patches, the check has replaced it.
+        configured.current.options = wanted
+
+
+@_typed
+def configure_from_env(hosts: object = None, *, client: object = None, **options: Any) -> None:
+    """
+    Like `configure`, but obey the same variables as the commands: for hosts, credentials, ACL and TLS.
+
+    Without this call, the library takes only its hosts from them, and logs a warning if others are set.
+
+    Args:
+        hosts, client, options: as for `configure`. Each wins over its variable.
+
+    Raises:
+        ConfigError: a variable or an option is wrong, or the default store is already in use with others.
+    """
+    from zkcoord._stores.zookeeper.kazoo import environment
+
+    given = _arguments(hosts, client, options)
+    if given["hosts"] is None and client is None:
+        given["hosts"] = configured.hosts_in({})
+        check_scheme(given["hosts"])
+        if driver_for(given["hosts"]).has_znodes:
+            from zkcoord._stores.zookeeper.coordinator.coordinator import default_hosts
+
+            given["hosts"] = default_hosts()
+    configure(**environment.read(given) | given)
+
+
+def server_of(client: object) -> LeaseServer | None:
+    """Return the Redis server or database that a ``client=`` leads to; None for ZooKeeper."""
+    if comes_from(client, "zkcoord._stores.leases.server"):  # a command has made it
+        return cast("LeaseServer", client)
+    default = configured.current
+    if client is not None:
+        named = configured.hosts_in(default.options)
+        is_default = client is named or (isinstance(client, str) and client == named)
+        return _server_with(client, default.options if is_default else {})
+    options = default.options
+    if default.test_hosts is not None:  # the other options belong to the production servers
+        options = {"hosts": default.test_hosts, "session_timeout": options.get("session_timeout")}
+    server = _server_with(default.client, options)
+    if server is not None:
+        default.check_thread()
+        if not default.is_used and options.get("hosts") is None:
+            _warn_ignored(options)
+        configured.current.is_used = True
+    return server
+
+
+def _arguments(hosts: object, client: object, options: dict[str, Any]) -> dict[str, Any]:
+    """Return the arguments of `configure` as they are kept."""
+    if client is None:
+        return {"hosts": hosts, **options}
+    if hosts is not None or options.get("kazoo") is not None:
+        raise ConfigError("give only one of hosts, client and kazoo")
+    if comes_from(client, "kazoo"):
+        return {"hosts": None, **options, "kazoo": client}
+    if not isinstance(client, str) and driver_for(client).has_znodes:
+        raise ConfigError(
+            f"client must be a KazooClient or what RedisLock or SqlLock takes, not {type(client).__name__}; for the"
+            " default coordinator, give the arguments of Coordinator"
+        )
+    return {"hosts": client, **options}
+
+
+def _is_same_store(options: dict[str, Any], others: dict[str, Any]) -> bool:
+    """Whether two sets of arguments differ only in their clients, which lead to the same Redis server or database."""
+    client, other = configured.hosts_in(options), configured.hosts_in(others)
+    driver = driver_for(client)
+    if (
+        driver.has_znodes
+        or driver is not driver_for(other)
+        or options | {"hosts": None} != others | {"hosts": None}
+    ):
+        return False
+    return cast("LeaseDriver", driver).is_same_store(client, other)
+
+
+def _url_of(options: dict[str, Any]) -> object:
+    """Return the URL of the client, with its password; None if it has none."""
+    from zkcoord._stores.leases.prefix import unwrapped
+
+    client = unwrapped(configured.hosts_in(options))
+    return client if isinstance(client, str) else getattr(client, "url", None)
+
+
+def _server_with(client: object, options: dict[str, Any]) -> LeaseServer | None:
+    driver = driver_for(client)
+    if driver.has_znodes:
+        check_scheme(client)
+        return None
+    for name in sorted(options.keys() - {"hosts", "session_timeout"}):
+        if (options[name] or None) != (_defaults()[name] or None):
+            raise needs_zookeeper(f"{name}=")
+    from zkcoord._stores.leases.server import server_at
+
+    lease_s = optional_seconds("session_timeout", options.get("session_timeout"))
+    settings.warn_if_milliseconds("session_timeout", options.get("session_timeout"))
+    return server_at(cast("LeaseDriver", driver), client, lease_s)
+
+
+def _warn_ignored(options: dict[str, Any]) -> None:
+    from zkcoord._stores.zookeeper.kazoo import environment
+
+    if any(map(settings.variable, environment.VARIABLES)):
+        environment.warn_ignored(_defaults() | options, _defaults())
+    else:  # the same, without loading ZooKeeper's client for its defaults
+        environment.warn_misspelt()
+
+
+def _coordinator() -> type[Coordinator]:
+    from zkcoord._stores.zookeeper.coordinator.coordinator import Coordinator
+
+    return Coordinator
+
+
+def _defaults() -> dict[str, Any]:
+    return _coordinator().__init__.__kwdefaults__ or {}

@@ -1,0 +1,478 @@
+"""
+`Acquire`: one call of a lock's `acquire` on Redis or SQL, from the call to the grant or the error.
+
+It runs in the caller's thread or task. It re-enters the owner's hold if there is one. Otherwise it waits for its turn
+in the `LocalQueue`, and then asks the store for its `Lease` until that is granted. Between two requests it sleeps until
+a release notifies it or its next poll is due.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from contextlib import suppress
+from functools import partial
+from queue import SimpleQueue
+from typing import Any, cast
+
+from zkcoord._core.messages import Node, Stop, Won
+from zkcoord._lock import identity
+from zkcoord._lock.attempt import HELD_BY_TASK, HELD_ELSEWHERE, Attempt
+from zkcoord._lock.hold import Hold
+from zkcoord._lock.identity import Owner, running_task
+from zkcoord._lock.overload import blame_process
+from zkcoord._lock.spec import Spec
+from zkcoord._runtime import clock
+from zkcoord._runtime.mail import Mailbox, Steps
+from zkcoord._stores.leases.backend import MISTAKES, NEWCOMER, SHARED, Busy, Place, Priority, describe
+from zkcoord._stores.leases.blocked_paths import StillBlockedError
+from zkcoord._stores.leases.lease import ASK_S, Lease, Renewer, hold_here, is_held_elsewhere
+from zkcoord._stores.leases.local_queue import SILENT_S, LocalQueue
+from zkcoord._stores.leases.pace import Pace
+from zkcoord._stores.leases.refusals import QueuedError
+from zkcoord.errors import (
+    AcquireCancelledError,
+    AcquireTimeoutError,
+    AlreadyHeldError,
+    ConfigError,
+    ConnectionLostError,
+    QueueConflictError,
+    how_to_look,
+)
+
+#: How long a try, which is an acquire with ``timeout=0``, waits for the store's answer, in seconds.
+_TRY_S = 1.0
+
+#: The same while a server wakes up.
+_WAKE_S = 10.0
+
+#: A try gives up when its own process has held it up so often. Each grant that it sees too late keeps others out.
+_MOST_ROUNDS = 5
+
+#: The pause between two polls is a twentieth of the wait so far, but at most so many seconds. A waiter that moves up
+#: starts again with short pauses, so that a lock does not stay free for half a second.
+_LONGEST_PAUSE_S = 0.5
+
+#: To spare the store, a pause is at least so many seconds for each waiter of the same kind in this process.
+_PAUSE_EACH_S = 0.005
+
+#: With notifications, waiters poll at most this often. Without them, the first waiter polls at least this often.
+_BACKUP_POLL_S = 0.1
+
+#: Shortest and longest pause of a waiter that spares connections, in seconds.
+_SHORTEST_SPARING_S, _LONGEST_SPARING_S = 0.2, 3.0
+
+#: An acquire that gives up waits at most this many seconds for the store to remove it from the queue.
+_LEAVE_S = 0.1
+
+#: Seconds until the next request after an error.
+_RETRY_S = 0.1
+
+
+class Acquire(Attempt):
+    """
+    The acquire of a plain lock.
+
+    Attributes:
+        lease: what it asks the store for. After the grant, the renewer takes care of it.
+        is_next: whether it is the first waiter on the store.
+        is_exclusive, loop, began, until: see `Queued`.
+    """
+
+    is_next: bool = False
+    is_exclusive: bool = True
+    first_position: int | None = None
+    _queue: LocalQueue | None = None  # None if the acquire skips the local queue
+    _is_alone = False  # whether the acquire has put off joining the local queue
+    _has_queued = False  # whether the acquire has waited in the local queue
+    _place = NEWCOMER
+    _rounds = 0  # how often a try has been held up
+    _ahead = 0  # how many waiters were ahead at the last answer
+    _notified: int | None = None  # the argument of `wake`, if that was called since the last request began
+    _last: object = None  # the store's last answer: the holder, or an error
+
+    def __init__(
+        self,
+        renewer: Renewer,
+        mailbox: Mailbox,
+        spec: Spec,
+        owner: Owner,
+        lease_s: float,
+        pace: Pace,
+        limit_s: float | None,
+        is_upgrade: bool = False,
+    ) -> None:
+        super().__init__(renewer.owners, mailbox, spec, owner, limit_s == 0, is_upgrade)
+        self.renewer = renewer
+        self.lease: Lease = self._new_lease(lease_s, pace.renew_s(lease_s))
+        self._spares_connections = pace.spares_connections
+        self.loop: object = None if mailbox.__class__ is SimpleQueue else cast("Any", mailbox).loop
+        self.began: float = clock.now()
+        self._waits_since = self.began
+        self.until: float = math.inf if limit_s is None else self.began + (limit_s or _TRY_S)
+
+    def _new_lease(self, lease_s: float, renew_s: float) -> Lease:
+        renewer = self.renewer
+        return Lease(renewer, renewer.store, self.spec.path, renewer.waiters.new_id(), lease_s, renew_s)
+
+    def wait_for_answer(self, until: float | None) -> None:
+        """Give a try until then for the store's first answer; None = no limit."""
+        self.until = float("inf") if until is None else max(self.until, until)
+
+    def run(self) -> Steps[None]:
+        """Re-enter the lock, or take it on the store; sets `claim`. After an exception, call `undo`."""
+        yield from self.enter()
+        if self.claim:
+            return
+        renewer, lease = self.renewer, self.lease
+        try:
+            # A process's only caller needs no local queue until it has to wait. Tasks always join it, to keep order.
+            self._is_alone = self.loop is None and not renewer.leases and not renewer.queues
+            if not (self.is_try or self._is_alone or self._join_local_queue()):
+                yield from self._wait_in_process()
+            renewer.waiters.all[lease.id] = lease.path, self
+            token = yield from self._wait_on_store()
+        except (AcquireTimeoutError, AcquireCancelledError):
+            # Leave the queue before the error is raised, or a release would hand the lock to nobody.
+            if self._place.ticket and not lease.unanswered:
+                yield from renewer.call(
+                    self.mailbox,
+                    lease.drop,
+                    clock.now() + _LEAVE_S,
+                    priority=Priority.RELEASE,
+                    path=lease.path,
+                )
+            raise
+        finally:
+            if self._spares_connections:
+                renewer.pool.connections.are_kept = True
+        renewer.waiters.all.pop(lease.id, None)
+        won = Won((Node(lease.path, lease.id, token),), 0)
+        hold = Hold(renewer, lease, self.keys, won, self.spec.max_hold_s, running_task(self.keys))
+        claim, key = [hold], self.keys[0]
+        lease.ends = min(lease.ends, hold.until)
+        # Ctrl-C cannot interrupt between these lines: see `zkcoord._runtime.mail`.
+        lease.hold = renewer.owners[key] = hold  # |
+        self.claim = claim  # |
+        renewer.urgent.add(lease.id)  # only now: the renewer passes over a lease without a hold
+        self.settle()
+
+    def settle(self) -> None:
+        super().settle()
+        if self._queue is not None:
+            self._queue.leave(self)
+
+    def undo(self) -> None:
+        """Release everything that this call took. For a call that ends with an exception; may be called again."""
+        renewer, lease = self.renewer, self.lease
+        self.settle()
+        renewer.waiters.all.pop(lease.id, None)
+        if self.claim:
+            renewer.give_back(self.claim[0], self.claim)
+        elif lease.hold is None:
+            lease.end()
+            # Others wait behind this acquire, so remove it from the queue now, not at the renewer's next check.
+            if self._place.ticket and lease.id in renewer.leases:
+                with suppress(RuntimeError):  # the system has no thread left
+                    lease.tend(clock.now())
+
+    def wake(self, token: int = 0) -> None:
+        """As `Waiter.wake`."""
+        self._notified = token
+        self.post(None)
+
+    def next(self, until: float = float("inf")) -> Steps[None]:
+        """Wait until then or for a message. Raises if the acquire's time is up, or it is cancelled."""
+        mail = yield min(until, self.until), 1
+        if mail is not None and isinstance(mail[1], Stop):
+            raise AcquireCancelledError(self.spec.path, "cancelled")
+        if clock.now() >= self.until and self.is_try and self.renewer.pool.is_waking:
+            self.until = min(clock.now() + _TRY_S, self.began + _WAKE_S)
+        if clock.now() >= self.until and self.is_try and self._is_undecided():
+            self._restart_try(clock.now())
+        if clock.now() >= self.until:
+            raise self._timed_out()
+
+    # --- in this process
+
+    def _join_local_queue(self, *, is_first: bool = False) -> bool:
+        """Return whether it may ask the store at once."""
+        queues, key = self.renewer.queues, self._queue_key()
+        queue = self._queue = queues.get(key) or queues.setdefault(key, LocalQueue(queues, key))
+        queue.join(self, is_first=is_first)
+        return self in queue.front
+
+    def _queue_key(self) -> object:
+        """Equal for the acquires that wait in one queue."""
+        return self.spec.path
+
+    def _wait_in_process(self) -> Steps[None]:
+        """Sleep until this acquire is in the front of the local queue, or has to skip it."""
+        queue, refresh_at = self._queue, self.until - 1.5 * SILENT_S
+        assert queue is not None
+        self.first_position = self._position_in(queue)
+        while self not in queue.front:
+            if self._must_skip(queue):
+                queue.leave(self)
+                self._queue = None
+                return
+            self._has_queued = True
+            # The error for a timeout has to say who holds the lock by then, or that the store has stopped answering.
+            if clock.now() >= refresh_at:
+                refresh_at = float("inf")
+                queue.refresh()
+            yield from self.next(refresh_at)
+        self._waits_since = clock.now()
+
+    def _position_in(self, queue: LocalQueue) -> int:
+        """Return how many are ahead of the newest acquire. In a waiting frame, these variables would cost memory."""
+        known = queue.answer or Busy(0.0)
+        ahead = max(known.ahead, len(queue.front)) + len(queue.rest) - 1
+        return max(1, self._count_holders(known) + ahead)
+
+    def _must_skip(self, queue: LocalQueue) -> bool:
+        """Whether those in the queue may be waiting for this caller. The store's answer then raises the error."""
+        blocks_tasks = self.loop is None and self.task is not None
+        return blocks_tasks or is_held_elsewhere(
+            self.renewer, self.spec.path, self.spec.rule.peers, self.owner.key
+        )
+
+    def _tell_local_queue(self, answer: object, data: str, asked_at: float) -> None:
+        """Pass an answer on to the acquires that wait behind this one."""
+        queue = self._queue
+        assert queue is not None
+        if isinstance(answer, int):
+            if queue.rest or len(queue.front) > 1:
+                queue.note_answer(self, Busy(0.0, self.lease.id, data.encode()), asked_at, self._count_free())
+        elif isinstance(answer, Busy):
+            queue.note_answer(self, answer, asked_at, 0)
+        elif isinstance(answer, Exception) and not isinstance(answer, QueuedError):
+            queue.note_error(self, answer)
+
+    def _count_free(self) -> int:
+        """Return for how many more holders there was room beside this one's grant."""
+        return 0
+
+    # --- on the store
+
+    def _wait_on_store(self) -> Steps[int]:
+        """Ask the store until it grants the lock; return the fencing token."""
+        lease = self.lease
+        self.renewer.leases[lease.id] = lease
+        while True:
+            had_time = self.until - clock.now() > ASK_S / 2
+            answer = yield from self._ask()
+            now = clock.now()
+            # A lease that has nearly expired does not count as a grant. The next request extends it.
+            if isinstance(answer, int) and lease.deadline - now > lease.lease_s / 3:
+                return answer
+            self.renewer.note_if_outage(answer, lease.lease_began_at)
+            self._raise_if_final(answer)
+            if isinstance(answer, int) and self.is_try:
+                self._restart_try(now)
+                continue
+            if self.first_position is None and isinstance(answer, Busy):
+                self.first_position = self._count_holders(answer) + answer.ahead or None
+            # If little time was left, a missing answer means little: keep reporting the holder that was last seen.
+            if isinstance(answer, Busy) or had_time or (self._last is None and not self._has_queued):
+                self._last = answer
+            if token := (yield from self._pause(answer, now)):
+                return token
+
+    def _is_undecided(self) -> bool:
+        """Whether the store has only said "ask again", or the writes of this process have kept its file locked."""
+        last, renewer = self._last, self.renewer
+        if not isinstance(last, Busy) or last.owner or last.ahead:
+            return False
+        has_collided = not renewer.store.locks_rows and renewer.wrote_at > max(
+            self.began, self.until - _TRY_S
+        )
+        return has_collided or not last.left_s
+
+    def _restart_try(self, now: float) -> None:
+        """Give a try time to ask again, or raise. Nobody else was in its way, so it must not say "busy"."""
+        self._rounds += 1
+        if self._rounds == _MOST_ROUNDS:
+            error = ConnectionLostError(maybe_applied=True)
+            blame_process(error, self.spec.path, now - self.began, self.renewer)
+            error.add_note(
+                "if this process is idle, the lease is too short for the time that the server needs"
+            )
+            raise error
+        self._last, self.until = None, max(self.until, now + _TRY_S)
+
+    def _ask(self) -> Steps[object]:
+        """Make one request for the lease. Return the token, `Busy`, an error, or a `Stop`."""
+        lease = self.lease
+        is_poll = bool(self._place.ticket) and self._notified is None and not self.is_next
+        priority = Priority.POLL if is_poll else Priority.NORMAL
+        self._notified = None
+        lease.lease_began_at = asked = clock.now()
+        # The description says since when the lock is held, and lets operators tell a late renewal.
+        data = identity.encode(self.owner, self.spec.label, (lease.lease_s, lease.renew_s)).decode()
+        if not data.isascii():
+            data = json.dumps(json.loads(data))  # any database can store ASCII
+        sent: list[float] = []
+        lease.newest = sent
+        take = lease.take(data, not self.is_try, self._place, self.until, sent)
+        until = min(asked + ASK_S, self.until)
+        latest = math.inf if self.is_try else self.until
+        if self._queue is not None:
+            self._queue.note_request(self, asked)
+        answer = yield from self.renewer.call(
+            self.mailbox, take, until, latest=latest, priority=priority, path=lease.path
+        )
+        if isinstance(answer, StillBlockedError):
+            answer = yield from self._held_back(answer, until)
+        # The time in the pool's queue counts neither against the lease nor against a try.
+        lease.lease_began_at = sent[0] if sent else asked
+        if self.is_try and not isinstance(answer, Exception):
+            self.until += lease.lease_began_at - asked
+            if self._last is None or isinstance(self._last, Exception):
+                self.until = min(self.until, clock.now() + _TRY_S)  # the store is up; see `wait_for_answer`
+        if not isinstance(answer, QueuedError):
+            answer = self.renewer.judge(answer)
+        if self._is_alone and not self.is_try and not isinstance(answer, int):
+            self._is_alone = False
+            self._join_local_queue(is_first=True)
+        if self._queue is not None:
+            self._tell_local_queue(answer, data, asked)
+        return answer
+
+    def _held_back(self, error: StillBlockedError, until: float) -> Steps[Busy | Exception | Stop]:
+        """Return the answer to a request that was not sent. A try says "busy" only if the store shows a holder."""
+        if self.is_try:
+            look = partial(self.renewer.store.holder, name=self.lease.path)  # a read waits for no row
+            found = yield from self.renewer.call(self.mailbox, look, until, latest=math.inf)
+            if isinstance(found, Stop | ConfigError):
+                return found
+            if not found or isinstance(found, Exception):
+                return error
+        return Busy(_RETRY_S, blocked=error.obstacle)
+
+    def _raise_if_final(self, answer: object) -> None:
+        """Raise if another request makes no sense after this answer."""
+        if isinstance(answer, QueuedError):
+            self._last = self._last if isinstance(self._last, Busy) else answer
+            raise self._timed_out()
+        if isinstance(answer, ConfigError) and self._last is None:
+            # The server has rejected the first request, so the release has nothing to drop.
+            self.lease.is_known = False
+        if isinstance(answer, MISTAKES):
+            raise answer
+        if isinstance(answer, Busy) and answer.owner == SHARED:
+            kind = "a semaphore" if b'"label":"semaphore"' in answer.data else "a read/write lock"
+            raise QueueConflictError(self.spec.path, (kind,))
+        if isinstance(answer, Stop) or self.lease.is_over:
+            raise AcquireCancelledError(self.spec.path, "cancelled")
+
+    def _pause(self, answer: object, now: float) -> Steps[int | None]:
+        """Wait until it is time to ask again. Return the token if the lock was handed over meanwhile."""
+        lease = self.lease
+        if isinstance(answer, Busy) and answer.owner:
+            if self.is_try:
+                if not lease.unanswered:
+                    self.renewer.leases.pop(lease.id, None)  # there is nothing to drop
+                raise self._timed_out()
+            self._check_holder(answer.owner)
+        pause_s = (
+            self._sparing_pause_s(answer, now) if self._spares_connections else self._pause_s(answer, now)
+        )
+        pause_s = min(pause_s, self._place.keep_s / 2)  # or the place would expire
+        yield from self.next(now + pause_s if self._notified is None else now)
+        # If a release has handed the lock over since the last request, that lease began after `lease_began_at`.
+        token = self._notified
+        is_fresh = clock.now() < lease.lease_began_at + lease.ask_s and not lease.is_over
+        return token if token and is_fresh and isinstance(answer, Busy) and token > answer.newest else None
+
+    def _pause_s(self, answer: object, now: float) -> float:
+        """Note the place that an answer shows, and return the pause until the next poll."""
+        if not isinstance(answer, Busy):
+            return _RETRY_S
+        waiters = self.renewer.waiters
+        is_notified = bool(answer.ticket) and waiters.are_notified
+        if answer.ticket:
+            waiters.listen()
+            self._keep_place(answer, NEWCOMER.keep_s + 2 * _PAUSE_EACH_S * len(waiters.all))
+        if (answer.is_next and not self.is_next) or (answer.ahead < self._ahead and not is_notified):
+            self._waits_since = now
+        self.is_next = answer.is_next
+        self._ahead = answer.ahead
+        pause_s = min((now - self._waits_since) / 20, _LONGEST_PAUSE_S)
+        waiting = waiters.crowd()
+        crowd = waiting.first if self.is_next else waiting.others
+        if is_notified:
+            pause_s = _LONGEST_PAUSE_S if answer.may_rest else max(pause_s, _BACKUP_POLL_S)
+        elif self.is_next:
+            pause_s = min(pause_s, _BACKUP_POLL_S)
+        elif answer.ahead:  # Waiters near the front of a long queue must not miss their turn.
+            crowd = min(crowd, 10 * answer.ahead * waiting.paths)
+        answer_s = now - self.lease.lease_began_at  # a slow store is asked less often
+        return min(answer.left_s, max(pause_s, _PAUSE_EACH_S * crowd, answer_s))
+
+    def _keep_place(self, answer: Busy, wanted_s: float) -> None:
+        """Note the place for the next request. If this process dies, it must not block others for more than a lease."""
+        self._place = Place(answer.ticket, min(wanted_s, max(self.lease.lease_s, NEWCOMER.keep_s)))
+
+    def _sparing_pause_s(self, answer: object, now: float) -> float:
+        """As `_pause_s`, but close the connection while other waiters are ahead."""
+        connections = self.renewer.pool.connections
+        if not isinstance(answer, Busy):
+            return _SHORTEST_SPARING_S
+        connections.are_kept = answer.is_next or not (answer.ticket and answer.ahead)
+        if connections.are_kept:
+            return self._pause_s(answer, now)
+        if answer.ahead != self._ahead or not answer.owner:
+            self._waits_since = now
+        self.is_next = False
+        self._ahead = answer.ahead
+        self._keep_place(answer, 3 * _LONGEST_SPARING_S)
+        connections.disconnect(now)
+        return min(_LONGEST_SPARING_S, max(_SHORTEST_SPARING_S, now - self._waits_since))
+
+    # --- errors
+
+    def _check_holder(self, owner: str) -> None:
+        """Raise if waiting would deadlock: the holder is this owner, or a task that this thread blocks."""
+        hold = hold_here(owner)
+        if hold is None or hold.is_over or not hold.grants:  # without a grant, it is just being released
+            return
+        if hold.keys == self.keys:
+            raise AlreadyHeldError(self.spec.path, HELD_ELSEWHERE)
+        if self.mailbox.__class__ is SimpleQueue and identity.is_blocked(hold.task):
+            raise AlreadyHeldError(self.spec.path, HELD_BY_TASK)
+
+    def _timed_out(self) -> Exception:
+        """Return the error for a timeout: the lock is taken, the store does not answer, or this process is busy."""
+        path, waited_s, last, queue = self.spec.path, clock.now() - self.began, self._last, self._queue
+        if last is None and queue is not None:
+            last = queue.last_answer(self.began, self.renewer.pool.heard_at)
+        has_seen_nobody = self.first_position is None and (
+            isinstance(last, QueuedError) or self._is_undecided()
+        )
+        # Without other grants or releases meanwhile, the timeout was merely too short for a connect or an answer.
+        if isinstance(last, int) or (has_seen_nobody and self.renewer.wrote_at > self.began):
+            return blame_process(AcquireTimeoutError(path, waited_s), path, waited_s, self.renewer)
+        if isinstance(last, QueuedError):
+            return AcquireTimeoutError(path, waited_s, 1, None, str(last))
+        if isinstance(last, Exception):
+            why = f"the server was unavailable for {waited_s:.2f} s"
+            problem = self.renewer.pool.diagnosis.blocked or describe(last)
+            error = ConnectionLostError(why, maybe_applied=True, note=f"{path}: {problem}")
+            error.__cause__ = last
+            return error
+        holder, why, ahead = None, how_to_look(path), 1
+        if isinstance(last, Busy):
+            is_local = queue is not None and self in queue.rest
+            waiters = max(last.ahead, queue.count_ahead(self)) if queue and is_local else last.ahead
+            ahead = max(1, self._count_holders(last) + waiters)
+        if isinstance(last, Busy) and last.owner:
+            holder = identity.describe("its holder", last.data)
+        elif blocked := self.renewer.pool.diagnosis.blocked:
+            why = blocked
+        elif isinstance(last, Busy):
+            why = "it has no holder, but an open transaction blocks it, or it is reserved for another waiter"
+        return AcquireTimeoutError(path, waited_s, ahead, holder, why)
+
+    def _count_holders(self, answer: Busy) -> int:
+        return int(bool(answer.owner))

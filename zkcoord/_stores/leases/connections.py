@@ -1,0 +1,352 @@
+"""
+`Connections`: opens, counts, aborts and closes the connections of a `Pool`.
+
+* **There is a limit**, `MOST_CONNECTIONS`, as the server counts them.
+* **One connection is enough** if the server refuses more; see `leases.sharing`.
+* **A late step is aborted** by shutting its socket. The idle connections are closed with it: what has silenced one
+  connection, such as a failover, has probably silenced them all.
+* **An aborted statement still counts as a connection**, since a database does not notice a closed socket while the
+  statement waits. The next step ends it on the server.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from queue import Empty, SimpleQueue
+from typing import Any, Generic, TypeVar
+
+from zkcoord._runtime import clock, connects, signals
+from zkcoord._runtime.callbacks import Callbacks
+from zkcoord._runtime.mutex import BriefMutex
+from zkcoord._stores.leases.backend import MISTAKES, Lane, Pooled, describe
+from zkcoord._stores.leases.batch import Batch
+from zkcoord._stores.leases.diagnosis import SLOW_S, Diagnosis
+from zkcoord._stores.leases.sharing import Sharing, Turn
+
+#: Most connections for steps, as the server counts them. One more may be opened to end aborted statements, and
+#: `Waiters` has one: eight in all.
+MOST_CONNECTIONS = 6
+
+#: A connection that has not answered for so many seconds is silent; an earlier abort says nothing about it.
+_SILENT_S = 0.1
+
+#: A connect that takes so many seconds has probably not reached the server, and no longer keeps others from trying.
+_UNHEARD_S = 1.0
+
+#: A connection is closed after so many seconds without use. Later, a firewall might drop it silently.
+IDLE_S = 60.0
+
+#: A connection is used for so many seconds after it has refused a write. Reads would never notice a new primary.
+_READ_ONLY_S = 1.0
+
+#: Seconds between two checks of a step that waits for a connection.
+_ROOM_S = 0.01
+
+C = TypeVar("C")
+
+
+class Use(Generic[C]):
+    """
+    One use of a connection: one try of a step, or a batch.
+
+    Attributes:
+        lane: None in the calling thread.
+        deadline: when it is aborted.
+        connection: while it may be aborted.
+        since: when it began to connect, or got its connection; None while it waits for room.
+        latest: the deadline moves with each answer, but not beyond this.
+        moved_at, answered_at: as in `Progress`.
+        path: as in `Request`.
+        era: see `Connections.era`.
+        is_new: whether the connection was made for it.
+        is_kept: whether the server has refused a write, and a new connection is not worth a try.
+        is_silent: whether it was aborted because the server did not answer.
+    """
+
+    connection: C | None = None
+    since: float | None = None
+    batch: Batch | None = None
+    moved_at = answered_at = float("-inf")
+    path = ""
+    era = 0
+    is_new = False
+    is_kept = False
+    is_aborted = False
+    is_silent = False
+
+    def __init__(self, lane: Lane | None, deadline: float, latest: float = float("inf")) -> None:
+        self.lane = lane
+        self.deadline = deadline
+        self.latest = latest
+
+    def note_answer(self) -> None:
+        """Give the step's next round trip as much time as its first one had."""
+        if self.since is not None and not self.is_aborted:
+            now = clock.now()
+            self.deadline = min(self.latest, self.deadline + now - max(self.since, self.answered_at))
+            self.answered_at = now
+
+    def has_connection(self, now: float) -> bool:
+        """Whether the server counts a connection for it, other than among the abandoned ones."""
+        if self.since is None or self.is_aborted:
+            return False
+        return self.connection is not None or not self.is_new or now < self.since + _UNHEARD_S
+
+
+class Connections(Generic[C]):
+    """
+    Thread-safe.
+
+    Attributes:
+        running: the tries that have a connection or wait for one. The pool adds and removes them.
+        free: the idle connections, and since when they are idle.
+        abandoned: aborted connections whose statements may go on.
+        era: counts the calls of `disconnect`. A try that began before the last one does not keep its connection.
+        are_kept: whether connections stay open between steps.
+        on_connect: called when a connection was opened.
+        on_unused: called when no connection has been used for `Pooled.kept_s`, and by `disconnect`.
+    """
+
+    def __init__(
+        self, store: Pooled[C], diagnosis: Diagnosis[C], close_listeners: Callable[[float], None] | None
+    ) -> None:
+        self.running: dict[Use[C], None] = {}
+        self.free: list[tuple[C, float]] = []
+        self.abandoned: dict[Use[C], C] = {}
+        self.era: int = 0
+        self.are_kept: bool = True
+        self.sharing: Sharing = Sharing()
+        self.on_connect: Callable[[], object] = lambda: None
+        self.on_unused: Callable[[], object] = lambda: None
+        self._store = store
+        self._diagnosis = diagnosis
+        self._close_listeners = close_listeners
+        self._lock = BriefMutex()  # to count connections, and so that an abort cannot hit a later step
+        self._silent_at = float("-inf")  # when a connection was last aborted for its silence
+        self._refused_at: dict[int, float] = {}  # when a connection last refused a write, by its `id`
+        self._idle_timer = Callbacks("zkcoord-lease-idle", 1)
+        self._idle_alarm: SimpleQueue[None] = SimpleQueue()  # wakes the idle timer early
+        end = weakref.finalize(self, _end, store.close, self.free, self._idle_timer, self._idle_alarm)
+        end.atexit = False  # the last releases need the connections
+
+    def disconnect(self, until: float) -> None:
+        """Close the free connections now, and the others when their steps end. Later steps connect again."""
+        self.era += 1
+        if self._close_listeners is not None:
+            self._close_listeners(until - clock.now())
+        _close(self._store.close, self.free)
+        self.on_unused()
+        if self._idle_timer.is_busy:
+            self._idle_alarm.put(None)
+
+    def close_idle(self) -> float | None:
+        """Close the connections that were idle for too long. Return when to do that again; None if none is left."""
+        now = clock.now()
+        for entry in list(self.free):
+            if now >= entry[1] + IDLE_S:
+                with suppress(ValueError):  # a step has just taken it
+                    self.free.remove(entry)
+                    _close(self._store.close, [entry])
+        idle_since = [since for _, since in list(self.free)]
+        if not idle_since and not self.running:
+            self.on_unused()
+            return None
+        again_at = min([now, *idle_since]) + IDLE_S
+        unused_at = (now if self.running else max(idle_since, default=now)) + self._store.kept_s
+        if now >= unused_at:
+            self.on_unused()
+        else:
+            again_at = min(again_at, unused_at)
+        return max(again_at, now + SLOW_S)
+
+    def take_free(self, use: Use[C]) -> C:
+        """Give a try the connection that was used last. Raises `IndexError` if none is free."""
+        use.since = now = clock.now()  # first, so that the connection is counted all the time
+        use.connection, idle_since = self.free.pop()
+        if now >= idle_since + IDLE_S or idle_since < self._silent_at:
+            raise TimeoutError(
+                "the connection was idle for too long, or since before another one stopped answering"
+            )
+        if self._refused_at and now >= self._refused_at.get(id(use.connection), now) + _READ_ONLY_S:
+            self.reject_if_refused(use.connection)
+        return use.connection
+
+    def reject_if_refused(self, connection: C) -> None:
+        """Fail a try whose connection has refused a write. The pool then repeats it on a new one."""
+        if id(connection) in self._refused_at:
+            raise TimeoutError("the connection has refused a write, and may lead to a former primary")
+
+    def find(self, use: Use[C], wants_new: bool) -> C:
+        """Give a try a free connection, or a new one as soon as the limit and the server allow that."""
+        if not wants_new and clock.now() >= self.sharing.until:
+            with self._lock:
+                with suppress(IndexError):
+                    return self.take_free(use)
+                use.since = None
+        turn = Turn(use)
+        while (connection := self._wait_for_turn(use, turn, wants_new)) is None:
+            try:
+                return self._connect(use)
+            except MISTAKES:
+                raise
+            except Exception as error:
+                signals.pass_on(error)
+                if not self._has_open():
+                    if self._close_listeners is not None:  # one may have the server's last connection
+                        self._close_listeners(0.0)
+                    raise
+                if wants_new:  # one connection has just failed, so the others may be dead too
+                    raise
+                self.sharing.begin(describe(error))
+                self._diagnosis.log("lease.no_answer", describe(error))
+        return connection
+
+    def _wait_for_turn(self, use: Use[C], turn: Turn, wants_new: bool) -> C | None:
+        """Return a free connection, or None as soon as the try may open one."""
+        sharing = self.sharing
+        try:
+            sharing.join(turn)
+            while True:
+                with self._lock:
+                    now, use.since, use.is_new = clock.now(), None, False
+                    is_shared = now < sharing.until and self._has_open()
+                    has_room = self.count() < MOST_CONNECTIONS + bool(self.abandoned)
+                    if not (wants_new and has_room) and (not is_shared or sharing.is_next(turn)):
+                        with suppress(IndexError):
+                            return self.take_free(use)
+                    if has_room and (wants_new or not is_shared or sharing.claim_connect(turn, now)):
+                        use.since, use.is_new = now, True
+                        return None
+                    use.since = None
+                if now >= use.deadline:
+                    raise sharing.explain(self._diagnosis.no_answer(None))
+                turn.wait(_ROOM_S)
+        finally:
+            sharing.turns.pop(turn, None)
+
+    def _has_open(self) -> bool:
+        """Return whether a connection is free, or may become free."""
+        with self._lock:
+            return bool(self.free) or any(
+                use.connection is not None and not use.is_aborted for use in list(self.running)
+            )
+
+    def _connect(self, use: Use[C]) -> C:
+        began = clock.now()
+        with connects.under_way():
+            use.connection = connection = self._store.connect()
+        self._refused_at.pop(id(connection), None)  # a closed connection may have had this `id`
+        self.sharing.end()
+        if clock.now() >= began + SLOW_S:
+            self._diagnosis.note_waking()
+        self.on_connect()
+        if self._idle_timer.is_busy:  # it may be asleep for a minute, having called `on_unused`
+            self._idle_alarm.put(None)
+        if not self._idle_timer.waiting:
+            with suppress(RuntimeError):  # the system has no thread left
+                self._idle_timer.run(partial(_close_when_idle, weakref.ref(self), self._idle_alarm))
+        return connection
+
+    def count(self) -> int:
+        """Return how many connections the server has for this pool."""
+        now = clock.now()
+        in_use = sum(use.has_connection(now) for use in list(self.running))
+        return in_use + len(self.free) + len(self.abandoned)
+
+    def in_use(self) -> list[C]:
+        """Return the connections on which steps are running."""
+        return [connection for use in list(self.running) if (connection := use.connection) is not None]
+
+    def give_back(self, use: Use[C]) -> None:
+        """Keep a try's connection for the next step, unless it was aborted."""
+        now = clock.now()
+        with self._lock:
+            if use.is_aborted or use.connection is None:
+                return
+            connection, use.connection = use.connection, None  # |
+            self.free.append((connection, now))  # |
+            if now < self.sharing.until:
+                self.sharing.note_free(now)
+        if use.era != self.era or not self.are_kept:
+            _close(self._store.close, self.free)
+
+    def keep_briefly(self, use: Use[C]) -> None:
+        """As `give_back`, for a connection that has refused a write."""
+        use.is_kept = True
+        self._refused_at[id(use.connection)] = now = clock.now()
+        if use.is_new:  # so the server accepts logins, and the others can be replaced
+            for other in self.in_use() + [connection for connection, _ in list(self.free)]:
+                self._refused_at.setdefault(id(other), now)  # it probably leads to the same server
+        self.give_back(use)
+
+    def discard(self, use: Use[C]) -> None:
+        """Close the connection of a try that has failed, and all idle ones if it was unresponsive."""
+        with self._lock:
+            connection, use.connection = use.connection, None
+        if connection is not None:
+            self._refused_at.pop(id(connection), None)
+            _close(self._store.close, [(connection, 0.0)])
+        if use.is_silent:
+            _close(self._store.close, self.free)
+            if use.lane is not None and self._close_listeners is not None:
+                self._close_listeners(0.0)
+
+    def end_abandoned(self, connection: C, deadline: float) -> None:
+        """End aborted statements on the server. If this is the spare connection, wait until they are gone."""
+        while abandoned := self.abandoned.copy():
+            waiting = self._store.end_statements(connection, list(abandoned.values()))
+            for aborted, cause in zip(abandoned, waiting, strict=True):
+                if cause is None:
+                    self.abandoned.pop(aborted, None)
+                else:
+                    self._diagnosis.note_blocked(cause)
+            if self.count() <= MOST_CONNECTIONS:
+                return
+            if clock.now() + _SILENT_S >= deadline:
+                raise self._diagnosis.no_answer(connection)
+            clock.sleep(_ROOM_S)
+
+    def abort(self, use: Use[C], now: float) -> bool:
+        """Make a late try fail. Return whether that has shown the server to be unresponsive."""
+        with self._lock:
+            if (connection := use.connection) is None:
+                return False
+            if not use.is_aborted and self._store.statements_wait:
+                self.abandoned[use] = connection
+                # If the spare connection is silent, too, keep room for another one.
+                if len(self.abandoned) > MOST_CONNECTIONS:
+                    self.abandoned.pop(list(self.abandoned)[0], None)  # noqa: RUF015 - other threads change it
+            is_silent = not use.is_aborted and now >= (use.since or now) + _SILENT_S
+            if is_silent:
+                # Here, since the next step may begin before the aborted one has closed the idle connections.
+                use.is_silent, self._silent_at = True, now
+            use.is_aborted = True
+            with signals.ignoring_errors():  # it is closed already, or the driver hides its socket
+                self._store.abort(connection)
+        return is_silent
+
+
+def _close_when_idle(reference: Callable[[], Connections[Any] | None], alarm: SimpleQueue[None]) -> None:
+    """Call `close_idle` for as long as there are connections. Does not keep them alive."""
+    while (connections := reference()) is not None and (again_at := connections.close_idle()) is not None:
+        del connections
+        with suppress(Empty):
+            clock.get(alarm, again_at)
+
+
+def _end(
+    close: Callable[[C], None], free: list[tuple[C, float]], timer: Callbacks, alarm: SimpleQueue[None]
+) -> None:
+    """End the timer and close the connections of a pool that is gone."""
+    timer.close()
+    alarm.put(None)
+    _close(close, free)
+
+
+def _close(close: Callable[[C], None], connections: list[tuple[C, float]]) -> None:
+    while connections:
+        with signals.ignoring_errors():  # it is already broken, or another thread has taken the last one
+            close(connections.pop()[0])

@@ -1,0 +1,63 @@
+"""The members of a lock of any kind, as operators see them, and how they end a holder."""
+
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+
+from zkcoord._lock.members import LeaseClient, Member, json_object, server_time, sole_holder
+from zkcoord._runtime import clock
+from zkcoord._stores.leases.backend import SHARED, Listing, Records, Standing, broken_at, broken_owner
+from zkcoord._stores.leases.lease import Renewer
+from zkcoord._stores.leases.rosters import Snapshot
+from zkcoord._stores.leases.shared.roster import Roster
+from zkcoord._stores.leases.shared.stored_roster import standings_of, stored_roster
+
+
+def unpack(name: str, listing: Listing) -> tuple[list[Standing], int | None]:
+    """Return the members of a lock of any kind, and the limit of a semaphore."""
+    if not listing.queue or listing.queue[0].owner != SHARED:
+        return listing.queue, None
+    roster = Roster(name, Snapshot(SHARED, listing.queue[0].data.decode(errors="replace"), listing.now_us))
+    return standings_of(roster, listing.descriptions), roster.limit
+
+
+def break_holder(connection: object, renewer: Renewer, records: Records, holder: Member) -> bool:
+    """As `Records.disown`, but also for a semaphore or read/write lock."""
+    at_ms = clock.wall_ns() // 1_000_000
+    if holder.kind == "exclusive":
+        return records.disown(connection, holder.path, holder.token, broken_owner(at_ms))
+    return stored_roster(renewer, holder.path).disown(connection, holder.token, at_ms)
+
+
+def members_of(path: str, found: Iterable[Standing]) -> tuple[Member, ...]:
+    return tuple(_member(path, place, one) for place, one in enumerate(found))
+
+
+def members_with_leases(path: str, found: Sequence[Standing]) -> tuple[Member, ...]:
+    """As `members_of`, with the state of each one's lease as `Member.client`."""
+    return tuple(replace(_member(path, place, one), client=_client(one)) for place, one in enumerate(found))
+
+
+def _client(one: Standing) -> LeaseClient:
+    """Each renewal sets the time left to the whole lease, so what is missing of it is the holder's silence."""
+    if one.ticket or one.left_s is None:
+        return LeaseClient()
+    fields, left_s = json_object(one.data) or {}, round(max(0.0, one.left_s), 3)
+    lease_s, renew_s = fields.get("lease"), fields.get("renew")
+    if not (
+        isinstance(lease_s, int | float) and isinstance(renew_s, int | float) and 0 < renew_s < lease_s < 1e9
+    ):
+        return LeaseClient(left_s=left_s)
+    return LeaseClient(None, round(max(0.0, lease_s - left_s), 3), lease_s, left_s, renew_s)
+
+
+def _member(path: str, place: int, one: Standing) -> Member:
+    member = sole_holder(path, one.token, one.data)
+    if one.ticket or one.kind != "exclusive":
+        member = replace(
+            member, name=one.owner, sequence=place, kind=one.kind, weight=one.weight, limit=one.limit
+        )
+    if one.ticket:
+        return replace(member, holds=False, since=server_time(one.ticket // 1000))
+    if at_ms := broken_at(one.owner):
+        return replace(member, lost_since=server_time(at_ms))
+    return member

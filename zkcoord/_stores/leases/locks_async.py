@@ -1,0 +1,243 @@
+"""The base class of `AsyncRedisLock` and `AsyncSqlLock`, and their grants, for asyncio."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import timedelta
+from functools import partial
+from typing import Literal, TypeVar, cast
+
+from zkcoord._core.messages import Stop
+from zkcoord._core.names import EXCLUSIVE
+from zkcoord._core.status import LossReason
+from zkcoord._lock import observer
+from zkcoord._lock.grant_async import AsyncGrant
+from zkcoord._lock.hold import Hold
+from zkcoord._lock.lock_async import AsyncLock
+from zkcoord._lock.members import Member, sole_holder
+from zkcoord._lock.nested_async import check_nested_async
+from zkcoord._lock.outer_runs import IS_UNDER_RUN
+from zkcoord._lock.spec import Key, Spec, spec_of, with_on_lost
+from zkcoord._runtime import clock, configured, process
+from zkcoord._runtime.checks import seconds
+from zkcoord._runtime.mail import Mail
+from zkcoord._runtime.settings import warn_if_milliseconds
+from zkcoord._runtime.tasks import ASYNC, Mailbox, OneShotEvent, run
+from zkcoord._stores.leases.acquire import Acquire
+from zkcoord._stores.leases.backend import MISTAKES, FencingBackend, Priority, describe
+from zkcoord._stores.leases.dead_hosts import was_host_left
+from zkcoord._stores.leases.django_atomic import (
+    check_can_write,
+    connection_of_async,
+    is_in_the_way,
+    warn_if_uncommitted,
+)
+from zkcoord._stores.leases.driver import LeaseDriver
+from zkcoord._stores.leases.lease import ASK_S, Renewer, lease_of, renewer_for
+from zkcoord._stores.leases.pace import USUAL, Pace
+from zkcoord._stores.leases.refusals import QueuedError
+from zkcoord._stores.leases.server import LONGEST_S, SHORTEST_S, LeaseServer, default_server
+from zkcoord.errors import ConfigError, ConnectionLostError
+
+T = TypeVar("T")
+G = TypeVar("G", bound="AsyncLeaseGrant")
+
+#: Seconds before a request is repeated whose host was unresponsive.
+_ASK_AGAIN_S = 0.1
+
+
+class AsyncLeaseGrant(AsyncGrant):
+    """An `AsyncGrant` of an `AsyncRedisLock`. Returned by `acquire`; never made by hand."""
+
+    _django: object = None  # the caller's Django connection, if the lock is in its database
+
+    def __init__(self, spec: Spec, call: Acquire) -> None:
+        hold, renewer = call.claim[0], call.renewer
+        self._renewer = renewer
+        self._lease = lease_of(hold)
+        super().__init__(spec, hold, call.claim, renewer, renewer.callbacks)
+
+    async def _free(self) -> bool:
+        mailbox: Mailbox[Mail] = Mailbox()
+        renewer, lease = self._renewer, self._lease
+        django = self._django
+        if django is not None and configured.stand_in is None and is_in_the_way(django):
+            # The release would wait for the caller's own transaction, so it is repeated in the background instead.
+            renewer.ended(self._hold)
+            return True
+        until = clock.now() + lease.ask_s
+        # Without `path`, so that it is always sent: a row that counts as blocked may be free by now.
+        call = renewer.call(mailbox, lease.drop, until, latest=float("inf"), priority=Priority.RELEASE)
+        answer = await run(renewer.pool, mailbox, call)
+        renewer.ended(self._hold)
+        if django is not None and not self._spec.is_shared:
+            warn_if_uncommitted(django, self.path)
+        return answer is not False
+
+
+class AsyncSqlGrant(AsyncLeaseGrant):
+    """An `AsyncGrant` of an `AsyncSqlLock`. Its `fence` ties a transaction to the lock. Never made by hand."""
+
+    def fence(self, connection: object) -> None:
+        """
+        Tie an open transaction to the lock: no other client gets the lock until the transaction has ended.
+
+        * PostgreSQL: call it first.
+        * SQLite: call it first, before any read. If the lock is renewed after a read, SQLite rejects later writes.
+        * MySQL and MariaDB: call it last, right before the commit.
+
+        Except on PostgreSQL, the lock is not renewed between this call and the end of the transaction, so commit before
+        the lease is over. `hold_until_commit` calls this method at the right time.
+
+        Args:
+            connection: a DB-API connection, or a ``Connection`` or ``Session`` of SQLAlchemy, to the lock's database.
+                With its asyncio extension: ``await connection.run_sync(grant.fence)``.
+
+        Raises:
+            GrantLostError: the lock was lost; roll back.
+            NotHeldError: this grant was released.
+            ConfigError: no transaction is open, or the connection leads to another database.
+        """
+        self.check()
+        if not self._lease.fence(connection, self.token):
+            raise self._lost_error(LossReason.DELETED)
+
+    def _report_unfenced(self, connection: object) -> None:
+        """Called when `hold_until_commit` goes on without a fence."""
+        cast("FencingBackend[object]", self._renewer.store).report_unfenced(connection, self.path)
+
+
+class AsyncLeaseLock(AsyncLock[G]):
+    """The base class of `AsyncRedisLock` and `AsyncSqlLock`."""
+
+    _grant: type[G]
+    _attempt: type[Acquire] = Acquire
+    _pace: Pace = USUAL
+    _driver: LeaseDriver
+    _kept: Renewer | None = None
+
+    def __init__(
+        self,
+        path: str,
+        *,
+        client: object = None,
+        lease: float | timedelta = 10.0,
+        timeout: float | timedelta | None = None,
+        reentrant: bool = True,
+        owner: str | None = None,
+        label: str | None = None,
+        max_hold: float | timedelta | None = None,
+        on_lost: Literal["cancel", "signal"] = "cancel",
+    ) -> None:
+        spec = spec_of(
+            path,
+            EXCLUSIVE,
+            dialect="curator",
+            max_hold=max_hold,
+            timeout=timeout,
+            reentrant=reentrant,
+            owner=owner,
+            label=label,
+        )
+        super().__init__(with_on_lost(spec, on_lost))
+        self._client = client
+        self._lease_s = seconds("lease", lease)
+        if not SHORTEST_S <= self._lease_s <= LONGEST_S:
+            raise ConfigError(f"lease must be from {SHORTEST_S} to {LONGEST_S} seconds, not {lease!r}")
+        warn_if_milliseconds("lease", lease)
+        if client is not None:  # the default store is chosen at each use: `configure` may come later
+            self._renewer()
+
+    def _find_hold(self, key: Key) -> Hold | None:
+        return self._renewer().owners.find(key)
+
+    def _renewer(self) -> Renewer:
+        if self._client is None:
+            self._kept = default_server(self._driver, type(self).__name__).current_renewer()
+        elif not process.is_ours(self._kept) or self._kept is None:
+            self._kept = renewer_for(self._driver, self._client)
+        stand_in: LeaseServer | None = configured.stand_in
+        return self._kept if stand_in is None else stand_in.current_renewer()
+
+    async def queue(self, *, timeout: float | timedelta = 10.0) -> tuple[Member, ...]:
+        """
+        Return the holder of the lock, or an empty tuple if it is free. Waiters are not listed.
+
+        Args:
+            timeout: seconds for the whole call, including the connection; more than 0.
+
+        Raises:
+            ConfigError: `timeout` is invalid, or the server rejects this client.
+            ConnectionLostError: the server did not answer in time.
+        """
+        found = await self._ask(partial(self._renewer().store.holder, name=self.path), timeout)
+        return (sole_holder(self.path, *found),) if found else ()
+
+    async def _ask(self, step: Callable[[object], T], timeout: float | timedelta) -> T:
+        """Run a step on the store, and return its answer."""
+        until = clock.now() + seconds("timeout", timeout, is_positive=True)
+        renewer = self._renewer()
+
+        async def ask_once(by: float = until) -> T | Exception | Stop:
+            mailbox: Mailbox[Mail] = Mailbox()
+            answer = await run(renewer.pool, mailbox, renewer.call(mailbox, step, by, latest=until))
+            if isinstance(answer, MISTAKES):
+                raise answer
+            return answer
+
+        # An idle connection may have died in silence. If there is time for another one, it must not take all of that.
+        first_by = clock.now() + ASK_S if until - clock.now() > 2 * ASK_S else until
+        answer = await ask_once(first_by)
+        if isinstance(answer, TimeoutError) and first_by <= clock.now() < until - _ASK_AGAIN_S:
+            await OneShotEvent().wait_until(clock.now() + _ASK_AGAIN_S)  # meanwhile, the pool aborts it
+            answer = await ask_once()
+        # A host is left after a second or two, but the network may be back before the timeout.
+        while was_host_left(answer) and (again_at := clock.now() + _ASK_AGAIN_S) < until:
+            await OneShotEvent().wait_until(again_at)
+            later = await ask_once()
+            if not isinstance(later, TimeoutError):  # which would hide the cause
+                answer = later
+        if isinstance(answer, Exception):
+            why = str(answer) if isinstance(answer, QueuedError) else "no answer in time"
+            raise ConnectionLostError(why, note=f"{self.path}: {describe(answer)}") from answer
+        assert not isinstance(answer, Stop), "nobody else knows the mailbox"
+        return answer
+
+    async def _acquire(self, limit_s: float | None, into: list[G], *, is_upgrade: bool = False) -> G:
+        renewer = self._renewer()
+        django = await connection_of_async(self._client)
+        if django is not None and renewer.owners.find(self._spec.keys(self._owner().key)[0]) is None:
+            check_can_write(django, self.path)  # Entering a hold again writes nothing.
+        if IS_UNDER_RUN:
+            await check_nested_async(self, self._spec, limit_s)
+        mailbox: Mailbox[Mail] = Mailbox()
+        call = self._attempt(
+            renewer, mailbox, self._spec, self._owner(), self._lease_s, self._pace, limit_s, is_upgrade
+        )
+        if limit_s == 0 and self._answer_by is not None:
+            call.wait_for_answer(self._answer_by.at)
+        report = None if (watching := observer.of_process) is None else observer.Report(watching, call)
+        if ASYNC:
+            renewer.finalizers.add(call.undo, mailbox.loop)
+        try:
+            if report is not None:
+                report.begin()
+            self._waiting.add(call)
+            await run(renewer.pool, mailbox, call.run())
+            if report is not None:
+                report.end()
+            into.append(self._grant(self._spec, call))
+            into[-1]._django = django
+            return into[-1]
+        except BaseException as error:
+            renewer.inbox.put((call.undo,))  # in case Ctrl-C interrupts the next line
+            call.undo()
+            if report is not None:
+                report.fail(error)
+            if isinstance(error, ConfigError) and call.first_position and renewer.probation.is_over:
+                error._follows_success = True  # The store had let it wait.
+            raise
+        finally:
+            self._waiting.discard(call)
+            if ASYNC:
+                renewer.finalizers.pop(call.undo, None)

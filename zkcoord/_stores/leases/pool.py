@@ -1,0 +1,527 @@
+"""
+`Pool`: runs steps on a store, each until a deadline. A step is a function of a connection.
+
+It has a few threads and connections of its own. The user's connections would not do: other clients see a lock taken in
+an open transaction only after its commit, and an exhausted pool would stop renewals. The threads are needed because
+drivers have no timeout for a request.
+
+These rules hold for every step, so that no store or recipe has to repeat them:
+
+* **Renewals have threads of their own**; see `Lane`. Within a lane, releases go first and polls last.
+* **Only the server's silence counts against a deadline**, and not the wait for a thread; see `leases.backlog`.
+* **If more requests wait than threads are free, they share round trips**; see `leases.batch`. A step that fails
+  in a batch is repeated alone.
+* **A step whose caller has given up is not sent**, however long its connect has taken. One that is on its way by
+  then may still arrive at any time; `Holding` and `Records` say why that is harmless.
+* **A task sends a lock's requests on its own event loop** if the store allows it; see `leases.pipeline`.
+* **A step that fails on a used connection is repeated** on a new one. So each step must be safe to repeat.
+* **A server that refuses writes gets few logins**; see `leases.read_only`.
+* **A locked row delays only those who wait for it**; see `leases.blocked_paths`.
+* **Connections are limited, and a late step is aborted**; see `leases.connections`.
+* **Errors are classified**; see `leases.diagnosis` and `leases.refusals`.
+
+`Pooled` declares all that the pool asks of a store.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+import weakref
+from collections.abc import Callable, Hashable, Iterable
+from contextlib import suppress
+from datetime import timedelta
+from functools import partial
+from queue import SimpleQueue
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
+
+from zkcoord import _platform
+from zkcoord._core.messages import Stop
+from zkcoord._runtime import clock, connects, green, greenlets, process, signals
+from zkcoord._runtime.callbacks import Callbacks
+from zkcoord._runtime.checks import seconds
+from zkcoord._runtime.mail import Mailbox, Runner, Steps
+from zkcoord._runtime.signals import raised_by_handler
+from zkcoord._stores.leases.backend import Lane, Pooled, Priority, describe
+from zkcoord._stores.leases.backlog import Backlog, Request
+from zkcoord._stores.leases.batch import Batch
+from zkcoord._stores.leases.blocked_paths import BlockedPaths, StillBlockedError
+from zkcoord._stores.leases.connections import IDLE_S, MOST_CONNECTIONS, Connections, Use
+from zkcoord._stores.leases.diagnosis import SLOW_S, Diagnosis
+from zkcoord._stores.leases.exchange import Exchange
+from zkcoord._stores.leases.pipeline import Pipeline, Sent
+from zkcoord._stores.leases.read_only import ReadOnly
+from zkcoord._stores.leases.refusals import BlockedError, QueuedError
+from zkcoord.errors import ConfigError
+
+if TYPE_CHECKING:
+    from asyncio import AbstractEventLoop
+
+#: Most threads for the steps of callers, and for renewals, for each store.
+MOST, MOST_RENEWING = 3, 2
+_THREADS = {Lane.CALLERS: MOST, Lane.RENEWALS: MOST_RENEWING, Lane.RETRIES: 1}
+
+#: Longest time for a step in the calling thread, in seconds, since `cancel` does not reach the caller during it.
+_HERE_S = 0.25
+
+#: A caller's step may go on for so many seconds even if the caller has given up, so that a short timeout costs no
+#: connection. Longer than a statement waits for a table.
+_PATIENCE_S = 1.25
+
+#: If a thread is late by so many seconds, there may be one more. The time doubles after that. Most drivers wait forever
+#: if a server accepts a connection and then stays silent.
+_STUCK_S = 10.0
+
+#: A step that takes this many seconds does not prove that the server works: it may have timed out on a table lock.
+_WAITED_S = 1.0
+
+C = TypeVar("C")
+T = TypeVar("T")
+
+
+class _GivenUpError(Exception):
+    """The result of a step that was not sent, since its caller had given up."""
+
+
+class Pool(Runner, Generic[C]):
+    """
+    The connections of this process to one store, and the threads that use them. Thread-safe.
+
+    Attributes:
+        answered_at: when a step last succeeded.
+    """
+
+    def __init__(self, store: Pooled[C], close_listeners: Callable[[float], None] | None = None) -> None:
+        self.answered_at: float = float("-inf")
+        self.diagnosis: Diagnosis[C] = Diagnosis(store)
+        self.connections: Connections[C] = Connections(store, self.diagnosis, close_listeners)
+        self._store = store
+
+        self._lanes = {
+            lane: Callbacks(f"zkcoord-lease-{lane.value}", most) for lane, most in _THREADS.items()
+        }
+        self._backlogs = {lane: Backlog(lane) for lane in Lane}
+        self._replaced = dict.fromkeys(Lane, 0)  # threads that were stuck
+        self._stuck_s = _STUCK_S
+        self._blocked = BlockedPaths()
+        self._read_only = ReadOnly()
+
+        # A step may run in the calling thread only if it can be aborted. On Windows, a driver keeps waiting instead.
+        self._runs_here = not _platform.IS_WINDOWS
+        self._here = threading.Lock()
+        self._is_quick = True  # whether the last step would have had time in the calling thread
+
+        self._pipeline = Pipeline(store, self.connections)
+        self._has_wires = False  # whether an event loop can use the connections
+
+        weakref.finalize(self, _end_threads, list(self._lanes.values())).atexit = False
+        _pools[id(self)] = self
+
+    @property
+    def is_waking(self) -> bool:
+        """Whether a server that was not used lately is about to answer. Hosted databases sleep when they are idle."""
+        is_connecting = any(use.connection is None for use in list(self.connections.running))
+        return clock.now() < self.diagnosis.wakes_until or (
+            is_connecting and clock.now() >= self.answered_at + IDLE_S
+        )
+
+    @property
+    def heard_at(self) -> float:
+        """When the server last answered, also within a batch that is still running."""
+        return max(self.answered_at, self._backlogs[Lane.CALLERS].moved_at)
+
+    @property
+    def is_running(self) -> bool:
+        """Whether a step is running or about to, so that `abort_late` has to be called."""
+        is_busy = any(threads.is_busy for threads in self._lanes.values())
+        return is_busy or bool(self.connections.running) or any(pool.is_running for pool in self._store.pools)
+
+    # --- starting steps
+
+    def call(
+        self,
+        mailbox: Mailbox,
+        step: Callable[[C], T],
+        until: float,
+        *,
+        latest: float | None = None,
+        priority: Priority = Priority.NORMAL,
+        path: str = "",
+    ) -> Steps[T | Exception | Stop]:
+        """
+        Run a step; return its answer or error, or a `Stop` event if that comes first.
+
+        Args:
+            until: when to give up on an unresponsive server. The time behind other requests is added to it.
+            latest: when to give up in any case, with a `QueuedError` if the server answers others. None = `until`.
+            path: as in `Request`.
+        """
+        # A task cannot run the step itself, since that would block its event loop.
+        if (
+            mailbox.__class__ is SimpleQueue
+            and self._runs_here
+            and self._is_quick
+            and not self._blocked.cause(path)
+        ):
+            answer = self._run_here(step, until)
+            if answer is not None:
+                return answer
+
+        def post(answer: object) -> None:
+            mailbox.put((type, answer, until, None))
+
+        request = Request(
+            step, post, self._backlogs[Lane.CALLERS], until, until if latest is None else latest
+        )
+        request.priority = priority
+        request.path = path
+        loop = None if mailbox.__class__ is SimpleQueue else cast("Any", mailbox).loop
+        try:
+            is_on_loop = loop is not None and self._send_on_loop(request, loop)
+            if not is_on_loop:
+                connects.resume()
+                self._queue(request)
+            while True:
+                mail = yield request.ends_at, 1
+                if mail is None and is_on_loop:
+                    self._pipeline.receive(loop)  # after a stall, a loop may run its timers before it reads
+                    if not mailbox.empty():
+                        continue
+                if mail is None:
+                    if clock.now() >= request.ends_at:
+                        return self._too_late(request, next(iter(self.connections.in_use()), None))
+                # A refusal counts even if it answers an earlier step: a slow one would else look like an outage.
+                elif mail[2] == until or isinstance(mail[1], Stop | ConfigError):
+                    result: T | Exception | Stop = mail[1]
+                    return result
+        finally:
+            request.give_up()
+
+    def start(
+        self,
+        step: Callable[[C], T],
+        deadline: float,
+        callback: Callable[[T | Exception], object] | None = None,
+        lane: Lane = Lane.CALLERS,
+        *,
+        priority: Priority = Priority.NORMAL,
+        subject: Hashable = None,
+        path: str = "",
+    ) -> None:
+        """
+        Run a step on another thread, and call `callback` there with its result or error. Does not wait.
+
+        `deadline` is as `until` of `call`. If a step with this `subject` still waits for a thread, nothing is done.
+        """
+        request = Request(step, callback, self._backlogs[lane], deadline, float("inf"))
+        request.priority = priority
+        request.path = path
+        request.subject = subject
+        self._queue(request)
+
+    def _too_late(self, request: Request, silent: C | None) -> Exception:
+        return self.connections.sharing.explain(self.diagnosis.too_late(request, silent))
+
+    def _queue(self, request: Request) -> None:
+        request.backlog.add(request)
+        self._wake_thread(request.backlog)
+
+    def _wake_thread(self, backlog: Backlog) -> None:
+        """Make sure that a thread serves the backlog from now on."""
+        threads = self._lanes[backlog.lane]
+        is_called = threads.waiting >= threads.most
+        has_thread = (
+            threads.go_on()
+            if is_called
+            else threads.run(partial(signals.restarting, partial(self._serve, backlog)))
+        )
+        if not has_thread and process.is_exiting():
+            self._serve(backlog)
+
+    def _run_here(self, step: Callable[[C], T], deadline: float) -> T | None:
+        """
+        Run a step in the calling thread, which is faster than waking another one, and return its result.
+
+        None after an error, or if no connection is free.
+        """
+        connections, now = self.connections, clock.now()
+        if (
+            now < connections.sharing.until
+        ):  # it would pass the renewals, and its early abort costs a connection
+            return None
+        taken: list[bool] = []
+        answer = None
+        try:
+            # One step, so that Ctrl-C cannot separate lock and list.
+            taken += map(self._here.acquire, (False,))
+            if taken[0] and connections.free and not connections.abandoned:
+                answer = self._try(step, Use(None, min(deadline, now + _HERE_S), deadline))
+        finally:
+            if taken and taken[0]:
+                self._here.release()
+        return None if isinstance(answer, Exception) else answer
+
+    # --- on an event loop
+
+    def _send_on_loop(self, request: Request, loop: AbstractEventLoop) -> bool:
+        """Send a task's request on its running loop, if that is possible now."""
+        step, now = request.step, clock.now()
+        if not (self._has_wires and isinstance(step, Exchange) and step.store is cast("object", self._store)):
+            return False
+        if now < self.connections.sharing.until:  # a busy loop would never give its connection back
+            return False
+        ends_at = request.ends_at
+        sent = Sent(request, step.begin(), max(ends_at, now + _PATIENCE_S))
+        return now < ends_at and self._pipeline.send(sent, loop, self)
+
+    def note_answer(self, now: float) -> None:
+        """As `Lender.note_answer`."""
+        self.answered_at = now
+
+    def take_over(self, requests: Iterable[Request], *, is_silent: bool) -> None:
+        """As `Lender.take_over`."""
+        backlog = self._backlogs[Lane.CALLERS]
+        if is_silent:
+            backlog.is_answered = False
+            self.diagnosis.log("lease.no_answer", describe(self.diagnosis.no_answer(None)))
+        for request in requests:
+            request.progress = backlog
+            with suppress(RuntimeError):  # the system has no thread left
+                self._queue(request)
+
+    # --- on the pool's threads
+
+    def _serve(self, backlog: Backlog) -> None:
+        """Run requests until none is left."""
+        while (request := self._next_request(backlog)) is not None:
+            if request.callback is None and connects.are_finished() and not self.connections.free:
+                continue  # Nobody waits for it, and its connect could crash the exit.
+            self._work(request)
+            is_sweep = request.step is _do_nothing
+            if self.connections.abandoned and not is_sweep and not self._lanes[Lane.RETRIES].is_busy:
+                # Start an empty step that cancels the aborted statements, since no other step may come for a while.
+                self.start(_do_nothing, clock.now() + 2 * _PATIENCE_S, lane=Lane.RETRIES)
+
+    def _next_request(self, backlog: Backlog, first: Request | None = None) -> Request | None:
+        """Return the next request that is still wanted. With `first`, it joins the batch of that one."""
+        while (request := backlog.pop(like=first)) is not None:
+            if clock.now() >= request.ends_at:
+                request.finish(self._too_late(request, None))
+            elif (cause := self._blocked.cause(request.path)) and not self._has_room_to_wait(request):
+                request.finish(StillBlockedError(cause))
+            elif cause and first is not None:
+                backlog.repeat([request])
+            else:
+                request.is_repeated |= bool(cause)
+                request.progress = backlog if first is None else first.progress
+                return request
+        return None
+
+    def _has_room_to_wait(self, request: Request) -> bool:
+        lane = request.backlog.lane
+        running = [use.path for use in list(self.connections.running) if use.lane is lane]
+        return self._blocked.has_room(request.path, running, _THREADS[lane])
+
+    def _work(self, request: Request) -> None:
+        """Run a request, alone or as the first of a batch."""
+        backlog, deadline, began = request.backlog, request.ends_at, clock.now()
+        use = Use[C](backlog.lane, deadline)
+        use.moved_at = backlog.moved_at
+        request.progress = use
+        answer = self._try(partial(self._run_step, request, use), use, request)
+        may_retry = use.batch is None and not (use.is_new or use.is_kept) and request.is_wanted
+        if _is_failure(answer) and may_retry and clock.now() < deadline:
+            # Retry on a new connection, because this one may have broken while it was idle.
+            use = request.progress = Use[C](backlog.lane, deadline)
+            answer = self._try(request.step, use, request, wants_new=True)
+        if isinstance(answer, _GivenUpError):
+            return
+        if isinstance(answer, Exception):
+            is_held_up = isinstance(answer, TimeoutError) and request.is_held_up_here(clock.now())
+            if is_held_up and not use.is_aborted:
+                answer = QueuedError()
+            elif _is_failure(answer):
+                backlog.is_answered = False
+                self.diagnosis.log("lease.no_answer", describe(answer))
+        elif (now := clock.now()) < max(began, use.moved_at) + _WAITED_S:
+            backlog.note_answer(now)
+        if use.batch is None:
+            if self._store.locks_rows:
+                self._blocked.note(request.path, answer)
+            request.finish(answer)
+            return
+        unfinished, use.batch = use.batch.unfinished, None  # the batch refers to `use`, too
+        backlog.repeat(unfinished)
+        with suppress(RuntimeError):  # the system has no thread left, so this one runs them
+            for _ in unfinished[1:MOST]:
+                self._wake_thread(backlog)
+
+    def _run_step(self, request: Request, use: Use[C], connection: C) -> Any:
+        """Run a request's step, and return its result. If it begins a batch, that hands over all results itself."""
+        backlog = request.backlog
+        if not backlog:
+            return request.step(connection)
+        waiting = sum(map(len, backlog.alike(request)))
+        may_share = backlog.lane is not Lane.RETRIES and not request.is_repeated
+        if not (waiting and may_share and self._store.can_batch(connection) and self._is_crowded(backlog)):
+            return request.step(connection)
+        allowed_s = use.deadline - clock.now()
+
+        def note_progress(is_answer: bool) -> None:
+            if (is_answer or backlog.is_answered) and not use.is_aborted:
+                use.moved_at = now = clock.now()
+                use.deadline = now + allowed_s
+                backlog.note_answer(now)
+
+        use.batch = Batch(connection, waiting, partial(self._next_request, backlog, request), note_progress)
+        return use.batch.run(request)
+
+    def _is_crowded(self, backlog: Backlog) -> bool:
+        """Return whether more requests wait than the lane has free threads."""
+        busy = sum(use.lane is backlog.lane for use in list(self.connections.running))
+        return len(backlog) > _THREADS[backlog.lane] - busy
+
+    # --- one try
+
+    def _try(
+        self, step: Callable[[C], T], use: Use[C], request: Request | None = None, *, wants_new: bool = False
+    ) -> T | Exception:
+        """Run a step with a free connection or a new one; return the result or error."""
+        connections, earlier = self.connections, sys.exception()
+        use.era = connections.era
+        use.path = "" if request is None else request.path
+        try:
+            connections.running[use] = None
+            connection = connections.take_free(use) if use.lane is None else connections.find(use, wants_new)
+            if use.is_new:
+                self._note_connect(use, connection)
+            use.since = began = clock.now()
+            if began >= use.deadline:
+                connections.give_back(use)
+                return TimeoutError("no connection in time")
+            if use.lane is Lane.CALLERS:
+                use.deadline = max(use.deadline, began + _PATIENCE_S)
+            self._store.begin(connection, use.lane or Lane.CALLERS, use.deadline, use.note_answer)
+            # Renewals must be fast, so they end aborted statements only if the pool is over its limit.
+            if (
+                connections.abandoned
+                and use.lane
+                and (use.lane is not Lane.RENEWALS or connections.count() > MOST_CONNECTIONS)
+            ):
+                connections.end_abandoned(connection, use.deadline)
+            if request is not None and not request.is_wanted:
+                connections.give_back(use)
+                return _GivenUpError()
+            answer = step(connection)
+            self.answered_at = clock.now()
+            self._is_quick = self.answered_at < began + _HERE_S / 2
+            self.diagnosis.note_success()
+            connections.give_back(use)
+            return answer
+        except BaseException as error:
+            if use.lane is not None and signals.hand_over(error):
+                return ConnectionAbortedError("a signal handler has interrupted the request")
+            if not isinstance(error, Exception):
+                raise
+            # In the calling thread, a signal handler may have raised it, as for Celery's soft time limit.
+            if use.lane is None and (interruption := raised_by_handler(error, earlier)) is not None:
+                raise interruption from interruption.__cause__
+            problem = self.diagnosis.judge(error, use.connection, is_aborted=use.is_aborted)
+            if isinstance(problem, BlockedError) and problem.__cause__ is not None and not use.is_aborted:
+                self.diagnosis.note_blocked(problem.obstacle)
+                connections.give_back(use)  # the server has answered, so the connection is sound
+            elif self._keeps_connection(error, use, request):
+                connections.keep_briefly(use)
+            return problem
+        finally:
+            connections.running.pop(use, None)  # first, for Ctrl-C
+            if use.connection is not None:
+                greenlets.stop_if_inherited()
+                connections.discard(use)
+
+    def _keeps_connection(self, error: Exception, use: Use[C], request: Request | None) -> bool:
+        """Return whether a try has failed only because the server refuses writes, and is not to reconnect."""
+        if use.connection is None or use.is_aborted or not self._store.refuses_writes(error):
+            return False
+        if request is None or use.batch is not None:
+            return True  # The pool's threads repeat these steps one by one, and decide then.
+        is_awaited = request.callback is not None or process.is_exiting()
+        is_release = is_awaited and request.priority is Priority.RELEASE
+        return self._read_only.keeps(
+            request.backlog.lane, request.ends_at, is_new=use.is_new, is_release=is_release
+        )
+
+    def _note_connect(self, use: Use[C], connection: C) -> None:
+        self._stuck_s = _STUCK_S
+        if self._store.connects_late(connection):
+            self._runs_here = False
+        self._has_wires = self._runs_here and not green.is_on() and self._store.wire(connection) is not None
+        if use.lane is Lane.CALLERS:
+            use.note_answer()  # the server has accepted the login
+
+    # --- on the clock's thread
+
+    def abort_late(self, now: float) -> None:
+        """Abort steps that are past their deadline, and replace threads that are stuck."""
+        for pool in self._store.pools:
+            pool.abort_late(now)
+        self._pipeline.receive_for_loop(now)
+        running = list(self.connections.running)
+        for use in running:
+            if now >= use.deadline and self.connections.abort(use, now):
+                self._is_quick = False
+            if now >= use.deadline + self._stuck_s and use.lane is not None:
+                self._stuck_s *= 2
+                self.connections.running.pop(use, None)
+                self._replaced[use.lane] += 1
+                if use.is_new and use.connection is None and not use.is_aborted:
+                    self.diagnosis.note_hanging_connect()
+        # A step that has outlived its abort, as on Windows, must not take a thread from the others.
+        deaf = [use.lane for use in running if use.is_aborted and now >= use.deadline + SLOW_S]
+        for lane, threads in self._lanes.items():
+            threads.most = _THREADS[lane] + self._replaced[lane] + deaf.count(lane)
+
+
+def _is_failure(answer: object) -> bool:
+    """Return whether a step has ended with an error other than the server's answer that it is blocked."""
+    return isinstance(answer, Exception) and not isinstance(answer, BlockedError)
+
+
+def _do_nothing(_: object) -> None:
+    """A step for the sake of what precedes each step."""
+
+
+def _end_threads(lanes: list[Callbacks]) -> None:
+    for threads in lanes:
+        threads.close()
+
+
+def close_connections(timeout: float | timedelta = 2.0) -> bool:
+    """
+    Close the connections that this process's `RedisLock` and `SqlLock` have opened, such as before dropping a database.
+
+    Otherwise they close after a minute without use; on a database, also within 3 s after the last lock object is gone.
+    Locks stay usable, and held ones stay held: they connect again when
+    they need to. Your own clients are left alone.
+
+    Args:
+        timeout: seconds to wait for requests that are under way, such as releases.
+
+    Returns:
+        False if a request is still under way. Its connection is closed when it ends.
+    """
+    until = clock.now() + seconds("timeout", timeout)
+    process.current_pid()  # notices a fork that has run no hooks
+    pools = [pool for reference in _pools.valuerefs() if (pool := reference()) is not None]
+    while True:
+        is_idle = not any(pool.is_running for pool in pools)
+        if is_idle or clock.now() >= until:
+            break
+        clock.sleep(0.005)
+    for pool in pools:
+        pool.connections.disconnect(until)
+    return is_idle
+
+
+_pools: weakref.WeakValueDictionary[int, Pool[Any]] = weakref.WeakValueDictionary()
+process.in_child(_pools.clear)  # their connections are the parent's

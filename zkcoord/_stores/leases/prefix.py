@@ -1,0 +1,80 @@
+"""The prefix that keeps applications apart on one Redis server or database, as a chroot does on ZooKeeper."""
+
+import re
+from dataclasses import dataclass, field
+from typing import Any
+from urllib.parse import unquote
+
+from zkcoord._stores.leases.urls import clean
+from zkcoord.errors import ConfigError
+
+#: Its name in a URL. No URL from before it existed has this option, so an upgrade moves no lock.
+OPTION = "zkcoord_prefix"
+
+_OWN_OPTIONS = re.compile(r"(?i)(?<=[?&])(zkcoord[\w-]*)=([^&#]*)&?")
+
+
+@dataclass(frozen=True, eq=False)
+class Prefixed:
+    """
+    A ``client=`` whose keys, channels and tables have a prefix, so that applications can share a server.
+
+        client = Prefixed(redis.Redis(), "shop")        # keys shop:zkcoord:…
+        client = Prefixed(engine, "shop")               # tables shop_zkcoord_…
+
+    A URL can have the option ``zkcoord_prefix=shop`` instead. Clients with different prefixes do not exclude each
+    other, and those before zkcoord 0.3.0 know no prefix.
+
+    Args:
+        client: anything that `RedisLock` or `SqlLock` takes.
+        prefix: for Redis, letters, digits and ``_-.:/@``. For a database, up to 32 lowercase letters, digits and
+            ``_``.
+
+    Raises:
+        ConfigError: `prefix` is empty or no string. Its characters are checked when a lock or a job gets this client.
+    """
+
+    client: object = field(repr=False)  # a URL may have a password
+    prefix: str
+
+    def __post_init__(self) -> None:
+        if not (self.prefix and isinstance(self.prefix, str)):
+            raise ConfigError(f"prefix must be a string such as 'shop', not {self.prefix!r:.40}")
+
+
+def unwrapped(client: object) -> object:
+    """Return the client inside a `Prefixed`, or else the client itself."""
+    return unwrapped(client.client) if isinstance(client, Prefixed) else client
+
+
+def split_prefix(client: Any) -> tuple[Any, str]:
+    """
+    Return a client without its prefix, and the prefix; "" if it has none.
+
+    Raises:
+        ConfigError: the option is misspelt or empty, or there are two prefixes. To go on would use others' locks.
+    """
+    found: list[str] = []
+    while isinstance(client, Prefixed):
+        found.append(client.prefix)
+        client = client.client
+    if isinstance(client, str) and _OWN_OPTIONS.search(client):
+        url = clean(client)
+        for name, value in _OWN_OPTIONS.findall(url):
+            if name != OPTION:
+                raise ConfigError(f"the URL has the option {name}: write {OPTION}")
+            found.append(unquote(value))
+        client = _OWN_OPTIONS.sub("", url).rstrip("?&")
+    elif hasattr(client, "drivername") and OPTION in client.query:  # SQLAlchemy's object for a URL
+        found += client.normalized_query[OPTION]
+        client = client.difference_update_query([OPTION])
+    return client, one_prefix(*found)
+
+
+def one_prefix(*given: str) -> str:
+    """Return the prefix that is given, perhaps in several places; "" for none."""
+    if "" in given:
+        raise ConfigError(f"{OPTION} is empty: give it a value, or leave it out")
+    if len({*given}) > 1:
+        raise ConfigError(f"client has two prefixes, {' and '.join(sorted({*given}))}: give one")
+    return given[0] if given else ""

@@ -1,0 +1,52 @@
+"""
+`ReadOnly`: decides whether to keep a connection on which the server has refused a write.
+
+Only a new connection shows whether the server's name has moved to a new primary. But one for each refusal would flood
+a database with logins during its maintenance. So once a new connection was refused too, requests keep their
+connections, and one of them reconnects now and then: the sooner, the less time it has left.
+
+A release reconnects at once, since its caller does not ask again and may be about to exit.
+"""
+
+from collections import deque
+from math import inf
+
+from zkcoord._runtime import clock, process
+from zkcoord._stores.leases.backend import Lane
+
+#: Longest time between two reconnects, in seconds.
+_LONGEST_S = 0.5
+
+#: The same as a share of the time that a request has left. A renewal is repeated at that interval.
+_SHARE = {Lane.CALLERS: 1 / 4, Lane.RENEWALS: 1 / 8, Lane.RETRIES: 1 / 8}
+
+#: After so many releases have reconnected in vain within a second, further ones are treated like other requests.
+_RELEASES = 3
+
+
+class ReadOnly:
+    """Needs no lock: a race costs one more login."""
+
+    def __init__(self) -> None:
+        self._confirmed_at = -inf  # when a new connection was last refused
+        self._tried_at = -inf  # the same, or when a request has set out to reconnect since then
+        self._releases = deque([-inf] * _RELEASES, _RELEASES)  # when they were refused on new connections
+        self._releases_at_exit = self._releases.copy()  # counted apart, since nothing repeats them
+
+    def keeps(self, lane: Lane, ends_at: float, *, is_new: bool, is_release: bool = False) -> bool:
+        """Note a refusal. Return False if the request, which fails at `ends_at`, should try a new connection."""
+        now = clock.now()
+        releases = self._releases_at_exit if process.is_exiting() else self._releases
+        if is_new:
+            self._confirmed_at = self._tried_at = now
+            if is_release:
+                releases.append(now)
+            return True
+        if is_release and now >= releases[0] + 1.0:
+            return False
+        interval_s = min(_LONGEST_S, (ends_at - now) * _SHARE[lane])
+        # If the last reconnect has confirmed nothing for an interval, it has probably found a new primary.
+        if now < min(self._tried_at, self._confirmed_at + interval_s) + interval_s:
+            return True
+        self._tried_at = now
+        return False

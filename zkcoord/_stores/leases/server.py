@@ -1,0 +1,127 @@
+"""`LeaseServer`: the Redis server or database that a ``client=`` leads to, for jobs, elections and commands."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from functools import lru_cache
+from typing import TYPE_CHECKING
+
+from zkcoord._runtime import configured, process
+from zkcoord._runtime.settings import Seconds
+from zkcoord._stores.leases.driver import LeaseDriver
+from zkcoord._stores.leases.prefix import OPTION, split_prefix
+from zkcoord.errors import ConfigError
+
+if TYPE_CHECKING:
+    from zkcoord._stores.leases.backend import Records
+    from zkcoord._stores.leases.lease import Renewer
+
+#: The default lease of a job, in seconds. It outlasts the failover of a database.
+JOB_LEASE_S = 60.0
+
+#: The default lease of a leader and of `zkcoord.locked`, in seconds.
+LEASE_S = 10.0
+
+#: Shortest and longest lease, in seconds. A failed renewal needs time for a retry; stores keep a token for a day.
+SHORTEST_S, LONGEST_S = 0.5, 86_400
+
+
+class LeaseServer:
+    """
+    Checks the client, but does not connect.
+
+    Attributes:
+        hosts: the server for messages, with its prefix, but without password and other options.
+        lease_s: None = the default of each recipe.
+        spares_connections: whether a waiter closes its connection between two polls, unless it is the next waiter.
+            For processes with one lock, since databases allow few connections.
+        steps: how often records and queues were asked for or written.
+    """
+
+    def __init__(
+        self, driver: LeaseDriver, client: object, lease_s: float | None = None, *, has_one_lock: bool = False
+    ) -> None:
+        if lease_s is not None and not SHORTEST_S <= lease_s <= LONGEST_S:
+            raise ConfigError(
+                f"on Redis and SQL, the session timeout is the lease: give {SHORTEST_S} to {LONGEST_S} seconds"
+            )
+        self.driver = driver
+        self.client = client
+        self.renewer()
+        prefix = split_prefix(client)[1]
+        self.hosts: str = driver.address(client) + (prefix and f"?{OPTION}={prefix}")
+        # The locks that get it must not warn of its unit: the caller knows how it was written.
+        self.lease_s: float | None = None if lease_s is None else Seconds(lease_s)
+        self.spares_connections: bool = has_one_lock and driver.has_few_connections(client)
+        self.steps: int = 0
+
+    def renewer(self) -> Renewer:
+        """Return the renewer that a lock with this client would use now."""
+        from zkcoord._stores.leases.lease import renewer_for
+
+        process.current_pid()  # in a forked child, this drops the parent's renewers
+        self._kept = kept = renewer_for(self.driver, self.client)
+        return kept if stand_in(self) is self else stand_in(self).current_renewer()
+
+    def current_renewer(self) -> Renewer:
+        """As `renewer`, but reads the client's settings only once in each process, as a lock object does."""
+        server = stand_in(self)
+        return server._kept if process.is_ours(server._kept) else server.renewer()
+
+    @property
+    def records(self) -> Records:
+        server = stand_in(self)
+        return server.driver.records(server.client)
+
+    def close(self, timeout: float) -> None:
+        """Release all locks that this process holds or wants there."""
+        self._kept.close(timeout)
+
+
+def stand_in(server: LeaseServer) -> LeaseServer:
+    """Return the server, or the one that takes its place during a test."""
+    return configured.stand_in or server
+
+
+def server_at(driver: LeaseDriver, client: object, lease_s: float | None) -> LeaseServer:
+    """Return a server that is kept, so that the next call of a job need not read the client again."""
+    return _kept(driver, _Key(client if isinstance(client, str) else id(client), client), lease_s)
+
+
+def default_server(driver: LeaseDriver, lock: str) -> LeaseServer:
+    """
+    Return the configured store for the class named `lock`, which has no ``client=``.
+
+    Raises:
+        ConfigError: that store is not of the class's kind.
+    """
+    default = configured.current
+    default.check_thread()
+    client = default.client
+    if not driver.takes(client):
+        if isinstance(configured.stand_in, LeaseServer):
+            return configured.stand_in
+        raise ConfigError(
+            f"{lock} has no client=, and the default store is of another kind: give it a client such as"
+            f" {driver.example!r}, or set that by configure() or {configured.HOSTS_VARIABLE}. @locked takes any store"
+        )
+    server, configured.current.is_used = server_at(driver, client, None), True
+    return server
+
+
+def forget_servers() -> None:
+    """Drop the servers that `server_at` keeps."""
+    _kept.cache_clear()
+
+
+@dataclass(frozen=True)
+class _Key:
+    """Stands for a client in the cache: lists and Django's connection have no hash."""
+
+    mark: str | int
+    client: object = field(compare=False, repr=False)
+
+
+@lru_cache(maxsize=16)
+def _kept(driver: LeaseDriver, key: _Key, lease_s: float | None) -> LeaseServer:
+    return LeaseServer(driver, key.client, lease_s)

@@ -1,0 +1,140 @@
+"""`SharedAcquire`: the `Acquire` of permits, or of one side of a read/write lock."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from functools import partial
+from typing import cast
+
+from zkcoord._core.messages import Event, HasPairedHold, Stop
+from zkcoord._core.status import LossReason
+from zkcoord._lock.attempt import HELD_ELSEWHERE
+from zkcoord._lock.hold import Hold
+from zkcoord._lock.identity import alone
+from zkcoord._runtime import clock
+from zkcoord._runtime.mail import Steps
+from zkcoord._stores.leases.acquire import Acquire
+from zkcoord._stores.leases.backend import Busy
+from zkcoord._stores.leases.lease import Lease, hold_here, lease_of
+from zkcoord._stores.leases.local_queue import MOST_FREE, LocalQueue
+from zkcoord._stores.leases.shared.membership import REFRESH_S, Behind, Membership, Refused, renew_members
+from zkcoord._stores.leases.shared.roster import match_of
+from zkcoord._stores.leases.shared.stored_roster import stored_roster
+from zkcoord.errors import AlreadyHeldError, GrantLostError
+
+#: An acquire that ends within so many seconds asks who holds the lock, for its error. Longer than any pause.
+_ENDS_SOON_S = 4.0
+
+
+class _MemberLease(Lease):
+    """The members of one path are renewed together, by one change to its roster."""
+
+    def _store_take(self, is_wanted: Callable[[], bool]) -> Callable[..., int | Busy]:
+        return partial(cast("Membership", self.store).take, is_wanted=is_wanted)
+
+    def renew_all(self, batch: list[Lease], connection: object) -> Collection[str]:
+        return renew_members(connection, [cast("Membership", lease.store) for lease in batch], self.lease_s)
+
+
+class SharedAcquire(Acquire):
+    """Waits as any acquire, but its lease is a `Membership` in the path's roster."""
+
+    _paired: Hold | None = None  # the owner's hold on the other side of a read/write lock
+
+    def _new_lease(self, lease_s: float, renew_s: float) -> Lease:
+        renewer, spec, member_id = self.renewer, self.spec, self.renewer.waiters.new_id()
+        self._member = Membership(stored_roster(renewer, spec.path), spec.rule, member_id)
+        lease = _MemberLease(renewer, self._member, spec.path, member_id, lease_s, renew_s)
+        lease.group = spec.path
+        return lease
+
+    def run(self) -> Steps[None]:
+        spec = self.spec
+        self.is_exclusive = spec.rule.weight == spec.rule.limit if spec.rule.weight else not spec.is_shared
+        if spec.rule.weight:  # each acquire of permits is an owner of its own, with the caller's description
+            self.keys = spec.keys(alone(self.owner).key)
+        yield from super().run()
+        if spec.sibling is not None and not spec.is_shared:
+            # A reader of the same owner need not wait any longer.
+            reader = self.renewer.owners.get((spec.path, spec.sibling, self.owner.key))
+            if isinstance(reader, SharedAcquire):
+                reader.wake()
+
+    def wake(self, token: int = 0) -> None:
+        self._member.notified_with = token or self._member.notified_with
+        super().wake()  # without the token: nothing is handed over, since the lease has to be extended first
+
+    def post(self, event: Event | None) -> None:
+        if isinstance(event, Stop) and isinstance(event.why, HasPairedHold):
+            self.wake()  # the owner has become the writer, so this reader need not wait
+        else:
+            super().post(event)
+
+    def _queue_key(self) -> object:
+        # An acquire of another kind, or with another limit, gets its error from the store without waiting.
+        return self.spec.path, match_of(self.spec.rule)
+
+    def _must_skip(self, queue: LocalQueue) -> bool:
+        is_downgrade = bool(self.spec.others) and self.find_paired_hold() is not None
+        limit = queue.answer.limit if isinstance(queue.answer, Behind) else None
+        is_too_heavy = limit is not None and self.spec.rule.weight > limit
+        return is_downgrade or is_too_heavy or super()._must_skip(queue)
+
+    def _count_free(self) -> int:
+        return self._member.count_free(MOST_FREE)
+
+    def _count_holders(self, answer: Busy) -> int:
+        return len(answer.holders) if isinstance(answer, Behind) else super()._count_holders(answer)
+
+    def _wait_on_store(self) -> Steps[int]:
+        self._prepare(pairs=bool(self.spec.others))
+        return super()._wait_on_store()
+
+    def _pause(self, answer: object, now: float) -> Steps[int | None]:
+        if isinstance(answer, Refused):
+            self._refuse(answer)
+        else:
+            yield from super()._pause(answer, now)
+        # Its owner may have become the writer meanwhile.
+        self._prepare(pairs=self.spec.is_shared or isinstance(answer, Refused))
+        return None
+
+    def _prepare(self, *, pairs: bool) -> None:
+        """Tell the member what it needs for the next `take`. Raises as `find_paired_hold`."""
+        if pairs:
+            self._paired = self.find_paired_hold()
+            self._member.paired = lease_of(self._paired).id if self._paired else ""
+        now, queue = clock.now(), self._queue
+        is_wanted_by_others = queue is not None and now < queue.refreshed_at + _ENDS_SOON_S
+        self._member.wants_holder = is_wanted_by_others or self.until < now + _ENDS_SOON_S
+
+    def _refuse(self, answer: Refused) -> None:
+        """Raise, unless another thread has just released the paired hold."""
+        if answer.error is not None:
+            raise answer.error
+        hold = self._paired
+        assert hold is not None
+        if hold.grants:
+            hold.lose(LossReason.DELETED)
+        if reason := hold.loss():
+            detail = "this happened while the other lock of the pair was being acquired"
+            raise GrantLostError(self.spec.path, hold.token, reason.value, detail)
+
+    def _pause_s(self, answer: object, now: float) -> float:
+        pause_s = super()._pause_s(answer, now)
+        if isinstance(answer, Behind) and answer.ahead and self.renewer.waiters.are_notified:
+            return max(pause_s, REFRESH_S)  # each waiter is notified when its turn comes
+        return pause_s
+
+    def _check_holder(self, owner: str) -> None:
+        holders = self._last.holders if isinstance(self._last, Behind) else ()
+        if self.spec.rule.weight and len(holders) > 1:
+            return  # another holder of permits may make room
+        for holder in holders:
+            super()._check_holder(holder)
+            hold = hold_here(holder)
+            if hold is None or hold.is_over or not hold.grants or hold.keys[0][-1] != self.owner.key:
+                continue
+            # This owner holds the other side of a read/write lock.
+            if lease_of(hold).renewer is not self.renewer:
+                raise AlreadyHeldError(self.spec.path, HELD_ELSEWHERE)

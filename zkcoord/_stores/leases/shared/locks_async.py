@@ -1,0 +1,295 @@
+"""The base classes of semaphores and read/write locks on Redis and SQL, for asyncio."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable
+from dataclasses import replace
+from datetime import timedelta
+from typing import TYPE_CHECKING, Literal, Never, Self, TypeVar
+
+from zkcoord._core.limits import bad_limit
+from zkcoord._core.names import READ, WRITE, Rule
+from zkcoord._core.names import permits as permit_rule
+from zkcoord._lock.lock_async import AsyncLock, missing
+from zkcoord._lock.members import Member
+from zkcoord._lock.pickling import ByPublicName
+from zkcoord._lock.spec import DEFAULT, Default
+from zkcoord._runtime import clock
+from zkcoord._runtime.checks import check_count, seconds
+from zkcoord._stores.leases.acquire import Acquire
+from zkcoord._stores.leases.listing import members_of
+from zkcoord._stores.leases.locks_async import AsyncLeaseGrant, AsyncLeaseLock
+from zkcoord._stores.leases.refusals import BlockedError
+from zkcoord._stores.leases.shared.acquire import SharedAcquire
+from zkcoord._stores.leases.shared.stored_roster import StoredRoster, stored_roster
+from zkcoord.errors import AcquireTimeoutError, NotHeldError, ZkCoordError
+
+T = TypeVar("T")
+
+
+class AsyncRosterLock(AsyncLeaseLock[AsyncLeaseGrant]):
+    """The base class of semaphores, and of the sides of read/write locks. Not for direct use."""
+
+    _grant = AsyncLeaseGrant
+    _attempt: type[Acquire] = SharedAcquire
+
+    def _follow(self, rule: Rule, sibling: str | None = None) -> Self:
+        self._spec = replace(self._spec, rule=rule, sibling=sibling)
+        if self._kept is not None:
+            stored_roster(self._kept, self.path)  # refuses Redlock
+        return self
+
+    async def queue(self, *, timeout: float | timedelta = 10.0) -> tuple[Member, ...]:
+        """
+        Return all holders and waiters, oldest first.
+
+        Args:
+            timeout: seconds for the whole call, including the connection; more than 0.
+
+        Raises:
+            ConfigError: `timeout` is invalid, or the server rejects this client.
+            ConnectionLostError: the server did not answer in time.
+            QueueConflictError: another kind of lock uses this path.
+        """
+
+        def read(stored: StoredRoster, connection: object) -> tuple[Member, ...] | ZkCoordError:
+            roster = stored.read(connection)
+            return roster.conflict(self._spec.rule) or members_of(
+                self.path, stored.standings(connection, roster)
+            )
+
+        return await self._on_roster(read, timeout)
+
+    async def _on_roster(
+        self, step: Callable[[StoredRoster, object], T | ZkCoordError], timeout: float | timedelta
+    ) -> T:
+        """Run a step, and raise the error that it returns."""
+        stored = stored_roster(self._renewer(), self.path)
+        until = clock.now() + seconds("timeout", timeout, is_positive=True)
+
+        def patiently(connection: object) -> list[T | ZkCoordError]:
+            """Answer in a list, since the pool takes a bare error for that of the connection."""
+            while True:
+                try:
+                    return [step(stored, connection)]
+                except BlockedError:
+                    if clock.now() >= until:
+                        raise
+
+        (answer,) = await self._ask(patiently, timeout)
+        if isinstance(answer, ZkCoordError):
+            raise answer
+        return answer
+
+
+class AsyncLeaseSemaphore(AsyncRosterLock):
+    """The base class of `AsyncRedisSemaphore` and `AsyncSqlSemaphore`."""
+
+    def __init__(
+        self,
+        path: str,
+        *,
+        permits: int | None,
+        client: object = None,
+        lease: float | timedelta = 10.0,
+        timeout: float | timedelta | None = None,
+        owner: str | None = None,
+        label: str | None = None,
+        max_hold: float | timedelta | None = None,
+        on_lost: Literal["cancel", "signal"] = "cancel",
+    ) -> None:
+        rule = permit_rule(1, None if permits is None else check_count("permits", permits))
+        super().__init__(
+            path,
+            client=client,
+            lease=lease,
+            timeout=timeout,
+            reentrant=False,
+            owner=owner,
+            label=label,
+            max_hold=max_hold,
+            on_lost=on_lost,
+        )
+        self._follow(rule)
+
+    async def acquire(
+        self,
+        *given: Never,
+        timeout: float | timedelta | Default | None = DEFAULT,
+        permits: int = 1,
+        **named: Never,
+    ) -> AsyncLeaseGrant:
+        """
+        Wait for `permits` permits, all at once, and return the grant.
+
+        Raises:
+            LimitMismatchError: the recorded limit is not the one given to the constructor.
+            ConfigError: more permits than the limit, or no limit is recorded and none was given.
+            AcquireTimeoutError, AcquireCancelledError, QueueConflictError, ConnectionLostError: as for
+                `AsyncRedisLock.acquire`.
+        """
+        if given and type(given[0]) is int:
+            raise TypeError(f"acquire() takes the number of permits by name: acquire(permits={given[0]})")
+        return await AsyncLock.acquire(self._with_weight(permits), *given, timeout=timeout, **named)
+
+    async def try_acquire(
+        self, *, timeout: float | timedelta = 0.0, permits: int = 1
+    ) -> AsyncLeaseGrant | None:
+        """
+        Return the grant, or None if too few permits are free.
+
+        Raises:
+            As `acquire` and `AsyncRedisLock.try_acquire`.
+        """
+        return await AsyncLock.try_acquire(self._with_weight(permits), timeout=timeout)
+
+    async def available(self, *, timeout: float | timedelta = 10.0) -> int:
+        """
+        Return the number of free permits. If other clients are waiting, they get them first.
+
+        Args:
+            timeout: seconds for the whole call, including the connection; more than 0.
+
+        Raises:
+            ConfigError: no limit is recorded and none was given.
+            ConnectionLostError, QueueConflictError: as for `queue`.
+        """
+        rule = self._spec.rule
+
+        def read(stored: StoredRoster, connection: object) -> int | ZkCoordError:
+            roster = stored.read(connection)
+            if rule.limit is None:
+                roster = stored.restore_limit(connection, roster)
+            limit = roster.limit or rule.limit
+            return roster.conflict(rule) or (
+                roster.free_permits(limit) if limit else bad_limit(self.path, rule, None)
+            )
+
+        return await self._on_roster(read, timeout)
+
+    async def resize(self, permits: int, *, timeout: float | timedelta = 10.0) -> None:
+        """
+        Set the limit. A larger one wakes waiters; a smaller one takes no permits away from holders.
+
+        This limit stays on the server while nobody uses the semaphore, for 400 days. Semaphore objects that were
+        created with another limit raise `LimitMismatchError` from then on; those with ``permits=None`` follow it.
+        If the store loses the limit, they restore the one that this process has last seen, and log a warning.
+
+        Args:
+            permits: the new limit.
+            timeout: seconds for the whole call, including the connection; more than 0.
+
+        Raises:
+            ConfigError: not a number from 1 to 2147483647.
+            ConnectionLostError: no answer in time; the limit may have been changed.
+            QueueConflictError: as for `queue`.
+        """
+        limit = check_count("permits", permits)
+        connections = self._renewer().pool.connections
+
+        def resize(stored: StoredRoster, connection: object) -> ZkCoordError | None:
+            # A former primary would refuse the write, or show a stale limit that needs none.
+            connections.reject_if_refused(connection)
+            return stored.resize(connection, limit)
+
+        await self._on_roster(resize, timeout)
+
+    def _with_weight(self, permits: int) -> Self:
+        """Return a semaphore whose acquires take so many permits. `cancel` of this one ends them as well."""
+        if check_count("permits", permits) == 1:
+            return self
+        rule = replace(self._spec.rule, weight=permits)
+        if rule.limit is not None and rule.weight > rule.limit:
+            raise bad_limit(self.path, rule, rule.limit)
+        weighted = _sharing(self)
+        weighted._spec = replace(self._spec, rule=rule)
+        return weighted
+
+
+L = TypeVar("L", bound=AsyncRosterLock)
+
+
+def _sharing(lock: L) -> L:
+    """Return a copy for one acquire, with the same connections and pending acquires."""
+    lock._renewer()
+    other = copy.copy(lock)
+    other._waiting, other._kept = lock._waiting, lock._kept
+    return other
+
+
+class AsyncLeaseReadWriteLock(ByPublicName):
+    """
+    The base class of `AsyncRedisReadWriteLock` and `AsyncSqlReadWriteLock`.
+
+    Attributes:
+        read: the lock of readers.
+        write: the lock of writers.
+    """
+
+    _side: type[AsyncRosterLock]  # stored pickles name this
+
+    def __init__(
+        self,
+        path: str,
+        *,
+        client: object = None,
+        lease: float | timedelta = 10.0,
+        timeout: float | timedelta | None = None,
+        reentrant: bool = True,
+        owner: str | None = None,
+        label: str | None = None,
+        max_hold: float | timedelta | None = None,
+        on_lost: Literal["cancel", "signal"] = "cancel",
+    ) -> None:
+        def side(rule: Rule, sibling: Rule) -> AsyncRosterLock:
+            return self._side(
+                path,
+                client=client,
+                lease=lease,
+                timeout=timeout,
+                reentrant=reentrant,
+                owner=owner,
+                label=label,
+                max_hold=max_hold,
+                on_lost=on_lost,
+            )._follow(rule, sibling.marker)
+
+        self.read: AsyncRosterLock = side(READ["curator"], WRITE["curator"])
+        self.write: AsyncRosterLock = side(WRITE["curator"], READ["curator"])
+
+    if not TYPE_CHECKING:  # a type checker would accept any attribute
+
+        def __getattr__(self, name):
+            if name.startswith("_") or not hasattr(AsyncRosterLock, name):
+                raise missing(self, name, is_pair=True)
+            raise AttributeError(
+                f"{type(self).__name__} has two sides, and no {name}() itself: call .read.{name}() or .write.{name}()"
+            )
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self.path}>"
+
+    @property
+    def path(self) -> str:
+        """The lock's path, normalised."""
+        return self.read.path
+
+    async def try_upgrade(self) -> AsyncLeaseGrant | None:
+        """
+        Upgrade to the write lock if this owner is the only reader and no other client waits; otherwise return None.
+
+        The read grant stays held in both cases.
+
+        Raises:
+            NotHeldError: this owner does not hold the lock, or has lost it.
+            GrantLostError: the read grant was lost during this call.
+            ConnectionLostError: no answer within 1 s.
+        """
+        owner, find = self.write._owner().key, self.write._renewer().owners.find
+        if all(find(side._spec.keys(owner)[0]) is None for side in (self.read, self.write)):
+            raise NotHeldError(self.path, "this owner holds no read grant to upgrade")
+        try:
+            return await self.write._acquire(0.0, [], is_upgrade=True)
+        except AcquireTimeoutError:
+            return None

@@ -1,0 +1,302 @@
+"""`Membership`: one member of a semaphore or read/write lock, from joining the queue to leaving it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from itertools import count
+
+from zkcoord._core.names import Rule
+from zkcoord._runtime import clock
+from zkcoord._stores.leases.backend import NEWCOMER, Busy, Place
+from zkcoord._stores.leases.refusals import BlockedError
+from zkcoord._stores.leases.rosters import ANY_ROOM, EXPIRY, NEW_TOKEN, Edit
+from zkcoord._stores.leases.shared.roster import (
+    HOLDS,
+    JOINED,
+    Entry,
+    Roster,
+    head_of,
+    room_for,
+    rule_of,
+    want_of,
+)
+from zkcoord._stores.leases.shared.stored_roster import StoredRoster
+from zkcoord.errors import ZkCoordError
+
+#: A waiter extends its place after so many seconds. In between, it only reads.
+REFRESH_S = 1.0
+
+#: Seconds until the next attempt while a transaction blocks the path.
+_SOON_S = 0.05
+
+#: Most requests in one `take` whose answers decide nothing. Usually there are none.
+_ROUNDS = 6
+
+
+@dataclass(unsafe_hash=True)
+class Behind(Busy):
+    """The member has to wait. `owner` is the oldest holder."""
+
+    holders: tuple[str, ...] = ()  # all that are ahead
+    limit: int | None = None  # of a semaphore
+
+
+@dataclass(unsafe_hash=True)
+class Refused(Busy):
+    """Waiting would not help. An answer, not an exception, since the connection is sound."""
+
+    error: ZkCoordError | None = None  # None: the member with which this one is paired is gone
+
+
+class _OvertakenError(Exception):
+    """Ends a `take` whose acquire has asked again or has ended."""
+
+
+def _always() -> bool:
+    return True
+
+
+class Membership:
+    """
+    The `Holding` of one member.
+
+    Each write replaces the member's entry as it was last seen, and gives it a new serial number. So a write that
+    arrives late does nothing, and the member knows from which write its lease counts. A `take` that has timed out may
+    still run beside the next one, or after the grant. So it checks that it `is_wanted` between each read and the write
+    that rests on it: it can only replace an entry from before the next `take`.
+
+    Attributes:
+        paired: the id of the same owner's member on the other side of a read/write lock; empty without one.
+        notified_with: the token with which another client has notified this member; 0 if none has.
+        wants_holder: whether a `Behind` needs the holder's description, which takes a request.
+    """
+
+    paired = ""
+    notified_with = 0
+    wants_holder = False
+    _seen: Roster | None = None
+    _token = 0  # of the grant
+    _data = ""
+    _written_at = float("-inf")
+    _holder = "", b""
+
+    def __init__(self, stored: StoredRoster, rule: Rule, owner: str) -> None:
+        self._stored, self._rule, self._owner = stored, rule, owner
+        self._want = want_of(rule)
+        self._serials = count(1)
+
+    def take(
+        self,
+        connection: object,
+        name: str,
+        owner: str,
+        lease_s: float,
+        data: str,
+        waits: bool,
+        place: Place = NEWCOMER,
+        is_wanted: Callable[[], bool] = _always,
+    ) -> int | Busy:
+        self._data = data
+        try:
+            if self.paired and self._want == "r":
+                return self._read_under_writer(connection, lease_s, is_wanted)
+            return self._take(connection, lease_s, place.keep_s if waits else 0.0, is_wanted)
+        except BlockedError as error:
+            return Busy(_SOON_S, blocked=error.obstacle)
+        except _OvertakenError:  # Return an answer, because the pool would take an error for an outage.
+            return Busy(_SOON_S)
+
+    def _take(
+        self, connection: object, lease_s: float, keep_s: float, is_wanted: Callable[[], bool]
+    ) -> int | Busy:
+        """
+        Make one request, and then more until the roster shows this member as a holder or as a waiter.
+
+        `keep_s` is how long a waiter's place lasts. It is 0 for a try, which joins only a roster that has room for it.
+        So a try that fails writes nothing, and keeps nobody else out.
+        """
+        is_try = not keep_s
+        notified_with, self.notified_with = self.notified_with, 0
+        me = self._seen and self._seen.find(self._owner)
+        if not is_wanted():
+            raise _OvertakenError
+        leased = 0  # the serial number of a write in this call that has asked for a whole lease
+        if not me:
+            roster, leased = self._join(connection, lease_s, None, is_try=is_try)
+        elif notified_with == me.token and not me.is_broken:
+            # A notification only saves a read. The rules are still checked below.
+            roster, leased = self._write(connection, me, HOLDS, lease_s)
+        elif keep_s and me.state == JOINED and clock.now() >= self._written_at + REFRESH_S:
+            roster, _ = self._write(connection, me, JOINED, keep_s)
+        else:
+            roster = self._stored.read(connection)
+        for _ in range(_ROUNDS):
+            roster = self._note(is_wanted, self._stored.tidy(connection, roster, but=self._owner))
+            if self._rule.weight and self._rule.limit is None:
+                roster = self._stored.restore_limit(connection, roster)
+            me, error = roster.find(self._owner), roster.refusal(self._rule)
+            if error or (self.paired and not _is_held(roster.find(self.paired))):
+                self._leave(connection, is_wanted)
+                return Refused(0.0, error=error)
+            if me is None and is_try and not roster.has_room_for(self._want, beside=self.paired):
+                return self._behind(connection, roster, None, waits=False)
+            if me is None:  # the member has expired, or the roster has changed since the join was made
+                roster, leased = self._join(connection, lease_s, roster, is_try=is_try)
+            elif me.is_broken:  # an operator has ended the member before it knew of its grant
+                roster = self._stored.remove(connection, roster, [me])
+            elif roster.may_hold(me, beside=self.paired):
+                # A writer takes its token only now. One from before, while the path was free, may be older than that
+                # of a writer that has come and gone meanwhile.
+                if me.serial == leased and (me.state == HOLDS or self._want != "w"):
+                    self._token = int(me.token)
+                    return self._token
+                roster, leased = self._write(connection, me, HOLDS, lease_s)
+            elif is_try:  # the limit has shrunk since the join, or the join had no condition
+                answer = self._behind(connection, roster, me, waits=False)
+                self._leave(connection, is_wanted)
+                return answer
+            elif me.state == JOINED and keep_s - 2 * REFRESH_S < roster.left_s(me) < keep_s + REFRESH_S:
+                return self._behind(connection, roster, me, waits=True)
+            else:  # a place is kept only briefly, so that a dead waiter does not hold up others for a lease
+                roster, _ = self._write(connection, me, JOINED, keep_s)
+        return Busy(REFRESH_S)
+
+    def _read_under_writer(
+        self, connection: object, lease_s: float, is_wanted: Callable[[], bool]
+    ) -> int | Busy:
+        """Stand right behind the owner's write member, with its token, so that no other writer gets in between."""
+        roster, leased = self._stored.read(connection), 0
+        for _ in range(_ROUNDS):
+            me, writer = self._note(is_wanted, roster).find(self._owner), roster.find(self.paired)
+            if writer is None or writer.is_broken:
+                self._leave(connection, is_wanted)
+                return Refused(0.0)
+            if me and me.serial == leased:
+                self._token = int(me.token)
+                return self._token
+            if me:  # it has waited before its owner became the writer, or an answer was lost
+                roster = self._stored.remove(connection, roster, [me])
+                continue
+            leased = next(self._serials)
+            # The writer's entry changes, too. Otherwise this edit could be made twice.
+            both = writer._replace(until=int(writer.until) + 1).text
+            both += Entry(self._owner, "r", HOLDS, leased, writer.token, EXPIRY).text
+            roster = self._stored.swap(
+                connection, [Edit(self._owner, writer.text, both, self._data)], _us(lease_s)
+            )
+        return Busy(REFRESH_S)
+
+    def _note(self, is_wanted: Callable[[], bool], roster: Roster) -> Roster:
+        if not is_wanted():
+            raise _OvertakenError
+        self._seen = roster
+        return roster
+
+    def _join(
+        self, connection: object, lease_s: float, seen: Roster | None, *, is_try: bool
+    ) -> tuple[Roster, int]:
+        serial, self._written_at = next(self._serials), clock.now()
+        text = Entry(self._owner, self._want, JOINED, serial, NEW_TOKEN, EXPIRY).text
+        entry, rule = Edit(self._owner, "", text, self._data), self._rule
+        room = room_for(rule, seen, is_upgrade=bool(self.paired)) if is_try else ANY_ROOM
+        return self._stored.join(connection, entry, _us(lease_s), rule, head_of(rule), room), serial
+
+    def _write(self, connection: object, me: Entry, state: str, span_s: float) -> tuple[Roster, int]:
+        # Tokens of readers and writers rise in the order of their grants.
+        token = NEW_TOKEN if state == HOLDS and not self._rule.weight else me.token
+        edit, serial = self._edit(me._replace(state=state, token=token), me)
+        self._written_at = clock.now()
+        return self._stored.swap(connection, [edit], _us(span_s)), serial
+
+    def _edit(self, new: Entry, old: Entry) -> tuple[Edit, int]:
+        serial = next(self._serials)
+        return Edit(self._owner, old.text, new._replace(serial=serial, until=EXPIRY).text, self._data), serial
+
+    def _behind(self, connection: object, roster: Roster, me: Entry | None, *, waits: bool) -> Behind:
+        """Describe the members ahead. `me` is None for a try that has not joined."""
+        before = roster.members if me is None else roster.members[: roster.members.index(me)]
+        before = [member for member in before if member.owner != self.paired]
+        holding, blockers = roster.holders(), self._rule.blockers
+        holders = tuple(member.owner for member in before if member.owner in holding)
+        ahead = sum(
+            member.owner not in holding and rule_of(member.want).marker in blockers for member in before
+        )
+        holder = before[0].owner
+        if self.wants_holder and self._holder[0] != holder:
+            found = self._stored.rosters.descriptions(connection, roster.path, [holder])
+            self._holder = holder, found.get(holder, b"")
+        # Only the first waiter watches the leases. It notifies the others if a holder has died.
+        left_s = float("inf") if ahead else min(map(roster.left_s, before))
+        return Behind(
+            max(left_s, 0.001),
+            holder,
+            self._holder[1],
+            is_next=waits and not ahead,
+            ahead=ahead,
+            ticket=int(me.token) if me and waits else 0,
+            holders=holders,
+            limit=roster.limit,
+        )
+
+    def count_free(self, most: int) -> int:
+        """Return for how many more members the last roster had room, or `most` if it had only readers."""
+        roster = self._seen
+        if roster is None:
+            return 0
+        if roster.limit is None:
+            return most if roster.has_room_for("r") else 0
+        return max(0, roster.limit - sum(int(member.want) for member in roster.members))
+
+    def renew(self, connection: object, name: str, owner: str, lease_s: float) -> bool:
+        return bool(renew_members(connection, [self], lease_s))
+
+    def drop(self, connection: object, name: str, owner: str, is_overdue: bool = False) -> bool:
+        return self._leave(connection, _always)
+
+    def _leave(self, connection: object, is_wanted: Callable[[], bool]) -> bool:
+        """Return whether it was there. A broken member stays until its lease ends, as the holder of a plain lock."""
+        roster = self._seen
+        if roster is None or roster.find(self._owner) is None:
+            roster = self._stored.read(connection)
+        while (me := roster.find(self._owner)) and not me.is_broken:
+            if not is_wanted():
+                raise _OvertakenError
+            roster = self._stored.remove(connection, roster, [me])
+            if roster.snapshot.is_changed:
+                self._seen = None
+                self._stored.tidy(connection, roster)
+                return True
+        return False
+
+
+def renew_members(connection: object, members: Sequence[Membership], lease_s: float) -> set[str]:
+    """Extend the leases of holders of one path. Return the ids of those that still hold it."""
+    stored, renewed = members[0]._stored, set[str]()
+    roster = members[0]._seen if len(members) == 1 else None
+    serials: dict[Membership, int] = {}
+    while True:
+        roster = roster or stored.read(connection)
+        entries, edits = {one.owner: one for one in roster.members}, []
+        for member in members:
+            me = entries.get(member._owner)
+            # With another token, it is a `join` that has arrived late, after the holder was removed.
+            if me is None or me.is_broken or me.token != member._token:
+                continue
+            member._seen = roster
+            if me.serial >= serials.get(member, me.serial + 1):  # this write, or that of a later renewal
+                renewed.add(me.owner)
+            else:
+                edit, serials[member] = member._edit(me._replace(state=HOLDS), me)
+                edits.append(edit)
+        if not edits:
+            return renewed
+        roster = stored.swap(connection, edits, _us(lease_s))
+
+
+def _is_held(member: Entry | None) -> bool:
+    return member is not None and not member.is_broken
+
+
+def _us(seconds: float) -> int:
+    return int(seconds * 1_000_000)

@@ -1,0 +1,23 @@
+"""Warns of the options of a URL that zkcoord leaves out. Their values are not logged, since they may be secrets."""
+
+from collections.abc import Iterable
+from functools import lru_cache
+
+from zkcoord._runtime.log import EventLog, get_logger
+from zkcoord._stores.leases.prefix import OPTION
+
+log: EventLog = get_logger("lease")
+
+
+def warn_of_options(names: Iterable[str], driver: str) -> None:
+    """Log each option once, since a program may make a lock for each request."""
+    for name in names:
+        _warn(name, driver)
+
+
+@lru_cache(maxsize=256)
+def _warn(name: str, driver: str) -> None:
+    advice = f"{driver} does not know it, so it has no effect"
+    if "prefix" in name.lower() or "namespace" in name.lower():
+        advice += f"; to keep the locks and jobs of applications apart, use {OPTION}"
+    log.warning("lease.unknown_option", option=name, advice=advice)

@@ -1,0 +1,248 @@
+"""`locked`: a decorator that runs a function, or a coroutine function, while holding a lock."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Callable, Coroutine, Sequence
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from datetime import timedelta
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Literal,
+    Never,
+    ParamSpec,
+    Protocol,
+    TypedDict,
+    TypeVar,
+    Unpack,
+    overload,
+)
+
+from zkcoord._core.names import Dialect
+from zkcoord._core.template import Key
+from zkcoord._lock.keys import path_maker, signature_of
+from zkcoord._lock.lock import wrap as wrap_for_threads
+from zkcoord._runtime.checks import optional_seconds
+from zkcoord._stores.choose import check_lock, lock_for
+from zkcoord._stores.locked_generators import Busy, wrap_generator
+from zkcoord.errors import AcquireTimeoutError, ConfigError
+
+if TYPE_CHECKING:
+    from kazoo.security import ACL
+
+P = ParamSpec("P")
+R = TypeVar("R")
+V = TypeVar("V")
+V_co = TypeVar("V_co", covariant=True)
+
+#: Longest label made from a function's name.
+_MAX_LABEL = 200
+
+
+class LockedOptions(TypedDict, total=False):
+    """The options of `locked` that are passed to the lock, and `lock`, which makes it."""
+
+    timeout: float | timedelta | None
+    lock: Callable[..., AbstractContextManager[Any]] | Callable[..., AbstractAsyncContextManager[Any]]
+    client: object
+    lease: float | timedelta
+    reentrant: bool
+    owner: str | None
+    label: str | None
+    dialect: Dialect
+    acl: Sequence[ACL] | None
+    max_hold: float | timedelta | None
+    linger: float | timedelta | None
+    on_lost: Literal["cancel", "signal"]
+
+
+class Decorator(Protocol[V_co]):
+    """The type of what `locked` returns. If the lock is busy, the decorated function returns a `V_co`."""
+
+    @overload
+    def __call__(
+        self, function: Callable[P, Coroutine[Any, Any, R]], /
+    ) -> Callable[P, Coroutine[Any, Any, R | V_co]]: ...
+    @overload
+    def __call__(self, function: Callable[P, R], /) -> Callable[P, R | V_co]: ...
+
+
+class GrantDecorator(Protocol[V_co]):
+    """The same with ``grant=``. Type checkers do not check the arguments of the decorated function."""
+
+    @overload
+    def __call__(
+        self, function: Callable[..., Coroutine[Any, Any, R]], /
+    ) -> Callable[..., Coroutine[Any, Any, R | V_co]]: ...
+    @overload
+    def __call__(self, function: Callable[..., R], /) -> Callable[..., R | V_co]: ...
+
+
+# fmt: off
+@overload
+def locked(key: Key, *, on_busy: Literal["raise"] = "raise", **options: Unpack[LockedOptions]) -> Decorator[Never]: ...
+@overload
+def locked(key: Key, *, on_busy: Literal["skip"], **options: Unpack[LockedOptions]) -> Decorator[None]: ...
+@overload
+def locked(
+    key: Key, *, on_busy: Callable[[AcquireTimeoutError], V], **options: Unpack[LockedOptions]
+) -> Decorator[V]: ...
+@overload
+def locked(key: Key, *, on_busy: V, **options: Unpack[LockedOptions]) -> Decorator[V]: ...
+@overload
+def locked(
+    key: Key, *, on_busy: Literal["raise"] = "raise", grant: str, **options: Unpack[LockedOptions]
+) -> GrantDecorator[Never]: ...
+@overload
+def locked(
+    key: Key, *, on_busy: Literal["skip"], grant: str, **options: Unpack[LockedOptions]
+) -> GrantDecorator[None]: ...
+@overload
+def locked(
+    key: Key, *, on_busy: Callable[[AcquireTimeoutError], V], grant: str, **options: Unpack[LockedOptions]
+) -> GrantDecorator[V]: ...
+@overload
+def locked(key: Key, *, on_busy: V, grant: str, **options: Unpack[LockedOptions]) -> GrantDecorator[V]: ...
+# fmt: on
+def locked(
+    key: Key, *, on_busy: object = "raise", grant: str | None = None, **options: Unpack[LockedOptions]
+) -> Callable[[Callable[..., object]], Callable[..., object]]:
+    """
+    Run each call of a function while holding a lock, whose path can contain the call's arguments.
+
+        @locked("/locks/order/{order_id}", timeout=5.0)
+        def ship(order_id): ...
+
+    Works for functions, methods, class methods, static methods (above or below ``@staticmethod``) and coroutine
+    functions. The signature stays the same. A generator, also an asynchronous one, holds the lock from its first step
+    until it ends or is closed. The generator itself is the owner, whichever thread or task advances it.
+
+    Args:
+        key: the path of the lock. ``{name}`` stands for a parameter, ``{self.shop}`` for an attribute; each value is
+            quoted with `zkcoord.quote`. Or a function that gets the call's arguments and returns the path; it has to
+            quote them itself.
+        on_busy: what to do if the lock is still busy after `timeout`. "raise": raise `AcquireTimeoutError`. "skip":
+            return None without running the function. A function: call it with the error, and return its result. Any
+            other value but text: return it. A generator yields nothing. If no server answers, the call always raises.
+        grant: the name of a keyword-only parameter that receives the `Grant`, for its fencing token and `check`.
+            Callers do not pass it.
+        **options: `timeout` in seconds (None waits forever, 0 tries once), `client`, `reentrant`, `owner`, `dialect`,
+            `acl`, `max_hold` and `linger` as for `ZkLock`; `on_lost` as for `AsyncZkLock`; `label`, by default the
+            function's name. `lock` makes the lock: a class such as `RedisLock`, or a function that is called as
+            ``lock(path, timeout=…, label=…, …)``. Default: `ZkLock`, for coroutine functions `AsyncZkLock`; if `client`
+            or the default store is Redis or a database, the lock of that store.
+
+    Raises:
+        ConfigError: on decoration: the template contains an unknown name, or an option is wrong.
+
+    The decorated function raises the errors of `acquire`, `GrantLostError` if the lock was lost while it ran without an
+    error of its own, and `ConfigError` if an argument cannot be part of a path.
+    """
+    make: Callable[..., object] | None = options.pop("lock", None)
+    if make is not None and not callable(make):
+        raise ConfigError(f"lock must be a lock class or a function that makes one, not {make!r:.80}")
+    label = options.pop("label", None)
+    options["timeout"] = timeout = optional_seconds("timeout", options.get("timeout"))
+    busy = _when_busy(on_busy, timeout)
+
+    def decorate(function: Any = None, *_: object) -> Any:
+        if isinstance(function, staticmethod | classmethod):
+            return type(function)(decorate(function.__func__))
+        _check_function(function)
+        name = getattr(function, "__qualname__", repr(function))
+        label_ = f"{getattr(function, '__module__', '?')}.{name}"[:_MAX_LABEL] if label is None else label
+        shown = _without(signature_of(function), grant, name)
+        path_of = path_maker(key, shown, name)
+        is_async = inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
+        by_default: Callable[..., object] = lock_for
+        check: Callable[..., object] = check_lock
+        wrap: Callable[..., Callable[..., object]] = wrap_for_threads
+        if is_async:  # only then is asyncio loaded
+            from zkcoord._lock.lock_async import wrap_async
+            from zkcoord._stores.choose_async import check_lock_async, lock_for_async
+
+            by_default, check, wrap = lock_for_async, check_lock_async, wrap_async
+        maker = make or by_default
+        make_lock = functools.partial(maker, **{**options, "label": label_})
+        # Find wrong options now. A factory function may have side effects, so it is only called with the function.
+        try:
+            if make is None:
+                check("/check", **make_lock.keywords)
+            elif isinstance(make, type | functools.partial):
+                _check_lock(make_lock("/check"), is_async)
+        except TypeError as error:
+            raise ConfigError(f"@locked cannot make its lock: {error}") from error
+
+        def lock_of(arguments: tuple[object, ...], keywords: dict[str, object]) -> Any:
+            """Return a new lock for each call, because the lock object keeps the state of its `with`."""
+            if grant in keywords:
+                raise TypeError(f"{grant} is passed by @locked, not by the caller")
+            return _check_lock(make_lock(path_of(*arguments, **keywords)), is_async)
+
+        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+            wrap = wrap_generator
+            # Each generator is a new owner, so none could reuse a lingering lock.
+            if "owner" not in options:
+                make_lock.keywords.pop("linger", None)
+        wrapper = functools.wraps(function)(wrap(function, lock_of, busy, grant))
+        if grant is not None:
+            wrapper.__signature__ = shown  # type: ignore[attr-defined]  # for inspect.signature
+            hints = [(one.name, one.annotation) for one in shown.parameters.values()]
+            hints.append(("return", shown.return_annotation))
+            wrapper.__annotations__ = {known: hint for known, hint in hints if hint is not shown.empty}
+        return wrapper
+
+    return decorate
+
+
+def _when_busy(on_busy: object, timeout: float | timedelta | None) -> Busy:
+    """Return what makes the result of a call that finds the lock busy; None if that call raises."""
+    if isinstance(on_busy, str):
+        if on_busy == "raise":
+            return None
+        if on_busy != "skip":
+            raise ConfigError(
+                f"on_busy must be 'raise' or 'skip', not {on_busy!r:.80}; to return a string, pass a function or catch"
+                " AcquireTimeoutError"
+            )
+    if timeout is None:
+        raise ConfigError(
+            f"on_busy={on_busy!r:.80} needs a timeout, because timeout=None waits forever: give timeout=0 or seconds"
+        )
+    if callable(on_busy):
+        return on_busy
+    return lambda _: None if isinstance(on_busy, str) else on_busy
+
+
+def _check_function(function: object) -> None:
+    if isinstance(function, property):
+        raise ConfigError("put @locked below @property, next to the function")
+    if isinstance(function, type) or not callable(function):
+        raise ConfigError(
+            f"@locked decorates functions and methods, not {function!r:.80}; it needs a path: @locked('/locks/orders')"
+        )
+
+
+def _check_lock(lock: object, is_async: bool) -> object:
+    if not hasattr(type(lock), "__aenter__" if is_async else "__enter__"):
+        kind, prefix = ("asyncio", "Async") if is_async else ("threads", "")
+        raise ConfigError(
+            f"lock= must make a lock for {kind}, not {type(lock).__name__}; for one side of a read/write lock give"
+            f" lock=lambda path, **options: {prefix}ZkReadWriteLock(path, **options).write"
+        )
+    return lock
+
+
+def _without(signature: inspect.Signature, grant: str | None, name: str) -> inspect.Signature:
+    """Return the signature without the parameter `grant`, as callers see it."""
+    if grant is None:
+        return signature
+    others = dict(signature.parameters)
+    found = others.pop(grant, None)
+    if found is None or found.kind is not found.KEYWORD_ONLY:
+        raise ConfigError(
+            f"grant={grant!r}: {name}() needs a keyword-only parameter of that name: (…, *, {grant})"
+        )
+    return signature.replace(parameters=list(others.values()))

@@ -1,0 +1,204 @@
+"""`RedisClient`: how a lock reaches the Redis server of a URL or of the user's client."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Callable
+from functools import cache, lru_cache, partial
+from typing import Any, TypeVar
+
+from zkcoord._runtime import clock, connects
+from zkcoord._runtime.callbacks import log_later
+from zkcoord._runtime.log import EventLog, get_logger
+from zkcoord._runtime.private_names import warn_missing
+from zkcoord._stores.leases.backend import Lane, Pooled, describe, do_nothing, shut_down
+from zkcoord._stores.leases.passwords import connecting
+from zkcoord._stores.leases.refusals import Verdict
+from zkcoord._stores.redis import errors
+from zkcoord._stores.redis.cluster import Cluster, Nodes
+from zkcoord._stores.redis.discovery import with_own_sentinels
+from zkcoord._stores.redis.failover import MasterWatch
+from zkcoord._stores.redis.sentinel import no_master
+from zkcoord._stores.redis.settings import Address, Settings, settings_of
+from zkcoord._stores.redis.tls import check_tls
+from zkcoord.errors import ConfigError
+
+T = TypeVar("T")
+
+log: EventLog = get_logger("lease")
+#: Logged once, since a program may connect for each request.
+_warn_of_eviction = cache(
+    partial(log_later, log, "lease.may_be_evicted", advice="set maxmemory-policy to noeviction")
+)
+
+#: Socket timeout in seconds; longer than any step may take.
+_SILENT_S = 5.0
+
+#: The keys of a lock have these between the namespace and the path.
+KINDS = ("", "token:", "next:", "line:", "waiters:")
+
+
+class RedisClient(Pooled[Any]):
+    """The half of the `Backend` for Redis that connects."""
+
+    def __init__(self, client: object) -> None:
+        self._settings = settings_of(client)
+        self._nodes = Nodes(self._settings.nodes, self._settings.remap)
+        sentinels = self._settings.options.get("connection_pool")
+        self._watch = MasterWatch() if getattr(sentinels, "is_master", False) else None
+        #: Equal for clients with the same server and settings.
+        self.key: str = self._settings.key
+
+    def connect(self) -> Any:
+        """Return a connection of redis-py, or a `Cluster`."""
+        import redis
+
+        address, connection = self._nodes.best(), None
+        try:
+            connection = _open(self._settings, address)
+            connection.send_command("INFO")
+            with contextlib.suppress(redis.ResponseError):  # this user may not be allowed to run INFO
+                info = connection.read_response()
+                if (
+                    b"redis_mode:sentinel" in info or b"server_mode:sentinel" in info
+                ):  # the second is Valkey's
+                    raise ConfigError(
+                        "this server is a Sentinel, which keeps no locks: name its master, as in"
+                        " redis+sentinel://HOST:26379/MASTER, or pass what Sentinel's master_for(name) returns"
+                    )
+                if b"maxmemory_policy:noeviction" not in info:
+                    _warn_of_eviction()
+            if _has_slots(connection):
+                connection = Cluster(connection, address, self._nodes, partial(_open, self._settings))
+            else:
+                connection.zkcoord_batch = None  # see `leases.batch`
+                connection.zkcoord_on_answer = do_nothing
+                if self._watch is not None:
+                    self._watch.attach(connection)
+            return connection
+        except BaseException as error:
+            self._nodes.failed(address)
+            if connection is not None:
+                connection.disconnect()
+            if not isinstance(error, redis.RedisError) or self._nodes.best() in self._nodes.suspects:
+                raise
+        return self.connect()  # to another node of the cluster
+
+    def connect_advice(self) -> str:
+        pool = self._settings.options.get("connection_pool")  # all other connects have a timeout
+        for one in [*with_own_sentinels(pool).sentinel_manager.sentinels] if pool else ():
+            options = one.connection_pool.connection_kwargs
+            if not (options.get("socket_connect_timeout") or options.get("socket_timeout")):
+                return "give the Sentinel object a socket_connect_timeout and a socket_timeout"
+        return ""
+
+    def connects_late(self, connection: Any) -> bool:
+        return isinstance(connection, Cluster)  # a step may have to connect to another node
+
+    def can_batch(self, connection: Any) -> bool:
+        return True
+
+    def begin(self, connection: Any, lane: Lane, deadline: float, on_answer: Callable[[], None]) -> None:
+        connection.zkcoord_on_answer = on_answer
+        if lane is Lane.RENEWALS and self._watch is not None and not isinstance(connection, Cluster):
+            self._watch.refresh(deadline - clock.now())
+
+    def classify(self, error: Exception) -> Verdict:
+        return errors.classify(error)
+
+    def advice(self, verdict: Verdict, connection: Any) -> str:
+        user = self._settings.options.get("username") or "default"
+        return errors.missing_rights(user, self._settings.namespace) if verdict is Verdict.NO_RIGHT else ""
+
+    def abort(self, connection: Any) -> None:
+        shut_down(any_node(connection)._sock.fileno())
+
+    @staticmethod
+    def close(connection: Any) -> None:
+        connection.disconnect()
+
+
+def namespace(connection: Any) -> str:
+    """Return how the keys and channels of a connection begin: ``zkcoord:``, after the prefix if there is one."""
+    start: str = any_node(connection).zkcoord_namespace
+    return start
+
+
+def key_names(connection: Any, name: str) -> list[str]:
+    """Return the keys of a lock. The list is shared: do not change it."""
+    return _keys(namespace(connection), name)
+
+
+@lru_cache(maxsize=1024)
+def _keys(start: str, name: str) -> list[str]:
+    return [f"{start}{kind}{name}" for kind in KINDS]
+
+
+def on_node(connection: Any, name: str, ask: Callable[[Any, list[str]], T]) -> T:
+    """Call `ask` with a connection of redis-py to the server that has a lock, and with the lock's keys there."""
+    if not isinstance(connection, Cluster):
+        return ask(connection, _keys(connection.zkcoord_namespace, name))
+    # A hash tag. Elsewhere, earlier releases use the keys without one.
+    keys = key_names(connection, f"{{{name}}}")
+    return connection.on_node(keys[0], lambda node: ask(node, keys), may_share=True)
+
+
+def any_node(connection: Any) -> Any:
+    """Return a connection of redis-py for what `connect` has returned."""
+    return connection.current if isinstance(connection, Cluster) else connection
+
+
+@connects.under_way()  # also outside the pool's connect, as for another node of a cluster
+def _open(settings: Settings, address: Address | None) -> Any:
+    import redis
+
+    # Without a timeout, a server that hangs during the connect would block this thread forever.
+    own = {
+        "socket_timeout": _SILENT_S,
+        "retry": redis.retry.Retry(redis.backoff.NoBackoff(), 0),
+    }
+    if address is not None:
+        own["host"], own["port"] = address
+    if pool := settings.options.get("connection_pool"):
+        own["connection_pool"] = with_own_sentinels(pool)
+    settings.check_files()
+    with connecting(settings.passwords, errors.classify):
+        try:
+            connection = settings.kind(**settings.options | own)
+        except Exception as error:
+            cure = "; options for TLS need rediss://" if "argument 'ssl_" in str(error) else ""
+            raise ConfigError(f"redis-py cannot use the client's settings: {error}{cure}") from error
+        try:
+            connection.connect()
+        except redis.sentinel.MasterNotFoundError:
+            raise no_master(connection.connection_pool) from None
+        except (redis.ConnectionError, redis.TimeoutError) as error:
+            if not settings.has_worked and settings.options.keys().isdisjoint(("path", "connection_pool")):
+                check_tls((connection.host, connection.port), hasattr(connection, "cert_reqs"), error)
+            raise
+    settings.has_worked = True
+    if not hasattr(connection, "_sock"):
+        warn_missing("redis", "Connection._sock", "abort a late request")
+    connection.zkcoord_namespace = settings.namespace
+    return connection
+
+
+def _has_slots(connection: Any) -> bool:
+    """
+    Whether the keys of a script must be in one slot.
+
+    INFO would not tell all users, and some servers only imitate a cluster. All clients must come to the same answer,
+    or they would use different keys.
+    """
+    import redis
+
+    connection.send_command("EVAL", "return 1", 3, *key_names(connection, "/")[:3])
+    try:
+        connection.read_response()
+    except redis.ResponseError as error:
+        if re.search("(?i)crossslot", describe(error)):
+            return True
+        if not re.search("(?i)noperm|readonly", describe(error)):
+            raise
+    return False

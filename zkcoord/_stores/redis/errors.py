@@ -1,0 +1,57 @@
+"""Classifies the errors of Redis by their codes, and lists the permissions that a restricted user needs."""
+
+import re
+
+from zkcoord._stores.leases.refusals import Verdict, describe
+
+#: All commands that zkcoord and its scripts send. Its keys and channels all begin with the namespace.
+COMMANDS = (
+    "eval evalsha time exists del get mget set getrange setrange expire pexpire pttl scan"
+    " hget hgetall hmget hset hdel hkeys zadd zrem zrange zrank zscore publish subscribe pubsub|numsub"
+    " select asking cluster|slots cluster|myid"
+).split()
+
+#: redis-py turns the codes that it knows into classes, and leaves the others at the start of the text. Redis 6 has the
+#: code of an error in a script after a dash.
+_CODES = {
+    Verdict.STARTING: "LOADING BusyLoadingError",
+    Verdict.NO_RIGHT: "NOPERM NoPermissionError",
+    Verdict.REFUSED: "NOAUTH WRONGPASS NOPROTO DENIED CROSSSLOT AuthenticationError InvalidResponse"
+    " AuthenticationWrongNumberOfArgsError ClusterCrossSlotError",
+    # A failover, a script of another client, slots that move, or no memory (OOM) or disk space (MISCONF).
+    Verdict.OUTAGE: "READONLY MASTERDOWN NOREPLICAS CLUSTERDOWN TRYAGAIN BUSY MOVED ASK ReadOnlyError MasterDownError"
+    " ClusterDownError TryAgainError MovedError AskError OOM OutOfMemoryError MISCONF",
+}
+_VERDICTS = {code: verdict for verdict, codes in _CODES.items() for code in codes.split()}
+
+# These have only the code ERR, or come from TLS.
+_NO_RIGHT = re.compile("executing the script can't|ACL failure in script")
+_REFUSED = re.compile(
+    "DB index is out of range|without any password configured|Client names cannot|unknown command"
+    "|SELECT is not allowed|certificate verify failed|No cipher can be selected"
+    "|WRONG_VERSION_NUMBER|ALERT_(CERTIFICATE|UNKNOWN_CA|BAD_CERT|PROTOCOL)|PEM lib|KEY_VALUES|NO_CERTIFICATE"
+)
+_PASSES = re.compile("(?i)max number of clients|max concurrent|too many connections|try again")
+
+
+def classify(error: Exception) -> Verdict:
+    """As `Backend.classify`."""
+    kinds, text = [kind.__name__ for kind in type(error).__mro__], describe(error)
+    for code in (*kinds, *re.findall(r"(?:^| -)([A-Z]{3,})\b", str(error))):
+        if code in _VERDICTS:
+            return _VERDICTS[code]
+    if _NO_RIGHT.search(text):
+        return Verdict.NO_RIGHT
+    if _REFUSED.search(text):
+        return Verdict.REFUSED
+    return Verdict.UNKNOWN if "ResponseError" in kinds and not _PASSES.search(text) else Verdict.OUTAGE
+
+
+def missing_rights(user: str, namespace: str) -> str:
+    """Return the commands that give a user all that zkcoord needs, and take nothing away."""
+    rules = (" ".join(f"+{command}" for command in COMMANDS), f"~{namespace}*", f"&{namespace}*")
+    return (
+        "A permission is missing. Redis refuses the pattern for keys or channels if the user has them all, which is"
+        " harmless; ask the administrator to run: "
+        + "\n".join(f"ACL SETUSER {user} {rule}" for rule in rules)
+    )

@@ -1,0 +1,189 @@
+"""What ``zkcoord doctor`` checks on Redis: writes, eviction, persistence, replicas and permissions. Nothing changes."""
+
+import uuid
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from typing import Any
+
+from zkcoord._stores.leases.backend import Backend
+from zkcoord._stores.leases.health import Finding
+from zkcoord._stores.leases.refusals import Verdict
+from zkcoord._stores.redis import search
+from zkcoord._stores.redis.client import any_node, key_names, namespace
+from zkcoord._stores.redis.cluster import Cluster
+from zkcoord._stores.redis.errors import COMMANDS
+
+#: Share of `maxmemory` from which on the memory counts as nearly full.
+_FULL = 0.9
+
+#: The versions whose scripts ignore ``min-replicas-to-write``. Source: the release notes of 6.0.17 and 6.2.7.
+_IGNORE_MIN_REPLICAS = {f"6.0.{patch}" for patch in range(17)} | {f"6.2.{patch}" for patch in range(7)}
+
+#: Those of `COMMANDS` that a lock can do without, and what then happens.
+_OPTIONAL = {"publish", "subscribe", "pubsub|numsub"}
+
+# ARGV: a key, a channel, and commands. Answers with those that the user may not run; the right to the key or channel
+# counts, too. Redis 6 cannot tell.
+_DENIED = """
+if not redis.acl_check_cmd then return false end
+local key, channel, denied = ARGV[1], ARGV[2], {}
+local words = {
+  eval = {'', 1, key}, evalsha = {'', 1, key}, time = {}, asking = {}, scan = {0}, select = {0},
+  publish = {channel, ''}, subscribe = {channel}, ['pubsub|numsub'] = {}, ['cluster|slots'] = {}, ['cluster|myid'] = {},
+}
+for i = 3, #ARGV do
+  local call = {}
+  for word in string.gmatch(ARGV[i], '[^|]+') do call[#call + 1] = word end
+  for _, word in ipairs(words[ARGV[i]] or {key}) do call[#call + 1] = word end
+  -- Newer servers check the number of arguments, so add some until it fits.
+  local is_answered, is_allowed = pcall(redis.acl_check_cmd, unpack(call))
+  while not is_answered and #call < 6 do
+    call[#call + 1] = 0
+    is_answered, is_allowed = pcall(redis.acl_check_cmd, unpack(call))
+  end
+  if is_answered and not is_allowed then denied[#denied + 1] = ARGV[i] end
+end
+return denied
+"""
+
+# ARGV: a key that does not exist, so that XX writes nothing. Answers with the error that a lock's script would get.
+# That needs neither INFO nor CONFIG. A node of a cluster checks all else before it rejects another node's key.
+_TRY_WRITE = """
+local answer = redis.pcall('set', ARGV[1], '', 'xx')
+return type(answer) == 'table' and answer.err
+"""
+
+#: A part of such an error, and its cause and remedy. Other errors may concern only that key, and are no fault.
+_REFUSALS = {
+    "OOM ": "it has reached maxmemory: raise that, or delete keys",
+    "MISCONF ": "it cannot write its snapshot or append-only file: see its log, and free disk space or fix the"
+    " permissions of its directory",
+    "NOREPLICAS ": "fewer replicas are in sync than min-replicas-to-write: start a replica, or lower that setting",
+    "READONLY ": "it is a read-only replica: name its master, or Sentinel",
+    "cluster is down": "the cluster is down: start the failed nodes, and run redis-cli --cluster check",
+    "can't run this command": "this user may not write: ask the administrator for +@write",
+}
+
+
+def examine(connection: Any, backend: Backend[Any]) -> Iterator[Finding]:
+    """As `LeaseDriver.examine`."""
+    is_cluster = isinstance(connection, Cluster)
+    unused_key = key_names(connection, f"/zkcoord-doctor-{uuid.uuid4()}")[0]
+    for node in connection.masters() if is_cluster else [connection]:
+        where = f"{node.host}:{node.port}" if is_cluster else "-"
+        findings = *check_settings(_settings(node)), *_check_writes(node, unused_key)
+        yield from (replace(finding, where=where) for finding in findings)
+    yield _check_rights(connection, backend)
+    if not search.can_track(backend):
+        yield Finding(
+            "note",
+            "listing",
+            "the server does not report changed keys to this user, so top and the exporter scan all keys each time;"
+            f" they need +client|id +client|tracking +ping &{search.CHANGES}",
+        )
+
+
+def check_settings(info: Mapping[str, str]) -> Iterator[Finding]:
+    """Judge the fields of INFO, and those of CONFIG GET that could be read."""
+    if "maxmemory_policy" not in info:
+        yield Finding("note", "settings", "eviction and persistence are unknown: this user may not run INFO")
+        return
+    yield _check_eviction(
+        info["maxmemory_policy"], int(info.get("maxmemory", 0)), int(info.get("used_memory", 0))
+    )
+    if info.get("aof_enabled") == "1":
+        each = f", appendfsync {info['appendfsync']}" if "appendfsync" in info else ""
+        yield Finding("ok", "persistence", f"appendonly yes{each}")
+    else:
+        yield Finding(
+            "warning",
+            "persistence",
+            "after a crash, Redis forgets locks and finished runs of jobs, which then run again: set appendonly yes",
+        )
+    if info.get("role") == "slave":
+        yield Finding(
+            "fault", "role", "this is a replica, which grants no lock: name its master, or Sentinel"
+        )
+    else:
+        yield from _check_replicas(info)
+
+
+def _check_replicas(info: Mapping[str, str]) -> Iterator[Finding]:
+    risk = "a master that is cut off from its replicas goes on renewing locks, which a new master gives to others"
+    version, required = info.get("redis_version"), info.get("min-replicas-to-write")
+    has_replicas = info.get("connected_slaves", "0") != "0"
+    # A master that requires replicas and has none may be cut off right now.
+    if version in _IGNORE_MIN_REPLICAS and (has_replicas or required not in (None, "0")):
+        yield Finding(
+            "warning",  # no fault, since a vendor may have backported the fix
+            "replicas",
+            f"{risk}: Redis {version} ignores min-replicas-to-write in scripts, so upgrade to 6.2.7 or newer"
+            " (or 6.0.17), and keep that setting at 1 or more",
+        )
+    elif has_replicas and required == "0":
+        yield Finding("warning", "replicas", f"{risk}: set min-replicas-to-write 1")
+
+
+def _check_eviction(policy: str, most: int, used: int) -> Finding:
+    cure = "set maxmemory-policy noeviction, or give the locks a server of their own"
+    if policy != "noeviction" and most:
+        return Finding(
+            "fault", "eviction", f"with {policy}, a full Redis deletes locks that are held: {cure}"
+        )
+    if policy != "noeviction":
+        return Finding(
+            "warning", "eviction", f"once maxmemory is set, {policy} deletes locks that are held: {cure}"
+        )
+    if most and used > _FULL * most:
+        return Finding(
+            "warning", "eviction", f"{used / most:.0%} of maxmemory is used; a full Redis grants no lock"
+        )
+    return Finding("ok", "eviction", "maxmemory-policy noeviction")
+
+
+def _check_writes(node: Any, unused_key: str) -> Iterator[Finding]:
+    error = (_ask(node, "EVAL", _TRY_WRITE, 0, unused_key) or b"").decode(errors="replace")
+    for part, why in _REFUSALS.items():
+        if part in error:
+            yield Finding("fault", "writes", f"Redis grants no lock, because {why}")
+
+
+def _settings(node: Any) -> dict[str, str]:
+    """Return what the server tells. Hosted servers often have no CONFIG."""
+    lines = (_ask(node, "INFO") or b"").decode(errors="replace").splitlines()
+    found = {name: value for name, _, value in (line.partition(":") for line in lines)}
+    for name in ("appendfsync", "min-replicas-to-write"):
+        if answer := _ask(node, "CONFIG", "GET", name):
+            found[name] = (answer[name.encode()] if isinstance(answer, dict) else answer[1]).decode()
+    return found
+
+
+def _check_rights(connection: Any, backend: Backend[Any]) -> Finding:
+    is_cluster = isinstance(connection, Cluster)
+    needed = [
+        one
+        for one in COMMANDS
+        if one != "select" and (is_cluster or not one.startswith(("asking", "cluster")))
+    ]
+    key, channel = key_names(connection, "/")[1], f"{namespace(connection)}wake:0"
+    answer = _ask(any_node(connection), "EVAL", _DENIED, 0, key, channel, *needed)
+    if not isinstance(answer, list):
+        return Finding(
+            "note", "rights", "this user can read locks; only Redis 7 and newer tell what else it may do"
+        )
+    if not (denied := [word.decode() for word in answer]):
+        return Finding("ok", "rights", "this user may do all that locks and jobs need")
+    level, effect = ("warning", ", so its waiters poll") if _OPTIONAL.issuperset(denied) else ("fault", "")
+    advice = backend.advice(Verdict.NO_RIGHT, connection)
+    return Finding(level, "rights", f"this user may not use {', '.join(denied)}{effect}. {advice}")
+
+
+def _ask(node: Any, *words: object) -> Any:
+    """Return the answer to a command; None if the server refuses it."""
+    import redis
+
+    node.send_command(*words)
+    try:
+        return node.read_response()
+    except redis.ResponseError:
+        return None

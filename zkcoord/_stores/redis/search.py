@@ -1,0 +1,249 @@
+"""
+Finds zkcoord's keys among those of the user.
+
+Redis has no index by prefix: SCAN goes through all keys, which takes seconds for some millions. A command that looks
+once can afford that. For those that look again and again, there are two ways around it, neither of which costs a lock
+anything or needs the help of the clients that hold one:
+
+* `TrackedLocks` scans once, and from then on has the server report which keys change.
+* `with_records` keeps the names that it has found in the hash ``zkcoord:index``, for commands that start anew.
+"""
+
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any
+
+from zkcoord._runtime.mutex import Mutex
+from zkcoord._stores.leases.backend import Backend
+from zkcoord._stores.redis.client import any_node, namespace
+from zkcoord._stores.redis.cluster import Cluster
+
+#: About so many keys does one SCAN go through. Redis serves nobody else meanwhile.
+_COUNT = 2000
+
+#: A repeated look for records makes so many SCANs on each node, and the next look goes on from there.
+_SLICE = 10
+
+#: Where Redis reports the keys that have changed.
+CHANGES = "__redis__:invalidate"
+
+#: The field of the index that says that it has been filled by a whole scan. Its other fields are the names of locks,
+#: which begin with a slash, and for each node where its scan stands.
+_IS_FILLED = "filled"
+
+
+class _Keys:
+    """One kind of key, such as those of locks, on the nodes of a connection."""
+
+    def __init__(self, connection: Any, kind: str, prefix: str) -> None:
+        self._connection = connection
+        self._is_tagged = isinstance(connection, Cluster)
+        self._head = namespace(connection) + kind + "{" * self._is_tagged
+        #: How all of these keys begin.
+        self.start = self._head + prefix
+
+    def nodes(self) -> Iterator[tuple[str, Any]]:
+        """Yield the address of each node that has keys, and a connection to it."""
+        if not self._is_tagged:
+            yield "", self._connection
+            return
+        for node in self._connection.masters():
+            yield f"{node.host}:{node.port}", node
+
+    def name(self, key: bytes) -> str:
+        """Return the name of the lock that a key belongs to."""
+        return key.decode(errors="replace").removeprefix(self._head).removesuffix("}" * self._is_tagged)
+
+    def scan(self, node: Any, cursor: bytes, found: set[bytes]) -> bytes:
+        """Make one SCAN. Return the next cursor, which is b"0" after the last key."""
+        pattern = re.sub(r"[][*?\\]", r"\\\g<0>", self.start) + "*"
+        following, keys = _ask(node, "SCAN", cursor, "MATCH", pattern.encode(), "COUNT", _COUNT)
+        found.update(keys)
+        return bytes(following)
+
+    def names(self) -> set[str]:
+        """Scan all keys."""
+        found: set[bytes] = set()
+        for _, node in self.nodes():
+            cursor = b"0"
+            while (cursor := self.scan(node, cursor, found)) != b"0":
+                continue
+        return set(map(self.name, found))
+
+
+def held(connection: Any, prefix: str) -> set[str]:
+    """As `Records.held`."""
+    return _Keys(connection, "", prefix).names()
+
+
+def with_records(connection: Any, prefix: str, is_repeated: bool) -> set[str]:
+    """
+    As `Records.with_records`.
+
+    A repeated look takes the index, once a whole scan has filled it. Earlier releases do not add their jobs there, so
+    each such look also scans a slice of the keys, and any other look scans all. Both add what they find.
+    """
+    keys, words = _Keys(connection, "records:", "/"), _on_index(connection, "HGETALL") or []
+    pairs = words.items() if isinstance(words, dict) else zip(words[::2], words[1::2], strict=True)
+    index = {field.decode(errors="replace"): value for field, value in pairs}
+    if is_repeated and _IS_FILLED in index:
+        found, fields = _next_slice(keys, index)
+    else:
+        found, fields = keys.names(), {_IS_FILLED: b""}
+    if is_repeated or _IS_FILLED in index:
+        fields |= dict.fromkeys(found - index.keys(), b"")
+        is_written = _on_index(connection, "HSET", *[word for pair in fields.items() for word in pair])
+        if is_written is None and _IS_FILLED not in fields:  # the next look would scan the same slice again
+            found = keys.names()
+    return {name for name in found.union(index if is_repeated else ()) if name.startswith(prefix)}
+
+
+def _next_slice(keys: _Keys, index: dict[str, bytes]) -> tuple[set[str], dict[str, bytes]]:
+    """Return the names in the next slice of each node's keys, and the fields of the index that say where it ends."""
+    found: set[bytes] = set()
+    fields = {}
+    for address, node in keys.nodes():
+        field = f"cursor {address}"
+        cursor = index.get(field, b"0")
+        has_begun = False
+        for _ in range(_SLICE):
+            if has_begun and cursor == b"0":  # this slice has had all keys
+                break
+            has_begun |= cursor == b"0"
+            cursor = keys.scan(node, cursor, found)
+        fields[field] = cursor
+    return set(map(keys.name, found)), fields
+
+
+def add_to_index(connection: Any, name: str) -> None:
+    """Note that a lock is about to get its first record."""
+    _on_index(connection, "HSET", name, "")
+
+
+def remove_from_index(connection: Any, name: str) -> None:
+    _on_index(connection, "HDEL", name)
+
+
+def _on_index(connection: Any, command: str, *words: object) -> Any:
+    """Run a command on the index; None if the server refuses it, as for a user that may only read."""
+    import redis
+
+    key = f"{namespace(connection)}index"
+    with suppress(redis.ResponseError):
+        if isinstance(connection, Cluster):
+            return connection.on_node(key, lambda node: _ask(node, command, key, *words))
+        return _ask(connection, command, key, *words)
+    return None
+
+
+class TrackedLocks:
+    """
+    The `Finder` of Redis. It has one more connection to each node, on which the node reports changed keys.
+
+    The reports wait there until the next poll. If a connection breaks, or the server closes it because too many have
+    piled up, the next poll begins again with a scan. A server that refuses to report is scanned at each poll.
+    """
+
+    def __init__(self, backend: Backend[Any], prefix: str) -> None:
+        self._backend, self._prefix = backend, prefix
+        self._mutex = Mutex()  # a look that has timed out may still be running
+        self._is_refused = False
+        self._own: Any = None
+        self._listeners: dict[str, Any] = {}
+        self._keys: dict[str, set[bytes]] = {}  # by node: those that may exist
+        self._cursors: dict[
+            str, bytes
+        ] = {}  # of the first scan. One that takes too long goes on at the next look
+
+    def held(self, connection: Any) -> set[str]:
+        keys = _Keys(connection, "", self._prefix)
+        with self._mutex:
+            nodes = dict(keys.nodes())
+            if not self._is_refused and not (nodes.keys() == self._listeners.keys() and self._hear()):
+                self._listen()
+            if self._is_refused:
+                return keys.names()
+            for address, node in nodes.items():
+                while address in self._cursors:
+                    self._cursors[address] = keys.scan(node, self._cursors[address], self._keys[address])
+                    if self._cursors[address] == b"0":
+                        del self._cursors[address]
+                self._keys[address] = _existing(node, self._keys[address])
+            return {keys.name(key) for found in self._keys.values() for key in found}
+
+    def close(self) -> None:
+        own, self._own, self._listeners = self._own, None, {}
+        if own is not None:
+            self._backend.close(own)
+
+    def _listen(self) -> None:
+        """Ask for the reports before the scan begins, so that no key is missed in between."""
+        import redis
+
+        self.close()
+        self._own = self._backend.connect()
+        keys = _Keys(self._own, "", self._prefix)
+        listeners = dict(keys.nodes())
+        try:
+            for node in listeners.values():
+                track(node, keys.start)
+        except redis.ResponseError:
+            self._is_refused = True
+            return self.close()
+        self._listeners = listeners
+        self._keys = {address: set() for address in listeners}
+        self._cursors = dict.fromkeys(listeners, b"0")
+
+    def _hear(self) -> bool:
+        """Take in all reports up to now. False if some may be missing."""
+        import redis
+
+        try:
+            for address, node in self._listeners.items():
+                node.send_command("PING", check_health=False)
+                while (report := node.read_response())[0] != b"pong":
+                    self._keys[address].update(report[2] or ())  # none after FLUSHALL
+        except (redis.RedisError, OSError, ValueError):
+            return False
+        return True
+
+
+def track(node: Any, start: str) -> None:
+    """Have a node report the keys that begin with `start` on this connection, which then serves nothing else."""
+    _ask(node, "HELLO", 2)  # in which reports are plain messages, whatever the version of redis-py
+    _ask(node, "CLIENT", "TRACKING", "ON", "REDIRECT", _ask(node, "CLIENT", "ID"), "BCAST", "PREFIX", start)
+    _ask(node, "SUBSCRIBE", CHANGES)
+
+
+def can_track(backend: Backend[Any]) -> bool:
+    """Return whether the server would report changed keys to this user."""
+    import redis
+
+    connection = backend.connect()
+    try:
+        track(any_node(connection), namespace(connection))
+    except redis.ResponseError:
+        return False
+    finally:
+        backend.close(connection)
+    return True
+
+
+def _existing(node: Any, keys: set[bytes]) -> set[bytes]:
+    import redis
+
+    found, listed = set(), list(keys)
+    for start in range(0, len(listed), _COUNT):
+        batch = listed[start : start + _COUNT]
+        node.send_packed_command(node.pack_commands([("EXISTS", key) for key in batch]), check_health=False)
+        for key in batch:
+            with suppress(redis.ResponseError):  # its slot has moved, and the new node reports it
+                if node.read_response():
+                    found.add(key)
+    return found
+
+
+def _ask(node: Any, *words: object) -> Any:
+    node.send_command(*words)
+    return node.read_response()

@@ -1,0 +1,288 @@
+"""`Settings`: what a lock takes over from a Redis URL or from the user's client."""
+
+import encodings.idna  # noqa: F401 - the first lookup of a host would import it on a background thread
+import importlib.metadata
+import inspect
+import os
+import re
+from collections.abc import Callable, Hashable
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from functools import cache, cached_property, lru_cache
+from typing import Any
+from urllib.parse import parse_qsl, urlsplit
+from weakref import WeakKeyDictionary
+
+from zkcoord._runtime.private_names import warn_missing
+from zkcoord._stores.leases.prefix import OPTION, one_prefix, split_prefix
+from zkcoord._stores.leases.unknown_options import warn_of_options
+from zkcoord._stores.leases.urls import ESCAPE, clean, store_of
+from zkcoord._stores.redis import sentinel
+from zkcoord.errors import ConfigError
+
+# redis-py asks for its version in each connection, on a background thread. The first such call imports modules.
+with suppress(importlib.metadata.PackageNotFoundError):
+    importlib.metadata.version("redis")
+
+Address = tuple[str, int]
+
+#: Settings that are not taken over: how answers are read and waited for, and the state of the user's pool.
+_OWN = re.compile(
+    "decode_responses|encoding.*|legacy_responses|parser_class|command_packer|socket_timeout|retry.*"
+    "|health_check_interval|event_dispatcher|.*maint.*|orig_.*|.*_registry|.*cache.*"
+)
+#: Options of a URL that are read here, or that are for the user's own pool.
+_OF_URLS = ("ssl", "virtual_host", "max_connections", "timeout")
+#: Clients that differ only in these share their locks' connections, so that an owner can re-enter.
+_TUNING = re.compile("socket_.*|lib_.*|driver_info")
+_DEFAULTS = (("host", "localhost"), ("port", 6379), ("db", 0))
+
+#: How keys and channels begin, after the prefix if there is one.
+NAMESPACE = "zkcoord:"
+
+#: Seconds after which the next sentinel is asked, unless the client has timeouts.
+SENTINEL_S = 1.0
+
+_NO_URL = "client is not the URL of a Redis server"
+
+
+@dataclass(repr=False)
+class Settings:
+    """
+    How to connect to Redis.
+
+    Attributes:
+        kind: redis-py's class of connections, for threads.
+        options: its arguments.
+        nodes: the nodes that a client of a cluster knows.
+        remap: that client's ``address_remap``.
+        namespace: how all keys and channels begin.
+        has_worked: whether a connection was made with them.
+    """
+
+    kind: Any
+    options: dict[str, Any]
+    nodes: list[Address] = field(default_factory=list)
+    remap: Callable[[Address], Address] | None = None
+    namespace: str = NAMESPACE
+    has_worked: bool = False
+
+    @cached_property
+    def key(self) -> str:
+        """Equal for clients with the same server and settings."""
+        options = {name: value for name, value in self.options.items() if not _TUNING.fullmatch(name)}
+        options.pop("protocol", None)
+        # With Sentinel, each client has its own pool, so compare what the pools lead to.
+        if pool := options.get("connection_pool"):
+            options["connection_pool"] = _places_of(pool), pool.service_name, pool.is_master
+        return repr((self.kind, sorted(options.items()), sorted(self.nodes), self.namespace))
+
+    @property
+    def address(self) -> str:
+        """What messages call the server."""
+        options: dict[str, Any] = dict(_DEFAULTS) | self.options
+        if pool := options.get("connection_pool"):
+            return f"redis+sentinel://{_places_of(pool)}/{pool.service_name}/{options['db']}"
+        if "path" in options:
+            return f"unix://{options['path']}"
+        nodes = sorted(self.nodes) or [(options["host"], options["port"])]
+        return f"redis://{','.join(f'{host}:{port}' for host, port in nodes)}/{options['db']}"
+
+    @property
+    def passwords(self) -> list[str]:
+        """What no error may show."""
+        pool = self.options.get("connection_pool")
+        servers = [self.options, *(_sentinels_of(pool) if pool else ())]
+        found = [one.get(name) for one in servers for name in ("password", "ssl_password")]
+        return [one.decode(errors="replace") if isinstance(one, bytes) else str(one) for one in found if one]
+
+    def check_files(self) -> None:
+        """Raise if a file for TLS is missing, which redis-py would report like a server that is down."""
+        for name in ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile"):
+            if (path := self.options.get(name)) and not os.access(path, os.R_OK):
+                raise ConfigError(f"the client's {name} is not the name of a file that this user can read")
+
+
+#: For each of the user's pools, the values that were read, and the settings that were made of them.
+_known_pools: WeakKeyDictionary[Any, tuple[list[object], Settings]] = WeakKeyDictionary()
+
+
+def settings_of(client: Any) -> Settings:
+    """Return the settings of a URL, or of any client of redis-py."""
+    client, prefix = split_prefix(client)
+    settings = _of_client(client)
+    # `Redis.from_url` keeps the options that it does not know.
+    given = getattr(getattr(client, "connection_pool", client), "connection_kwargs", {}).get(OPTION)
+    if prefix := one_prefix(*filter(None, (prefix, given))):
+        # No braces, which would be a hash tag; no signs of patterns; and scripts find the end of the namespace.
+        if not re.fullmatch(r"(?a)[\w.:/@-]+", prefix) or NAMESPACE in f"{prefix}:":
+            raise ConfigError(
+                f"a prefix for Redis may have letters, digits and _-.:/@, but not the word zkcoord: {prefix!r:.60}"
+            )
+        return replace(settings, namespace=f"{prefix}{':' * prefix[-1].isalnum()}{NAMESPACE}")
+    return settings
+
+
+def _of_client(client: Any) -> Settings:
+    try:
+        import redis
+        from redis import asyncio as for_asyncio
+    except ImportError as error:
+        raise ConfigError("RedisLock needs the redis package: pip install redis") from error
+    if isinstance(client, str):
+        return _of_url(client)
+    if isinstance(client, redis.RedisCluster | for_asyncio.RedisCluster):
+        return _of_cluster(client)
+    pool = client.connection_pool if isinstance(client, redis.Redis | for_asyncio.Redis) else client
+    if not isinstance(pool, redis.ConnectionPool | for_asyncio.ConnectionPool):
+        expected = "a client or pool of redis-py, or a URL such as redis://localhost:6379"
+        if hasattr(client, "master_for"):
+            expected = "what Sentinel's master_for(name) returns"
+        raise ConfigError(f"client must be {expected}, not {type(client).__name__}")
+    if not isinstance(pool, redis.SentinelConnectionPool | for_asyncio.SentinelConnectionPool):
+        return _of_pool(pool)
+    settings = _copy(pool.connection_class, pool.connection_kwargs)
+    if isinstance(pool, for_asyncio.SentinelConnectionPool):
+        settings.options["connection_pool"] = pool  # its own is a weak reference
+        if not hasattr(pool.sentinel_manager, "_force_master_ip") and "force_master_ip" in _parameters(
+            redis.Sentinel
+        ):
+            warn_missing("redis", "Sentinel._force_master_ip", "follow a client's force_master_ip")
+    return settings
+
+
+def _of_pool(pool: Any) -> Settings:
+    """Return the settings of a pool. They are read again only if they have changed."""
+    values, known = _values_of(pool), _known_pools.get(pool)
+    if known is None or known[0] != values:
+        known = _known_pools[pool] = values, _copy(pool.connection_class, pool.connection_kwargs)
+    return known[1]
+
+
+def known_key(client: Any) -> Hashable:
+    """Return the key and prefix of a client whose pool was read before, and has not changed; else None."""
+    try:
+        pool = client.connection_pool
+        values, settings = _known_pools[pool]
+    except (AttributeError, KeyError, TypeError):
+        return None
+    return (settings.key, repr(pool.connection_kwargs.get(OPTION))) if values == _values_of(pool) else None
+
+
+def _values_of(pool: Any) -> list[object]:
+    kind, given = pool.connection_class, pool.connection_kwargs
+    return [kind, len(given), *map(given.get, _arguments(kind))]
+
+
+def _of_url(text: str) -> Settings:
+    import redis
+
+    if store_of(text) == "sql":
+        raise ConfigError(f"{_NO_URL}, but of a database: use a SqlLock")
+    if store_of(text) is None:
+        raise ConfigError(f"{_NO_URL}: it must begin with redis://, rediss://, unix:// or redis+sentinel://")
+    url = clean(text)
+    if sentinel.is_sentinel(url):
+        return _of_client(_pool_behind_sentinel(url))
+    try:
+        parts, options = urlsplit(url), redis.connection.parse_url(url)
+    except ValueError:  # its text may have a part of the password
+        parts = None
+    if parts is None:
+        raise ConfigError(f"{_NO_URL}: its host, port or the value of an option is invalid; {ESCAPE}")
+    if parts.scheme == "unix":
+        if "redis+socket:" in text.lower() and options.get("virtual_host", "").isdigit():  # Celery's name
+            options.setdefault("db", int(options["virtual_host"]))
+    elif "@" in parts.path + parts.fragment + re.sub("=[^&]*", "", parts.query):
+        raise ConfigError(f"{_NO_URL}: {ESCAPE}")
+    elif "db" not in options and re.match("/+[1-9]", parts.path):  # redis-py would take database 0
+        raise ConfigError(f"{_NO_URL}: only the number of a database may follow the host, as in /0")
+    elif re.search(r"[\s,;]", options.get("host", "")):
+        raise ConfigError(f"{_NO_URL}: it must have one host, without spaces")
+    if "ssl_cert_reqs" in options:
+        options["ssl_cert_reqs"] = options["ssl_cert_reqs"].lower().removeprefix("cert_")  # as for Celery
+    is_tls = str(options.get("ssl")).lower() == "true"
+    kind = options.get("connection_class", redis.SSLConnection if is_tls else redis.Connection)
+    given = {
+        name for name, _ in parse_qsl(parts.query) if not name.startswith("ssl_")
+    }  # those are refused later
+    warn_of_options(sorted(given.difference(_OF_URLS, _parameters(kind))), "redis-py")
+    return _copy(kind, options)
+
+
+@lru_cache(maxsize=16)
+def _pool_behind_sentinel(url: str) -> Any:
+    """Return redis-py's pool for the master of a URL. It is kept, since it remembers which sentinel answers."""
+    import redis
+
+    parts = sentinel.parse(url)
+    master, asked = _of_url(parts.of_master), _of_url(parts.of_sentinels)
+    timeout_s = redis.connection.parse_url(parts.of_sentinels).get("socket_timeout") or SENTINEL_S
+    timeouts: dict[str, Any] = {"socket_timeout": timeout_s, "socket_connect_timeout": timeout_s}
+    sentinels = redis.Sentinel([], sentinel_kwargs=timeouts)
+    for host, port in parts.sentinels:
+        options: dict[str, Any] = {"host": host, "port": port}
+        pool = redis.ConnectionPool(asked.kind, **timeouts | asked.options | options)
+        sentinels.sentinels.append(redis.Redis(connection_pool=pool))
+    is_tls = master.kind is redis.SSLConnection
+    kind = redis.SentinelManagedSSLConnection if is_tls else redis.SentinelManagedConnection
+    return redis.SentinelConnectionPool(parts.master, sentinels, connection_class=kind, **master.options)
+
+
+def _sentinels_of(pool: Any) -> list[dict[str, Any]]:
+    """Return the settings of each sentinel that a pool asks."""
+    return [
+        dict(_DEFAULTS) | one.connection_pool.connection_kwargs for one in [*pool.sentinel_manager.sentinels]
+    ]
+
+
+def _places_of(pool: Any) -> str:
+    """Return the addresses of a pool's sentinels. Sorted, since redis-py moves the one that answers to the front."""
+    return ",".join(sorted(one.get("path") or f"{one['host']}:{one['port']}" for one in _sentinels_of(pool)))
+
+
+def _of_cluster(client: Any) -> Settings:
+    import redis
+
+    manager = client.nodes_manager
+    options = {**manager.connection_kwargs, "host": None, "port": None}
+    options["redis_connect_func"] = getattr(client, "user_on_connect_func", None)
+    kind = options.get("connection_class", redis.SSLConnection if options.get("ssl") else redis.Connection)
+    if kind is redis.Connection:
+        options = {name: value for name, value in options.items() if not name.startswith("ssl_")}
+    nodes = [(node.host, int(node.port)) for node in list(manager.startup_nodes.values())]
+    settings = _copy(kind, options)
+    return Settings(settings.kind, settings.options, nodes, manager.address_remap)
+
+
+def _copy(kind: Any, given: dict[str, Any]) -> Settings:
+    import redis
+
+    if inspect.iscoroutinefunction(kind.connect):
+        name, given = kind.__name__, {**given, "redis_connect_func": None}
+        kind = getattr(redis, name, None)
+        if kind is None:
+            raise ConfigError(
+                f"client has connections of the class {name}, for asyncio: use a client for threads"
+            )
+    arguments = _arguments(kind)
+    options = {
+        name: value
+        for name, value in given.items()
+        if (name in arguments or name.startswith("ssl_"))
+        and (value is not None or name in ("ssl_cert_reqs", "driver_info", "lib_name", "lib_version"))
+        and type(value) is not object  # redis-py's mark for "not given"
+        and (name, value) not in _DEFAULTS
+    }
+    return Settings(kind, options)
+
+
+@cache
+def _arguments(kind: Any) -> frozenset[str]:
+    """Return the names of the settings that are taken over for a class of connections."""
+    return frozenset(name for name in {*_parameters(kind), "connection_pool"} if not _OWN.fullmatch(name))
+
+
+@cache
+def _parameters(kind: Any) -> frozenset[str]:
+    return frozenset(name for base in kind.__mro__ for name in inspect.signature(base.__init__).parameters)

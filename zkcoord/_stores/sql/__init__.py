@@ -1,0 +1,124 @@
+"""
+Leases in PostgreSQL, MySQL and SQLite.
+
+`locks`, `rosters` and `records` have the steps, as `statements` on the `tables`. `client` makes the connections: from a
+`url`, from `django`, from `engines`, from the user's other `sources`, or through the `bridge` to a driver for asyncio.
+Each is a `session`. `errors` classifies what goes wrong, and `notifications` receives PostgreSQL's NOTIFY for the next
+waiter. `health` checks a server, and `open_transactions` finds a fence that has outlasted its lease.
+
+A connection carries its client's prefix. Write statements with ``zkcoord_…``: `prefixed` renames the tables just before
+they run. A new table goes into `tables.TABLES`, from which the message about missing privileges is generated.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Hashable, Iterable
+from contextlib import closing
+from typing import TYPE_CHECKING, Any
+
+from zkcoord._lock.driver import comes_from
+from zkcoord._stores.leases.driver import LeaseDriver
+from zkcoord._stores.leases.prefix import split_prefix, unwrapped
+from zkcoord._stores.leases.urls import shown, store_of
+from zkcoord.errors import ConfigError
+
+if TYPE_CHECKING:
+    from zkcoord._stores.leases.backend import Backend, OpenTransaction, Records
+    from zkcoord._stores.leases.health import Finding
+    from zkcoord._stores.leases.rosters import Rosters
+
+
+class SqlDriver(LeaseDriver):
+    """PostgreSQL, MySQL, MariaDB and SQLite."""
+
+    name = "sql"
+    example = "postgresql://localhost/shop"
+    can_fence = True
+
+    def takes(self, client: object) -> bool:
+        client = unwrapped(client)
+        if isinstance(client, str):
+            return store_of(client) == "sql"
+        # Also open connections, sessions and pools: the backend says why they do not serve, and what does.
+        is_known = comes_from(client, "sqlalchemy") or any(
+            hasattr(client, name) for name in ("cursor", "raw_connection", "getconn")
+        )
+        return is_known or (callable(client) and not isinstance(client, type))
+
+    def backend(self, client: object) -> Backend[Any]:
+        from zkcoord._stores.sql.backend import SqlBackend
+
+        return SqlBackend(client)
+
+    def is_same_store(self, client: object, other: object) -> bool:
+        from zkcoord._stores.sql.client import SqlClient
+
+        return SqlClient(client).destination() == SqlClient(other).destination()
+
+    def records(self, client: object) -> Records:
+        from zkcoord._stores.sql.records import SqlRecords
+
+        return SqlRecords()
+
+    def rosters(self, backend: Any) -> Rosters:
+        from zkcoord._stores.sql.rosters import SqlRosters
+
+        return SqlRosters(backend)
+
+    def examine(self, connection: Any, backend: Backend[Any]) -> Iterable[Finding]:
+        from zkcoord._stores.sql.health import examine
+
+        return examine(connection, backend)
+
+    def open_transaction(self, connection: Any, name: str) -> OpenTransaction | None:
+        from zkcoord._stores.sql.open_transactions import open_transaction
+
+        return open_transaction(connection, name)
+
+    def address(self, client: object) -> str:
+        given = split_prefix(client)[0]
+        url = getattr(given, "url", given)
+        if isinstance(url, str):
+            return shown(url)
+        if hasattr(url, "render_as_string"):
+            return shown(url.render_as_string(hide_password=True))
+        if hasattr(given, "settings_dict"):
+            return f"Django's database {given.alias!r}"
+        function = getattr(given, "func", given)  # the text of a `partial` has its arguments
+        return f"the database of {getattr(function, '__name__', type(function).__name__)}()"
+
+    def cache_key(self, client: object) -> Hashable:
+        # The path of a SQLite file may be relative.
+        is_fixed = isinstance(client, str) and "lite" not in client.partition("://")[0].lower()
+        return client if is_fixed else None
+
+    def has_few_connections(self, client: object) -> bool:
+        return not self.address(client).startswith("sqlite")
+
+    def check_exists(self, client: object) -> None:
+        from zkcoord._stores.sql.url import engine_of
+
+        parsed = engine_of(split_prefix(client)[0]).url
+        file = parsed.database or ":memory:"
+        is_file = parsed.get_backend_name() == "sqlite" and not file.startswith((":memory:", "file:"))
+        if is_file and not os.path.exists(file):
+            raise ConfigError(f"there is no database {file}")
+
+    def doubt(self, client: object) -> str:
+        from zkcoord._stores.sql.backend import SqlBackend
+        from zkcoord._stores.sql.connect_timeouts import limit_restored
+        from zkcoord._stores.sql.errors import is_missing_table
+
+        backend = SqlBackend(client)
+        with closing(backend.connect()) as connection:
+            try:
+                with limit_restored(getattr(connection, "raw", None)):
+                    connection.cursor().execute(f"SELECT 1 FROM {backend.prefix}zkcoord_locks WHERE 1 = 0")
+            except Exception as error:
+                if is_missing_table(error):
+                    return "no SqlLock was ever used there: is it the right database, and the right schema?"
+        return ""
+
+
+DRIVER = SqlDriver()

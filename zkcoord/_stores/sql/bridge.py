@@ -1,0 +1,205 @@
+"""
+`Bridge`: lets a lock's threads use a driver for asyncio.
+
+The driver runs on an event loop of its own. The user's would not do: if it is blocked, locks must still be renewed.
+"""
+
+import asyncio
+import os
+import re
+import threading
+from collections.abc import Callable, Coroutine, Iterator, Mapping
+from concurrent.futures import CancelledError, Future
+from queue import Empty, SimpleQueue
+from typing import Any, TypeVar
+
+from zkcoord import _platform
+from zkcoord._runtime import process
+from zkcoord._stores.leases.backend import LISTEN_S, shut_down
+from zkcoord._stores.sql.engines import from_engine
+
+T = TypeVar("T")
+
+#: The number of changed rows, the result, and MySQL's ``lastrowid``.
+Answer = tuple[int, list[Any], int]
+
+_THREAD = "zkcoord-lease-driver"
+
+#: Longest wait for a connection to close, in seconds.
+_CLOSE_S = 1.0
+
+#: Most statements that one connection of asyncpg keeps prepared.
+_MOST_PREPARED = 100
+
+#: PostgreSQL would guess the type of a parameter from its neighbours: an integer for the 0.5 in ``1000 * $1``.
+_TYPES = {str: "::text", int: "::bigint", float: "::float8", bytes: "::bytea", bool: "::boolean"}
+
+#: By process. A child keeps its parent's, since closing it would disturb the parent.
+_loops: dict[int, asyncio.AbstractEventLoop] = {}
+
+#: A lock that is held while a loop starts. Each process has its own, so that no child inherits a held lock.
+_starting: dict[int, threading.Lock] = {}
+
+
+class Bridge:
+    """
+    A new connection with the settings of an engine for asyncio. It commits each statement.
+
+    Attributes:
+        bridged_dialect: SQLAlchemy's name of the database.
+        driver_connection: the driver's own.
+        prepares: whether asyncpg may give its statements names, which saves a round trip each time. Behind a pooler,
+            they would not be found again.
+    """
+
+    prepares: bool = False
+
+    def __init__(self, engine: Any) -> None:
+        from sqlalchemy.util import greenlet_spawn
+
+        self.bridged_dialect: str = engine.dialect.name
+        self._driver: str = engine.dialect.driver
+        self._spawn: Callable[..., Coroutine[Any, Any, Any]] = greenlet_spawn
+        self._loop = _loop()
+        self._call: Future[Any] = Future()
+        self._prepared: dict[str, Any] = {}  # asyncpg's statements by their text; the last used is last
+        self._adapted = self._wait(self._spawn(self._connect, engine))
+        self.driver_connection: Any = self._adapted.driver_connection
+        self._heard: SimpleQueue[str | None] = SimpleQueue()  # None ends `listen`
+
+    def cursor(self) -> "Cursor":
+        """Return a cursor, as in DB-API."""
+        return Cursor(self)
+
+    def run(self, text: str, values: Mapping[str, object]) -> Answer:
+        """Run a statement with ``%(name)s`` for values."""
+        if self._driver == "asyncpg":
+            return self._wait(self._run_with_asyncpg(text, values))
+        answer: Answer = self._wait(self._spawn(self._run, text, values))
+        return answer
+
+    def run_script(self, text: str) -> list[str]:
+        """Send statements to PostgreSQL as one message, and return the notices that the server has sent meanwhile."""
+        return self._wait(self._run_script(text))
+
+    def listen(self, channel: str) -> Iterator[str]:
+        """As `Announcer.listen`, with asyncpg."""
+        self._wait(self.driver_connection.add_listener(channel, lambda *event: self._heard.put(event[-1])))
+        heard: str | None = ""
+        while heard is not None and not self.driver_connection.is_closed():
+            yield heard
+            try:
+                heard = self._heard.get(timeout=LISTEN_S)
+            except Empty:
+                heard = ""
+        raise ConnectionError("the connection was closed")
+
+    def abort(self) -> None:
+        """Make the call fail that another thread waits for."""
+        if self._driver == "psycopg" and not _platform.IS_WINDOWS:
+            # If its task were cancelled, it would cancel the statement, and nobody could see what that has waited for.
+            shut_down(self.driver_connection.fileno())
+            return
+        self._call.cancel()
+        self._heard.put(None)
+
+    def close(self) -> None:
+        """Close the connection, even if the network is unresponsive."""
+        closing = asyncio.run_coroutine_threadsafe(self._close(), self._loop)
+        if threading.current_thread().name != _THREAD:  # a finalizer can run on any thread
+            closing.result(_CLOSE_S)
+
+    def _wait(self, call: Coroutine[Any, Any, T]) -> T:
+        self._call = future = asyncio.run_coroutine_threadsafe(call, self._loop)
+        try:
+            return future.result()
+        except CancelledError:
+            raise TimeoutError("no answer in time") from None
+
+    def _connect(self, engine: Any) -> Any:
+        adapted = from_engine(engine)
+        engine.dialect.set_isolation_level(adapted, "AUTOCOMMIT")
+        if self._driver == "psycopg":
+            adapted.driver_connection.prepare_threshold = None
+        return adapted
+
+    def _run(self, text: str, values: Mapping[str, object]) -> Answer:
+        cursor = self._adapted.cursor()
+        cursor.execute(text, values or None)
+        last_id = 0 if self.bridged_dialect == "postgresql" else cursor.lastrowid
+        return cursor.rowcount, list(cursor.fetchall()) if cursor.description else [], last_id
+
+    async def _run_with_asyncpg(self, text: str, values: Mapping[str, object]) -> Answer:
+        names = list(dict.fromkeys(re.findall(r"%\((\w+)\)s", text)))
+        places = {name: f"${n}{_TYPES.get(type(values[name]), '')}" for n, name in enumerate(names, 1)}
+        if self.prepares and values:
+            statement = await self._prepare(text % places)
+        else:
+            statement = await self.driver_connection.prepare(text % places if values else text, name="")
+        rows = await statement.fetch(*map(values.get, names))
+        count = statement.get_statusmsg().rpartition(" ")[2]
+        return int(count) if count.isdigit() else -1, list(map(tuple, rows)), 0
+
+    async def _prepare(self, text: str) -> Any:
+        if (statement := self._prepared.pop(text, None)) is None:
+            statement = await self.driver_connection.prepare(text, name=f"zkcoord_{os.urandom(6).hex()}")
+        self._prepared[text] = statement
+        if len(self._prepared) > _MOST_PREPARED:
+            del self._prepared[next(iter(self._prepared))]  # asyncpg then closes it on the server
+        return statement
+
+    async def _run_script(self, text: str) -> list[str]:
+        connection, notices = self.driver_connection, list[str]()
+        if self._driver == "asyncpg":
+            add, remove = connection.add_log_listener, connection.remove_log_listener
+        else:
+            add, remove = connection.add_notice_handler, connection.remove_notice_handler
+
+        def note(*event: Any) -> None:
+            notices.append(event[-1].message if self._driver == "asyncpg" else event[-1].message_primary)
+
+        add(note)
+        try:
+            await connection.execute(text)
+        finally:
+            remove(note)
+        return notices
+
+    async def _close(self) -> None:
+        connection = self.driver_connection
+        closing = connection.terminate() if self._driver == "asyncpg" else connection.close()
+        await (closing or asyncio.sleep(0))  # a transport closes its socket in the loop's next turn
+
+
+class Cursor:
+    """As much of a DB-API cursor as the store uses."""
+
+    def __init__(self, bridge: Bridge) -> None:
+        self._bridge = bridge
+        self._rows: list[Any] = []
+        self.rowcount: int = -1
+        self.lastrowid: int = 0
+
+    def execute(self, text: str, values: Mapping[str, object] | None = None) -> None:
+        """Run a statement."""
+        self.rowcount, self._rows, self.lastrowid = self._bridge.run(text, values or {})
+
+    def fetchone(self) -> Any:
+        """Return the next row, or None."""
+        return self._rows.pop(0) if self._rows else None
+
+    def fetchall(self) -> list[Any]:
+        """Return the rows that are left."""
+        rows, self._rows = self._rows, []
+        return rows
+
+
+def _loop() -> asyncio.AbstractEventLoop:
+    with _starting.setdefault(process.pid, threading.Lock()):
+        if process.pid not in _loops:
+            loop = asyncio.SelectorEventLoop()  # psycopg cannot use the default one of Windows
+            if not process.start(threading.Thread(target=loop.run_forever, name=_THREAD, daemon=True)):
+                loop.close()
+                raise RuntimeError("the process is exiting")
+            _loops[process.pid] = loop
+        return _loops[process.pid]

@@ -1,0 +1,342 @@
+"""`SqlClient`: how a lock reaches the database of a URL, an engine or the user's function."""
+
+from __future__ import annotations
+
+import encodings.idna  # noqa: F401 - drivers would import it on a background thread
+import json
+import os
+import re
+import sys
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from inspect import iscoroutine
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from zkcoord._lock.transactions.connections import default_connection
+from zkcoord._runtime import greenlets, signals
+from zkcoord._runtime.log import EventLog, get_logger
+from zkcoord._stores.leases.backend import Lane, Pooled, describe, do_nothing
+from zkcoord._stores.leases.django_atomic import alias_of
+from zkcoord._stores.leases.passwords import connecting, passwords_in
+from zkcoord._stores.leases.prefix import OPTION, one_prefix, split_prefix
+from zkcoord._stores.leases.refusals import Verdict, rejected
+from zkcoord._stores.sql import django as sql_django
+from zkcoord._stores.sql import engines, errors, sources
+from zkcoord._stores.sql.connect_timeouts import advice_for, lift_limit, options_in
+from zkcoord._stores.sql.destination import destination_of
+from zkcoord._stores.sql.session import DRIVERS, POSTGRES, WHEN_FULL, Session, why_blocked
+from zkcoord._stores.sql.session import kind_of as kind_of
+from zkcoord._stores.sql.session import next_row as next_row
+from zkcoord._stores.sql.tables import missing_rights, rights_at_login
+from zkcoord._stores.sql.tables import prefixed as prefixed
+from zkcoord._stores.sql.url import engine_of
+from zkcoord.errors import ConfigError
+
+log: EventLog = get_logger("lease")
+
+_UNFENCED = (
+    "the transaction uses the lock's database, but cannot see the lock's table, so it would also commit after the lock"
+    " is lost: choose the schema in a connect or checkout listener, or keep the lock's schema in the search path"
+)
+
+_POOLER = "the pooler in front of it, such as pgbouncer, is probably full."
+_ANY_POOLER = "a pooler in front of it, such as pgbouncer, may be full."
+
+#: The prefix of each connection that has one.
+_prefixes: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
+
+
+class SqlClient(Pooled[Any]):
+    """The half of the `Backend` for SQL databases that connects."""
+
+    statements_wait = True
+
+    #: PostgreSQL's DROP DATABASE waits 5 s for other sessions to end.
+    kept_s = 3.0
+
+    #: Whether the locks are in a file that stands in for a test database of Django.
+    _has_stand_in = False
+
+    #: Where the last connection has led to; see `_address_of`.
+    _address: object = None
+
+    #: As `Session.is_pooled` for the last connection; None before the first.
+    _is_pooled: bool | None = None
+
+    #: Whether PostgreSQL has accepted a login. A full pgbouncer does that, too, and then delays the first statement.
+    _has_logged_in = False
+
+    #: Found before the first connect, since that may read a file.
+    _connect_advice: str | None = None
+
+    _is_unfenced_reported = False
+
+    def __init__(self, client: Any) -> None:
+        #: What stands before ``zkcoord_`` in the names of tables and channels.
+        self.prefix: str
+        client, self.prefix = _without_prefix(client)
+        self._alias = alias_of(client)
+        if self._alias is not None:
+            client = partial(sql_django.connect, self._alias)
+        client = getattr(client, "sync_engine", client) if hasattr(client, "pool") else client
+        if getattr(getattr(client, "dialect", None), "driver", "") == "aiosqlite":
+            client = getattr(client, "url", client)
+        if isinstance(client, str) or hasattr(client, "drivername"):  # also SQLAlchemy's object for a URL
+            client = engine_of(client)
+        is_engine = hasattr(client, "raw_connection") and hasattr(client, "pool")
+        self._url = getattr(client, "url", None) if is_engine else None
+        if not is_engine and (not callable(client) or hasattr(client, "cursor") or hasattr(client, "begin")):
+            raise ConfigError(
+                "client must be a URL, an engine of SQLAlchemy, Django's connection, or a function that returns a new"
+                f" connection, not {type(client).__name__}: other clients would see the lock only after your"
+                " transaction commits"
+            )
+        (engines.check_engine if is_engine else sources.check_function)(client)
+        self._client, self._is_engine = client, is_engine
+        if is_engine and client.dialect.is_async:
+            _import_bridge()
+        self._newest: object = None  # the last connection that `client` returned
+        uses = sources.uses_of(client)
+        #: Kept alive, so that their ids stay unique. Copies, since a loop may change a dictionary.
+        self._uses = [_copied(one) for one in uses]
+        #: Equal for clients with the same database and settings, also if each lock gets a new function.
+        self.key: object = (self.prefix, *map(_mark, self._uses))
+
+    def destination(self) -> object:
+        """Return a value that is equal for clients with the same tables, as far as their settings tell."""
+        return (self.prefix, destination_of(self._client)) if self._is_engine else self.key
+
+    def connect(self) -> Any:
+        """Return a new connection, not one of the user's pool."""
+        sql_django.make_way_for_tests()
+        if self._connect_advice is None:
+            with signals.ignoring_errors():  # the connect reports wrong settings
+                self._connect_advice = self._find_connect_advice()
+        with connecting(self._passwords(), errors.classify):
+            try:
+                connection = self._open()
+            except (FileNotFoundError, PermissionError) as error:
+                # MySQL's drivers wrap the errors of sockets, so this is not a server that is down.
+                if self._url is None or self._url.get_backend_name() not in ("mysql", "mariadb"):
+                    raise
+                raise ConfigError(
+                    "a file in the client's settings, such as ssl_ca, cannot be read"
+                ) from error
+            except ConfigError:
+                raise
+            except (TypeError, AttributeError, ValueError, ImportError) as error:
+                if self._url is None and self._alias is None:
+                    raise  # a bug in the user's function
+                raise ConfigError(
+                    f"the driver cannot use the client's settings: {describe(error)}"
+                ) from error
+            except Exception as error:
+                if rights := rights_at_login(error, self.prefix):
+                    raise rejected(error, rights) from error
+                raise
+        if connection is self._newest:
+            raise ConfigError(sources.SHARED)
+        self._newest, self._address = connection, _address_of(connection)
+        self._has_logged_in = kind_of(connection) in POSTGRES
+        try:
+            connection = _prepare(connection, self._stand_in)
+            if isinstance(connection, Session):
+                lift_limit(connection.raw)
+            self._is_pooled = isinstance(connection, Session) and connection.is_pooled
+            self.locks_rows = isinstance(connection, Session)  # SQLite locks its file
+            connection.on_answer = do_nothing
+            if self.prefix:
+                _prefixes[connection] = self.prefix
+        except BaseException as error:
+            greenlets.stop_if_inherited()
+            with signals.ignoring_errors():
+                connection.close()
+            if type(error).__name__ == "ProgrammingError":
+                why = "client must return a new connection without an open transaction"
+                raise ConfigError(f"{why}: {error}") from error
+            if "query_wait_timeout" in str(error):
+                raise TimeoutError(f"query_wait_timeout: {_POOLER} {WHEN_FULL}") from error
+            raise
+        return connection
+
+    def connect_advice(self) -> str:
+        return self._connect_advice or ""
+
+    def _find_connect_advice(self) -> str:
+        if self._alias is not None:
+            return sql_django.connect_advice(self._alias)
+        if self._is_engine:
+            return engines.connect_advice(self._client)
+        return advice_for("", options_in(self._uses))
+
+    def _open(self) -> Any:
+        if not self._is_engine:
+            return sources.from_function(self._client, self.key)
+        if not self._client.dialect.is_async:
+            return engines.from_engine(self._client)
+        from zkcoord._stores.sql.bridge import Bridge
+
+        return Bridge(self._client)
+
+    def _passwords(self) -> list[str]:
+        texts = [one for one in self._uses if issubclass(type(one), str)]  # `isinstance` wakes lazy objects
+        if self._url is not None:
+            texts.append(self._url.render_as_string(hide_password=False))
+        return [password for text in texts for password in passwords_in(text)]
+
+    def _stand_in(self) -> str:
+        """Return the file for the locks of a SQLite database in memory."""
+        path = sql_django.file_for_tests(self._alias)
+        if path is None:
+            raise ConfigError("only one connection can use an in-memory SQLite database: use a file")
+        self._has_stand_in = True
+        return path
+
+    def report_unfenced(self, connection: Any, name: str) -> None:
+        """As `FencingBackend.report_unfenced`; once for each client."""
+        if not self._is_unfenced_reported and self._is_source_of(connection):
+            self._is_unfenced_reported = True
+            log.warning("commit.unfenced", path=name, problem=_UNFENCED)
+
+    def _is_source_of(self, connection: Any) -> bool:
+        """Whether a connection or session of the user comes from this client."""
+        if (alias := alias_of(connection)) is not None:
+            if self._alias is not None:
+                return alias == self._alias
+            connection = connection.connection
+        if hasattr(connection, "get_bind"):
+            connection = default_connection(connection)
+        if hasattr(connection, "exec_driver_sql"):
+            if connection.engine.url == self._url:
+                return True
+            connection = connection.connection.driver_connection
+        return self._address is not None and _address_of(connection) == self._address
+
+    def can_batch(self, connection: Any) -> bool:
+        return isinstance(connection, Session) and connection.can_batch
+
+    def begin(self, connection: Any, lane: Lane, deadline: float, on_answer: Callable[[], None]) -> None:
+        connection.on_answer = on_answer
+
+    def classify(self, error: Exception) -> Verdict:
+        return errors.classify(error)
+
+    def refuses_writes(self, error: Exception) -> bool:
+        return errors.refuses_writes(error)
+
+    def advice(self, verdict: Verdict, connection: Any) -> str:
+        if verdict is Verdict.OUTAGE:
+            if self._is_pooled or (self._is_pooled is None and self._has_logged_in):
+                return f"{_POOLER if self._is_pooled else _ANY_POOLER} {WHEN_FULL}"
+            return "" if connection is None else why_blocked(connection)
+        if verdict is Verdict.BLOCKED:
+            return why_blocked(connection)
+        is_known = verdict is Verdict.NO_RIGHT and isinstance(connection, Session)
+        return missing_rights(connection, self.prefix) if is_known else ""
+
+    def abort(self, connection: Any) -> None:
+        if isinstance(connection, Session):  # SQLite's statements have a timeout
+            connection.abort()
+
+    def end_statements(self, connection: Any, aborted: Sequence[Any]) -> Sequence[str | None]:
+        return (
+            connection.end_statements(aborted) if isinstance(connection, Session) else [None] * len(aborted)
+        )
+
+    @staticmethod
+    def close(connection: Any) -> None:
+        connection.close()
+
+
+def prefix_of(connection: Any) -> str:
+    """Return the `SqlClient.prefix` of a connection that `SqlClient.connect` has returned."""
+    return _prefixes.get(connection, "") if _prefixes else ""
+
+
+def _address_of(connection: Any) -> object:
+    """Return the host, port and database of a connection of psycopg, psycopg2 or PyMySQL; else None."""
+    with suppress(AttributeError):
+        return connection.info.host, connection.info.port, connection.info.dbname
+    with suppress(AttributeError):
+        return connection.host, connection.port, connection.db
+    return None
+
+
+def _without_prefix(client: Any) -> tuple[Any, str]:
+    client, prefix = split_prefix(client)
+    in_engine = getattr(getattr(client, "url", None), "normalized_query", {}).get(OPTION, ())
+    prefix = one_prefix(*filter(None, [prefix]), *in_engine)
+    # It stands in statements without quotes. PostgreSQL cuts names at 63 bytes, and ignores their case.
+    if prefix and not re.fullmatch("[a-z_][a-z0-9_]{0,31}", prefix):
+        raise ConfigError(
+            "a prefix for tables may have up to 32 lowercase letters, digits and _, and begins with no digit:"
+            f" {prefix!r:.60}"
+        )
+    return client, prefix and f"{prefix.removesuffix('_')}_"
+
+
+def _prepare(connection: Any, stand_in: Callable[[], str]) -> Any:
+    """Return the connection, or one in its place, that any thread can use and that commits each statement."""
+    if hasattr(connection, "bridged_dialect"):
+        return Session(connection)
+    if iscoroutine(connection):
+        raise ConfigError(
+            "client must return a connection, not a coroutine: the lock connects in its own threads, even an"
+            " AsyncSqlLock, so use a URL, an AsyncEngine or the driver's function for threads"
+        )
+    driver = kind_of(connection)
+    if driver not in DRIVERS:
+        raise ConfigError(
+            f"client must return a connection of {', '.join(DRIVERS)}, not of {driver}; choose one of them in the URL,"
+            " as in postgresql+psycopg:// or mysql+pymysql://, and with SQLAlchemy, pass the Engine itself"
+        )
+    if driver == "sqlite3":
+        path = next_row(connection.execute("PRAGMA database_list"))[2] or stand_in()
+        connection.close()
+        sqlite3 = sys.modules["sqlite3"]
+        kind = type("Opened", (sqlite3.Connection,), {"file": (path, os.stat(path))})  # for `Statements.run`
+        options = {"timeout": 0.2, "isolation_level": None, "check_same_thread": False}
+        return sqlite3.connect(path, factory=kind, **options)
+    if callable(connection.autocommit):
+        connection.autocommit(True)
+    else:
+        connection.autocommit = True
+    return Session(connection)
+
+
+def _copied(one: Any) -> Any:
+    """Return a copy of a dictionary, and anything else as it is."""
+    try:
+        return {**one} if isinstance(one, dict) else one
+    except Exception as error:  # a lazy object that cannot be loaded here
+        signals.pass_on(error)
+        return one
+
+
+def _mark(one: object) -> object:
+    """Return what tells a setting apart from others. Not the text of an object, which may hide a password or URL."""
+    if type(one) is dict:
+        return _as_json(one) or tuple(_as_json({name: value}) or id(value) for name, value in one.items())
+    try:
+        return str(one) if isinstance(one, str | int | os.PathLike) else id(one)
+    except Exception as error:  # a lazy object that cannot be loaded here
+        signals.pass_on(error)
+        return id(one)
+
+
+def _as_json(settings: dict[Any, Any]) -> str:
+    try:
+        return json.dumps(settings, default=_mark, skipkeys=True)
+    except Exception as error:  # it contains itself, or another thread is changing it
+        signals.pass_on(error)
+        return ""
+
+
+def _import_bridge() -> None:
+    """Import on the caller's thread what an engine for asyncio needs on the threads that connect."""
+    import zkcoord._stores.sql.bridge  # noqa: F401
+
+    with suppress(ImportError):  # SQLAlchemy explains that when it connects.
+        import greenlet  # noqa: F401

@@ -1,0 +1,144 @@
+"""
+Limits a connect to a host that has died without closing its port, or tells the user how to.
+
+By default, libpq waits two minutes for such a host before it tries the next one, and such connects use up the pool's
+threads. ``tcp_user_timeout`` ends only a connect that gets no packet back; ``connect_timeout`` would also end a slow
+login.
+
+The limit ends with the session's set-up, since the pool aborts its late statements. On an open connection, it would
+make the kernel give up a close during a short outage, and the server would keep that session for hours.
+"""
+
+import os
+import re
+import socket
+import sys
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from types import CodeType
+from typing import Any
+from weakref import WeakSet
+
+from zkcoord._runtime import signals
+from zkcoord._stores.leases.dead_hosts import DEAD_S, has_tcp_user_timeout
+
+_FOR_ASYNCPG = (
+    "give asyncpg a shorter timeout, with connect_args={'timeout': 2} for an engine, or ?timeout=2 if the client is a"
+    " URL; with several hosts, give the locks a postgresql+psycopg:// URL instead"
+)
+
+_LIMIT_MS = 1000 * DEAD_S
+
+#: The drivers' connections whose ``tcp_user_timeout`` is ours, and not the user's.
+_limited: WeakSet[Any] = WeakSet()
+
+
+def connect_with_limit(
+    connect: Callable[[Mapping[str, Any]], Any], driver: str, options: Mapping[str, Any]
+) -> Any:
+    """Return a connection that is made `with_dead_host_limit`. Call `lift_limit` once it is set up."""
+    limited = with_dead_host_limit(driver, options)
+    connection = connect(limited)
+    if limited is not options:
+        with suppress(TypeError):  # a tracer's proxy may allow no weak reference
+            _limited.add(getattr(connection, "driver_connection", connection))
+    return connection
+
+
+def lift_limit(connection: Any) -> None:
+    """Remove the limit of `connect_with_limit`, if the connection has it."""
+    _set_limit(connection, 0)
+
+
+@contextmanager
+def limit_restored(connection: Any) -> Iterator[None]:
+    """Restore the limit for a statement outside the pool, which nothing else would abort."""
+    _set_limit(connection, _LIMIT_MS)
+    yield  # After an error, the caller closes the connection.
+    lift_limit(connection)
+
+
+def _set_limit(connection: Any, limit_ms: int) -> None:
+    connection = getattr(connection, "driver_connection", connection)
+    with suppress(OSError, TypeError):  # a Unix socket has no such option, and a proxy may have no hash
+        if connection in _limited:
+            with socket.socket(fileno=socket.dup(connection.fileno())) as end:
+                end.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, limit_ms)  # type: ignore[attr-defined, unused-ignore]
+
+
+def with_dead_host_limit(driver: str, options: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return a driver's keyword arguments with ``tcp_user_timeout``, unless the user may have set a timeout."""
+    if not _has_user_timeout(driver):
+        return options
+    given = _libpq_settings(driver, options)
+    if given.isdisjoint(("tcp_user_timeout", "connect_timeout", "service", "dsn", "conninfo")):
+        return {**options, "tcp_user_timeout": _LIMIT_MS}
+    return options
+
+
+def advice_for(driver: str, options: Mapping[str, Any]) -> str:
+    """As `Pooled.connect_advice`. `driver` is empty for a function; all drivers for threads have the same setting."""
+    given = {name: value for name, value in options.items() if value not in (None, 0, "0")}
+    if driver == "asyncpg":
+        return "" if "timeout" in given else _FOR_ASYNCPG
+    if driver == "pymysql" or "sqlite" in driver:  # PyMySQL's default is 10 s
+        return ""
+    names = given.keys() if "mysql" in driver.lower() else _libpq_settings(driver, given)
+    has_keepalives = options.get("keepalives") not in (0, "0")  # without them, libpq sets no TCP option
+    is_limited = "connect_timeout" in names or ("tcp_user_timeout" in names and has_keepalives)
+    return "" if is_limited else "give the client a connect timeout, such as connect_timeout=2"
+
+
+def options_in(uses: Iterable[Any]) -> dict[str, Any]:
+    """Return the options that a function seems to pass to its driver. `uses` is the result of `uses_of`."""
+    found: dict[str, Any] = {}
+    for one in uses:
+        kind = type(one)  # `isinstance` wakes lazy objects
+        if issubclass(kind, dict):
+            found |= one
+        elif kind in (list, tuple, CodeType):  # the constants of code include the names of keyword arguments
+            found |= options_in(getattr(one, "co_consts", one))
+        elif kind is str:
+            found |= {one: True} if one.isidentifier() else dict(re.findall(r"\b(\w+) *= *([\w.-]+)", one))
+    return found
+
+
+def _libpq_settings(driver: str, options: Mapping[str, Any]) -> set[str]:
+    """Return the names of the settings in effect. ``service`` is among them if its definition was not found."""
+    given = {name for name, value in options.items() if value is not None} - {"service"}
+    if service := options.get("service") or os.environ.get("PGSERVICE"):
+        # psycopg 3 times a connect itself, and does not read the file for that.
+        given |= _of_service(service) - ({"connect_timeout"} if driver == "psycopg" else set())
+    if os.environ.get("PGCONNECT_TIMEOUT"):
+        given.add("connect_timeout")
+    return given
+
+
+def _of_service(service: str) -> set[str]:
+    files = [os.environ.get("PGSERVICEFILE") or os.path.expanduser("~/.pg_service.conf")]
+    if directory := os.environ.get("PGSYSCONFDIR"):  # only libpq knows its default
+        files.append(os.path.join(directory, "pg_service.conf"))
+    for path in files:
+        with suppress(OSError), open(path, encoding="utf-8", errors="replace") as file:
+            if names := set(_names_in(file, service)):
+                return names
+    return {"service"}
+
+
+def _names_in(lines: Iterable[str], section: str) -> Iterable[str]:
+    is_inside = False
+    for line in map(str.strip, lines):
+        if line.startswith("["):
+            is_inside = line.startswith(f"[{section}]")
+        elif is_inside:
+            yield line.partition("=")[0]
+
+
+def _has_user_timeout(driver: str) -> bool:
+    """Whether the option works here. It would fail each connect with libpq 11, or on a kernel that lacks it."""
+    if driver in ("psycopg", "psycopg2") and has_tcp_user_timeout():
+        with signals.ignoring_errors():
+            module = sys.modules[driver]
+            version: int = module.pq.version() if driver == "psycopg" else module.extensions.libpq_version()
+            return version >= 120000
+    return False

@@ -1,0 +1,79 @@
+"""Connections with the settings of Django's, also while its tests run. Django is never imported here."""
+
+import os
+import sys
+from typing import Any
+
+from zkcoord._runtime import process
+from zkcoord._stores.leases.pool import close_connections
+from zkcoord._stores.sql.connect_timeouts import advice_for, connect_with_limit, with_dead_host_limit
+
+#: The folder for the locks of test databases in memory, by process: each has such databases of its own.
+_folders: dict[int, str] = {}
+
+
+def connect(alias: str) -> Any:
+    """Return a new connection of the driver, not one from Django's pool. Reads the settings now: tests change them."""
+    new = sys.modules["django.db"].connections.create_connection(alias)
+    options = {name: value for name, value in new.settings_dict["OPTIONS"].items() if name != "pool"}
+    new.settings_dict = {**new.settings_dict, "OPTIONS": options}
+    driver = new.Database.__name__ if new.vendor == "postgresql" else ""
+    connection = connect_with_limit(new.get_new_connection, driver, new.get_connection_params())
+    if role := options.get("assume_role"):
+        try:
+            connection.cursor().execute("SELECT set_config('role', %s, false)", [role])
+            connection.commit()
+        except BaseException:
+            connection.close()
+            raise
+    return connection
+
+
+def connect_advice(alias: str) -> str:
+    """As `Pooled.connect_advice`."""
+    new = sys.modules["django.db"].connections.create_connection(alias)
+    driver = new.Database.__name__
+    return advice_for(driver, with_dead_host_limit(driver, new.settings_dict["OPTIONS"]))
+
+
+def make_way_for_tests() -> None:
+    """Close the locks' connections before Django creates or drops a test database. They would prevent the drop."""
+    signals = sys.modules.get("django.db.backends.signals")
+    if signals is not None:
+        signals.connection_created.connect(_on_connection)
+
+
+def _on_connection(connection: Any, **_: object) -> None:
+    # Django opens the first kind for nothing else. SQLite needs none, and the tests' database is there at once.
+    if connection.alias == "__no_db__" or _is_in_memory(connection.settings_dict):
+        close_connections()
+
+
+def _is_in_memory(database: dict[str, Any]) -> bool:
+    return str(database["NAME"]).startswith("file:memorydb_")
+
+
+def file_for_tests(alias: str | None) -> str | None:
+    """
+    Return a file for locks if Django's tests have put a SQLite database into memory.
+
+    A second connection could not write to that database during a ``TestCase``, which is one transaction.
+    """
+    if "django.db" not in sys.modules or not sys.modules["django.conf"].settings.configured:
+        return None
+    databases = sys.modules["django.db"].connections.settings
+    if not any(map(_is_in_memory, databases.values())):
+        return None
+    import shutil
+    import sqlite3
+    import tempfile
+    from multiprocessing.util import Finalize
+
+    if process.pid not in _folders:
+        folder = tempfile.mkdtemp(prefix="zkcoord-")
+        # Unlike `atexit`, this also runs in the workers of --parallel, and only in this process.
+        Finalize(None, shutil.rmtree, (folder, True), exitpriority=0)
+        _folders.setdefault(process.pid, folder)  # another thread may have been faster
+    path = os.path.join(_folders[process.pid], f"{alias or 'default'}.db")
+    sqlite3.connect(path).close()
+    return path

@@ -1,0 +1,272 @@
+"""
+Gets new connections from a SQLAlchemy engine, and calls the listeners that set them up.
+
+The engine's pool takes no part, nor does a copy of it. A copy shares the listeners that run only once, among them the
+one that initialises the dialect: the user's first connection would skip it while ours is still at it.
+
+``do_connect`` and ``connect`` listeners may set the password, role or schema, so they run for every engine.
+``checkout`` listeners run only for the user's own. A program may register them for the class ``Pool``, and they would
+move the locks of a URL away from those of other processes with the same URL.
+
+The engine of a URL needs only SQLAlchemy's public API. That has no way to call the ``creator`` of the user's engine.
+"""
+
+import socket
+import sys
+import threading
+import weakref
+from collections.abc import Callable, Iterable
+from contextvars import ContextVar
+from functools import cache, partial
+from typing import Any
+
+from zkcoord._runtime import greenlets, signals
+from zkcoord._runtime.log import EventLog, get_logger
+from zkcoord._runtime.private_names import missing_error, warn_missing
+from zkcoord._stores.leases.refusals import describe
+from zkcoord._stores.sql.connect_timeouts import (
+    advice_for,
+    connect_with_limit,
+    options_in,
+    with_dead_host_limit,
+)
+from zkcoord._stores.sql.session import DRIVERS, MULTI_STATEMENTS, kind_of
+from zkcoord._stores.sql.sources import check_function, own_connection, uses_of
+from zkcoord.errors import ConfigError
+
+log: EventLog = get_logger("lease")
+
+_PASS_URL = "pass the database's URL as client="
+_NO_REQUEST = (
+    "this checkout listener reads the state of a request, but zkcoord's connections serve all requests, so it does not"
+    f" apply to them: to avoid this warning, {_PASS_URL}"
+)
+_NO_CONNECTION = (
+    "this {} listener has failed for a connection that zkcoord keeps: let it accept None in place of the"
+    f" connection, as after an invalidation, or {_PASS_URL}"
+)
+
+#: The engines for which a skipped listener has been logged.
+_reported: weakref.WeakSet[Any] = weakref.WeakSet()
+
+#: The engines of URLs, with the positional and keyword arguments for their drivers.
+_of_urls: weakref.WeakKeyDictionary[Any, tuple[Iterable[Any], dict[str, Any]]] = weakref.WeakKeyDictionary()
+
+
+def make_engine(url: Any, connect_args: dict[str, Any]) -> Any:
+    """Return a new engine for SQLAlchemy's ``URL``."""
+    from sqlalchemy import create_engine
+
+    engine = create_engine(url, connect_args=connect_args)
+    arguments, options = engine.dialect.create_connect_args(engine.url)
+    options = {**options, **connect_args}
+    if engine.driver == "pymysql":  # for batches; mysqlclient sets it by default
+        options["client_flag"] = options.get("client_flag", 0) | MULTI_STATEMENTS
+    _of_urls[engine] = arguments, options
+    return engine
+
+
+def check_engine(engine: Any) -> None:
+    """Raise if the user's engine borrows its connections from a pool, or if its SQLAlchemy lacks a private name."""
+    if engine in _of_urls:
+        return
+    needed = {"_creator": engine.pool, "_invoke_creator": engine.pool}
+    for name, owner in {**needed, "_ConnectionRecord": sys.modules.get("sqlalchemy.pool.base")}.items():
+        if not hasattr(owner, name):
+            raise missing_error("sqlalchemy", name, "use an engine in place of the database's URL")
+    if not _can_tell_single_use():
+        warn_missing("sqlalchemy", "only_once", "skip the listeners for an engine's first connection")
+    creator = engine.pool._creator
+    is_wrapped = getattr(creator, "__qualname__", "").startswith("create_async_engine.")
+    for function in uses_of(creator) if is_wrapped else [creator]:
+        check_function(function)
+
+
+def connect_advice(engine: Any) -> str:
+    """As `Pooled.connect_advice`."""
+    if engine in _of_urls:
+        return advice_for(engine.driver, with_dead_host_limit(engine.driver, _of_urls[engine][1]))
+    return advice_for(engine.driver, options_in(uses_of(engine.pool._creator)))
+
+
+def from_engine(engine: Any) -> Any:
+    """Return a new connection with an engine's settings. For an engine for asyncio, call this in a greenlet."""
+    events, is_of_url = engine.pool.dispatch, engine in _of_urls
+    record = _connect_by_url(engine) if is_of_url else _connect_by_creator(engine)
+    connection = record.dbapi_connection
+    try:
+        for listener in _repeated(events.connect):
+            listener(connection, record)
+        try:
+            if not is_of_url:
+                _check_out(engine, record)
+        finally:
+            # SQLAlchemy ends a checkout with only one of the two events. With both, a gauge would fall below zero.
+            on_detach = _repeated(events.detach)
+            if on_detach and is_of_url and events.checkin:
+                # There was no checkout to end. A gauge of open connections counts either `detach` or this.
+                _call_without_connection(engine, "close", _Entry())
+            elif on_detach:
+                for listener in on_detach:
+                    listener(connection, record)
+            elif not is_of_url:
+                _call_without_connection(engine, "checkin", record)
+        # A listener may have begun a transaction. By MySQL's `completion_type`, a COMMIT can begin the next one or
+        # disconnect. There, the `Session` commits by switching autocommit on.
+        if callable(getattr(connection, "autocommit", None)):
+            connection.autocommit(False)
+        else:
+            connection.commit()
+    except BaseException:
+        greenlets.stop_if_inherited()
+        with signals.ignoring_errors():
+            connection.close()
+        raise
+    return connection
+
+
+def _connect_by_url(engine: Any) -> "_Entry":
+    dialect, record = engine.dialect, _Entry()
+
+    def connect() -> Any:
+        arguments, options = list(_of_urls[engine][0]), dict(_of_urls[engine][1])
+        for listener in dialect.dispatch.do_connect:
+            if (connection := listener(dialect, record, arguments, options)) is not None:
+                return connection
+        return connect_with_limit(lambda given: dialect.connect(*arguments, **given), engine.driver, options)
+
+    connection = own_connection(connect, None, engine if dialect.dispatch.do_connect else None, None)
+    record.dbapi_connection = record.connection = connection
+    record.driver_connection = dialect.get_driver_connection(connection)
+    return record
+
+
+def _connect_by_creator(engine: Any) -> Any:
+    from sqlalchemy.pool.base import _ConnectionRecord
+
+    pool = engine.pool
+    record = _ConnectionRecord(pool, connect=False)
+    has_creator = getattr(pool._creator, "__qualname__", "") != "create_engine.<locals>.connect"
+    is_custom = has_creator or bool(engine.dialect.dispatch.do_connect)
+    connect = partial(pool._invoke_creator, record)
+    record.dbapi_connection = own_connection(connect, pool._creator, engine if is_custom else None, None)
+    return record
+
+
+def _check_out(engine: Any, record: Any) -> None:
+    """
+    Call an engine's ``checkout`` listeners, and go on without those that need a request, such as its tenant.
+
+    Any other error fails the connect. It may pass, and the next connection would then have its locks in another schema.
+    The other listeners run all the same, so that those that count see as many checkouts as checkins.
+    """
+    proxy, failures = _Proxy(engine.pool, record), []
+    for listener in _repeated(engine.pool.dispatch.checkout):
+        try:
+            listener(record.dbapi_connection, record, proxy)
+        except Exception as error:
+            if not _needs_request(error):
+                failures.append((listener, error))
+            else:
+                _report_skipped(engine, listener, _NO_REQUEST)
+    for listener, failure in failures:
+        if _is_of_network(failure) or any(_is_of_driver(engine, one) for one in (failure, failure.__cause__)):
+            raise failure
+        raise ConfigError(
+            f"the engine's checkout listener {_name_of(listener)} has failed on zkcoord's own connection, which"
+            f" belongs to no request: let it succeed there, or {_PASS_URL}",
+            describe(failure),
+        ) from failure
+
+
+def _call_without_connection(engine: Any, event: str, record: Any) -> None:
+    """Call an event's listeners without the connection, on which they might undo the schema or role."""
+    connection, record.dbapi_connection = record.dbapi_connection, None
+    for listener in _repeated(getattr(engine.pool.dispatch, event)):
+        try:
+            listener(None, record)
+        except Exception as error:
+            signals.pass_on(error)
+            _report_skipped(engine, listener, _NO_CONNECTION.format(event))
+    record.dbapi_connection = connection
+
+
+def _needs_request(error: Exception) -> bool:
+    """Whether code has read a context variable, thread-local or context of Flask. zkcoord's threads never set one."""
+    if isinstance(error, LookupError):
+        return any(isinstance(argument, ContextVar) for argument in error.args)
+    if isinstance(error, AttributeError):
+        return isinstance(error.obj, threading.local)
+    return isinstance(error, RuntimeError) and str(error).startswith("Working outside of ")
+
+
+def _is_of_network(error: BaseException | None) -> bool:
+    """Whether the network has caused an error. Clients of HTTP and Redis wrap such errors, some several times."""
+    seen = set()
+    while error is not None and id(error) not in seen:
+        if isinstance(error, ConnectionError | TimeoutError | socket.gaierror):
+            return True
+        seen.add(id(error))
+        error = error.__cause__ or error.__context__
+    return False
+
+
+def _is_of_driver(engine: Any, error: BaseException | None) -> bool:
+    """Whether an error comes from the driver, and so may mean an outage."""
+    from sqlalchemy.exc import DBAPIError, DisconnectionError
+
+    kinds = engine.dialect.loaded_dbapi.Error, DBAPIError, DisconnectionError
+    return isinstance(error, kinds) or kind_of(error) in (*DRIVERS, "asyncpg")
+
+
+def _report_skipped(engine: Any, listener: object, advice: str) -> None:
+    if engine not in _reported:
+        _reported.add(engine)
+        log.warning("lease.listener_skipped", listener=_name_of(listener), advice=advice)
+
+
+def _name_of(listener: object) -> str:
+    return getattr(listener, "__qualname__", type(listener).__name__)
+
+
+def _repeated(listeners: Iterable[Callable[..., object]]) -> list[Callable[..., object]]:
+    """Return an event's listeners, except those that run only once: they belong to the user's first connection."""
+    return [listener for listener in list(listeners) if not _name_of(listener).startswith("only_once.")]
+
+
+@cache
+def _can_tell_single_use() -> bool:
+    """Whether `_repeated` works with the installed SQLAlchemy."""
+    from sqlalchemy import NullPool, event
+
+    pool: Any = NullPool(lambda: NotImplemented)  # it never connects
+    event.listen(pool, "connect", lambda *_: None, once=True)
+    return not _repeated(list(pool.dispatch.connect)[-1:])
+
+
+class _Entry:
+    """The second argument of a listener, with the attributes of SQLAlchemy's ``ConnectionPoolEntry``."""
+
+    dbapi_connection: Any = None
+    driver_connection: Any = None
+    connection: Any = None
+    in_use = False
+
+    def __init__(self) -> None:
+        self.info: dict[object, object] = {}
+        self.record_info: dict[object, object] = {}
+
+
+class _Proxy:
+    """The third argument of a ``checkout`` listener. SQLAlchemy's own would put the connection into the pool."""
+
+    is_valid, is_detached = True, False
+
+    def __init__(self, pool: Any, record: Any) -> None:
+        self._pool, self._connection_record = pool, record  # private, but listeners for metrics read them
+        self.dbapi_connection = self.connection = record.dbapi_connection
+        self.driver_connection, self.info = record.driver_connection, record.info
+        self.record_info = record.record_info
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.dbapi_connection, name)

@@ -1,0 +1,233 @@
+"""What ``zkcoord doctor`` checks in a database: privileges, persistence, poolers and connections. Nothing changes."""
+
+import os
+import re
+import shutil
+from collections.abc import Iterator
+from typing import Any
+
+from zkcoord import _platform
+from zkcoord._runtime import signals
+from zkcoord._stores.leases.backend import Backend
+from zkcoord._stores.leases.health import Finding
+from zkcoord._stores.leases.refusals import Verdict, describe
+from zkcoord._stores.sql.client import prefix_of
+from zkcoord._stores.sql.errors import classify, code_of, is_missing_table, refuses_writes
+from zkcoord._stores.sql.session import WHEN_FULL, Session
+from zkcoord._stores.sql.tables import TABLES, prefixed
+
+#: Each needs one right, and touches no row.
+_TRIALS = {
+    "SELECT": "SELECT name FROM {table} WHERE 1 = 0",
+    "INSERT": "INSERT INTO {table} SELECT * FROM {table} WHERE 1 = 0",
+    "UPDATE": "UPDATE {table} SET data = '' WHERE 1 = 0",
+    "DELETE": "DELETE FROM {table} WHERE 1 = 0",
+}
+
+_OF_POSTGRES = """SELECT pg_is_in_recovery() OR current_setting('transaction_read_only') = 'on' AS is_read_only,
+ current_setting('fsync') AS fsync, current_setting('synchronous_commit') AS synchronous_commit,
+ current_setting('synchronous_standby_names') AS standbys, (SELECT count(*) FROM pg_stat_replication) AS replicas,
+ current_setting('max_connections') AS most, (SELECT sum(numbackends) FROM pg_stat_database) AS used,
+ (SELECT count(*) FROM pg_class WHERE relpersistence = 'u'
+  AND oid IN (to_regclass('zkcoord_locks'), to_regclass('zkcoord_records'))) AS unlogged"""
+
+# Servers differ in which of these they have.
+_READ_ONLY_SWITCHES = (
+    "SHOW VARIABLES WHERE Variable_name IN ('innodb_read_only', 'transaction_read_only', 'tx_read_only')"
+)
+
+#: SQLite's errors on a full disk. Like a refused write, they get no advice, which would guess why a statement hangs.
+_DISK_ERRORS = "SQLITE_FULL", "SQLITE_IOERR"
+
+_FORGETS = "after a crash, the database can forget locks and finished runs of jobs"
+
+#: Share of the server's connections from which on they count as nearly used up.
+_FULL = 0.8
+
+#: A disk with less free space counts as full: SQLite copies each page that it changes to a journal.
+_JOURNAL_BYTES = 32 * 1024
+
+#: ext4 keeps about this share of a disk even from root, and at most so many bytes.
+_EXT4_SHARE, _EXT4_BYTES = 0.03, 16 * 2**20
+
+
+def examine(connection: Any, backend: Backend[Any]) -> Iterator[Finding]:
+    """As `LeaseDriver.examine`."""
+    if not isinstance(connection, Session):
+        yield Finding("note", "server", "SQLite excludes only the processes of one machine, on a local disk")
+        yield from _of_sqlite(connection)
+    elif connection.is_postgres:
+        yield from _of_postgres(connection)
+    else:
+        yield from _of_mysql(connection)
+    yield from _check_rights(connection, backend)
+
+
+def _of_sqlite(connection: Any) -> Iterator[Finding]:
+    file = journal = ""
+    with signals.ignoring_errors():  # `_check_rights` reports a file that is locked or damaged
+        file = connection.execute("PRAGMA database_list").fetchone()[2]
+        (journal,) = connection.execute("PRAGMA journal_mode").fetchone()
+    # In this mode, each write creates a journal next to the file.
+    needed = [file, os.path.dirname(file)] if journal == "delete" else [file]
+    if denied := [path for path in needed if path and not os.access(path, os.W_OK)]:
+        text = f"SQLite grants no lock: make {' and '.join(denied)} writable for this user"
+        yield Finding("fault", "writes", text)
+    elif file and _is_on_full_disk(file):
+        yield Finding("fault", "writes", f"SQLite grants no lock on a full disk: free some space for {file}")
+
+
+def _is_on_full_disk(file: str) -> bool:
+    try:
+        disk = shutil.disk_usage(os.path.dirname(file))
+    except OSError:
+        return False
+    free = disk.free
+    if not _platform.IS_WINDOWS and os.geteuid() == 0:  # root may use the reserved blocks
+        free = max(free, disk.total - disk.used - min(int(disk.total * _EXT4_SHARE), _EXT4_BYTES))
+    return disk.total > 0 and free < _JOURNAL_BYTES  # some file systems report no size
+
+
+def _of_postgres(connection: Session) -> Iterator[Finding]:
+    ((is_read_only, fsync, commit, standbys, replicas, most, used, unlogged),) = connection.rows(
+        prefixed(_OF_POSTGRES, prefix_of(connection))
+    )
+    if is_read_only:
+        yield Finding(
+            "fault",
+            "role",
+            "this is a standby or a read-only session, which grants no lock: name the primary, or set"
+            " default_transaction_read_only = off",
+        )
+    elif standbys and commit not in ("off", "local") and not unlogged:
+        yield from _check_standbys(connection, standbys)
+    cures = ["set fsync = on"] * (fsync == "off") + ["set synchronous_commit = on"] * (commit == "off")
+    yield _persistence(cures + ["make zkcoord's tables LOGGED"] * bool(unlogged))
+    if replicas and (not standbys or commit in ("off", "local")):
+        yield Finding(
+            "note",
+            "replicas",
+            "commits do not wait for a standby, so after a failover two clients can hold a lock for a moment;"
+            " synchronous_standby_names prevents that",
+        )
+    if connection.is_pooled:
+        yield Finding(
+            "note",
+            "pooler",
+            "the connection goes through a pooler: locks are safe, but slower, and waiters poll instead of being woken."
+            f" It must never be full. {WHEN_FULL}",
+        )
+    else:
+        yield Finding("ok", "pooler", "none: a release wakes the next waiter")
+    yield _connections(int(used or 0), int(most))
+
+
+def _check_standbys(connection: Session, names: str) -> Iterator[Finding]:
+    """Check that commits get their confirmations. `names` is such as ``a, b`` or ``ANY 2 (a, b, c)``."""
+    number = re.match(r"(?i)\s*(?:any|first)?\s*(\d+)\s*\(", names)
+    needed = int(number[1]) if number else 1
+    # Without pg_read_all_stats, the state is NULL, and each standby counts.
+    ((connected,),) = connection.rows(
+        "SELECT count(*) FROM pg_stat_replication WHERE sync_state IS DISTINCT FROM 'async'"
+    )
+    if connected < needed:
+        yield Finding(
+            "fault",
+            "writes",
+            f"{connected} of {needed} synchronous standbys are connected, so commits wait and no lock is granted:"
+            " start a standby, or change synchronous_standby_names",
+        )
+
+
+def _of_mysql(connection: Session) -> Iterator[Finding]:
+    ((is_read_only, flush, most, session),) = connection.rows(
+        "SELECT @@read_only, @@innodb_flush_log_at_trx_commit, @@max_connections, connection_id()"
+    )
+    if str(is_read_only) not in ("0", "OFF"):
+        yield Finding(
+            "fault",
+            "role",
+            "this is a replica or a read-only server, which grants no lock: name the primary, or turn off read_only",
+        )
+    if switches := [name for name, value in connection.rows(_READ_ONLY_SWITCHES) if value == "ON"]:
+        text = f"the server is read-only, and grants no lock: name the primary, or turn off {' and '.join(switches)}"
+        yield Finding("fault", "writes", text)
+    yield _persistence(["set innodb_flush_log_at_trx_commit = 1"] * (int(flush) in (0, 2)))
+    if any(value == "ON" for _, value in connection.rows("SHOW VARIABLES WHERE Variable_name = 'wsrep_on'")):
+        text = (
+            "on Galera, a waiter on another node can abort a fenced transaction: send all writes to one node"
+        )
+        yield Finding("note", "replicas", text)
+    if int(session) != connection.server_id:
+        yield Finding(
+            "note",
+            "pooler",
+            "the connection goes through a proxy: it must send writes and locking reads to one server",
+        )
+    else:
+        yield Finding("ok", "pooler", "none was noticed")
+    for _, used in connection.rows("SHOW GLOBAL STATUS WHERE Variable_name = 'Threads_connected'"):
+        yield _connections(int(used), int(most))
+
+
+def _persistence(cures: list[str]) -> Finding:
+    if cures:
+        return Finding("warning", "persistence", f"{_FORGETS}: {', '.join(cures)}")
+    return Finding("ok", "persistence", "each commit is written to disk")
+
+
+def _connections(used: int, most: int) -> Finding:
+    text = f"{used} of {most} are in use"
+    if used > _FULL * most:
+        return Finding("warning", "connections", f"{text}; a holder that cannot reconnect loses its lock")
+    return Finding("ok", "connections", text)
+
+
+def _may_create_in_mysql(connection: Session, table: str) -> bool:
+    """Return False if the privilege is known to be missing. PREPARE checks it, and does not run the statement."""
+    try:
+        connection.rows(f"PREPARE zkcoord_trial FROM 'CREATE TABLE {table} (name INT PRIMARY KEY)'")
+        connection.rows("DEALLOCATE PREPARE zkcoord_trial")
+    except Exception as error:
+        signals.pass_on(error)
+        return classify(error) is not Verdict.NO_RIGHT
+    return True
+
+
+def _check_rights(connection: Any, backend: Backend[Any]) -> Iterator[Finding]:
+    denied, missing = [], []
+    for table in (prefixed(table, prefix_of(connection)) for table in TABLES):
+        for right, statement in _TRIALS.items():
+            try:
+                connection.cursor().execute(statement.format(table=table))
+            except Exception as error:
+                if is_missing_table(error):
+                    missing.append(table)
+                    break
+                if (verdict := classify(error)) is not Verdict.NO_RIGHT:
+                    cannot_write = refuses_writes(error) or code_of(error) in _DISK_ERRORS
+                    advice = "" if cannot_write else backend.advice(verdict, connection)
+                    yield Finding(
+                        "fault", "tables", f"{right} on {table} fails: {describe(error)}. {advice}".strip()
+                    )
+                    return
+                denied.append(f"{right} on {table}")
+    if missing and getattr(connection, "is_postgres", False):
+        ((may_create,),) = connection.rows("SELECT has_schema_privilege(current_schema(), 'CREATE')")
+        if not may_create:
+            denied += [f"CREATE TABLE {table}" for table in missing]
+    elif isinstance(connection, Session):
+        locks = prefixed("zkcoord_locks", prefix_of(connection))
+        if locks in missing and not _may_create_in_mysql(connection, locks):
+            denied.append(f"CREATE TABLE {locks}")
+    if denied:
+        advice = " ".join(backend.advice(Verdict.NO_RIGHT, connection).split())
+        yield Finding("fault", "rights", f"this user may not {', '.join(denied)}. {advice}")
+    elif missing:
+        yield Finding(
+            "note",
+            "rights",
+            f"there is no {' and no '.join(missing)} yet; the first use creates a table, if this user may",
+        )
+    else:
+        yield Finding("ok", "rights", "this user may do all that locks and jobs need")

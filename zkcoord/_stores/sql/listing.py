@@ -1,0 +1,74 @@
+"""Reads the queues or records of many locks with few statements."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+from zkcoord._lock.records import Stored
+from zkcoord._stores.leases.backend import SHARED, Listing, Standing, unescape
+from zkcoord._stores.leases.rosters import owners_in
+from zkcoord._stores.sql.backend import _KINDS, _POSTGRES, _stored, _waiter
+from zkcoord._stores.sql.statements import Statements, all_rows, if_found, if_made
+
+#: The lengths of a statement's two lists, which are padded so that few statements have to be prepared. SQLite before
+#: 3.32 allows 999 values.
+_SIZES = 1, 2, 20, 150, 450
+
+_STATEMENTS = {
+    "records": "SELECT lock_name, name, data, version, changed FROM zkcoord_records WHERE {pairs}",
+    "queues": """SELECT name, owner, data, token, {times}, {now} AS clock FROM zkcoord_locks
+ WHERE (name IN ({names}) OR token IN ({owners})) AND until > {now} ORDER BY token DESC, next_until, owner""",
+    "times": "next_until, until",
+    "descriptions": "SELECT name, data FROM zkcoord_locks WHERE name IN ({names})",
+}
+# The server would round floats as `extra_float_digits` says.
+_OF_POSTGRES = {"times": "CAST(next_until AS BIGINT), CAST(until AS BIGINT)"}
+
+
+def records(connection: Any, wanted: Mapping[str, Sequence[str]]) -> dict[str, Stored]:
+    """As `Records.read_many`."""
+    paths = {(_stored(name), _stored(path)): path for name in wanted for path in wanted[name]}
+    return {
+        paths[lock, key]: Stored(unescape(data), version, changed // 1000)
+        for lock, key, data, version, changed in _rows(connection, "records", [*paths])
+    }
+
+
+def queues(connection: Any, names: Sequence[str]) -> dict[str, Listing]:
+    """As `Records.queues`."""
+    # The holder's row has the lock's name. Those of its waiters have a negative token that stands for the lock.
+    pairs = [(_stored(name), _waiter(name, "")["line"]) for name in names]
+    name_of = {key: name for name, pair in zip(names, pairs, strict=True) for key in pair}
+    members: dict[str, dict[str, Standing]] = {name: {} for name in names}
+    clocks: dict[str, int] = {}
+    for key, owner, data, token, ticket, until, now_us in _rows(connection, "queues", pairs):
+        name, left_s = name_of[token if token < 0 else key], (float(until) - float(now_us)) / 1e6
+        member = Standing(owner, data.encode(), max(token, 0), int(ticket) if token < 0 else 0, left_s=left_s)
+        members[name].setdefault(owner, member)  # A new holder is still among the waiters for a moment.
+        clocks.setdefault(name, int(now_us))
+    rosters = [found[SHARED].data.decode() for found in members.values() if SHARED in found]
+    keys = [(f"~{owner}", None) for roster in rosters for owner in owners_in(roster)]
+    descriptions = {key[1:]: data.encode() for key, data in _rows(connection, "descriptions", keys)}
+    return {name: Listing([*members[name].values()], clocks.get(name, 0), descriptions) for name in names}
+
+
+def _rows(connection: Any, what: str, pairs: Sequence[tuple[str, object]]) -> Iterator[Any]:
+    """Yield the rows of a statement whose lists ``{names}`` and ``{owners}`` are given as pairs."""
+    table = "zkcoord_records" if what == "records" else "zkcoord_locks"
+    for start in range(0, len(pairs), _SIZES[-1]):
+        some = pairs[start : start + _SIZES[-1]]
+        size = next(size for size in _SIZES if size >= len(some))
+        values: dict[str, Any] = {"name": ""}
+        for number in range(size):
+            values[f"n{number}"], values[f"o{number}"] = some[min(number, len(some) - 1)]
+        read = partial(if_made, _LISTINGS.run, connection, what, values, size)
+        yield from all_rows(if_found(connection, table, read))
+
+
+def _parts(kind: str, size: int) -> dict[str, str]:
+    pairs = " OR ".join(f"(lock_name = :n{number} AND name = :o{number})" for number in range(size))
+    own = _OF_POSTGRES if _KINDS[kind] is _POSTGRES else {}
+    return {**_KINDS[kind], **_STATEMENTS, **own, "pairs": pairs}
+
+
+_LISTINGS = Statements(_parts)

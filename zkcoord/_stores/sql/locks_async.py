@@ -1,0 +1,31 @@
+"""`AsyncSqlLock`, for asyncio."""
+
+from zkcoord._stores.leases.locks_async import AsyncLeaseLock, AsyncSqlGrant
+from zkcoord._stores.sql import DRIVER
+
+
+class AsyncSqlLock(AsyncLeaseLock[AsyncSqlGrant]):
+    """
+    An exclusive lock in PostgreSQL, MySQL, MariaDB or SQLite. Transactions in that database can be tied to it.
+
+        async with AsyncSqlLock("/locks/orders", client="sqlite:///shop.db", timeout=5.0) as grant:
+            ...
+
+    Acquiring returns the same `AsyncGrant` as `AsyncZkLock`, with one more method: after `fence`, a transaction only
+    commits if the lock is still held. Works with any connection pooler. The first acquire creates the table
+    ``zkcoord_locks``.
+
+    Args:
+        path, timeout, reentrant, owner, label, max_hold, on_lost: as for `AsyncZkLock`.
+        client: a URL, an SQLAlchemy engine of either kind, Django's ``connection``, or a function that
+            returns a new connection of psycopg, psycopg2, PyMySQL, mysqlclient or sqlite3, always to the same
+            database. The lock opens its own connections. None = the store of `zkcoord.configure` or
+            ``ZKCOORD_HOSTS``, which must be a database.
+        lease: as for `AsyncRedisLock`.
+
+    Raises:
+        ConfigError: an argument is invalid.
+    """
+
+    _grant = AsyncSqlGrant
+    _driver = DRIVER

@@ -1,0 +1,160 @@
+"""
+`SqlRecords`: records in the table ``zkcoord_records``, and listings of ``zkcoord_locks``.
+
+The key is `lock_name` and `name`, which are hashes if a path is long or not ASCII; `lock_path` and `path` are for
+listings. Each write is one statement: a client that is paused inside a transaction would block every takeover.
+"""
+
+import re
+from collections.abc import Collection, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+from zkcoord._lock import identity
+from zkcoord._lock.records import Stored
+from zkcoord._runtime import signals
+from zkcoord._stores.leases.backend import LATER_WRITES, Listing, Writer, escape, unescape
+from zkcoord._stores.sql import listing
+from zkcoord._stores.sql.backend import _KINDS, _MYSQL, _POSTGRES, _stored
+from zkcoord._stores.sql.client import prefix_of
+from zkcoord._stores.sql.statements import NO_TABLE, Statements, all_rows, if_found, if_made
+from zkcoord._stores.sql.tables import make_table
+
+_STATEMENTS = {
+    "these": "WHERE lock_name = :name AND name IN ({names})",
+    "read": "SELECT name, data, version, changed FROM zkcoord_records {these}",
+    # Proxies such as Pgpool-II send a plain SELECT to a standby, and one that locks rows to the primary.
+    "fresh": "{read} {on_primary}",
+    "on_primary": "",
+    "paths": "SELECT path FROM zkcoord_records WHERE lock_name = :name",
+    "add": "INSERT INTO zkcoord_records VALUES (:name, :n0, :lock_path, :p0, :d0, :version, {now}) {or_keep}",
+    "or_keep": "ON CONFLICT DO NOTHING",
+    "set": "UPDATE zkcoord_records SET data = :d0, version = :version, changed = {now} {these} AND version = :seen",
+    "remove": "DELETE FROM zkcoord_records {these} AND :seen IN (0, version)",
+    # The lock's row is locked during the statement, so that the next holder reads what it writes.
+    "write": """INSERT INTO zkcoord_records SELECT :key, n, :lock_path, p, d, :version, {now} FROM ({rows}) AS given
+ WHERE EXISTS (SELECT 1 FROM zkcoord_locks WHERE name = :name AND token = :token AND :owner IN ('', owner) {shared})
+ {or_replace}""",
+    "shared": "",
+    "or_replace": "ON CONFLICT (lock_name, name) DO UPDATE"
+    " SET data = excluded.data, version = :version, changed = {now} WHERE NOT {is_overtaken}",
+    "is_overtaken": f"zkcoord_records.version - :version BETWEEN 1 AND {LATER_WRITES}",  # see `Writer`
+    "disown": "UPDATE zkcoord_locks SET owner = :owner WHERE name = :name AND token = :token AND until > {now}",
+    "disowned": "SELECT 1 FROM zkcoord_locks WHERE name = :name AND token = :token AND owner = :owner",
+    "held": "SELECT name, data FROM zkcoord_locks WHERE token > 0 AND until > {now}",
+    "with_records": "SELECT DISTINCT lock_name, lock_path FROM zkcoord_records",
+}
+_OF_POSTGRES = {
+    "shared": "FOR KEY SHARE",
+    "on_primary": "FOR KEY SHARE",
+    # These read all rows. The expressions keep them off the indexes, which a `Session` otherwise prefers.
+    "held": "SELECT name, data FROM zkcoord_locks WHERE token + 0 > 0 AND until > {start}",
+    "with_records": "SELECT DISTINCT '' AS lock_name, lock_path FROM zkcoord_records",
+}
+_OF_MYSQL = {
+    "or_keep": "ON DUPLICATE KEY UPDATE version = version",
+    "on_primary": "FOR UPDATE",
+    "shared": "LOCK IN SHARE MODE",
+    # DISTINCT on the key alone skips from lock to lock in the index. With `lock_path`, it would read every row.
+    "with_records": """SELECT lock_name, (SELECT lock_path FROM zkcoord_records WHERE lock_name = one.lock_name LIMIT 1)
+ AS lock_path FROM (SELECT DISTINCT lock_name FROM zkcoord_records
+ WHERE lock_name LIKE :below ESCAPE '!' OR lock_name LIKE :hashed) AS one""",
+    # MySQL assigns from left to right, so `version` comes last.
+    "or_replace": """ON DUPLICATE KEY UPDATE data = IF({is_overtaken}, zkcoord_records.data, VALUES(data)),
+ changed = IF({is_overtaken}, changed, {now}), version = IF({is_overtaken}, version, :version)""",
+}
+
+
+class SqlRecords:
+    """The `Records` of a database. Only a write creates their table."""
+
+    def read(
+        self, connection: Any, name: str, paths: Sequence[str], is_fresh: bool = False
+    ) -> list[Stored | None]:
+        read = partial(_run, connection, "fresh" if is_fresh else "read", name, paths)
+        rows = all_rows(read() if is_fresh else if_found(connection, "zkcoord_records", read))
+        found = {
+            key: Stored(unescape(data), version, changed // 1000) for key, data, version, changed in rows
+        }
+        return [found.get(_stored(path)) for path in paths]
+
+    def read_many(self, connection: Any, wanted: Mapping[str, Sequence[str]]) -> dict[str, Stored]:
+        return listing.records(connection, wanted)
+
+    def paths(self, connection: Any, name: str) -> list[str]:
+        return [unescape(path).decode() for (path,) in all_rows(_run(connection, "paths", name))]
+
+    def put(self, connection: Any, name: str, path: str, seen: int, version: int, data: bytes) -> bool:
+        _store(connection, "set" if seen else "add", name, {path: data}, seen=seen, version=version)
+        (found,) = self.read(connection, name, [path], is_fresh=True)
+        return found is not None and found.version == version
+
+    def remove(self, connection: Any, name: str, path: str, seen: int) -> bool:
+        is_removed = _run(connection, "remove", name, [path], seen=seen).rowcount > 0
+        return is_removed or self.read(connection, name, [path]) == [None]
+
+    def write(
+        self, connection: Any, name: str, by: Writer, values: dict[str, bytes], old: Collection[str]
+    ) -> bool:
+        is_held: bool = _store(connection, "write", name, values, **by._asdict()).rowcount > 0
+        if not is_held:  # but it may have been when this step was first sent, or a later write was faster
+            (found,) = self.read(connection, name, [next(iter(values))])
+            return found is not None and (found.version == by.version or by.is_overtaken_by(found.version))
+        if old:
+            with signals.ignoring_errors():  # a later run will do it
+                _run(connection, "remove", name, old, seen=0)
+        return is_held
+
+    def queues(self, connection: Any, names: Sequence[str]) -> dict[str, Listing]:
+        return listing.queues(connection, names)
+
+    def disown(self, connection: Any, name: str, token: int, owner: str) -> bool:
+        values: dict[str, Any] = {"token": token, "owner": owner}
+        if _run(connection, "disown", name, **values).rowcount > 0:
+            return True
+        return bool(
+            all_rows(_run(connection, "disowned", name, **values))
+        )  # by this step, when it was first sent
+
+    def held(self, connection: Any, prefix: str) -> set[str]:
+        rows = all_rows(_run(connection, "held", ""))
+        names = (str(identity.decode(data.encode()).get("path", name)) for name, data in rows)
+        return {name for name in names if name.startswith(prefix)}
+
+    def with_records(self, connection: Any, prefix: str, is_repeated: bool = False) -> set[str]:
+        below = re.sub("[!%_]", r"!\g<0>", _stored(prefix)) + "%"
+        rows = all_rows(_run(connection, "with_records", "", below=below, hashed="#%"))
+        # Under READ UNCOMMITTED, MySQL finds no path for a lock that is deleted during the statement.
+        names = (unescape(path).decode() for _, path in rows if path is not None)
+        return {name for name in names if name.startswith(prefix)}
+
+
+def _store(connection: Any, what: str, name: str, records: dict[str, bytes], **values: Any) -> Any:
+    """As `_run`, for a statement that writes these records."""
+    # Not `name` again: PostgreSQL would deduce two types for one parameter.
+    values["key"], values["lock_path"] = _stored(name), escape(name.encode())
+    # In the order of the key, in which a fresh read locks the rows: MySQL would otherwise find deadlocks.
+    records = {path: records[path] for path in sorted(records, key=_stored)}
+    for number, (path, data) in enumerate(records.items()):
+        values[f"p{number}"], values[f"d{number}"] = escape(path.encode()), escape(data)
+    cursor = _run(connection, what, name, records, **values)
+    if cursor is not NO_TABLE:
+        return cursor
+    make_table(connection, "zkcoord_records", prefix_of(connection))
+    return _run(connection, what, name, records, **values)
+
+
+def _run(connection: Any, what: str, name: str, paths: Collection[str] = (), **values: Any) -> Any:
+    """As `if_made`, for a statement about a lock and some of its records."""
+    values |= {f"n{number}": _stored(path) for number, path in enumerate(paths)}
+    return if_made(_RECORDS.run, connection, what, {**values, "name": _stored(name)}, len(paths))
+
+
+def _parts(kind: str, size: int) -> dict[str, str]:
+    dialect = _KINDS[kind]
+    own = _OF_POSTGRES if dialect is _POSTGRES else _OF_MYSQL if dialect is _MYSQL else {}
+    rows = " UNION ALL ".join(f"SELECT :n{at} AS n, :p{at} AS p, :d{at} AS d" for at in range(size))
+    return {**dialect, **_STATEMENTS, **own, "rows": rows}
+
+
+_RECORDS = Statements(_parts)

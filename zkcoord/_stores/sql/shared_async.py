@@ -1,0 +1,54 @@
+"""`AsyncSqlSemaphore` and `AsyncSqlReadWriteLock`, for asyncio."""
+
+from zkcoord._stores.leases.shared.locks_async import (
+    AsyncLeaseReadWriteLock,
+    AsyncLeaseSemaphore,
+    AsyncRosterLock,
+)
+from zkcoord._stores.sql import DRIVER
+
+
+class AsyncSqlSemaphore(AsyncLeaseSemaphore):
+    """
+    A pool of permits in PostgreSQL, MySQL, MariaDB or SQLite.
+
+        async with AsyncSqlSemaphore("/pools/api", permits=3, client="sqlite:///shop.db") as grant:
+            ...
+
+    It behaves as `AsyncRedisSemaphore`, and uses the table of `AsyncSqlLock`. Its grants have no `fence`.
+
+    Args:
+        path, permits: as for `AsyncRedisSemaphore`.
+        client, lease, timeout, owner, label, max_hold, on_lost: as for `AsyncSqlLock`.
+
+    Raises:
+        ConfigError: an argument is invalid.
+    """
+
+    _driver = DRIVER
+
+
+class AsyncSqlSide(AsyncRosterLock):
+    """`read` or `write` of an `AsyncSqlReadWriteLock`."""
+
+    _driver = DRIVER
+
+
+class AsyncSqlReadWriteLock(AsyncLeaseReadWriteLock):
+    """
+    A lock in PostgreSQL, MySQL, MariaDB or SQLite that many readers can hold together, or one writer alone.
+
+        async with AsyncSqlReadWriteLock("/locks/index", client="sqlite:///shop.db").write as grant:
+            ...
+
+    It behaves as `AsyncRedisReadWriteLock`, and uses the table of `AsyncSqlLock`. Its grants have no `fence`.
+
+    Args:
+        path: as for `AsyncRedisReadWriteLock`.
+        client, lease, timeout, reentrant, owner, label, max_hold, on_lost: as for `AsyncSqlLock`.
+
+    Raises:
+        ConfigError: an argument is invalid.
+    """
+
+    _side = AsyncSqlSide

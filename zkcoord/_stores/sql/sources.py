@@ -1,0 +1,141 @@
+"""
+Gets new connections from the user's function, and leaves it as it was.
+
+zkcoord changes its connections: they commit each statement, and their sockets are shut when they are late. So it must
+never get one that the user has, too, or that goes back to a pool. Such a connection is refused before it is touched.
+"""
+
+import sys
+import weakref
+from collections.abc import Callable, Iterable
+from functools import cache, partial
+from inspect import isawaitable
+from types import CellType, SimpleNamespace
+from typing import Any
+
+from zkcoord._runtime import signals
+from zkcoord._runtime.private_names import missing_error, warn_missing
+from zkcoord._stores.sql.session import DRIVERS, kind_of
+from zkcoord.errors import ConfigError
+
+_LENT = (
+    "client takes its connections from a pool, but a lock needs its own, since they commit each statement: pass the"
+    " database's URL, or a function that opens a new connection, such as `lambda: psycopg.connect(pool.conninfo)`"
+)
+SHARED = "client must return a new connection at each call, not the same one again"
+_REFUSE = "tell a connection that a pool has lent from a new one"
+
+#: The engines, and the code of the functions, that have returned two different connections; with their `key`.
+_checked: weakref.WeakKeyDictionary[Any, object] = weakref.WeakKeyDictionary()
+
+
+def uses_of(function: Any) -> list[Any]:
+    """
+    Return what decides where a function connects to: its code, and the arguments, closure and globals that it reads.
+
+    Programs write ``client=lambda: connect(dsn)`` for each lock. Those locks have to share connections, and to re-enter
+    each other, unless `dsn` differs.
+    """
+    uses: list[Any] = []
+    if function.__class__ is partial:
+        function, uses = function.func, [*function.args, *function.keywords, *function.keywords.values()]
+    if not hasattr(function, "__code__"):
+        return [*uses, function]
+    uses += [function.__code__, getattr(function, "__self__", None), *(function.__defaults__ or ())]
+    uses += (function.__kwdefaults__ or {}).values()
+    uses += map(_value_of, function.__closure__ or ())
+    uses += map(function.__globals__.get, function.__code__.co_names)
+    return uses
+
+
+def _value_of(cell: CellType) -> object:
+    try:
+        return cell.cell_contents
+    except ValueError:  # The variable is not set. Later, it may name any database.
+        return cell
+
+
+def check_function(function: Any) -> None:
+    """Raise if a function is the method by which a pool lends its connections."""
+    function = getattr(function, "func", function)
+    is_of_pool = "Pool" in type(getattr(function, "__self__", None)).__name__
+    if is_of_pool and getattr(function, "__name__", "") in ("getconn", "acquire"):
+        raise ConfigError(_LENT)
+
+
+def from_function(function: Callable[[], Any], key: object) -> Any:
+    """Return a connection of the user's function that nobody else has. `key` stands for what the function uses."""
+    inner = getattr(function, "func", function)
+    is_known = (getattr(inner, "__module__", None) or "").partition(".")[0].lstrip("_") in (
+        *DRIVERS,
+        "zkcoord",
+    )
+    return own_connection(
+        function, function, None if is_known else getattr(inner, "__code__", type(inner)), key
+    )
+
+
+def own_connection(connect: Callable[[], Any], function: Any, source: object, key: object) -> Any:
+    """Connect, and refuse a connection that is lent or shared. Without `source`, it is known not to be shared."""
+    connection = connect()
+    raw = getattr(connection, "driver_connection", connection)
+    if (pool := _lender(raw, uses_of(function))) is not None:
+        returning = pool.putconn(raw) if hasattr(pool, "putconn") else pool.release(raw)
+        if isawaitable(returning):
+            from sqlalchemy.util import await_only
+
+            await_only(returning)
+        raise ConfigError(_LENT)
+    if (
+        source is None
+        or kind_of(raw) not in (*DRIVERS, "asyncpg", "aiomysql")
+        or _checked.get(source, 0) == key
+    ):
+        return connection
+    try:
+        second = connect()
+    except Exception as error:  # so it does connect, and the server allows no second one for now
+        signals.pass_on(error)
+        return connection
+    if getattr(second, "driver_connection", second) is raw:
+        raise ConfigError(SHARED)
+    _checked[source] = key
+    with signals.ignoring_errors():
+        second.close()
+    return connection
+
+
+def _lender(connection: Any, uses: Iterable[Any]) -> Any:
+    """Return the pool of psycopg, asyncpg or psycopg2 that has lent a connection, or None."""
+    pool = getattr(getattr(connection, "_holder", connection), "_pool", None)
+    if hasattr(pool, "putconn") or hasattr(pool, "release"):
+        return pool
+    if isinstance(connection, _loaded_class("asyncpg.pool", "PoolConnectionProxy")):
+        raise missing_error("asyncpg", "PoolConnectionProxy._holder._pool", _REFUSE)
+    if "psycopg_pool" in sys.modules and not _psycopg_marks_connections():
+        warn_missing("psycopg_pool", "Connection._pool", _REFUSE)
+    # psycopg2 does not mark the connection, so ask the pools that the function refers to.
+    for one in uses:
+        if issubclass(type(one), _loaded_class("psycopg2.pool", "AbstractConnectionPool")):
+            if not hasattr(one, "_rused"):
+                warn_missing("psycopg2", "AbstractConnectionPool._rused", _REFUSE)
+            elif id(connection) in one._rused:
+                return one
+    return None
+
+
+def _loaded_class(module: str, name: str) -> Any:
+    """Return a class for `isinstance`, or an empty tuple if its module is not in use."""
+    return getattr(sys.modules.get(module), name, ())
+
+
+@cache
+def _psycopg_marks_connections() -> bool:
+    """Whether a pool of psycopg still knows its connections by their attribute ``_pool``."""
+    with signals.ignoring_errors():  # the pool has accepted the dummy, and fails to close it
+        pool = sys.modules["psycopg_pool"].ConnectionPool(name="zkcoord", open=False)
+        try:
+            pool.putconn(SimpleNamespace(_pool=pool))
+        except ValueError:
+            return False
+    return True

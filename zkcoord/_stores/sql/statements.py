@@ -1,0 +1,131 @@
+"""`Statements`: puts named statements together in a database's dialect, and runs them on any kind of connection."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from collections.abc import Callable
+from functools import cache, partial
+from typing import Any
+
+from zkcoord._stores.sql import together, together_mysql
+from zkcoord._stores.sql.client import prefix_of
+from zkcoord._stores.sql.errors import is_missing_table
+from zkcoord._stores.sql.session import POSTGRES, Result, Session, kind_of, next_row
+from zkcoord._stores.sql.tables import TABLES, prefixed
+
+#: The result of a statement whose table is missing: it has no rows.
+NO_TABLE = Result([])
+
+# These return a row if a table exists.
+_FIND_IN_POSTGRES = "SELECT 1 AS one WHERE to_regclass('{table}') IS NOT NULL"
+_FIND_IN_MYSQL = (
+    "SELECT 1 FROM information_schema.tables WHERE table_schema = database() AND table_name = '{table}'"
+)
+
+
+class Statements:
+    """
+    A set of named statements.
+
+    ``parts_of(kind, size)`` returns them for a driver, as `kind_of` names it, and for lists of `size` values. A part
+    includes another one as ``{name}``, and a value as ``:name``. ``{names}`` and ``{owners}`` are the lists
+    ``:n0, :n1, …`` and ``:o0, :o1, …``.
+    """
+
+    def __init__(self, parts_of: Callable[[str, int], dict[str, str]]) -> None:
+        self._parts_of = parts_of
+        #: Returns the text of a statement, as `_spell` does.
+        self.text: Callable[..., str] = cache(self._spell)
+
+    def run(self, connection: Any, what: str, values: dict[str, Any], size: int = 0) -> Any:
+        """
+        Run a statement; return its cursor or result, which is valid until the next statement.
+
+        ``values["name"]`` is the lock's name in the table. With a user's connection, give ``values["prefix"]``, too.
+        """
+        if isinstance(connection, Session):
+            if (text := connection.texts.get((self, what, size))) is None:
+                text = prefixed(self.text(connection.kind, what, True, size), prefix_of(connection))
+                text = connection.texts[self, what, size] = connection.tag + text
+            if (batch := getattr(connection, "zkcoord_batch", None)) is not None:
+                send = together.send_together if connection.is_postgres else together_mysql.send_together
+                return batch.ask(send, (text, values)) or connection.run(text, values)
+            return connection.run(text, values)
+        _check_file(connection)
+        is_raw = not hasattr(connection, "exec_driver_sql")
+        prefix = values["prefix"] if "prefix" in values else prefix_of(connection)
+        text = prefixed(self.text(kind_of(connection), what, is_raw, size), prefix)
+        if not is_raw:  # through SQLAlchemy, since the driver may be for asyncio
+            return connection.execute(sys.modules["sqlalchemy"].text(text), values)
+        cursor = connection.cursor()
+        try:
+            cursor.execute(text, values)
+        except Exception as error:
+            is_own_sqlite = hasattr(type(connection), "file")
+            if not (is_own_sqlite and is_missing_table(error)):
+                raise
+            # While the file is locked, SQLite goes by the tables that this connection has last seen. A read updates
+            # them, or says that the file is locked.
+            cursor.execute("SELECT count(*) FROM sqlite_master").fetchall()
+            cursor.execute(text, values)
+        return cursor
+
+    def _spell(self, kind: str, what: str, is_raw: bool, size: int = 0) -> str:
+        """Return a statement with the placeholders of its driver if `is_raw`, and else with those of SQLAlchemy."""
+        parts = self._parts_of(kind, size)
+        for part in ("names", "owners"):
+            parts[part] = ", ".join(f":{part[0]}{number}" for number in range(size))
+        text = parts[what]
+        while "{" in text:
+            text = text.format_map(parts)
+        return re.sub(r":(\w+)", r"%(\1)s", text) if is_raw and kind != "sqlite3" else text
+
+
+def if_made(run: Callable[..., Any], *arguments: Any) -> Any:
+    """Call a `Statements.run`, but return `NO_TABLE` if a table is missing. Only a write creates its table."""
+    try:
+        return run(*arguments)
+    except Exception as error:
+        if is_missing_table(error):
+            return NO_TABLE
+        raise
+
+
+def if_found(connection: Any, table: str, read: Callable[[], Any]) -> Any:
+    """
+    Call `read`, which uses `if_made`, unless the server's catalog lacks the table. Then return `NO_TABLE`.
+
+    This is for polls of a table that nobody may ever create. A statement that fails is an error in PostgreSQL's log,
+    and the others of its batch are then sent one by one. The catalog may be a standby's, so this is no fresh read.
+    """
+    if not isinstance(connection, Session):  # SQLite has neither a log nor batches
+        return read()
+    # MySQL's catalog also hides a table for lack of privileges. There, a first read has to tell the two apart.
+    is_expected = connection.has_table.get(table, not connection.is_postgres)
+    if not is_expected and not all_rows(_CATALOG.run(connection, table, {"name": ""})):
+        return NO_TABLE
+    result = read()
+    connection.has_table[table] = result is not NO_TABLE
+    return result
+
+
+def all_rows(cursor: Any) -> list[Any]:
+    """Return the remaining rows, each as `next_row` does."""
+    return list(iter(partial(next_row, cursor), None))
+
+
+def _check_file(connection: Any) -> None:
+    """Raise if the file of a SQLite connection is no longer the one at its path."""
+    path, opened = getattr(type(connection), "file", ("", None))
+    if opened is not None and not os.path.samestat(opened, os.stat(path)):
+        raise FileNotFoundError(f"{path} was replaced")  # in WAL mode, SQLite would go on with the old file
+
+
+def _catalog_parts(kind: str, size: int) -> dict[str, str]:
+    find = _FIND_IN_POSTGRES if kind in POSTGRES else _FIND_IN_MYSQL
+    return {table: find.format(table=table) for table in TABLES}
+
+
+_CATALOG = Statements(_catalog_parts)

@@ -1,0 +1,146 @@
+"""zkcoord's tables: creates them, or lists the privileges that a restricted user needs."""
+
+import re
+from functools import lru_cache
+from typing import Any
+
+from zkcoord._runtime import signals
+from zkcoord._stores.leases.refusals import mark_untried
+from zkcoord._stores.sql.errors import code_of, is_duplicate_table
+from zkcoord._stores.sql.session import Session
+
+#: Longest name in a table, in bytes. Longer paths are stored as a hash. So are paths that are not ASCII, which
+#: connections with different character sets would store differently.
+MAX_NAME = 250
+
+#: All tables, with their columns. A new one needs only a row here, and `make_table` where it is found missing.
+TABLES = {
+    "zkcoord_locks": "name {name} PRIMARY KEY, token BIGINT NOT NULL, owner VARCHAR(32) NOT NULL,"
+    " until DOUBLE PRECISION NOT NULL, data TEXT NOT NULL, next_owner VARCHAR(32) NOT NULL,"
+    " next_until DOUBLE PRECISION NOT NULL, UNIQUE (token, name)",
+    "zkcoord_records": "lock_name {name} NOT NULL, name {name} NOT NULL, lock_path {text} NOT NULL,"
+    " path {text} NOT NULL, data {text} NOT NULL, version BIGINT NOT NULL, changed BIGINT NOT NULL,"
+    " PRIMARY KEY (lock_name, name)",
+}
+
+_RIGHTS = "SELECT, INSERT, UPDATE, DELETE"
+
+# Supabase gives these roles all rights to each new table in the schema "public". Its public key grants them.
+_OF_WEB_API = """SELECT string_agg(rolname, ', ' ORDER BY rolname) FROM pg_roles
+ WHERE rolname IN ('anon', 'authenticated') AND rolname <> current_user
+ AND EXISTS (SELECT 1 FROM pg_roles WHERE rolname = 'authenticator')"""
+
+# The schema that has the table of locks already, or else the first of the search path that exists. `current_schema()`
+# would leave out one that the user may not use.
+_SCHEMA = """SELECT quote_ident(nspname) FROM pg_namespace
+ JOIN unnest(regexp_split_to_array(current_setting('search_path'), ' *, *')) WITH ORDINALITY AS path (entry, place)
+ ON nspname = replace(trim(BOTH '"' FROM entry), '$user', current_user)
+ ORDER BY NOT EXISTS (SELECT 1 FROM pg_class WHERE relnamespace = pg_namespace.oid AND relname = 'zkcoord_locks'), place
+ LIMIT 1"""
+
+# A fence needs row locks, which MyISAM and Aria lack. Other default engines stay: in an NDB cluster, each node would
+# have its own InnoDB table.
+_BETTER_ENGINE = """SELECT engine FROM information_schema.engines WHERE engine = 'InnoDB' AND support = 'YES'
+ AND EXISTS (SELECT 1 FROM information_schema.engines WHERE support = 'DEFAULT' AND transactions = 'NO')"""
+
+
+@lru_cache(maxsize=512)
+def prefixed(text: str, prefix: str) -> str:
+    """Return a statement or a name with the prefix before each table, index and channel of zkcoord."""
+    return re.sub(r"\bzkcoord_", f"{prefix}zkcoord_", text)
+
+
+def make_table(connection: Any, table: str, prefix: str) -> None:
+    """Create one of `TABLES`, unless another client is faster."""
+    name, is_postgres = prefixed(table, prefix), getattr(connection, "is_postgres", None)
+    engine = _engine_option(connection) if is_postgres is False else ""
+    try:
+        connection.cursor().execute(f"CREATE TABLE {name} ({_columns(table, is_postgres)}){engine}")
+    except Exception as error:
+        if not is_duplicate_table(error):
+            mark_untried(error)  # a job has read before, and that succeeds without a table
+            raise
+        return
+    if is_postgres:
+        for statement in _hide_from_web(connection, name):
+            connection.rows(statement)
+
+
+def missing_rights(connection: Session, prefix: str) -> str:
+    """Return all statements that the user of a connection needs from the administrator."""
+    try:
+        user, schema = _user_and_schema(connection, prefix)
+    except Exception as error:  # the connection has just broken
+        signals.pass_on(error)
+        return ""
+    if not schema:
+        return "No schema of the search_path exists"
+    statements = _grants(user, schema, prefix, connection.is_postgres)
+    if connection.is_postgres:
+        names = ", ".join(f"{schema}.{prefixed(table, prefix)}" for table in TABLES)
+        statements += [f"GRANT USAGE ON SCHEMA {schema} TO {user}", *_hide_from_web(connection, names)]
+    return _ask_for(statements)
+
+
+def rights_at_login(error: Exception, prefix: str) -> str:
+    """As `missing_rights`, from the error of a user that may not even open the database."""
+    # MySQL's error 1044 names the account and the database.
+    found = (
+        re.search(r"'([^']*)'@'([^']*)'[^']*'([^']*)'", str(error.args[-1]))
+        if code_of(error) == "1044"
+        else None
+    )
+    if found is None:
+        return ""
+    return _ask_for(_grants(f"`{found[1]}`@`{found[2]}`", f"`{found[3]}`", prefix, is_postgres=False))
+
+
+def _grants(user: str, schema: str, prefix: str, is_postgres: bool) -> list[str]:
+    statements = []
+    for table in TABLES:
+        name = f"{schema}.{prefixed(table, prefix)}"
+        statements.append(f"CREATE TABLE IF NOT EXISTS {name} ({_columns(table, is_postgres)})")
+        statements.append(f"GRANT {_RIGHTS} ON {name} TO {user}")
+    return statements
+
+
+def _ask_for(statements: list[str]) -> str:
+    return "A privilege is missing, so ask the administrator to run: " + "\n".join(
+        f"{one};" for one in statements
+    )
+
+
+def _columns(table: str, is_postgres: bool | None) -> str:
+    """`is_postgres` is None for SQLite."""
+    if is_postgres is False:  # MySQL would compare text without regard to case
+        return TABLES[table].format(name=f"VARBINARY({MAX_NAME})", text="MEDIUMTEXT")
+    return TABLES[table].format(name=f"VARCHAR({MAX_NAME})" if is_postgres else "TEXT", text="TEXT")
+
+
+def _engine_option(connection: Session) -> str:
+    """Return the end of MySQL's ``CREATE TABLE``; empty if the default engine will do."""
+    with signals.ignoring_errors():  # this server only speaks MySQL's protocol
+        if connection.rows(_BETTER_ENGINE):
+            return " ENGINE = InnoDB"
+    return ""
+
+
+def _user_and_schema(connection: Session, prefix: str) -> tuple[str, str]:
+    """Return both as a statement has to spell them."""
+    if connection.is_postgres:
+        ((user, schema),) = connection.rows(
+            f"SELECT quote_ident(current_user), ({prefixed(_SCHEMA, prefix)}) AS s"
+        )
+        return user, schema or ""
+    ((account, database),) = connection.rows("SELECT current_user(), database()")
+    user, _, host = account.rpartition("@")
+    return f"`{user}`@`{host}`", f"`{database}`"
+
+
+def _hide_from_web(connection: Session, name: str) -> list[str]:
+    """Return the statement, if one is needed, that keeps a table out of the API that PostgREST makes of a schema."""
+    with signals.ignoring_errors():  # this server only speaks PostgreSQL's protocol
+        ((roles,),) = connection.rows(_OF_WEB_API)
+        if roles:
+            return [f"REVOKE ALL ON {name} FROM {roles}"]
+    return []

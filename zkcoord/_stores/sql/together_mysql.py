@@ -1,0 +1,64 @@
+"""
+Sends the statements of a `Batch` to MySQL or MariaDB in one round trip.
+
+They form one message, in which each commits by itself, as if it were sent alone. So a batch holds no more row or gap
+locks at a time than a single statement. The first error ends the message, and the rest is sent again.
+
+MySQL cannot wait for a row for less than a second, and a fence may lock it for longer. So a probe that does not wait
+precedes each change of a lock's row. If the probe fails, that step runs alone, and the others go on.
+"""
+
+from contextlib import closing
+from typing import Any
+
+from zkcoord._runtime import clock
+from zkcoord._stores.leases.batch import RunAloneError
+from zkcoord._stores.leases.refusals import Verdict
+from zkcoord._stores.sql.client import prefix_of
+from zkcoord._stores.sql.errors import classify, is_locked
+from zkcoord._stores.sql.session import Result, Session
+from zkcoord._stores.sql.tables import prefixed
+from zkcoord._stores.sql.together import Statement
+
+_PROBE = "SELECT count(*) INTO @zkcoord FROM zkcoord_locks WHERE name = %(name)s FOR UPDATE NOWAIT"
+
+#: A message that fails after so many seconds has probably waited for the table, and the rest would do so again.
+_WAITED_S = 0.9
+
+Answer = Result | RunAloneError | None
+
+
+def send_together(session: Session, statements: list[Statement]) -> list[Answer]:
+    """A `Send`. The answer None means that nothing was changed, and that the step has to send its own statement."""
+    answers: list[Answer] = []
+    while rest := statements[len(answers) :]:
+        began = clock.now()
+        try:
+            _send(session, rest, answers)
+        except Exception as error:
+            if is_locked(error):
+                failed = 1 if clock.now() < began + _WAITED_S else len(statements) - len(answers)
+                answers += [RunAloneError() for _ in range(failed)]
+            elif classify(error) is Verdict.OUTAGE:
+                raise
+            else:  # Each step handles its own error, such as a missing table.
+                answers += [None] * (len(statements) - len(answers))
+    return answers
+
+
+def _send(session: Session, statements: list[Statement], answers: list[Answer]) -> None:
+    """Send one message, and append the results up to the first error."""
+    probe = session.tag + prefixed(_PROBE, prefix_of(session))
+    parts: list[tuple[str, dict[str, Any]]] = []
+    for text, values in statements:
+        if text.startswith(("UPDATE", "DELETE"), len(session.tag)) and " name = %(name)s" in text:
+            parts.append((probe, values))
+        parts.append((text, values))
+    with closing(session.raw.cursor()) as cursor:
+        cursor.execute(";".join(cursor.mogrify(text, values) for text, values in parts))
+        for number, (text, _) in enumerate(parts):
+            if number and not cursor.nextset():
+                raise ConnectionError("a proxy has dropped some of the answers")
+            if text is not probe:
+                answers.append(Result(list(cursor.fetchall()), cursor.rowcount, cursor.lastrowid))
+                session.on_answer()  # on a slow disk, the commits add up

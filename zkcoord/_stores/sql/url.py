@@ -1,0 +1,228 @@
+"""Makes a SQLAlchemy engine of a URL, with a driver that is installed, and with the options as it spells them."""
+
+import os
+import re
+from importlib.util import find_spec
+from typing import Any
+from urllib.parse import urlencode
+
+from zkcoord._runtime import signals
+from zkcoord._stores.leases.passwords import hide, passwords_in
+from zkcoord._stores.leases.unknown_options import warn_of_options
+from zkcoord._stores.leases.urls import ESCAPE, clean, store_of
+from zkcoord._stores.sql.engines import make_engine
+from zkcoord.errors import ConfigError
+
+#: For a URL that names no driver: SQLAlchemy's names of drivers, best first, and their modules.
+_MYSQL = {"mysqldb": "MySQLdb", "pymysql": "pymysql", "aiomysql": "aiomysql"}
+_DRIVERS = {
+    "postgresql": {name: name for name in ("psycopg", "psycopg2", "asyncpg")},
+    "mysql": _MYSQL,
+    "mariadb": _MYSQL,
+}
+
+#: Options for the connection pools of Prisma, Supabase, Rails, Django and JDBC. A lock has its own.
+_OF_POOLS = (
+    "pgbouncer connection_limit pool_timeout supa pool reconnect conn_max_age conn_health_checks autoReconnect"
+    " prepareThreshold"
+).split()
+
+#: libpq's options that asyncpg reads only from a connection string. The first are files.
+_TLS_FILES = ("sslrootcert", "sslcert", "sslkey", "sslcrl")
+_IN_DSN = (
+    *_TLS_FILES,
+    "sslpassword",
+    "sslnegotiation",
+    "ssl_min_protocol_version",
+    "ssl_max_protocol_version",
+)
+
+#: libpq's options that asyncpg lacks: those that only tune, and those that demand a protection with ``require``.
+_TUNING = re.compile(
+    r"keepalives\w*|tcp_user_timeout|client_encoding|fallback_application_name|load_balance_hosts"
+)
+_DEMANDS = ("channel_binding", "gssencmode")
+
+#: What SQLAlchemy reads from the URL of a SQLite file, unless that has ``uri=true``.
+_OF_SQLITE = ("uri", "timeout", "isolation_level", "detect_types", "check_same_thread", "cached_statements")
+
+#: A URL with several hosts: what precedes them, the hosts, the database, and the options.
+_HOST = r"(?:\[[\da-fA-F:.]+\]|[\w.-]+)(?::\d{1,5})?"
+_SEVERAL_HOSTS = re.compile(rf"([\w+]+://(?:[^/?]*@)?)({_HOST}(?:,{_HOST})+)(/[^?@]*)?(?:\?(.*))?")
+
+_UNUSABLE = "client is not a URL that SQLAlchemy can use"
+_SCHEMES = "use postgresql://, mysql://, mariadb:// or sqlite://"
+
+#: The engines, by their URL and the working directory from which a relative path starts.
+_engines: dict[tuple[Any, str], Any] = {}
+
+
+def engine_of(url: Any) -> Any:
+    """Return an engine for a string or SQLAlchemy's ``URL``, which is used only for its driver and settings."""
+    if isinstance(url, str):
+        if store_of(url) == "redis":
+            raise ConfigError("client is the URL of a Redis server, not of a database: use a RedisLock")
+        url = clean(url)
+    is_relative = re.match("sqlite[^:]*:///(?!/|:|file:)", str(url))
+    key = url, os.getcwd() if is_relative else ""
+    # Threads that come at the same time may each make an engine, but all of them use the one that is stored first.
+    return _engines.get(key) or _engines.setdefault(key, _new_engine(url))
+
+
+def _new_engine(given: Any) -> Any:
+    try:
+        url = _with_driver(_parse(given))
+        options = {name: value for name, value in url.query.items() if name not in _OF_POOLS}
+        arguments = {}
+        if url.get_backend_name() == "postgresql":
+            arguments = _respell_postgres(options, url.get_driver_name())
+        elif url.get_backend_name() in ("mysql", "mariadb"):
+            arguments = _respell_mysql(options, url.get_driver_name())
+        elif url.get_backend_name() == "sqlite" and "uri" not in options:
+            warn_of_options([name for name in options if name not in _OF_SQLITE], "SQLite")
+            options = {name: value for name, value in options.items() if name in _OF_SQLITE}
+        return make_engine(url.set(query=options), arguments)
+    except ConfigError:
+        raise
+    except ModuleNotFoundError as error:
+        cure = "install that driver, or choose another one, as in postgresql+psycopg:// or mysql+pymysql://"
+        if store_of(str(given)) is None:
+            cure = _SCHEMES
+        elif error.name == "sqlalchemy":
+            cure = "pip install sqlalchemy, or pass a function that returns a new connection"
+        raise ConfigError(f"client is a URL, which needs the module {error.name}: {cure}") from error
+    except Exception as error:
+        signals.pass_on(error)
+        problem = hide(f"{type(error).__name__}: {error}", passwords_in(str(given)))
+        if store_of(str(given)) is None:
+            problem += f"; {_SCHEMES}"
+    raise ConfigError(f"{_UNUSABLE}: {problem}")  # not in the handler, whose error may have the password
+
+
+def _parse(given: Any) -> Any:
+    import sqlalchemy
+
+    if not isinstance(given, str):
+        return given.set(drivername=clean(f"{given.drivername}://").removesuffix("://"))
+    # SQLAlchemy ends a password at its first @, and would ask DNS for the rest.
+    given = re.sub(r"^([\w+]+://[^:/]*:)([^/?]*)(?=@)", lambda it: it[1] + it[2].replace("@", "%40"), given)
+    if several := _SEVERAL_HOSTS.fullmatch(given):
+        given = _with_hosts_as_options(*several.groups(""))
+    try:
+        url = sqlalchemy.make_url(given)
+    except (ValueError, sqlalchemy.exc.ArgumentError):
+        url = None
+    if url is None or re.search(r"[@\s]", url.host or "") or not 0 <= (url.port or 0) < 65536:
+        raise ConfigError(f"{_UNUSABLE}, such as postgresql://user:password@host:5432/database; {ESCAPE}")
+    if url.password is not None and re.search("@[^@=]*@[^@=]*[:/]", given.split(":", 2)[2]):
+        raise ConfigError(f"{_UNUSABLE}: {ESCAPE}")
+    return url
+
+
+def _with_hosts_as_options(start: str, hosts: str, database: str, options: str) -> str:
+    """Turn libpq's ``postgresql://one:5432,two:5432/shop`` into SQLAlchemy's spelling."""
+    if not start.startswith("postgresql"):
+        raise ConfigError(
+            "client is a URL with several hosts, which only PostgreSQL's drivers take: give one"
+        )
+    names, ports = zip(*re.findall(r"\[?((?<=\[)[^]]+|[^],:[]+)\]?(?::(\d+))?", hosts), strict=True)
+    # To SQLAlchemy, a port that stands only at the end is that of all hosts.
+    usual = ("" if any(ports[:-1]) else ports[-1]) or os.environ.get("PGPORT") or "5432"
+    places = urlencode({"host": ",".join(names), "port": ",".join(port or usual for port in ports)})
+    return f"{start}{database or '/'}?{places}&{options}"
+
+
+def _with_driver(url: Any) -> Any:
+    if url.drivername == "sqlite+aiosqlite":
+        return url.set(drivername="sqlite")
+    installed = [name for name, module in _DRIVERS.get(url.drivername, {}).items() if find_spec(module)]
+    if not installed or url.get_driver_name() in installed:
+        return url
+    return url.set(drivername=f"{url.drivername}+{installed[0]}")
+
+
+def _respell_postgres(options: dict[str, Any], driver: str) -> dict[str, Any]:
+    """Change the options of a URL to those of the driver; return those that a URL cannot express."""
+    mode = options.pop("sslmode", options.pop("ssl", None))
+    if mode is not None:
+        modes = {"true": "require", "no-verify": "require", "false": "disable"}
+        options["ssl" if driver == "asyncpg" else "sslmode"] = modes.get(mode.lower(), mode.lower())
+    if "," in str(options.get("host", "")):  # a standby can keep no lock
+        options.pop("targetServerType", None)  # JDBC's name
+        if options.get("target_session_attrs") != "primary":
+            options["target_session_attrs"] = "read-write"
+    # Poolers refuse a search path, and "public" is in the default one.
+    schema = options.pop("schema", options.pop("currentSchema", "public"))
+    path = "" if schema == "public" else ",".join(f'"{name}"' for name in schema.split(","))
+    if driver != "asyncpg":
+        if path:
+            options["options"] = f"{options.get('options', '')} -csearch_path=" + path.replace(" ", "\\ ")
+        return {}
+    settings = {name: options.pop(name) for name in ("application_name", "options") if name in options}
+    timeout = options.pop("connect_timeout", options.pop("timeout", None))
+    return {
+        **_libpq_options_for_asyncpg(options),
+        "server_settings": settings | ({"search_path": path} if path else {}),
+        **({} if timeout is None else {"timeout": float(timeout)}),
+        # Behind a pooler, statements must have no names.
+        "statement_cache_size": 0,
+        "prepared_statement_cache_size": 0,
+        "prepared_statement_name_func": str,
+    }
+
+
+def _libpq_options_for_asyncpg(options: dict[str, Any]) -> dict[str, Any]:
+    """As `_respell_postgres`, for the options that asyncpg does not take as arguments."""
+    import ssl
+
+    for name in _DEMANDS:
+        if options.pop(name, "") == "require":
+            raise ConfigError(
+                f"asyncpg cannot do {name}=require: use postgresql+psycopg://, or leave the option out"
+            )
+    tuning = list(filter(_TUNING.fullmatch, options))
+    warn_of_options(tuning, "asyncpg")
+    for name in tuning:
+        del options[name]
+    given = {name: options.pop(name) for name in _IN_DSN if name in options}
+    if given.get("sslrootcert") == "system":  # as in libpq, the host's name is checked, too
+        context = ssl.create_default_context()
+        if "sslcert" in given:
+            context.load_cert_chain(given["sslcert"], given.get("sslkey"), given.get("sslpassword"))
+        options.pop("ssl", None)
+        return {"ssl": context}
+    for name in _TLS_FILES:
+        if name in given and not os.access(
+            given[name], os.R_OK
+        ):  # asyncpg would report it like a server that is down
+            raise ConfigError(f"the client's {name} is not the name of a file that this user can read")
+    return {"dsn": f"postgresql://?{urlencode(given)}"} if given else {}
+
+
+def _respell_mysql(options: dict[str, Any], driver: str) -> dict[str, Any]:
+    """As `_respell_postgres`."""
+    names = ("ssl-mode", "ssl_mode", "sslmode", "sslMode", "sslaccept", "useSSL", "ssl")
+    given = [options.pop(name).upper() for name in names if name in options]
+    if not given:
+        return {}
+    mode = {
+        **dict.fromkeys(("TRUE", "REQUIRE", "ACCEPT_INVALID_CERTS"), "REQUIRED"),
+        **dict.fromkeys(("STRICT", '{"REJECTUNAUTHORIZED":TRUE}'), "VERIFY_IDENTITY"),
+        **dict.fromkeys(("FALSE", "DISABLE"), "DISABLED"),
+    }.get(given[0], given[0])
+    if mode not in ("DISABLED", "PREFERRED", "REQUIRED", "VERIFY_CA", "VERIFY_IDENTITY"):
+        raise ValueError("ssl-mode must be DISABLED, PREFERRED, REQUIRED, VERIFY_CA or VERIFY_IDENTITY")
+    if driver == "mysqldb":
+        return {"ssl_mode": mode}
+    if mode in ("DISABLED", "PREFERRED"):
+        return {"ssl_disabled": True} if (mode, driver) == ("DISABLED", "pymysql") else {}
+    import ssl
+
+    context = ssl.create_default_context(cafile=options.pop("ssl_ca", None))
+    # Python 3.13 is strict by default, and would refuse the certificates that MySQL makes for itself.
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    context.check_hostname = mode == "VERIFY_IDENTITY"
+    context.verify_mode = ssl.CERT_NONE if mode == "REQUIRED" else ssl.CERT_REQUIRED
+    if "ssl_cert" in options:
+        context.load_cert_chain(options.pop("ssl_cert"), options.pop("ssl_key", None))
+    return {"ssl": context}

@@ -1,0 +1,98 @@
+"""
+All that recipes ask of a grant or a lock beyond its public methods.
+
+Recipes run their users' work under a grant, and so have to say where that work begins and ends. Only this module uses
+the private names for that.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+from zkcoord._lock.entered import Entry as Entry
+from zkcoord._lock.entered import find_entered as find_entered
+from zkcoord._lock.lock_async import here as here
+from zkcoord._lock.members import leader_task as leader_task
+from zkcoord._lock.observer import unreported_path
+from zkcoord._runtime import clock
+
+if TYPE_CHECKING:
+    from zkcoord._lock.grant_async import AsyncGrant
+    from zkcoord._runtime.deadline import Deadline
+    from zkcoord._stores.zookeeper.locks.grant_async import AsyncTransaction, AsyncZkGrant
+    from zkcoord._stores.zookeeper.locks.queue_lock_async import AsyncQueueLock
+
+
+def end_on_revoke(grant: AsyncGrant) -> None:
+    """From now on, treat an operator's request for the lock as its loss."""
+    grant._end_on_revoke()
+
+
+@contextmanager
+def outside_max_hold(grant: AsyncGrant, most_s: float) -> Iterator[None]:
+    """Extend ``max_hold`` by the block's time, up to `most_s`. Not for ZooKeeper, whose service sets a timer."""
+    hold = grant._hold
+    left_s = hold.until - clock.now()
+    hold.until += most_s
+    try:
+        yield
+    finally:
+        hold.until = min(hold.until, clock.now() + left_s)
+
+
+def end_work(grant: AsyncGrant) -> bool:
+    """Note that only the record of the work is left to do. Return whether the work has seen no loss."""
+    return grant._end_work()
+
+
+def cause_of_stall(grant: AsyncGrant) -> str:
+    """Return cause and remedy if the grant was lost because this process or the store was stalled; else nothing."""
+    return grant._hold.stall
+
+
+def hide_from_telemetry(path: str) -> None:
+    """Leave the caller's waits and holds of one lock out of traces and metrics. For a task of a recipe's own."""
+    unreported_path.set(path)
+
+
+# --- only on ZooKeeper, where a lost lock stays taken until the work under it has ended
+
+
+def begin_body(grant: AsyncZkGrant, work: object) -> None:
+    """Note that one of several pieces of work under the grant begins in the caller."""
+    grant._begin_body(work)
+
+
+def end_body(grant: AsyncZkGrant, work: object) -> None:
+    """Undo `begin_body`. Safe to call twice."""
+    grant._end_body(work)
+
+
+def is_in_body(grant: AsyncZkGrant, work: object) -> bool:
+    """Return whether that work cannot end while the caller waits."""
+    return grant._is_in_body(work)
+
+
+def on_left(grant: AsyncZkGrant, callback: Callable[[], object]) -> None:
+    """Call `callback` when no work keeps the lost lock any more."""
+    grant._hold.on_left(callback)
+
+
+async def commit_after_loss(
+    grant: AsyncZkGrant, writes: AsyncTransaction, limit_s: float | None = None
+) -> bool:
+    """Apply writes after a loss, if nobody else has had the lock. Return False if that did not succeed in time."""
+    return await grant._commit_late(writes, limit_s)
+
+
+def stays_for_caller(lock: AsyncQueueLock) -> bool:
+    """Return whether the caller has lost this lock in work that still runs."""
+    return lock._stays_for_caller()
+
+
+async def try_by(lock: AsyncQueueLock, deadline: Deadline) -> AsyncZkGrant | None:
+    """As `try_acquire`, but wait for the server until `deadline`. For a lock object that only one call uses."""
+    lock._answer_by = deadline
+    return await lock.try_acquire()

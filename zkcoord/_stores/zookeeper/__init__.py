@@ -1,0 +1,29 @@
+"""
+ZooKeeper. Each part imports only those after it.
+
+- `locks`: the public locks and grants.
+- `znodes`: reads, writes and follows znodes.
+- `coordinator`: makes or borrows a kazoo client, and closes it.
+- `session` runs acquires and heartbeats, and `monitoring` reads who holds and waits.
+- `kazoo` sets kazoo up, and `rules` has the lock recipe, without I/O.
+"""
+
+from zkcoord._lock.driver import Driver, comes_from
+
+
+class ZooKeeperDriver(Driver):
+    """The first and default store. `locks.store` has its `Store`."""
+
+    name = "zookeeper"
+    server = "ZooKeeper server"
+    can_revoke = True
+    is_fair = True
+    has_znodes = True
+
+    def takes(self, client: object) -> bool:
+        if isinstance(client, str):
+            return "://" not in client
+        return client is None or comes_from(client, "kazoo", "zkcoord._stores.zookeeper.coordinator")
+
+
+DRIVER = ZooKeeperDriver()

@@ -1,0 +1,19 @@
+"""`Coordinator`, one ZooKeeper session for many locks."""
+
+from zkcoord._stores.zookeeper.coordinator.coordinator import (
+    DEFAULT_HOSTS,
+    DEFAULT_SESSION_TIMEOUT_S,
+    HOSTS_VARIABLE,
+    SILENT_S,
+    Coordinator,
+)
+from zkcoord._stores.zookeeper.coordinator.default import redirected
+
+__all__ = [
+    "DEFAULT_HOSTS",
+    "DEFAULT_SESSION_TIMEOUT_S",
+    "HOSTS_VARIABLE",
+    "SILENT_S",
+    "Coordinator",
+    "redirected",
+]

@@ -1,0 +1,633 @@
+"""
+`Coordinator` creates a kazoo client, or borrows the user's, for a session, and closes it in bounded time.
+
+Locks share coordinators: there is one for each `KazooClient` of the user, and the default one for locks without
+``client=``. `default` makes that on first use, in each process.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+import warnings
+import weakref
+from collections.abc import Sequence
+from datetime import timedelta
+from functools import partial
+from typing import TYPE_CHECKING, Any, Self
+
+from kazoo.client import KazooClient
+from kazoo.security import ACL, OPEN_ACL_UNSAFE
+
+from zkcoord._core.messages import Cancelled, Refused, Stop
+from zkcoord._core.refusals import instead_of_client
+from zkcoord._lock.hold import Hold
+from zkcoord._lock.spec import Key
+from zkcoord._moved import deprecated
+from zkcoord._runtime import clock, configured, green, process, settings, signals
+from zkcoord._runtime.callbacks import wait_logged, write_later
+from zkcoord._runtime.checks import check_count, optional_seconds, seconds
+from zkcoord._runtime.loops import from_outside, off_loop
+from zkcoord._runtime.mutex import Mutex
+from zkcoord._stores.zookeeper.coordinator import default
+from zkcoord._stores.zookeeper.kazoo import environment, fit
+from zkcoord._stores.zookeeper.kazoo import private as kazoo_private
+from zkcoord._stores.zookeeper.kazoo.admission import Admission
+from zkcoord._stores.zookeeper.kazoo.client import (
+    StockClient,
+    address_of,
+    check_acl,
+    check_auth,
+    check_borrowed,
+    check_hosts,
+    check_threads,
+    make_client,
+)
+from zkcoord._stores.zookeeper.kazoo.log import KazooLog
+from zkcoord._stores.zookeeper.monitoring.notes import BackgroundWriter
+from zkcoord._stores.zookeeper.session import owned
+from zkcoord._stores.zookeeper.session.budget import DEFAULT_LIMIT
+from zkcoord._stores.zookeeper.session.session import Session
+from zkcoord.errors import (
+    AcquireCancelledError,
+    ConfigError,
+    ConnectionLostError,
+    LoginRefusedError,
+    ZkCoordError,
+)
+
+if TYPE_CHECKING:
+    from zkcoord._lock.observer import Observer
+    from zkcoord._stores.zookeeper.session.borrowed import Borrowed
+
+#: Names the servers if ``hosts=`` is not given; without it, `DEFAULT_HOSTS` are used.
+HOSTS_VARIABLE = configured.HOSTS_VARIABLE
+DEFAULT_HOSTS = "127.0.0.1:2181"
+
+DEFAULT_SESSION_TIMEOUT_S = 10.0
+
+#: Seconds without an answer after which a server counts as silent; at most a third of the session timeout.
+SILENT_S = 1.0
+
+#: The attribute of a borrowed `KazooClient` that contains its coordinator.
+_ATTRIBUTE = "_zkcoord"
+
+#: How often `Coordinator.connect` checks that the coordinator is still open, in seconds.
+_LOOK_AGAIN_S = 1.0
+
+#: Pause between two checks that a closing session has been cleaned up, in seconds.
+_CLEAN_POLL_S = 0.005
+
+#: Longest wait on close for the events that ``zkcoord history`` shows, and for log records, in seconds.
+_FLUSH_S = 1.0
+
+
+class Coordinator:
+    """
+    One ZooKeeper session, shared by many locks, threads and event loops.
+
+        with Coordinator("zk1:2181,zk2:2181") as coordinator:
+            lock = ZkLock("/locks/orders", client=coordinator)
+
+    It connects when the first lock is acquired, and reconnects by itself until it is closed. Leaving the ``with`` or
+    ``async with`` closes it. The number of its threads does not grow with the number of locks.
+
+    Args:
+        hosts: ``"zk1:2181,zk2:2181/chroot"``. Default: ``ZKCOORD_HOSTS``, else ``127.0.0.1:2181``. A missing chroot is
+            created.
+        kazoo: a started `KazooClient` to use instead of `hosts`, with kazoo's threading handler and not ``read_only``.
+            It is never started, stopped or reconfigured, and `close` leaves it as it was.
+        session_timeout: seconds to ask for. The server decides (by default 2 to 20 times its ``tickTime``), and all
+            deadlines follow its answer. Ignored for a borrowed client.
+        tick_time: the ensemble's ``tickTime`` in seconds. Required if it is above 2.8 s or if ``minSessionTimeout`` is
+            less than two ticks; otherwise it only makes deadlines a little longer.
+        negotiated_timeout: the session timeout of a borrowed client in seconds, as the server granted it. Default: what
+            kazoo says.
+        release_timeout: seconds that a release waits for the server; after that, the delete continues in the
+            background.
+        max_ephemeral_bytes: limit for the paths of the session's ephemeral znodes; see `SessionFullError`. Keep it
+            below twice the ``jute.maxbuffer`` of every server.
+        refuse_large_transactions: raise `ConfigError` instead of sending a transaction that the servers may be unable
+            to read from their logs; by default, it gets a warning. Set this if your ACL is ``CREATOR_ALL_ACL``.
+        auth: ``[("digest", "user:password"), …]``, as for kazoo. The scheme ``sasl`` logs in with DIGEST-MD5.
+        acl: ACL of new znodes. Default: that of the borrowed client, else open to everyone.
+        tls: use TLS, with `ca`, `certfile`, `keyfile`, `keyfile_password`, `verify_certs` and `check_hostname`. Unlike
+            in kazoo, the host name is checked by default, and `ca` replaces the system's authorities.
+        sasl_options: passed to kazoo; ``{"mechanism": "GSSAPI"}`` for Kerberos. Needs the extra ``sasl`` or
+            ``kerberos``.
+
+    Raises:
+        ConfigError: an argument is wrong, or the borrowed client cannot be used.
+
+    Safety: thread-safe. In a forked child, an object that the parent has used raises `ForeignProcessError`; the parent
+    can keep using it. An unused one works in both.
+    """
+
+    notes: BackgroundWriter
+    kept: BackgroundWriter  # its name in earlier releases
+
+    def __init__(
+        self,
+        hosts: str | None = None,
+        *,
+        kazoo: StockClient | None = None,
+        session_timeout: float | timedelta = DEFAULT_SESSION_TIMEOUT_S,
+        tick_time: float | timedelta | None = None,
+        negotiated_timeout: float | timedelta | None = None,
+        release_timeout: float | timedelta = 2.0,
+        max_ephemeral_bytes: int = DEFAULT_LIMIT,
+        refuse_large_transactions: bool = False,
+        auth: Sequence[tuple[str, str]] = (),
+        acl: Sequence[ACL] | None = None,
+        tls: bool = False,
+        ca: str | None = None,
+        certfile: str | None = None,
+        keyfile: str | None = None,
+        keyfile_password: str | None = None,
+        verify_certs: bool = True,
+        check_hostname: bool = True,
+        sasl_options: dict[str, Any] | None = None,
+    ) -> None:
+        if hosts is None and kazoo is None:
+            environment.warn_ignored(dict(locals()), _DEFAULTS)
+        check_threads()
+        tls = tls if settings.switch(tls) else False
+        own_acl = () if acl is None else check_acl(acl)
+        auth_data = check_auth(auth)
+        self.release_timeout: float = seconds("release_timeout", release_timeout)
+        self._max_ephemeral_bytes = check_count("max_ephemeral_bytes", max_ephemeral_bytes)
+        self._refuses_large_transactions = settings.switch(refuse_large_transactions)
+        self._tick_s = optional_seconds("tick_time", tick_time, is_positive=True)
+        self._negotiated_s = optional_seconds("negotiated_timeout", negotiated_timeout, is_positive=True)
+        settings.warn_if_milliseconds("negotiated_timeout", negotiated_timeout)
+        self._pid = process.current_pid()
+        fit.check()
+        self._lock = Mutex()
+        self._observer: Observer | None = None
+        self._log = KazooLog(tls, write_later)
+        self._session: Session | None = None
+        #: Whether `close` was called.
+        self.is_closed: bool = False
+        self.is_borrowed: bool = kazoo is not None
+        #: Paths of the recipes' ephemeral znodes, by upkeep. The session of a borrowed client outlives this object, so
+        #: `close` deletes them there.
+        self.ephemerals: dict[object, str] = {}
+        if kazoo is not None:
+            if hosts is not None:
+                raise ConfigError("give either hosts or kazoo, not both")
+            for name, in_kazoo, value in (
+                ("auth", "auth_data", auth),
+                ("tls", "use_ssl", tls),
+                ("sasl_options", "sasl_options", sasl_options),
+            ):
+                if value:
+                    raise ConfigError(
+                        f"{name} has no effect on a connected client: give it to the KazooClient, as {in_kazoo}="
+                    )
+            if ca or certfile or keyfile:
+                settings.warn_once("settings.ignored", "ca certfile keyfile", "give them to the KazooClient")
+            client = check_borrowed(kazoo)
+            servers = ",".join(address_of(*server) for server in client.hosts)
+            self.hosts: str = servers + (client.chroot or "")
+        else:
+            self.hosts = default_hosts() if hosts is None else check_hosts(hosts)
+            timeout_s = seconds("session_timeout", session_timeout, is_positive=True)
+            settings.warn_if_milliseconds("session_timeout", session_timeout)
+            self._make_client = partial(
+                make_client,
+                self.hosts,
+                timeout_s,
+                logger=self._log.logger,
+                auth=auth_data,
+                acl=own_acl,
+                sasl_options=sasl_options,
+                tls=tls,
+                ca=ca,
+                certfile=certfile,
+                keyfile=keyfile,
+                keyfile_password=keyfile_password,
+                verify_certs=verify_certs,
+                check_hostname=check_hostname,
+            )
+            client = self._make_client()
+        self.acl: tuple[ACL, ...] = own_acl or check_acl(client.default_acl or OPEN_ACL_UNSAFE)
+        #: The kazoo client, for your own reads and writes; see `connect`. Do not start or stop it.
+        self.client: KazooClient = client
+        self._prepare()
+        if self.is_borrowed:
+            self._session = self._attach()
+        process.close_at_exit(self)
+
+    def _prepare(self) -> None:
+        """Make what depends on the client."""
+        self._is_green = green.is_followed
+        # The class of sessions on kazoo's own loop, if it is needed. Loaded here, since connecting must import nothing.
+        self._borrowed: type[Borrowed] | None = None
+        if self.is_borrowed or not owned.is_possible():
+            from zkcoord._stores.zookeeper.session import borrowed
+
+            self._borrowed = borrowed.Borrowed
+        self.notes = self.kept = BackgroundWriter(self.client, self.acl)
+
+    def _follow_gevent(self) -> None:
+        """Replace an unused client from before gevent's patches, whose waits would stop all greenlets."""
+        if self._session is None and process.is_ours(self) and self._is_green != green.is_followed:
+            self.client = self._make_client()
+            self._prepare()
+
+    def __enter__(self) -> Self:
+        self.check_process()
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.close()
+
+    async def __aenter__(self) -> Self:
+        self.check_process()
+        try:
+            await off_loop(self.session)
+        except BaseException:  # the body will not run, nor `__aexit__`: close here
+            process.own(threading.Thread(target=self.close, name="zkcoord-close", daemon=True)).start()
+            raise
+        return self
+
+    async def __aexit__(self, *error: object) -> None:
+        await off_loop(self.close)
+
+    def __repr__(self) -> str:
+        return f"<Coordinator {self.hosts} {'closed' if self.is_closed else 'open'}>"
+
+    def __reduce__(self) -> str | tuple[Any, ...]:
+        raise TypeError(
+            "a Coordinator cannot be pickled or copied, because its session belongs to this process: create another"
+            " one, or use locks without client=, which find their own in each process"
+        )
+
+    def __del__(self) -> None:
+        session = self.__dict__.get("_session")  # None if the constructor has failed
+        if session is None or self.is_closed or self._pid != os.getpid():
+            return
+        if self.is_borrowed:  # end its thread, unless a grant was dropped without a release and so stays held
+            session.inbox.put((session.service.end, True))
+            return
+        if not sys.is_finalizing():
+            text = f"{self!r} was dropped without close(); closing its session now"
+            self.is_closed = True
+            owned = self.client, session
+            process.start(threading.Thread(target=_stop, args=owned, name="zkcoord-stop", daemon=True))
+            warnings.warn(text, ResourceWarning, stacklevel=2)  # last, since it can be turned into an error
+
+    @classmethod
+    def from_env(cls, hosts: str | None = None, **options: Any) -> Self:
+        """
+        Return a coordinator that obeys the same variables as the commands: for hosts, credentials, ACL and TLS.
+
+        Args:
+            hosts, options: arguments of `Coordinator`. Each wins over its variable.
+
+        Raises:
+            ConfigError: a variable or an argument is wrong.
+        """
+        return cls(default_hosts() if hosts is None else hosts, **environment.read(options) | options)
+
+    @classmethod
+    def of(cls, client: Coordinator | StockClient | None = None) -> Coordinator:
+        """
+        Return the coordinator that a lock with this ``client=`` uses. None stands for this process's default one.
+
+        Call this again for each use instead of keeping the result, so that a forked child gets its own.
+
+        Raises:
+            ConfigError: `client` is neither a `Coordinator` nor a `KazooClient` that can be used.
+        """
+        if isinstance(client, Coordinator):
+            client._follow_gevent()
+            return client
+        process.current_pid()  # in a forked child, this drops the parent's coordinators
+        if client is None:
+            return default.coordinator(Coordinator)
+        if not isinstance(client, KazooClient):
+            raise ConfigError(
+                f"client must be a Coordinator or a KazooClient, not {type(client).__name__}, for all that needs"
+                f" ZooKeeper. {instead_of_client(client)}"
+            )
+        while True:
+            # On the client itself: in a table, the coordinator would keep it alive for ever.
+            known: Coordinator | None = vars(client).get(_ATTRIBUTE)
+            if known is not None and not known.is_closed and known._pid == process.pid:
+                return known  # without the lock, which a signal handler that waits would keep
+            with configured.lock:
+                if vars(client).get(_ATTRIBUTE) is known:
+                    known = Coordinator(kazoo=client)
+                    setattr(client, _ATTRIBUTE, known)
+                    return known
+
+    def connect(self, timeout: float | timedelta | None = None) -> KazooClient:
+        """
+        Wait for a connection and return the kazoo client, for your own reads and writes.
+
+        Args:
+            timeout: seconds to wait. None waits forever, and 0 is one try.
+
+        Raises:
+            ConnectionLostError: no server answered in time, or the borrowed client has failed.
+            LoginRefusedError: the servers refuse the credentials.
+            AcquireCancelledError: the coordinator is closed.
+            ConfigError: the borrowed client was stopped.
+            ForeignProcessError: the coordinator was made in another process.
+        """
+        left_s = float("inf") if timeout is None else seconds("timeout", timeout) or self.try_s
+        while not self.session().wait_connected(min(left_s, _LOOK_AGAIN_S)):
+            if self.is_borrowed and kazoo_private.has_ended(self.client):
+                raise ConnectionLostError("the KazooClient has failed: start it again", hosts=self.hosts)
+            left_s -= _LOOK_AGAIN_S
+            if left_s <= 0 or self.admission.is_locked_out:
+                raise self.error_for()
+        return self.client
+
+    def error_for(self, busy: ZkCoordError | None = None, *, maybe_applied: bool = False) -> ZkCoordError:
+        """
+        Return the error to raise when a deadline has passed. All locks, recipes and commands use it.
+
+        Args:
+            busy: the error if the servers do answer, so that another client must be ahead. None if the caller only
+                waited for a server.
+            maybe_applied: whether a request without an answer may have taken effect.
+
+        Returns:
+            `AcquireCancelledError` if this coordinator is closed, `ConnectionLostError` if no server answers, else
+            `busy`.
+        """
+        if self.is_closed:
+            return AcquireCancelledError(getattr(busy, "path", ""), "closed")
+        silent_s = self._session.silent_s(self.patience_s) if self._session else None
+        if busy is not None and silent_s is None:
+            return busy
+        refusal = self.admission.refusal
+        if refusal is not None and refusal.is_login and (refusal.is_certain or self.admission.final):
+            kind = ConnectionLostError if self.admission.was_admitted else LoginRefusedError
+            note = f"asked: {self.hosts}{f' ({refusal.detail})' if refusal.detail else ''}"
+            heard = clock.utc() - timedelta(seconds=silent_s or 0.0)
+            return kind(refusal.text, maybe_applied, note=note, since=heard, hosts=self.hosts)
+        since, text = None, "no ZooKeeper server answered in time"
+        if silent_s is None and self._session is not None:
+            text = "the ZooKeeper server answers, but this answer did not arrive in time: allow more time"
+        elif silent_s is not None:
+            since = clock.utc() - timedelta(seconds=silent_s)
+            text = f"no ZooKeeper server has answered since {since:%Y-%m-%d %H:%M:%S} UTC ({silent_s:.1f} s)"
+            if self.last_problem.startswith("AUTH_FAILED"):
+                text = "the ZooKeeper server refuses these credentials: check auth= and sasl_options="
+        if self.tls_problem:
+            text = f"no connection to ZooKeeper: {self.tls_problem}"
+        problem = f" ({self.last_problem})" if self.last_problem else ""
+        advice = "check the hosts, and that the ensemble has a quorum" if refusal is None else refusal.text
+        note = f"asked: {self.hosts}{problem}; {advice}"
+        if refusal is not None and refusal.is_certain:
+            text, note = f"no connection to ZooKeeper: {refusal.text}", f"asked: {self.hosts}{problem}"
+        # A server also closes new connections if it has older data than this client has seen.
+        if self.session_timeout is not None and "connection broken" in problem:
+            note += "; if its data was deleted or restored from a backup, restart this program"
+        return ConnectionLostError(text, maybe_applied, note=note, since=since, hosts=self.hosts)
+
+    @property
+    def admission(self) -> Admission:
+        """Whether the servers let this client in, and why not. For zkcoord itself."""
+        return self._session.service.admission if self._session else Admission()
+
+    @property
+    def patience_s(self) -> float:
+        """How long a server may leave a request unanswered before it counts as unresponsive, in seconds."""
+        return min(SILENT_S, (self.session_timeout or self.requested_timeout) / 3)
+
+    @property
+    def try_s(self) -> float:
+        """How long a ``timeout=0`` may take, in seconds. To connect takes time, and some servers may be down."""
+        connects = 0 if self.session_timeout else 1 + len(self.client.hosts) // 2
+        return self.patience_s + connects * getattr(self.client.handler, "connect_timeout_s", 0.0)
+
+    @property
+    def is_started(self) -> bool:
+        """Whether `session` returns without blocking, because connecting has begun. For zkcoord itself."""
+        session = self._session
+        return session is not None and (
+            session.is_up or self.is_borrowed or not kazoo_private.has_ended(self.client)
+        )
+
+    @property
+    def is_in_use(self) -> bool:
+        """Whether it has a session, and is not closed. For zkcoord itself."""
+        return self._session is not None and not self.is_closed
+
+    @property
+    def session_timeout(self) -> float | None:
+        """The session timeout that the server granted, in seconds; None before the first connection."""
+        return self._session.timeout_s if self._session else None
+
+    @property
+    def requested_timeout(self) -> float:
+        """The session timeout that the client asks for, in seconds."""
+        return kazoo_private.requested_timeout_s(self.client)
+
+    @property
+    def session_id(self) -> int | None:
+        """The current session's id; None before the first connection and after its end."""
+        return (self._session.id or None) if self._session else None
+
+    @property
+    def last_problem(self) -> str:
+        """kazoo's last warning, for messages; empty if there was none."""
+        return self._log.last_warning
+
+    @property
+    def tls_problem(self) -> str:
+        """Why TLS fails, for messages; empty if it does not, and after the first connection."""
+        return self._log.tls_problem if self.session_timeout is None else ""
+
+    def check_process(self) -> None:
+        """Raise `ForeignProcessError` if this is a forked child, and its parent made the coordinator."""
+        if process.current_pid() != self._pid:  # in this order: the call hands an unused one to the child
+            raise process.foreign(self._pid, "this Coordinator")
+
+    def session(self) -> Session:
+        """
+        Return the session; if it has none yet, start connecting in the background. For zkcoord itself.
+
+        The errors are those of `connect`; `ConnectionLostError` if the client could not be started.
+        """
+        if process.current_pid() != self._pid:
+            self.check_process()
+        if sys.is_finalizing():
+            raise ConfigError(process.SHUTTING_DOWN)
+        if self.is_closed:
+            raise AcquireCancelledError("", "closed", "make a new Coordinator")
+        if self.is_borrowed:
+            if kazoo_private.is_stopped(self.client):
+                raise ConfigError("the KazooClient was stopped: start it again, or pass another one")
+        elif not self.is_started:
+            self._follow_gevent()
+            # On another thread, because Ctrl-C could interrupt it half-way on this one.
+            problems: list[Exception] = []
+            starter = threading.Thread(
+                target=self._try_to_start, args=(problems,), name="zkcoord-start", daemon=True
+            )
+            if not process.start(starter):
+                raise ConfigError(process.SHUTTING_DOWN)
+            starter.join()
+            if problems:
+                text = f"could not start to connect to ZooKeeper: {problems[0]}"
+                raise ConnectionLostError(text, hosts=self.hosts) from problems[0]
+        if self._session is None:  # closed meanwhile
+            raise AcquireCancelledError("", "closed", "make a new Coordinator")
+        return self._session
+
+    def _try_to_start(self, problems: list[Exception]) -> None:
+        try:
+            self._start()
+        except Exception as error:  # for example too many open files
+            signals.hand_over(error)
+            problems.append(error)
+
+    def _start(self) -> None:
+        """Start the client, also after kazoo's thread has died. Never twice: kazoo would hang in the second start."""
+        with self._lock:
+            if self.is_closed:
+                return  # nothing would end the threads of a new session
+            if self._session is None:
+                self._session = self._attach()
+            if kazoo_private.has_ended(self.client):
+                self.client.start_async()
+
+    def find(self, key: Key) -> Hold | None:
+        """Return an owner's live hold, if it has one. For zkcoord itself."""
+        return self._session.find(key) if self._session else None
+
+    def close(self, timeout: float | timedelta = 5.0) -> None:
+        """
+        Release all locks and end the session.
+
+        Pending acquires raise `AcquireCancelledError`, and grants are lost with reason "closed". The znodes of locks,
+        group members and registered services are deleted. A borrowed client is not stopped.
+
+        Args:
+            timeout: seconds to wait for the server. After that, the session ends by its own timeout; with a borrowed
+                client, the deletes continue in the background.
+
+        Safety: can be called from any thread or callback, and more than once. In a signal handler that has interrupted
+        another use of locks, it returns at once and a thread does the work.
+        """
+        if os.getpid() != self._pid:
+            return
+        deadline = clock.now() + seconds("timeout", timeout)
+        problem = "" if self._session is None else self._session.cannot_wait()
+        if problem and threading.current_thread() is threading.main_thread():  # in a signal handler
+            closer = threading.Thread(target=self.close, args=(timeout,), name="zkcoord-close", daemon=True)
+            process.start(closer)
+            return
+        with self._lock:
+            if self.is_closed:
+                return
+            self.is_closed = True
+            session = self._session
+        may_block = not problem
+        if session is not None:
+            if self.is_borrowed:
+                for path in list(self.ephemerals.values()):
+                    session.inbox.put((session.clean_up.discard, session.chroot + path, True))
+            with from_outside():
+                session.close(Stop(Cancelled("closed")))
+            if may_block:  # after a lost session, another one is probably on its way
+                self.notes.flush(min(_FLUSH_S, max(0.0, deadline - clock.now())))
+            waits = may_block and self.is_borrowed
+            while waits and session.is_up and not session.service.is_clean() and clock.now() < deadline:
+                clock.sleep(_CLEAN_POLL_S)
+        if not self.is_borrowed and not kazoo_private.is_stopped(self.client):
+            # On another thread: kazoo may wait ten seconds or more for its own threads.
+            stopper = threading.Thread(target=_stop, args=(self.client,), name="zkcoord-stop", daemon=True)
+            if not process.start(stopper):
+                # This is quick while a server answers; without one, there is no session to close.
+                if session is not None and session.is_up:
+                    _stop(self.client)
+            elif may_block:
+                stopper.join(min(threading.TIMEOUT_MAX, max(0.0, deadline - clock.now())))
+        if session is not None:
+            session.end(when_clean=self.is_borrowed)
+            wait_logged(_FLUSH_S)
+
+    def observe(self, observer: Observer | None, *, instead_of: object = None) -> bool:
+        """Report waits, holds and heartbeats to `observer`. Return False if there is another one than `instead_of`."""
+        with self._lock:
+            if self._observer is not instead_of:
+                return False
+            self._observer = observer
+            if self._session is not None:
+                self._session.observer = observer
+            return True
+
+    def stop_observing(self, observer: object) -> None:
+        """Deprecated: use ``observe(None, instead_of=observer)``."""
+        deprecated("stop_observing()", "observe(None, instead_of=observer)")
+        self.observe(None, instead_of=observer)
+
+    @property
+    def registry(self) -> object:
+        """Deprecated: the private record of what this coordinator holds; None without a session."""
+        deprecated("Coordinator.registry", "grant.status or lock.queue()")
+        return None if self._session is None else self._session.tables
+
+    def disinherit(self) -> None:
+        """In a forked child: leave the session to the parent. Without one, this object now belongs to the child."""
+        if self.is_borrowed:
+            return
+        if self._session is None:
+            self._pid, self._lock = os.getpid(), Mutex()
+            process.close_at_exit(self)
+
+    def _attach(self) -> Session:
+        # A weak reference, so that the session's threads do not keep the coordinator alive.
+        start, client = weakref.WeakMethod(self._start), self.client
+
+        def revive() -> None:
+            alive = start()
+            if alive is not None:
+                alive()
+
+        name = f"zkcoord-{id(self) & 0xFFFF:04x}"
+        session: Session
+        borrowed = None
+        if self._borrowed is None:
+            session = owned.serve(client, name, self._tick_s, revive)
+        else:
+            session = borrowed = self._borrowed(
+                client, name, self._tick_s, None if self.is_borrowed else revive
+            )
+            if not self.is_borrowed:
+                owned.warn_slower()
+        session.service.on_loss = partial(self.notes.record, "lost")
+        session.service.admission.on_final = partial(session.tell_all, Stop(Refused("", LoginRefusedError())))
+        session.budget.limit = self._max_ephemeral_bytes
+        session.budget.refuses_large_transactions = self._refuses_large_transactions
+        self.notes.counted = session.budget.writing
+        session.observer = self._observer
+        if borrowed is not None:
+            try:
+                borrowed.adopt(self._negotiated_s)
+            except BaseException:  # Ctrl-C
+                session.end()
+                raise
+        return session
+
+
+_DEFAULTS = Coordinator.__init__.__kwdefaults__ or {}
+
+
+def default_hosts() -> str:
+    """Return the hosts of the variable, checked."""
+    return check_hosts(os.environ.get(HOSTS_VARIABLE, DEFAULT_HOSTS), HOSTS_VARIABLE)
+
+
+def _stop(client: KazooClient, session: Session | None = None) -> None:
+    client.stop()
+    client.close()
+    if session is not None:
+        session.end()

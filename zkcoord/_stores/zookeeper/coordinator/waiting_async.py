@@ -1,0 +1,48 @@
+"""How a task waits for a session and for the server."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from zkcoord._runtime import clock
+from zkcoord._runtime.loops import off_loop
+from zkcoord._runtime.mail import Mail
+from zkcoord._runtime.tasks import ASYNC, Mailbox, OneShotEvent, run
+from zkcoord._stores.zookeeper.coordinator import Coordinator
+from zkcoord._stores.zookeeper.session.session import Session
+
+if TYPE_CHECKING:
+    from kazoo.interfaces import IAsyncResult
+
+if ASYNC:
+
+    async def session_of(coordinator: Coordinator) -> Session:
+        """Return a coordinator's session. The first use starts the connection in another thread."""
+        return coordinator.session() if coordinator.is_started else await off_loop(coordinator.session)
+
+
+else:
+    session_of = Coordinator.session
+
+
+async def wait_connected(session: Session, deadline: float) -> bool:
+    """Wait until connected, or until `deadline`. Return whether it is connected."""
+    if not ASYNC:
+        session.check_thread()
+    mailbox: Mailbox[Mail] = Mailbox()
+    return await run(session, mailbox, session.wait_up(mailbox, deadline))
+
+
+async def answer_to(request: IAsyncResult[Any], deadline: float | None) -> Any:
+    """Wait for kazoo's answer to a request, and return or raise it. Raise `KazooTimeoutError` at the deadline."""
+    if ASYNC:
+        if not request.ready():
+            answered = OneShotEvent()
+            request.rawlink(lambda _: answered.set())
+            await answered.wait_until(deadline)
+    else:
+        while not request.ready():
+            left = clock.HEED_S if deadline is None else max(0.0, deadline - clock.now())
+            if not request.wait(min(left, clock.HEED_S)) and left <= 0:
+                break
+    return request.get(block=False)

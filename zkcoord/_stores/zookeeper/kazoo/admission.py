@@ -1,0 +1,290 @@
+"""
+Tells a server that turns a client away from one that is down, and paces the attempts to connect.
+
+kazoo pauses only while no server answers. One that grants a session and then closes the connection would be asked again
+at once, for ever.
+
+Each attempt that reaches a server renews the session, even if the login fails afterwards or the answer gets lost. A
+client that cannot work would so keep its locks for ever. So it gives up a session in which no request has been served
+for a session timeout, and the servers let that expire. Attempts that nothing accepts renew nothing and do not count:
+after an outage of all servers, the session is resumed.
+"""
+
+import random
+import ssl
+from collections.abc import Callable
+from typing import Any, NamedTuple, TypeVar
+
+from kazoo.exceptions import (
+    AuthFailedError,
+    ConnectionDropped,
+    SASLException,
+    SessionClosedRequireSaslError,
+    SessionExpiredError,
+)
+from kazoo.handlers.threading import KazooTimeoutError
+
+from zkcoord._runtime.callbacks import log_later
+from zkcoord._runtime.clock import now
+from zkcoord._runtime.log import get_logger
+from zkcoord._stores.zookeeper.kazoo import private as kazoo_private
+from zkcoord._stores.zookeeper.kazoo.handler import Handler
+from zkcoord._stores.zookeeper.kazoo.tls import problem_of
+
+log = get_logger("session")
+
+T = TypeVar("T")
+
+#: The error code with which a server ends a session that has not logged in.
+LOGIN_REQUIRED = -124
+
+#: A connection that ends within this time is brief, in seconds. So many in a row may be chance.
+_BRIEF_S, _BY_CHANCE = 1.0, 3
+
+#: The first pause after them, and the longest, in seconds. With locks to lose, a 20th of the session timeout at most.
+_FIRST_PAUSE_S, _MAX_PAUSE_S = 0.02, 2.0
+
+#: A SASL login takes three rounds at most.
+_MOST_ROUNDS = 10
+
+_REFUSES = "the server refuses these credentials: "
+
+
+class Refusal(NamedTuple):
+    """
+    Why a server that is up has turned the client away.
+
+    Attributes:
+        text: the cause, or the likely ones; without hosts.
+        is_login: whether credentials are wrong or missing.
+        is_certain: False if a server that restarts, or has no quorum, would look the same.
+        detail: for operators.
+    """
+
+    text: str
+    is_login: bool = False
+    is_certain: bool = False
+    detail: str = ""
+
+
+class Admission:
+    """
+    Whether the servers let a client in. The connection's thread writes; any thread reads.
+
+    Attributes:
+        was_admitted: whether a server has ever served a request.
+        on_final: called at each refusal of credentials that is `final`.
+    """
+
+    def __init__(self) -> None:
+        self.was_admitted: bool = False
+        self.on_final: Callable[[], object] = lambda: None
+        self._refusals: dict[object, Refusal] = {}  # by server, since the last served request
+        self._count = 0  # how many of them were certain, or about the login
+        self._server: object = None
+        self._servers = 1
+        self._brief = 0
+        self._answered_at: float | None = None
+        self._is_said = False
+        self._zxid = 0  # the newest zxid of a session that was just given up
+        self._has_given_up = False  # whether a session was given up since the last served request
+        self._served_at: float | None = None  # the time of the last answer in the current session
+        # This is set only while a connection attempt without a served request may have renewed the session.
+        self._unserved_since: float | None = None
+
+    @property
+    def refusal(self) -> Refusal | None:
+        """The most telling refusal since a request was served."""
+        found = self._refusals.copy().values()
+        return max(found, key=lambda one: (one.is_login, one.is_certain), default=None)
+
+    @property
+    def final(self) -> Refusal | None:
+        """The refusal, if waiting is of no use: each server has had its turn, and these settings have never worked."""
+        found = None if self.was_admitted else self.refusal
+        if found is None or not (found.is_certain or found.is_login):
+            return None
+        return found if self._count >= self._servers * (1 if found.is_certain else _BY_CHANCE) else None
+
+    @property
+    def is_locked_out(self) -> bool:
+        """Whether a refusal of credentials is `final`."""
+        final = self.final
+        return final is not None and final.is_login
+
+    def admit(self) -> None:
+        """Note that a server has served a request."""
+        self.was_admitted, self._refusals, self._count, self._is_said = True, {}, 0, False
+        self._served_at, self._unserved_since = now(), None
+        self._has_given_up = False
+
+    def demand_login(self) -> None:
+        """Note the error `LOGIN_REQUIRED`."""
+        text = (
+            "the server requires a login, by SASL or a scheme of its enforce.auth.schemes: give credentials"
+            " to Coordinator or configure() with auth= or sasl_options=, or with --auth sasl:USER:PASSWORD"
+            " or --kerberos"
+        )
+        self._note(Refusal(text, is_login=True, is_certain=True))
+
+    def pause(self, client: Any, timeout_s: float | None) -> None:
+        """Wait before an attempt, the longer the more connections in a row were brief."""
+        answered_at, self._answered_at = self._answered_at, None
+        if answered_at is None:
+            return
+        self._brief = self._brief + 1 if now() - answered_at < _BRIEF_S else 0
+        if self._brief > _BY_CHANCE:
+            text = (
+                "a server answers, but ends each session or connection at once: it may lack an operation, or a"
+                " request may be above its jute.maxbuffer; see its log"
+            )
+            self._refusals.setdefault(self._server, Refusal(text))
+            most_s = min(_MAX_PAUSE_S, timeout_s / 20) if timeout_s and not self._count else _MAX_PAUSE_S
+            pause_s = min(most_s, _FIRST_PAUSE_S * 2 ** min(self._brief - _BY_CHANCE - 1, 16))
+            kazoo_private.pause(client, pause_s * random.uniform(0.8, 1.0))
+
+    def connect(
+        self, connection: Any, server: object, timeout_s: float | None, attempt: Callable[[], T]
+    ) -> T:
+        """
+        Make one attempt to connect and log in, and note how a server refuses it.
+
+        For zkcoord's own clients, a refusal is raised as `ConnectionDropped`. kazoo then tries the next server, instead
+        of giving up the session and ending its thread.
+
+        Args:
+            timeout_s: the session timeout; None before the first connection.
+
+        Raises:
+            SessionExpiredError: also without an attempt, if the session is given up.
+        """
+        client = connection.client
+        self._server, self._servers = server, len(client.hosts)
+        is_own = isinstance(client.handler, Handler)
+        if is_own and self._count and not self.was_admitted:
+            kazoo_private.forget_session(client)  # the next server would only say that it has expired
+        if not kazoo_private.has_session(client):
+            self._served_at = self._unserved_since = None
+        # kazoo forgets its zxid with the session. A server that was restored from a backup must still refuse it.
+        client.last_zxid, self._zxid = max(client.last_zxid, self._zxid), 0
+        self._give_up_if_unserved(client, timeout_s or kazoo_private.requested_timeout_s(client))
+        began = now()
+        try:
+            result = attempt()
+        except SessionExpiredError:
+            self._answered_at = now()
+            raise
+        except Exception as error:
+            if kazoo_private.has_socket(client):
+                self._note_renewal(began, is_certain=kazoo_private.is_live(client))
+            if kazoo_private.is_live(client):  # it has a session
+                self._answered_at = now()
+                refusal = _of_login(error, connection.sasl_options, client)
+            else:
+                refusal = _of_handshake(error, client, is_accepted=kazoo_private.has_socket(client))
+            if refusal is None:
+                self._refusals.pop(server, None)
+            else:
+                self._note(refusal)
+            if isinstance(error, ConnectionDropped | KazooTimeoutError) or not is_own:
+                raise
+            raise ConnectionDropped(type(error).__name__) from error
+        self._answered_at = now()
+        self._note_renewal(began, is_certain=True)
+        return result
+
+    def _note_renewal(self, began: float, *, is_certain: bool) -> None:
+        """Note that an attempt has renewed the session, or may have. A server that is starting gives no answer."""
+        since = self._served_at if is_certain and self._served_at is not None else began
+        earlier = self._unserved_since
+        self._unserved_since = since if earlier is None else min(earlier, since)
+
+    def _give_up_if_unserved(self, client: Any, timeout_s: float) -> None:
+        since = self._unserved_since
+        if since is None or now() - since < timeout_s:
+            return
+        if self.was_admitted and not self._has_given_up:
+            self._has_given_up = True
+            hint = "no request was served for a session timeout; its locks are free once it has expired"
+            log_later(log, "session.abandoned", hint=hint)
+        self._zxid = client.last_zxid
+        raise SessionExpiredError("no request was served for a session timeout")
+
+    def _note(self, refusal: Refusal) -> None:
+        self._refusals[self._server] = refusal
+        self._count += refusal.is_certain or refusal.is_login
+        if self.is_locked_out:
+            self.on_final()
+        elif refusal.is_certain and self.was_admitted and not self._is_said:
+            self._is_said = True
+            log_later(log, "session.refused", reason=refusal.text, detail=refusal.detail)
+
+
+def check_round(xid: int) -> None:
+    """End a SASL login that goes nowhere: a server without SASL sends empty answers, and kazoo would ask for ever."""
+    if xid > _MOST_ROUNDS:
+        raise SASLException("the server sends no challenge")
+
+
+def _causes(error: BaseException | None) -> list[BaseException]:
+    return [] if error is None else [error, *_causes(error.__cause__ or error.__context__)]
+
+
+def _of_login(error: Exception, sasl: dict[str, Any] | None, client: Any) -> Refusal | None:
+    """Explain an error after the server has granted a session."""
+    if isinstance(error, KazooTimeoutError):
+        return None
+    causes, detail = _causes(error), ""
+    is_dropped = any(isinstance(one, ConnectionDropped) for one in causes)
+    is_said = isinstance(error, AuthFailedError | SessionClosedRequireSaslError) and len(causes) == 1
+    if sasl is None or (getattr(getattr(client, "sasl_cli", None), "complete", False) and client.auth_data):
+        text = _REFUSES + "it does not know or accept their scheme; write digest:user:password"
+        if any(scheme == "ensemble" for scheme, _ in client.auth_data):
+            text = (
+                _REFUSES
+                + "the name after ensemble: is not its ensembleAuthName, or it does not know a scheme"
+            )
+    elif sasl["mechanism"] == "GSSAPI":
+        text = (
+            _REFUSES
+            + "it does not accept the Kerberos ticket; check its keytab and JAAS file, and the clocks"
+        )
+        if not (is_said or is_dropped):
+            text = (
+                "the Kerberos login has failed: get a ticket with kinit, name the servers as their principals do,"
+                " and check that they offer SASL"
+            )
+            detail = str(causes[-1])
+    elif is_said or is_dropped:
+        text = (
+            _REFUSES + "the SASL user or password is wrong, or it does not offer SASL with this mechanism;"
+            " it may need -Dzookeeper.fips-mode=false"
+        )
+    else:
+        text = _REFUSES + "it does not offer SASL with this mechanism; check its JAAS file"
+    is_known = isinstance(error, AuthFailedError | SessionClosedRequireSaslError | SASLException)
+    return Refusal(text, is_login=True, is_certain=is_known and not is_dropped, detail=detail)
+
+
+def _of_handshake(error: Exception, client: Any, *, is_accepted: bool) -> Refusal | None:
+    """Explain an error before that; None if nothing listens at the address."""
+    tls_problem = problem_of(error) if client.use_ssl else ""
+    if tls_problem and any(
+        isinstance(one, ssl.SSLCertVerificationError) or "ALERT" in str(one) for one in _causes(error)
+    ):
+        return Refusal(tls_problem, is_certain=True)
+    is_reset = any(isinstance(one, ConnectionResetError | BrokenPipeError) for one in _causes(error))
+    if not (is_accepted or is_reset or tls_problem):
+        return None
+    if isinstance(error, KazooTimeoutError):
+        return Refusal(
+            "a server accepts the connection, but does not answer: it hangs, or this is not ZooKeeper's client port"
+        )
+    if not isinstance(error, ConnectionDropped):
+        return Refusal("the answer is not ZooKeeper's: check that this is its client port")
+    return Refusal(
+        "a server is up, but closes the connection at once: it has no quorum or is read-only, has too many connections"
+        " (maxClientCnxns for each address, maxCnxns in all) or throttles them, or this is not its client port"
+        + (f"; or {tls_problem}" if tls_problem else "")
+        + ("" if client.use_ssl or client.last_zxid else "; if it requires TLS, use tls=True or --tls")
+    )

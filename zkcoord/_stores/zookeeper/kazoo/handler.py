@@ -1,0 +1,232 @@
+"""
+Handlers for kazoo clients. A handler is kazoo's documented extension point for threads and sockets.
+
+They differ from kazoo's own in these ways:
+
+- kazoo waits up to the whole session timeout for each host that does not answer, so one dead server can cost the
+  session. Here it is an eighth of that.
+- kazoo looks up the host names of all servers at once, and may connect to the last one's address days later. It waits
+  for DNS without a limit, and forgets an address when DNS fails. Here, `addresses` does the look-ups.
+- kazoo creates an epoll object for each ``select``, which takes most of the time of a request.
+- kazoo's results and queues use `threading.Condition`, whose methods are Python functions. If Ctrl-C interrupts one of
+  them, its mutex can stay locked. kazoo's connection thread then waits for it forever, and so does every lock of the
+  process. Here, results have a condition whose mutex is released by C code, and queues need none.
+- At exit, kazoo waits for its callbacks before the session is closed, so a busy one keeps all locks. Here it does not.
+"""
+
+import atexit
+import queue
+import select
+import ssl
+import threading
+from collections import deque
+from collections.abc import Callable, Sequence
+from functools import partial
+from queue import Empty, SimpleQueue
+from typing import Any
+
+from kazoo.handlers.threading import KazooTimeoutError, SequentialThreadingHandler
+from kazoo.handlers.utils import AsyncResult
+
+from zkcoord import _platform
+from zkcoord._runtime import clock, green, greenlets, process, signals
+from zkcoord._runtime.log import get_logger
+from zkcoord._runtime.mutex import Mutex
+from zkcoord._stores.zookeeper.kazoo.addresses import AddressBook
+from zkcoord._stores.zookeeper.kazoo.tls import connect_encrypted
+
+#: A socket with one of these events counts as ready: the next read or write raises the error.
+_FAILED = _platform.POLL_FAILED
+
+log = get_logger("session")
+
+
+class Calls(SimpleQueue[Any]):
+    """The queue of one of kazoo's worker threads."""
+
+    def task_done(self) -> None:
+        """Do nothing: kazoo calls this, but never `join`."""
+
+
+class _GreenCalls:
+    """As `Calls`, under gevent. kazoo's worker would swallow the exception of a signal handler."""
+
+    def __init__(self) -> None:
+        self._queue: queue.SimpleQueue[Any] = queue.SimpleQueue()
+        self.put = self._queue.put
+
+    def get(self) -> Any:
+        call = clock.get(self._queue, None)
+        return partial(self._run, call) if callable(call) else call
+
+    def _run(self, call: Callable[[], object]) -> None:
+        try:
+            call()
+        except BaseException as error:
+            if not signals.hand_over(error):
+                raise
+
+    def task_done(self) -> None:
+        """Do nothing."""
+
+
+_MutexType: Any = type(Mutex())
+
+
+class _Condition(_MutexType):  # type: ignore[misc]
+    """Like `threading.Condition`, as far as kazoo's results use it, but Ctrl-C cannot leave it locked."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._waiters: deque[SimpleQueue[None]] = deque()
+
+    def wait(self, timeout: float | None = None) -> None:
+        waiter: SimpleQueue[None] = SimpleQueue()
+        self._waiters.append(waiter)
+        try:
+            self.release()
+            clock.get(waiter, None if timeout is None else clock.now() + timeout)
+        except Empty:
+            pass
+        finally:
+            self.acquire()
+
+    def notify_all(self) -> None:
+        while self._waiters:
+            self._waiters.popleft().put(None)
+
+
+class QuickHandler(SequentialThreadingHandler):
+    """
+    kazoo's threading handler with a faster `select`, results that survive Ctrl-C, and quicker watchers for zkcoord.
+
+    A handler of kazoo's own class gets this one while `session.borrowed` uses its client. It may get its own
+    one back during a call, after which ``super()`` would fail.
+    """
+
+    def async_result(self) -> Any:
+        return AsyncResult(self, _Condition, KazooTimeoutError)
+
+    def dispatch_callback(self, callback: Any) -> None:
+        """Call zkcoord's watchers directly, because they never block, and all others on kazoo's callback thread."""
+        if not getattr(callback.func, "is_quick", False):
+            SequentialThreadingHandler.dispatch_callback(self, callback)
+            return
+        try:
+            callback.func(*callback.args)
+        except Exception as error:
+            signals.hand_over(error)
+            log.exception("watch.failed", watcher=repr(callback.func))
+
+    def select(self, *args: Any, **kwargs: Any) -> Any:
+        if not green.is_followed:
+            return QuickHandler._select(self, *args, **kwargs)
+        greenlets.adopt()  # also the connection's thread of a borrowed client
+        try:
+            return QuickHandler._select(self, *args, **kwargs)
+        finally:
+            greenlets.stop_if_inherited()
+
+    def _select(self, *args: Any, **kwargs: Any) -> Any:
+        if kwargs or not _platform.has_poll():
+            if args and (decrypted := _decrypted(args[0])):
+                return decrypted, [], []
+            return SequentialThreadingHandler.select(self, *args, **kwargs)
+        return _poll(*args)
+
+
+def is_stock(handler: object) -> bool:
+    """Whether a handler can become a `QuickHandler` without losing anything: its class is kazoo's, and not patched."""
+    home = getattr(SequentialThreadingHandler.select, "__globals__", {}).get("__name__")
+    return type(handler) is SequentialThreadingHandler and home == SequentialThreadingHandler.__module__
+
+
+class Handler(QuickHandler):
+    """
+    The handler of clients that zkcoord creates.
+
+    Args:
+        connect_timeout_s: timeout for connecting to one host, and for each answer while the session is established.
+        new_context: makes a TLS context for each connection, so that renewed certificates are used; None = no TLS.
+    """
+
+    queue_impl: Any = Calls
+
+    def __init__(
+        self, connect_timeout_s: float, new_context: Callable[[], ssl.SSLContext | None] | None = None
+    ) -> None:
+        if green.is_on():  # both classes may be older than gevent's patches
+            vars(self).update(queue_impl=_GreenCalls, sleep_func=clock.sleep)
+        super().__init__()
+        self.connect_timeout_s = connect_timeout_s
+        self.addresses = AddressBook(connect_timeout_s)
+        self._new_context = new_context
+        self._is_connecting = False
+        self._host = ""  # the latest one
+
+    def start(self) -> None:
+        super().start()
+        atexit.unregister(self.stop)
+
+    def spawn(self, func: Callable[..., object], *args: Any, **kwargs: Any) -> threading.Thread:
+        thread = process.own(threading.Thread(target=func, args=args, kwargs=kwargs, daemon=True))
+        thread.start()
+        return thread
+
+    def stop(self) -> None:
+        if not process.is_exiting():  # else the threads end with the process
+            super().stop()
+
+    def create_connection(self, *args: Any, **kwargs: Any) -> Any:
+        """Connect to the host's current address, with this handler's timeout, which is shorter than kazoo's."""
+        self._is_connecting = True
+        kwargs["timeout"] = min(kwargs.get("timeout") or self.connect_timeout_s, self.connect_timeout_s)
+        if "address" in kwargs:  # not for `KazooClient.command`, which knows no host name
+            self._host = kwargs["hostname"]
+            kwargs["address"] = self.addresses.current(self._host, kwargs["address"])
+        try:
+            if self._new_context is not None and kwargs.get("use_ssl"):
+                address = args[0] if args else kwargs["address"]
+                return connect_encrypted(self._new_context, address, self._host, kwargs["timeout"])
+            return super().create_connection(*args, **kwargs)
+        finally:
+            greenlets.stop_if_inherited()
+
+    def select(self, *args: Any, **kwargs: Any) -> Any:
+        """Like `QuickHandler.select`, with this handler's timeout until the session is established."""
+        if len(args[0]) > 1:  # kazoo waits for replies and for requests, so it is established
+            self._is_connecting = False
+        if self._is_connecting and len(args) == 4:
+            args = (*args[:3], min(args[3], self.connect_timeout_s))
+        return super().select(*args, **kwargs)
+
+
+def _decrypted(readers: Sequence[Any]) -> list[Any]:
+    """Return the sockets with data that the TLS layer has already received, and that the system no longer sees."""
+    return [sock for sock in readers if isinstance(sock, ssl.SSLSocket) and sock.pending()]
+
+
+def _poll(
+    readers: Sequence[Any], writers: Sequence[Any], _errors: Sequence[Any], timeout_s: float | None = None
+) -> tuple[list[Any], list[Any], list[Any]]:
+    """As `select.select`, for one or two sockets. kazoo calls it several times for each request, so keep it cheap."""
+    poller = select.poll()
+    sockets, readable, writable = {}, [], []
+    for sock in (*readers, *writers):
+        descriptor = sock.fileno()
+        if descriptor < 0:
+            raise OSError("socket is closed")
+        sockets[descriptor] = sock
+        mask = select.POLLOUT if sock in writers else 0
+        if sock in readers:
+            mask |= select.POLLIN
+            if isinstance(sock, ssl.SSLSocket) and sock.pending():
+                readable, timeout_s = _decrypted(readers), 0
+        poller.register(descriptor, mask)
+    for descriptor, events in poller.poll(None if timeout_s is None else max(0, timeout_s * 1000)):
+        sock = sockets[descriptor]
+        if sock in readers and events & (select.POLLIN | _FAILED) and sock not in readable:
+            readable.append(sock)
+        if sock in writers and events & (select.POLLOUT | _FAILED):
+            writable.append(sock)
+    return readable, writable, []

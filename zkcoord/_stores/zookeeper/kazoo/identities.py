@@ -1,0 +1,126 @@
+"""
+How long the names are under which the servers know a client.
+
+The servers are not asked: ZooKeeper 3.6 lacks ``whoAmI``, and closes the connection after an unknown request.
+That would fail the requests of other threads, and end the watches of a borrowed client.
+
+Source: ZooKeeper's authentication providers. That for certificates uses Java's ``X500Principal.getName`` (RFC 2253).
+"""
+
+import os
+import re
+from base64 import b64decode
+from collections.abc import Iterator
+from contextlib import suppress
+
+from kazoo.client import KazooClient
+
+from zkcoord._stores.zookeeper.kazoo import private as kazoo_private
+
+#: Assumed for a name that the client does not know, such as a Kerberos principal. One such name cannot double the
+#: size of a request, so with one ``auth`` entry for each znode, this guess alone refuses nothing.
+_UNKNOWN_BYTES = 28
+
+#: Behind the user of a digest: a colon, and a SHA-1 hash in base64.
+_HASH_BYTES = 29
+
+#: Credentials of these schemes add no identity to an ACL. A certificate counts with or without one.
+_NAMELESS = ("ensemble", "ip", "x509")
+
+#: The attributes of a subject that have a keyword, by their object identifiers.
+_KEYWORDS = {
+    "2.5.4.3": "CN",
+    "2.5.4.6": "C",
+    "2.5.4.7": "L",
+    "2.5.4.8": "ST",
+    "2.5.4.9": "STREET",
+    "2.5.4.10": "O",
+    "2.5.4.11": "OU",
+    "0.9.2342.19200300.100.1.1": "UID",
+    "0.9.2342.19200300.100.1.25": "DC",
+}
+
+#: The encodings of DER's strings, by their tags.
+_ENCODINGS = {12: "utf-8", 19: "ascii", 20: "latin-1", 22: "ascii", 30: "utf-16-be"}
+
+#: The tag of a certificate's first field, which is optional.
+_VERSION = 0xA0
+
+
+class Identities:
+    """The identities that replace the ACL scheme ``auth`` in the znodes of one client."""
+
+    def __init__(self, client: KazooClient) -> None:
+        self._client = client
+        self._subject_bytes = _UNKNOWN_BYTES
+
+    def read_certificate(self) -> None:
+        """Note the subject of a new connection, since the file may be replaced or deleted while that lasts."""
+        path = self._client.certfile
+        if self._client.use_ssl and path and os.path.isfile(path):  # a pipe would block
+            with suppress(OSError, ValueError, IndexError), open(path, "rb") as file:
+                self._subject_bytes = len(subject_of(file.read()).encode())
+
+    def sizes(self) -> list[int]:
+        """Return the bytes of each identity's scheme and name together."""
+        client, sizes = self._client, []
+        for scheme, credential in list(client.auth_data):
+            if scheme == "digest":
+                sizes.append(len(scheme) + len(credential.partition(":")[0].encode()) + _HASH_BYTES)
+            elif scheme not in _NAMELESS:
+                sizes.append(len(scheme) + _UNKNOWN_BYTES)
+        if client.use_ssl and client.certfile:
+            sizes.append(len("x509") + self._subject_bytes)
+        if sasl := kazoo_private.sasl_options(client):
+            user = sasl.get("username") if sasl.get("mechanism") != "GSSAPI" else None
+            sizes.append(len("sasl") + (len(str(user).encode()) if user else _UNKNOWN_BYTES))
+        return sizes
+
+
+def subject_of(pem: bytes) -> str:
+    """Return the subject of a file's first certificate, as ZooKeeper writes it."""
+    der = b64decode(re.findall(rb"(?m)^(?:\xef\xbb\xbf)?-----BEGIN [\w ]*CERTIFICATE-----([^-]*)", pem)[0])
+    signed, *_ = _parts(der)
+    _serial, _algorithm, _issuer, _validity, subject, *_ = (
+        one for one in _parts(signed) if one[0] != _VERSION
+    )
+    names = ["+".join(map(_attribute, _parts(name))) for name in _parts(subject)]
+    return ",".join(reversed(names))
+
+
+def _attribute(element: bytes) -> str:
+    kind, value = _parts(element)
+    identifier = _dotted(kind[_content(kind)])
+    if identifier not in _KEYWORDS or value[0] not in _ENCODINGS:
+        return f"{_KEYWORDS.get(identifier, identifier)}=#{value.hex()}"
+    text = value[_content(value)].decode(_ENCODINGS[value[0]], "replace")
+    escaped = re.sub(r'[,=+<>#;"\\]|^ +| +$', lambda found: "\\" + "\\".join(found[0]), text)
+    return f"{_KEYWORDS[identifier]}={escaped}"
+
+
+def _dotted(identifier: bytes) -> str:
+    """Decode an object identifier: numbers in base 128, of which the first holds two."""
+    numbers = [0]
+    for byte in identifier:
+        numbers[-1] = numbers[-1] << 7 | byte & 0x7F
+        if byte < 0x80:
+            numbers.append(0)
+    first = min(numbers[0] // 40, 2)
+    return ".".join(map(str, [first, numbers[0] - 40 * first, *numbers[1:-1]]))
+
+
+def _parts(element: bytes) -> Iterator[bytes]:
+    """Yield the elements of a DER sequence or set."""
+    rest = element[_content(element)]
+    while rest:
+        end = _content(rest).stop
+        yield rest[:end]
+        rest = rest[end:]
+
+
+def _content(element: bytes) -> slice:
+    """Return where a DER element's content is: behind its tag, and its length in the short or long form."""
+    if element[1] < 0x80:
+        return slice(2, 2 + element[1])
+    start = 2 + element[1] - 0x80
+    return slice(start, start + int.from_bytes(element[2:start]))

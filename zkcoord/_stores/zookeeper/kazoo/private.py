@@ -1,0 +1,205 @@
+"""
+Functions that use private names of kazoo. Other code uses them only in `kazoo`.
+
+`kazoo.fit` refuses a release of kazoo that changes one of them.
+
+They are needed because kazoo's public methods can block forever while disconnected, and run callbacks on the thread
+that also runs users' callbacks.
+"""
+
+import socket
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from kazoo.client import KazooClient
+from kazoo.protocol.serialization import Sync
+from kazoo.protocol.states import KeeperState
+
+from zkcoord import _platform
+from zkcoord._runtime import process
+from zkcoord._stores.zookeeper.kazoo.records import full_path
+
+#: Flags to send without blocking, and without a SIGPIPE: programs that may be piped into `head` let that end them.
+AT_ONCE: int = _platform.MSG_DONTWAIT | _platform.MSG_NOSIGNAL
+
+#: In these states, kazoo fails a new request at once.
+_REFUSING = (KeeperState.AUTH_FAILED, KeeperState.CLOSED, KeeperState.EXPIRED_SESSION)
+
+#: With this many requests queued, wake-ups are sent in bulk. A few hundred single bytes fill kazoo's socket, and then
+#: its own ``stop()`` could block forever.
+_MOST_SINGLE_WAKES = 64
+
+
+def replace_call(client: KazooClient, wake_later: Callable[[], object]) -> None:
+    """
+    Make the client queue all its requests as the locks do, unless its owner has replaced that method.
+
+    kazoo's ``_call`` wakes its thread inside a bare ``except:``, which swallows Ctrl-C. Its ``send`` also blocks once
+    some hundred requests wait, which lasts for a whole outage.
+
+    Args:
+        wake_later: has another thread call `wake` for one request, if that was not done here.
+    """
+    if getattr(client._call, "__globals__", {}).get("__name__") == "kazoo.client":
+        vars(client)["_call"] = partial(_enqueue, client, wake_later)
+
+
+def restore_call(client: KazooClient) -> None:
+    """Undo `replace_call`, and wake kazoo's thread for all requests that wait. Never blocks."""
+    if getattr(client._call, "func", None) is _enqueue:
+        del vars(client)["_call"]
+    if (count := len(client._queue)) and not wake(client, count):
+        thread = threading.Thread(target=_wake_surely, args=(client, count), name="zkcoord-wake", daemon=True)
+        process.start(thread)
+
+
+def _wake_surely(client: KazooClient, count: int) -> None:
+    wake_socket = client._connection._write_sock
+    if wake_socket is not None:
+        with suppress(OSError):  # The client was closed.
+            wake_socket.sendall(b"\0" * count)
+
+
+def _enqueue(client: KazooClient, wake_later: Callable[[], object], request: Any, answer: Any) -> object:
+    if client.client_state in _REFUSING:
+        return type(client)._call(client, request, answer)
+    is_woken = False
+    try:
+        client._queue.append((request, answer))
+        is_woken = len(client._queue) <= _MOST_SINGLE_WAKES and wake(client)
+    finally:
+        if not is_woken:
+            wake_later()
+    return None
+
+
+def ask(client: KazooClient, request: Any) -> Any:
+    """Send a request for which kazoo has no method. Returns kazoo's ``IAsyncResult``."""
+    answer = client.handler.async_result()
+    client._call(request, answer)
+    return answer
+
+
+def sync(client: Any, path: str) -> Any:
+    """
+    As ``sync_async``, without the path in the answer.
+
+    That method passes its answer through a `queue.Queue`, which Ctrl-C can leave locked for all users of the client.
+    """
+    return (
+        ask(client, Sync(full_path(client, path)))
+        if isinstance(client, KazooClient)
+        else client.sync_async(path)
+    )
+
+
+def wake(client: KazooClient, count: int = 1) -> bool:
+    """
+    Wake kazoo's connection thread to send `count` requests. Never blocks.
+
+    kazoo sends one request for each byte that it reads from a socket pair. Additional bytes do no harm. Returns False
+    if the socket's buffer had no room for all bytes.
+    """
+    wake_socket = client._connection._write_sock
+    if wake_socket is None:
+        return True  # closed meanwhile: the state listener ends the requests
+    # gevent's socket waits despite the flags, unless it gets a timeout, and raises if two greenlets wait.
+    options = (AT_ONCE, 0.0) if type(wake_socket).__module__.startswith("gevent.") else (AT_ONCE,)
+    try:
+        return wake_socket.send(b"\0" * count, *options) in (count, None)  # None: see `session.owned`
+    except BlockingIOError:
+        return False
+    except OSError as error:
+        if error.errno is None:  # A signal handler has raised it, such as the `TimeoutError` of an alarm.
+            raise
+        return True
+
+
+def is_live(client: KazooClient) -> bool:
+    """Whether the connection is up. After a disconnect, this is False before pending requests fail."""
+    return client._live.is_set()
+
+
+def is_stopped(client: KazooClient) -> bool:
+    """Whether the client was never started, or was stopped."""
+    return client._stopped.is_set()
+
+
+def has_ended(client: KazooClient) -> bool:
+    """
+    Whether the client will not reconnect by itself: it is stopped, or its connection thread has ended after an error.
+
+    This looks for the thread, because kazoo's state is the same for a client that is just starting. It does not use
+    ``is_alive``, which can return False forever for a running thread after a Ctrl-C (Python 3.11 and 3.12).
+    """
+    if is_stopped(client):
+        return True
+    routine = client._connection._connection_routine
+    # `is_live` first, because it is faster; it is only true while the thread runs.
+    return not is_live(client) and routine is not None and routine not in threading.enumerate()
+
+
+def is_inherited(client: KazooClient) -> bool:
+    """Whether this is a forked child, and the client is connected in its parent: only there its thread runs."""
+    routine = (
+        client._connection._connection_routine
+    )  # None if the client has connected before `start` has stored it
+    return is_live(client) and routine is not None and not process.runs_here(routine)
+
+
+def requested_timeout_s(client: KazooClient) -> float:
+    """Return the session timeout that the client asks for, in seconds."""
+    return client._session_timeout / 1000
+
+
+def sasl_options(client: KazooClient) -> dict[str, str] | None:
+    """Return the client's SASL login, if it has one."""
+    return client._connection.sasl_options
+
+
+def is_kazoo_thread(client: KazooClient, thread: threading.Thread) -> bool:
+    """Whether `thread` belongs to the client. An acquire on such a thread would never end."""
+    return is_connection_thread(client, thread) or thread in client.handler._workers
+
+
+def is_connection_thread(client: KazooClient, thread: threading.Thread) -> bool:
+    """Whether `thread` reads the client's socket. It also calls the state listeners. No request must wait there."""
+    return thread is client._connection._connection_routine
+
+
+def pause(client: KazooClient, seconds: float) -> None:
+    """Sleep, but not beyond the client's stop."""
+    client._stopped.wait(seconds)
+
+
+def has_socket(client: KazooClient) -> bool:
+    """Whether a server has accepted the connection of the current attempt."""
+    return client._connection._socket is not None
+
+
+def has_session(client: KazooClient) -> bool:
+    """Whether the next attempt to connect would resume a session."""
+    return client._session_id is not None
+
+
+def forget_session(client: KazooClient) -> None:
+    """Between two attempts to connect: make the next one ask for a new session."""
+    client._session_id = None
+
+
+def drop_connection(client: KazooClient) -> None:
+    """
+    Make the client reconnect, because the server does not answer any more.
+
+    kazoo itself would not notice: it only sends pings while it has no other requests, and zkcoord's heartbeats are such
+    requests.
+    """
+    connection = client._connection._socket
+    if connection is not None:
+        try:
+            socket.socket.shutdown(connection, socket.SHUT_RDWR)
+        except (OSError, ValueError):
+            return

@@ -1,0 +1,135 @@
+"""
+TLS connections and their errors.
+
+kazoo's own code trusts the system's authorities in addition to ``ca=``, and reports every TLS error as a server that
+does not answer.
+"""
+
+import signal
+import socket
+import ssl
+from collections.abc import Callable
+from typing import Any
+
+from zkcoord import _platform
+from zkcoord._stores.zookeeper.kazoo.pem import load_authorities, load_identity
+from zkcoord.errors import ConfigError
+
+
+def make_context(
+    *,
+    tls: object,
+    ca: str | None,
+    certfile: str | None,
+    keyfile: str | None,
+    keyfile_password: str | None,
+    verify_certs: bool,
+    check_hostname: bool,
+) -> ssl.SSLContext | None:
+    """
+    Return a new TLS context, or None without `tls`. Raise `ConfigError` if an option is wrong.
+
+    The files are read each time. Only the authorities in `ca` are trusted. Without `ca`, those of the system are.
+    """
+    if isinstance(tls, ssl.SSLContext):  # as for `EmbeddedServer`; its certificates would have no effect here
+        raise ConfigError(
+            "tls must be True, not an SSLContext: name its files with ca=, certfile= and keyfile="
+        )
+    files = {name: path for name, path in (("ca", ca), ("certfile", certfile), ("keyfile", keyfile)) if path}
+    if not tls:
+        if files:
+            raise ConfigError(f"{next(iter(files))} has no effect without TLS: give tls=True as well")
+        return None
+    if check_hostname and not verify_certs:
+        raise ConfigError(
+            "verify_certs=False needs check_hostname=False: the host name in an unverified certificate proves nothing"
+        )
+    if bool(certfile) != bool(keyfile):
+        missing = "keyfile" if certfile else "certfile"
+        raise ConfigError(f"{missing} is missing: give both certfile and keyfile; they can be the same file")
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = check_hostname
+    context.verify_mode = ssl.CERT_REQUIRED if verify_certs else ssl.CERT_NONE
+    if ca:
+        load_authorities(context, ca)
+    else:
+        context.load_default_certs()
+    if certfile and keyfile:
+        load_identity(context, certfile, keyfile, keyfile_password or "")
+    return context
+
+
+def _without_sigpipe(method: Callable[..., Any]) -> Any:
+    """Make a method of a TLS socket raise no SIGPIPE, which many scripts let end them. OpenSSL has no option for it."""
+
+    def call(*arguments: Any) -> Any:
+        if signal.getsignal(signal.SIGPIPE) != signal.SIG_DFL:
+            return method(*arguments)
+        with _platform.blocked(signal.SIGPIPE):
+            try:
+                return method(*arguments)
+            finally:
+                _platform.take_signal(signal.SIGPIPE)
+
+    return call
+
+
+class _Socket(ssl.SSLSocket):
+    """Raises no SIGPIPE. Reads can do that, too: if the server has gone away, OpenSSL still sends it an alert."""
+
+    do_handshake = _without_sigpipe(ssl.SSLSocket.do_handshake)
+    recv = _without_sigpipe(ssl.SSLSocket.recv)
+    recv_into = _without_sigpipe(ssl.SSLSocket.recv_into)
+    send = _without_sigpipe(ssl.SSLSocket.send)
+
+
+class _NoTlsError(ssl.SSLError):
+    """The server closed the connection during the handshake, probably because it does not use TLS."""
+
+
+def connect_encrypted(
+    new_context: Callable[[], ssl.SSLContext | None],
+    address: tuple[str, int],
+    hostname: str,
+    timeout_s: float,
+) -> ssl.SSLSocket:
+    """Open an encrypted connection. Raises `OSError`; if that is an `ssl.SSLError`, `problem_of` describes it."""
+    try:
+        context = new_context()
+    except ConfigError as error:  # for example while a certificate file is being replaced
+        raise ssl.SSLError(ssl.SSL_ERROR_SSL, str(error)) from error
+    assert context is not None
+    if _platform.CAN_TAKE_SIGNALS and issubclass(
+        _Socket, ssl.SSLSocket
+    ):  # else gevent has replaced that since
+        context.sslsocket_class = _Socket
+    link = socket.create_connection(address, timeout_s)
+    try:
+        link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        return context.wrap_socket(link, server_hostname=hostname)
+    except BaseException as error:
+        link.close()
+        if isinstance(error, _ENDED):
+            raise _NoTlsError(ssl.SSL_ERROR_EOF, "the server ended the handshake") from error
+        raise
+
+
+#: The server closed the connection. Which error is raised depends on the versions of Python and OpenSSL.
+_ENDED = (BrokenPipeError, ConnectionResetError, ssl.SSLEOFError, ssl.SSLZeroReturnError)
+
+
+def problem_of(error: BaseException | None) -> str:
+    """Describe why a TLS connection failed, for messages; empty if TLS was not the reason."""
+    while error is not None:
+        if isinstance(error, ssl.SSLCertVerificationError):
+            # Codes of a signed one that has expired, or is for another host name or address.
+            why = "" if error.verify_code in (10, 62, 64) else "no trusted authority signed it: "
+            return f"the server's certificate was rejected: {why}{error.verify_message}"
+        if isinstance(error, _NoTlsError) or "WRONG_VERSION" in str(error):
+            return "the server does not use TLS on this port, or closes the connection at once"
+        if isinstance(error, _ENDED) or "ALERT" in str(error):
+            return "the server requires a client certificate, or rejects this one (certfile=, keyfile=)"
+        if isinstance(error, ssl.SSLError):
+            return f"TLS failed: {error.reason or error}"
+        error = error.__cause__ or error.__context__
+    return ""

@@ -1,0 +1,435 @@
+"""
+`AsyncZkGrant`: a grant on ZooKeeper, and its fenced transactions, for asyncio.
+
+A transaction is a ``multi`` that first checks that the lock's znodes still exist. The leader executes it in order with
+all other changes, including the end of sessions. So a client that has lost the lock cannot write, however late its
+request arrives.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import timedelta
+from functools import partial
+from threading import get_ident
+from typing import Any, Protocol, Self
+
+from kazoo.exceptions import ConnectionClosedError, KazooException, NoNodeError
+from kazoo.handlers.threading import KazooTimeoutError
+from kazoo.interfaces import IAsyncResult
+from kazoo.protocol import serialization
+from kazoo.protocol.states import ZnodeStat
+
+from zkcoord._core.paths import normalize
+from zkcoord._core.status import LossReason
+from zkcoord._lock.grant_async import AsyncGrant
+from zkcoord._lock.hold import Claimant, is_inside, seen_by_body
+from zkcoord._lock.identity import running_task, stamp
+from zkcoord._lock.lock_async import AsyncLock
+from zkcoord._lock.spec import Spec
+from zkcoord._runtime import clock, process
+from zkcoord._runtime.checks import check_data, check_version, optional_seconds
+from zkcoord._runtime.mail import Mail
+from zkcoord._runtime.tasks import ASYNC, Mailbox, OneShotEvent, run
+from zkcoord._stores.zookeeper.coordinator import Coordinator
+from zkcoord._stores.zookeeper.coordinator.refusals import refused
+from zkcoord._stores.zookeeper.coordinator.waiting_async import answer_to, wait_connected
+from zkcoord._stores.zookeeper.kazoo.records import (
+    NO_ANSWER,
+    NOT_APPLIED,
+    OVERLOADED,
+    PASSING,
+    cause_of,
+    full_path,
+)
+from zkcoord._stores.zookeeper.rules.queue import conflicts_of
+from zkcoord._stores.zookeeper.session.containers import note_writes
+from zkcoord._stores.zookeeper.session.session import Session
+from zkcoord.errors import (
+    ConfigError,
+    ConnectionLostError,
+    GrantLostError,
+    QueueConflictError,
+    TransactionError,
+)
+
+#: Longer notes are truncated to this many characters.
+_LONGEST_NOTE = 200
+
+#: Pause before a late commit is sent again, in seconds.
+_RETRY_S = 0.1
+
+
+class Winner(Claimant, Protocol):
+    """What a grant is made from: an `Acquire` that has won, or another use of a lock that lingers."""
+
+    session: Session
+    spec: Spec
+
+
+class AsyncZkGrant(AsyncGrant):
+    """
+    A grant of a ZooKeeper lock. It can also ask the servers whether it is held, and guard writes to ZooKeeper.
+
+    If it is lost by its deadline in an ``async with`` and the session survives, other clients wait for the end of that
+    body. ``max_hold``, breaking the lock and closing the client end this, and so does the body's own wait for the lock.
+
+    Attributes:
+        token: the fencing token: the transaction id (czxid) that created the holder's znode.
+    """
+
+    _free_by: float | None = None  # the deadline of a release that has begun before `_free`
+
+    def __init__(self, coordinator: Coordinator, acquire: Winner, into: list[AsyncZkGrant]) -> None:
+        claim, session = acquire.claim, acquire.session
+        hold = claim[0]
+        self._coordinator = coordinator
+        self._session = session
+        if not ASYNC:
+            self._cannot_wait = partial(session.cannot_wait, for_reply=acquire.spec.identifier is not None)
+        super().__init__(acquire.spec, hold, claim, session.service, session.service.callbacks)
+        into.append(self)
+
+    @classmethod
+    def _take_up(
+        cls,
+        lock: AsyncLock[AsyncZkGrant],
+        coordinator: Coordinator,
+        session: Session,
+        into: list[AsyncZkGrant],
+    ) -> bool:
+        """Append a grant to `into` if that needs no `Acquire`, and return whether it did. Only with ``linger=``."""
+        return False
+
+    @property
+    def name(self) -> str:
+        """The name of the holder's znode under the lock's path."""
+        return next(node.name for node in self._hold.nodes if node.directory == self._spec.path)
+
+    @property
+    def tokens(self) -> dict[str, int]:
+        """The fencing token by path. A multi-lock has several paths, all with the same token."""
+        return {path: self.token for path, _ in self._spec.places}
+
+    def note(self, text: str) -> None:
+        """
+        Show operators what is being done under the lock: ``grant.note("copying 3 of 10")``.
+
+        `zkcoord holders`, `why`, `top` and the exporter show the text until the lock is released. You can call this as
+        often as you like: it returns at once, and the newest text is written in the background, at most every two
+        seconds. Safe from any thread.
+
+        Raises:
+            ConfigError: `text` is not a string.
+        """
+        self._check_process()
+        if not isinstance(text, str):
+            raise ConfigError(f"text must be str, not {type(text).__name__}")
+        if not self.is_released:
+            self._coordinator.notes.note(self._hold, note=text[:_LONGEST_NOTE], at=stamp())
+
+    async def verify(self, timeout: float | timedelta | None = None) -> None:
+        """
+        Ask a quorum of the servers whether the lock is still held. `check` does not ask, and is usually enough.
+
+        Args:
+            timeout: seconds to wait. None = until the grant's deadline, 0 = try once.
+
+        Raises:
+            GrantLostError: the lock was lost.
+            NotHeldError: this grant was released.
+            ConnectionLostError: no answer came in time; the lock may still be held.
+            ConfigError: these credentials may not read the holder's znode, or list the lock's path.
+            QueueConflictError: another lock library uses this path, and ignores this lock.
+        """
+        deadline = self._deadline_in(optional_seconds("timeout", timeout))
+        self.check()
+        nothing = self.transaction()
+        nothing.take(await self._ask(nothing.request(), deadline, is_repeatable=True))
+        rules = dict(self._spec.places)
+        for node in self._hold.nodes:
+            # A re-entered grant may cover fewer paths than the multi-lock's hold.
+            if node.directory in rules:
+                request = serialization.GetChildren(full_path(self._session.client, node.directory), None)
+                children = await self._ask(request, deadline, is_repeatable=True)
+                conflicts = conflicts_of(children, node.name, rules[node.directory])
+                if conflicts:
+                    raise QueueConflictError(node.directory, conflicts)
+        self.check()
+
+    def on_revoke(self, callback: Callable[[Self], object]) -> Callable[[], None]:
+        """
+        Call ``callback(grant)`` once when an operator asks for the lock back with `revoke` or Curator's ``Revoker``.
+
+        If that has happened already, it is called at once. The lock stays held: the callback can release it, or ignore
+        the request.
+        It runs on the grant's event loop. Its exceptions are logged.
+
+        Returns:
+            A function that removes the callback.
+
+        Raises:
+            ConfigError: `callback` cannot be called, or is a coroutine function.
+        """
+        self._check_callback(callback)
+        self._coordinator.notes.note(self._hold, listens=True)
+
+        def asked() -> None:
+            self._has_told |= self._hold.ends_on_revoke
+            if not self.is_released:
+                self._run(lambda: callback(self))
+
+        return self._until_release(self._hold.on_revoke(asked))
+
+    def transaction(self, timeout: float | timedelta | None = None) -> AsyncTransaction:
+        """
+        Begin writes to ZooKeeper that are only applied if this grant is still held.
+
+        Args:
+            timeout: seconds to wait for the commit. None = until the grant's deadline, 0 = try once.
+        """
+        self._check_process()
+        return AsyncTransaction(self, timeout)
+
+    async def _free(self) -> bool:
+        mailbox: Mailbox[Mail] = Mailbox()
+        deadline = self._free_by or clock.now() + self._coordinator.release_timeout
+        return await run(self._session, mailbox, self._session.delete(self._hold, mailbox, deadline))
+
+    async def _free_lost(self) -> None:
+        if self._session.is_up and not self._session.cannot_wait():  # else the service thread does it
+            coordinator = self._coordinator
+            self._free_by = clock.now() + min(coordinator.release_timeout, coordinator.patience_s)
+            await self._free()
+
+    def _begin_body(self, work: object = None) -> None:
+        """With `work`, this is one of several bodies under the grant, and `_end_body` ends it."""
+        claim = self._claim
+        self._hold.bodies[id(work or claim)] = claim, process.pid, get_ident(), running_task()
+
+    def _end_on_revoke(self) -> None:
+        self._coordinator.notes.note(self._hold, listens=True)
+        self._hold.ends_on_revoke = True
+        if self._hold.is_asked:
+            self._hold.lose(LossReason.REVOKED)
+
+    def _end_body(self, work: object) -> None:
+        self._hold.end_body(id(work))
+
+    def _is_in_body(self, work: object) -> bool:
+        body = self._hold.bodies.get(id(work))
+        return body is not None and (is_inside(body) or seen_by_body.get() == self._hold.members)
+
+    async def _commit_late(self, writes: AsyncTransaction, limit_s: float | None = None) -> bool:
+        """
+        Apply writes after a loss if the members are still there, so that nobody else has had the lock.
+
+        They may be sent twice. Return False if that did not succeed within `limit_s` and the session timeout.
+        A refusal that may pass is raised, for the caller to wait out.
+        """
+        session, hold = self._session, self._hold
+        until = min(self._deadline_in(limit_s), clock.now() + (session.timeout_s or 0.0))
+        while hold.stays and clock.now() < until and await wait_connected(session, until):
+            mailbox: Mailbox[Mail] = Mailbox()
+            try:
+                request = writes.request()
+                with session.budget.writing(request.operations) as answers:
+                    answers += await run(session, mailbox, session.call(mailbox, request, until))
+                if isinstance(cause := cause_of(answers), PASSING):
+                    raise cause
+            except PASSING as error:
+                raise refused(self.path, error, self._coordinator) from error
+            except KazooException:
+                await OneShotEvent().wait_until(min(until, clock.now() + _RETRY_S))
+            else:
+                return cause is None
+        return False
+
+    def _deadline_in(self, limit_s: float | None) -> float:
+        """Return the deadline for a ``timeout=``. 0 leaves time for one answer."""
+        return clock.deadline_in(self._coordinator.patience_s if limit_s == 0 else limit_s)
+
+    async def _ask(
+        self,
+        request: Any,
+        deadline: float,
+        *,
+        is_repeatable: bool = False,
+        behind: Callable[[], object] | None = None,
+    ) -> Any:
+        """Send a request once connected, and return its answer. Repeat it if it was not sent, or is repeatable."""
+        while True:
+            until = min(self._hold.deadline, deadline)
+            mailbox: Mailbox[Mail] = Mailbox()
+            try:
+                return await run(self._session, mailbox, self._session.call(mailbox, request, until, behind))
+            except NO_ANSWER as error:
+                is_sent = not isinstance(error, ConnectionClosedError)
+                may_repeat = (is_repeatable or not is_sent) and clock.now() < until
+                if may_repeat and await wait_connected(self._session, until):
+                    continue
+                self.check()
+                raise ConnectionLostError(
+                    f"no answer in time; the grant is {self.status.value} for another {self.remaining():.2f} s",
+                    maybe_applied=is_sent,
+                    note=self.path,
+                ) from error
+            except KazooException as error:
+                if isinstance(error, NoNodeError):  # the directory is gone, and the holder's znode with it
+                    self._hold.lose(LossReason.DELETED)
+                self.check()
+                if isinstance(error, OVERLOADED):
+                    maybe_applied = not isinstance(error, NOT_APPLIED)
+                    overload = ConnectionLostError("the server is overloaded: try again", maybe_applied)
+                    overload.is_passing_refusal = not maybe_applied
+                    raise overload from error
+                raise refused(self.path, error, self._coordinator) from error
+
+
+class AsyncTransaction:
+    """
+    Writes to ZooKeeper that are only applied if the grant is still held. Leaving the ``async with`` commits them.
+
+    Paths are relative to the chroot. The methods that add a write return the object itself, so calls can be chained.
+    Not for use by several tasks at once.
+
+    Attributes:
+        results: one for each operation, in order; empty before the commit.
+    """
+
+    def __init__(self, grant: AsyncZkGrant, timeout: float | timedelta | None) -> None:
+        self.results: tuple[Any, ...] = ()
+        self._grant = grant
+        self._timeout_s = optional_seconds("timeout", timeout)
+        self._requests: list[Any] = []
+        self._is_sent = False
+        self._behind: Callable[[], object] | None = None
+
+    async def __aenter__(self) -> Self:
+        self._grant.check()
+        return self
+
+    async def __aexit__(self, *error: object) -> None:
+        if error[0] is None and not self._is_sent:
+            await self.commit()
+
+    async def commit(self) -> tuple[Any, ...]:
+        """
+        Apply all writes, and return their results. Leaving the ``async with`` does this if you have not.
+
+        Raises:
+            GrantLostError: the grant was lost; nothing was applied.
+            TransactionError: the server rejected an operation; nothing was applied.
+            ConfigError: the transaction is too large, or the credentials do not allow it; nothing was applied.
+            SessionFullError: there is no room for its ephemeral znodes; nothing was applied.
+            ConnectionLostError: no answer came; the writes may have been applied.
+        """
+        self._grant.check()
+        self._check_open()
+        self._is_sent = True
+        request = self.request()
+        with self._grant._session.budget.writing(request.operations) as answers:
+            answers += await self._grant._ask(
+                request, self._grant._deadline_in(self._timeout_s), behind=self._behind
+            )
+        self.results = self.take(answers)
+        note_writes(self._grant._session, self._requests, self.results)
+        return self.results
+
+    async def _commit_and_read(self, *paths: str) -> list[tuple[bytes | None, ZnodeStat]] | None:
+        """Commit, and read znodes after the writes in the same round trip. Return None if a read has failed."""
+        session, grant = self._grant._session, self._grant
+        until = min(grant._hold.deadline, grant._deadline_in(self._timeout_s))
+        reads: list[IAsyncResult[Any]] = []
+
+        def read() -> None:
+            reads[:] = [session.client.get_async(path) for path in paths]
+
+        self._behind = read
+        await self.commit()
+        try:
+            return [await answer_to(one, until) for one in reads]
+        except (KazooException, KazooTimeoutError):
+            return None
+
+    def __len__(self) -> int:
+        return len(self._requests)
+
+    def create(
+        self, path: str, value: bytes = b"", *, ephemeral: bool = False, sequence: bool = False
+    ) -> Self:
+        """Create a znode, whose parent must exist. The result is the created path."""
+        flags = (1 if ephemeral else 0) | (2 if sequence else 0)
+        acl = list(self._grant._coordinator.acl)
+        self._add(path, serialization.Create, check_data("value", value), acl, flags)
+        if sequence and path.endswith("/"):  # its name is only the number
+            request = self._requests.pop()
+            self._requests.append(request._replace(path=f"{request.path.rstrip('/')}/"))
+        return self
+
+    def set_data(self, path: str, value: bytes, version: int = -1) -> Self:
+        """Set a znode's data if it has this version; -1 = any. The result is its new stat."""
+        return self._add(path, serialization.SetData, check_data("value", value), check_version(version))
+
+    def delete(self, path: str, version: int = -1) -> Self:
+        """Delete a znode if it has this version; -1 = any. The result is True."""
+        return self._add(path, serialization.Delete, check_version(version))
+
+    def check(self, path: str, version: int = -1) -> Self:
+        """Require that a znode exists and has this version; -1 = any. The result is True."""
+        return self._add(path, serialization.CheckVersion, check_version(version))
+
+    def request(self) -> serialization.Transaction:
+        """Return the request to send."""
+        client, nodes = self._grant._session.client, self._grant._hold.nodes
+        fence = [serialization.CheckVersion(full_path(client, node.path), -1) for node in nodes]
+        return serialization.Transaction([*fence, *self._requests])
+
+    def take(self, answers: list[Any]) -> tuple[Any, ...]:
+        """
+        Return the results of the operations, in order, from the server's answers to `request`.
+
+        Raise `GrantLostError`, `TransactionError` or `ConfigError` if nothing was applied.
+        """
+        hold, cause = self._grant._hold, cause_of(answers)
+        if cause is None:
+            return tuple(answers[len(hold.nodes) :])
+        place = answers.index(cause) - len(hold.nodes)
+        if place >= 0:
+            path = self._grant._session.client.unchroot(self._requests[place].path)
+            error = TransactionError(path, place, _why(cause))
+            error.is_passing_refusal = isinstance(cause, PASSING)
+            raise error from cause
+        if isinstance(cause, NoNodeError):
+            hold.lose(LossReason.DELETED)
+            detail = "nothing was written" if self._requests else ""
+            reason = hold.loss() or LossReason.DELETED
+            raise GrantLostError(self._grant.path, hold.token, reason.value, detail) from cause
+        raise ConfigError(
+            "the server does not allow reading the lock's znode, so no grant can be confirmed: its acl must give READ"
+            " to these credentials",
+            f"{hold.path}: {cause!r}",
+        ) from cause
+
+    def _check_open(self) -> None:
+        if self._is_sent:
+            raise ConfigError("commit() was called before: begin another transaction")
+
+    def _add(self, path: str, operation: Any, *fields: object) -> Self:
+        self._check_open()
+        full = full_path(self._grant._session.client, "/" if path == "/" else normalize(path))
+        self._requests.append(operation(full, *fields))
+        return self
+
+
+def _why(error: Exception) -> str:
+    reasons = {
+        "NoNodeError": "the znode does not exist, or for a create its parent",
+        "NodeExistsError": "the znode already exists",
+        "BadVersionError": "the znode has another version",
+        "NotEmptyError": "the znode has children",
+        "NoAuthError": "these credentials are not allowed to do this",
+        "NoChildrenForEphemeralsError": "an ephemeral znode cannot have children",
+    }
+    name = type(error).__name__
+    return f"{name}: {reasons[name]}" if name in reasons else repr(error)

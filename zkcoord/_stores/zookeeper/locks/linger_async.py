@@ -1,0 +1,97 @@
+"""The grants of `AsyncZkLock` with ``linger=``, for asyncio: the owner keeps the lock for a while after a release."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import partial
+
+from zkcoord._lock.hold import Hold
+from zkcoord._lock.lock_async import AsyncLock
+from zkcoord._lock.spec import Spec
+from zkcoord._runtime import clock
+from zkcoord._runtime.tasks import OneShotEvent
+from zkcoord._stores.zookeeper.coordinator import Coordinator
+from zkcoord._stores.zookeeper.locks.grant_async import AsyncZkGrant
+from zkcoord._stores.zookeeper.session.linger import Lingerer
+from zkcoord._stores.zookeeper.session.session import Session
+
+
+@dataclass(slots=True)
+class _Use:
+    """A `Winner` that did not have to queue."""
+
+    session: Session
+    spec: Spec
+    claim: list[Hold]
+
+
+class AsyncLingeringGrant(AsyncZkGrant):
+    """One use of a lock that lingers."""
+
+    @classmethod
+    def _take_up(
+        cls,
+        lock: AsyncLock[AsyncZkGrant],
+        coordinator: Coordinator,
+        session: Session,
+        into: list[AsyncZkGrant],
+    ) -> bool:
+        """Re-enter the lock if its owner has kept it. An `Acquire` would do the same, but takes longer."""
+        spec = lock._spec
+        hold = session.tables.owners.get((spec.path, spec.rule.marker, lock._owner().key))
+        if not isinstance(hold, Hold) or hold.linger is None or not hold.is_idle or hold.loss() is not None:
+            return False
+        use = _Use(session, spec, [])
+        try:
+            # Else another thread of the same owner was faster. `Lingerer` may have ended since then, too.
+            if hold.join(use, [hold]) and (spec.is_reentrant or hold.grants == 1 + len(hold.linger.claim)):
+                hold.linger.resume()
+                cls(coordinator, use, into)
+                return True
+            if hold.leave(use.claim) == 0:
+                session.inbox.put((session.service.give_back, hold, use.claim))
+            return False
+        except BaseException:
+            session.inbox.put((session.service.give_back, hold, use.claim))
+            raise
+
+    async def release(self) -> bool:
+        """End this use; see `AsyncGrant.release`. The lock is released if another client waits for it."""
+        kept = self._hold.linger
+        if kept is not None:
+            assert self._spec.linger_s is not None
+            kept.since, kept.linger_s = clock.now(), self._spec.linger_s
+        elif self._claim:
+            self._check_process()
+            try:
+                await self._keep()
+            except BaseException:
+                self._guard.inbox.put((self._drop,))
+                self._drop()
+                raise
+        return await super().release()
+
+    async def _keep(self) -> None:
+        """Keep the lock for the next use, unless another client waits for it."""
+        hold, linger_s = self._hold, self._spec.linger_s
+        assert linger_s is not None
+        # Not with several paths, of which only one would be watched, nor with max_hold, which would end a later use.
+        can_linger = len(hold.nodes) == 1 and hold.until == float("inf") and hold.loss() is None
+        if can_linger and not self._session.cannot_wait():
+            self._free_by = clock.now() + self._coordinator.release_timeout
+            done, kept = OneShotEvent(), Lingerer(hold, self._session, linger_s)
+            self._later(partial(kept.begin, done.set))()
+            if not await done.wait_until(self._free_by):
+                kept.end()  # no answer: other clients may be waiting
+
+    def note(self, text: str) -> None:
+        """See `AsyncZkGrant.note`. The text is shown until the end of this use."""
+        super().note(text)
+        self._ends.add(self._clear_note)
+
+    def _clear_note(self) -> None:
+        self._coordinator.notes.note(self._hold, note=None)
+
+
+class Rests:
+    """Pickles of the first release name this class. Their lock discards it."""

@@ -1,0 +1,276 @@
+"""`AsyncZkLock`, `AsyncZkReadWriteLock` and `AsyncZkMultiLock`, for asyncio."""
+
+from collections.abc import Sequence
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any, Literal
+
+from kazoo.security import ACL
+
+from zkcoord._core.names import EXCLUSIVE, Dialect, ReadWriteDialect, Rule
+from zkcoord._core.paths import normalize
+from zkcoord._lock.lock_async import missing
+from zkcoord._lock.pickling import ByPublicName
+from zkcoord._lock.spec import with_on_lost
+from zkcoord._stores.zookeeper.coordinator import Coordinator
+from zkcoord._stores.zookeeper.kazoo.client import StockClient
+from zkcoord._stores.zookeeper.locks.grant_async import AsyncZkGrant
+from zkcoord._stores.zookeeper.locks.queue_lock_async import AsyncQueueLock
+from zkcoord._stores.zookeeper.locks.specs import multi_spec, read_write_specs, with_identifier, zk_spec
+from zkcoord.errors import AcquireTimeoutError, ConfigError, NotHeldError
+
+
+# The algorithm is at the top of `rules/contender.py`; `session/acquire.py` sends its requests.
+class AsyncZkLock(AsyncQueueLock):
+    """
+    An exclusive lock: one owner at a time, first come, first served.
+
+        async with AsyncZkLock("/locks/orders", timeout=5.0) as grant:
+            ...
+
+    Acquiring returns an `AsyncGrant`, which knows whether the lock is still held. If it was lost while the body ran,
+    leaving the ``async with`` raises `GrantLostError`.
+
+    The owner is the running task. It can acquire the same path again without waiting, also through another lock
+    object with the same client. You can create a lock at module level and share it between tasks; without
+    ``client=`` it also works after a fork.
+
+    Args:
+        path: names the lock. Missing parents are created, as containers if the server supports them. The server
+            deletes an unused container with its data. Store nothing else under the path.
+            Encode names that come from data with `zkcoord.quote`.
+        client: a `Coordinator` or a started `KazooClient`. None = the process's own, see `zkcoord.configure`.
+        timeout: seconds to wait. None = forever, 0 = try once.
+        reentrant: False makes a second acquire by the same owner raise `AlreadyHeldError`.
+        owner: a name to use instead of the running task. Tasks of this process with the same owner name share the
+            lock. In another process, the same name is another owner.
+        label: text that operators see next to the host, process and task.
+        dialect: whose locks to share the path with: "curator" (default; Java's ``InterProcessMutex`` and
+            ``LeaderSelector``), "curator-latch" (``LeaderLatch``) or "kazoo" (kazoo's ``Lock`` and ``WriteLock``).
+        identifier: with the dialect "kazoo", stand in for kazoo's lock. The znode contains just this text, which
+            kazoo's ``contenders()`` returns, and no host, process or label. Directories are no containers, and the lock
+            can be used in kazoo's watch callbacks.
+        acl: for the znodes created here. None = the coordinator's.
+        max_hold: seconds after which the lock is lost (reason "max_hold") and its znode is deleted, whatever the
+            owner does. If the owner acquires the lock again, the limit of the first acquire counts. None = no limit.
+        linger: seconds to keep the lock after a release, as long as no other client queues for it. Meanwhile the
+            same owner can acquire it again without asking the server, and gets the same token. None = do not keep it.
+        on_lost: what happens to an ``async with`` body whose grant is lost. "cancel" (default) cancels its task, and
+            the ``async with`` raises `GrantLostError`. "signal" does not interrupt the body, which has to look at
+            `AsyncGrant.lost` or call `check`.
+
+    Raises:
+        ConfigError: an argument is wrong.
+
+    Source: the lock recipe in ZooKeeper's "Recipes and Solutions". ``docs/concepts/guarantees.md`` has the
+    guarantees and their limits.
+    """
+
+    def __init__(
+        self,
+        path: str,
+        *,
+        client: Coordinator | StockClient | None = None,
+        timeout: float | timedelta | None = None,
+        reentrant: bool = True,
+        owner: str | None = None,
+        label: str | None = None,
+        dialect: Dialect = "curator",
+        identifier: str | None = None,
+        acl: Sequence[ACL] | None = None,
+        max_hold: float | timedelta | None = None,
+        linger: float | timedelta | None = None,
+        on_lost: Literal["cancel", "signal"] = "cancel",
+    ) -> None:
+        spec = zk_spec(
+            path,
+            EXCLUSIVE,
+            dialect=dialect,
+            acl=acl,
+            max_hold=max_hold,
+            linger=linger,
+            timeout=timeout,
+            reentrant=reentrant,
+            owner=owner,
+            label=label,
+        )
+        spec = with_identifier(spec, identifier)
+        super().__init__(with_on_lost(spec, on_lost), client)
+        self._choose_grant()
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        super().__setstate__(state)
+        self._choose_grant()
+
+    def _choose_grant(self) -> None:
+        if self._spec.linger_s is not None:
+            from zkcoord._stores.zookeeper.locks.linger_async import AsyncLingeringGrant
+
+            self._grant = AsyncLingeringGrant
+
+
+class AsyncReadLock(AsyncQueueLock):
+    """The read side; `AsyncZkReadWriteLock.read`."""
+
+
+class AsyncWriteLock(AsyncQueueLock):
+    """The write side; `AsyncZkReadWriteLock.write`."""
+
+
+class AsyncZkReadWriteLock(ByPublicName):
+    """
+    A lock that many readers can hold together, or one writer alone.
+
+        async with AsyncZkReadWriteLock("/locks/index").read as grant:
+            ...
+
+    The queue is first come, first served: later readers do not overtake a waiting writer, so neither side starves.
+
+    `read` and `write` are locks like `AsyncZkLock`. To downgrade, acquire the read lock while you hold the write lock,
+    then release the write lock; no other writer gets in between. To upgrade, use `try_upgrade`: acquiring the write
+    lock while you hold the read lock raises `UpgradeError`, because two readers that upgrade would deadlock.
+
+    The token of a write grant is a fencing token. The token of a read grant is not, unless it was acquired under a
+    write grant: then it is the writer's.
+
+    Args:
+        path: names the lock. Do not use it for anything else, including an `AsyncZkLock`.
+        client, timeout, reentrant, owner, label, identifier, acl, max_hold, on_lost: as for `AsyncZkLock`.
+        dialect: "curator" (default; Java's ``InterProcessReadWriteLock``, Curator 5.5 or later) or "kazoo" (kazoo's
+            ``ReadLock`` and ``WriteLock``).
+
+    Raises:
+        ConfigError: an argument is wrong.
+
+    Source: the shared locks in ZooKeeper's "Recipes and Solutions", and Curator's ``InterProcessReadWriteLock``.
+    """
+
+    def __init__(
+        self,
+        path: str,
+        *,
+        client: Coordinator | StockClient | None = None,
+        timeout: float | timedelta | None = None,
+        reentrant: bool = True,
+        owner: str | None = None,
+        label: str | None = None,
+        dialect: ReadWriteDialect = "curator",
+        identifier: str | None = None,
+        acl: Sequence[ACL] | None = None,
+        max_hold: float | timedelta | None = None,
+        on_lost: Literal["cancel", "signal"] = "cancel",
+    ) -> None:
+        read, write = read_write_specs(
+            path,
+            dialect=dialect,
+            acl=acl,
+            max_hold=max_hold,
+            timeout=timeout,
+            reentrant=reentrant,
+            owner=owner,
+            label=label,
+        )
+        read, write = with_identifier(read, identifier), with_identifier(write, identifier)
+        self.read: AsyncReadLock = AsyncReadLock(with_on_lost(read, on_lost), client)
+        self.write: AsyncWriteLock = AsyncWriteLock(with_on_lost(write, on_lost), client)
+
+    # Stored pickles name these.
+    _read_side = AsyncReadLock
+    _write_side = AsyncWriteLock
+
+    if not TYPE_CHECKING:  # a type checker would accept any attribute
+
+        def __getattr__(self, name):
+            if name.startswith("_") or not hasattr(AsyncQueueLock, name):
+                raise missing(self, name, is_pair=True)
+            raise AttributeError(
+                f"an AsyncZkReadWriteLock has two sides, and no {name}() itself: call .read.{name}() or .write.{name}()"
+            )
+
+    def __repr__(self) -> str:
+        return f"<AsyncZkReadWriteLock {self.path}>"
+
+    @property
+    def path(self) -> str:
+        """The lock's path, normalised."""
+        return self.read.path
+
+    async def try_upgrade(self) -> AsyncZkGrant | None:
+        """
+        Upgrade to the write lock if this owner is the only reader and no other client waits; otherwise return None.
+
+        The read grant stays held in both cases.
+
+        Raises:
+            NotHeldError: this owner does not hold the lock, or has lost it.
+            GrantLostError: the read grant was lost during this call.
+            ConnectionLostError: no answer within a third of the session timeout, at most 1 s.
+        """
+        owner, find = self.write._owner().key, self.write._coordinator().find
+        if all(find(side._spec.keys(owner)[0]) is None for side in (self.read, self.write)):
+            raise NotHeldError(self.path, "this owner holds no read grant to upgrade")
+        try:
+            return await self.write._acquire(0.0, [], is_upgrade=True)
+        except AcquireTimeoutError:
+            return None
+
+
+class AsyncZkMultiLock(AsyncQueueLock):
+    """
+    Several locks acquired together, all or none.
+
+    Multi-locks cannot deadlock each other, whatever the order of their paths: each joins all its queues in one
+    transaction. A deadlock is still possible if you hold a single lock while you wait for a multi-lock.
+
+    An owner that took these paths together can acquire them again. If it holds only some of them, or took them one by
+    one, `AlreadyHeldError` is raised. ``grant.token`` is the fencing token for all paths.
+
+    Args:
+        locks: paths (for exclusive locks) or lock objects: `AsyncZkLock`, ``AsyncZkReadWriteLock(…).read`` or
+            ``.write``. You can mix them, but all must have the same dialect.
+        client, timeout, reentrant, owner, label, acl, max_hold, on_lost: as for `AsyncZkLock`. The settings of the
+            lock objects are ignored.
+
+    Raises:
+        ConfigError: an argument is wrong, a path appears twice, or `locks` is empty.
+
+    Source: ``docs/concepts/queue-rules.md``.
+    """
+
+    def __init__(
+        self,
+        locks: Sequence[str | AsyncQueueLock],
+        *,
+        client: Coordinator | StockClient | None = None,
+        timeout: float | timedelta | None = None,
+        reentrant: bool = True,
+        owner: str | None = None,
+        label: str | None = None,
+        acl: Sequence[ACL] | None = None,
+        max_hold: float | timedelta | None = None,
+        on_lost: Literal["cancel", "signal"] = "cancel",
+    ) -> None:
+        if isinstance(locks, str | bytes) or not isinstance(locks, Sequence):
+            raise ConfigError(f"locks must be a list of paths and lock objects, not {type(locks).__name__}")
+        spec = multi_spec(
+            [_place(lock) for lock in locks],
+            acl=acl,
+            max_hold=max_hold,
+            timeout=timeout,
+            reentrant=reentrant,
+            owner=owner,
+            label=label,
+        )
+        super().__init__(with_on_lost(spec, on_lost), client)
+
+    @property
+    def paths(self) -> tuple[str, ...]:
+        """The paths, in the order of the arguments."""
+        return tuple(path for path, _ in self._spec.places)
+
+
+def _place(lock: object) -> tuple[str, Rule]:
+    if isinstance(lock, str):
+        return normalize(lock, "locks"), EXCLUSIVE["curator"]
+    if not isinstance(lock, AsyncQueueLock) or isinstance(lock, AsyncZkMultiLock) or lock._spec.rule.weight:
+        raise ConfigError(f"locks must hold paths and lock objects, not {type(lock).__name__}")
+    return lock._spec.path, lock._spec.rule

@@ -1,0 +1,54 @@
+"""The operators' side of a lock, for asyncio: ask a holder to release it, or take it away."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from zkcoord._lock.identity import REVOKE, describe, with_request
+from zkcoord._lock.members import Member, who
+from zkcoord._runtime.log import get_logger
+from zkcoord._stores.zookeeper.coordinator import Coordinator
+from zkcoord._stores.zookeeper.znodes.calls_async import delete_async, get_async, replace_async
+from zkcoord._stores.zookeeper.znodes.follow_async import follow_async
+from zkcoord._stores.zookeeper.znodes.values import Deadline, Timeout
+
+log = get_logger("operator")
+
+
+async def ask_back(
+    coordinator: Coordinator, holder: Member, timeout: Timeout, reason: str | None, breaks: bool = False
+) -> bool:
+    """
+    Ask a holder to release the lock; with `breaks`, delete its znode. Return False if it has released the lock.
+
+    For zkcoord's own holders, the request is added to the data. For others, it is written as by Curator's ``Revoker``.
+    Only the version that was read is deleted, so that the log shows the last data.
+    """
+    path, limit, is_done = f"{holder.path}/{holder.name}", Deadline.of(timeout), False
+    while not is_done:  # else the holder has changed the data at the same time: read them again
+        found = await get_async(path, client=coordinator, timeout=limit)
+        if found is None or found.stat.czxid != holder.token:
+            return False
+        if breaks:
+            data = holder.raw if found.data == REVOKE else found.data
+            is_done = await delete_async(path, version=found.stat.version, client=coordinator, timeout=limit)
+        else:
+            asked = with_request(found.data, reason)
+            data = found.data if asked == REVOKE else asked
+            is_done = await replace_async(path, found, asked, client=coordinator, timeout=limit)
+    event, what = ("holder.broken", "broken") if breaks else ("revoke.requested", "asked back")
+    log.warning(event, path=path, token=holder.token, holder=describe(holder.name, data))
+    coordinator.notes.record(what, holder.path, holder.token, holder=who(holder), reason=reason)
+    return True
+
+
+break_member = partial(ask_back, breaks=True)
+
+
+async def wait_gone(coordinator: Coordinator, holder: Member, limit: Deadline) -> bool:
+    """Wait until a holder's znode is gone. Return False at the deadline."""
+    if not limit.is_over:  # following with no time left would still wait for one read
+        async for found in follow_async(f"{holder.path}/{holder.name}", client=coordinator, timeout=limit):
+            if found is None:
+                return True
+    return False

@@ -1,0 +1,277 @@
+"""The base class of all ZooKeeper locks for asyncio."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from functools import partial
+from typing import TYPE_CHECKING
+
+from zkcoord._core.messages import Busy, Cancelled, Stop, Won
+from zkcoord._lock import observer
+from zkcoord._lock.hold import Hold
+from zkcoord._lock.lock_async import AsyncLock
+from zkcoord._lock.nested_async import check_nested_async
+from zkcoord._lock.outer_runs import IS_UNDER_RUN
+from zkcoord._lock.spec import Key, Spec, text
+from zkcoord._runtime import clock
+from zkcoord._runtime.checks import check_count, seconds
+from zkcoord._runtime.deadline import Deadline
+from zkcoord._runtime.loops import off_loop
+from zkcoord._runtime.mail import Mail
+from zkcoord._runtime.tasks import ASYNC, Mailbox, run
+from zkcoord._stores.zookeeper.coordinator import Coordinator
+from zkcoord._stores.zookeeper.coordinator.refusals import error_for
+from zkcoord._stores.zookeeper.coordinator.waiting_async import session_of, wait_connected
+from zkcoord._stores.zookeeper.kazoo.client import StockClient
+from zkcoord._stores.zookeeper.kazoo.records import full_path
+from zkcoord._stores.zookeeper.locks.grant_async import AsyncZkGrant
+from zkcoord._stores.zookeeper.session.acquire import Acquire
+from zkcoord._stores.zookeeper.session.session import Session
+from zkcoord._stores.zookeeper.session.staying import has_own, make_way_for_try
+from zkcoord.errors import AlreadyHeldError, ConfigError, ConnectionLostError, UpgradeError
+
+if TYPE_CHECKING:
+    from zkcoord._lock.members import Member
+
+#: A try waits for a connection that was lost at most so many seconds ago. A process that was frozen, as on AWS Lambda,
+#: notices the loss only when it thaws, and is about to reconnect.
+_RECONNECT_S = 0.5
+
+
+class AsyncQueueLock(AsyncLock[AsyncZkGrant]):
+    """The base class of all ZooKeeper locks; see `AsyncZkLock`. Not for direct use."""
+
+    _grant: type[AsyncZkGrant] = AsyncZkGrant  # `AsyncLingeringGrant` with ``linger=``
+
+    def __init__(self, spec: Spec, client: Coordinator | StockClient | None) -> None:
+        super().__init__(spec)
+        self._client = client
+        if client is not None:
+            self._coordinator()  # checks it
+
+    async def queue(self, *, timeout: float | timedelta = 10.0) -> tuple[Member, ...]:
+        """
+        Return all holders and waiters, oldest first.
+
+        Args:
+            timeout: seconds to wait, including the time to connect; more than 0.
+
+        Raises:
+            ConfigError: `timeout` is wrong, or these credentials may not list the path.
+            ConnectionLostError: no answer in time.
+            QueueConflictError: another kind of lock, or another library, uses this path.
+        """
+        deadline = clock.now() + seconds("timeout", timeout, is_positive=True)
+        while True:
+            coordinator = self._coordinator()
+            if not await wait_connected(await session_of(coordinator), deadline):
+                raise coordinator.error_for()
+            # This import must follow the check above that the interpreter is not shutting down.
+            from zkcoord._stores.zookeeper.monitoring.reading import read_places
+
+            try:
+                look = partial(read_places, coordinator.client, self._spec.places, deadline)
+                if ASYNC:
+                    return tuple(await off_loop(look))
+                else:
+                    return tuple(look())
+            except ConnectionLostError:
+                if clock.now() >= deadline:
+                    raise
+
+    async def revoke(
+        self,
+        *,
+        token: int | None = None,
+        wait: float | timedelta = 0.0,
+        then_break: bool = False,
+        reason: str | None = None,
+        timeout: float | timedelta = 10.0,
+    ) -> bool:
+        """
+        Ask the holders to release the lock; for operators.
+
+        A holder learns of it if it uses `AsyncZkGrant.on_revoke`, or is a Curator client with a revocable lock. Other
+        holders ignore the request.
+
+        Args:
+            token: ask only the holder with this token; see `queue`. None = all holders.
+            wait: seconds to wait for the release.
+            then_break: if a holder has not released the lock after `wait`, take it away as `break_holder` does.
+            reason: short text that the log and other operators see.
+            timeout: seconds for the requests, in addition to `wait`; more than 0.
+
+        Returns:
+            Whether all of them have released the lock, or lost it by `then_break`.
+
+        Raises:
+            ConfigError: an argument is wrong, or these credentials may not write the holder's znode.
+            ConnectionLostError: no answer in time; some holders may have been asked.
+            QueueConflictError: as for `queue`.
+        """
+        wait_s = seconds("wait", wait)
+        limit_s = seconds("timeout", timeout, is_positive=True)
+        reason = text("reason", reason)
+        if token is not None:
+            check_count("token", token, 2**63 - 1, 0)
+        coordinator = self._coordinator()
+        from zkcoord._stores.zookeeper.locks.operators_async import ask_back, break_member, wait_gone
+
+        limit = Deadline(limit_s)
+        holders = await self._holders(token, limit_s)
+        left = [holder for holder in holders if await ask_back(coordinator, holder, limit, reason)]
+        rest_s, until = limit.remaining(), Deadline(wait_s)
+        left = [holder for holder in left if not await wait_gone(coordinator, holder, until)]
+        if not then_break:
+            return not left
+        limit = Deadline(rest_s)
+        for holder in left:
+            await break_member(coordinator, holder, limit, reason)
+        return True
+
+    async def break_holder(self, token: int, *, timeout: float | timedelta = 10.0) -> bool:
+        """
+        Take the lock away from the holder with this token; for operators.
+
+        The holder finds out one round trip later. The next holder may start before that, so the resource that the lock
+        protects has to check the fencing token.
+
+        Args:
+            token: the holder's, as `queue` shows it. If the lock has a new holder by now, nothing happens.
+            timeout: seconds to wait; more than 0.
+
+        Returns:
+            False if no holder has this token.
+
+        Raises:
+            ConfigError: an argument is wrong, or these credentials may not delete the holder's znode.
+            ConnectionLostError: no answer in time; the lock may have been taken away.
+            QueueConflictError: as for `queue`.
+        """
+        limit_s = seconds("timeout", timeout, is_positive=True)
+        check_count("token", token, 2**63 - 1, 0)
+        coordinator = self._coordinator()
+        from zkcoord._stores.zookeeper.locks.operators_async import break_member
+
+        limit = Deadline(limit_s)
+        holders = await self._holders(token, limit_s)
+        return any([await break_member(coordinator, holder, limit, None) for holder in holders])
+
+    async def _holders(self, token: int | None, timeout: float | timedelta) -> list[Member]:
+        members = await self.queue(timeout=timeout)
+        return [member for member in members if member.holds and token in (None, member.token)]
+
+    async def _acquire(
+        self, limit_s: float | None, into: list[AsyncZkGrant], *, is_upgrade: bool = False
+    ) -> AsyncZkGrant:
+        last_cancel = self._waiting.last_cancel
+        coordinator = self._coordinator()
+        session = await session_of(coordinator)
+        if self._spec.linger_s is not None and self._grant._take_up(self, coordinator, session, into):
+            return into[0]
+        if problem := session.cannot_wait(for_reply=self._spec.identifier is not None):
+            raise ConfigError(problem)
+        if IS_UNDER_RUN:
+            await check_nested_async(self, self._spec, limit_s)
+        is_down = limit_s == 0 and session.id and not session.is_up and self._answer_by is None
+        # Without a server, only a lock that this owner holds can be acquired: again.
+        if is_down and session.find(self._spec.keys(self._owner().key)[0]) is None:
+            is_back = await wait_connected(session, session.down_at + _RECONNECT_S)
+            if not is_back and session.id:  # without an id, a server has answered that the session is over
+                raise coordinator.error_for()
+        if not ASYNC:
+            try:
+                return await self._contend(coordinator, session, limit_s, into, is_upgrade, last_cancel)
+            except (AlreadyHeldError, UpgradeError):
+                session.wait_served()  # it may be about to release what Ctrl-C has left held
+        return await self._contend(coordinator, session, limit_s, into, is_upgrade, last_cancel)
+
+    async def _contend(
+        self,
+        coordinator: Coordinator,
+        session: Session,
+        limit_s: float | None,
+        into: list[AsyncZkGrant],
+        is_upgrade: bool,
+        last_cancel: object,
+    ) -> AsyncZkGrant:
+        """Run one `Acquire`, and return its grant or raise its error."""
+        spec, owner, started = self._spec, self._owner(), clock.now()
+        if spec.more or spec.max_hold_s is not None or not spec.is_reentrant:
+            for hold in map(session.find, spec.keys(owner.key)):
+                # It lingers, and cannot be re-entered: release it first.
+                if hold is not None and hold.linger is not None and hold.is_idle:
+                    hold.linger.end()
+                    if not hold.grants and hold.release():
+                        session.clean_up.delete(hold.members[0])  # now, so that a try does not find it
+        wait_s = limit_s
+        if limit_s == 0:  # time for one try
+            wait_s = coordinator.try_s + (session.lease.unproven_s if session.is_up else 0.0)
+            if self._answer_by is not None:
+                wait_s = self._answer_by.at_least(wait_s).remaining()
+        mailbox: Mailbox[Mail] = Mailbox()
+        acquire = Acquire(
+            session,
+            mailbox,
+            spec,
+            owner,
+            spec.acl or coordinator.acl,
+            None if wait_s is None else started + wait_s,
+            is_try=limit_s == 0,
+            list_first=limit_s == 0 and started < self._look_first_until,
+            is_upgrade=is_upgrade,
+            extend_s=coordinator.patience_s if limit_s == 0 and self._answer_by is None else 0.0,
+        )
+        watching = session.observer or observer.of_process
+        report = None if watching is None else observer.Report(watching, acquire)
+        if ASYNC:
+            forget = acquire.undo
+            session.service.finalizers.add(forget, mailbox.loop)
+        try:
+            if report is not None:
+                report.begin()
+            self._waiting.add(acquire)
+            if not ASYNC:  # noqa: SIM102
+                if self._waiting.last_cancel is not last_cancel:
+                    acquire.post(Stop(Cancelled("cancelled")))
+            outcome = await run(session, mailbox, acquire.run())
+            self._waiting.discard(acquire)
+            if report is not None:
+                report.end(outcome)
+            if isinstance(outcome, Won):
+                return self._grant(coordinator, acquire, into)
+        except BaseException as error:
+            try:
+                if ASYNC:
+                    try:
+                        acquire.withdraw()  # first: after `undo`, it does nothing
+                    finally:
+                        session.inbox.put((acquire.undo,))
+                else:
+                    session.inbox.put((acquire.undo,))
+            finally:
+                self._waiting.discard(acquire)
+            if report is not None:
+                report.fail(error)
+            raise
+        finally:
+            if ASYNC:
+                session.service.finalizers.pop(forget, None)
+        if isinstance(outcome, Busy):
+            mailbox = Mailbox()
+            steps = make_way_for_try(acquire.places, mailbox, clock.now() + coordinator.try_s)
+            if await run(session, mailbox, steps):
+                self._look_first_until = float("-inf")  # a list alone may still show the deleted member
+                return await self._contend(coordinator, session, limit_s, into, is_upgrade, last_cancel)
+        raise error_for(acquire, outcome, coordinator, clock.now() - started)
+
+    def _stays_for_caller(self) -> bool:
+        """Whether the caller has lost this lock in a body that still runs."""
+        return has_own(full_path(self._coordinator().client, self._spec.path))
+
+    def _find_hold(self, key: Key) -> Hold | None:
+        return self._coordinator().find(key)
+
+    def _coordinator(self) -> Coordinator:
+        client = self._client
+        return client if isinstance(client, Coordinator) else Coordinator.of(client)

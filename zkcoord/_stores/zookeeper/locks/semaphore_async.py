@@ -1,0 +1,225 @@
+"""`AsyncZkSemaphore`: a limited number of holders at a time, for asyncio."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from datetime import timedelta
+from typing import Literal, Never, Self
+
+from kazoo.security import ACL
+
+from zkcoord._core.limits import bad_limit, decode_limit, encode_limit, is_missing_limit
+from zkcoord._core.names import parse
+from zkcoord._lock.identity import Owner, alone
+from zkcoord._lock.spec import DEFAULT, Default, with_on_lost
+from zkcoord._runtime import clock
+from zkcoord._runtime.checks import check_count, seconds
+from zkcoord._runtime.deadline import DEFAULT_TIMEOUT_S
+from zkcoord._runtime.log import get_logger
+from zkcoord._stores.zookeeper.coordinator import Coordinator
+from zkcoord._stores.zookeeper.coordinator.waiting_async import session_of
+from zkcoord._stores.zookeeper.kazoo.client import StockClient
+from zkcoord._stores.zookeeper.locks.grant_async import AsyncZkGrant
+from zkcoord._stores.zookeeper.locks.queue_lock_async import AsyncQueueLock
+from zkcoord._stores.zookeeper.locks.specs import semaphore_spec
+from zkcoord._stores.zookeeper.rules.queue import find_conflicts, free_permits
+from zkcoord._stores.zookeeper.znodes import calls_async as znodes
+from zkcoord._stores.zookeeper.znodes.values import Deadline
+from zkcoord.errors import ConfigError, LimitMismatchError, QueueConflictError
+
+log = get_logger("acquire")
+
+
+class AsyncZkSemaphore(AsyncQueueLock):
+    """
+    A pool of permits, shared between machines.
+
+        async with AsyncZkSemaphore("/pools/gpu", permits=4) as grant:
+            ...
+
+    The limit is stored on the server, so that all clients of a path agree on it. The queue is first come, first
+    served, however many permits each client wants. An acquire gets all its permits at once. It is not reentrant: each
+    acquire takes further permits. Waiters wake each other, so paused ones can delay the others, by 2 s in all.
+
+    A grant's token identifies the grant. It is not a fencing token, since there are several holders at a time.
+
+    Args:
+        path: names the semaphore: a persistent znode whose data hold the limit. Store nothing else under it. It is
+            never deleted automatically.
+        permits: the limit, which the first client records. None = use the recorded limit.
+        client, timeout, owner, label, acl, max_hold, on_lost: as for `AsyncZkLock`.
+
+    Raises:
+        ConfigError: an argument is wrong.
+
+    Source: ``docs/concepts/queue-rules.md``.
+    """
+
+    def __init__(
+        self,
+        path: str,
+        *,
+        permits: int | None,
+        client: Coordinator | StockClient | None = None,
+        timeout: float | timedelta | None = None,
+        owner: str | None = None,
+        label: str | None = None,
+        acl: Sequence[ACL] | None = None,
+        max_hold: float | timedelta | None = None,
+        on_lost: Literal["cancel", "signal"] = "cancel",
+    ) -> None:
+        spec = semaphore_spec(
+            path, permits, timeout=timeout, owner=owner, label=label, acl=acl, max_hold=max_hold
+        )
+        super().__init__(with_on_lost(spec, on_lost), client)
+
+    async def acquire(
+        self,
+        *given: Never,
+        timeout: float | timedelta | Default | None = DEFAULT,
+        permits: int = 1,
+        **named: Never,
+    ) -> AsyncZkGrant:
+        """
+        Wait for `permits` permits, all at once, and return the grant.
+
+        Raises:
+            LimitMismatchError: the recorded limit is not the one given to the constructor.
+            ConfigError: more permits than the limit, or no limit is recorded and none was given.
+            AcquireTimeoutError, AcquireCancelledError, QueueConflictError, SequenceExhaustedError,
+                ConnectionLostError, ForeignProcessError: as for `AsyncZkLock.acquire`.
+        """
+        if given and type(given[0]) is int:
+            raise TypeError(f"acquire() takes the number of permits by name: acquire(permits={given[0]})")
+        return await AsyncQueueLock.acquire(self._with_weight(permits), *given, timeout=timeout, **named)
+
+    async def try_acquire(self, *, timeout: float | timedelta = 0.0, permits: int = 1) -> AsyncZkGrant | None:
+        """
+        Return the grant, or None if too few permits are free.
+
+        Raises:
+            As `acquire` and `AsyncZkLock.try_acquire`.
+        """
+        return await AsyncQueueLock.try_acquire(self._with_weight(permits), timeout=timeout)
+
+    async def available(self, *, timeout: float | timedelta = 10.0) -> int:
+        """
+        Return the number of free permits. If other clients are waiting, they get them first.
+
+        Args:
+            timeout: seconds to wait, including the time to connect; more than 0.
+
+        Raises:
+            ConnectionLostError: no answer in time.
+            ConfigError: no limit is recorded and none was given, or the path has data of another application, or these
+                credentials may not read it.
+            QueueConflictError: another kind of lock, or another library, uses this path.
+        """
+        by = Deadline(seconds("timeout", timeout, is_positive=True))
+        found = await znodes.get_async(self.path, client=self._coordinator(), timeout=by)
+        limit = self._check_record(found.data if found else b"") or self._spec.rule.limit
+        if limit is None:
+            limit = await self._restore_limit(by)
+        elif self._spec.rule.limit is None:
+            (await session_of(self._coordinator())).limits.note(self.path, limit)
+        children = await znodes.children_async(self.path, client=self._coordinator(), timeout=by) or []
+        if conflicts := find_conflicts(children, self._spec.rule):
+            raise QueueConflictError(self.path, conflicts)
+        if limit is None:
+            raise bad_limit(self.path, self._spec.rule, None)
+        return free_permits(children, limit)
+
+    async def resize(self, permits: int, *, timeout: float | timedelta = 10.0) -> None:
+        """
+        Set the limit. A larger one wakes waiters; a smaller one takes no permits away from holders.
+
+        A semaphore that does not exist yet is created, so the first deployment can call this like any later one.
+
+        Semaphore objects that were created with the old limit raise `LimitMismatchError` from then on; those with
+        ``permits=None`` follow the new one. If the server loses the limit, they restore the one that their client has
+        last seen, and log a warning.
+
+        After a shrink, holders above the new limit cannot be told apart from waiters: `queue`, `available`, `revoke`
+        and `break_holder` treat them as waiters until enough permits are released. If you want to end such holders,
+        do it before the shrink.
+
+        Args:
+            permits: the new limit.
+            timeout: seconds to wait, including the time to connect; more than 0.
+
+        Raises:
+            ConnectionLostError: no answer in time; the limit may have been changed.
+            ConfigError: not a number from 1 to 2147483647, or the path has data or children of another lock or
+                application, or these credentials may not write it.
+        """
+        limit = check_count("permits", permits)
+        by, is_written = Deadline(seconds("timeout", timeout, is_positive=True)), False
+        while not is_written:
+            found = await znodes.get_async(self.path, client=self._coordinator(), timeout=by)
+            if found is None or not found.data:
+                await self._create(limit, by)
+                continue
+            self._check_record(found.data)
+            is_written = await znodes.replace_async(
+                self.path, found, encode_limit(limit), client=self._coordinator(), timeout=by
+            )
+        (await session_of(self._coordinator())).limits.note(self.path, limit)
+
+    async def _acquire(
+        self, limit_s: float | None, into: list[AsyncZkGrant], *, is_upgrade: bool = False
+    ) -> AsyncZkGrant:
+        began = clock.now()
+        try:
+            return await super()._acquire(limit_s, into)
+        except ConfigError as error:
+            if not is_missing_limit(error) or await self._restore_limit(Deadline(DEFAULT_TIMEOUT_S)) is None:
+                raise
+        # A timeout must stay above 0, which would mean a try.
+        return await super()._acquire(limit_s and max(0.1, began + limit_s - clock.now()), into)
+
+    async def _restore_limit(self, by: Deadline) -> int | None:
+        """Store the limit that this client has last seen, since the server has lost it. None if it has seen none."""
+        limit = (await session_of(self._coordinator())).limits.get(self.path)
+        if limit is not None:
+            await self._create(limit, by)
+            log.warning("semaphore.limit_restored", path=self.path, permits=limit)
+        return limit
+
+    async def _create(self, limit: int, by: Deadline) -> None:
+        """Try once to record a first limit. An acquire does that, with the right kind of znode and the right ACL."""
+        children = await znodes.children_async(self.path, client=self._coordinator(), timeout=by) or []
+        if foreign := [
+            name for name in children if not ((member := parse(name)) and member.kind == "permit")
+        ]:
+            raise ConfigError(
+                f"the semaphore {self.path} does not exist yet, and its path has the child {min(foreign)!r:.80} of"
+                " another lock or application: choose another path"
+            )
+        first = copy.copy(self)
+        first._spec = replace(self._spec, rule=replace(self._spec.rule, limit=limit))
+        first._answer_by = by
+        with suppress(LimitMismatchError):  # another client was faster
+            if grant := await first.try_acquire():
+                await grant.release()
+
+    def _with_weight(self, permits: int) -> Self:
+        """Return a copy whose acquires take so many permits. `cancel` of this semaphore ends them as well."""
+        rule = replace(self._spec.rule, weight=check_count("permits", permits))
+        if rule.limit is not None and rule.weight > rule.limit:
+            raise bad_limit(self.path, rule, rule.limit)
+        weighted = copy.copy(self)
+        weighted._spec = replace(self._spec, rule=rule)
+        weighted._waiting = self._waiting
+        return weighted
+
+    def _check_record(self, data: bytes) -> int | None:
+        limit = decode_limit(data)
+        if limit == 0:
+            raise bad_limit(self.path, self._spec.rule, 0)
+        return limit
+
+    def _owner(self) -> Owner:
+        return alone(super()._owner())

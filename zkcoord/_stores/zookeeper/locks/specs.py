@@ -1,0 +1,94 @@
+"""Checks the arguments of each kind of ZooKeeper lock."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from datetime import timedelta
+from typing import NotRequired, TypedDict, Unpack
+
+from kazoo.security import ACL
+
+from zkcoord._core.names import READ, WRITE, Rule
+from zkcoord._core.names import permits as permit_rule
+from zkcoord._lock.spec import Spec, spec_of
+from zkcoord._runtime.checks import check_count, check_data
+from zkcoord._stores.zookeeper.kazoo.client import check_acl
+from zkcoord.errors import ConfigError
+
+
+class Options(TypedDict):
+    """The arguments that all kinds have."""
+
+    timeout: float | timedelta | None
+    owner: str | None
+    label: str | None
+    acl: Sequence[ACL] | None
+    max_hold: NotRequired[float | timedelta | None]
+
+
+def zk_spec(
+    path: object,
+    rules: Mapping[str, Rule],
+    *,
+    reentrant: object,
+    dialect: object,
+    linger: float | timedelta | None = None,
+    **options: Unpack[Options],
+) -> Spec:
+    """As `spec_of`, and check the ACL."""
+    acl = options["acl"]
+    return spec_of(
+        path,
+        rules,
+        timeout=options["timeout"],
+        reentrant=reentrant,
+        owner=options["owner"],
+        label=options["label"],
+        dialect=dialect,
+        acl=None if acl is None else check_acl(acl),
+        max_hold=options.get("max_hold"),
+        linger=linger,
+    )
+
+
+def with_identifier(spec: Spec, identifier: object) -> Spec:
+    """Return the spec with an ``identifier=`` argument."""
+    if identifier is None:
+        return spec
+    if not isinstance(identifier, str):
+        raise ConfigError(f"identifier must be str, not {type(identifier).__name__}")
+    if spec.rule.dialect != "kazoo" or spec.label is not None:
+        raise ConfigError("identifier needs dialect='kazoo', and takes the place of label")
+    return replace(spec, identifier=check_data("identifier", identifier.encode("utf-8", "backslashreplace")))
+
+
+def read_write_specs(
+    path: object, *, reentrant: object, dialect: object, **options: Unpack[Options]
+) -> tuple[Spec, Spec]:
+    """Return the specs of the read side and the write side."""
+    read = zk_spec(path, READ, reentrant=reentrant, dialect=dialect, **options)
+    write = zk_spec(path, WRITE, reentrant=reentrant, dialect=dialect, **options)
+    return replace(read, sibling=write.rule.marker), replace(write, sibling=read.rule.marker)
+
+
+def multi_spec(places: Sequence[tuple[str, Rule]], *, reentrant: object, **options: Unpack[Options]) -> Spec:
+    """Return the spec of a multi-lock. `places` are checked already,"""
+    if not places:
+        raise ConfigError("locks is empty: name at least one lock")
+    paths = [path for path, _ in places]
+    twice = sorted({path for path in paths if paths.count(path) > 1})
+    if twice:
+        raise ConfigError(f"locks has {', '.join(twice)} twice: name each lock once")
+    dialects = {rule.dialect for _, rule in places}
+    if len(dialects) > 1:
+        raise ConfigError(
+            f"all locks of a multi-lock must have the same dialect, not {' and '.join(sorted(dialects))}"
+        )
+    (path, rule), *more = places
+    first = zk_spec(path, {rule.dialect: rule}, reentrant=reentrant, dialect=rule.dialect, **options)
+    return replace(first, more=tuple(more))
+
+
+def semaphore_spec(path: object, permits: object, **options: Unpack[Options]) -> Spec:
+    """Return the spec of a semaphore. `permits` is its limit; None = the limit that is recorded on the server."""
+    rule = permit_rule(1, None if permits is None else check_count("permits", permits))
+    return zk_spec(path, {rule.dialect: rule}, reentrant=False, dialect=rule.dialect, **options)

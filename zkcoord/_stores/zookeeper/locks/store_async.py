@@ -1,0 +1,141 @@
+"""The `AsyncStore` of ZooKeeper."""
+
+from collections.abc import AsyncIterator, Collection, Sequence
+from contextlib import suppress
+from itertools import islice
+from typing import Any
+
+from kazoo.protocol.paths import join
+
+from zkcoord._lock.driver import Driver
+from zkcoord._lock.grant_async import AsyncGrant
+from zkcoord._lock.members import Member, member, ordered
+from zkcoord._lock.records import Format, Limit, Stored
+from zkcoord._lock.store_async import AsyncChanges
+from zkcoord._stores.zookeeper.coordinator import Coordinator
+from zkcoord._stores.zookeeper.locks.grant_async import AsyncZkGrant
+from zkcoord._stores.zookeeper.locks.locks_async import AsyncZkLock
+from zkcoord._stores.zookeeper.rules.queue import find_conflicts
+from zkcoord._stores.zookeeper.znodes import calls_async as znodes
+from zkcoord._stores.zookeeper.znodes.clients import Client, has_ended
+from zkcoord._stores.zookeeper.znodes.follow_async import AsyncHeadFollower
+from zkcoord._stores.zookeeper.znodes.values import Deadline, Record
+from zkcoord.errors import ConfigError, QueueConflictError
+
+#: If a holder leaves between the listing and the read, its successor is read instead: at most so many, one by one.
+_MOST_HOLDERS = 5
+
+
+class _AsyncWatches:
+    """`AsyncChanges` that end with the connection, since no watch tells of a change without it."""
+
+    def __init__(self, path: str, client: Client) -> None:
+        self._follower = AsyncHeadFollower(path, ordered, client)
+        self._kazoo = Coordinator.of(client).client
+        self._kazoo.add_listener(self._hear)
+        if not self._kazoo.connected:
+            self._follower.close()
+
+    def __aiter__(self) -> AsyncIterator[object]:
+        return self._follower
+
+    def close(self) -> None:
+        self._kazoo.remove_listener(self._hear)
+        self._follower.close()
+
+    def _hear(self, state: str) -> None:
+        if state != "CONNECTED":
+            self._follower.close()
+
+
+class AsyncZkStore:
+    """Records are znodes."""
+
+    failed_at: float = float("-inf")  # ZooKeeper has no leases
+
+    def __init__(self, driver: Driver, client: Client, lock_path: str) -> None:
+        self.driver = driver
+        self._client = client
+        self._path = lock_path
+
+    @property
+    def try_s(self) -> float:
+        return Coordinator.of(self._client).try_s
+
+    @property
+    def has_ended(self) -> bool:
+        return has_ended(self._client)
+
+    def lock(self, *, answer_by: Deadline | None = None, **options: Any) -> AsyncZkLock:
+        lock = AsyncZkLock(self._path, client=self._client, **options)
+        lock._answer_by = answer_by
+        return lock
+
+    async def holder(self, deadline: Deadline, **options: Any) -> Member | None:
+        lock = self.lock(**options)
+        ((path, rule),) = lock._spec.places
+        names = ordered(await self.children(path, deadline))
+        if conflicts := find_conflicts(names, rule):
+            raise QueueConflictError(path, conflicts)
+        if not names:
+            return None
+        with suppress(ConfigError):
+            for name in islice(names, _MOST_HOLDERS):
+                found = await znodes.get_async(join(path, name), client=self._client, timeout=deadline)
+                if found is not None:
+                    return member(path, name, names[name], True, found.data, found.stat)
+        # Holders leave faster than they can be read, or an ACL hides their data. `queue` copes with both.
+        return next((one for one in await lock.queue(timeout=deadline.positive()) if one.holds), None)
+
+    def changes(self) -> AsyncChanges:
+        return _AsyncWatches(self._path, self._client)
+
+    async def read(
+        self, paths: Sequence[str], limit: Limit, *, is_fresh: bool = False
+    ) -> list[Stored | None]:
+        # Always fresh for a holder: its server has applied the lock's znode, and so all that came before.
+        found = await znodes.get_many_async(paths, client=self._client, timeout=_rest_of(limit))
+        return [None if one is None else Stored(one.data, one.stat.version, one.stat.mtime) for one in found]
+
+    async def children(self, path: str, limit: Limit) -> list[str]:
+        return await znodes.children_async(path, client=self._client, timeout=_rest_of(limit)) or []
+
+    async def make(self, record: Format, children: Sequence[str], limit: Limit) -> None:
+        assert isinstance(record, Record)
+        await znodes.make_async(record, *children, client=self._client, timeout=_rest_of(limit))
+
+    async def put(self, path: str, found: Stored | None, data: bytes, limit: Limit) -> bool:
+        client, timeout = self._client, _rest_of(limit)
+        if found is None:
+            return await znodes.create_async(path, data, client=client, timeout=timeout)
+        return (
+            await znodes.set_async(path, data, version=found.version, client=client, timeout=timeout)
+            is not None
+        )
+
+    async def delete(self, path: str, found: Stored | None, limit: Limit) -> None:
+        version = -1 if found is None else found.version
+        await znodes.delete_async(path, version=version, client=self._client, timeout=_rest_of(limit))
+
+    async def write(
+        self, grant: AsyncGrant, values: dict[str, bytes], old: Collection[str], timeout: float | None
+    ) -> None:
+        async with grant.transaction(timeout) as writes:
+            for path, data in values.items():
+                writes.set_data(path, data)
+            for path in old:
+                writes.delete(path)
+
+    async def write_late(
+        self, grant: AsyncGrant, values: dict[str, bytes], timeout: float | None = None
+    ) -> bool:
+        assert isinstance(grant, AsyncZkGrant)
+        writes = grant.transaction()
+        for path, data in values.items():
+            writes.set_data(path, data)
+        return await grant._commit_late(writes, timeout)
+
+
+def _rest_of(limit: Limit) -> Deadline:
+    """Return the time left as a deadline. As a number it could be 0, which would allow another try."""
+    return Deadline(limit.remaining())

@@ -1,0 +1,207 @@
+"""
+Information for operators, stored in ZooKeeper: holders' notes about what they are doing, and the history of locks.
+
+It is stored below `state_path`, apart from the locks, so that writing it wakes no waiters. A background thread writes
+it; the thread starts with the first note or event and ends when there is nothing left to write. No lock waits for it or
+depends on it. If the server refuses a write, this is logged, and the note or event is dropped.
+"""
+
+from __future__ import annotations
+
+import getpass
+import json
+import os
+import socket
+import threading
+from collections import deque
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext, suppress
+from functools import partial
+from typing import Any
+
+from kazoo.client import KazooClient
+from kazoo.exceptions import KazooException, NoNodeError
+from kazoo.protocol.serialization import Create, Delete
+from kazoo.security import ACL
+
+from zkcoord import _platform
+from zkcoord._core.paths import normalize
+from zkcoord._lock import identity
+from zkcoord._lock.hold import Hold
+from zkcoord._lock.members import shown_name, who
+from zkcoord._runtime import process, settings
+from zkcoord._runtime.clock import now
+from zkcoord._runtime.log import get_logger
+from zkcoord._runtime.mutex import Mutex
+from zkcoord._stores.zookeeper.kazoo import private as kazoo_private
+from zkcoord._stores.zookeeper.kazoo.records import NO_ANSWER, full_path
+from zkcoord._stores.zookeeper.monitoring import reading
+from zkcoord._stores.zookeeper.monitoring.unreadable import collecting_unreadable
+from zkcoord.errors import ConfigError, ConnectionLostError, SessionFullError
+
+with suppress(ImportError):  # Windows has none. `getpass` would import it on the writer's thread.
+    import pwd  # noqa: F401
+
+log = get_logger("operator")
+
+#: The default of `state_path`, and the environment variable that changes it.
+_PATH, VARIABLE = "/zkcoord", "ZKCOORD_STATE"
+
+#: Shortest time between two writes of the same note, in seconds.
+EVERY_S = 2.0
+
+#: The pause between two tries without a connection starts here, in seconds. It is short because a new session usually
+#: comes soon, and because the process may be about to exit.
+_SOON_S = 0.05
+
+#: How many events are kept in ZooKeeper, and how many wait in this process while there is no connection.
+KEPT, _WAITING = 1000, 10
+
+_EPHEMERAL = 1
+
+
+def state_path() -> str:
+    """Return the path below which notes and history are stored."""
+    return normalize(settings.exact(VARIABLE, settings.variable(VARIABLE)) or _PATH, VARIABLE)
+
+
+class BackgroundWriter:
+    """
+    Writes notes and events in the background. Thread-safe. Only `flush` blocks.
+
+    The client's session owns the notes, which are ephemeral. `acl` is the ACL of all znodes that this creates.
+    """
+
+    def __init__(self, client: KazooClient, acl: Sequence[ACL]) -> None:
+        #: `Budget.writing` of the session, once there is one.
+        self.counted: Callable[[list[Any]], AbstractContextManager[list[Any]]] = lambda _: nullcontext([])
+        self._acl = acl
+        self._client = client
+        # Always enter the mutex, not the condition: Ctrl-C in the condition's Python code could leave it locked.
+        self._lock = Mutex()
+        self._changed = threading.Condition(self._lock)
+        self._notes: dict[Hold, dict[str, object]] = {}
+        self._written: dict[Hold, bytes] = {}  # the notes that were sent, as they were then
+        self._events: deque[dict[str, object]] = deque(maxlen=_WAITING)
+        self._thread: threading.Thread | None = None
+
+    def note(self, hold: Hold, **fields: object) -> None:
+        """Show `fields` to operators until the hold ends. Later calls update them."""
+        with self._lock:
+            self._notes[hold] = self._notes.get(hold, {"v": 1, "path": hold.path}) | fields
+            self._start()
+
+    def record(self, what: str, path: str, token: int | None, **fields: object) -> None:
+        """Add an event to ``zkcoord history``. `token` is the holder's, or None if unknown. Old events are deleted."""
+        with self._lock:
+            event = {"v": 1, "what": what, "path": path, "token": token, "at": identity.stamp()}
+            self._events.append(event | fields)
+            self._start()
+
+    def flush(self, timeout: float) -> None:
+        """Wait until all events are written, at most `timeout` seconds."""
+        with self._lock:
+            self._changed.wait_for(lambda: not self._events, timeout)
+
+    def _start(self) -> None:
+        if self._thread is None:
+            name = f"zkcoord-{id(self) & 0xFFFF:04x}-notes"
+            thread = threading.Thread(target=self._run, name=name, daemon=True)
+            with suppress(RuntimeError):  # the system has no thread left: the next note or event tries again
+                if process.start(thread):
+                    self._thread = thread
+        self._changed.notify_all()
+
+    def _run(self) -> None:
+        pause_s = _SOON_S
+        while True:
+            for hold, fields in dict(self._notes).items():
+                if not self._try(partial(self._write_note, hold, fields)) and hold in self._notes:
+                    self._written[hold] = b""  # try again
+            while self._events and self._try(self._write_event):
+                with self._lock:
+                    self._events.popleft()
+                    self._changed.notify_all()
+            with self._lock:
+                if not self._notes and not self._events:
+                    self._thread = None
+                    return
+                if self._events:  # there is no connection
+                    self._changed.wait(pause_s)
+                    pause_s = min(2 * pause_s, EVERY_S)
+                else:  # only events are written at once
+                    self._changed.wait_for(lambda: self._events, EVERY_S)
+                    pause_s = _SOON_S
+
+    def _try(self, write: Callable[[], object]) -> bool:
+        """Call `write`; return False if it must be tried again."""
+        try:
+            write()
+        except (*NO_ANSWER, ConnectionLostError):
+            if kazoo_private.is_stopped(self._client):  # no write can succeed any more
+                with self._lock:
+                    self._notes.clear()
+                    self._events.clear()
+                    self._changed.notify_all()
+            return False
+        except (KazooException, ConfigError, SessionFullError) as error:
+            if isinstance(error, ConfigError) and VARIABLE in str(error):
+                settings.warn_once("settings.ignored", VARIABLE, f"no notes and events are kept: {error}")
+            else:
+                log.info("state.refused", path=os.environ.get(VARIABLE) or _PATH, error=repr(error))
+        return True
+
+    def _write_note(self, hold: Hold, fields: dict[str, object]) -> None:
+        """Write the note of a hold if it has changed, or delete it if the hold is no longer in use."""
+        name = f"/notes/{hold.nodes[0].czxid}"
+        if hold.has_left or hold.is_idle:
+            self._notes.pop(hold, None)
+            if self._written.pop(hold, None) is not None:
+                with suppress(NoNodeError), self.counted([Delete(self._full(name), -1)]) as results:
+                    results.append(self._client.delete(state_path() + name))
+            return
+        data = json.dumps(fields).encode()
+        # Wait a little with new holds that have no text, because most of them end soon.
+        is_early = "note" not in fields and now() < hold.granted_at + EVERY_S
+        if is_early or data == self._written.get(hold):
+            return
+        self._written[hold] = data
+        try:
+            self._client.set(state_path() + name, data)
+        except NoNodeError:
+            with self.counted([Create(self._full(name), data, self._acl, _EPHEMERAL)]):
+                self._client.create(state_path() + name, data, self._acl, ephemeral=True, makepath=True)
+
+    def _full(self, name: str) -> str:
+        return full_path(self._client, state_path() + name)
+
+    def _next(self, path: str, token: object) -> dict[str, object] | None:
+        """Return the next holder of a lock whose holder was lost; None if there is none or it cannot be read."""
+        with suppress(ConfigError), collecting_unreadable(set()):  # no caller has asked
+            for holder in reading.read_queue(self._client, path, with_waiters=False):
+                # With shared locks, another holder may have been there before.
+                if holder.token != token and holder.kind not in ("read", "permit"):
+                    return dict(who(holder))
+        return None
+
+    def _write_event(self) -> None:
+        event = self._events[0]
+        if "taken_over_by" not in event:
+            event["taken_over_by"] = self._next(str(event["path"]), event["token"])
+        by = _by()  # may block, if a directory service knows the users
+        if isinstance(names := event.pop("names", None), tuple):  # this process is the holder
+            event["holder"] = {"host": by["host"], "pid": by["pid"], "label": shown_name(*names)}
+        path, data = f"{state_path()}/history/e-", json.dumps({"by": by, "holder": by} | event).encode()
+        made = self._client.create(path, data, self._acl, sequence=True, makepath=True)
+        last = int(made[-10:])
+        for old in (last - KEPT, last - KEPT - 1):  # two, because the previous delete may have failed
+            if old >= 0:
+                self._client.delete_async(f"{path}{old:010}")
+
+
+def _by() -> dict[str, object]:
+    try:
+        user = getpass.getuser()
+    except (KeyError, OSError, ImportError):  # the user id has no name, as is common in containers
+        user = _platform.user_id()
+    return {"user": user, "host": socket.gethostname(), "pid": os.getpid()}

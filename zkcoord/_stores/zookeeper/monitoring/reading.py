@@ -1,0 +1,181 @@
+"""
+Reads one lock's queue, or all locks under a path.
+
+Nothing here creates, changes or watches a znode. Each read begins with a ``sync``, so it includes all changes up to its
+start. Members come and go during the read, so the result may be out of date: do not base a decision to act on it.
+"""
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from datetime import timedelta
+
+from kazoo.client import KazooClient
+from kazoo.exceptions import NoAuthError, NoNodeError
+from kazoo.protocol.states import ZnodeStat
+
+from zkcoord._core.limits import decode_limit
+from zkcoord._core.names import ParsedName, Rule
+from zkcoord._core.paths import normalize
+from zkcoord._core.refusals import GIVE_AUTH, rejection
+from zkcoord._lock.members import LockView, Member, ordered
+from zkcoord._runtime import clock
+from zkcoord._runtime.deadline import Deadline
+from zkcoord._stores.zookeeper.kazoo import private as kazoo_private
+from zkcoord._stores.zookeeper.monitoring.requests import (
+    answer_if_any,
+    answer_of,
+    deadline_of,
+    idle_lines_among,
+    list_children,
+    read_each,
+    read_members,
+    read_nodes,
+    walk_batches,
+)
+from zkcoord._stores.zookeeper.monitoring.table import LockTable
+from zkcoord._stores.zookeeper.rules.queue import find_conflicts
+from zkcoord.errors import QueueConflictError
+
+#: If a holder leaves between the listing and the read, its successor is read instead, at most this many times.
+_ROUNDS = 5
+
+#: Shortest time for the reads of `read_places`, even if connecting has used up the timeout.
+_LAST_LOOK_S = 0.1
+
+
+def read_queue(
+    client: KazooClient, path: str, *, timeout: float | timedelta | Deadline = 10.0, with_waiters: bool = True
+) -> tuple[Member, ...]:
+    """
+    Return the holders and waiters of one lock, or only the holders, oldest first; empty if the path does not exist.
+
+    `timeout` is for the whole call, in seconds. If a member's data cannot be read, only the fields that come from its
+    name and stat are set, and a warning is logged.
+
+    Raises:
+        ConfigError: the path or timeout is invalid, or these credentials may not list the path.
+        ConnectionLostError: no answer in time, or the session ended.
+    """
+    deadline = deadline_of(timeout)
+    path = normalize(path)
+    kazoo_private.sync(client, path)
+    try:
+        children = answer_of(client.get_children_async(path), deadline)
+    except NoNodeError:
+        return ()
+    except NoAuthError as error:
+        raise rejection(f"these credentials may not list {path}: {GIVE_AUTH}") from error
+    table = _read_queues(client, {path: ordered(children)}, deadline, with_waiters=with_waiters)
+    return next((members for members, _ in table.queues()), ())
+
+
+def read_places(client: KazooClient, places: Sequence[tuple[str, Rule]], until: float) -> tuple[Member, ...]:
+    """
+    Return the holders and waiters of a lock with these directories, as `read_queue` does.
+
+    `until` is a time of `clock.now`. Raise `QueueConflictError` if a directory has members of another kind of lock.
+    """
+    found: list[Member] = []
+    for path, rule in places:
+        # A connection that was made just before the deadline still gets an answer, or a proper error.
+        members = read_queue(client, path, timeout=max(_LAST_LOOK_S, until - clock.now()))
+        conflicts = find_conflicts((member.name for member in members), rule)
+        if conflicts:
+            raise QueueConflictError(path, conflicts)
+        found += members
+    return tuple(found)
+
+
+def iter_queues(
+    client: KazooClient,
+    root: str,
+    deadline: Deadline,
+    unreadable: list[str],
+    *,
+    least: int = 1,
+    with_idle_workers: bool = True,
+    progress: Callable[[int, int], object] | None = None,
+) -> Iterator[tuple[tuple[Member, ...], int | None]]:
+    """
+    Yield each queue under a path that has at least `least` members: these, oldest first, and the limit of a semaphore.
+
+    Otherwise as :func:`iter_locks`, but it reads the data of every member, so a long queue takes longer.
+    """
+    for batch in walk_batches(client, root, deadline, unreadable, progress=progress):
+        queues = {path: names for path, children in batch.items() if len(names := ordered(children)) >= least}
+        for path in () if with_idle_workers else idle_lines_among(client, queues, deadline):
+            del queues[path]
+        yield from _read_queues(client, queues, deadline).queues()
+
+
+def iter_locks(
+    client: KazooClient,
+    root: str,
+    deadline: Deadline,
+    unreadable: list[str],
+    *,
+    with_waiters: bool = False,
+    progress: Callable[[int, int], object] | None = None,
+) -> Iterator[LockView]:
+    """
+    Yield every lock under a path, in order of path, while the tree is still being read.
+
+    A lock is any directory that contains a member of a known lock library. If several dialects use it, there is a view
+    for each.
+
+    Args:
+        unreadable: gets the paths that these credentials may not list.
+        with_waiters: also read the waiters. Without this, long queues cost no extra time.
+
+    Raises:
+        ConnectionLostError: no answer in time, or the session ended.
+    """
+    for batch in walk_batches(client, root, deadline, unreadable, progress=progress):
+        yield from locks_in(client, batch, deadline, with_waiters=with_waiters)
+
+
+def locks_in(
+    client: KazooClient, batch: Mapping[str, list[str]], deadline: Deadline, *, with_waiters: bool
+) -> Iterator[LockView]:
+    """Yield the locks among directories, which are given with their children."""
+    queues = {path: ordered(children) for path, children in batch.items()}
+    for row in _read_queues(client, queues, deadline, with_waiters=with_waiters).rows():
+        yield LockView(row.path, row.dialect, row.members, row.waiters, row.limit)
+
+
+def still_queued(client: KazooClient, members: Iterable[Member], deadline: Deadline) -> bool:
+    """Return whether all these members are still in their queues."""
+    names: dict[str, set[str]] = {}
+    for one in members:
+        names.setdefault(one.path, set()).add(one.name)
+    answers = read_each(client, list_children, names)
+    return all(names[path] <= set(answer_if_any(answer, deadline, path) or ()) for path, answer in answers)
+
+
+def limits_of(nodes: Mapping[str, tuple[bytes, ZnodeStat]]) -> dict[str, int | None]:
+    """Return the limits that are recorded in the data of semaphores, by path; None if there is none."""
+    return {path: decode_limit(data) or None for path, (data, _) in nodes.items()}
+
+
+def has_permits(names: Mapping[str, ParsedName]) -> bool:
+    """Return whether a queue belongs to a semaphore, so that its limit is needed."""
+    return any(parsed.marker == "permit-" for parsed in names.values())
+
+
+def _read_queues(
+    client: KazooClient,
+    queues: dict[str, dict[str, ParsedName]],
+    deadline: Deadline,
+    *,
+    with_waiters: bool = True,
+) -> LockTable:
+    """Read the members of each queue, or only its holders."""
+    semaphores = [path for path in queues if has_permits(queues[path])]
+    limits = limits_of(read_nodes(client, semaphores, deadline, are_small=True))
+    table, now = LockTable(), clock.utc()
+    for path, names in queues.items():
+        table.put(path, names, limits.get(path), now)
+    # If the holder still changes after the last round, the lock is shown without one.
+    for _ in range(_ROUNDS):
+        if wanted := table.unread(with_waiters=with_waiters):
+            table.read(wanted, read_members(client, wanted, deadline), now)
+    return table

@@ -1,0 +1,259 @@
+"""
+Keeps a table of locks up to date, reading only what has changed since the last refresh.
+
+Each refresh lists all directories, hundreds with one request. This costs the server less than a watch on each one. A
+directory's data is read only if its members have changed, except for a semaphore: its limit can change on its own.
+
+A refresh works in parts, and stores a part only after all its answers have come. So an error loses nothing but that
+part, and the next refresh begins there. That one also lists the other directories again, since they may have changed.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from itertools import islice
+
+from kazoo.client import KazooClient
+from kazoo.exceptions import KazooException, NoAuthError, NoNodeError
+from kazoo.interfaces import IAsyncResult
+from kazoo.protocol.paths import join
+from kazoo.protocol.states import ZnodeStat
+
+from zkcoord._core.limits import decode_limit
+from zkcoord._core.names import ParsedName
+from zkcoord._core.paths import parent
+from zkcoord._lock.members import ordered
+from zkcoord._lock.records import JOB_LOCK, job_lock
+from zkcoord._runtime import clock
+from zkcoord._runtime.deadline import Deadline
+from zkcoord._stores.zookeeper.kazoo import private as kazoo_private
+from zkcoord._stores.zookeeper.monitoring.reading import has_permits, limits_of
+from zkcoord._stores.zookeeper.monitoring.requests import (
+    SYSTEM,
+    answer_of,
+    list_children,
+    read_each,
+    read_members,
+    read_nodes,
+)
+from zkcoord._stores.zookeeper.monitoring.table import LockTable
+from zkcoord._stores.zookeeper.monitoring.work_queues import (
+    IDLE_LINE,
+    ITEM_DIRECTORIES,
+    is_work_queue,
+    may_have_items,
+)
+from zkcoord.errors import ConnectionLostError
+
+#: Most directories to list before yielding changes.
+_TOGETHER = 1000
+
+#: Members that are read together. Each refresh reads at least this many.
+_BATCH = 500
+
+#: Returns, for a directory's data, the prefix of children that have no locks below them; None = look into all children.
+Leaves = Callable[[bytes], str | None]
+
+
+@dataclass(unsafe_hash=True)
+class Changes:
+    """The result of a refresh, or a part of it."""
+
+    queues: dict[str, dict[str, ParsedName]]  # the members of each changed directory, oldest first
+    gone: set[str]  # deleted directories
+    nodes: dict[str, tuple[bytes, ZnodeStat]]  # data and stat of those that were read
+
+
+class Directories:
+    """
+    All directories under one path. Not thread-safe.
+
+    Args:
+        leaves: names children to skip, such as the hundreds of slots of a job.
+
+    Attributes:
+        unreadable: directories that these credentials may not list.
+        with_leaves: directories with children that `leaves` names.
+        work_queues: their paths. Their items are skipped.
+        idle_limits: the limits of the semaphores that have no members, by path.
+    """
+
+    def __init__(self, root: str, leaves: Leaves) -> None:
+        self.unreadable: set[str] = set()
+        self.with_leaves: set[str] = set()
+        self.work_queues: set[str] = set()
+        self.idle_limits: dict[str, int] = {}
+        self._root = root
+        self._leaves = leaves
+        self._below: dict[str, frozenset[str]] = {}
+        self._seen: dict[str, int] = {}  # what each had in it, as a hash
+        self._limited: set[str] = set()
+        self._pending: set[str] = set()  # still to be listed, also after an error
+
+    @property
+    def is_missing(self) -> bool:
+        """Whether the root did not exist at the last refresh."""
+        return self._root not in self._below
+
+    @property
+    def paths(self) -> set[str]:
+        """The directories at the last refresh."""
+        return set(self._below)
+
+    def is_idle_line(self, path: str) -> bool:
+        """Return whether the idle workers of a work queue wait at this path."""
+        return path.endswith(IDLE_LINE) and path.removesuffix(IDLE_LINE) in self.work_queues
+
+    def refresh(self, client: KazooClient, deadline: Deadline) -> Iterator[Changes]:
+        """Yield what has changed since the last refresh, in parts."""
+        kazoo_private.sync(client, self._root)
+        others = {*self._below, self._root} - self._pending
+        yield from self._read_pending(client, deadline)
+        self._pending = others
+        yield from self._read_pending(client, deadline)
+
+    def _read_pending(self, client: KazooClient, deadline: Deadline) -> Iterator[Changes]:
+        """Read the pending directories, and the new ones below them."""
+        while self._pending:
+            answers = read_each(client, list_children, sorted(self._pending))
+            while some := dict(islice(answers, _TOGETHER)):
+                changes = self._read_part(client, some, deadline)
+                if changes.queues or changes.gone:
+                    yield changes
+
+    def _read_part(
+        self, client: KazooClient, answers: dict[str, IAsyncResult[list[str]]], deadline: Deadline
+    ) -> Changes:
+        changed: dict[str, list[str]] = {}
+        missing: list[str] = []
+        for path, answer in answers.items():
+            try:
+                children = answer_of(answer, deadline)
+                self.unreadable.discard(path)
+            except NoNodeError:
+                missing.append(path)
+                continue
+            except NoAuthError:
+                self.unreadable.add(path)
+                children = []
+            if (
+                self._seen.get(path) != hash(tuple(children))
+                or path in self._limited
+                or path in self.idle_limits
+                or (may_have_items(children) and path not in self.work_queues)  # its record may come later
+            ):
+                changed[path] = children
+        queues = {path: ordered(children) for path, children in changed.items()}
+        changes = Changes({}, set(), self._read_data(client, changed, queues, deadline))
+
+        self._pending.difference_update(answers)
+        for path, children in changed.items():
+            if path == self._root or path in self._below.get(parent(path), ()):  # else forgotten meanwhile
+                data = changes.nodes[path][0] if path in changes.nodes else b""
+                changes.queues[path] = queues[path]
+                changes.gone |= self._note(path, children, queues[path], data)
+        for path in missing:
+            changes.gone |= self._forget(path)
+            self._seen.pop(parent(path), None)  # notice if it is created again
+        return changes
+
+    def _read_data(
+        self,
+        client: KazooClient,
+        changed: dict[str, list[str]],
+        queues: dict[str, dict[str, ParsedName]],
+        deadline: Deadline,
+    ) -> dict[str, tuple[bytes, ZnodeStat]]:
+        """Read the directories, except the locks of jobs."""
+        small: list[str] = []
+        unknown: list[str] = []
+        for path, children in changed.items():
+            above = parent(path)
+            if above not in self.with_leaves or path != job_lock(above):
+                (small if queues[path] or JOB_LOCK in children else unknown).append(path)
+        return read_nodes(client, small, deadline, are_small=True) | read_nodes(client, unknown, deadline)
+
+    def _note(self, path: str, children: list[str], members: dict[str, ParsedName], data: bytes) -> set[str]:
+        """Store a directory, and make the new ones below it pending; return those that are no longer followed."""
+        self._unmark(path)
+        self._seen[path] = hash(tuple(children))
+        if has_permits(members):
+            self._limited.add(path)
+        elif not members and (limit := decode_limit(data)):
+            self.idle_limits[path] = limit
+        names = {name for name in children if name not in members}
+        if is_work_queue(data):
+            self.work_queues.add(path)
+            names -= ITEM_DIRECTORIES
+        elif (begin := self._leaves(data)) is not None:
+            self.with_leaves.add(path)
+            names = {name for name in names if not name.startswith(begin)}
+        below = frozenset(join(path, name) for name in names) - {SYSTEM}
+        gone = {one for child in self._below.get(path, frozenset()) - below for one in self._forget(child)}
+        self._below[path] = below
+        self._pending.update(child for child in below if child not in self._below)
+        return gone
+
+    def _unmark(self, path: str) -> None:
+        """Forget what kind of directory this is."""
+        self.idle_limits.pop(path, None)
+        for known in (self._limited, self.with_leaves, self.work_queues):
+            known.discard(path)
+
+    def _forget(self, path: str) -> set[str]:
+        """Forget a directory and everything below it; return the forgotten paths."""
+        gone, pending = set(), [path]
+        while pending:
+            one = pending.pop()
+            gone.add(one)
+            pending += self._below.pop(one, ())
+            self._seen.pop(one, None)
+            self._pending.discard(one)
+            self.unreadable.discard(one)
+            self._unmark(one)
+        return gone
+
+
+class LockReader:
+    """
+    Reads the locks under one root into a table. Not thread-safe.
+
+    Attributes:
+        unread: number of members that the next refresh will read.
+    """
+
+    def __init__(self, root: str, leaves: Leaves) -> None:
+        self.directories: Directories = Directories(root, leaves)
+        self.table: LockTable = LockTable(self.directories.is_idle_line)
+        self.unread: int = 0
+        self.unreadable: set[str] = self.directories.unreadable
+
+    def refresh(self, client: KazooClient, deadline: Deadline, until: float = math.inf) -> Iterator[None]:
+        """
+        Read the changes into the table; yields after each part.
+
+        After `until`, a time of `clock.now`, new members are left to the next refresh.
+
+        Raises:
+            ConnectionLostError: the refresh is incomplete; the next one goes on from there.
+        """
+        now = clock.utc()
+        try:
+            for changes in self.directories.refresh(client, deadline):
+                limits = limits_of(changes.nodes)
+                for path, names in changes.queues.items():
+                    self.table.put(path, names, limits.get(path), now)
+                self.table.drop(changes.gone)
+                yield
+            places, done = self.table.unread(), 0
+            while done < len(places) and (not done or clock.now() < until):
+                batch = places[done : done + _BATCH]
+                self.table.read(batch, read_members(client, batch, deadline), now)
+                done += len(batch)
+                self.unread = len(places) - done
+                yield
+            self.unread = len(places) - done
+        except KazooException as error:
+            raise ConnectionLostError(f"lost the connection ({type(error).__name__})") from error

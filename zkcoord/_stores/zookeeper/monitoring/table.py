@@ -1,0 +1,213 @@
+"""
+Locks with those of their members that were read. `zkcoord top` and the exporter keep them between refreshes. No I/O.
+
+A member is read only once, because its description does not change. If there are too many new members for one refresh,
+holders are read first, then the next in line.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from datetime import datetime
+from functools import cached_property
+
+from kazoo.protocol.states import ZnodeStat
+
+from zkcoord._core.names import MAX_SEQUENCE, ParsedName
+from zkcoord._lock.members import Member, holding, member, runs_around, search_text
+from zkcoord._stores.zookeeper.monitoring.deadlocks import Step, WaitGraph, is_standby
+
+#: A member's path and name.
+Place = tuple[str, str]
+
+#: Identifies a session or a process.
+Who = tuple[object, ...]
+
+
+@dataclass(unsafe_hash=True)
+class Row:
+    """One lock, for one dialect."""
+
+    path: str
+    dialect: str  # as in `LockView`
+    holders: int
+    waiters: int
+    held_since: datetime | None  # of the oldest holder; None if there is none, or it was not read yet
+    waiting_since: datetime | None  # of the oldest waiter. Candidates in an election do not count
+    sequences_left: (
+        int | None
+    )  # how many members can be created before the numbers run out; None on Redis and SQL
+    members: tuple[Member, ...] = ()  # those that were read, oldest first
+    limit: int | None = None  # of a semaphore
+
+    @cached_property
+    def text(self) -> str:
+        """The text to search in, in lower case."""
+        return search_text(self.path, self.members)
+
+    @cached_property
+    def whose(self) -> tuple[Who, ...]:
+        """The members' sessions and processes; empty if all are of one session, which would seem to wait for itself."""
+        found: list[Who] = [("session", one.session) for one in self.members]
+        found += [
+            ("process", one.host, pid)
+            for one in self.members
+            if one.pid is not None
+            for pid in (one.pid, *runs_around(one.raw))
+        ]
+        return () if len(self.members) > 1 and len(set(found)) == 1 else tuple(found)
+
+
+@dataclass(eq=False, slots=True)
+class _Queue:
+    """One directory with members."""
+
+    names: dict[str, ParsedName] = field(default_factory=dict)  # all members, oldest first
+    limit: int | None = None  # of a semaphore
+    known: dict[str, Member] = field(default_factory=dict)  # the members that were read
+    holders: frozenset[str] = frozenset()  # names of the holders
+    waited: frozenset[str] = frozenset()  # names of the waiters
+    granted: dict[str, datetime] = field(default_factory=dict)  # when a waiter was first seen as a holder
+
+    def settle(self, now: datetime) -> None:
+        """Update the holders after `names` or `known` has changed."""
+        self.holders = holding(self.names, self.limit)
+        self.known = {name: one for name, one in self.known.items() if name in self.names}
+        self.granted = {name: at for name, at in self.granted.items() if name in self.holders}
+        self.granted |= {name: now for name in self.holders & self.waited if name not in self.granted}
+        self.waited = frozenset(self.names) - self.holders
+
+    def members(self) -> tuple[Member, ...]:
+        """Return the members that were read, oldest first."""
+        return tuple(self._now(name, self.known[name]) for name in self.names if name in self.known)
+
+    def rows(self, path: str) -> Iterator[Row]:
+        every = self.members()
+        for dialect in dict.fromkeys(parsed.dialect for parsed in self.names.values()):
+            names = [name for name, parsed in self.names.items() if parsed.dialect == dialect]
+            members = tuple(one for one in every if self.names[one.name].dialect == dialect)
+            holders = sum(name in self.holders for name in names)
+            last = max(self.names[name].sequence for name in names)
+            held = [one.held_since or one.since for one in members if one.holds]
+            waiting = [one.since for one in members if not (one.holds or is_standby(one))]
+            yield Row(
+                path,
+                dialect,
+                holders,
+                len(names) - holders,
+                min(filter(None, held), default=None),
+                min(filter(None, waiting), default=None),
+                MAX_SEQUENCE - last if last >= 0 else 0,
+                members,
+                self.limit,
+            )
+
+    def _now(self, name: str, one: Member) -> Member:
+        """Return a member in its current state. `held_since` is estimated if the member does not record it."""
+        holds = name in self.holders
+        held_since = one.held_since or self.granted.get(name)
+        limit = self.limit if self.names[name].marker == "permit-" else None
+        if (holds, held_since, limit) == (one.holds, one.held_since, one.limit):
+            return one
+        return replace(one, holds=holds, held_since=held_since, limit=limit)
+
+
+class LockTable:
+    """The locks under one root. `is_never_stuck` says which paths to leave out of the `graph`. Not thread-safe."""
+
+    def __init__(self, is_never_stuck: Callable[[str], bool] = lambda path: False) -> None:
+        self._is_never_stuck = is_never_stuck
+        self._queues: dict[str, _Queue] = {}
+        self._rows: dict[str, tuple[Row, ...]] = {}
+        self._graph: WaitGraph | None = None
+        self._cycles: list[tuple[Step, ...]] | None = None
+
+    def __len__(self) -> int:
+        """Return the number of directories with members."""
+        return len(self._queues)
+
+    def drop(self, paths: Iterable[str]) -> None:
+        """Remove directories that no longer have members."""
+        for path in paths:
+            if self._queues.pop(path, None):
+                self._changed(path)
+
+    def put(self, path: str, names: dict[str, ParsedName], limit: int | None, now: datetime) -> None:
+        """
+        Add or update a directory; without members, remove it.
+
+        `names` are all its members, oldest first. The table keeps and changes this dict.
+        """
+        if not names:
+            return self.drop([path])
+        queue = self._queues.setdefault(path, _Queue())
+        queue.names, queue.limit = names, limit
+        queue.settle(now)
+        self._changed(path)
+
+    def unread(self, *, with_waiters: bool = True) -> list[Place]:
+        """Return the members to read: holders, then the next in line of each lock, then the other waiters."""
+        holders: list[Place] = []
+        first: list[Place] = []
+        others: list[Place] = []
+        for path, queue in self._queues.items():
+            if len(queue.known) == len(queue.names):
+                continue
+            is_first = True
+            for name in queue.names:
+                holds = name in queue.holders
+                if name not in queue.known:
+                    (holders if holds else first if is_first else others).append((path, name))
+                is_first = is_first and holds
+        return [*holders, *first, *others] if with_waiters else holders
+
+    def read(
+        self, wanted: Iterable[Place], found: Mapping[Place, tuple[bytes, ZnodeStat]], now: datetime
+    ) -> None:
+        """Add members that were read. Those in `wanted` but not in `found` have left their queue."""
+        touched = set()
+        for path, name in wanted:
+            queue = self._queues[path]
+            touched.add(path)
+            if (path, name) in found:
+                data, stat = found[path, name]
+                queue.known[name] = member(path, name, queue.names[name], name in queue.holders, data, stat)
+            else:
+                del queue.names[name]
+        for path in touched:
+            self._queues[path].settle(now)
+            self._changed(path)
+
+    def queues(self) -> Iterator[tuple[tuple[Member, ...], int | None]]:
+        """Yield the members of each directory, as far as they were read, oldest first, and the limit of a semaphore."""
+        for queue in self._queues.values():
+            yield queue.members(), queue.limit
+
+    def rows(self) -> Iterator[Row]:
+        """Yield all locks."""
+        for path, queue in self._queues.items():
+            if path not in self._rows:
+                self._rows[path] = tuple(queue.rows(path))
+            yield from self._rows[path]
+
+    def graph(self) -> WaitGraph:
+        """Return the wait-for graph of the locks with waiters, and with a member whose process is also elsewhere."""
+        if self._graph is None:
+            rows = [row for row in self.rows() if not self._is_never_stuck(row.path)]
+            places = Counter(who for row in rows for who in row.whose)
+            self._graph = WaitGraph(
+                (row.members, row.limit)
+                for row in rows
+                if len(row.members) > 1 and any(places[who] > 1 for who in row.whose)
+            )
+        return self._graph
+
+    def cycles(self) -> list[tuple[Step, ...]]:
+        """Return the possible deadlocks. The queues were read at different times, so check that they still exist."""
+        if self._cycles is None:
+            self._cycles = self.graph().cycles()
+        return self._cycles
+
+    def _changed(self, path: str) -> None:
+        self._rows.pop(path, None)
+        self._graph = self._cycles = None

@@ -1,0 +1,1 @@
+"""The lock recipe and its rules, without I/O. Begin with `contender`."""

@@ -1,0 +1,419 @@
+"""
+Sessions on a connection that kazoo runs itself: for clients of the user, and on systems without epoll.
+
+`Borrowed.ask` puts packed requests into kazoo's queue, and kazoo's thread puts the replies into zkcoord's mailboxes.
+Only kazoo's thread uses the socket, so a signal in another thread cannot damage the connection. The user's own requests
+are sent in between, in order.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections import deque
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Any
+
+from kazoo.client import KazooClient
+from kazoo.exceptions import KazooException, SessionClosedRequireSaslError
+from kazoo.handlers.threading import SequentialThreadingHandler
+from kazoo.protocol.connection import AUTH_XID, WATCH_XID, ConnectionHandler
+from kazoo.protocol.serialization import Auth, Exists
+from kazoo.protocol.states import KazooState, KeeperState
+from kazoo.version import __version__
+
+from zkcoord import _platform
+from zkcoord._core.messages import ClientEnded, Stop
+from zkcoord._core.stalls import STALL_S
+from zkcoord._core.status import LossReason
+from zkcoord._runtime import process, signals
+from zkcoord._runtime.callbacks import log_later
+from zkcoord._runtime.clock import now
+from zkcoord._runtime.log import get_logger
+from zkcoord._runtime.mail import Mailbox
+from zkcoord._runtime.mutex import Mutex
+from zkcoord._stores.zookeeper.kazoo import private as kazoo_private
+from zkcoord._stores.zookeeper.kazoo.admission import LOGIN_REQUIRED, check_round
+from zkcoord._stores.zookeeper.kazoo.handler import Handler, QuickHandler, is_stock
+from zkcoord._stores.zookeeper.kazoo.records import NO_ANSWER
+from zkcoord._stores.zookeeper.kazoo.servers import Address, Servers
+from zkcoord._stores.zookeeper.session import wire
+from zkcoord._stores.zookeeper.session.connection import Request
+from zkcoord._stores.zookeeper.session.session import Session
+from zkcoord.errors import ConfigError
+
+log = get_logger("session")
+
+#: When a connected client is borrowed: longest wait for kazoo's thread, which may be busy, in seconds.
+_ADOPT_S = 0.5
+
+#: Longest wait for the answer that shows whether an altered connection can be used, in seconds.
+_CHECK_S = 2.0
+
+#: For how long wake-ups of kazoo's thread are gathered, in seconds.
+_GATHER_S = 0.002
+
+#: Pause before waking kazoo's thread again if its socket's buffer is full, in seconds.
+_WAKE_AGAIN_S = 0.02
+
+#: The methods of kazoo's connection that `_Hooks` wraps.
+_WRAPPED = ("_expand_client_hosts", "_connect", "_send_request", "_read_header")
+
+#: Held while a client is changed or restored: one coordinator may be closing while the next one begins.
+_changing: Any = Mutex()
+process.in_child(_platform.unlocker(_changing))  # another thread may have held it during the fork
+
+
+class _Asked:
+    """A pending request. For kazoo, it is both the request and its result object."""
+
+    def __init__(self, session: Borrowed, mailbox: Mailbox, request: Request) -> None:
+        self.type, self._body, self.read, self.watch = request
+        self.mailbox = mailbox
+        self.sent = now()
+        self._session = session
+
+    def serialize(self) -> bytes:
+        return self._body
+
+    def deserialize(self, data: bytes, at: int) -> tuple[bytes, int]:
+        """Return the reply as it is; the receiver of the mailbox unpacks it."""
+        return data, at
+
+    def set(self, reply: tuple[bytes, int] | None) -> None:
+        """Called by kazoo with the reply, or with None if the znode does not exist."""
+        self._session.heard_at = now()
+        self._put(*(wire.NO_NODE, b"", 0) if reply is None else (0, *reply))
+
+    def set_exception(self, error: BaseException) -> None:
+        """Called by kazoo with the server's error, or because the connection is lost."""
+        if isinstance(error, (*NO_ANSWER, SessionClosedRequireSaslError)) or not isinstance(
+            error, KazooException
+        ):
+            self._put(wire.CONNECTION_LOSS, b"", 1)
+        else:
+            self._session.heard_at = now()
+            self._put(int(getattr(error, "code", -1)), b"", 0)
+
+    def _put(self, code: int, data: bytes, at: int) -> None:
+        if code and self.watch is not None:  # the server has not set it
+            self._session.forget_watch(*self.watch)
+        self.mailbox.put((self.read, code, data, at))
+
+
+class _Hooks:
+    """
+    Tells sessions of each connect and watch event, as long as they use a client.
+
+    It wraps methods on the connection object. Its class stays, and each wrapper calls what the owner has put there.
+
+    Attributes:
+        is_altered: whether the owner has given the connection another class or other methods.
+        has_sent, has_read: whether a request, and an answer, have come through here.
+    """
+
+    def __init__(self, connection: Any) -> None:
+        self.sessions: tuple[Borrowed, ...] = ()
+        self.has_sent = self.has_read = False
+        own = vars(connection)
+        self.is_altered = type(connection) is not ConnectionHandler or any(
+            hasattr(ConnectionHandler, name) for name in list(own)
+        )
+        self._connection = connection
+        self._before = {name: own[name] for name in _WRAPPED if name in own}
+        own.update({name: getattr(self, name) for name in _WRAPPED}, _zkcoord=self)
+        kazoo_private.replace_call(connection.client, self._wake_later)
+
+    def _wake_later(self) -> None:
+        for session in self.sessions[-1:]:
+            session.inbox.put((session._wake, 1))
+
+    def remove(self) -> None:
+        """Unwrap the methods, except those that the owner has set since."""
+        own = vars(self._connection)
+        own.pop("_zkcoord", None)
+        kazoo_private.restore_call(self._connection.client)
+        for name in _WRAPPED:
+            if own.get(name) != getattr(self, name):
+                continue
+            if name in self._before:
+                own[name] = self._before[name]
+            else:
+                del own[name]
+
+    def _wrapped(self, name: str) -> Any:
+        connection = self._connection
+        return self._before.get(name) or partial(getattr(type(connection), name), connection)
+
+    def _expand_client_hosts(self, *given: Any, **named: Any) -> list[Address]:
+        client = self._connection.client
+        if isinstance(client.handler, Handler):
+            found = client.handler.addresses.all_of(client.hosts, client.logger)
+        else:
+            found = self._wrapped("_expand_client_hosts")(*given, **named)
+        for session in self.sessions:
+            if session._revive is not None:  # a user's client keeps its order, and its patience
+                found = session.servers.in_order(found)
+        return found
+
+    def _connect(self, *given: Any, **named: Any) -> Any:
+        sessions, attempt = self.sessions, partial(self._wrapped("_connect"), *given, **named)
+        for session in sessions:
+            connect = session.service.admission.connect
+            attempt = partial(connect, self._connection, given, session.timeout_s, attempt)
+        if sessions:
+            sessions[0].service.admission.pause(self._connection.client, sessions[0].timeout_s)
+        sent, timeouts_ms = now(), attempt()
+        for session in sessions:
+            session.servers.latest = given
+            session._on_connect(sent, timeouts_ms[0] * 1.5 / 1000)  # kazoo reports 2/3 of what was negotiated
+        return timeouts_ms
+
+    def _send_request(self, read_timeout: float, *given: Any, **named: Any) -> Any:
+        self.has_sent = True
+        for session in self.sessions:
+            if not session.is_up:  # the client was connected, or connecting, when it was borrowed
+                timeout_s = session._given_timeout_s or read_timeout * 1.5
+                session._on_connect(_before_connect(timeout_s), timeout_s)
+        client = self._connection.client
+        queue = client._queue
+        if len(queue) > 1 and kazoo_private.is_stopped(client):
+            # kazoo's `stop` waits for all queued requests, and the thread that wakes kazoo for them may have ended.
+            kazoo_private.wake(client)
+        request = queue[0][0] if queue else None
+        try:
+            if isinstance(request, tuple):  # the user's
+                queue[0][0].serialize()
+        except Exception as error:
+            signals.hand_over(error)
+            # A wrong argument, such as a zxid for a version. In kazoo's own code, it would end this thread.
+            self._connection._read_sock.recv(1)
+            queue.popleft()[1].set_exception(error)
+            return None
+        return self._wrapped("_send_request")(read_timeout, *given, **named)
+
+    def _read_header(self, *given: Any, **named: Any) -> Any:
+        packet = self._wrapped("_read_header")(*given, **named)
+        self.has_read, xid, client = True, packet[0].xid, self._connection.client
+        if not client._pending and any(one._revive and not one.is_up for one in self.sessions):  # our login
+            check_round(xid)
+        if packet[0].err == LOGIN_REQUIRED:
+            for session in self.sessions:
+                if session.is_up:  # else this answers a login
+                    session.service.admission.demand_login()
+        if xid == AUTH_XID:
+            # The answer to an authentication can overtake others, but kazoo gives it to the oldest request.
+            first = next((entry for entry in client._pending if entry[0].type == Auth.type), None)
+            client._pending = deque(sorted(client._pending, key=lambda entry: entry is not first))
+        elif xid == WATCH_XID and not kazoo_private.is_stopped(client):  # a stop deletes the session's znodes
+            kind, path = wire.event(packet[1], packet[2])
+            for session in self.sessions:
+                session.fire(path, kind)
+        return packet
+
+
+def _before_connect(timeout_s: float) -> float | None:
+    """
+    Return a time before the calling thread sent its connect request: its own start.
+
+    None if that is unknown, or so long ago that a grant would have little of the session timeout left.
+    """
+    started = _platform.thread_started()
+    return started if started is not None and 0 <= now() - started < timeout_s / 3 else None
+
+
+def _unusable(connection: object, why: str) -> ConfigError:
+    return ConfigError(
+        f"this KazooClient's connection ({type(connection).__name__}, kazoo {__version__}) {why}: give the locks"
+        " a connection of their own, with client=Coordinator(hosts)"
+    )
+
+
+class Borrowed(Session):
+    """
+    A session on a connection that kazoo runs itself. Methods without a docstring: see `Session`.
+
+    Args:
+        client: may have any handler. It is never started, stopped or reconfigured.
+        revive: starts the client again if kazoo's thread has ended while a lock waits; None for a client that only the
+            user may start.
+    """
+
+    def __init__(
+        self, client: KazooClient, name: str, tick_s: float | None, revive: Callable[[], object] | None
+    ) -> None:
+        connection: Any = client._connection
+        if missing := [one for one in _WRAPPED if not hasattr(type(connection), one)]:
+            raise _unusable(connection, f"has no {', '.join(missing)}")
+        super().__init__(client, name, tick_s, self._look_after_waiting)
+        self._revive = revive
+        self.servers: Servers = Servers()
+        self._tends_by, self._stalled_at = float("inf"), 0.0
+        self._given_timeout_s: float | None = None
+        self._unwoken = 0  # requests in kazoo's queue for which its thread has not been woken yet
+        self.service.ensure()
+        client.add_listener(self._on_state)
+        if revive is not None:  # a class that the program has patched into kazoo is made for its own clients
+            connection.__class__ = ConnectionHandler
+        with _changing:
+            self._hooks: _Hooks = vars(connection).get("_zkcoord") or _Hooks(connection)
+            self._hooks.sessions += (self,)
+            if is_stock(client.handler):
+                client.handler.__class__ = QuickHandler
+
+    def detach(self) -> None:
+        client: Any = self.client
+        client.remove_listener(self._on_state)
+        with _changing:
+            before = self._hooks.sessions
+            self._hooks.sessions = tuple([one for one in before if one is not self])
+            if before == (self,):
+                self._hooks.remove()
+                handler_class = type(client.handler)
+                if handler_class is QuickHandler:
+                    client.handler.__class__ = SequentialThreadingHandler
+            elif self in before:  # Another session takes over the wake-ups that this one may still owe.
+                heir = self._hooks.sessions[-1]
+                heir.inbox.put((heir._wake, len(client._queue)))
+
+    def is_client_over(self) -> bool:
+        return kazoo_private.has_ended(self.client)
+
+    def _under_way(self) -> list[Any]:
+        """Return kazoo's unanswered requests, oldest first; zkcoord's are `_Asked`."""
+        return [entry[0] for entry in (*self.client._pending.copy(), *self.client._queue.copy())]
+
+    def oldest_sent(self) -> float | None:
+        return next((one.sent for one in self._under_way() if isinstance(one, _Asked)), None)
+
+    # --- on any thread, where a signal can interrupt the code at any point
+
+    def ask(self, mailbox: Mailbox, requests: Iterable[Request]) -> None:
+        asked = [_Asked(self, mailbox, request) for request in requests]
+        if not (self.is_up and kazoo_private.is_live(self.client)):
+            for one in asked:
+                mailbox.put((one.read, wire.CONNECTION_LOSS, b"", 0))
+            return
+        for one in asked:
+            if one.watch is not None:
+                self.note_watch(*one.watch, mailbox)
+        # kazoo sends one request for each byte that wakes it. A missing byte would delay all later requests by one.
+        is_woken = False
+        try:
+            self.client._queue.extend(zip(asked, asked, strict=True))
+            is_woken = kazoo_private.wake(self.client, len(asked))
+        finally:
+            if not is_woken:
+                self.inbox.put((self._wake, len(asked)))
+
+    # --- on the service thread
+
+    def _wake(self, count: int) -> None:
+        """Wake kazoo's thread for so many requests, together with those that follow in the next moment."""
+        if count and not self._unwoken:
+            self.service.at(now() + _GATHER_S, self._wake_for_all)
+        self._unwoken += count
+
+    def _wake_for_all(self, moment: float) -> float | None:
+        self._unwoken = min(self._unwoken, len(self.client._queue))  # A disconnect empties the queue.
+        if self._unwoken and not kazoo_private.wake(self.client, self._unwoken):
+            return moment + _WAKE_AGAIN_S
+        self._unwoken = 0
+        return None
+
+    def _look_after_waiting(self) -> None:
+        if not kazoo_private.has_ended(self.client):
+            return
+        if self._revive is None:
+            self.tell_all(Stop(ClientEnded()))
+        else:
+            self._revive()
+
+    def is_watched_by_others(self, path: str) -> bool:
+        client: Any = self.client
+        is_asked = any(one.path == path for one in self._under_way() if getattr(one, "watcher", None))
+        # Look into this table afterwards, since the answer moves the watch there.
+        is_watched = is_asked or path in client._data_watchers
+        return is_watched or any(path in one.watches for one in self._hooks.sessions)
+
+    def tend(self, moment: float) -> float:
+        """
+        Drop the connection if the server has not answered for 2/3 of the session timeout, as kazoo does itself.
+
+        With locks to lose and another server to go to, zkcoord's own client leaves after half of that.
+        """
+        oldest, patience_s = self.oldest_sent(), (self.timeout_s or 0.0) * 2 / 3
+        due = float("inf") if oldest is None else oldest + patience_s
+        if moment > self._tends_by + STALL_S:
+            self._stalled_at = moment  # the answer may be there, unread
+        self._tends_by = float("inf")
+        if oldest is not None and self.tables.holds and self.servers.has_choice:
+            # After a stall, kazoo's thread gets half of that time to read what has arrived.
+            due = min(
+                due, max(self.heard_at + patience_s / 2, max(oldest, self._stalled_at) + patience_s / 4)
+            )
+            self._tends_by = moment + STALL_S
+        if oldest is None or moment < due:
+            return min(due, self._tends_by)
+        silent_s = round(moment - oldest, 3)
+        log_later(log, "connection.silent", logging.INFO, for_s=silent_s)
+        kazoo_private.drop_connection(self.client)
+        return moment + 1.0
+
+    # --- any thread
+
+    def adopt(self, timeout_s: float | None) -> None:
+        """
+        Use the connection that the client has already, if any.
+
+        `timeout_s` is the negotiated session timeout, if the user has given it; None = the one that kazoo uses.
+        """
+        self._given_timeout_s = timeout_s
+        kazoo_private.wake(self.client)  # to call `_send_request`, now or as soon as it is connected
+        is_here = kazoo_private.is_connection_thread(self.client, threading.current_thread())
+        if kazoo_private.is_live(self.client) and not is_here:
+            self.wait_connected(_ADOPT_S)
+            if self._hooks.is_altered:
+                self._check_hooks()
+
+    def _check_hooks(self) -> None:
+        """Refuse a connection that gets an answer without the wrapped methods: locks would wait forever."""
+        answer, hooks = kazoo_private.ask(self.client, Exists("/", None)), self._hooks
+        answer.wait(_CHECK_S)
+        if answer.successful() and not (hooks.has_sent and hooks.has_read):
+            skipped = "_read_header" if hooks.has_sent else "_send_request"
+            raise _unusable(self.client._connection, f"does not call self.{skipped}, which locks depend on")
+
+    # --- on kazoo's connection thread
+
+    def _on_connect(self, sent: float | None, timeout_s: float) -> None:
+        """
+        Begin to use a connection. `sent` is the time before the connect; None if it is unknown.
+
+        Called after each connect and authentication. kazoo reports CONNECTED earlier, before it authenticates.
+        """
+        session = self.client._session_id
+        if session is not None and self.client.client_state != KeeperState.CONNECTED_RO:
+            try:
+                log_later(log, "session.connected", logging.INFO, session=hex(session), timeout_s=timeout_s)
+                if self._revive is None:  # kazoo registers it at each start, and it waits for callbacks
+                    process.postpone_exit_hook(self.client.handler.stop)
+                self.budget.identities.read_certificate()
+                self.renew(session, timeout_s)
+                self.tell_up(sent, timeout_s)
+            except Exception as error:
+                signals.hand_over(error)
+                # A bug in zkcoord must not end kazoo's thread, because the client belongs to the user.
+                log.exception("connect.failed")
+
+    def _on_state(self, state: str) -> None:
+        """kazoo's state listener. SUSPENDED may come late or never; LOST comes after a server has confirmed it."""
+        if state == KazooState.CONNECTED:
+            return
+        self.down_at, self.is_up = now(), False
+        self.watches.clear()  # only watches: kazoo itself ends the pending requests
+        log_later(log, "session.disconnected", logging.INFO, state=state)
+        if state == KazooState.LOST:
+            is_expired = self.client.client_state == KeeperState.EXPIRED_SESSION
+            self.over(LossReason.EXPIRED if is_expired else LossReason.CLOSED)

@@ -1,0 +1,245 @@
+"""Requests and watches of a ZooKeeper session, over all its connections. It knows nothing of locks."""
+
+from __future__ import annotations
+
+import sys
+import threading
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Any
+
+from kazoo.exceptions import EXCEPTIONS, ConnectionClosedError, ConnectionLoss
+from kazoo.protocol.serialization import Transaction
+
+from zkcoord._core.deadline import SessionDeadline
+from zkcoord._runtime.clock import now
+from zkcoord._runtime.mail import Inbox, Mailbox, Runner, Steps
+from zkcoord._runtime.mutex import exclusive
+from zkcoord._stores.zookeeper.kazoo import private as kazoo_private
+from zkcoord._stores.zookeeper.kazoo.records import USUAL_REQUEST_BYTES
+from zkcoord._stores.zookeeper.session import wire
+from zkcoord._stores.zookeeper.session.operations import Operations, Read
+from zkcoord.errors import ConfigError
+
+if TYPE_CHECKING:
+    from kazoo.client import KazooClient
+
+    from zkcoord._lock.observer import Observer
+
+
+#: The callback for a watch event. Its first argument is the kind of event; the others are None.
+Fired = Callable[[int, Any, Any], Any]
+
+#: Operation, body, callback for the reply and, if the request sets a watch, the path and callback of the watch.
+Request = tuple[int, bytes, Callable[[int, bytes, int], Any], tuple[str, Fired] | None]
+
+#: Functions of these modules hold mutexes that every use of locks needs, or run on the service thread. They call no
+#: user code, but signal handlers and finalizers can interrupt them.
+_HOLDING = {
+    "zkcoord._stores.zookeeper.session.encrypted",
+    "zkcoord._stores.zookeeper.session.reader",
+    "zkcoord._stores.zookeeper.session.service",
+    "zkcoord._stores.zookeeper.monitoring.notes",
+}
+
+
+def children_key(path: str) -> str:
+    """Return the key in `Connection.watches` for a watch on the children."""
+    return f"{path}/"
+
+
+class Connection(Runner):
+    """
+    Sends requests; each reply arrives in the mailbox of the sender. Thread-safe.
+
+    Attributes:
+        client: the `KazooClient` on the same connection.
+        observer: reports waits, holds and heartbeats; None if there is none.
+        id: the session id; 0 before the first connection and after the session has ended.
+        timeout_s: the negotiated session timeout; None before the first connection.
+        is_up: whether it is connected.
+        down_at: when it noticed the end of its last connection.
+        connections: how many connections there have been.
+        lease: computes until when the session is alive. Updated by the service thread.
+        chroot: the prefix of each path on the server.
+        operations: knows which of them the servers lack.
+        inbox: the service thread's mailbox.
+        watches: the callback and the mailbox of each watch, by its path and callback. A path may have thousands.
+    """
+
+    def __init__(self, client: KazooClient) -> None:
+        self.client = client
+        self.chroot: str = client.chroot or ""
+        self.observer: Observer | None = None
+        self.id: int = 0
+        self.timeout_s: float | None = None
+        self.is_up: bool = False
+        self.down_at: float = float("-inf")
+        self.connections: int = 0
+        self.heard_at: float = now()
+        self.beat_s: float = 1.0
+        self.operations: Operations = Operations()
+        self.lease: SessionDeadline = SessionDeadline(1.0)
+        self.inbox: Inbox = Inbox()
+        self.watches: dict[str, dict[Fired, tuple[Fired, Mailbox]]] = {}
+
+    def is_fresh(self) -> bool:
+        """Whether the lease has enough time left for a grant."""
+        lease, moment = self.lease, now()
+        return self.is_up and lease.deadline - moment >= self.beat_s and lease.outlasts_silence(moment)
+
+    def silent_s(self, patience_s: float) -> float | None:
+        """Return for how many seconds no server has answered; None if the server answers within `patience_s`."""
+        moment = now()
+        if self.is_up and moment - self.heard_at < patience_s:
+            return None  # it may be working through a backlog
+        oldest = self.oldest_sent()
+        if self.is_up and (oldest is None or moment - oldest < patience_s):
+            return None
+        return moment - self.heard_at
+
+    def oldest_sent(self) -> float | None:
+        """Return when the oldest unanswered request was sent; None if all are answered."""
+        raise NotImplementedError
+
+    def cannot_wait(self, *, for_reply: bool = False) -> str:
+        """
+        Explain why the calling thread cannot wait for the lock, or `for_reply` to one request; empty if it can.
+
+        kazoo's connection thread reads the replies; its other threads run callbacks, which a long wait would hold up.
+        """
+        thread = threading.current_thread()
+        is_needed = kazoo_private.is_connection_thread if for_reply else kazoo_private.is_kazoo_thread
+        if thread is not threading.main_thread() and is_needed(self.client, thread):
+            return (
+                "a kazoo listener or watch callback cannot wait for the server, since the answer would arrive on the"
+                " same thread: do this in a thread of your own"
+            )
+        frame = sys._getframe(1)
+        while frame.f_back is not None:
+            frame = frame.f_back
+            if frame.f_globals.get("__name__") in _HOLDING and frame.f_code.co_name != "next":
+                return (
+                    "this signal handler or finalizer has interrupted another lock operation, which cannot continue"
+                    " before it returns: set a flag and return, or do this in a thread of your own"
+                )
+        return ""
+
+    def check_thread(self) -> None:
+        """Raise `ConfigError` if the calling thread cannot wait for the reply to a request."""
+        if problem := self.cannot_wait(for_reply=True):
+            raise ConfigError(problem)
+
+    # --- any thread, which a signal may interrupt at any moment
+
+    def ask(self, mailbox: Mailbox, requests: Iterable[Request]) -> None:
+        """Send requests together. Each gets one reply in `mailbox`, which may be `wire.CONNECTION_LOSS`."""
+        raise NotImplementedError
+
+    def submit(self, mailbox: Mailbox, request: Any, done: Callable[[Any, Exception | None], object]) -> None:
+        """
+        Send one of kazoo's request records, with full paths and without a watcher. For rare requests; `ask` is faster.
+
+        The mailbox's owner calls `done` with the answer and the error, one of which is None; see `NO_ANSWER`.
+        """
+        body = bytes(request.serialize())
+
+        def read(code: int, data: bytes, at: int) -> object:
+            error: Exception | None = EXCEPTIONS[code]() if code else None
+            if code == wire.CONNECTION_LOSS and not at:
+                error = ConnectionClosedError()
+            elif code == wire.CONNECTION_LOSS and len(body) >= USUAL_REQUEST_BYTES:
+                error = ConfigError(
+                    f"the server closed the connection after a request of {len(body)} bytes. The usual limit is"
+                    f" {USUAL_REQUEST_BYTES} bytes (jute.maxbuffer): write less at a time, or lock fewer paths together"
+                )
+            return done(request.deserialize(data, at) if error is None else None, error)
+
+        self.ask(mailbox, [self.request(request.type, body, read)])
+
+    def request(self, operation: int, body: bytes, read: Read = wire.ignored) -> Request:
+        """Return a request whose fate also shows whether the server has this operation."""
+        return operation, body, self.operations.trying(operation, self.connections, read), None
+
+    def removal(self, path: str, read: Read = wire.ignored) -> list[Request]:
+        """Return the request that removes a data watch, if the server can do that."""
+        if wire.REMOVE_WATCHES in self.operations.lacking:
+            return []
+        return [self.request(wire.REMOVE_WATCHES, wire.remove_watches(path), read)]
+
+    def call(
+        self, mailbox: Mailbox, request: Any, until: float, behind: Callable[[], object] | None = None
+    ) -> Steps[Any]:
+        """
+        Send one of kazoo's request records and return the answer. Raise `ConnectionLoss` if none came by `until`.
+
+        `behind` is called before the wait, to send more in the same round trip.
+        """
+        self.check_thread()
+        self.submit(mailbox, request, lambda *answer: answer)
+        if behind is not None:
+            behind()
+        mail = yield until, 1
+        if mail is None:
+            raise ConnectionLoss
+        value, error = mail[0](*mail[1:])
+        if error is not None:
+            raise error
+        return Transaction.unchroot(self.client, value) if request.type == Transaction.type else value
+
+    # --- watches
+
+    @exclusive
+    def note_watch(self, path: str, fired: Fired, mailbox: Mailbox) -> None:
+        """Add a watch to the table, before its request is sent."""
+        watches, added = self.watches, {fired: (fired, mailbox)}
+        if path in watches:  # |
+            watches[path] |= added  # |
+        else:  # |
+            watches[path] = added  # |
+
+    @exclusive
+    def forget_watch(self, path: str, fired: Fired, entry: object = None) -> bool:
+        """
+        Remove a watch from the table. Return whether it was the last one on its path.
+
+        With its `entry` in the table, keep a watch that has been noted again since.
+        """
+        watches = self.watches
+        if path not in watches or fired not in (entries := watches[path]):  # |
+            return False  # |
+        found = entries[fired]  # | keeps the mailbox alive, so that no finalizer runs in this step
+        if entry is None or entry is found:  # |
+            del entries[fired]  # |
+        if entries:  # |
+            return False  # |
+        del watches[path]  # |
+        return True
+
+    def fire(self, path: str, kind: int) -> None:
+        """Report a watch event. To report it twice, or too early, does no harm: events are only hints."""
+        if kind == wire.CHILDREN_CHANGED:
+            path = children_key(path)
+        while path in self.watches:
+            for entry in list(self.watches.get(path, {}).values()):
+                fired, mailbox = entry
+                mailbox.put((fired, kind, None, None))
+                self.forget_watch(path, fired, entry)
+
+    def unwatch(self, path: str, fired: Fired) -> None:
+        """Remove a watch that has not fired, also on the server, unless the path has other watches."""
+        raise NotImplementedError
+
+    def is_watched_by_others(self, path: str) -> bool:
+        """Whether kazoo has a watch on this path. For a `Reader`, `session.owned` replaces this method."""
+        return False
+
+    def tend(self, moment: float) -> float:
+        """Do regular work for the connection, and return when to call this again."""
+        return float("inf")
+
+    def is_client_over(self) -> bool:
+        """Whether the client is stopped, so that it will not reconnect."""
+        return False
+
+    def detach(self) -> None:
+        """Undo all changes to the client, since the service thread has ended."""

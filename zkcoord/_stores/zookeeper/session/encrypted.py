@@ -1,0 +1,144 @@
+"""
+A `Reader` on a TLS connection.
+
+Even the C methods of `ssl` run signal handlers, after OpenSSL has taken the bytes and before they return them, so
+Ctrl-C would lose those bytes. The main thread therefore never uses the socket: it leaves its requests and replies to
+the connection's thread. All other threads send and read by themselves.
+
+OpenSSL keeps its errors for each thread, and `ssl` does not always clear them (CPython's issue 148594). A read or write
+that only has to wait then raises the stale error, even one of another socket: an `SSLError` once, and the system's
+error of a failed write each time.
+"""
+
+from __future__ import annotations
+
+import select
+import socket
+import ssl
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from queue import SimpleQueue
+from typing import TYPE_CHECKING, Any
+
+from zkcoord import _platform
+from zkcoord._runtime.mail import Mail
+from zkcoord._stores.zookeeper.session import reader
+
+if TYPE_CHECKING:
+    from asyncio import AbstractEventLoop
+    from mmap import mmap
+
+
+class EncryptedReader(reader.Reader):
+    """
+    Methods without a docstring: see `Reader`.
+
+    OpenSSL cannot read and write at once, so both need `_sending`. It reads one record at a time, and each read has
+    room for the largest: the system thus knows of all unread data, and epoll can wait for them.
+    """
+
+    _READS_ALL = False
+
+    _socket: socket.socket
+    _readable: Any
+    _is_broken = False
+
+    def _open(self) -> None:
+        super()._open()
+        self._users: dict[int, None] = {}  # the threads that are sending or receiving
+
+    def _may_use_socket(self) -> bool:
+        """Whether this is neither the main thread, nor a finalizer that has interrupted a use of the socket."""
+        ident = threading.get_ident()
+        return ident not in self._users and ident != threading.main_thread().ident
+
+    def _flush(self) -> None:
+        if self._unsent and self._may_use_socket():
+            ident = threading.get_ident()
+            try:
+                self._users[ident] = None
+                super()._flush()
+            finally:
+                self._users.pop(ident, None)
+
+    def _read(self, flags: tuple[int]) -> bool:
+        has_read = super()._read(flags)
+        self._flush()  # what other threads have left to this one
+        return has_read
+
+    def _read_for(self, mailbox: SimpleQueue[Mail], until: float | None, count: int) -> None:
+        if self._may_use_socket():
+            super()._read_for(mailbox, until, count)
+
+    def _may_have_data(self) -> bool:
+        return bool(self._readable.poll(0))  # a stale `SSLError` cannot be told from a real one
+
+    def read_on(self, loop: AbstractEventLoop) -> None:
+        if self._may_use_socket():
+            super().read_on(loop)
+        else:
+            self._listen()
+
+    def _attach(self, sock: socket.socket) -> tuple[Callable[..., int], reader.Receive]:
+        sock.setblocking(False)
+        self._socket, self._is_broken, self._readable = sock, False, select.poll()
+        self._readable.register(sock, select.POLLIN)
+        return self._encrypt, self._decrypt
+
+    def _encrypt(self, data: bytes, _flags: int) -> int:
+        """Send what the socket accepts. OpenSSL needs the next call to begin with the rest, as `_unsent` does."""
+        sent = 0
+        try:
+            self._check_whole()
+            while sent < len(data):  # each call sends one record
+                sent += self._socket.send(memoryview(data)[sent:] if sent else data)
+            return sent
+        except BaseException as error:
+            if not self._must_wait(error):
+                self._is_broken = True
+                self._hang_up()
+                raise
+            if sent:
+                return sent
+            raise BlockingIOError from None
+
+    def _decrypt(self, buffer: mmap | bytearray, size: int, flags: int) -> int:
+        """Receive one record. Without `flags`, wait for it for at most `READ_S`."""
+        if not flags and not self._readable.poll(reader.READ_S * 1000):
+            raise BlockingIOError
+        ident = threading.get_ident()
+        try:
+            try:
+                self._users[ident] = None
+                with self._sending:
+                    self._check_whole()
+                    return self._socket.recv_into(buffer, size)
+            finally:
+                self._users.pop(ident, None)
+        except BaseException as error:
+            if not self._must_wait(error):
+                self._is_broken = True
+                self._hang_up()
+                raise
+            raise BlockingIOError from None
+
+    def _must_wait(self, error: BaseException) -> bool:
+        """Whether an error only means that the socket is not ready. The system's is stale if the connection is open."""
+        if isinstance(error, ssl.SSLError):
+            return isinstance(error, ssl.SSLWantReadError | ssl.SSLWantWriteError)
+        if not isinstance(error, OSError) or error.errno is None or type(error).__module__ != "builtins":
+            return False  # not the system's: see `_check_whole`
+        ended = select.poll()
+        ended.register(self._fd, _platform.EPOLLRDHUP)  # equal to POLLRDHUP
+        return not ended.poll(0)
+
+    def _check_whole(self) -> None:
+        """Refuse to go on after any exception: one that another thread throws into this one can lose bytes."""
+        if self._is_broken:
+            raise ConnectionAbortedError("bytes of this connection may have been lost")
+
+    def _hang_up(self) -> None:
+        """End the connection, which wakes its thread. The session goes on with the next one."""
+        with suppress(OSError):
+            socket.socket.shutdown(self._socket, socket.SHUT_RDWR)

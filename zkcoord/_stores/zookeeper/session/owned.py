@@ -1,0 +1,232 @@
+"""
+Sessions on clients that zkcoord creates: `session.reader` replaces the loop of kazoo's connection thread.
+
+kazoo still finds the host, connects, authenticates with SASL and restores the session. The `KazooClient` remains
+usable: its requests use the same connection, in order, and kazoo's own code handles their answers.
+"""
+
+import logging
+from collections.abc import Callable
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+
+from kazoo.client import KazooClient
+from kazoo.exceptions import AuthFailedError, ConnectionDropped, SessionExpiredError
+from kazoo.protocol.connection import CLOSE_RESPONSE, STOP_CONNECTING, ConnectionHandler
+from kazoo.protocol.serialization import Auth, ReplyHeader
+from kazoo.protocol.states import KeeperState
+from kazoo.retry import KazooRetry
+from kazoo.version import __version__
+
+from zkcoord import _platform
+from zkcoord._core.status import LossReason
+from zkcoord._runtime import green
+from zkcoord._runtime.callbacks import log_later
+from zkcoord._runtime.clock import now
+from zkcoord._runtime.log import get_logger
+from zkcoord._stores.zookeeper.kazoo import fit
+from zkcoord._stores.zookeeper.kazoo import private as kazoo_private
+from zkcoord._stores.zookeeper.kazoo.admission import LOGIN_REQUIRED, check_round
+from zkcoord._stores.zookeeper.kazoo.servers import Address, Servers
+from zkcoord._stores.zookeeper.rules.silence import Silence
+from zkcoord._stores.zookeeper.session import wire
+from zkcoord._stores.zookeeper.session.encrypted import EncryptedReader
+from zkcoord._stores.zookeeper.session.reader import Reader
+
+log = get_logger("session")
+
+_has_warned = False
+
+
+def is_possible() -> bool:
+    """
+    Whether `serve` works in this process. If not, use `borrowed`, which is a little slower.
+
+    It does not work with unknown releases of kazoo, with gevent, or without epoll and eventfd.
+    """
+    return _platform.has_epoll() and fit.allows_own_loop() and not green.is_on()
+
+
+def warn_slower() -> None:
+    """Log once per process if another release of kazoo would make `serve` possible."""
+    global _has_warned
+    if _has_warned or not _platform.has_epoll() or green.is_on():
+        return
+    _has_warned = True
+    reason = f"this version of zkcoord does not know kazoo {__version__}"
+    hint = f"locks work, but take longer than with kazoo {fit.TESTED}"
+    log_later(log, "session.slower", reason=reason, hint=hint)
+
+
+class Connection(ConnectionHandler):
+    """
+    A kazoo connection whose thread runs a `Reader`.
+
+    Attributes:
+        asked: paths of the user's requests that set a watch and are not answered yet.
+    """
+
+    session: Reader
+    asked: list[str]
+    servers: Servers
+    _socket: Any
+
+    def _expand_client_hosts(self) -> list[Address]:
+        client: Any = self.client
+        return self.servers.in_order(client.handler.addresses.all_of(client.hosts, client.logger))
+
+    def _read_header(self, timeout_s: float) -> tuple[Any, bytes, int]:
+        """Read an answer to a login. All others come through the `Reader`."""
+        packet = super()._read_header(timeout_s)
+        check_round(packet[0].xid)
+        return packet
+
+    def start(self) -> None:
+        """Start the thread."""
+        # To this socket, kazoo sends a byte for each request. It closes it when the client is closed.
+        wake_socket: Any = SimpleNamespace(send=lambda *_: self.session.wake(), close=self.session.shut)
+        self._read_sock = self._write_sock = wake_socket
+        self.connection_closed.clear()
+        self._connection_routine = self.handler.spawn(self.zk_loop)
+
+    def _connect_attempt(self, host: str, hostip: str, port: int, retry: KazooRetry) -> object:
+        """Connect to one host, and return when the connection has ended."""
+        admission, server = self.session.service.admission, (host, hostip, port)
+        admission.pause(self.client, self.session.timeout_s)
+        client, sent, state = self.client, now(), KeeperState.CONNECTING
+        self._socket = None
+        if client._state != KeeperState.CONNECTING:
+            client._session_callback(KeeperState.CONNECTING)
+        try:
+            read_ms, _ = admission.connect(
+                self, server, self.session.timeout_s, partial(self._connect, *server)
+            )
+            retry.reset()
+            self.servers.latest = server
+            timeout_s = read_ms * 1.5 / 1000  # kazoo reports 2/3 of what was negotiated
+            self.asked.clear()
+            session: Any = client._session_id
+            log_later(log, "session.connected", logging.INFO, session=hex(session), timeout_s=timeout_s)
+            self.session.budget.identities.read_certificate()
+            self.session.up(self._socket, session, timeout_s, sent)
+            try:
+                self._serve(Silence(timeout_s))
+            finally:
+                client.last_zxid = max(client.last_zxid, self.session.zxid)
+                if self.session.ended_by == LOGIN_REQUIRED:
+                    admission.demand_login()
+                self.session.down()
+                log_later(log, "session.disconnected", logging.INFO, state=client.state)
+            self.session.over(LossReason.CLOSED)
+            state = KeeperState.CLOSED
+        except SessionExpiredError:
+            self.session.over(LossReason.EXPIRED)
+            state = KeeperState.EXPIRED_SESSION
+        except AuthFailedError as error:
+            self.logger.warning("AUTH_FAILED closing: %s", error)
+            state = KeeperState.AUTH_FAILED
+        except (ConnectionDropped, self.handler.timeout_exception, OSError) as error:
+            self.logger.warning("Connection dropped: %s", error)
+        except Exception:  # a bug in zkcoord: reconnect
+            log.exception("connection.failed")
+        finally:
+            if self._socket is not None:
+                self._socket.close()
+        client._session_callback(state)
+        return STOP_CONNECTING if state in (KeeperState.CLOSED, KeeperState.AUTH_FAILED) else None
+
+    def _serve(self, silence: Silence) -> None:
+        """Read answers and send the user's requests, until the client is closed or the server is silent."""
+        session = self.session
+        while not session.has_ended:
+            heard_at = session.heard_at
+            left_s = silence.due(heard_at, bool(session.tables.holds) and self.servers.has_choice) - now()
+            if left_s <= 0 and session.is_silent_since(heard_at):
+                if silence.is_pinged(heard_at):
+                    raise ConnectionDropped(f"the server has been silent for {now() - heard_at:.1f} s")
+                session.tell(wire.PING_XID, wire.PING, b"")
+                silence.pinged(heard_at, now())
+            wait_s = min(max(left_s, 0.0), silence.hurried_s)
+            session.hear(2 * silence.hurried_s if session.is_starved else wait_s)
+            while not session.others.empty():
+                if self._take(*session.others.get()) == CLOSE_RESPONSE:
+                    return
+            self._pass_on()
+        raise ConnectionDropped("the server has closed the connection")
+
+    def _pass_on(self) -> None:
+        """Send the requests that the user has made through the kazoo client, in order."""
+        queue: Any = self.client._queue
+        while queue:
+            request, sink = queue[0]
+            try:
+                body = request.serialize()
+            except Exception as error:  # a wrong argument, such as a zxid for a version
+                queue.popleft()
+                sink.set_exception(error)
+                continue
+            if _is_watching(request):
+                self.asked.append(request.path)
+            self.client._pending.append((request, sink, 0))
+            queue.popleft()
+            read = _authenticated if request.type == Auth.type else _reply
+            self.session.ask(self.session.others, [(request.type, body, read, None)])
+
+    def _take(self, read: object, code: int, data: bytes, at: int) -> object:
+        """Let kazoo handle the answer to the user's oldest request, or a watch event."""
+        if read is wire.ignored:
+            self._read_watch_event(data, at)
+            return None
+        if code == wire.CONNECTION_LOSS and not data:
+            return None  # kazoo itself reports the lost connection
+        pending: Any = self.client._pending
+        if read is _authenticated:
+            # ZooKeeper does not queue these, so the answer can overtake those to older requests.
+            found = next(one for one in pending if one[0].type == Auth.type)
+            pending.remove(found)
+            if code:
+                found[1].set_exception(AuthFailedError())
+                raise AuthFailedError("refused by the server")
+            found[1].set(True)
+            return None
+        header, _ = ReplyHeader.deserialize(data, at - 16)
+        request, sink, _ = pending[0]
+        pending[0] = request, sink, header.xid  # the `Reader` chose the xid when it sent the request
+        ended = self._read_response(header, data, at)
+        if _is_watching(request):
+            self.asked.remove(request.path)
+        return ended
+
+
+def _is_watching(request: Any) -> bool:
+    return getattr(request, "watcher", None) is not None
+
+
+def _reply(code: int, data: bytes, at: int) -> None:
+    """Do nothing. Identifies replies to requests that the user has made through the kazoo client."""
+
+
+def _authenticated(code: int, data: bytes, at: int) -> None:
+    """Do nothing. Identifies replies to authentications that the user has made through the kazoo client."""
+
+
+def serve(client: KazooClient, name: str, tick_s: float | None, revive: Callable[[], object]) -> Reader:
+    """
+    Return a session on a client that is not started yet. It must have a `Handler`, and `is_possible` must be true.
+
+    `revive` starts the client again after kazoo's thread has ended. For the others, see `session.borrowed`.
+    """
+    session = (EncryptedReader if client.use_ssl else Reader)(client, name, tick_s, revive)
+    session.service.ensure()
+    kazoo_private.replace_call(client, session.wake)
+    connection: Any = client._connection
+    connection.__class__ = Connection
+    connection.session, connection.asked, connection.servers = session, [], Servers()
+
+    def is_watched(path: str) -> bool:
+        # In this order: kazoo first stores the watcher, then the path is removed from `asked`.
+        return path in connection.asked or path in client._data_watchers or path in client._child_watchers
+
+    session.is_watched_by_others = is_watched  # type: ignore[method-assign]
+    return session

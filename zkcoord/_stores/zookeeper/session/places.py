@@ -1,0 +1,435 @@
+"""
+The requests of one acquire about its directories and its own members, and the events that their replies mean.
+
+Directories are container nodes, which the server deletes when they have been empty for a while. So locks that are used
+only once leave nothing behind. On servers without them, they are persistent nodes. A missing chroot is also created, as
+a persistent node, since it belongs to the application.
+
+The creates of directories that may be missing travel in front of the member's create, which shows whether they worked.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Generator, Sequence
+from functools import partial
+from typing import Any, TypeVar
+
+from kazoo.exceptions import (
+    EXCEPTIONS,
+    BadVersionError,
+    NoAuthError,
+    NodeExistsError,
+    NoNodeError,
+    UnimplementedError,
+)
+from kazoo.protocol.serialization import CheckVersion, Create, Delete, GetACL, GetData, SetData, Transaction
+from kazoo.security import ACL, Permissions
+
+from zkcoord._core import messages as m
+from zkcoord._core.limits import decode_limit, encode_limit
+from zkcoord._core.messages import Created, Event, Listed, Node, ParentsMade
+from zkcoord._core.names import DIGITS
+from zkcoord._core.paths import parent
+from zkcoord._lock import identity
+from zkcoord._lock.attempt import Attempt
+from zkcoord._lock.members import json_object
+from zkcoord._lock.records import JOB_LOCK, JOB_RECIPE
+from zkcoord._runtime.clock import now
+from zkcoord._stores.zookeeper.kazoo.records import (
+    NO_ANSWER,
+    NOT_APPLIED,
+    OVERLOADED,
+    USUAL_REQUEST_BYTES,
+    CreateContainer,
+    blamed,
+    cause_of,
+)
+from zkcoord._stores.zookeeper.rules.directories import LASTING_S
+from zkcoord._stores.zookeeper.session import wire
+from zkcoord._stores.zookeeper.session.budget import size_of
+from zkcoord._stores.zookeeper.session.connection import Fired, Request, children_key
+from zkcoord._stores.zookeeper.session.session import Session
+from zkcoord._stores.zookeeper.session.wire import EPHEMERAL_SEQUENTIAL
+from zkcoord.errors import ConfigError, SessionFullError
+
+T = TypeVar("T")
+
+#: Yields kazoo's request records one by one, and is sent the answer and the error of each, one of which is None.
+Requests = Generator[Any, tuple[Any, Exception | None], T]
+
+#: Ends the data of a semaphore's member that will tell of its grant; see `rules.relay`.
+TELLS = b',"tells":true}'
+
+_OVERLOADED = frozenset(error.code for error in OVERLOADED)
+
+#: First and longest pause if the server is overloaded, in seconds. It doubles each time.
+_FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.05, 1.0
+
+
+class Places:
+    """
+    The queues that one acquire joins. Only the thread or task of that acquire may use it.
+
+    Attributes:
+        acl: for members, and for directories that are created here.
+        directories: the full path of each queue's directory on the server.
+        names: path prefixes, without the sequence number, of members that may be on the server.
+        watched: the callbacks for watch events, by path.
+        data: those of its members.
+        resumes_at: the end of a pause for an overloaded server.
+        limit: a semaphore's limit at the last list, and the transaction that has written it.
+    """
+
+    def __init__(self, session: Session, attempt: Attempt, acl: tuple[ACL, ...]) -> None:
+        self.session = session
+        self._attempt = weakref.ref(attempt)  # a cycle would leave each acquire to the garbage collector
+        self.mailbox = attempt.mailbox
+        self.spec = attempt.spec
+        self.acl = acl
+        self.directories: list[str] = [session.chroot + path for path, _ in attempt.spec.places]
+        self.names: list[str] = []
+        self.watched: dict[str, Fired] = {}
+        self.data = b""
+        self.resumes_at: float | None = None
+        self.limit: tuple[int | None, int] = None, 0
+        self._pause_s = _FIRST_PAUSE_S
+        self._changed: Fired | None = None
+        self._has_missed = False  # whether a directory was missing in spite of the guess
+
+    @property
+    def attempt(self) -> Attempt:
+        """The acquire, which owns this object."""
+        attempt = self._attempt()
+        assert attempt is not None
+        return attempt
+
+    def path_of(self, place: int, name: str) -> str:
+        """Return the full path of a member; with an empty name, that of the directory."""
+        return f"{self.directories[place]}/{name}" if name else self.directories[place]
+
+    # --- the acquire's own members
+
+    def create(self, prefix: str, number: str, others: tuple[str, ...]) -> list[Request]:
+        """Return the requests that create a member. For several places, send a transaction instead."""
+        attempt, bare = self.attempt, self.spec.identifier
+        data = identity.encode(attempt.owner, self.spec.label) if bare is None else bare
+        if self.spec.rule.weight and bare is None and any(one.perms & Permissions.WRITE for one in self.acl):
+            data = data[:-1] + TELLS
+        self.data = data
+        paths = [self.path_of(0, prefix)]
+        if others:
+            paths += [self.path_of(place, name) for place, name in enumerate(others, 1)]
+            creates = [Create(path, data, list(self.acl), EPHEMERAL_SEQUENTIAL) for path in paths]
+            try:
+                self.session.budget.check_record(creates)
+            except ConfigError as too_large:
+                attempt.post(self.refused(self.spec.path, too_large))
+                return []
+        is_again = bool(self.names)
+        for path in self.names:  # of earlier tries: gone or being deleted, so they must not count twice
+            self.session.tables.sought.pop(path, None)
+        self.names += paths  # before the request is sent, so that an interrupted create is cleaned up
+        for path in paths:
+            self.session.tables.sought[path] = attempt
+        budget, size = self.session.budget, size_of(paths, DIGITS)
+        if is_again:  # a waiter keeps its room, for example in a new session
+            budget.ledger.spend(size)
+        elif error := budget.refusal(self.spec.path, size):
+            attempt.post(self.not_created(prefix, paths, error))
+            return []
+        if others:
+            # A transaction that is too large would leave containers without a first child, which are never removed.
+            if size + len(paths) * len(data) < USUAL_REQUEST_BYTES // 2 and (guesses := self._guesses()):
+                self.session.ask(self.mailbox, guesses)
+            self.send(self.create_all(prefix, paths, creates))
+            return []
+        flags = wire.EPHEMERAL if number else wire.EPHEMERAL_SEQUENTIAL
+        body = wire.create(paths[0] + number, data, wire.pack_acl(self.acl), flags)
+        operation = wire.CREATE if wire.CREATE2 in self.session.operations.lacking else wire.CREATE2
+        create = self.session.request(operation, body, partial(self._created, operation, prefix, paths))
+        if number or self.session.directories.is_in_use(self.directories[0], now()):
+            return [create]
+        return [*self._guesses(), create]
+
+    def _created(
+        self, operation: int, prefix: str, paths: list[str], code: int, data: bytes, at: int
+    ) -> m.Event | None:
+        has_stat = operation == wire.CREATE2
+        if code == wire.UNIMPLEMENTED and operation in self.session.operations.lacking:
+            self.resumes_at = now()  # recover as after a lost connection, then with a plain create
+            return None
+        if code:
+            return self.not_created(prefix, paths, EXCEPTIONS[code]())
+        path, czxid, session = wire.created(data, at) if has_stat else (wire.created_path(data, at), 0, 0)
+        return m.Created(prefix, (m.Node(self.spec.path, path.rpartition("/")[2], czxid, session),))
+
+    def not_created(self, prefix: str, paths: list[str], error: Exception) -> m.Event | None:
+        """Return the event for a failed create of members with these paths."""
+        if isinstance(error, (*NOT_APPLIED, SessionFullError)):  # there is nothing to clean up
+            self.names = [path for path in self.names if path not in paths]
+            for path in paths:
+                self.session.tables.sought.pop(path, None)
+        if isinstance(error, NoNodeError):
+            return m.ParentMissing(prefix)
+        return self.refused(self.spec.path, blamed(error, self.directories[0], "CREATE"))
+
+    def found(self, place: int, name: str, code: int, data: bytes, at: int) -> m.Event | None:
+        directory = self.spec.places[place][0]
+        if code and code != wire.NO_NODE:
+            return self.refused(f"{directory}/{name}", EXCEPTIONS[code]())
+        return m.Found(place, name, None if code else m.Node(directory, name, *wire.stat(data, at)))
+
+    # --- the directories
+
+    def _uses_containers(self) -> bool:
+        is_kazoos = self.spec.identifier is not None  # kazoo's locks fail if their directory vanishes
+        return not is_kazoos and wire.CREATE_CONTAINER not in self.session.operations.lacking
+
+    def _guesses(self) -> list[Request]:
+        """Return the creates of the directories that may be missing."""
+        session, rule, requests = self.session, self.spec.rule, []
+        if rule.weight and rule.limit is None:
+            return []  # a new semaphore needs a limit
+        for directory in self.directories:
+            for path, pause_s in session.directories.doubtful(directory, now()):
+                data = encode_limit(rule.limit) if rule.limit and path == directory else b""
+                operation, flags = wire.CREATE_CONTAINER, wire.CONTAINER
+                if data or not self._uses_containers():
+                    operation, flags = wire.CREATE, wire.PERSISTENT
+                body = wire.create(path, data, wire.pack_acl(self.acl), flags)
+                requests.append(
+                    session.request(operation, body, partial(self._guessed, path, flags, pause_s))
+                )
+        return requests
+
+    def _guessed(self, path: str, flags: int, pause_s: float, code: int, data: bytes, at: int) -> None:
+        if flags == wire.PERSISTENT or code == wire.NO_AUTH:  # another create would be of no use
+            self.session.directories.outlived(path, LASTING_S)
+            if not code:
+                self.session.directories.made_persistent(path)
+        elif code == wire.NODE_EXISTS:
+            self.session.directories.outlived(path, pause_s)
+        elif not code:
+            self.session.directories.made(path, wire.created_zxid(data, at))
+
+    def list_place(self, prefix: str, place: int) -> list[Request]:
+        """Return the requests for a place's children and, for a semaphore, its limit."""
+        path = self.directories[place]
+        listing = _Listing(self, prefix, place)
+        requests: list[Request] = [(wire.GET_CHILDREN, wire.read(path), listing.listed, None)]
+        if listing.rule.weight:
+            # The limit must be read after the list. The members ahead only become fewer, so a member that fits by that
+            # list still fits. In the other order, a shrink in between would grant permits by the old limit.
+            requests.append((wire.GET_DATA, wire.read(path), listing.read_limit, None))
+        return requests
+
+    def look(self, prefix: str, is_watched: bool) -> Request:
+        """Return the one request that lists a semaphore again. Its stat shows whether the limit is still the same."""
+        path, session = self.directories[0], self.session
+        connections = session.connections
+
+        def listed(code: int, data: bytes, at: int) -> m.Event | None:
+            if connections != session.connections or code == wire.CONNECTION_LOSS:
+                return None  # an `Up` follows
+            if code and code != wire.NO_NODE:
+                return self.refused(self.spec.path, EXCEPTIONS[code]())
+            limit, written = self.limit
+            if not code and wire.parent_written(data, at) == written:
+                return m.Listed(prefix, 0, wire.children(data, at), limit, is_watched)
+            session.ask(self.mailbox, self.list_place(prefix, 0))
+            return None
+
+        watch = None
+        if is_watched:
+            self._changed = self._changed or (lambda *_: m.Changed())
+            watch = children_key(path), self._changed
+        return wire.GET_CHILDREN2, wire.read(path, is_watched=is_watched), listed, watch
+
+    def tell(self, name: str) -> Request:
+        """Return the write that wakes the waiter behind, unless another client's write has done so."""
+        return wire.SET_DATA, wire.set_data(self.path_of(0, name), self.data, 0), wire.ignored, None
+
+    def caught_up(self, code: int, data: bytes, at: int) -> m.Event | None:
+        """Pause if the server was overloaded: the list that follows may be outdated."""
+        return self.refused(self.spec.path, EXCEPTIONS[code]()) if code in _OVERLOADED else None
+
+    def refused(self, path: str, error: Exception) -> m.Event | None:
+        """Return the event for an error: `Stop`, or None after a lost connection or when the server is overloaded."""
+        if isinstance(error, NO_ANSWER):
+            return None
+        if not isinstance(error, OVERLOADED):
+            return m.Stop(m.Refused(path, error))
+        if self.resumes_at is None:
+            self.resumes_at = now() + self._pause_s
+            self._pause_s = min(_LONGEST_PAUSE_S, 2 * self._pause_s)
+        return None
+
+    # --- rare requests, which use kazoo's records
+
+    def send(self, requests: Requests[Event | None]) -> None:
+        """Send the requests one after another, and post the event that they return to the acquire."""
+
+        def go_on(*answer: Any) -> None:
+            try:
+                request = requests.send(answer) if answer else next(requests)
+            except StopIteration as ended:
+                self.attempt.post(ended.value)
+            else:
+                self.session.submit(self.mailbox, request, go_on)
+
+        go_on()
+
+    def withdraw(self, command: m.Withdraw) -> Requests[Event | None]:
+        """Delete the members of a try if its blockers still exist."""
+        checks = [CheckVersion(self.path_of(command.place, name), -1) for name in command.blockers]
+        deletes = [Delete(self.path_of(place, node.name), -1) for place, node in enumerate(command.nodes)]
+        results, error = yield Transaction([*checks, *deletes])
+        failure = cause_of(results or ()) or error
+        if failure is None or isinstance(failure, NoNodeError):
+            return m.Withdrawn(command.prefix, failure is None)
+        return self.refused(self.spec.path, failure)
+
+    def knock(self, place: int) -> Requests[Event | None]:
+        """Create and delete a child in one transaction, so that no list shows it."""
+        path = self.path_of(place, "zkcoord-knock")
+        yield Transaction([Create(path, b"", list(self.acl), 0), Delete(path, -1)])
+        return None
+
+    def make_parents(self) -> Requests[Event | None]:
+        """Create the missing directories: at first with the next member; then one by one, to see errors."""
+        if not self._has_missed:
+            self._has_missed = True
+            for path in self.directories:
+                self.session.directories.forget(path)
+            return ParentsMade()
+        for place, (directory, rule) in enumerate(self.spec.places):
+            data = None if rule.limit is None else encode_limit(rule.limit)
+            error = yield from self._make(self.directories[place], data)
+            if error is not None:
+                return self.refused(directory, error)
+        return ParentsMade()
+
+    def _make(self, path: str, data: bytes | None = None) -> Requests[Exception | None]:
+        """
+        Create a directory, and its parents if they are missing. With data, it is a persistent node. Return the error.
+        """
+        session = self.session
+        has_containers = self._uses_containers()
+        while True:
+            is_container = len(path) > len(session.chroot) and has_containers and data is None
+            create, flags = (CreateContainer, CreateContainer.FLAGS) if is_container else (Create, 0)
+            made, error = yield create(path, data or b"", list(self.acl), flags)
+            if error is None and is_container:
+                session.directories.made(path, made[1].czxid)
+            elif error is None:
+                session.directories.made_persistent(path)
+            if isinstance(error, UnimplementedError) and has_containers:
+                has_containers = False
+            elif isinstance(error, NoNodeError) and parent(path) != "/":
+                error = yield from self._make(parent(path))
+                if error is not None:
+                    return error
+            else:
+                return (
+                    None
+                    if isinstance(error, NodeExistsError | None)
+                    else blamed(error, parent(path), "CREATE")
+                )
+
+    def create_all(self, prefix: str, paths: list[str], creates: list[Create]) -> Requests[Event | None]:
+        """
+        Create the members of all places in one transaction. All queues then have the multi-locks in the same order,
+        so that these cannot deadlock.
+
+        The stats are read afterwards, since kazoo cannot parse the reply of a Create2 in a transaction.
+        """
+        results, error = yield Transaction(creates)
+        failure = cause_of(results or ()) or error
+        if failure is not None:
+            if results:
+                blamed(failure, self.directories[results.index(failure)], "CREATE")
+            return self.not_created(prefix, paths, failure)
+        made = zip(self.spec.places, results, strict=True)
+        return Created(prefix, tuple([Node(place[0], str(path).rpartition("/")[2]) for place, path in made]))
+
+    def record_limit(
+        self, members: Sequence[Node], prefix: str, place: int, limit: int
+    ) -> Requests[Event | None]:
+        """
+        Record a semaphore's limit in its directory, which exists but has no data. The first client to do so wins.
+
+        The directory may be a container node, which the server deletes, with the limit, when it has been empty for a
+        while. A client cannot find out which kind it is. So this replaces it by a persistent node, and deletes the own
+        members in the same transaction. If the directory has other members, or the credentials do not suffice, the
+        limit is written into the existing directory.
+        """
+        directory, path = self.spec.places[place][0], self.directories[place]
+        found, error = yield GetData(path, None)
+        if found is not None and decode_limit(found[0]) is None:
+            version = found[1].version
+            acls, error = yield GetACL(path)
+            results: list[Any] | None = None
+            if acls is not None:
+                mine = [self.path_of(place, node.name) for node in members if node.directory == directory]
+                deletes = [*(Delete(member, -1) for member in mine), Delete(path, version)]
+                results, error = yield Transaction([*deletes, Create(path, encode_limit(limit), acls[0], 0)])
+                if results and cause_of(results) is None:
+                    self.session.directories.made_persistent(path)
+                    return Listed(prefix, place, ())  # the own member is deleted: the acquire starts again
+            # Without the right to read the ACL, the directory is not replaced, since the new one would have
+            # another ACL.
+            if results or isinstance(error, NoAuthError):
+                _, error = yield SetData(path, encode_limit(limit), version)
+                error = error and blamed(error, path, "WRITE")
+        if error is None or isinstance(error, BadVersionError | NoNodeError):  # another client was faster
+            self.session.ask(self.mailbox, self.list_place(prefix, place))
+            return None
+        return self.refused(directory, error)
+
+
+class _Listing:
+    """Turns the replies to `Places.list_place` into one event."""
+
+    def __init__(self, places: Places, prefix: str, place: int) -> None:
+        self.directory, self.rule = places.spec.places[place]
+        self._places, self._prefix, self._place = places, prefix, place
+        self._connections = places.session.connections
+        self._children: Sequence[str] | None = None
+
+    def listed(self, code: int, data: bytes, at: int) -> m.Event | None:
+        places = self._places
+        path, session = places.directories[self._place], places.session
+        session.tables.listing.pop(path, None)
+        if self._connections != session.connections:
+            return None  # an outdated answer; an `Up` follows
+        if code == wire.NO_NODE:
+            return m.Listed(self._prefix, self._place, None)
+        if code:
+            return places.refused(self.directory, blamed(EXCEPTIONS[code](), path, "READ"))
+        self._children = wire.children(data, at)
+        if not self.rule.weight:
+            if JOB_LOCK not in self._children:
+                return m.Listed(self._prefix, self._place, self._children)
+            session.ask(places.mailbox, [(wire.GET_DATA, wire.read(path), self._read_job, None)])
+        return None
+
+    def read_limit(self, code: int, data: bytes, at: int) -> m.Event | None:
+        if self._children is None:
+            return None
+        if code:
+            return self.listed(code, data, at)
+        limit = decode_limit(wire.node(data, at)[0])
+        if limit:
+            self._places.session.limits.note(self.directory, limit)
+        self._places.limit = limit, wire.zxids(data, at)[1]
+        return m.Listed(self._prefix, self._place, self._children, limit)
+
+    def _read_job(self, code: int, data: bytes, at: int) -> m.Event | None:
+        if code or self._connections != self._places.session.connections:
+            return self.listed(code, data, at)
+        if (json_object(wire.node(data, at)[0]) or {}).get("recipe") != JOB_RECIPE:
+            return m.Listed(self._prefix, self._place, self._children)
+        directory = self.directory
+        text = f"{directory} is a job, which this lock would not exclude: lock {directory}/{JOB_LOCK} instead"
+        return self._places.refused(directory, ConfigError(text))

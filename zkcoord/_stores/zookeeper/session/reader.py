@@ -1,0 +1,554 @@
+"""
+A session on zkcoord's own connection. Threads that wait for a reply read the socket themselves, which saves a switch.
+
+A waiting thread reads the socket, unless another one does, and puts replies for other threads into their mailboxes.
+After a few milliseconds it stops reading and waits for its mailbox, and the connection's thread reads. While tasks
+wait, their event loop reads, unless it is blocked. `zkcoord._runtime.mail` explains how this survives Ctrl-C.
+
+A signal handler can also keep the main thread for long, and wait for other threads. So that thread holds `_writing`,
+`_sending` and `_receiving` only within a step, never while it waits. `_reading` only says whose turn it is: if the main
+thread keeps that for `HELD_UP_S`, the connection's thread reads anyway.
+
+No thread waits for its turn to send, or a heartbeat would stand in line behind hundreds of callers. A thread appends
+its requests under `_writing`. If another one has `_sending`, that one sends them, too.
+"""
+
+from __future__ import annotations
+
+import socket
+import sys
+import threading
+from collections.abc import Callable, Iterable
+from io import BytesIO, FileIO
+from itertools import count, starmap
+from mmap import ACCESS_COPY, mmap
+from queue import SimpleQueue
+from struct import pack
+from typing import TYPE_CHECKING, Any
+
+from kazoo.exceptions import EXCEPTIONS
+
+from zkcoord import _platform
+from zkcoord._core.stalls import STALL_S
+from zkcoord._runtime.clock import now
+from zkcoord._runtime.loops import tell
+from zkcoord._runtime.mail import Mail, Mailbox, remove
+from zkcoord._runtime.mutex import HAS_GIL, exclusive
+from zkcoord._runtime.signals import is_from_handler
+from zkcoord._stores.zookeeper.kazoo import private as kazoo_private
+from zkcoord._stores.zookeeper.kazoo.admission import LOGIN_REQUIRED
+from zkcoord._stores.zookeeper.session import wire
+from zkcoord._stores.zookeeper.session.connection import Fired, Request
+from zkcoord._stores.zookeeper.session.session import Session
+
+if TYPE_CHECKING:
+    from asyncio import AbstractEventLoop
+
+    from kazoo.client import KazooClient
+
+#: After this many seconds, a waiting thread leaves the reading to the connection's thread.
+READ_S = 0.005
+
+#: An event loop's turn to read lasts this many seconds. Unless it is renewed, the connection's thread then reads again.
+LOOP_S = 0.02
+
+#: That turn is renewed at most once in so many seconds, since a renewal costs the loop an iteration.
+_RENEW_S = LOOP_S / 4
+
+#: If the main thread has had its turn to read for this many seconds, a signal handler has probably interrupted it.
+HELD_UP_S = 0.02
+
+#: The service thread counts as starved for this long after a stall, since some system calls get the GIL back at once.
+_STAYS_STARVED_S = 1.0
+
+_NEVER = float("inf")
+_ONCE = ((),)
+_Read = Callable[[int, bytes, int], Any]
+Receive = Callable[[mmap | bytearray, int, int], int]  # as `socket.recv_into`
+_PUT: Callable[[SimpleQueue[Mail], Mail], None] = SimpleQueue.put
+_WAIT, _DO_NOT_WAIT = (True,), (False,)
+_AT_ONCE = (_platform.MSG_DONTWAIT,)
+_TO_SEND = (kazoo_private.AT_ONCE,)
+_SIZE = (65_536,)
+_PEEKED = bytearray(1)  # never read
+_UNTIL_READ_S = (0,)  # flags for a blocking receive, which SO_RCVTIMEO limits to READ_S
+_HEADER_SIZE = wire.REPLY.size
+_MAX_XID = 2**31 - 1
+
+#: The only event of a silenced socket: the server closes the connection.
+_END = (_platform.EPOLLRDHUP,)
+
+#: Written to an eventfd to make it readable.
+_ONE = (1).to_bytes(8, sys.byteorder)
+
+
+class Reader(Session):
+    """
+    A session whose connection `session.owned` creates and maintains. Methods without a docstring: see
+    `Session`.
+
+    Attributes:
+        others: mailbox for the replies to kazoo's requests on this connection.
+        has_ended: whether the server has closed the connection.
+        ended_by: the error code with which it did so; 0 if there was none.
+        is_starved: whether other threads keep the GIL, so that the service thread reads its answers itself.
+        zxid: the newest transaction id in a reply.
+    """
+
+    #: Whether one read takes all replies that have arrived, as far as the buffer has room.
+    _READS_ALL = True
+
+    def __init__(
+        self, client: KazooClient, name: str, tick_s: float | None, revive: Callable[[], object]
+    ) -> None:
+        super().__init__(client, name, tick_s, revive)
+        self.has_ended = False
+        self.zxid = self.ended_by = 0
+        self.is_starved: bool = False
+        self._starved_until = 0.0
+        self.others: SimpleQueue[Mail] = SimpleQueue()
+        #: Mailbox, callback for the reply, time, and watch of each request without a reply, by its xid.
+        self._calls: dict[int, tuple[Mailbox, _Read, float, tuple[str, Fired] | None]] = {}
+        self._reading, self._receiving, self._writing = threading.Lock(), threading.Lock(), threading.RLock()
+        # Without the GIL, `_unsent` cannot be shortened while another thread appends to it.
+        self._sending = threading.RLock() if HAS_GIL else self._writing
+        self._held_up_at = _NEVER  # finite while the main thread has `_reading`
+        self._numbers = count()
+        # Guarded by `_receiving`. `recv` would allocate as much for each read and shrink it, which fragments the heap.
+        # Of a private mapping, only the pages that replies have reached take memory.
+        self._buffer = mmap(-1, *_SIZE, access=ACCESS_COPY)
+        self._chunks: list[bytes] = []  # received, and not yet appended to `_received`
+        self._unsent, self._received, self._at = b"", b"", 0
+        self._open()
+        self._listening = self._epoll
+        self._is_silenced = False  # see `_listen`
+        self._is_shared = False  # whether the user sends requests through kazoo, and may expect watch events
+        self._loop: AbstractEventLoop | None = None
+        self._loops_turn_at = 0.0  # when the loop's turn to read was last renewed
+        self._has_loop_polled = True  # since then
+        self._woken: dict[Any, Mail] = {}  # mailboxes of tasks that have new messages, and the newest
+        self._fd = -1
+        self._send: Callable[..., int]
+        self._receive: Receive
+
+    def _open(self) -> None:
+        """Open the file descriptors on which the connection's thread and event loops wait."""
+        self._epoll = _platform.epoll()
+        self._wakeup: FileIO | BytesIO = _EventFd(_platform.eventfd(), "r+")
+        self._epoll.register(self._wakeup, _platform.EPOLLIN)
+        # The connection's thread waits on `_epoll`, an event loop on this one. The socket is active in one at a time.
+        self._loops_epoll = _platform.epoll()
+
+    def oldest_sent(self) -> float | None:
+        oldest = next(iter(list(self._calls.values())), None)
+        return None if oldest is None else oldest[2]
+
+    # --- any thread, which a signal may interrupt at any moment
+
+    def ask(self, mailbox: Mailbox, requests: Iterable[Request]) -> None:
+        try:
+            self._add(mailbox, requests)
+            self._flush()
+        finally:
+            if self._unsent:  # the buffer is full, Ctrl-C came, or it is for another thread to send
+                self._wakeup.write(_ONE)
+
+    def next(self, mailbox: SimpleQueue[Mail], until: float | None, count: int = 1) -> Mail | None:
+        """Also read the socket, until all `count` replies are there: unread ones would wake the connection's thread."""
+        if mailbox.qsize() < count and self.is_up:
+            self._read_for(mailbox, until, count)
+        if not mailbox.empty():
+            return mailbox.get()
+        self._listen()
+        return super().next(mailbox, until)
+
+    def _add(self, mailbox: Mailbox, requests: Iterable[Request]) -> None:
+        """Append requests to `_unsent`, or answer them with `wire.CONNECTION_LOSS` if their connection has ended."""
+        connections, packed, calls, sent = self.connections, b"", {}, now()
+        for operation, body, read, watch in requests:
+            if watch is not None:
+                self.note_watch(*watch, mailbox)
+            xid = next(self._numbers) % _MAX_XID + 1
+            packed += wire.REQUEST.pack(len(body) + 8, xid, operation) + body
+            calls[xid] = mailbox, read, sent, watch
+        taken: list[bool] = []
+        try:
+            taken += map(self._writing.acquire, _WAIT)  # |
+            if self.is_up and connections == self.connections:  # |
+                self._unsent += packed  # |
+                self._calls |= calls  # |
+                return
+        finally:
+            if taken:
+                self._writing.release()
+        for _, read, _, watch in calls.values():
+            if watch is not None:
+                self.forget_watch(*watch)
+            mailbox.put((read, wire.CONNECTION_LOSS, b"", 0))
+
+    def _flush(self) -> None:
+        """Send as much of `_unsent` as the socket accepts, unless another thread is at it."""
+        while self._unsent:
+            taken: list[bool] = []
+            sent: list[int] = []
+            send, data = self._send, [b""]
+            sending = map(send, data, _TO_SEND)
+            taking = map(self._sending.acquire, _DO_NOT_WAIT)
+            try:
+                taken += taking  # |
+                if not taken[0]:  # |
+                    return  # |
+                if self._unsent and send is self._send:  # |
+                    data[0] = self._unsent  # |
+                    sent += sending  # |
+                    self._unsent = self._unsent[sent[0] :]  # |
+            except OSError:  # the buffer is full, or the connection is closed, which the next read notices
+                if not taken:
+                    raise  # from a signal handler
+                return
+            finally:
+                if taken and taken[0]:
+                    self._sending.release()
+
+    def read_on(self, loop: AbstractEventLoop) -> None:
+        if self._loop is not loop:
+            if not self.is_up or (self._loop is not None and not self._loop.is_closed()):
+                return
+            loop.add_reader(self._loops_epoll.fileno(), self._read_for, SimpleQueue(), 0.0, 1)
+            self._loop, self._has_loop_polled = loop, True
+        # A loop reads only between two iterations, and tasks can keep beginning to wait for seconds within one. So only
+        # one wait of each iteration renews the turn.
+        if self._has_loop_polled and now() >= self._loops_turn_at + _RENEW_S:
+            loop.call_soon(self._note_poll)
+            self._loops_turn_at, self._has_loop_polled = now(), False
+            if self._listening is self._epoll:
+                self._wakeup.write(_ONE)  # the connection's thread then hands the socket over; see `hear`
+        self._listen()
+
+    def _note_poll(self) -> None:
+        self._has_loop_polled = True
+
+    def _listen(self) -> None:
+        """
+        Have replies wake the connection's thread or the event loop again, unless a thread reads them.
+
+        A thread that reads silences the socket, and leaves it so if nothing else is expected: the next request probably
+        comes from a thread that reads its reply, too. All others call this before they wait.
+        """
+        if self._is_silenced and (
+            not (self._reading.locked() or self.is_starved) or now() >= self._held_up_at
+        ):
+            try:
+                self._is_silenced = False  # |
+                self._listening.modify(self._fd, _platform.EPOLLIN)  # |
+            except (OSError, ValueError) as error:
+                # Unless a signal handler has raised it, the connection has just ended.
+                if is_from_handler(error):
+                    raise
+
+    def _read_for(self, mailbox: SimpleQueue[Mail], until: float | None, count: int) -> None:
+        """Read until `mailbox` has `count` messages, for at most `READ_S`. Do nothing if another thread reads."""
+        taken: list[bool] = []
+        is_done, is_loop, began = True, until == 0.0, now()
+        is_main = threading.get_ident() == threading.main_thread().ident
+        try:
+            taken += map(self._reading.acquire, _DO_NOT_WAIT)  # |
+            if taken[0] and self.is_up:  # |
+                self._held_up_at = began + HELD_UP_S if is_main else _NEVER  # |
+                is_done = False
+                if not self._is_silenced and not is_loop:
+                    self._silence()
+                ends = now() + READ_S
+                if until is not None and until < ends and (self._READS_ALL or not is_loop):
+                    ends = until  # a loop thus reads once
+                if self._chunks or len(self._received) > self._at:  # left over after Ctrl-C
+                    self._route()
+                flags = _AT_ONCE if is_loop or is_main else _UNTIL_READ_S
+                while mailbox.qsize() < count and (is_loop or not is_main or self._wait_readable()):
+                    if (is_loop and not self._may_have_data()) or not self._read(flags) or now() >= ends:
+                        break
+                if self.has_ended:
+                    self._wakeup.write(_ONE)
+                is_done = True
+        finally:
+            if taken and taken[0]:
+                self._held_up_at = _NEVER
+                try:
+                    self._reading.release()
+                finally:
+                    if not is_done:  # interrupted: the connection's thread distributes what was received
+                        self._wakeup.write(_ONE)
+        if self._calls or self.watches or self._is_shared:  # after the release: see `_listen`
+            self._listen()
+
+    def _silence(self) -> None:
+        """Let replies wake no other thread; see `_listen`."""
+        silenced: list[None] = []
+        silencing = map(self._listening.modify, (self._fd,), _END)
+        try:
+            silenced += silencing  # |
+            self._is_silenced = True  # |
+        except (OSError, ValueError):  # the connection has just ended
+            return
+
+    def _may_have_data(self) -> bool:
+        """Whether an event loop, which has `_reading`, is to try a read."""
+        return True
+
+    def _wait_readable(self) -> bool:
+        """Wait for data, for at most `READ_S`, but take none: signal handlers run within this wait."""
+        try:
+            self._receive(_PEEKED, 1, socket.MSG_PEEK)
+        except BlockingIOError:
+            return False
+        except OSError as error:  # the read notices a broken connection, too
+            if error.errno is None:
+                raise  # from a signal handler, such as a TimeoutError
+        return True
+
+    def _read(self, flags: tuple[int]) -> bool:
+        """Receive and distribute data. Return False if there were none."""
+        taken: list[bool] = []
+        got: list[int] = []
+        times: list[float] = []
+        receive = self._receive
+        receiving, timing = map(receive, (self._buffer,), _SIZE, flags), starmap(now, _ONCE)
+        try:
+            taken += map(self._receiving.acquire, _WAIT)  # |
+            if not self.is_up or receive is not self._receive:  # |
+                return False  # |
+            got += receiving  # |
+            if not got[0]:  # |
+                self.has_ended = True  # |
+                return False  # |
+            times += timing  # |
+            self.heard_at = times[0]  # | before any thread sees the data: the lease relies on it
+            self._chunks += (self._buffer[: got[0]],)  # |
+        except BlockingIOError:
+            return False
+        except OSError:
+            if not taken:
+                raise  # from a signal handler
+            self.has_ended = True
+            return False
+        finally:
+            if taken:
+                self._receiving.release()
+        self._route()
+        return True
+
+    @exclusive
+    def _route(self) -> None:
+        """
+        Put each complete reply into its mailbox, and wake tasks.
+
+        Another thread may overtake this one, so each step first checks that its message is still the next.
+        """
+        while True:
+            while self._chunks:
+                self._take_chunk()
+            data, at = self._received, self._at
+            if len(data) - at < _HEADER_SIZE:
+                break
+            length, xid, zxid, code = wire.REPLY.unpack_from(data, at)
+            body, end = at + _HEADER_SIZE, at + 4 + length
+            if end > len(data):
+                break
+            if code and (code not in EXCEPTIONS or code in wire.SESSION_GONE or code == LOGIN_REQUIRED):
+                # The session has ended, or the data are corrupt. The next connection shows whether the session is
+                # still alive.
+                if self._received is data:  # |
+                    self.ended_by = code  # |
+                    self.has_ended = True  # |
+                    self._wakeup.write(_ONE)  # |
+                break
+            call = self._calls.get(xid)
+            if call is None:  # a watch event, or the answer to a ping
+                self._route_other(xid, data, at, end)
+                continue
+            mailbox, read, _, watch = call
+            if code and watch is not None:  # the server has not set it
+                self.forget_watch(*watch)
+            mail = read, code, data, body
+            if self._received is data and self._at == at:  # |
+                self._at = end  # |
+                if zxid > 0:  # |
+                    self.zxid = zxid  # |
+                if mailbox.__class__ is not SimpleQueue:  # |
+                    self._woken[mailbox] = mail  # |
+                del self._calls[xid]  # |
+                _PUT(mailbox, mail)  # |
+            elif (
+                code and watch is not None
+            ):  # overtaken: it may have been set anew, so its owner must read again
+                mailbox.put((watch[1], 0, None, None))
+            if mailbox is self.others:  # after the step: the connection's thread looks only once
+                self._wakeup.write(_ONE)
+        if self._woken:
+            for woken, newest in self._woken.copy().items():
+                woken.wake()
+                remove(self._woken, woken, newest)
+
+    def _take_chunk(self) -> None:
+        if self._chunks:  # |
+            self._received, self._at = self._received[self._at :] + self._chunks[0], 0  # |
+            del self._chunks[0]  # |
+
+    def _route_other(self, xid: int, data: bytes, at: int, end: int) -> None:
+        body, is_for_others = at + _HEADER_SIZE, False
+        if xid == wire.EVENT_XID:
+            kind, path = wire.event(data, body)
+            self.fire(path, kind)  # if Ctrl-C comes before the step, the event is reported again
+            is_for_others = self.is_watched_by_others(path)
+        if self._received is data and self._at == at:  # |
+            self._at = end  # |
+            if is_for_others:  # |
+                self.others.put((wire.ignored, wire.EVENT_XID, data, body))  # |
+        if is_for_others:
+            self._wakeup.write(_ONE)
+
+    # --- the connection's thread and the service thread, which no signal interrupts
+
+    def unwatch(self, path: str, fired: Fired) -> None:
+        with self._writing:  # else the user could set a watch between the check and the removal
+            if self.forget_watch(path, fired) and not self.is_watched_by_others(path):
+                self._add(self.inbox, self.removal(path))
+        self._flush()
+        if self._unsent:
+            self._wakeup.write(_ONE)
+
+    def up(self, sock: socket.socket, session: int, timeout_s: float, sent: float) -> None:
+        """Start to use a new connection, of the same session or a new one."""
+        with self._receiving, self._sending, self._writing:
+            self._fd = sock.fileno()
+            self._send, self._receive = self._attach(sock)
+            self.renew(session, timeout_s)
+            self.is_starved = False
+            self._forget_data()
+            self.ended_by = 0
+            self.has_ended, self._is_silenced, self.zxid = False, False, 0
+            self._epoll.register(self._fd, _platform.EPOLLIN)
+            self._loops_epoll.register(self._fd, 0)
+            self._listening = self._epoll
+        self.tell_up(sent, timeout_s)
+
+    def _attach(self, sock: socket.socket) -> tuple[Callable[..., int], Receive]:
+        """Set up a socket, and return the functions that send and receive on it."""
+        sock.settimeout(None)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, pack("ll", 0, int(READ_S * 1e6)))
+        return sock.send, sock.recv_into
+
+    def down(self) -> None:
+        """Stop using the connection. Outstanding requests get `wire.CONNECTION_LOSS`, and all watches end."""
+        with self._receiving, self._sending, self._writing:
+            if not self.is_up:
+                return
+            self.down_at, self.is_up = now(), False
+            self._epoll.unregister(self._fd)
+            self._loops_epoll.unregister(self._fd)
+            self._forget_data()  # first: from here on, no reply is delivered
+            calls = list(self._calls.values())
+            self._calls.clear()
+            self.watches.clear()
+            self.others = SimpleQueue()
+        for mailbox, read, _, _ in calls:
+            mailbox.put((read, wire.CONNECTION_LOSS, b"", 1))
+
+    @exclusive
+    def _forget_data(self) -> None:
+        self._unsent, self._chunks, self._received, self._at = b"", [], b"", 0
+
+    def hear(self, timeout_s: float) -> None:
+        """Wait for work, then read replies and send unsent requests. Called in a loop by the connection's thread."""
+        self._listen()
+        wakeup = self._wakeup.fileno()
+        if self._listening is self._loops_epoll:
+            timeout_s = min(timeout_s, LOOP_S)
+        found = self._epoll.poll(min(timeout_s, READ_S) if self._unsent else timeout_s)
+        listening = self._loops_epoll if now() - self._loops_turn_at < LOOP_S else self._epoll
+        if listening is not self._listening:
+            before, self._listening, self._is_silenced = self._listening, listening, False
+            before.modify(self._fd, 0)
+            listening.modify(self._fd, _platform.EPOLLIN)
+        self._flush()
+        for fd, _ in found:
+            if fd == wakeup:
+                self._wakeup.read(8)
+                self._flush()  # what was added meanwhile wakes this thread no more
+                if not (self._chunks or self._woken) and len(self._received) == self._at:
+                    continue
+            is_held_up = now() >= self._held_up_at
+            if is_held_up or self._reading.acquire(timeout=READ_S):
+                try:
+                    if fd == wakeup:
+                        self._route()
+                    else:
+                        self._read(_AT_ONCE)
+                finally:
+                    if not is_held_up:
+                        self._reading.release()
+
+    def is_silent_since(self, moment: float) -> bool:
+        """Whether nothing has arrived since then, not even unread: a process that was stalled has not looked yet."""
+        return not self._read(_AT_ONCE) and self.heard_at <= moment
+
+    def detach(self) -> None:
+        self.is_starved = False
+        self._listen()
+
+    def tend(self, moment: float) -> float:
+        was_starved = self.is_starved
+        is_late = moment < self._starved_until or now() - moment >= STALL_S
+        self.is_starved = is_late and moment < self._held_up_at
+        if self.is_starved:
+            # Each system call costs a turn at the GIL, and threads take turns from each other. So this thread waits in
+            # the read, and the socket stays silenced for the connection's thread.
+            self._read_for(self.inbox, None, 1)
+            if now() - moment >= STALL_S:
+                self._starved_until = now() + _STAYS_STARVED_S
+            return moment + READ_S
+        if was_starved:
+            self._wakeup.write(_ONE)  # the connection's thread has slept longer than usual
+        self._listen()  # for the replies to the service thread
+        held_up_at = self._held_up_at
+        if moment >= held_up_at:
+            self._wakeup.write(_ONE)  # the connection's thread distributes what was received
+            return _NEVER
+        # The main thread may yet begin to read, and be interrupted before it has passed on a reply to this thread.
+        return moment + self.lease.heartbeat_s / 2 if self._calls else held_up_at
+
+    def tell(self, xid: int, operation: int, body: bytes) -> None:
+        """Send a message with a fixed xid, which gets no reply in a mailbox."""
+        with self._writing:
+            self._unsent += wire.REQUEST.pack(len(body) + 8, xid, operation) + body
+        self._flush()
+
+    def wake(self) -> None:
+        """Wake the connection's thread, since kazoo has a request."""
+        self._is_shared = True
+        self._wakeup.write(_ONE)
+
+    def shut(self) -> None:
+        """Close the file descriptors after the connection's thread has ended. Safe to call twice."""
+        if self._epoll.closed:
+            return
+        self._epoll.close()
+        self._wakeup = BytesIO()  # other threads may still write to it
+        if self._loop is None or not tell(self._loop, self._leave_loop, self._loop):
+            self._loops_epoll.close()
+
+    def _leave_loop(self, loop: AbstractEventLoop) -> None:
+        loop.remove_reader(self._loops_epoll.fileno())
+        self._loops_epoll.close()
+
+
+class _EventFd(FileIO):
+    """
+    An eventfd whose `write` is a C function, as the rules for Ctrl-C need it.
+
+    It is closed when it is garbage-collected. If it were closed during a `write`, the write could hit another file that
+    has got the same descriptor.
+    """
+
+    def __del__(self) -> None:
+        self.close()

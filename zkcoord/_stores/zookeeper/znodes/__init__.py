@@ -1,0 +1,1 @@
+"""Implements `zkcoord.znodes`."""

@@ -1,0 +1,479 @@
+"""Reads and writes znodes for asyncio; see `zkcoord.znodes`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from fnmatch import fnmatchcase
+from functools import partial
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from kazoo.client import KazooClient, TransactionRequest
+from kazoo.exceptions import (
+    AuthFailedError,
+    BadVersionError,
+    KazooException,
+    NoAuthError,
+    NodeExistsError,
+    NoNodeError,
+    NotEmptyError,
+)
+from kazoo.handlers.threading import KazooTimeoutError
+from kazoo.interfaces import IAsyncResult
+from kazoo.protocol.paths import join
+from kazoo.protocol.serialization import Create, Delete, SetData, Transaction
+from kazoo.protocol.states import ZnodeStat
+from kazoo.security import ACL
+
+from zkcoord._core.paths import normalize, parent
+from zkcoord._core.refusals import GIVE_AUTH, rejection
+from zkcoord._runtime import clock
+from zkcoord._runtime.checks import check_data, check_function, check_size, check_version
+from zkcoord._stores.zookeeper.coordinator import Coordinator
+from zkcoord._stores.zookeeper.coordinator.refusals import refused, timed_out
+from zkcoord._stores.zookeeper.coordinator.waiting_async import answer_to, session_of, wait_connected
+from zkcoord._stores.zookeeper.kazoo import private as kazoo_private
+from zkcoord._stores.zookeeper.kazoo.records import (
+    NO_ANSWER,
+    OVERLOADED,
+    PASSING,
+    USUAL_REQUEST_BYTES,
+    blamed,
+    cause_of,
+    full_path,
+)
+from zkcoord._stores.zookeeper.monitoring.unreadable import report_unreadable
+from zkcoord._stores.zookeeper.session.containers import note_writes
+from zkcoord._stores.zookeeper.session.watches import Watch
+from zkcoord._stores.zookeeper.znodes.clients import Client
+from zkcoord._stores.zookeeper.znodes.values import DEFAULT_TIMEOUT_S, Deadline, Record, Timeout, Znode
+from zkcoord._stores.zookeeper.znodes.waits_async import (
+    AsyncEvent as AsyncEvent,  # pickles of 0.2.0 name it here
+)
+from zkcoord._stores.zookeeper.znodes.waits_async import backoff_async, wait_out_async
+from zkcoord.errors import ConfigError, ConnectionLostError, ZkCoordError
+
+#: No answer came, or the server was overloaded. The same request may succeed a moment later.
+_UNANSWERED = (KazooTimeoutError, *OVERLOADED, *(one for one in NO_ANSWER if one is not AuthFailedError))
+
+#: The znode is not as the write expects it.
+_CONFLICTS = (BadVersionError, NodeExistsError, NoNodeError, NotEmptyError)
+
+#: Longest wait for a connection before checking again, in seconds.
+_CONNECT_S = 1.0
+
+#: How long a borrowed client may be stopped, in seconds, as `KazooClient.restart` does.
+_RESTART_S = 1.0
+
+#: Until when to wait for stopped clients. All calls together wait once, so that a program can end soon.
+_restart_by: WeakKeyDictionary[Coordinator, Deadline] = WeakKeyDictionary()
+
+
+async def get_async(
+    path: str, *, client: Client = None, timeout: Timeout = DEFAULT_TIMEOUT_S
+) -> Znode | None:
+    """
+    Return a znode's data and stat, or None if it does not exist.
+
+    Args:
+        path: of the znode.
+        client: a `Coordinator` or a started `KazooClient`. None = the process's own, see `zkcoord.configure`.
+        timeout: seconds to wait, or a `Deadline` that several calls share. None = forever, 0 = one try.
+
+    Raises:
+        ConnectionLostError: no answer in time.
+        AcquireCancelledError: the coordinator was closed.
+        ConfigError: an argument is wrong, or these credentials do not suffice.
+    """
+    return (await get_many_async([path], client=client, timeout=timeout))[0]
+
+
+async def get_many_async(
+    paths: Sequence[str], *, client: Client = None, timeout: Timeout = DEFAULT_TIMEOUT_S
+) -> list[Znode | None]:
+    """Return several znodes in the order of `paths`, read in parallel. Otherwise as `get_async`."""
+    found = await read_all([(path_of(path), KazooClient.get_async) for path in paths], client, timeout)
+    return [None if one is None else node_of(one) for one in found]
+
+
+async def children_async(
+    path: str,
+    *,
+    watch: Callable[[], object] | None = None,
+    client: Client = None,
+    timeout: Timeout = DEFAULT_TIMEOUT_S,
+) -> list[str] | None:
+    """
+    Return the names of a znode's children, in any order, or None if it does not exist. Otherwise as `get_async`.
+
+    Args:
+        watch: called once, in another thread, when the names may have changed; not if the znode does not exist. It must
+            not block; `AsyncEvent.set` is a good choice. To see every change, use `follow_async` instead.
+            `unwatch` removes it.
+    """
+    if watch is not None:
+        check_function("watch", watch)
+    read = partial(KazooClient.get_children_async, watch=None if watch is None else Watch(watch))
+    names: list[list[str] | None] = await read_all([(path_of(path), read)], client, timeout)
+    return names[0]
+
+
+async def values_async(
+    path: str, *, client: Client = None, timeout: Timeout = DEFAULT_TIMEOUT_S
+) -> dict[str, Znode] | None:
+    """
+    Return a znode's children by name, or None if it does not exist. Otherwise as `get_async`.
+
+    Children that these credentials may not read are left out, with the warning ``znode.unreadable``.
+    """
+    path, limit = path_of(path), Deadline.for_try(timeout, client)
+    names = await children_async(path, client=client, timeout=limit)
+    if names is None:
+        return None
+    requests = [(join(path, name), KazooClient.get_async) for name in names]
+    found = await read_all(requests, client, limit, (NoNodeError, NoAuthError))
+    return {name: node_of(one) for name, one in zip(names, found, strict=True) if one is not None}
+
+
+async def create_async(
+    path: str,
+    data: bytes = b"",
+    *,
+    ephemeral: bool = False,
+    client: Client = None,
+    timeout: Timeout = DEFAULT_TIMEOUT_S,
+) -> bool:
+    """
+    Create a znode and its missing parents. Return False if it exists already.
+
+    Args:
+        path, client, timeout: as for `get_async`.
+        data: bytes, 1 MB at most.
+        ephemeral: delete it when the session ends. An ephemeral znode cannot have children.
+
+    Raises:
+        ConnectionLostError: no answer in time. If its ``maybe_applied`` is set, the znode may have been created.
+        SessionFullError: the session has no room for another ephemeral znode.
+        AcquireCancelledError, ConfigError: as for `get_async`.
+    """
+    coordinator, limit = Coordinator.of(client), Deadline.for_try(timeout, client)
+    path = full_path(coordinator.client, path_of(path))
+    return await _make(path, check_data("data", data), int(ephemeral), coordinator, limit)
+
+
+async def set_async(
+    path: str, data: bytes, *, version: int = -1, client: Client = None, timeout: Timeout = DEFAULT_TIMEOUT_S
+) -> int | None:
+    """
+    Write a znode's data and return its new version, or None if it does not exist or its version is not `version`.
+
+    The server deletes a znode that a lock has created, with its data, once it has no children. A write to one logs
+    ``znode.data_in_container``, but only if it is among the last ones, up to 10,000, that this client has created.
+    A write by another client or process, or directly through kazoo, gets no warning. Nor does a znode below which this
+    client has created a persistent one; it cannot know those of other clients.
+
+    Args:
+        version: the expected ``stat.version``. -1 = any.
+
+    Other arguments and errors are as for `create_async`.
+    """
+    path = path_of(path)
+    check_data("data", data)
+    check_version(version)
+    try:
+        stat = await _write(
+            path, lambda kazoo: kazoo.set_async(path, data, version), client, timeout, sets=data
+        )
+    except (BadVersionError, NoNodeError):
+        return None
+    return int(stat.version)
+
+
+async def replace_async(
+    path: str,
+    found: Znode | None,
+    data: bytes,
+    *,
+    client: Client = None,
+    timeout: Timeout = DEFAULT_TIMEOUT_S,
+) -> bool:
+    """
+    Write a znode if it has not changed since it was read. Return False if it has.
+
+    Args:
+        found: what `get_async` returned. None = create the znode and its missing parents.
+
+    Other arguments and errors are as for `create_async`.
+    """
+    if found is None:
+        return await create_async(path, data, client=client, timeout=timeout)
+    version = found.stat.version
+    return await set_async(path, data, version=version, client=client, timeout=timeout) is not None
+
+
+async def delete_async(
+    path: str,
+    *,
+    version: int = -1,
+    session: int | None = -1,
+    client: Client = None,
+    timeout: Timeout = DEFAULT_TIMEOUT_S,
+) -> bool:
+    """
+    Delete a znode. Return False if it does not exist, has children, or has another version.
+
+    Args:
+        version: as for `set_async`.
+        session: the ``stat.ephemeralOwner`` of your own ephemeral znode. If that session has ended, nothing is deleted,
+            since another client may have created a znode at this path. -1 = any session.
+
+    Other arguments and errors are as for `create_async`.
+    """
+    path, coordinator = path_of(path), Coordinator.of(client)
+    check_version(version)
+
+    def send(kazoo: KazooClient) -> IAsyncResult[bool]:
+        if session not in (-1, coordinator.session_id):
+            raise NoNodeError
+        return kazoo.delete_async(path, version)
+
+    try:
+        await _write(path, send, client, timeout, lambda kazoo: [Delete(full_path(kazoo, path), version)])
+    except (BadVersionError, NoNodeError, NotEmptyError):
+        return False
+    return True
+
+
+async def make_async(
+    record: Record, *names: str, client: Client = None, timeout: Timeout = DEFAULT_TIMEOUT_S, **fields: object
+) -> dict[str, Any]:
+    """
+    Create a recipe's znode if necessary, and return its record. Retries after connection losses.
+
+    Args:
+        record: the format of the record.
+        names: children to create as well; one such as ``"shard-*"`` is only allowed. While the znode has no record, any
+            other child is a conflict.
+        fields: the contents of a new record.
+
+    Raises `QueueConflictError` if the path is used for something else. The rest is as for `get_async`.
+    """
+    path, limit = record.path, Deadline.for_try(timeout, client)
+    while True:
+        try:
+            found = await get_async(path, client=client, timeout=limit)
+            said = None if found is None else record.decode(found.data)
+            if said is not None:
+                own = [(f"{path}/{name}", KazooClient.exists_async) for name in names if "*" not in name]
+                for (each, _), stat in zip(own, await read_all(own, client, limit), strict=True):
+                    if stat is None:
+                        await create_async(each, client=client, timeout=limit)
+                return said
+            # With no children here, any child that is created later follows the record.
+            if found is not None and found.stat.numChildren:
+                there = await children_async(path, client=client, timeout=limit) or ()
+                foreign = [name for name in there if not any(fnmatchcase(name, own) for own in names)]
+                if foreign:
+                    raise record.conflict(*sorted(foreign))
+            await replace_async(path, found, record.encode(**fields), client=client, timeout=limit)
+        except ConnectionLostError:
+            if limit.is_over:
+                raise
+
+
+async def transaction_async(
+    write: Callable[[TransactionRequest], object],
+    *,
+    client: Client = None,
+    timeout: Timeout = DEFAULT_TIMEOUT_S,
+) -> bool:
+    """
+    Apply several writes, or none. Return False if one of them conflicts: a znode is gone, exists or has changed.
+
+    Args:
+        write: called with kazoo's ``TransactionRequest``: call its ``create``, ``set_data``, ``delete`` and ``check``.
+
+    Other arguments and errors are as for `create_async`.
+    """
+    transaction: TransactionRequest
+
+    def prepare(kazoo: KazooClient) -> Sequence[object]:
+        nonlocal transaction
+        transaction = _Writes(kazoo, Coordinator.of(client).acl)
+        write(transaction)
+        check_transaction("the transaction", transaction)
+        return transaction.operations
+
+    results = await _write("/", lambda _: transaction.commit_async(), client, timeout, prepare)
+    cause = cause_of(results)
+    if cause is None or isinstance(cause, _CONFLICTS):
+        return cause is None
+    _blame(cause, transaction.operations[results.index(cause)])
+    raise _error_for("one of the znodes", cause, Coordinator.of(client)) from cause
+
+
+def check_transaction(what: str, transaction: TransactionRequest) -> None:
+    """Raise `ConfigError` for a transaction that would end the connection."""
+    for each in transaction.operations:
+        check_version(getattr(each, "version", -1))
+    check_size(what, len(Transaction(transaction.operations).serialize()), USUAL_REQUEST_BYTES)
+
+
+class _Writes(TransactionRequest):
+    """A transaction whose new znodes have the coordinator's ACL, as those of `create_async`."""
+
+    def __init__(self, client: KazooClient, acl: Sequence[ACL]) -> None:
+        super().__init__(client)
+        self._acl = acl
+
+    def create(self, path: str, value: bytes = b"", acl: Any = None, *flags: bool, **named: bool) -> None:
+        super().create(path, value, self._acl if acl is None else acl, *flags, **named)
+
+
+async def _make(path: str, data: bytes, flags: int, coordinator: Coordinator, limit: Deadline) -> bool:
+    """Create a znode by its full path, and its missing parents: also a chroot, which kazoo does not always create."""
+    request = Create(path, data, list(coordinator.acl), flags)
+    create = partial(kazoo_private.ask, request=request)
+    while True:
+        try:
+            await _write(coordinator.client.unchroot(path), create, coordinator, limit, lambda _: [request])
+            return True
+        except NodeExistsError:
+            return False
+        except NoNodeError:
+            await _make(parent(path), b"", 0, coordinator, limit)
+
+
+def path_of(path: object) -> str:
+    """Return the normalised path of a znode. Unlike the path of a lock, it may be the root."""
+    return "/" if path == "/" else normalize(path)
+
+
+def node_of(answer: tuple[bytes | None, ZnodeStat]) -> Znode:
+    """Return a znode from kazoo's answer, whose data is None if there is none, as after ``create PATH`` in zkCli.sh."""
+    data, stat = answer
+    return Znode(data or b"", stat)
+
+
+async def _connected(coordinator: Coordinator, limit: Deadline) -> KazooClient:
+    """Wait until connected, and return kazoo's client."""
+    while True:
+        try:
+            session = await session_of(coordinator)
+        except ConfigError:  # the owner of a borrowed client may be just restarting it
+            until = _restart_by.setdefault(coordinator, Deadline(_RESTART_S))
+            if until.is_over or limit.is_over or not coordinator.is_borrowed:
+                raise
+            await backoff_async(4, timeout=until)
+            continue
+        except ConnectionLostError:  # at once, if the client has failed; some callers try again at once
+            await backoff_async(8, timeout=limit)
+            raise
+        is_up = await wait_connected(session, clock.deadline_in(limit.within(_CONNECT_S).remaining()))
+        if session.service.admission.is_locked_out:  # a server that requires a login first grants a session
+            limit.at = clock.now()  # the callers, too, would try again until then
+        elif is_up:
+            _restart_by.pop(coordinator, None)
+            return coordinator.client
+        if limit.is_over:
+            raise coordinator.error_for()
+
+
+async def read_all(
+    requests: Sequence[tuple[str, Callable[[KazooClient, str], IAsyncResult[Any]]]],
+    client: Client,
+    timeout: Timeout,
+    is_absent: tuple[type[Exception], ...] = (NoNodeError,),
+) -> list[Any]:
+    """
+    Send these read requests, each a path and a method, and return the answers. Retries until the deadline.
+
+    The answer is None if the znode does not exist, or the request fails with another error in `is_absent`.
+    """
+    coordinator, limit, tries = Coordinator.of(client), Deadline.for_try(timeout, client), 0
+    while requests:
+        kazoo = await _connected(coordinator, limit)
+        found: list[Any] = []
+        try:
+            # The server answers in order: after the sync, the reads see all that is committed by now.
+            synced = kazoo_private.sync(kazoo, requests[0][0])
+            sent = [send(kazoo, path) for path, send in requests]
+            await answer_to(synced, limit.at)
+            for one in sent:
+                try:
+                    found.append(await answer_to(one, limit.at))
+                except is_absent as absence:
+                    if isinstance(absence, NoAuthError):
+                        report_unreadable(requests[len(found)][0])
+                    absence.__traceback__ = None  # a cycle, which would keep a dropped follower watching
+                    found.append(None)
+            return found
+        except _UNANSWERED as error:
+            if limit.is_over:
+                raise timed_out(coordinator) from error
+        except PASSING as error:
+            tries += 1
+            await wait_out_async(refused(requests[len(found)][0], error, coordinator), tries, timeout=limit)
+            continue
+        except KazooException as error:
+            raise _error_for(requests[len(found)][0], error, coordinator) from error
+        tries += 1
+        await backoff_async(tries, timeout=limit)
+    return []
+
+
+async def _write(
+    path: str,
+    send: Callable[[KazooClient], IAsyncResult[Any]],
+    client: Client,
+    timeout: Timeout,
+    prepare: Callable[[KazooClient], Sequence[object]] = lambda _: (),
+    sets: bytes = b"",
+) -> Any:
+    """
+    Send a write.
+
+    Args:
+        prepare: returns its operations before each try, if it creates or deletes znodes.
+        sets: the new data, if it only sets that of `path`.
+    """
+    coordinator, limit, tries = Coordinator.of(client), Deadline.for_try(timeout, client), 0
+    operations: Sequence[object] = ()
+    while True:
+        kazoo = await _connected(coordinator, limit)
+        try:
+            session = await session_of(coordinator)
+            with session.budget.writing(operations := prepare(kazoo)) as results:
+                answer = await answer_to(send(kazoo), limit.at)
+                results += answer if isinstance(answer, list) else [answer]
+            if isinstance(answer, list) and isinstance(cause := cause_of(answer), PASSING):
+                raise cause  # a quota refuses one operation of a transaction, not the request
+            note_writes(session, [SetData(full_path(kazoo, path), sets, -1)] if sets else operations, results)
+            return answer
+        except _CONFLICTS:
+            raise
+        except PASSING as error:  # not applied, so it is safe to retry
+            tries += 1
+            await wait_out_async(refused(path, error, coordinator), tries, timeout=limit)
+        except _UNANSWERED as error:
+            raise timed_out(coordinator, maybe_applied=True) from error
+        except KazooException as error:
+            if len(operations) == 1:
+                _blame(error, operations[0])
+            raise _error_for(path, error, coordinator) from error
+
+
+def _blame(error: Exception, operation: Any) -> None:
+    """Note whose ACL has refused an operation: that of the parent decides on creating and deleting."""
+    if isinstance(operation, Create | Delete):
+        blamed(error, parent(operation.path), type(operation).__name__.upper())
+    else:
+        blamed(error, operation.path, "access")
+
+
+def _error_for(path: str, error: Exception, coordinator: Coordinator) -> ZkCoordError:
+    """Return the error for a request that the server rejected."""
+    if isinstance(error, NoAuthError):
+        where = f"{path}: {error}" if error.args else path
+        return rejection(f"these credentials may not do that: {GIVE_AUTH}, or change the znode's ACL", where)
+    return refused(path, error, coordinator)

@@ -1,0 +1,95 @@
+"""Removes watches and znodes in the background. Finalizers call this, so it is loaded with the first call."""
+
+import sys
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+
+from zkcoord._core.paths import normalize
+from zkcoord._runtime import process
+from zkcoord._stores.zookeeper.coordinator import Coordinator
+from zkcoord._stores.zookeeper.session.watches import Watch, remove_later
+from zkcoord._stores.zookeeper.znodes.clients import Client, is_over
+from zkcoord._stores.zookeeper.znodes.waits import backoff
+from zkcoord.errors import ConfigError, ForeignProcessError, ZkCoordError
+
+#: Paths that were given to `discard`, and whose znodes may still exist.
+discarded: set[str] = set()
+
+
+def unwatch(path: str, watch: Callable[[], object], *, client: Client = None) -> None:
+    """
+    Remove a `watch` of `children` that has not been called, here and on the server, in the background.
+
+    Do not pass the same function to `children` for this path again: that watch might be removed, too.
+    """
+    path = path if path == "/" else normalize(path)
+    with suppress(ConfigError, ForeignProcessError):  # the client was stopped, or is the parent's
+        coordinator = Coordinator.of(client)
+        coordinator.check_process()
+        remove_later(coordinator.client, Watch(watch), [path])
+
+
+def delete_later(path: str, data: bytes, *, client: Client = None) -> None:
+    """
+    Delete a znode in the background if it has these data: to clean up after an interrupted call.
+
+    It is tried until the znode is surely gone or the session ends, also after lost connections and errors. A forked
+    child does nothing: the znode is its parent's.
+
+    Args:
+        path: the znode.
+        data: unique data, which another znode that is created at this path later does not have.
+        client: a `Coordinator` or a started `KazooClient`; None = the default coordinator.
+    """
+    touch_and_delete_later(path, data, client)
+
+
+def discard(path: str, client: Client) -> None:
+    """
+    As `delete_later`, for an empty znode whose path is never used again.
+
+    It is also deleted if it belongs to a session that the client has given up, and the servers have not expired yet.
+    """
+    discarded.add(path)
+    touch_and_delete_later(path, b"", client)
+
+
+def touch_and_delete_later(path: str, data: bytes, client: Client, touched: str = "") -> None:
+    """As `delete_later`. If the znode is there, first try once to raise the version of the znode `touched`."""
+
+    def work(coordinator: Coordinator) -> None:
+        nonlocal touched
+        from zkcoord._stores.zookeeper.znodes import (
+            calls as znodes,  # not at exit, when nothing can be imported
+        )
+
+        tries = 0
+        while not is_over(coordinator):
+            with suppress(ZkCoordError):  # a refusal may be temporary, too
+                # This no-op transaction needs a quorum even if it fails, so the read after it is not stale.
+                znodes.transaction(lambda writes: writes.check(path, -1), client=coordinator)
+                found = znodes.get(path, client=coordinator)
+                if found is None or found.data != data:
+                    return discarded.discard(path)
+                other, touched = touched, ""
+                if other and (node := znodes.get(other, client=coordinator)):
+                    znodes.replace(other, node, node.data, client=coordinator)
+                # If the znode's session ends, another client may create this path.
+                session = -1 if path in discarded else found.stat.ephemeralOwner or -1
+                if znodes.delete(path, session=session, client=coordinator):
+                    return discarded.discard(path)
+            tries += 1
+            backoff(tries)
+        # If the coordinator borrowed its client, the session may live on.
+        if coordinator.is_closed and coordinator.is_borrowed and not process.is_exiting():
+            with suppress(ConfigError):
+                work(Coordinator.of(coordinator.client))
+
+    with suppress(ConfigError, ForeignProcessError):  # the client was stopped, so its session has ended
+        coordinator = Coordinator.of(client)
+        coordinator.check_process()
+        if not sys.is_finalizing():  # at exit no thread can start, but the session ends
+            process.start(
+                threading.Thread(target=work, args=(coordinator,), name="zkcoord-delete", daemon=True)
+            )

@@ -1,0 +1,34 @@
+"""The ``client=`` of the calls."""
+
+import threading
+
+from zkcoord._runtime import process
+from zkcoord._stores.zookeeper.coordinator import Coordinator
+from zkcoord._stores.zookeeper.kazoo import private as kazoo_private
+from zkcoord._stores.zookeeper.kazoo.client import StockClient
+from zkcoord.errors import ConfigError
+
+#: The ``client=`` of every recipe and lock on ZooKeeper.
+Client = Coordinator | StockClient | None
+
+
+def check_client(client: Client) -> Client:
+    """Return `client`. Raises `ConfigError` if it cannot be used as one."""
+    if client is not None:
+        Coordinator.of(client)
+    return client
+
+
+def has_ended(client: Client) -> bool:
+    """Return whether `client` is closed or permanently stopped, or the process exits."""
+    if process.is_exiting() and threading.current_thread().daemon:
+        return True  # coordinators are being closed, and a background thread must not open new ones
+    try:
+        return is_over(Coordinator.of(client))
+    except ConfigError:
+        return True
+
+
+def is_over(coordinator: Coordinator) -> bool:
+    is_stopped = coordinator.is_borrowed and kazoo_private.is_stopped(coordinator.client)
+    return coordinator.is_closed or is_stopped

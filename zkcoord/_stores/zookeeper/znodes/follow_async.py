@@ -1,0 +1,331 @@
+"""Iterates over the changes of a znode, for asyncio; see `zkcoord.znodes`."""
+
+from __future__ import annotations
+
+import os
+from collections import deque
+from collections.abc import Callable, Iterable
+from functools import partial
+from itertools import islice
+from typing import Any, Literal, Self
+from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary
+
+from kazoo.client import KazooClient
+from kazoo.exceptions import NoAuthError, NoNodeError
+from kazoo.interfaces import IAsyncResult
+from kazoo.protocol.paths import join
+from kazoo.protocol.states import EventType, KazooState, WatchedEvent
+
+from zkcoord._core.paths import parent
+from zkcoord._runtime.mutex import Mutex
+from zkcoord._runtime.tasks import OneShotEvent
+from zkcoord._stores.zookeeper.coordinator import Coordinator
+from zkcoord._stores.zookeeper.session.watches import remove_later
+from zkcoord._stores.zookeeper.znodes.calls_async import node_of, path_of, read_all
+from zkcoord._stores.zookeeper.znodes.clients import Client
+from zkcoord._stores.zookeeper.znodes.values import Deadline, Timeout, Znode
+from zkcoord.errors import ConfigError, ConnectionLostError, LoginRefusedError, ZkCoordError
+
+#: Longest wait for a watch event before reading again, in seconds.
+_FOLLOW_S = 30.0
+
+#: Most znodes to read in parallel.
+_AT_ONCE = 1_000
+
+_WHAT = ("value", "children", "values", "tree")
+
+
+def follow_async(
+    path: str,
+    what: Literal["value", "children", "values", "tree"] = "value",
+    *,
+    client: Client = None,
+    timeout: Timeout = None,
+) -> AsyncFollower:
+    """
+    Iterate over the states of a znode: first the current one, then each change.
+
+    You always get the newest state, also after connection losses, an expired session, or when the znode is deleted and
+    created again. States in between may be skipped. After an expired session, you get the current state again.
+
+    Args:
+        path, client: as for `get_async`. The znode need not exist.
+        what: selects what you get for each state. It is None while the znode does not exist.
+            "value": its `Znode`; each write counts as a change.
+            "children": the sorted names of its children.
+            "values": a dict of its children's `Znode` by name, without those that these credentials may not read.
+            "tree": a dict of `Znode` by relative path, such as "a/b"; the znode itself is "".
+        timeout: the iteration ends after this many seconds. None = never, 0 = after the current state.
+
+    Raises:
+        AcquireCancelledError, ConfigError: as for `get_async`. After a ConfigError you can continue to iterate.
+    """
+    return AsyncFollower(path, what, client, timeout)
+
+
+class AsyncFollower:
+    """
+    The iterator that `follow_async` returns.
+
+    Safety: only one task may iterate. `close` may be called from any thread.
+    """
+
+    def __init__(self, path: str, what: str, client: Client, timeout: Timeout) -> None:
+        if what not in _WHAT:
+            raise ConfigError(f"what must be one of {', '.join(_WHAT)}, not {what!r:.80}")
+        self.path: str = path_of(path)
+        self._what = what
+        self._client = client
+        self._deadline = Deadline(Deadline.of(timeout).remaining())  # a copy, which `close` can change
+        self._first_by = Deadline.for_try(0, client) if self._deadline.is_over else self._deadline
+        self._news: deque[str | None] = deque()  # paths of changed znodes; None: anything may have changed
+        self._is_certain = False  # report the next state even if it looks the same
+        self._wake = OneShotEvent()
+        self._session: int | None = None
+        self._is_closed = False
+        self.peers: object = None  # all followers of this path, which keep their set alive
+        self._stale = {self.path}
+        self._nodes: dict[str, Znode] = {}
+        self._names: dict[str, frozenset[str]] = {}
+        self._last: object = self  # differs from every state
+        self._watching: tuple[int, KazooClient, _Watcher] | None = None  # with the id of its process
+
+    def __del__(self) -> None:
+        if vars(self).get("_watching") and not self._is_closed:
+            self._is_closed = True
+            self._unwatch()
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Any:
+        coordinator = Coordinator.of(self._client)
+        watcher = _watchers.setdefault(coordinator.client, _Watcher())
+        coordinator.client.add_listener(self._hear)
+        if self._session != coordinator.session_id:  # the session has ended between two iterations
+            self._hear(KazooState.LOST)
+        try:
+            while True:
+                wake = self._wake = OneShotEvent()
+                if self._is_closed:  # checked only now, so that no `close` is missed
+                    break
+                watcher.add(self)
+                self._watching = os.getpid(), coordinator.client, watcher
+                self._mark()
+                if self._is_certain:
+                    # Report the state even if it looks the same: a znode may have come and gone.
+                    self._is_certain, self._last = False, self
+                limit = self._first_by if self._last is self else self._deadline
+                ends_at = limit.at
+                try:
+                    await self._look(coordinator, limit, watcher)
+                    if (state := self._state()) != self._last:
+                        self._last = state
+                        return None if state is None else self._shown()
+                except ZkCoordError as error:
+                    if isinstance(
+                        error, LoginRefusedError
+                    ):  # it has ended the deadline, but not the iteration
+                        limit.at = ends_at
+                    elif isinstance(error, ConnectionLostError) and limit.is_over:
+                        break
+                    self._last = self  # after an error, report the next state even if it is the same
+                    raise
+                await wake.wait_until(limit.within(_FOLLOW_S).at)
+                if limit.is_over:
+                    break
+                if not self._news:
+                    self._stale.add(self.path)
+        finally:
+            self._session = coordinator.session_id
+            coordinator.client.remove_listener(self._hear)
+            if self._is_closed:  # it may have set more watches since `close`
+                self._unwatch()
+        raise StopAsyncIteration
+
+    def close(self) -> None:
+        """End the iteration, and remove its watches in the background."""
+        self._is_closed = True
+        self._deadline.at = self._first_by.at = 0.0  # for a read that waits for a connection
+        self._wake.set()
+        self._unwatch()
+
+    def _unwatch(self) -> None:
+        if self._watching is not None:
+            pid, client, watcher = self._watching
+            if pid == os.getpid():
+                paths = {self.path, *self._nodes, *self._names, *self._stale}
+                remove_later(client, watcher, paths, watcher.is_needed)
+
+    def _needs(self, path: str) -> bool:
+        """Whether it watches a path, which is its own or below it."""
+        is_followed = path == self.path or self._what == "tree"
+        return not self._is_closed and (is_followed or (self._what == "values" and parent(path) == self.path))
+
+    def _hear(self, state: str) -> None:
+        """Listen to kazoo's connection state: watches do not always report that a session or client has ended."""
+        if state == KazooState.LOST:
+            self._is_certain = True
+            self._tell(None)
+
+    def _tell(self, path: str | None) -> None:
+        """Add a change that is still to be read. Safe from any thread."""
+        self._news.append(path)
+        self._wake.set()
+
+    def _mark(self) -> None:
+        while self._news:
+            path = self._news.popleft()
+            if path is None:
+                self._stale |= {self.path, *self._nodes, *self._names}
+            # Other followers of the client may watch more.
+            elif self._what == "tree" or path == self.path or path in self._nodes:
+                self._stale.add(path)
+
+    async def _look(self, coordinator: Coordinator, limit: Deadline, watcher: _Watcher) -> None:
+        """Read the stale znodes again, with watches. After an error, they stay stale."""
+        while self._stale:
+            # The znode itself comes first, and alone: unlike its children, it has to be readable.
+            is_root = self.path in self._stale
+            batch = [self.path] if is_root else list(islice(self._stale, _AT_ONCE))
+            methods: list[partial[IAsyncResult[Any]]] = []
+            if self._what in ("value", "tree") or (self._what == "values" and not is_root):
+                methods.append(partial(KazooClient.get_async, watch=watcher))
+            if self._what == "tree" or (self._what != "value" and is_root):
+                methods.append(partial(KazooClient.get_children_async, watch=watcher))
+            requests = [(path, method) for path in batch for method in methods]
+            is_absent = (NoNodeError,) if is_root else (NoNodeError, NoAuthError)
+            answers = await read_all(requests, coordinator, limit, is_absent)
+            self._stale.difference_update(batch)
+            for (path, _), answer in zip(requests, answers, strict=True):
+                self._note(path, answer)
+            if is_root and None in answers:
+                exists = partial(KazooClient.exists_async, watch=watcher)
+                if await read_all([(self.path, exists)], coordinator, limit) != [None]:
+                    self._stale.add(self.path)
+
+    def _note(self, path: str, answer: Any) -> None:
+        if answer is None:
+            self._forget(path)
+        elif isinstance(answer, tuple):
+            self._nodes[path] = node_of(answer)
+        elif self._what != "tree" or path in self._nodes:
+            # Else it was created between both reads, so it is read again.
+            before = self._names.get(path, frozenset())
+            self._names[path] = names = frozenset(answer)
+            if self._what != "children":
+                # Includes names that were listed before: a child may have been deleted and created again.
+                self._stale.update(child for name in names if (child := join(path, name)) not in self._nodes)
+                for name in before - names:
+                    self._forget(join(path, name))
+
+    def _forget(self, path: str) -> None:
+        self._nodes.pop(path, None)
+        for name in self._names.pop(path, ()):
+            self._forget(join(path, name))
+
+    def _state(self) -> object:
+        """Return what identifies the current state: equal values mean that nothing has changed."""
+        if self._what == "children":
+            return self._names.get(self.path)
+        # Without the znode itself, there may be a child: both were created again after the znode was read.
+        if self.path not in (self._names if self._what == "values" else self._nodes):
+            return None
+        return {path: (node.stat.czxid, node.stat.mzxid) for path, node in self._nodes.items()}
+
+    def _shown(self) -> Any:
+        if self._what == "value":
+            return self._nodes[self.path]
+        if self._what == "children":
+            return sorted(self._names[self.path])
+        begin = len(join(self.path, ""))
+        return {path[begin:]: node for path, node in self._nodes.items()}
+
+
+class AsyncHeadFollower(AsyncFollower):
+    """
+    Follows the value of a queue's directory, and also yields when another child becomes the head of the queue.
+
+    No child can get ahead of the head. So while that exists, the children are neither listed nor watched.
+
+    Args:
+        order: returns the members of the queue among the children's names, the head first.
+    """
+
+    def __init__(self, path: str, order: Callable[[list[str]], Iterable[str]], client: Client) -> None:
+        super().__init__(path, "value", client, None)
+        self._order = order
+        self._head: str | None = None  # its path; in `_nodes` while it is watched
+
+    def _needs(self, path: str) -> bool:
+        return not self._is_closed and path in (self.path, self._head)
+
+    async def _look(self, coordinator: Coordinator, limit: Deadline, watcher: _Watcher) -> None:
+        if self.path in self._stale:  # perhaps the periodic read, which makes up for a lost watch
+            self._stale.update(self._nodes)
+        head = self._head or ""
+        before = self._nodes.get(head)
+        await super()._look(coordinator, limit, watcher)
+        if before and (after := self._nodes.get(head)) and after.stat.czxid != before.stat.czxid:
+            self._forget(head)  # in a new directory, a standby can have the name of the former head
+        if self.path not in self._nodes or self._head in self._nodes:
+            return
+        self._head = await self._find_head(coordinator, limit, None)
+        if self._head is not None:
+            self._stale.add(self._head)
+            await super()._look(coordinator, limit, watcher)
+        if self._head not in self._nodes:  # There is none, it has just left, or its ACL allows no watch.
+            self._head = await self._find_head(coordinator, limit, watcher)
+
+    async def _find_head(
+        self, coordinator: Coordinator, limit: Deadline, watcher: _Watcher | None
+    ) -> str | None:
+        listing = partial(KazooClient.get_children_async, watch=watcher)
+        (names,) = await read_all([(self.path, listing)], coordinator, limit)
+        return next((join(self.path, name) for name in self._order(names or [])), None)
+
+    def _state(self) -> object:
+        if (directory := self._nodes.get(self.path)) is None:
+            return None
+        # In an empty queue, pzxid shows that a head has come and gone. The caller may have read that one.
+        return directory.stat.czxid, directory.stat.mzxid, self._head or directory.stat.pzxid
+
+
+class _Watcher:
+    """The one watcher that all followers of a client share, so that kazoo's tables do not grow with their number."""
+
+    is_quick = True
+
+    def __init__(self) -> None:
+        self._lock = Mutex()
+        self._followers: WeakValueDictionary[str, WeakSet[AsyncFollower]] = WeakValueDictionary()
+
+    def add(self, follower: AsyncFollower) -> None:
+        """Tell a follower of changes at and below its path."""
+        with self._lock:
+            follower.peers = peers = self._followers.setdefault(follower.path, WeakSet())
+            peers.add(follower)
+
+    def is_needed(self, path: str) -> bool:
+        """Whether any follower still watches a path."""
+        with self._lock:
+            return any(follower._needs(path) for follower in self._above(path))
+
+    def _above(self, path: str | None) -> list[AsyncFollower]:
+        """Return the followers of a path and of its ancestors; None = all followers."""
+        signs = enumerate(f"{path}/")
+        above = {path[:end] or "/" for end, sign in signs if sign == "/"} if path else self._followers
+        return [follower for root in list(above) for follower in self._followers.get(root, ())]
+
+    def __call__(self, event: WatchedEvent) -> None:
+        path = None if event.type == EventType.NONE else event.path
+        with self._lock:
+            if event.type == EventType.CREATED:
+                for follower in self._followers.get(event.path, ()):
+                    follower._is_certain = True
+            told = self._above(path)
+        for follower in told:
+            follower._tell(path)
+
+
+_watchers: WeakKeyDictionary[KazooClient, _Watcher] = WeakKeyDictionary()

@@ -1,0 +1,81 @@
+"""Keeps a znode in existence, for asyncio; see `zkcoord.znodes`."""
+
+from __future__ import annotations
+
+from zkcoord._runtime.checks import check_data
+from zkcoord._stores.zookeeper.coordinator import Coordinator
+from zkcoord._stores.zookeeper.coordinator.refusals import timed_out
+from zkcoord._stores.zookeeper.znodes.upkeep import Upkeep
+from zkcoord._stores.zookeeper.znodes.values import DEFAULT_TIMEOUT_S, Deadline, Timeout
+from zkcoord._stores.zookeeper.znodes.waits_async import AsyncEvent
+
+
+class AsyncKept(Upkeep):
+    """
+    A znode that exists from `set` until `delete`, also after its session has expired.
+
+    A background thread creates it again if the session ends or another client deletes it, and undoes other clients'
+    edits. It logs ``znode.restored`` for such a deletion or edit, at most once a minute.
+
+    Args:
+        path: of the znode.
+        client: a `Coordinator` or a started `KazooClient`. None = the process's own, see `zkcoord.configure`.
+        ephemeral: delete it when the session ends. If False, it is created only once.
+        takes_over: replace a znode that another client keeps at this path, which ends the other `AsyncKept`. After a
+            deletion, this one waits a second before it creates the znode again, so that another client can take over.
+        record: the record of the parent znode, which is created if it is missing.
+
+    Attributes:
+        path: as given.
+        is_ephemeral: whether it is deleted when the session ends.
+
+    Safety: may be shared between tasks. A forked child cannot use it: the parent keeps the znode.
+    """
+
+    async def set(self, data: bytes, *, timeout: Timeout = DEFAULT_TIMEOUT_S) -> None:
+        """
+        Create the znode, or change its data.
+
+        After an error, the background thread keeps trying until `delete`.
+
+        Raises:
+            AlreadyHeldError: another client still keeps a znode at this path after `timeout`.
+            QueueConflictError: the parent znode has another record, or the znode to replace has children.
+            ConnectionLostError: no answer in time.
+            AcquireCancelledError: the coordinator was closed.
+            ConfigError: an argument is wrong, or these credentials do not suffice.
+            ForeignProcessError: the znode belongs to the parent process.
+        """
+        await self._done(check_data("data", data), timeout)
+
+    async def change(self, data: bytes, *, timeout: Timeout = DEFAULT_TIMEOUT_S) -> None:
+        """
+        Change the data if the znode is still kept. After `delete`, or after another client took over, do nothing.
+
+        Raises:
+            As `set`.
+        """
+        if self.data is not None:
+            await self._done(check_data("data", data), timeout, is_change=True)
+
+    async def delete(self, *, timeout: Timeout = DEFAULT_TIMEOUT_S) -> bool:
+        """
+        Delete the znode, unless another client has taken it over. Return whether it existed.
+
+        After an error, the background thread keeps trying to delete it.
+
+        Raises:
+            ConnectionLostError: no answer in time.
+            ConfigError: these credentials do not suffice.
+            QueueConflictError: the znode has children.
+            ForeignProcessError: the znode belongs to the parent process.
+        """
+        return not self.ended and await self._done(None, timeout)
+
+    async def _done(self, data: bytes | None, timeout: Timeout, *, is_change: bool = False) -> bool:
+        limit = Deadline.for_try(timeout, self._client)
+        answer, answered = self._want(data, is_change=is_change), AsyncEvent()
+        answer.add_done_callback(lambda _: answered.set())
+        if not await answered.wait(limit):
+            raise self._refused or timed_out(Coordinator.of(self._client), maybe_applied=True)
+        return answer.result()

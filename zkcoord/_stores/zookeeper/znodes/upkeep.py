@@ -1,0 +1,355 @@
+"""
+Keeps recipes' znodes in place, on one background thread per process.
+
+The thread runs an event loop. Each step of a `Upkeep` depends only on the state that it has just read, so lost replies,
+lost watches and new sessions need no special handling.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import os
+import threading
+from collections.abc import Callable, Coroutine
+from concurrent.futures import Future
+from contextlib import suppress
+from typing import Any, TypeVar
+
+from kazoo.client import KazooClient, TransactionRequest
+
+from zkcoord._core.paths import normalize, parent
+from zkcoord._runtime import clock, process, signals
+from zkcoord._runtime.log import as_event
+from zkcoord._runtime.tasks import new_loop
+from zkcoord._stores.zookeeper.coordinator import Coordinator
+from zkcoord._stores.zookeeper.znodes import calls_async as znodes
+from zkcoord._stores.zookeeper.znodes.clients import Client, check_client, has_ended
+from zkcoord._stores.zookeeper.znodes.follow_async import follow_async
+from zkcoord._stores.zookeeper.znodes.foreign_data import warn_destroyed
+from zkcoord._stores.zookeeper.znodes.values import DEFAULT_TIMEOUT_S, Deadline, Record, Znode
+from zkcoord._stores.zookeeper.znodes.waits_async import backoff_async
+from zkcoord.errors import (
+    AlreadyHeldError,
+    ConnectionLostError,
+    LoginRefusedError,
+    QueueConflictError,
+    ZkCoordError,
+)
+
+T = TypeVar("T")
+
+log = logging.getLogger("zkcoord.znodes")
+
+#: How long another client has to replace a znode that it has deleted, in seconds. Curator does that in two requests.
+SUCCESSOR_S = 1.0
+
+#: How long the owner of a borrowed client has to start it again, in seconds. `KazooClient.restart` stops it first.
+RESTART_S = 10.0
+
+#: Seconds between two warnings about one znode. A tool may repeat its edit as often as that is undone.
+_WARN_EVERY_S = 60.0
+
+#: The event loop of each process, by pid: a forked child has none of its parent's threads.
+_loops: dict[int, asyncio.AbstractEventLoop] = {}
+
+
+def in_background(work: Coroutine[Any, Any, T]) -> Future[T]:
+    """
+    Run a coroutine, which must not block, on this process's background thread.
+
+    Thread-safe; takes no lock.
+
+    Returns:
+        A future for the coroutine's result. Its ``cancel()`` cancels the coroutine.
+    """
+    loop = _loops.get(os.getpid())
+    if loop is None:
+        made = new_loop()
+        process.own(
+            threading.Thread(target=_run, args=(made,), name="zkcoord-background", daemon=True)
+        ).start()
+        loop = _loops.setdefault(os.getpid(), made)
+        if loop is not made:  # another thread was faster
+            made.call_soon_threadsafe(made.stop)
+    return asyncio.run_coroutine_threadsafe(work, loop)
+
+
+def _run(loop: asyncio.AbstractEventLoop) -> None:
+    try:
+        signals.restarting(loop.run_forever)
+    finally:
+        loop.close()
+
+
+class Upkeep:
+    """Base class of `AsyncKept` and `Kept`, which add only the waiting."""
+
+    def __init__(
+        self,
+        path: str,
+        *,
+        client: Client = None,
+        ephemeral: bool = True,
+        takes_over: bool = False,
+        record: Record | None = None,
+    ) -> None:
+        self.path: str = normalize(path)
+        self._client = check_client(client)
+        # The coordinator that keeps the znode until it is closed. The next default one may lead to other servers: after
+        # a test, to those of the program.
+        self._coordinator: Client = client
+        self.is_ephemeral: bool = ephemeral
+        self._takes_over = takes_over
+        self._record = record
+        # Whether the data of a persistent znode that this one takes over is an application's, not an earlier keeper's.
+        self._is_foreign: Callable[[bytes], bool] = lambda _: ephemeral
+        self._data: bytes | None = None  # the data that the znode should have; None = it should not exist
+        #: Why the znode is no longer kept: "deleted", "replaced" or "closed" (the coordinator was); None if it is.
+        self.ended: str | None = None
+        self._pid = 0  # the process that keeps the znode
+        self._task: asyncio.Task[None] | None = None
+        self._sent: set[bytes] = set()  # data of creates that may have been applied but were not seen yet
+        self._written: set[bytes] = set()  # the data that the znode can have unless another client edits it
+        self._warns_from = -math.inf
+        self._czxid = 0  # czxid of the own znode when it was last seen
+        self._missed = 0  # czxid of the own znode that another client has deleted
+        self._session: int | None = None  # the session that created the znode; 0 if it is not ephemeral
+        self._refused: Exception | None = None  # why the znode could not be created yet
+        self._noted: dict[object, str] = {}  # `Coordinator.ephemerals`, once the znode may exist
+
+    def __repr__(self) -> str:
+        state = self.ended or ("there" if self.is_there else "not there now")
+        return f"<{type(self).__name__} {self.path} {state}>"
+
+    @property
+    def data(self) -> bytes | None:
+        """The data that the znode is kept with; None if it is not kept."""
+        return None if self.ended else self._data
+
+    @property
+    def is_there(self) -> bool:
+        """Whether the znode exists, as far as this process knows; False without a connection."""
+        coordinator = Coordinator.of(self._client)
+        current = coordinator.session_id
+        is_up = current is not None and coordinator.client.connected
+        return is_up and bool(self._czxid) and not self._sent and self._session in (0, current)
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether this is a forked child and the parent keeps the znode."""
+        return not self.ended and self._pid not in (0, os.getpid())
+
+    def delete_later(self) -> None:
+        """Delete the znode in the background, if this process keeps it. Takes no lock."""
+        if self.data is not None and not self.is_inherited:
+            self._want(None)
+
+    def _want(self, data: bytes | None, *, is_change: bool = False) -> Future[bool]:
+        """
+        Start to keep the znode with `data`, or to delete it if that is None. `is_change`: only if it is still kept.
+
+        The future is done when the znode is as wanted. After a delete, its result says whether there was one.
+        """
+        if self.is_inherited:
+            raise process.foreign(self._pid, "this znode's keeper")
+        if not is_change:
+            self._data, self._pid = data, os.getpid()
+        return in_background(self._begin(data, is_change))
+
+    async def _begin(self, data: bytes | None, is_change: bool) -> bool:
+        if is_change and self.data is None:
+            return False
+        self._data = data
+        if data is not None:
+            self._coordinator = self._client
+            with suppress(ZkCoordError):  # `_keep` will report it
+                self._coordinator = Coordinator.of(self._client)
+        if self._task is not None:
+            self._task.cancel()
+        done: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        self.ended = self._refused = None
+        self._task = asyncio.create_task(self._keep(data, done))
+        # Without a result so far, the task was cancelled by a newer call, or there is nothing more to keep.
+        self._task.add_done_callback(lambda _: _tell(done, False))
+        return await done
+
+    async def _keep(self, data: bytes | None, done: asyncio.Future[bool]) -> None:
+        """Keep the znode with `data`, or delete it if that is None. `done` gets the first result."""
+        tries, said = 0, ""
+        last: Znode | None = None  # as it was last seen with `data`
+        while not self.ended:
+            try:
+                if data is None and not self._czxid and not self._sent:
+                    return self._end("deleted")  # nothing was ever sent
+                async for found in follow_async(self.path, client=self._coordinator):
+                    if data is None:
+                        _tell(done, await self._remove(found))
+                        return self._end("deleted")
+                    if not await self._is_so(found, data):
+                        break  # read again
+                    if last is not None and _was_deleted(last, found):
+                        self._warn_restored("deleted")
+                    last = found
+                    _tell(done, True)
+                    tries, said = 0, ""
+                    if not self.is_ephemeral:
+                        return  # if another client deletes it, it stays deleted
+            except Exception as error:  # also unexpected ones, which would otherwise end this task silently
+                signals.hand_over(error)
+                if has_ended(self._coordinator):
+                    if done.done() and await self._is_started_again():
+                        continue
+                    _tell(done, data is not None and error)
+                    return self._end("closed")
+                is_outage = isinstance(error, ConnectionLostError) and not isinstance(
+                    error, LoginRefusedError
+                )
+                self._refused = None if is_outage else error
+                if self._refused is not None:  # keep trying: the server may accept it later
+                    # The znode of a killed process disappears with its session, so the caller waits for that.
+                    if not isinstance(error, AlreadyHeldError):
+                        _tell(done, error)
+                    text = str(error) or repr(error)
+                    if text != said:
+                        is_odd = not isinstance(error, ZkCoordError)
+                        event = as_event("znode.refused", path=self.path, error=text)
+                        log.warning("znode.refused: %s: %s", self.path, text, exc_info=is_odd, extra=event)
+                        said = text
+                tries += 1
+                await backoff_async(tries)
+
+    async def _is_started_again(self) -> bool:
+        """Whether the owner of a borrowed client that was stopped starts it again."""
+        until = Deadline(RESTART_S)
+        while has_ended(self._coordinator) and not until.is_over:
+            if getattr(self._coordinator, "is_closed", True):
+                return False
+            await asyncio.sleep(0.1)
+        return not until.is_over
+
+    def _end(self, why: str) -> None:
+        self.ended, self._czxid, self._sent = why, 0, set()
+        self._noted.pop(self, None)
+
+    async def _is_so(self, found: Znode | None, data: bytes) -> bool:
+        """Return whether the znode exists with `data`. If not, take one step towards that; the caller reads again."""
+        session = Coordinator.of(self._coordinator).session_id if self.is_ephemeral else 0
+        if found is not None and self._is_ours(found):
+            self._czxid = found.stat.czxid
+            if found.stat.ephemeralOwner == session:
+                if found.data != data:
+                    if found.data not in self._written | self._sent:
+                        self._warn_restored("edited")
+                    self._written.add(data)
+                    await znodes.replace_async(self.path, found, data, client=self._coordinator)
+                    return False
+                self._session, self._sent, self._written = session, set(), {data}
+                return True
+        elif found is not None and not self._takes_over:
+            self._czxid = 0
+            raise AlreadyHeldError(self.path, "another client has created this znode")
+        elif found is not None and self._czxid:
+            event = as_event("znode.replaced", path=self.path)
+            log.warning("znode.replaced: another client has created %s", self.path, extra=event)
+            self._end("replaced")
+            return False
+        elif found is not None:
+            self._check_alone(found)
+        elif self._takes_over and self._session == session and self._czxid not in (0, self._missed):
+            # Another client has deleted it, perhaps to create it again.
+            self._missed = self._czxid
+            await asyncio.sleep(SUCCESSOR_S)
+            return False
+        await self._make(found, data)
+        return False
+
+    async def _make(self, found: Znode | None, data: bytes) -> None:
+        """Create the znode and missing parents. It replaces the one that was found."""
+        if self._record is not None:
+            await znodes.make_async(self._record, client=self._coordinator)
+
+        def write(writes: TransactionRequest) -> None:
+            coordinator = Coordinator.of(self._coordinator)
+            self._session = coordinator.session_id if self.is_ephemeral else 0
+            self._sent.add(data)
+            if self.is_ephemeral:
+                self._noted = coordinator.ephemerals
+                self._noted[self] = self.path
+            if found is not None:
+                writes.delete(self.path, found.stat.version)
+            writes.create(self.path, data, ephemeral=self.is_ephemeral)
+
+        before = {*self._sent}
+        foreign = (
+            found.data if found and not found.stat.ephemeralOwner and self._is_foreign(found.data) else b""
+        )
+        try:
+            is_made = await znodes.transaction_async(write, client=self._coordinator)
+        except ConnectionLostError as error:
+            if error.maybe_applied:
+                warn_destroyed(self.path, foreign)
+            raise
+        if not is_made:
+            self._sent = before  # another client may have created a znode with the same data
+        else:
+            warn_destroyed(self.path, foreign)
+        if not is_made and self._record is None:
+            above = parent(self.path)
+            exists = [(above, KazooClient.exists_async)]  # a create could be refused although it exists
+            if await znodes.read_all(exists, self._coordinator, DEFAULT_TIMEOUT_S) == [None]:
+                await znodes.create_async(above, client=self._coordinator)
+
+    async def _remove(self, found: Znode | None) -> bool:
+        """
+        Delete the znode if it is the own one; return whether it was there.
+
+        The delete is also sent if no znode was found, because the server may lag behind the leader.
+        """
+        if found is not None:
+            if not self._is_ours(found):
+                return False
+            self._check_alone(found)
+        session = self._session if found is None else found.stat.ephemeralOwner
+        current = Coordinator.of(self._coordinator).session_id
+        if found is not None and session not in (0, current):
+            if session != self._session and found.stat.czxid != self._czxid:
+                return False  # another client has created it, with the same data
+            # Its session was given up, or has expired since the read. If the znode goes between these two requests, and
+            # another client keeps one at this path by then, that client creates it again.
+            again = await znodes.get_async(self.path, client=self._coordinator)
+            if again is None or again.stat.czxid != found.stat.czxid:
+                return False
+            return await znodes.delete_async(self.path, session=current, client=self._coordinator)
+        # Only in the session that created it: after that, the path may belong to another client.
+        await znodes.delete_async(self.path, session=session or -1, client=self._coordinator)
+        return session in (0, Coordinator.of(self._coordinator).session_id)
+
+    def _warn_restored(self, change: str) -> None:
+        """Log that another client's change is undone, unless that was logged lately."""
+        if clock.now() >= self._warns_from:
+            self._warns_from = clock.now() + _WARN_EVERY_S
+            log.warning(
+                "znode.restored: another client has %s %s, and this process undoes that: make the change here instead",
+                change,
+                self.path,
+                extra=as_event("znode.restored", path=self.path, change=change),
+            )
+
+    def _check_alone(self, found: Znode) -> None:
+        if found.stat.numChildren:  # the server would refuse to delete it
+            raise QueueConflictError(self.path, (), "children")
+
+    def _is_ours(self, found: Znode) -> bool:
+        return found.stat.czxid == self._czxid or found.data in self._sent
+
+
+def _was_deleted(old: Znode, new: Znode) -> bool:
+    """Whether an ephemeral znode had to be created again although its session has not ended."""
+    return old.stat.czxid != new.stat.czxid and old.stat.ephemeralOwner == new.stat.ephemeralOwner
+
+
+def _tell(done: asyncio.Future[bool], result: bool | Exception) -> None:
+    if not done.done():
+        done.set_exception(result) if isinstance(result, Exception) else done.set_result(result)

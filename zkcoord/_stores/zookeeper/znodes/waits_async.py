@@ -1,0 +1,70 @@
+"""Pauses between tries, and events, for asyncio. Recipes use them on any store, so this loads no kazoo."""
+
+import random
+from functools import lru_cache
+
+from zkcoord._runtime import clock
+from zkcoord._runtime.log import get_logger
+from zkcoord._runtime.tasks import OneShotEvent
+from zkcoord._stores.zookeeper.znodes.values import Deadline, Timeout
+from zkcoord.errors import ConnectionLostError, SessionFullError, ZkCoordError, explain
+
+log = get_logger("session")
+
+#: First and longest pause between two tries, in seconds, before jitter.
+_FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.005, 0.5
+
+#: A refusal is logged from this try on, which comes after about half a second, and then once a minute.
+_LOGGED_FROM = 8
+
+#: Least time for another try after a refusal, in seconds. Without its answer, the caller could not know the outcome.
+_ANSWER_S = 0.25
+
+#: Not the module's own generator, which the program may have seeded for reproducible numbers.
+_random = random.SystemRandom()
+
+
+async def backoff_async(tries: int, *, timeout: Timeout = None) -> None:
+    """Sleep before the next try. `tries` counts those so far; the pause doubles each time, with jitter."""
+    pause_s = min(_LONGEST_PAUSE_S, _FIRST_PAUSE_S * 2.0 ** min(tries - 1, 30)) * _random.uniform(0.5, 1.0)
+    await OneShotEvent().wait_until(Deadline.of(timeout).within(pause_s).at)
+
+
+async def wait_out_async(error: ZkCoordError, tries: int, *, timeout: Timeout = None) -> None:
+    """
+    Sleep before a retry after an outage or a transient error, as `backoff_async` does. Log one that persists.
+
+    Raises:
+        ZkCoordError: `error` itself, at once, unless it is a `ConnectionLostError` or ``is_passing_refusal``.
+        ConnectionLostError: `timeout` is over. After a refusal, it has the text and the cause of `error`.
+        SessionFullError: `timeout` is over, and `error` is one.
+    """
+    limit, is_refusal = Deadline.of(timeout), error.is_passing_refusal
+    if not (is_refusal or isinstance(error, ConnectionLostError)):
+        raise error
+    if is_refusal and tries >= _LOGGED_FROM:
+        _log_refusal(explain(error), clock.now() // 60)
+    await backoff_async(tries, timeout=limit)
+    if is_refusal and limit.at is not None and limit.at - clock.now() < _ANSWER_S:
+        await OneShotEvent().wait_until(limit.at)
+    elif not limit.is_over:
+        return
+    if isinstance(error, ConnectionLostError | SessionFullError):
+        raise error
+    outage = ConnectionLostError(str(error), note="; ".join(getattr(error, "__notes__", ())))
+    outage.is_passing_refusal = True
+    raise outage from error.__cause__
+
+
+@lru_cache(maxsize=128)
+def _log_refusal(text: str, minute: float) -> None:
+    """Log a refusal, once for each `minute`."""
+    log.warning("request.refused", error=text, hint="zkcoord keeps trying")
+
+
+class AsyncEvent(OneShotEvent):
+    """An event that any thread may set, and whose `wait` takes a timeout. Once set, it stays set. Thread-safe."""
+
+    async def wait(self, timeout: Timeout = None) -> bool:
+        """Wait until it is set, at most `timeout` seconds. Return whether it is set."""
+        return await self.wait_until(Deadline.of(timeout).at)
