@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 import zkcoord
-from tests.leases.sites.conftest import hosts_of  # noqa: F401
+from tests.stores.every_store.conftest import hosts_of  # noqa: F401
 from tests.support import programs
 from tests.support.waiting import PATIENCE_S
 from zkcoord.cli.app import run

@@ -42,6 +42,7 @@ def test_core_and_errors_have_no_branch_that_their_fixed_examples_leave_out(tmp_
             "-m",
             "not hypothesis",
             "tests/core",
+            "tests/stores/zookeeper/rules",
             "tests/project/test_errors.py",
         ),
         *("-pno:anyio", "-pno:xdist"),

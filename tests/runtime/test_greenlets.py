@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.leases.sites.conftest import hosts_of  # noqa: F401
+from tests.stores.every_store.conftest import hosts_of  # noqa: F401
 
 pytestmark = pytest.mark.servers("embedded")
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import zkcoord
-from tests.leases.sites.conftest import hosts_of  # noqa: F401
+from tests.stores.every_store.conftest import hosts_of  # noqa: F401
 
 PACKAGE = Path(zkcoord.__file__).parent
 

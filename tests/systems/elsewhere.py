@@ -17,9 +17,10 @@ EVERYDAY = "tests/systems/everyday.py"
 
 #: What depends most on the server's version.
 OF_SERVERS = """
-    tests/server/protocol tests/server/test_differential.py tests/server/test_stored.py tests/kazoo/test_tls.py
-    tests/systems/test_protected_root.py tests/zk_locks/test_every_kind.py tests/zk_locks/test_operators.py
-    tests/queues/test_queues.py tests/cli/commands/test_doctor.py tests/docs/test_programs.py
+    tests/server/protocol tests/server/test_differential.py tests/server/test_stored.py
+    tests/stores/zookeeper/kazoo/test_tls.py tests/systems/test_protected_root.py
+    tests/stores/zookeeper/locks/test_every_kind.py tests/stores/zookeeper/locks/test_operators.py
+    tests/stores/zookeeper/monitoring/test_queues.py tests/cli/commands/test_doctor.py tests/docs/test_programs.py
 """.split()
 
 

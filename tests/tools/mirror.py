@@ -7,6 +7,9 @@ ROOT = Path(__file__).parents[2]
 
 OF_GENERATED_FILES = ("tests/docs/test_reference.py", "tests/project/test_twins.py")
 
+#: These share their code, and most of their tests run on several of them.
+WITH_LEASES = ("leases", "memory", "redis", "sql")
+
 
 def mirror(name: str) -> str:
     """Return the folder or file with the tests of a file; both are named from the root of the project."""
@@ -23,7 +26,7 @@ def mirror(name: str) -> str:
         if folder.name in ("recipes", "project"):  # each file is a subject of its own
             candidates[:0] = folder / stem, folder / f"test_{stem}.py"
         if not folders:
-            candidates.insert(0, Path("tests", stem))
+            candidates[:0] = Path("tests", stem), Path("tests/stores/zookeeper", stem)
     else:
         candidates = []
     return next((str(one) for one in candidates if _has_tests(ROOT / one)), "tests/project")
@@ -32,9 +35,11 @@ def mirror(name: str) -> str:
 def mirrors(names: list[str]) -> list[str]:
     """Return the mirrors of all changed files. Code and pages are generated from the source, so those are checked."""
     found = {mirror(name) for name in names}
+    if any(name.startswith(f"zkcoord/_stores/{store}/") for name in names for store in WITH_LEASES):
+        found |= {f"tests/stores/{folder}" for folder in (*WITH_LEASES, "every_store")}
     if any(name.startswith(("zkcoord/", "scripts/make_")) for name in names):
-        found |= {test for test in OF_GENERATED_FILES if str(Path(test).parent) not in found}
-    return sorted(found)
+        found.update(OF_GENERATED_FILES)
+    return sorted(test for test in found if found.isdisjoint(map(str, Path(test).parents)))
 
 
 def _has_tests(path: Path) -> bool:

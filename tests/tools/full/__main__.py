@@ -90,7 +90,7 @@ RUNS = {
         "search of every order of events for two clients that believe in one lock",
     ),
     "refusals": Run(
-        "tests/coordinator/real_refusals.py",
+        "tests/stores/zookeeper/coordinator/real_refusals.py",
         "ZKCOORD_REFUSALS",
         1,
         1,
@@ -310,24 +310,25 @@ RUNS = {
         "signals at random moments of a `with` whose body is one long call of C code",
     ),
     "throttled": Run(
-        "tests/engine/faults/test_throttled.py",
+        "tests/stores/zookeeper/session/faults/test_throttled.py",
         "ZKCOORD_THROTTLED_S",
         60,
         60,
         "seconds of 20 clients on a real server that refuses what it has no time for",
     ),
     "stores": Run(
-        "tests/lock/test_any_store.py tests/leases/test_fence.py tests/leases/test_stores.py"
-        " tests/leases/test_redis_clients.py tests/leases/test_sql_clients.py tests/leases/test_line.py"
-        " tests/leases/test_blocked.py tests/leases/test_tokens.py tests/leases/test_refusals.py"
-        " tests/leases/test_store_failover.py tests/leases/sites tests/lock/test_commit_django.py",
+        "tests/lock/test_any_store.py tests/stores/sql/test_fence.py tests/stores/leases/test_stores.py"
+        " tests/stores/redis/test_redis_clients.py tests/stores/sql/test_sql_clients.py"
+        " tests/stores/leases/test_line.py tests/stores/sql/test_blocked.py tests/stores/leases/test_tokens.py"
+        " tests/stores/leases/test_refusals.py tests/stores/leases/test_store_failover.py"
+        " tests/stores/every_store tests/lock/test_commit_django.py",
         "ZKCOORD_STORES",
         1,
         1,
         "runs of the tests of any store, also on MariaDB and behind pgbouncer",
     ),
     "mysql": Run(
-        "tests/leases/real_mysql.py",
+        "tests/stores/sql/real_mysql.py",
         "ZKCOORD_MYSQL",
         1,
         1,
@@ -342,7 +343,7 @@ RUNS = {
         "rounds of five stores under six faults of a real network, which need root, iproute2 and nftables",
     ),
     "compare": Run(
-        "tests/leases/test_store_failover.py -k comparison",
+        "tests/stores/leases/test_store_failover.py -k comparison",
         "ZKCOORD_COMPARED_S",
         300,
         300,

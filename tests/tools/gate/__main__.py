@@ -2,7 +2,7 @@
 The four runs: ``python -m tests.tools.gate [quick | more | timing | system | all] [PYTEST ARGUMENTS]``; by default the
 first. ``shuffled`` is the first two in a random order.
 
-Each is one run of pytest-xdist, whose workers share a real server. `tests.support.runs` says which tests it has.
+Each is one run of pytest-xdist, whose workers share a real server. The plugin `runs` says which tests it has.
 """
 
 import os

@@ -28,7 +28,11 @@ def main() -> int:
     chosen = [mutant for mutant in MUTANTS if options.text in mutant.name]
     asked = options.suite or list(SUITES)
     # Compile once what most copies need.
-    failed(ROOT, "likely", ["--collect-only", "tests/core", "tests/engine", "tests/promises/simulation"])
+    failed(
+        ROOT,
+        "likely",
+        ["--collect-only", "tests/core", "tests/stores/zookeeper/session", "tests/promises/simulation"],
+    )
 
     def kill(mutant: Mutant) -> tuple[Mutant, list[Kill]]:
         return mutant, list(killers(mutant, asked, first_only=not options.all_suites))

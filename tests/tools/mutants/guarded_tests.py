@@ -36,15 +36,15 @@ GUARDED = {
             "test_others_wait_for_a_lost_leader_whose_session_lives": "assert not in_thread(switched.Lock(",
             "test_holder_that_is_cut_off_knows_before_the_next_one_has_the_lock": "assert not first.is_acquired",
         },
-        "tests/core/test_contender_schedules.py": {
+        "tests/stores/zookeeper/rules/test_contender_schedules.py": {
             "test_whatever_happens_acquires_end_once_keep_others_out_and_leave_nothing": (
                 "somebody is ahead | too much is ahead"
             ),
         },
-        "tests/core/test_queue_rule.py": {
+        "tests/stores/zookeeper/rules/test_queue_rule.py": {
             "test_at_most_one_member_is_granted": "assert len(granted) <= 1",
         },
-        "tests/core/test_shared_queue_rules.py": {
+        "tests/stores/zookeeper/rules/test_shared_queue_rules.py": {
             "test_whatever_order_they_leave_in_the_limit_holds_and_nobody_misses_a_wake_up": "in held) <= limit",
         },
         "tests/docs/test_programs.py": {
@@ -73,58 +73,58 @@ GUARDED = {
             "test_each_side_keeps_the_other_out_and_names_are_alike": _TRY_IS_GRANTED,
             "test_two_sides_hand_over_in_turns_and_are_never_inside_together": "other.begun < one.ended",
         },
-        "tests/kazoo/test_tls.py": {
+        "tests/stores/zookeeper/kazoo/test_tls.py": {
             "test_locks_take_turns_on_own_clients": _CROWDED,
             "test_locks_take_turns_on_a_borrowed_client": _CROWDED,
         },
-        "tests/leases/shared/test_over_time.py": {
+        "tests/stores/leases/shared/test_over_time.py": {
             "test_random_kills_pauses_and_lost_answers_never_make_too_many_holders": "== (wrong, tokens)",
         },
-        "tests/leases/sites/test_job_endings.py": {
+        "tests/stores/every_store/test_job_endings.py": {
             "test_revoked_function_that_goes_on_keeps_others_out_and_counts": _WAITER_IS_GRANTED,
         },
-        "tests/leases/sites/test_pgpool.py": {
+        "tests/stores/every_store/test_pgpool.py": {
             "test_each_job_runs_once": "== runs",
         },
-        "tests/leases/sites/test_recipes.py": {
+        "tests/stores/every_store/test_recipes.py": {
             "test_scheduler_runs_each_slot_once": "len(set(names))",
             "test_each_slot_runs_once": "assert slots == runs",
             "test_running_job_is_busy_and_a_failed_slot_stays_open": 'assert "busy" ==',
             "test_leaders_follow_each_other": _NO_TIMEOUT,
         },
-        "tests/leases/sites/test_shared.py": {
+        "tests/stores/every_store/test_shared.py": {
             "test_killed_and_paused_processes_never_make_too_many_holders": "assert 3 >= max(",
         },
-        "tests/leases/test_batch.py": {
+        "tests/stores/leases/test_batch.py": {
             "test_holders_exclude_each_other_while_connections_break_at_random": _CROWDED,
         },
-        "tests/leases/test_django_inside_atomic.py": {
+        "tests/stores/sql/test_django_inside_atomic.py": {
             "test_requests_under_atomic_requests_lose_no_update": "== outside.state()",
             "test_requests_under_asgi_lose_no_update": "== outside.state()",
         },
-        "tests/leases/test_fence.py": {
+        "tests/stores/sql/test_fence.py": {
             "test_hold_until_commit_takes_turns": "assert 5 + 12 == | database is locked",
             "test_nobody_gets_the_lock_before_the_fenced_transaction_has_ended": "assert not next_one.done()",
         },
-        "tests/leases/test_flask_deposits.py": {
+        "tests/stores/sql/test_flask_deposits.py": {
             "test_no_deposit_is_lost": "account.balance, sorted(",
         },
-        "tests/leases/test_in_virtual_time.py": {
+        "tests/stores/leases/test_in_virtual_time.py": {
             "test_no_two_are_told_held_while_hosts_pause_and_lose_the_store": "in pairwise(looks)",
         },
-        "tests/leases/test_leases.py": {
+        "tests/stores/leases/test_leases.py": {
             "test_processes_that_were_restored_from_one_snapshot_exclude_each_other": _TRY_IS_GRANTED,
         },
-        "tests/leases/test_local_queue.py": {
+        "tests/stores/leases/test_local_queue.py": {
             "test_random_faults_make_no_second_holder_and_leave_no_waiter_behind": "== (wrong,",
         },
-        "tests/leases/test_on_the_loop.py": {
+        "tests/stores/redis/test_on_the_loop.py": {
             "test_loops_and_threads_exclude_each_other_within_the_limit_of_connections": _CROWDED,
         },
-        "tests/leases/test_redis_clients.py": {
+        "tests/stores/redis/test_redis_clients.py": {
             "test_all_clients_of_a_cluster_exclude_each_other": _TRY_IS_GRANTED,
         },
-        "tests/leases/test_redlock.py": {
+        "tests/stores/redis/test_redlock.py": {
             "test_minority_that_fails_costs_no_lock_and_no_turn": _TRY_IS_GRANTED,
         },
         "tests/lock/test_any_read_write_lock.py": {
@@ -214,34 +214,34 @@ GUARDED = {
             "test_same_arguments_exclude_and_others_do_not": "assert None is ship(1",
             "test_increments_under_the_decorator_are_all_there": "assert 40 == count",
         },
-        "tests/zk_locks/test_aio.py": {
+        "tests/stores/zookeeper/locks/test_aio.py": {
             "test_tasks_exclude_each_other_and_threads": _CROWDED,
         },
-        "tests/zk_locks/test_every_kind.py": {
+        "tests/stores/zookeeper/locks/test_every_kind.py": {
             "test_threads_take_turns_and_all_get_their_turn": _CROWDED,
         },
-        "tests/zk_locks/test_linger.py": {
+        "tests/stores/zookeeper/locks/test_linger.py": {
             "test_threads_take_turns_as_without_it": _CROWDED,
         },
-        "tests/zk_locks/test_lock.py": {
+        "tests/stores/zookeeper/locks/test_lock.py": {
             "test_two_coordinators_exclude_each_other": _TRY_IS_GRANTED,
             "test_kazoos_own_lock_and_ours_exclude_each_other": _TRY_IS_GRANTED,
         },
-        "tests/zk_locks/test_multi.py": {
+        "tests/stores/zookeeper/locks/test_multi.py": {
             "test_fifty_clients_with_overlapping_sets_in_any_order_never_deadlock": _CROWDED,
         },
-        "tests/zk_locks/test_read_write.py": {
+        "tests/stores/zookeeper/locks/test_read_write.py": {
             "test_kazoos_writers_and_our_readers_and_writers_take_turns": _CROWDED,
             "test_readers_share_and_keep_a_writer_out": _TRY_IS_GRANTED,
             "test_kazoos_locks_and_ours_keep_each_other_out": _NO_TIMEOUT,
         },
-        "tests/zk_locks/test_semaphore.py": {
+        "tests/stores/zookeeper/locks/test_semaphore.py": {
             "test_processes_with_mixed_weights_never_exceed_the_limit": "assert max(most) <= 4",
         },
-        "tests/zk_locks/test_shared_counter.py": {
+        "tests/stores/zookeeper/locks/test_shared_counter.py": {
             "test_no_increment_is_lost_and_tokens_grow_in_the_order_of_grants": "% total ==",
         },
-        "tests/zk_locks/test_shared_mischief.py": {
+        "tests/stores/zookeeper/locks/test_shared_mischief.py": {
             "test_who_is_first_records_the_limit_in_an_empty_directory_and_nobody_holds_too_much": _CROWDED,
             "test_a_shrink_while_an_acquire_looks_lets_nobody_in_by_the_old_limit": _NO_TIMEOUT,
         },
@@ -252,7 +252,7 @@ GUARDED = {
         },
     },
     guards.KAZOOS_LOCK: {
-        "tests/kazoo/test_handler_on_servers.py": {
+        "tests/stores/zookeeper/kazoo/test_handler_on_servers.py": {
             "test_kazoos_locks_take_turns": _CROWDED,
         },
         "tests/server/protocol/test_kazoo.py": {
@@ -319,27 +319,27 @@ GUARDED = {
         },
     },
     guards.OWN_LIMITS: {
-        "tests/engine/faults/test_joined.py": {
+        "tests/stores/zookeeper/session/faults/test_joined.py": {
             "test_only_some_tasks_ask_for_their_places_at_once": "assert MOST_JOINING ==",
         },
-        "tests/engine/test_crowds.py": {
+        "tests/stores/zookeeper/session/test_crowds.py": {
             "test_threads_join_a_few_at_a_time_and_hinder_no_other_lock": "<= 2 * MOST_THREADS",
         },
-        "tests/engine/test_session_size.py": {
+        "tests/stores/zookeeper/session/test_session_size.py": {
             "test_threads_do_not_pass_the_limit_together": "<= 3",
         },
-        "tests/leases/test_local_queue.py": {
+        "tests/stores/leases/test_local_queue.py": {
             "test_threads_are_granted_in_order_and_only_a_few_wait_on_the_store": "assert 1 + FEW ==",
             "test_idle_waiters_cost_no_more_than_a_few": "assert requests(FEW)",
             "test_another_process_waits_only_for_a_few_of_a_crowd": "assert FEW ==",
         },
-        "tests/leases/test_on_the_loop.py": {
+        "tests/stores/redis/test_on_the_loop.py": {
             "test_loops_and_threads_exclude_each_other_within_the_limit_of_connections": "<= MOST_CONNECTIONS",
         },
-        "tests/leases/test_redlock.py": {
+        "tests/stores/redis/test_redlock.py": {
             "test_each_server_has_eight_connections_at_most": "most <= 8",
         },
-        "tests/leases/test_stores.py": {
+        "tests/stores/leases/test_stores.py": {
             "test_many_holds_and_waiters_need_few_threads_and_connections": (
                 "assert threading.active_count() | <= MOST_CONNECTIONS"
             ),

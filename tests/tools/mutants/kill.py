@@ -20,14 +20,29 @@ from tests.tools.mutants.likely import likely
 ROOT = Path(__file__).parents[3]
 
 _SIMULATION = ("tests/promises/simulation/test_simulation.py", "-k", "no_schedule")
+_CHOOSING = sorted(str(path.relative_to(ROOT)) for path in ROOT.glob("tests/stores/test_*.py"))
 
 #: The suites in the order in which they are asked: the quick ones first.
 SUITES: dict[str, tuple[str, ...]] = {
     "likely": (),  # depends on the mutant
     "simulation": _SIMULATION,
-    "parts": ("tests/engine", "tests/core", "tests/runtime", "-m", "not real"),
-    "locks": ("tests/zk_locks", "tests/stores", "tests/coordinator", "tests/lock", "-m", "not real"),
-    "faults": ("tests/engine/faults", "-m", "real"),
+    "parts": (
+        "tests/stores/zookeeper/session",
+        "tests/core",
+        "tests/stores/zookeeper/rules",
+        "tests/runtime",
+        "-m",
+        "not real",
+    ),
+    "locks": (
+        "tests/stores/zookeeper/locks",
+        *_CHOOSING,
+        "tests/stores/zookeeper/coordinator",
+        "tests/lock",
+        "-m",
+        "not real",
+    ),
+    "faults": ("tests/stores/zookeeper/session/faults", "-m", "real"),
     "long-simulation": _SIMULATION,
 }
 

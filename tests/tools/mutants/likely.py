@@ -2,30 +2,33 @@
 
 from pathlib import Path
 
-from tests.tools.mirror import ROOT, mirror
+from tests.tools.mirror import ROOT, WITH_LEASES, mirror
 from tests.tools.mutants.faults import Mutant
 
-_SERVICE = "tests/engine/test_service.py"
-_OWN_NODE = "tests/engine/faults/test_own_node.py"
-_LINGER = "tests/zk_locks/test_linger.py"
-_AIO = "tests/zk_locks/test_aio.py"
+_SERVICE = "tests/stores/zookeeper/session/test_service.py"
+_OWN_NODE = "tests/stores/zookeeper/session/faults/test_own_node.py"
+_LINGER = "tests/stores/zookeeper/locks/test_linger.py"
+_AIO = "tests/stores/zookeeper/locks/test_aio.py"
 _JOB_LOOP = "tests/recipes/jobs/test_loop.py"
-_LOSS = "tests/zk_locks/test_aio_loss.py"
+_LOSS = "tests/stores/zookeeper/locks/test_aio_loss.py"
 _BLOCKS_END = "tests/promises/test_blocks_end.py"
-_UNDER_RUN = "tests/leases/sites/test_under_run.py"
-_LOCAL_QUEUE = "tests/leases/test_local_queue.py"
-_LATE = "tests/leases/test_late_requests.py"
+_UNDER_RUN = "tests/stores/every_store/test_under_run.py"
+_LOCAL_QUEUE = "tests/stores/leases/test_local_queue.py"
+_LATE = "tests/stores/leases/test_late_requests.py"
 _EDITS = "tests/recipes/jobs/test_schedule_edits.py"
 
 #: For mutants whose killer is not in the test file that is named like the changed one: a file, and pytest's ``-k``.
 ELSEWHERE = {
     "a dead waiter's place outlasts its lease": (_LOCAL_QUEUE, "many_paths"),
-    "all waiters for a locked row take a thread": ("tests/leases/test_blocked_paths.py", "at_once"),
+    "all waiters for a locked row take a thread": ("tests/stores/leases/test_blocked_paths.py", "at_once"),
     "an abandoned acquire is sent after its slow connect": (_LATE, "random"),
     "a step is sent after its caller has left": (_LATE, "has_left"),
     "a late write undoes a later one": (_LATE, "late_start"),
     "granted without a proof that lasts": ("tests/promises/simulation/test_found.py", "test"),
-    "grants outlive their session": ("tests/coordinator/test_borrowed_client.py", "lost_at_once"),
+    "grants outlive their session": (
+        "tests/stores/zookeeper/coordinator/test_borrowed_client.py",
+        "lost_at_once",
+    ),
     "what is bounded takes up what is not": (_LINGER, "bounded_hold"),
     "several places linger as one": (_LINGER, "another_kind"),
     "an exit gives back what another thread has entered": ("tests/lock/test_entered.py", "test"),
@@ -34,7 +37,7 @@ ELSEWHERE = {
     "clean-up searches without catching up": (_SERVICE, "searched"),
     "a delete is forgotten with its connection": (_SERVICE, "sent_again"),
     "a cancelled acquire leaves its member": (
-        "tests/zk_locks/test_aio_cancel.py",
+        "tests/stores/zookeeper/locks/test_aio_cancel.py",
         "no_free_lock or comes_with",
     ),
     "our cancellation is never taken back": (_LOSS, "test"),
@@ -43,12 +46,15 @@ ELSEWHERE = {
     "a lost block is cancelled only once": (_BLOCKS_END, "lock and goes_on"),
     "a cancellation cuts an earlier cleanup short": (_BLOCKS_END, "lock and nested"),
     "a generator's lock belongs to its thread": ("tests/stores/test_locked_generators.py", "pool and memory"),
-    "a session that is not served is resumed for ever": ("tests/coordinator/test_refusals.py", "cannot_work"),
+    "a session that is not served is resumed for ever": (
+        "tests/stores/zookeeper/coordinator/test_refusals.py",
+        "cannot_work",
+    ),
     "a child task inherits": (_AIO, "children_do_not"),
     "a closed loop's grants stay held": (_AIO, "closed_loops"),
     "a deleted member is a good release on asyncio": (_OWN_NODE, "was_deleted_says_so"),
     "a coordinator stays open when its entering is cancelled": (
-        "tests/zk_locks/test_aio_cancel.py",
+        "tests/stores/zookeeper/locks/test_aio_cancel.py",
         "each_await",
     ),
     "job: a lost record counts as skipped": (_JOB_LOOP, "forgotten_while"),
@@ -68,24 +74,33 @@ ELSEWHERE = {
     "job: the delay outlasts the next run": (_JOB_LOOP, "next_run"),
     "job: the delay outlasts the timeout": (_JOB_LOOP, "within_the_timeout"),
     "job: a stopped host delays the next": (_JOB_LOOP, "is_stopped"),
-    "time in the pool's queue counts as the server's silence": ("tests/leases/test_backlog.py", "granted"),
-    "a release waits behind all acquires": ("tests/leases/test_backlog.py", "granted"),
-    "a step that fails in a batch is never answered": ("tests/leases/test_batch.py", "own_answers"),
+    "time in the pool's queue counts as the server's silence": (
+        "tests/stores/leases/test_backlog.py",
+        "granted",
+    ),
+    "a release waits behind all acquires": ("tests/stores/leases/test_backlog.py", "granted"),
+    "a step that fails in a batch is never answered": ("tests/stores/leases/test_batch.py", "own_answers"),
     "a holder stays on the old master after a planned failover": (
-        "tests/leases/sites/test_sentinel.py",
+        "tests/stores/every_store/test_sentinel.py",
         "planned",
     ),
     "a forked child closes the connections that its parent keeps": (
-        "tests/leases/test_registry.py",
+        "tests/stores/leases/test_registry.py",
         "forked",
     ),
     "a function borrows the lock of a run on another store": (_UNDER_RUN, "another_address"),
     "each call in a process is the attempt of run --again": (_UNDER_RUN, "function_again and redis"),
     "a task group shields a lost block": (_BLOCKS_END, "task_of_a_group"),
-    "a request swallows the exception of a signal handler": ("tests/leases/sites/test_signals.py", "arrives"),
+    "a request swallows the exception of a signal handler": (
+        "tests/stores/every_store/test_signals.py",
+        "arrives",
+    ),
     "a heavy try joins the queue without room": ("tests/lock/test_any_try.py", "heavy"),
-    "a heavy try believes a server that lags": ("tests/core/test_contender_shared.py", "heavy"),
-    "members are renewed one by one": ("tests/leases/shared/test_over_time.py", "together"),
+    "a heavy try believes a server that lags": (
+        "tests/stores/zookeeper/rules/test_contender_shared.py",
+        "heavy",
+    ),
+    "members are renewed one by one": ("tests/stores/leases/shared/test_over_time.py", "together"),
     "all waiters queue on the store": (_LOCAL_QUEUE, "only_a_few"),
     "free permits admit no more waiters": (_LOCAL_QUEUE, "many_ask"),
     "waiters without time fill the front": (_LOCAL_QUEUE, "overload"),
@@ -104,10 +119,10 @@ ELSEWHERE = {
         "last_failed",
     ),
     "sql: any checkout listener that fails is skipped": (
-        "tests/leases/test_users_connections.py",
+        "tests/stores/sql/test_users_connections.py",
         "another_error",
     ),
-    "semaphore: a limit is removed under its holders": ("tests/leases/sites/test_limits.py", "in_use"),
+    "semaphore: a limit is removed under its holders": ("tests/stores/every_store/test_limits.py", "in_use"),
 }
 
 
@@ -121,12 +136,12 @@ def likely(mutant: Mutant) -> list[str]:
     if mutant.name.startswith("timer: "):
         return [_EDITS]
     if mutant.edits[0][0].startswith("zkcoord/_stores/leases/shared/"):
-        ordered = [f"tests/leases/shared/test_{name}.py" for name in ("roster", "membership", "over_time")]
+        ordered = [
+            f"tests/stores/leases/shared/test_{name}.py" for name in ("roster", "membership", "over_time")
+        ]
         return [*ordered, "-k", "not redis and not postgres and not sqlite"]
-    if mutant.edits[0][0].startswith(
-        tuple(f"zkcoord/_stores/{name}/" for name in ("leases", "memory", "redis", "sql"))
-    ):
-        return ["tests/leases/test_in_virtual_time.py"]
+    if mutant.edits[0][0].startswith(tuple(f"zkcoord/_stores/{name}/" for name in WITH_LEASES)):
+        return ["tests/stores/leases/test_in_virtual_time.py"]
     files = {
         path
         for name, _, _ in mutant.edits

@@ -1,7 +1,7 @@
 """
 Checks once whether the installed kazoo has the private names that zkcoord uses, before a real client is touched.
 
-``tests/kazoo/test_fit.py`` fails if the code uses a name that is not listed here.
+``tests/stores/zookeeper/kazoo/test_fit.py`` fails if the code uses a name that is not listed here.
 """
 
 from functools import cache

@@ -44,7 +44,7 @@ from zkcoord._stores.leases.shared.membership import Membership
 
 pytestmark = pytest.mark.system
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 
 
 def holds_for(grant: Any, seconds: float) -> None:

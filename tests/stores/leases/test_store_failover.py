@@ -115,7 +115,7 @@ def test_comparison_finds_no_holder_of_ours_that_is_not_told() -> None:
     began = now()
     done = subprocess.run(
         [sys.executable, "-m", "tests.tools.compare", *faults, "--json"],
-        cwd=Path(__file__).parents[2],
+        cwd=Path(__file__).parents[3],
         capture_output=True,
         text=True,
         timeout=500,

@@ -269,7 +269,7 @@ def test_statement_of_the_docs_that_compares_tokens(place: Place) -> None:
     """Without names of tables, PostgreSQL calls its columns ambiguous."""
     if place.kind == "mariadb":
         pytest.skip("it has no ON CONFLICT")
-    page = Path(__file__).parents[2] / "docs/concepts/session-loss.md"
+    page = Path(__file__).parents[3] / "docs/concepts/session-loss.md"
     code = next(block.code for block in read_blocks(page) if "RAISE_FENCE" in block.code)
     table, statement = re.findall(r"CREATE TABLE fence [^\"]*|INSERT INTO fence [^\"]*", code)
     if place.kind != "sqlite":

@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from tests.leases.sites.conftest import KINDS
+from tests.stores.every_store.conftest import KINDS
 from tests.support.distant import Distant
 from tests.tools.bench.listings import COMMANDS, filled
 from zkcoord._stores.redis import listing

@@ -11,7 +11,7 @@ import pytest
 import redis
 
 import zkcoord
-from tests.leases.sites.conftest import KINDS
+from tests.stores.every_store.conftest import KINDS
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import (
     AcquireTimeoutError,
