@@ -9,8 +9,8 @@ from itertools import takewhile
 import click
 import pytest
 
-from tests.support.databases import Redis
-from tests.support.sites import deadlock, lock_at
+from tests.support.servers.databases import Redis
+from tests.support.servers.sites import deadlock, lock_at
 from zkcoord import RedisReadWriteLock, ZkLock, ZkReadWriteLock, close_connections
 from zkcoord._stores.leases.server import forget_servers
 from zkcoord._stores.zookeeper.coordinator import default as _default

@@ -2,9 +2,9 @@
 
 import pytest
 
-from tests.support.databases import Postgres
-from tests.support.recipe_helpers import lapse
-from tests.support.terminals import terminal as terminal
+from tests.support.front_ends.recipe_helpers import lapse
+from tests.support.servers.databases import Postgres
+from tests.support.subprocesses.terminals import terminal as terminal
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import GrantLostError
 from zkcoord.recipes import RunOnce, WorkQueue

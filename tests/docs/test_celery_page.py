@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.support.doc_pages import python_blocks
-from tests.support.programs import ROOT
+from tests.support.subprocesses.doc_pages import python_blocks
+from tests.support.subprocesses.programs import ROOT
 from zkcoord._stores.zookeeper.coordinator import default as _default
 
 exceptions = pytest.importorskip("celery.exceptions")

@@ -14,14 +14,20 @@ from pathlib import Path
 import pytest
 from kazoo.client import KazooClient
 
-from tests.support import programs
-from tests.support.databases import NoServerError, Redis
-from tests.support.doc_pages import LOCAL_REDIS, SHARED_LOCK, python_blocks, read_blocks, zkcoord_commands
-from tests.support.manual import PAGES, REPOSITORY
+from tests.support.checks.manual import PAGES, REPOSITORY
+from tests.support.servers.databases import NoServerError, Redis
+from tests.support.subprocesses import programs
+from tests.support.subprocesses.doc_pages import (
+    LOCAL_REDIS,
+    SHARED_LOCK,
+    python_blocks,
+    read_blocks,
+    zkcoord_commands,
+)
 from zkcoord.testing.find import is_real_required
 
 #: Runs the Python blocks of the page that it is given.
-PAGES_PYTHON = "tests.support.doc_pages"
+PAGES_PYTHON = "tests.support.subprocesses.doc_pages"
 
 #: Runs a Python module with arguments.
 Run = Callable[..., tuple[int, str, str]]

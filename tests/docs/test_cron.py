@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cli import parse
-from tests.support.doc_pages import read_blocks
+from tests.support.subprocesses.cli import parse
+from tests.support.subprocesses.doc_pages import read_blocks
 
 ROOT = Path(__file__).resolve().parents[2]
 

@@ -6,9 +6,9 @@ import sys
 
 import pytest
 
-from tests.support import cli, programs
-from tests.support.databases import Postgres
-from tests.support.doc_pages import SHARED_LOCK, read_blocks
+from tests.support.servers.databases import Postgres
+from tests.support.subprocesses import cli, programs
+from tests.support.subprocesses.doc_pages import SHARED_LOCK, read_blocks
 
 DOCS = programs.ROOT / "docs"
 BLOCKS = [*read_blocks(DOCS / "howto/django.md")]

@@ -5,9 +5,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.support import programs
-from tests.support.databases import Postgres
-from tests.support.doc_pages import SHARED_LOCK, read_blocks
+from tests.support.servers.databases import Postgres
+from tests.support.subprocesses import programs
+from tests.support.subprocesses.doc_pages import SHARED_LOCK, read_blocks
 from tests.support.waiting import PATIENCE_S, in_thread
 
 pytestmark = pytest.mark.system

@@ -8,10 +8,10 @@ import sys
 
 import pytest
 
-from tests.support import programs
-from tests.support.doc_pages import read_blocks
-from tests.support.manual import PAGES, REPOSITORY
-from tests.support.terminals import terminal as terminal
+from tests.support.checks.manual import PAGES, REPOSITORY
+from tests.support.subprocesses import programs
+from tests.support.subprocesses.doc_pages import read_blocks
+from tests.support.subprocesses.terminals import terminal as terminal
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord.recipes.__main__ import listing
 from zkcoord.recipes._jobs.jobs import Job

@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from tests.support.doc_pages import python_blocks
-from tests.support.manual import DOCS
+from tests.support.checks.manual import DOCS
+from tests.support.subprocesses.doc_pages import python_blocks
 from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from zkcoord.recipes import ConfigWatch, ServiceInstance, ServiceRegistry, WaitTimeoutError
 

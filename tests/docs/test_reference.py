@@ -10,7 +10,7 @@ from typing import Literal
 import click
 import pytest
 
-from tests.support.manual import DOCS, REPOSITORY, anchors
+from tests.support.checks.manual import DOCS, REPOSITORY, anchors
 from zkcoord import Coordinator
 from zkcoord.cli.app import cli
 

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import cli
-from tests.support.doc_pages import SHARED_LOCK, read_blocks
+from tests.support.subprocesses import cli
+from tests.support.subprocesses.doc_pages import SHARED_LOCK, read_blocks
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord._runtime.deadline import Deadline
 from zkcoord.cli.app import run

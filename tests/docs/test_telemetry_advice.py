@@ -2,9 +2,9 @@
 
 import pytest
 
-from tests.support.doc_pages import read_blocks
-from tests.support.manual import DOCS
-from tests.support.terminals import terminal as terminal
+from tests.support.checks.manual import DOCS
+from tests.support.subprocesses.doc_pages import read_blocks
+from tests.support.subprocesses.terminals import terminal as terminal
 
 pytestmark = [pytest.mark.system, pytest.mark.servers("embedded")]
 

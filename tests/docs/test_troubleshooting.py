@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import zkcoord
-from tests.support.manual import DOCS
+from tests.support.checks.manual import DOCS
 
 #: zkcoord passes these words of PostgreSQL and Redis on.
 OF_SERVERS = {"permission denied", "NOPERM"}

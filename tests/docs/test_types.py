@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.doc_pages import python_blocks
-from tests.support.type_checkers import pyright as pyright
+from tests.support.plugins.type_checkers import pyright as pyright
+from tests.support.subprocesses.doc_pages import python_blocks
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(900)]
 

@@ -18,9 +18,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.doc_pages import read_blocks
-from tests.support.manual import REPOSITORY
-from tests.support.zookeeper import find_classpath, find_java, free_port
+from tests.support.checks.manual import REPOSITORY
+from tests.support.servers.zookeeper import find_classpath, find_java, free_port
+from tests.support.subprocesses.doc_pages import read_blocks
 from zkcoord.testing.find import is_real_required
 
 pytestmark = pytest.mark.system

@@ -11,10 +11,10 @@ from itertools import count
 import pytest
 from kazoo.protocol.serialization import Transaction
 
-from tests.support import programs
-from tests.support.doc_pages import read_blocks
-from tests.support.manual import DOCS, REPOSITORY, prose
-from tests.support.terminals import terminal as terminal
+from tests.support.checks.manual import DOCS, REPOSITORY, prose
+from tests.support.subprocesses import programs
+from tests.support.subprocesses.doc_pages import read_blocks
+from tests.support.subprocesses.terminals import terminal as terminal
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord.recipes import WorkQueue
 

@@ -17,7 +17,7 @@ import pytest
 
 import zkcoord
 from tests.stores.every_store.conftest import hosts_of  # noqa: F401
-from tests.support import programs
+from tests.support.subprocesses import programs
 from tests.support.waiting import PATIENCE_S
 from zkcoord.cli.app import run
 

@@ -13,7 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.java import (
+from tests.support.checks.turns import Turn
+from tests.support.servers.java import (
     CURATOR_JARS,
     FLAGS,
     JAVA,
@@ -24,9 +25,8 @@ from tests.support.java import (
     class_path,
     need,
 )
-from tests.support.turns import Turn
+from tests.support.servers.zookeeper import Server
 from tests.support.waiting import PATIENCE_S
-from tests.support.zookeeper import Server
 from zkcoord import Coordinator
 
 HERE = Path(__file__).parent

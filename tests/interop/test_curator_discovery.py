@@ -11,10 +11,19 @@ import pytest
 from kazoo.client import KazooClient
 
 from tests.interop.conftest import HERE, Java, Peer
-from tests.support.faults import end_session
-from tests.support.java import CURATOR_JARS, FLAGS, JAVA, JAVAC, OTHER_JARS, TIMEOUT_S, class_path, need
+from tests.support.faults.sessions import end_session
+from tests.support.servers.java import (
+    CURATOR_JARS,
+    FLAGS,
+    JAVA,
+    JAVAC,
+    OTHER_JARS,
+    TIMEOUT_S,
+    class_path,
+    need,
+)
+from tests.support.servers.zookeeper import Server
 from tests.support.waiting import wait_until
-from tests.support.zookeeper import Server
 from zkcoord import Coordinator
 from zkcoord.recipes import ServiceInstance, ServiceRegistry, ServiceType
 from zkcoord.recipes.service_registry import encode

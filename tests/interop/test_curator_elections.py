@@ -8,7 +8,7 @@ import pytest
 from kazoo.client import KazooClient
 
 from tests.interop.conftest import Peer
-from tests.support.faults import end_session, members
+from tests.support.faults.sessions import end_session, members
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import Coordinator
 from zkcoord.recipes import LeaderElection, Term

@@ -19,9 +19,9 @@ import pytest
 from kazoo.client import KazooClient
 
 from tests.interop.conftest import Peer
-from tests.support.faults import members
-from tests.support.java import curator_version
-from tests.support.turns import HAND_OVERS, check_turns, take_turns
+from tests.support.checks.turns import HAND_OVERS, check_turns, take_turns
+from tests.support.faults.sessions import members
+from tests.support.servers.java import curator_version
 from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from zkcoord import AcquireTimeoutError, Coordinator, Grant, QueueConflictError, ZkLock, ZkReadWriteLock
 from zkcoord.cli.app import run

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 import pytest
 from kazoo.client import KazooClient
 
-from tests.support.faults import members
+from tests.support.faults.sessions import members
 from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from zkcoord import AcquireTimeoutError, Coordinator, ZkReadWriteLock
 

@@ -7,7 +7,7 @@ from concurrent.futures import wait
 import pytest
 from kazoo.client import KazooClient
 
-from tests.support import cli
+from tests.support.subprocesses import cli
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import ConfigError, ZkLock
 from zkcoord.recipes import AsyncLeaderElection, LeaderElection

@@ -12,8 +12,8 @@ from kazoo.recipe.lock import ReadLock as KazooReadLock
 from kazoo.recipe.lock import WriteLock as KazooWriteLock
 
 from tests.conftest import MakeClient
-from tests.support.faults import members
-from tests.support.turns import check_turns, take_turns
+from tests.support.checks.turns import check_turns, take_turns
+from tests.support.faults.sessions import members
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import Coordinator, QueueConflictError, ZkLock, ZkReadWriteLock
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.java import (
+from tests.support.servers.java import (
     CURATOR_JARS,
     FLAGS,
     JAVA,

@@ -8,11 +8,11 @@ from contextlib import closing
 import pytest
 
 import zkcoord
-from tests.support.faulty_store import memory_lock
-from tests.support.loops import until
-from tests.support.proxy import FaultProxy, Op
+from tests.support.faults.proxy import FaultProxy, Op
+from tests.support.front_ends.loops import until
+from tests.support.servers.zookeeper import first_address
+from tests.support.virtual_time.faulty_store import memory_lock
 from tests.support.waiting import PATIENCE_S, ROOM_S, in_thread
-from tests.support.zookeeper import first_address
 from zkcoord import AcquireTimeoutError, AsyncZkLock, AsyncZkReadWriteLock, ConnectionLostError
 from zkcoord._runtime.callbacks import wait_logged
 from zkcoord._stores.leases.backend import Busy

@@ -4,8 +4,8 @@ import threading
 
 import pytest
 
-from tests.support.section import READER, Section
-from tests.support.stores import queued
+from tests.support.checks.section import READER, Section
+from tests.support.servers.stores import queued
 from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread
 from zkcoord import (
     AcquireTimeoutError,

@@ -4,8 +4,8 @@ from random import Random
 
 import pytest
 
-from tests.support.section import Section
-from tests.support.stores import queued
+from tests.support.checks.section import Section
+from tests.support.servers.stores import queued
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import (
     AcquireCancelledError,

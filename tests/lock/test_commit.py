@@ -19,7 +19,7 @@ import sqlalchemy
 from kazoo.client import KazooClient
 from sqlalchemy import orm, text
 
-from tests.support.faults import members
+from tests.support.faults.sessions import members
 from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread
 from zkcoord import (
     AcquireTimeoutError,

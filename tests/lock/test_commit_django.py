@@ -13,9 +13,9 @@ import pytest
 from django.db import IntegrityError, connection, connections, transaction
 from kazoo.client import KazooClient
 
-from tests.support.django_site import database as database
-from tests.support.django_site import execute, in_stock
-from tests.support.faults import members
+from tests.support.faults.sessions import members
+from tests.support.servers.django_site import database as database
+from tests.support.servers.django_site import execute, in_stock
 from tests.support.waiting import PATIENCE_S
 from zkcoord import ConfigError, Coordinator, GrantLostError, SqlLock, ZkLock, hold_until_commit
 

@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from tests.support.clock import FakeClock
-from tests.support.holds import START, Session
-from tests.support.holds import clock as clock
-from tests.support.holds import session as session
+from tests.support.virtual_time.clock import FakeClock
+from tests.support.virtual_time.holds import START, Session
+from tests.support.virtual_time.holds import clock as clock
+from tests.support.virtual_time.holds import session as session
 from tests.support.waiting import PATIENCE_S
 from zkcoord._core.status import LossReason, Status
 from zkcoord._lock.hold import Hold

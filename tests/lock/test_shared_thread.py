@@ -8,7 +8,7 @@ from contextvars import Context, copy_context
 
 import pytest
 
-from tests.support.doc_pages import SHARED_LOCK
+from tests.support.subprocesses.doc_pages import SHARED_LOCK
 from zkcoord import ZkLock, ZkMultiLock, ZkReadWriteLock, locked
 from zkcoord._lock import shared_thread
 

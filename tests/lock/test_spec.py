@@ -8,7 +8,7 @@ from kazoo.client import KazooClient
 from kazoo.exceptions import BadVersionError, InvalidACLError, NoAuthError, NoChildrenForEphemeralsError
 from kazoo.security import OPEN_ACL_UNSAFE
 
-from tests.support.specs import ARGUMENTS, Ended
+from tests.support.samples.specs import ARGUMENTS, Ended
 from zkcoord._core.messages import Busy, Cancelled, Conflicted, Exhausted, Refused, Stopped, TimedOut
 from zkcoord._core.names import EXCLUSIVE
 from zkcoord._lock.spec import DEFAULT

@@ -6,8 +6,8 @@ import sys
 import tomllib
 from pathlib import Path
 
-from tests.support.databases import Redis
-from tests.support.zookeeper import free_port
+from tests.support.servers.databases import Redis
+from tests.support.servers.zookeeper import free_port
 
 REPOSITORY = Path(__file__).parents[2]
 

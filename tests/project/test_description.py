@@ -7,7 +7,7 @@ from importlib.metadata import PathDistribution
 
 import pytest
 
-from tests.support import programs
+from tests.support.subprocesses import programs
 
 pytestmark = pytest.mark.system
 

@@ -3,7 +3,7 @@
 import re
 import tomllib
 
-from tests.support.fixtures import ROOT
+from tests.support.plugins.fixtures import ROOT
 
 
 def test_image_has_a_driver_for_each_store():

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from tests.support import programs
+from tests.support.subprocesses import programs
 
 pytestmark = pytest.mark.system
 

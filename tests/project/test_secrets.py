@@ -9,7 +9,7 @@ from contextlib import redirect_stderr, redirect_stdout
 import click
 import pytest
 
-from tests.support.tls import CERTIFICATE, KEY
+from tests.support.servers.tls import CERTIFICATE, KEY
 from zkcoord import Coordinator, RedisLock, SqlLock, ZkCoordError, ZkLock
 from zkcoord._runtime import settings
 from zkcoord._runtime.callbacks import wait_logged

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.type_checkers import pyright as pyright
+from tests.support.plugins.type_checkers import pyright as pyright
 
 pytest.importorskip("mypy")
 

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from tests.support.fixtures import ROOT
+from tests.support.plugins.fixtures import ROOT
 
 WORKFLOWS = ROOT / ".github" / "workflows"
 SLOWEST_RUN_MINUTES = 90

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.proxy import FaultProxy
+from tests.support.faults.proxy import FaultProxy
 from zkcoord import Coordinator, ZkLock
 
 #: Session time asked for: long enough for every bound to be told from the next, short enough to be waited for.

@@ -21,10 +21,10 @@ from kazoo.client import KazooClient
 from kazoo.exceptions import NoNodeError
 
 from tests.promises.matrix.metronome import Metronome
-from tests.support.faults import OVERRUN_S, Background, members
-from tests.support.leftovers import in_use
+from tests.support.checks.leftovers import in_use
+from tests.support.faults.sessions import OVERRUN_S, Background, members
+from tests.support.servers.zookeeper import first_address, four_letter
 from tests.support.waiting import wait_until
-from tests.support.zookeeper import first_address, four_letter
 from zkcoord import (
     AcquireCancelledError,
     AcquireTimeoutError,

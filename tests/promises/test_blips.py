@@ -15,11 +15,11 @@ import pytest
 
 from tests.conftest import own_server
 from tests.promises.conftest import MakeCoordinator
-from tests.support.faults import Background, is_verified
-from tests.support.proxy import FaultProxy
-from tests.support.seeds import SEED
+from tests.support.faults.proxy import FaultProxy
+from tests.support.faults.sessions import Background, is_verified
+from tests.support.samples.seeds import SEED
+from tests.support.servers.zookeeper import ZooKeeperServer
 from tests.support.waiting import wait_until
-from tests.support.zookeeper import ZooKeeperServer
 from zkcoord import ZkLock
 
 pytestmark = pytest.mark.timing

@@ -13,7 +13,7 @@ from functools import partial
 import anyio
 import pytest
 
-from tests.support.faulty_store import AsyncMemoryLock
+from tests.support.virtual_time.faulty_store import AsyncMemoryLock
 from tests.support.waiting import PATIENCE_S
 from zkcoord import AsyncZkLock, Coordinator, GrantLostError
 from zkcoord._core.status import LossReason

@@ -10,8 +10,8 @@ from kazoo.client import KazooClient
 
 from tests.conftest import MakeClient
 from tests.promises.conftest import SESSION_S, MakeCoordinator
-from tests.support.faults import Background, add_member, end_session, members, timed
-from tests.support.proxy import FaultProxy, Op
+from tests.support.faults.proxy import FaultProxy, Op
+from tests.support.faults.sessions import Background, add_member, end_session, members, timed
 from tests.support.waiting import PATIENCE_S, ROOM_S, wait_until
 from zkcoord import ConfigError, ConnectionLostError, Coordinator, Grant, ZkLock
 

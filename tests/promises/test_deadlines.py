@@ -9,10 +9,10 @@ import pytest
 from kazoo.client import KazooClient
 
 from tests.promises.conftest import SESSION_S, MakeCoordinator
-from tests.support.faults import Background, add_member, is_verified, members, timed
-from tests.support.proxy import FaultProxy, Op
+from tests.support.faults.proxy import FaultProxy, Op
+from tests.support.faults.sessions import Background, add_member, is_verified, members, timed
+from tests.support.servers.zookeeper import free_port
 from tests.support.waiting import ROOM_S, wait_until
-from tests.support.zookeeper import free_port
 from zkcoord import (
     AcquireCancelledError,
     AcquireTimeoutError,

@@ -5,7 +5,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.support.proxy import FaultProxy
+from tests.support.faults.proxy import FaultProxy
 from tests.support.waiting import wait_until
 from zkcoord import Coordinator, ZkLock
 from zkcoord._core.deadline import Proof, SessionDeadline

@@ -13,8 +13,8 @@ from kazoo.client import KazooClient
 from kazoo.exceptions import ConnectionLoss
 
 import zkcoord
-from tests.support.fronts import FRONTS, Tasks
-from tests.support.link import Link
+from tests.support.faults.link import Link
+from tests.support.front_ends.fronts import FRONTS, Tasks
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import ConfigError, ConnectionLostError, Coordinator, compat, queues, recipes, znodes
 from zkcoord._stores.choose import store_for

@@ -13,11 +13,11 @@ import pytest
 from kazoo.client import KazooClient
 
 from tests.promises.conftest import MakeCoordinator
-from tests.support.faults import Background, members
-from tests.support.leftovers import in_use
-from tests.support.proxy import FaultProxy, Op
+from tests.support.checks.leftovers import in_use
+from tests.support.faults.proxy import FaultProxy, Op
+from tests.support.faults.sessions import Background, members
+from tests.support.servers.zookeeper import ZooKeeperServer
 from tests.support.waiting import coordinator_threads, wait_until
-from tests.support.zookeeper import ZooKeeperServer
 from zkcoord import Coordinator, Grant, ZkLock
 
 pytestmark = pytest.mark.fronts("threads", "asyncio")

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.faults import members
+from tests.support.faults.sessions import members
+from tests.support.servers.zookeeper import ZooKeeperServer
 from tests.support.waiting import PATIENCE_S, wait_until
-from tests.support.zookeeper import ZooKeeperServer
 from zkcoord import Coordinator, ZkLock
 
 pytestmark = pytest.mark.timing

@@ -21,10 +21,10 @@ from kazoo.client import KazooClient
 
 from tests.conftest import MakeClient
 from tests.promises.conftest import SESSION_S, MakeCoordinator
-from tests.support.faults import Background, add_member, end_session, is_verified, members
-from tests.support.proxy import FaultProxy
+from tests.support.faults.proxy import FaultProxy
+from tests.support.faults.sessions import Background, add_member, end_session, is_verified, members
+from tests.support.servers.zookeeper import Server, ZooKeeperServer, first_address
 from tests.support.waiting import PATIENCE_S, wait_until
-from tests.support.zookeeper import Server, ZooKeeperServer, first_address
 from zkcoord import Coordinator, Grant, GrantLostError, ZkLock
 from zkcoord._stores.zookeeper.session import service
 

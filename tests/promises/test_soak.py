@@ -8,7 +8,7 @@ import os
 import pytest
 
 from tests.promises.soak import COORDINATORS, Soak, descriptors, threads
-from tests.support.seeds import SEED
+from tests.support.samples.seeds import SEED
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.timing

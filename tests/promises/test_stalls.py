@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from tests.support.lease_servers import kind, server, store  # noqa: F401
+from tests.support.servers.lease_servers import kind, server, store  # noqa: F401
 from zkcoord.server import EmbeddedServer
 
 BUSY = """

@@ -5,7 +5,7 @@ import time
 import pytest
 from kazoo.client import KazooClient
 
-from tests.support.proxy import FaultProxy
+from tests.support.faults.proxy import FaultProxy
 from tests.support.waiting import PATIENCE_S, ROOM_S, wait_until
 from zkcoord import ConnectionLostError, Coordinator, ZkLock, ZkMultiLock, ZkReadWriteLock, ZkSemaphore
 

@@ -6,9 +6,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.elections import TaskElection
-from tests.support.fronts import Tasks
-from tests.support.registries import TaskServiceRegistry
+from tests.support.front_ends.elections import TaskElection
+from tests.support.front_ends.fronts import Tasks
+from tests.support.front_ends.registries import TaskServiceRegistry
 from zkcoord.recipes import AsyncDoubleBarrier
 from zkcoord.server import EmbeddedServer
 

@@ -12,9 +12,9 @@ from functools import partial
 import pytest
 from kazoo.security import make_acl
 
-from tests.support.fronts import Tasks
-from tests.support.proxy import FaultProxy, Op
-from tests.support.recipe_helpers import in_tasks, on_threads
+from tests.support.faults.proxy import FaultProxy, Op
+from tests.support.front_ends.fronts import Tasks
+from tests.support.front_ends.recipe_helpers import in_tasks, on_threads
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import AcquireTimeoutError, Coordinator, GrantLostError, ZkCoordError
 from zkcoord.recipes import (

@@ -16,7 +16,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.support.fronts import Tasks
+from tests.support.front_ends.fronts import Tasks
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import AsyncGrant, Coordinator, GrantLostError, recipes
 from zkcoord.recipes import BarrierBrokenError, Outcome

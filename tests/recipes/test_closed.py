@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 import pytest
 from kazoo.client import KazooClient
 
-from tests.support.leftovers import in_use
+from tests.support.checks.leftovers import in_use
 from tests.support.waiting import wait_until
 from zkcoord import Coordinator, recipes, znodes
 

@@ -17,9 +17,9 @@ from kazoo.client import KazooClient
 from kazoo.protocol.states import ZnodeStat
 from kazoo.security import OPEN_ACL_UNSAFE, make_acl
 
-from tests.support.faults import end_session, timed
-from tests.support.fixtures import MakeCoordinator, RunScript
-from tests.support.fronts import Tasks
+from tests.support.faults.sessions import end_session, timed
+from tests.support.front_ends.fronts import Tasks
+from tests.support.plugins.fixtures import MakeCoordinator, RunScript
 from tests.support.waiting import PATIENCE_S, ROOM_S, in_thread, wait_until
 from zkcoord import AcquireCancelledError, ConfigError, ConnectionLostError, Coordinator, znodes
 from zkcoord.coordinator import redirected

@@ -16,8 +16,8 @@ from typing import Any, NamedTuple
 import pytest
 from kazoo.client import KazooClient
 
-from tests.support.fronts import Tasks
-from tests.support.recipe_helpers import in_tasks, on_threads
+from tests.support.front_ends.fronts import Tasks
+from tests.support.front_ends.recipe_helpers import in_tasks, on_threads
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import Coordinator, GrantLostError
 from zkcoord.recipes import (

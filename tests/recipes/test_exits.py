@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.alarms import (
+from tests.support.faults.alarms import (
     Struck,
     _handler,  # noqa: F401  # a fixture
     strike_in,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.fixtures import RunScript
+from tests.support.plugins.fixtures import RunScript
 
 pytestmark = pytest.mark.servers("embedded")
 

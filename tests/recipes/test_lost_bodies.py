@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from tests.support.recipe_helpers import lapse
+from tests.support.front_ends.recipe_helpers import lapse
 from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from zkcoord import (
     AsyncZkLock,

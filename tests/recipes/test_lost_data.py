@@ -6,9 +6,9 @@ from contextlib import closing
 import pytest
 from kazoo.security import make_acl
 
-from tests.support.fronts import Tasks
-from tests.support.recipe_helpers import in_tasks, on_threads
-from tests.support.recipe_uses import USES
+from tests.support.front_ends.fronts import Tasks
+from tests.support.front_ends.recipe_helpers import in_tasks, on_threads
+from tests.support.samples.recipe_uses import USES
 from tests.support.waiting import PATIENCE_S
 from zkcoord import (
     AsyncZkLock,

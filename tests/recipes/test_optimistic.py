@@ -11,9 +11,9 @@ import pytest
 from kazoo.client import KazooClient
 from kazoo.security import make_acl
 
-from tests.support.faults import end_session
-from tests.support.fixtures import MakeCoordinator
-from tests.support.recipe_helpers import plus
+from tests.support.faults.sessions import end_session
+from tests.support.front_ends.recipe_helpers import plus
+from tests.support.plugins.fixtures import MakeCoordinator
 from tests.support.waiting import PATIENCE_S, in_thread
 from zkcoord import ConfigError, ConnectionLostError, Coordinator, QueueConflictError
 from zkcoord.recipes import WaitTimeoutError, update, update_async, update_many, update_many_async

@@ -6,8 +6,8 @@ import sys
 
 import pytest
 
-from tests.support.recipe_helpers import lapse
-from tests.support.recipe_uses import USES
+from tests.support.front_ends.recipe_helpers import lapse
+from tests.support.samples.recipe_uses import USES
 from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from zkcoord import ConfigError, ConnectionLostError, Coordinator, ZkCoordError, ZkLock, recipes, znodes
 from zkcoord.server import engine, prepare

@@ -17,13 +17,13 @@ from kazoo.client import KazooClient
 from kazoo.exceptions import NoNodeError
 
 from tests.recipes.partitioner.member import worker
-from tests.support.faults import delete_all
-from tests.support.fixtures import MakeCoordinator
-from tests.support.fronts import Tasks
-from tests.support.recipe_helpers import in_tasks, on_threads, plus
-from tests.support.shards import Notes, all_owned
+from tests.support.checks.shards import Notes, all_owned
+from tests.support.faults.sessions import delete_all
+from tests.support.front_ends.fronts import Tasks
+from tests.support.front_ends.recipe_helpers import in_tasks, on_threads, plus
+from tests.support.plugins.fixtures import MakeCoordinator
+from tests.support.servers.zookeeper import ZooKeeperServer
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
-from tests.support.zookeeper import ZooKeeperServer
 from zkcoord import Coordinator
 from zkcoord.recipes import Config, ConfigWatch, Group, Partitioner, update, update_many
 from zkcoord.server import EmbeddedServer

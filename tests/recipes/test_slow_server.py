@@ -6,8 +6,8 @@ The calls need hardly any processor, so all run at the same time.
 
 import pytest
 
-from tests.support.proxy import FaultProxy
-from tests.support.slow_plays import PLAYS, ROUND_TRIP_S, longest_call_s
+from tests.support.faults.proxy import FaultProxy
+from tests.support.samples.slow_plays import PLAYS, ROUND_TRIP_S, longest_call_s
 from tests.support.waiting import PATIENCE_S, ROOM_S, in_thread
 from zkcoord import Coordinator, recipes
 from zkcoord._runtime.clock import now

@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.support import slow_plays as plays
-from tests.support.faulty_store import MemoryLock
+from tests.support.samples import slow_plays as plays
+from tests.support.virtual_time.faulty_store import MemoryLock
 from zkcoord import ConnectionLostError, recipes
 
 ROUND_TRIP_S = plays.ROUND_TRIP_S

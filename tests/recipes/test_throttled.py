@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from tests.support.recipe_uses import USES
+from tests.support.samples.recipe_uses import USES
 from zkcoord import Coordinator
 from zkcoord.server import EmbeddedServer
 

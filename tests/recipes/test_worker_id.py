@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from tests.support.faults import end_session
+from tests.support.faults.sessions import end_session
 from tests.support.waiting import PATIENCE_S, ROOM_S, in_thread
 from tests.tools.bench.scenes import worker_id
 from tests.tools.bench.trips import traffic

@@ -2,8 +2,8 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.support.databases import NoServerError
-from tests.support.zookeeper import is_real_required
+from tests.support.servers.databases import NoServerError
+from tests.support.servers.zookeeper import is_real_required
 
 
 @pytest.fixture

@@ -19,10 +19,10 @@ import pytest
 
 from tests.releases.running import REPOSITORY, Host, check_out, install, install_release
 from tests.releases.samples import load, releases
-from tests.support import doc_pages
-from tests.support.databases import MariaDb, NoServerError, Postgres, Redis, Sentinel
-from tests.support.guest import ask
-from tests.support.redis_cluster import start_cluster
+from tests.support.checks.guest import ask
+from tests.support.servers.databases import MariaDb, NoServerError, Postgres, Redis, Sentinel
+from tests.support.servers.redis_cluster import start_cluster
+from tests.support.subprocesses import doc_pages
 from tests.support.waiting import PATIENCE_S
 from zkcoord.server import EmbeddedServer
 

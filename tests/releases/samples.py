@@ -6,7 +6,7 @@ from pathlib import Path
 
 from kazoo.client import KazooClient
 
-from tests.support.databases import Redis
+from tests.support.servers.databases import Redis
 from tests.support.waiting import PATIENCE_S
 
 RECORDED = Path(__file__).with_name("recorded")

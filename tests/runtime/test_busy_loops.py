@@ -13,8 +13,8 @@ from contextlib import closing
 
 import pytest
 
-from tests.support.fronts import lock_class
-from tests.support.loops import loops
+from tests.support.front_ends.fronts import lock_class
+from tests.support.front_ends.loops import loops
 from tests.support.waiting import PATIENCE_S
 from zkcoord._runtime import busy_loops, clock
 from zkcoord._runtime.loops import off_loop

@@ -4,7 +4,7 @@ import importlib.util
 
 import pytest
 
-from tests.support.tls import CERTIFICATE, KEY
+from tests.support.servers.tls import CERTIFICATE, KEY
 from zkcoord.cli.commands.serve import server_tls
 from zkcoord.server import EmbeddedServer
 

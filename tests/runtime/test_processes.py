@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 from kazoo.client import KazooClient
 
-from tests.support.faults import members
-from tests.support.fixtures import ROOT, RunScript
-from tests.support.proxy import FaultProxy
+from tests.support.faults.proxy import FaultProxy
+from tests.support.faults.sessions import members
+from tests.support.plugins.fixtures import ROOT, RunScript
 from tests.support.waiting import PATIENCE_S, wait_until
 
 pytestmark = pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
@@ -172,7 +172,7 @@ def test_child_of_a_fork_without_hooks_has_a_session_of_its_own(run_script: RunS
         + """
 import threading
 from kazoo.client import KazooClient
-from tests.support.processes import fork_without_hooks
+from tests.support.subprocesses.processes import fork_without_hooks
 
 os.register_at_fork(after_in_child=lambda: say("a hook of somebody else"))
 theirs = KazooClient(HOSTS)

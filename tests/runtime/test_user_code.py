@@ -12,9 +12,9 @@ from asgiref.sync import SyncToAsync, ThreadSensitiveContext, async_to_sync, syn
 from django.db import connection, connections, transaction
 
 import zkcoord
-from tests.support.databases import Postgres
-from tests.support.django_site import database as database
-from tests.support.django_site import execute, in_stock
+from tests.support.servers.databases import Postgres
+from tests.support.servers.django_site import database as database
+from tests.support.servers.django_site import execute, in_stock
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import compat, recipes, znodes
 from zkcoord._runtime import private_names, user_code

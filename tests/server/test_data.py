@@ -16,9 +16,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.stored import compact_here
+from tests.support.checks.stored import compact_here
+from tests.support.servers.zk_raw import ClosedError, RawClient, create, digest_auth, path_watch, stat_of
 from tests.support.waiting import wait_until
-from tests.support.zk_raw import ClosedError, RawClient, create, digest_auth, path_watch, stat_of
 from zkcoord import ConfigError
 from zkcoord.server import EmbeddedServer, journal
 from zkcoord.server import records as r

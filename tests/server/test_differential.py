@@ -13,12 +13,12 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from tests.support import versions
-from tests.support.differential import OPEN, Step, compare, first_difference
-from tests.support.random_steps import (
+from tests.support.checks.differential import OPEN, Step, compare, first_difference
+from tests.support.samples.random_steps import (
     STEPS,
 )
-from tests.support.zookeeper import NoZooKeeperError, ZooKeeperServer, is_real_required
+from tests.support.servers import versions
+from tests.support.servers.zookeeper import NoZooKeeperError, ZooKeeperServer, is_real_required
 from zkcoord.server import EmbeddedServer
 from zkcoord.server import records as r
 from zkcoord.server.codes import Op

@@ -16,9 +16,9 @@ from typing import Any
 import pytest
 from kazoo.client import KazooClient
 
-from tests.support.tls import CERTIFICATE, KEY
+from tests.support.servers.tls import CERTIFICATE, KEY
+from tests.support.servers.zk_raw import ClosedError, RawClient, create, digest_auth, path_watch, stat_of
 from tests.support.waiting import PATIENCE_S, wait_until
-from tests.support.zk_raw import ClosedError, RawClient, create, digest_auth, path_watch, stat_of
 from zkcoord import ConfigError
 from zkcoord.server import EmbeddedServer, transport
 from zkcoord.server import records as r

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.zk_raw import create, multi, path_watch
+from tests.support.servers.zk_raw import create, multi, path_watch
 from zkcoord.server import ServerEngine, Settings, engine
 from zkcoord.server import records as r
 from zkcoord.server.codes import Code, EventType, Op

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 
 import pytest
 
+from tests.support.servers.zk_raw import ClosedError, RawClient, create, multi, path_watch
 from tests.support.waiting import in_thread, wait_until
-from tests.support.zk_raw import ClosedError, RawClient, create, multi, path_watch
 from zkcoord import ConfigError
 from zkcoord.server import Action, EmbeddedServer, Rule
 from zkcoord.server import records as r

@@ -18,8 +18,8 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from tests.support.seeds import SEED
-from tests.support.zk_raw import ClosedError, RawClient, create, path_watch
+from tests.support.samples.seeds import SEED
+from tests.support.servers.zk_raw import ClosedError, RawClient, create, path_watch
 from zkcoord.server import EmbeddedServer
 from zkcoord.server import records as r
 from zkcoord.server.codes import Code, Op

@@ -13,10 +13,10 @@ from typing import Any
 import pytest
 from kazoo.security import CREATOR_ALL_ACL
 
-from tests.support.power import Disk, PowerCutError
-from tests.support.seeds import SEED
-from tests.support.stored import Ended, compact_here
-from tests.support.zk_raw import RawClient, create, multi
+from tests.support.checks.stored import Ended, compact_here
+from tests.support.faults.power import Disk, PowerCutError
+from tests.support.samples.seeds import SEED
+from tests.support.servers.zk_raw import RawClient, create, multi
 from zkcoord import ConfigError, Coordinator, znodes
 from zkcoord.server import EmbeddedServer, data_folder, journal
 from zkcoord.server import records as r

@@ -16,9 +16,9 @@ import pytest
 from kazoo.client import KazooClient, KazooState
 from kazoo.exceptions import KazooException, NodeExistsError, NoNodeError
 
-from tests.support.seeds import SEED
+from tests.support.samples.seeds import SEED
+from tests.support.servers.zookeeper import four_letter, free_port
 from tests.support.waiting import PATIENCE_S, wait_until
-from tests.support.zookeeper import four_letter, free_port
 from zkcoord import Coordinator, ZkCoordError, ZkLock
 from zkcoord.errors import GrantLostError
 

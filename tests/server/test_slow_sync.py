@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.servers.zk_raw import RawClient, create
 from tests.support.waiting import PATIENCE_S
-from tests.support.zk_raw import RawClient, create
 from zkcoord.server.codes import Code, Op
 
 pytestmark = pytest.mark.timing

@@ -19,12 +19,12 @@ from kazoo.client import KazooClient
 from kazoo.exceptions import InvalidACLError, NoAuthError
 
 from tests.conftest import own_server
-from tests.support.differential import Player
-from tests.support.random_steps import STEPS
-from tests.support.stored import live, plain, stored
+from tests.support.checks.differential import Player
+from tests.support.checks.stored import live, plain, stored
+from tests.support.samples.random_steps import STEPS
+from tests.support.servers.zk_raw import RawClient, create, multi
+from tests.support.servers.zookeeper import Server, ZooKeeperServer, first_address, four_letter
 from tests.support.waiting import PATIENCE_S
-from tests.support.zk_raw import RawClient, create, multi
-from tests.support.zookeeper import Server, ZooKeeperServer, first_address, four_letter
 from zkcoord.server import EmbeddedServer, journal
 from zkcoord.server import records as r
 from zkcoord.server.codes import Op

@@ -4,13 +4,13 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.support.databases import NoServerError
-from tests.support.zookeeper import is_real_required
+from tests.support.servers.databases import NoServerError
+from tests.support.servers.zookeeper import is_real_required
 
 
 @pytest.fixture(scope="module")
 def started():
-    """A function that starts a server of ``tests.support.databases``, which lives until the end of the file."""
+    """A function that starts a server of ``tests.support.servers.databases``, which lives until the end of the file."""
 
     def start(kind, *arguments):
         try:

@@ -8,7 +8,7 @@ import time
 import pytest
 from kazoo.client import KazooClient
 
-from tests.support.fixtures import RunScript
+from tests.support.plugins.fixtures import RunScript
 from tests.support.waiting import ANSWER_S, PATIENCE_S, ROOM_S, in_thread
 from zkcoord import (
     AcquireTimeoutError,

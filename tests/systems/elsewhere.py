@@ -6,9 +6,9 @@ import sys
 
 import pytest
 
-from tests.support.databases import MariaDb, Postgres, Redis
-from tests.support.versions import version_of
-from tests.support.zookeeper import ZooKeeperServer
+from tests.support.servers.databases import MariaDb, Postgres, Redis
+from tests.support.servers.versions import version_of
+from tests.support.servers.zookeeper import ZooKeeperServer
 from tests.systems import fetch
 
 pytestmark = pytest.mark.timeout(1800)

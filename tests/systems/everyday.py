@@ -21,7 +21,7 @@ from urllib.parse import urlsplit
 import pytest
 
 import zkcoord
-from tests.support.link import Link
+from tests.support.faults.link import Link
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import AcquireTimeoutError, ConnectionLostError, Coordinator, ZkLock, znodes
 from zkcoord.cli.app import run

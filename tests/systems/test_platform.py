@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from tests.support import cli
+from tests.support.subprocesses import cli
 from zkcoord import _platform
 from zkcoord.cli.app import run
 from zkcoord.testing import NoZooKeeperError, ZooKeeperServer

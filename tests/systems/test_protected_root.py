@@ -5,8 +5,8 @@ from kazoo.exceptions import NoAuthError
 from kazoo.security import make_digest_acl
 
 from tests.conftest import own_server
+from tests.support.servers.zookeeper import ZooKeeperServer
 from tests.support.waiting import PATIENCE_S, wait_until
-from tests.support.zookeeper import ZooKeeperServer
 from zkcoord import Coordinator, ZkLock, znodes
 from zkcoord.cli.app import run
 from zkcoord.server import EmbeddedServer

@@ -9,8 +9,8 @@ from functools import partial
 import pytest
 
 import zkcoord
+from tests.support.servers.zookeeper import free_port
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
-from tests.support.zookeeper import free_port
 from zkcoord import ConfigError, GrantLostError, NotHeldError, Status
 from zkcoord.recipes import LeaderElection, once
 from zkcoord.testing import EmbeddedServer, fake_store

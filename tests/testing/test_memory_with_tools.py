@@ -10,7 +10,7 @@ from unittest import mock
 import pytest
 
 import zkcoord
-from tests.support import programs
+from tests.support.subprocesses import programs
 from tests.support.waiting import PATIENCE_S, in_thread
 from zkcoord import AcquireTimeoutError, GrantLostError, Status
 from zkcoord.recipes import AsyncLeaderElection, LeaderElection, RunOnce, once

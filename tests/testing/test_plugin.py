@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.doc_pages import read_blocks
+from tests.support.subprocesses.doc_pages import read_blocks
 from tests.support.waiting import PATIENCE_S
 from zkcoord.server import EmbeddedServer
 

@@ -14,7 +14,7 @@ from contextlib import ExitStack, contextmanager
 
 from kazoo.client import KazooClient
 
-from tests.support import zk_raw
+from tests.support.servers import zk_raw
 from zkcoord.server import EmbeddedServer
 from zkcoord.server.codes import Op
 

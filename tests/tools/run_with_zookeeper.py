@@ -13,7 +13,13 @@ import subprocess
 import sys
 from types import FrameType
 
-from tests.support.zookeeper import ExternalServer, NoZooKeeperError, Server, ServerStartError, find_zookeeper
+from tests.support.servers.zookeeper import (
+    ExternalServer,
+    NoZooKeeperError,
+    Server,
+    ServerStartError,
+    find_zookeeper,
+)
 
 EXIT_UNAVAILABLE = 69  # EX_UNAVAILABLE of sysexits.h
 EXIT_USAGE = 64

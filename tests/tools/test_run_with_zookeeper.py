@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.zookeeper import Server
+from tests.support.servers.zookeeper import Server
 from tests.tools.run_with_zookeeper import EXIT_UNAVAILABLE, EXIT_USAGE
 
 pytestmark = pytest.mark.system

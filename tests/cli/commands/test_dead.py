@@ -9,9 +9,9 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from kazoo.security import make_acl
 
-from tests.support import cli
-from tests.support.members import tree
-from tests.support.proxy import Op
+from tests.support.faults.proxy import Op
+from tests.support.samples.members import tree
+from tests.support.subprocesses import cli
 from tests.support.waiting import PATIENCE_S
 from zkcoord.cli.common import exit_codes
 from zkcoord.recipes import AsyncWorkQueue, WorkQueue

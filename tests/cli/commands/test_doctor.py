@@ -9,13 +9,13 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from kazoo.security import make_acl, make_digest_acl
 
-from tests.support.clock import FakeClock
-from tests.support.ensemble import Ensemble
-from tests.support.members import many_locks, tree
-from tests.support.proxy import Op
-from tests.support.versions import has_hard_quotas, version_of
+from tests.support.faults.proxy import Op
+from tests.support.samples.members import many_locks, tree
+from tests.support.servers.ensemble import Ensemble
+from tests.support.servers.versions import has_hard_quotas, version_of
+from tests.support.servers.zookeeper import NoZooKeeperError, ZooKeeperServer, is_real_required
+from tests.support.virtual_time.clock import FakeClock
 from tests.support.waiting import PATIENCE_S
-from tests.support.zookeeper import NoZooKeeperError, ZooKeeperServer, is_real_required
 from zkcoord import ConnectionLostError, Coordinator, ZkCoordError, ZkLock
 from zkcoord._stores.zookeeper.monitoring.requests import walk_batches
 from zkcoord.cli.commands.doctor import measure_latency

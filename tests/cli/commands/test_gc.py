@@ -17,9 +17,9 @@ import pytest
 from kazoo.exceptions import NoNodeError
 from kazoo.security import make_acl, make_digest_acl
 
-from tests.support.faults import Background
-from tests.support.members import add_member, tree
-from tests.support.section import Section
+from tests.support.checks.section import Section
+from tests.support.faults.sessions import Background
+from tests.support.samples.members import add_member, tree
 from zkcoord import Coordinator, ZkLock, ZkMultiLock, ZkReadWriteLock, ZkSemaphore
 from zkcoord._runtime.deadline import Deadline
 from zkcoord.cli.commands.gc import Parent, delete_parents

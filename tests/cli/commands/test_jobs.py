@@ -9,7 +9,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from tests.support.members import tree
+from tests.support.samples.members import tree
 from zkcoord.cli.common import exit_codes
 from zkcoord.recipes import RunOnce, once
 from zkcoord.recipes._jobs.jobs import Job

@@ -14,8 +14,8 @@ import time
 import pytest
 from kazoo.client import KazooClient
 
-from tests.support import cli
-from tests.support.members import many_locks
+from tests.support.samples.members import many_locks
+from tests.support.subprocesses import cli
 from zkcoord.server import EmbeddedServer
 
 pytestmark = pytest.mark.system

@@ -6,7 +6,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from tests.support import cli
+from tests.support.subprocesses import cli
 from tests.support.waiting import wait_until
 from zkcoord import ConfigError, ZkLock
 from zkcoord.recipes import RunOnce, SlotFailedError, SlotName, SlotWarning, once

@@ -14,10 +14,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cli import parse
-from tests.support.tls import CERTIFICATE, KEY
+from tests.support.servers.tls import CERTIFICATE, KEY
+from tests.support.servers.zk_raw import ClosedError, RawClient, create, path_watch
+from tests.support.subprocesses.cli import parse
 from tests.support.waiting import PATIENCE_S
-from tests.support.zk_raw import ClosedError, RawClient, create, path_watch
 from zkcoord.cli.app import run
 from zkcoord.cli.commands.serve import _banner
 from zkcoord.cli.common import exit_codes

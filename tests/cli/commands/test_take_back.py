@@ -9,8 +9,8 @@ import uuid
 import pytest
 from kazoo.recipe.lock import Lock as KazooLock
 
-from tests.support import cli
-from tests.support.faults import members
+from tests.support.faults.sessions import members
+from tests.support.subprocesses import cli
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import ZkLock, ZkReadWriteLock, ZkSemaphore
 from zkcoord.cli.app import run

@@ -7,7 +7,7 @@ from contextlib import ExitStack
 import pytest
 from kazoo.security import make_acl
 
-from tests.support.members import add_member, identity
+from tests.support.samples.members import add_member, identity
 from tests.support.waiting import wait_until
 from zkcoord._stores.zookeeper.monitoring.requests import MultiRead
 from zkcoord.cli.common import exit_codes

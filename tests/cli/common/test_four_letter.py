@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.tls import CERTIFICATE, KEY
+from tests.support.servers.tls import CERTIFICATE, KEY
 from zkcoord.cli.common import liveness
 from zkcoord.cli.common.connect import connected
 from zkcoord.cli.common.liveness import Connection, ask

@@ -12,8 +12,8 @@ import pytest
 from click.shell_completion import shell_complete
 from kazoo.security import make_acl, make_digest_acl
 
-from tests.support import cli
-from tests.support.members import add_member, identity, many_locks, tree
+from tests.support.samples.members import add_member, identity, many_locks, tree
+from tests.support.subprocesses import cli
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord.cli.app import cli as cli_command
 from zkcoord.cli.app import run

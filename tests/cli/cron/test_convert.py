@@ -6,7 +6,7 @@ import socket
 
 import pytest
 
-from tests.support import cli
+from tests.support.subprocesses import cli
 from tests.support.waiting import wait_until
 from zkcoord.cli.cron.crontab import MOST_BYTES
 

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import cli
-from tests.support.cron_hosts import cron as cron
+from tests.support.subprocesses import cli
+from tests.support.subprocesses.cron_hosts import cron as cron
 from tests.support.waiting import wait_until
 from zkcoord._runtime.deadline import Deadline
 

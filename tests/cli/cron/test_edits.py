@@ -4,7 +4,7 @@ import time
 
 import pytest
 
-from tests.support.cron_hosts import cron  # noqa: F401 (a fixture)
+from tests.support.subprocesses.cron_hosts import cron  # noqa: F401 (a fixture)
 from tests.support.waiting import wait_until
 from zkcoord._runtime.deadline import Deadline
 from zkcoord.recipes._jobs.agenda import planned_slot

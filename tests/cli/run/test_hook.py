@@ -5,7 +5,7 @@ import signal
 
 import pytest
 
-from tests.support import cli
+from tests.support.subprocesses import cli
 from tests.support.waiting import wait_until
 
 pytestmark = [

@@ -8,7 +8,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.support import cli
+from tests.support.subprocesses import cli
 from zkcoord.cli.common import exit_codes
 
 pytestmark = [pytest.mark.system, pytest.mark.skipif(os.name != "posix", reason="the command needs POSIX")]

@@ -16,9 +16,9 @@ from pathlib import Path
 import pytest
 from kazoo.security import make_acl, make_digest_acl
 
-from tests.support import cli, programs
-from tests.support.faults import members
-from tests.support.processes import is_alive
+from tests.support.faults.sessions import members
+from tests.support.subprocesses import cli, programs
+from tests.support.subprocesses.processes import is_alive
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import ZkLock, ZkReadWriteLock, ZkSemaphore
 from zkcoord._lock.identity import RUNS_VARIABLE

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.support import cli, programs
+from tests.support.subprocesses import cli, programs
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord._runtime import clock
 from zkcoord.cli.run import processes, supervisor

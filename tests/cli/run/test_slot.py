@@ -13,8 +13,8 @@ from datetime import datetime
 
 import pytest
 
-from tests.support import cli
-from tests.support.faults import members
+from tests.support.faults.sessions import members
+from tests.support.subprocesses import cli
 from tests.support.waiting import wait_until
 from zkcoord import Coordinator, ZkLock
 from zkcoord.cli.app import run

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.support.members import HOLDER
+from tests.support.samples.members import HOLDER
 from zkcoord.cli.app import run
 from zkcoord.cli.common import exit_codes
 from zkcoord.cli.common.connect import ZooKeeperAccess

@@ -22,10 +22,10 @@ from pathlib import Path
 import pytest
 from kazoo.client import KazooClient
 
-from tests.support import cli
-from tests.support.exporter import Exporter
-from tests.support.faults import Background
-from tests.support.members import many_locks
+from tests.support.faults.sessions import Background
+from tests.support.samples.members import many_locks
+from tests.support.subprocesses import cli
+from tests.support.subprocesses.exporter import Exporter
 from zkcoord.server import EmbeddedServer
 from zkcoord.testing.installed import ZooKeeperServer
 

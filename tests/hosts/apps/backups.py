@@ -19,11 +19,11 @@ from unittest.mock import patch
 from tests.hosts.apps import checks
 from tests.hosts.apps.scenario import RECOVERY_S, Application, edit
 from tests.hosts.apps.site import Service, environment
-from tests.support.programs import ROOT
-from tests.support.tls import CERTIFICATE, KEY
-from tests.support.transports import pem_file
+from tests.support.servers.tls import CERTIFICATE, KEY
+from tests.support.servers.transports import pem_file
+from tests.support.servers.zookeeper import THRIFTY, ZooKeeperServer, free_port
+from tests.support.subprocesses.programs import ROOT
 from tests.support.waiting import wait_until
-from tests.support.zookeeper import THRIFTY, ZooKeeperServer, free_port
 from zkcoord.recipes._jobs.timer import LOOK_S
 
 #: A job that is safe to repeat, so it keeps the default of three attempts.

@@ -15,8 +15,8 @@ from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.support.doc_pages import SHARED_LOCK
-from tests.support.programs import ROOT
+from tests.support.subprocesses.doc_pages import SHARED_LOCK
+from tests.support.subprocesses.programs import ROOT
 
 ALERTS = ROOT / "docs" / "howto" / "prometheus" / "alerts.yaml"
 

@@ -16,7 +16,7 @@ from tests.hosts.apps import checks
 from tests.hosts.apps.scenario import RECOVERY_S, edit
 from tests.hosts.apps.site import Service, environment
 from tests.hosts.apps.web import JOB_S, PERIODS, WebApplication
-from tests.support.databases import Redis, Sentinel
+from tests.support.servers.databases import Redis, Sentinel
 from tests.support.waiting import PATIENCE_S, ROOM_S, wait_until
 
 #: The limits in the gateway's source.

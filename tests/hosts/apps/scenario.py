@@ -16,10 +16,10 @@ from urllib.request import ProxyHandler, build_opener
 
 from tests.hosts.apps import checks
 from tests.hosts.apps.site import Host
-from tests.support import programs
-from tests.support.distant import Distant
+from tests.support.faults.distant import Distant
+from tests.support.servers.zookeeper import free_port
+from tests.support.subprocesses import programs
 from tests.support.waiting import PATIENCE_S, wait_until
-from tests.support.zookeeper import free_port
 
 EXAMPLES = programs.ROOT / "docs" / "examples"
 

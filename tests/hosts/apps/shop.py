@@ -12,8 +12,8 @@ from tests.hosts.apps import checks
 from tests.hosts.apps.scenario import RECOVERY_S, edit
 from tests.hosts.apps.site import environment
 from tests.hosts.apps.web import JOB_S, PERIODS, WebApplication
-from tests.support import programs
-from tests.support.databases import Postgres
+from tests.support.servers.databases import Postgres
+from tests.support.subprocesses import programs
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 
 #: The order whose worker is killed, and those that many users want.

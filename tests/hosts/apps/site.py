@@ -10,8 +10,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from urllib.parse import parse_qsl, urlsplit
 
-from tests.support import programs
-from tests.support.processes import is_alive
+from tests.support.subprocesses import programs
+from tests.support.subprocesses.processes import is_alive
 from tests.support.waiting import PATIENCE_S
 
 

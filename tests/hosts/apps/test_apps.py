@@ -9,10 +9,10 @@ import pytest
 from tests.hosts.apps.__main__ import APPLICATIONS
 from tests.hosts.apps.scenario import EXAMPLES
 from tests.hosts.apps.shop import manage, variables_for
-from tests.support import programs
-from tests.support.databases import Postgres, find_program
-from tests.support.doc_pages import SHARED_LOCK
-from tests.support.zookeeper import find_classpath, is_real_required
+from tests.support.servers.databases import Postgres, find_program
+from tests.support.servers.zookeeper import find_classpath, is_real_required
+from tests.support.subprocesses import programs
+from tests.support.subprocesses.doc_pages import SHARED_LOCK
 
 pytestmark = [pytest.mark.system, pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")]
 

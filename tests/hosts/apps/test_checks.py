@@ -19,7 +19,7 @@ from tests.hosts.apps.gateway import Gateway, Upstream
 from tests.hosts.apps.shop import Shop
 from tests.hosts.apps.site import Host, Service, environment
 from tests.hosts.apps.web import Request
-from tests.support.processes import is_alive
+from tests.support.subprocesses.processes import is_alive
 from tests.support.waiting import wait_until
 
 LEVELS = Levels(connections=20, logins=30, threads=40, memory_mb=200)

@@ -15,8 +15,8 @@ from signal import SIGTERM
 
 from tests.hosts.apps import checks
 from tests.hosts.apps.scenario import LATE_RUN, RECOVERY_S, Application
+from tests.support.servers.zookeeper import free_port
 from tests.support.waiting import PATIENCE_S, wait_until
-from tests.support.zookeeper import free_port
 
 #: Requests a second in steady traffic, at scale 1. At 20 ms, the shop's 16 threads can serve about 60.
 RATE = 3

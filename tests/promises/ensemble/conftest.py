@@ -8,8 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.ensemble import Ensemble
-from tests.support.zookeeper import NoZooKeeperError, ServerStartError, find_zookeeper, is_real_required
+from tests.support.servers.ensemble import Ensemble
+from tests.support.servers.zookeeper import (
+    NoZooKeeperError,
+    ServerStartError,
+    find_zookeeper,
+    is_real_required,
+)
 
 
 @contextmanager

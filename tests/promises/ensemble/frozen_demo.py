@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from kazoo.client import KazooClient
 
-from tests.support.ensemble import Ensemble
+from tests.support.servers.ensemble import Ensemble
 from tests.support.waiting import wait_until
 
 DEMO = Path(__file__).parents[3] / "scripts" / "demo"

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from tests.promises.ensemble.conftest import started
-from tests.support.doc_pages import read_blocks
+from tests.support.subprocesses.doc_pages import read_blocks
 from zkcoord.cli.app import run
 from zkcoord.cli.common import exit_codes
 

@@ -15,9 +15,9 @@ import pytest
 from kazoo.client import KazooClient
 
 from tests.recipes.leader_election.stage import Cut, Stage, play
-from tests.support.ensemble import Ensemble
-from tests.support.faults import end_session
-from tests.support.seeds import SEED
+from tests.support.faults.sessions import end_session
+from tests.support.samples.seeds import SEED
+from tests.support.servers.ensemble import Ensemble
 from zkcoord import Coordinator, Member
 
 pytestmark = pytest.mark.timing

@@ -14,11 +14,11 @@ from statistics import median
 
 import pytest
 
-from tests.support import margins
-from tests.support.cut_scenarios import MAY_BE_EARLY, Round
-from tests.support.ensemble import Ensemble
-from tests.support.faults import Background
-from tests.support.seeds import SEED
+from tests.support.checks import margins
+from tests.support.faults.cut_scenarios import MAY_BE_EARLY, Round
+from tests.support.faults.sessions import Background
+from tests.support.samples.seeds import SEED
+from tests.support.servers.ensemble import Ensemble
 from tests.support.waiting import wait_until
 from zkcoord import Coordinator, ZkLock
 from zkcoord.testing.checks import assert_sound, completion

@@ -17,11 +17,11 @@ from itertools import count
 import pytest
 
 from tests.promises.simulation.weaker_rules import AReadAndAWrite, TheFirstTimeGranted
-from tests.support import margins
-from tests.support.cut_scenarios import Outcome
-from tests.support.ensemble import Ensemble, Member
-from tests.support.faults import Background
-from tests.support.seeds import SEED
+from tests.support.checks import margins
+from tests.support.faults.cut_scenarios import Outcome
+from tests.support.faults.sessions import Background
+from tests.support.samples.seeds import SEED
+from tests.support.servers.ensemble import Ensemble, Member
 from zkcoord import Coordinator, Status, ZkCoordError, ZkLock
 from zkcoord._core.deadline import SessionDeadline
 from zkcoord._stores.zookeeper.session import session

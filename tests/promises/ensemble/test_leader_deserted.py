@@ -13,11 +13,11 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.support import margins
-from tests.support.cut_scenarios import Outcome
-from tests.support.ensemble import Ensemble
-from tests.support.faults import Background
-from tests.support.proxy import FaultProxy
+from tests.support.checks import margins
+from tests.support.faults.cut_scenarios import Outcome
+from tests.support.faults.proxy import FaultProxy
+from tests.support.faults.sessions import Background
+from tests.support.servers.ensemble import Ensemble
 from tests.support.waiting import wait_until
 from zkcoord import Coordinator, ZkLock
 from zkcoord.testing.checks import assert_sound

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.promises.ensemble.conftest import started
-from tests.support.ensemble import Ensemble, Member
+from tests.support.servers.ensemble import Ensemble, Member
 from tests.support.waiting import PATIENCE_S
 from zkcoord import Coordinator, ZkLock
 

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import cli
-from tests.support.ensemble import Ensemble
-from tests.support.processes import FAMILY, is_alive
+from tests.support.servers.ensemble import Ensemble
+from tests.support.subprocesses import cli
+from tests.support.subprocesses.processes import FAMILY, is_alive
 from tests.support.waiting import wait_until
 from zkcoord import Coordinator, ZkLock
 from zkcoord.cli.common import exit_codes

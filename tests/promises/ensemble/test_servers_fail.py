@@ -16,9 +16,9 @@ import pytest
 from kazoo.client import KazooClient
 
 from tests.promises.matrix.metronome import Metronome
-from tests.support.contention import ACQUIRE_S, Contention
-from tests.support.ensemble import Ensemble
-from tests.support.faults import members
+from tests.support.faults.sessions import members
+from tests.support.servers.ensemble import Ensemble
+from tests.support.subprocesses.contention import ACQUIRE_S, Contention
 from tests.support.waiting import ROOM_S, wait_until
 from zkcoord import Coordinator, ZkLock
 from zkcoord.testing.checks import assert_sound, completion, progress

@@ -23,7 +23,7 @@ from types import FrameType
 from typing import Any, Protocol, TypeVar
 
 from tests.promises.matrix.work import CONNECT_S, Look, Outcome, Work
-from tests.support import programs
+from tests.support.subprocesses import programs
 from tests.support.waiting import PATIENCE_S, in_thread
 from zkcoord import Coordinator, ForeignProcessError, ZkLock
 

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Protocol
 
 from tests.promises.matrix.points import OPCODES
-from tests.support.proxy import FaultProxy, Hold, Rule
+from tests.support.faults.proxy import FaultProxy, Hold, Rule
 from tests.support.waiting import wait_until
 from zkcoord.server import EmbeddedServer, Fault
 from zkcoord.testing.sessions import end

@@ -22,7 +22,7 @@ from tests.promises.matrix.work import (
     Outcome,
     directories,
 )
-from tests.support.faults import OVERRUN_S, members
+from tests.support.faults.sessions import OVERRUN_S, members
 from tests.support.waiting import PATIENCE_S, wait_until
 
 #: For an acquire that is to time out. To be called silent, a server must have said nothing for 0.5 s or more by then.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from enum import Enum
 
-from tests.support.proxy import Op
+from tests.support.faults.proxy import Op
 
 #: Of the members that the test puts ahead; ours have a random uuid.
 FOREIGN = "_c_00000000-0000-4000-8000-000000000000-"

@@ -20,7 +20,7 @@ from tests.promises.matrix.metronome import Metronome
 from tests.promises.matrix.play import Play
 from tests.promises.matrix.theatre import Session, Theatre
 from tests.promises.matrix.work import SESSION_S
-from tests.support.fronts import of_threads
+from tests.support.front_ends.fronts import of_threads
 from tests.support.waiting import wait_until
 
 #: Cells at a time. More of them would keep each other from their bounds on two cores.

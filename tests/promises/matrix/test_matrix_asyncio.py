@@ -9,7 +9,7 @@ import pytest
 from tests.promises.matrix.expected import CELLS, Cell
 from tests.promises.matrix.pool import Played, play_selected
 from tests.promises.matrix.theatre import embedded
-from tests.support.fronts import Tasks, stand_ins
+from tests.support.front_ends.fronts import Tasks, stand_ins
 from tests.support.waiting import ROOM_S
 
 pytestmark = pytest.mark.timing

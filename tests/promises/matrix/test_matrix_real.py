@@ -12,7 +12,7 @@ import pytest
 from tests.promises.matrix.expected import CELLS, Cell
 from tests.promises.matrix.pool import Played, play_selected
 from tests.promises.matrix.theatre import proxied
-from tests.support.zookeeper import Server
+from tests.support.servers.zookeeper import Server
 
 pytestmark = pytest.mark.timing
 

@@ -12,10 +12,10 @@ from kazoo.exceptions import NoNodeError, NotEmptyError
 
 from tests.promises.matrix.line import EmbeddedLine, Line, ProxiedLine
 from tests.promises.matrix.points import FOREIGN
-from tests.support.faults import members
-from tests.support.proxy import FaultProxy
+from tests.support.faults.proxy import FaultProxy
+from tests.support.faults.sessions import members
+from tests.support.servers.zookeeper import first_address, four_letter
 from tests.support.waiting import wait_until
-from tests.support.zookeeper import first_address, four_letter
 from zkcoord.server import EmbeddedServer
 
 #: Short, so that sessions end soon after their time.

@@ -10,9 +10,9 @@ from typing import Any
 
 from kazoo.client import KazooClient
 
-from tests.support.faults import is_verified
-from tests.support.fronts import of_threads
-from tests.support.leftovers import in_use
+from tests.support.checks.leftovers import in_use
+from tests.support.faults.sessions import is_verified
+from tests.support.front_ends.fronts import of_threads
 from tests.support.waiting import wait_until
 from zkcoord import (
     AcquireCancelledError,
@@ -96,7 +96,7 @@ def make_lock(kind: str, root: str, coordinator: Coordinator, locks: dict[str, A
         kind: as in the table.
         root: of the test.
         coordinator: the victim's.
-        locks: those of the front end under test, by their names; see `tests.support.fronts`.
+        locks: those of the front end under test, by their names; see `tests.support.front_ends.fronts`.
     """
     paths = directories(root, kind)
     made: Lock

@@ -18,9 +18,9 @@ from tests.promises.network.report import Row
 from tests.promises.network.service import LOCKS
 from tests.promises.network.sessions import left_sessions, open_sessions
 from tests.promises.network.stores import STORES
-from tests.support.seeds import SEED
+from tests.support.samples.seeds import SEED
+from tests.support.servers.zookeeper import is_real_required
 from tests.support.waiting import PATIENCE_S
-from tests.support.zookeeper import is_real_required
 
 #: The kinds of client to run; empty = all.
 ONLY = os.environ.get("ZKCOORD_NETWORK_CLIENTS", "").split()

@@ -15,8 +15,8 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from subprocess import PIPE
 
-from tests.support import programs
-from tests.support.databases import NoServerError, find_program
+from tests.support.servers.databases import NoServerError, find_program
+from tests.support.subprocesses import programs
 
 SUBNETS = "10.77.0.0/16"
 PACKAGES = {"ip": "iproute2", "nft": "nftables", "unshare": "util-linux", "sysctl": "procps"}

@@ -4,9 +4,9 @@ import shutil
 import time
 
 from tests.promises.network import clients
-from tests.support.databases import START_S, NoServerError
+from tests.support.servers.databases import START_S, NoServerError
+from tests.support.servers.zookeeper import THRIFTY
 from tests.support.waiting import wait_until
-from tests.support.zookeeper import THRIFTY
 from zkcoord.testing.installed import JVM_FLAGS, find_classpath, find_java
 
 #: When Redis gives a master up. Its defaults of 15 and 30 s would only make the run longer.

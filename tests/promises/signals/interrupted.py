@@ -18,8 +18,8 @@ from types import FrameType
 
 from kazoo.client import KazooClient
 
-from tests.support.transports import inherited_options
-from tests.support.unguarded import is_finalizing, is_unguarded
+from tests.support.faults.unguarded import is_finalizing, is_unguarded
+from tests.support.servers.transports import inherited_options
 from zkcoord import Coordinator, ZkLock, _platform, hold_until_commit, locked
 
 interrupts = 0

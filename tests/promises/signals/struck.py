@@ -25,8 +25,8 @@ from types import FrameType
 from kazoo.client import KazooClient
 from kazoo.exceptions import ConnectionClosedError, NoNodeError
 
-from tests.support.transports import inherited_options
-from tests.support.unguarded import is_finalizing, is_unguarded, is_within
+from tests.support.faults.unguarded import is_finalizing, is_unguarded, is_within
+from tests.support.servers.transports import inherited_options
 from zkcoord import AsyncZkLock, Coordinator, ZkLock
 
 #: How many signals strike in a row, and the most seconds between two of them: less than it takes to deal with one.

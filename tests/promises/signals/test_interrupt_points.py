@@ -23,10 +23,10 @@ from kazoo.client import KazooClient
 from kazoo.exceptions import ConnectionClosedError
 from kazoo.handlers.threading import KazooTimeoutError
 
-from tests.support.faults import Background
-from tests.support.proxy import FaultProxy
-from tests.support.strikes import Strike, is_entering, moment
-from tests.support.unguarded import is_unguarded
+from tests.support.faults.proxy import FaultProxy
+from tests.support.faults.sessions import Background
+from tests.support.faults.strikes import Strike, is_entering, moment
+from tests.support.faults.unguarded import is_unguarded
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import Coordinator, ZkLock, ZkMultiLock, ZkReadWriteLock, hold_until_commit, locked
 from zkcoord._lock.lock import Lock

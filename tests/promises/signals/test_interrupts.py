@@ -17,9 +17,9 @@ from kazoo.client import KazooClient
 
 from tests.conftest import MakeClient
 from tests.promises.conftest import SESSION_S, MakeCoordinator
-from tests.support import programs
-from tests.support.faults import Background, add_member, members
-from tests.support.proxy import FaultProxy, Hold, Op
+from tests.support.faults.proxy import FaultProxy, Hold, Op
+from tests.support.faults.sessions import Background, add_member, members
+from tests.support.subprocesses import programs
 from tests.support.waiting import PATIENCE_S, ROOM_S, in_thread, wait_until
 from zkcoord import AcquireCancelledError, ConfigError, Coordinator, ZkLock
 from zkcoord._stores.zookeeper.coordinator.waiting import session_of

@@ -7,7 +7,7 @@ from itertools import count
 import pytest
 from kazoo.client import KazooClient
 
-from tests.support.strikes import Strike
+from tests.support.faults.strikes import Strike
 from tests.support.waiting import PATIENCE_S
 from zkcoord import Coordinator, ZkLock, znodes
 from zkcoord.recipes import Counter, LeaderElection, update

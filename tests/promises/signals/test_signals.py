@@ -11,7 +11,7 @@ from math import inf
 
 import pytest
 
-from tests.support.seeds import SEED
+from tests.support.samples.seeds import SEED
 
 pytestmark = pytest.mark.timing
 

@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from tests.support.proxy import FaultProxy, Op
+from tests.support.faults.proxy import FaultProxy, Op
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import Coordinator, ZkLock
 from zkcoord._stores.zookeeper.session import encrypted, reader

@@ -20,7 +20,7 @@ from tests.promises.simulation.simulated.tolerated import draw_silent_follower, 
 from tests.promises.simulation.simulated.world import play
 from tests.promises.simulation.wasteful_rules import WASTEFUL
 from tests.promises.simulation.weaker_rules import WEAKER, FromTheCreateAlone
-from tests.support.seeds import SEED
+from tests.support.samples.seeds import SEED
 from zkcoord._core.deadline import SessionDeadline
 from zkcoord._stores.zookeeper.session import session
 

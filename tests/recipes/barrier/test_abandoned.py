@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from tests.support import programs
+from tests.support.subprocesses import programs
 from tests.support.waiting import PATIENCE_S
 
 PROGRAM = """

@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from tests.support.faults import end_session
+from tests.support.faults.sessions import end_session
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import (
     AcquireCancelledError,

@@ -11,8 +11,8 @@ from itertools import pairwise
 import pytest
 from kazoo.security import OPEN_ACL_UNSAFE, make_acl
 
-from tests.support.barriers import alive, entrants, has_begun, leavers
-from tests.support.faults import end_session
+from tests.support.checks.barriers import alive, entrants, has_begun, leavers
+from tests.support.faults.sessions import end_session
 from tests.support.waiting import PATIENCE_S, frame_of, in_thread, wait_until
 from zkcoord import (
     AlreadyHeldError,

@@ -10,11 +10,11 @@ from itertools import permutations
 import pytest
 from kazoo.security import make_acl, make_digest_acl
 
-from tests.support.barriers import alive, children, entrants, has_begun, leavers, record
-from tests.support.fronts import Tasks
-from tests.support.proxy import FaultProxy, Op
-from tests.support.recipe_helpers import in_tasks, on_threads
-from tests.support.trips import READS
+from tests.support.checks.barriers import alive, children, entrants, has_begun, leavers, record
+from tests.support.faults.proxy import FaultProxy, Op
+from tests.support.faults.trips import READS
+from tests.support.front_ends.fronts import Tasks
+from tests.support.front_ends.recipe_helpers import in_tasks, on_threads
 from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from zkcoord import ConfigError, Coordinator
 from zkcoord.recipes import AsyncDoubleBarrier, BarrierBrokenError, DoubleBarrier, WaitTimeoutError

@@ -5,7 +5,7 @@ import gc
 
 import pytest
 
-from tests.support.proxy import Op
+from tests.support.faults.proxy import Op
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import ConnectionLostError
 from zkcoord.recipes import AsyncCounter, Counter, NumberLimitError, WaitTimeoutError, counter

@@ -14,10 +14,10 @@ import pytest
 from kazoo.client import KazooClient
 from kazoo.security import make_acl
 
-from tests.support.faults import delete_all, end_session
-from tests.support.fixtures import MakeCoordinator
-from tests.support.fronts import Tasks
-from tests.support.recipe_helpers import in_tasks, on_threads
+from tests.support.faults.sessions import delete_all, end_session
+from tests.support.front_ends.fronts import Tasks
+from tests.support.front_ends.recipe_helpers import in_tasks, on_threads
+from tests.support.plugins.fixtures import MakeCoordinator
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import (
     AlreadyHeldError,

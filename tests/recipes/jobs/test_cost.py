@@ -2,9 +2,9 @@
 
 import pytest
 
-from tests.support.trips import TripProxy
+from tests.support.faults.trips import TripProxy
+from tests.support.servers.zookeeper import first_address
 from tests.support.waiting import PATIENCE_S
-from tests.support.zookeeper import first_address
 from zkcoord.recipes import RunOnce, once
 
 pytestmark = pytest.mark.servers("embedded", "real")

@@ -12,10 +12,10 @@ from datetime import datetime
 
 import pytest
 
-from tests.support.faulty_store import FaultyStore
-from tests.support.timer_hosts import Fleet
-from tests.support.virtual import VirtualTime
-from tests.support.virtual_hosts import prepare
+from tests.support.virtual_time.faulty_store import FaultyStore
+from tests.support.virtual_time.timer_hosts import Fleet
+from tests.support.virtual_time.virtual import VirtualTime
+from tests.support.virtual_time.virtual_hosts import prepare
 from zkcoord.recipes._jobs.disputes import LONGEST_BEAT_S, MISSED_BEATS
 from zkcoord.recipes._jobs.timetable import timetable_of
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from tests.support import timer_hosts
-from tests.support.faulty_store import MemoryLock
-from tests.support.virtual_hosts import CALLERS, LEASE_S, Fleet, prepare
+from tests.support.virtual_time import timer_hosts
+from tests.support.virtual_time.faulty_store import MemoryLock
+from tests.support.virtual_time.virtual_hosts import CALLERS, LEASE_S, Fleet, prepare
 from zkcoord import ZkCoordError
 from zkcoord._stores.leases.backend import Busy
 from zkcoord._stores.leases.refusals import BlockedError

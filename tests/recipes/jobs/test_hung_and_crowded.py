@@ -5,8 +5,8 @@ import threading
 
 import pytest
 
-from tests.support.timer_hosts import Fleet
-from tests.support.virtual_hosts import prepare
+from tests.support.virtual_time.timer_hosts import Fleet
+from tests.support.virtual_time.virtual_hosts import prepare
 from zkcoord._runtime import clock
 from zkcoord._runtime.deadline import Deadline
 from zkcoord.recipes import Scheduler, once

@@ -4,7 +4,7 @@ from itertools import pairwise
 
 import pytest
 
-from tests.support.virtual_hosts import CALLERS, LEASE_S, NAME, PATH, RETRYING, Fleet, prepare
+from tests.support.virtual_time.virtual_hosts import CALLERS, LEASE_S, NAME, PATH, RETRYING, Fleet, prepare
 from zkcoord.recipes import SlotName
 from zkcoord.recipes._jobs import slots
 from zkcoord.recipes._jobs.jobs import Job

@@ -22,9 +22,9 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from tests.recipes.jobs.cron_host import BEHIND, EVERY, MIDNIGHT
-from tests.support.cli import PROGRAM, environment
+from tests.support.servers.zookeeper import four_letter, free_port
+from tests.support.subprocesses.cli import PROGRAM, environment
 from tests.support.waiting import wait_until
-from tests.support.zookeeper import four_letter, free_port
 from zkcoord.recipes import once
 
 ROOT = Path(__file__).parents[3]

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.virtual_hosts import CALLERS, LEASE_S, PATH, RETRYING, Fleet, prepare
+from tests.support.virtual_time.virtual_hosts import CALLERS, LEASE_S, PATH, RETRYING, Fleet, prepare
 from zkcoord._runtime import clock
 from zkcoord._stores.leases.server import LeaseServer
 from zkcoord._stores.memory import DRIVER

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.faults import end_session
-from tests.support.section import Section
+from tests.support.checks.section import Section
+from tests.support.faults.sessions import end_session
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import (
     ConfigError,

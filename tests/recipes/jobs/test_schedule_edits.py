@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from tests.support.timer_hosts import HOURLY, Fleet
+from tests.support.virtual_time.timer_hosts import HOURLY, Fleet
 from zkcoord import ConfigError
 from zkcoord._runtime.deadline import Deadline
 from zkcoord.cli.app import run

@@ -14,8 +14,8 @@ from datetime import UTC, datetime
 
 import pytest
 
-from tests.support.faults import end_session
-from tests.support.section import Section
+from tests.support.checks.section import Section
+from tests.support.faults.sessions import end_session
 from tests.support.waiting import PATIENCE_S, ROOM_S, frame_of, in_thread, wait_until
 from zkcoord import AcquireTimeoutError, AlreadyHeldError, ConfigError, Coordinator, ZkCoordError
 from zkcoord.recipes import once

@@ -12,7 +12,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from tests.support.timer_hosts import Fleet
+from tests.support.virtual_time.timer_hosts import Fleet
 from tests.support.waiting import PATIENCE_S
 from zkcoord import ConfigError
 from zkcoord._runtime import clock

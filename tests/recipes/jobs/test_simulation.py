@@ -11,10 +11,10 @@ from collections import Counter, defaultdict
 
 import pytest
 
-from tests.support.faulty_store import FaultyStore
-from tests.support.late_network import LateNetwork
-from tests.support.virtual import VirtualTime
-from tests.support.virtual_hosts import CALLERS, Fleet, prepare
+from tests.support.virtual_time.faulty_store import FaultyStore
+from tests.support.virtual_time.late_network import LateNetwork
+from tests.support.virtual_time.virtual import VirtualTime
+from tests.support.virtual_time.virtual_hosts import CALLERS, Fleet, prepare
 from zkcoord import quote
 from zkcoord._runtime import clock
 from zkcoord.recipes import SlotName

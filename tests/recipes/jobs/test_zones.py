@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from tests.support.virtual_hosts import CALLERS, GAVE_UP, PATH, Fleet, prepare
+from tests.support.virtual_time.virtual_hosts import CALLERS, GAVE_UP, PATH, Fleet, prepare
 from zkcoord._runtime import clock
 from zkcoord.cli.app import run
 from zkcoord.recipes import SlotWarning, once

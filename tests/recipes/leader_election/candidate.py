@@ -16,7 +16,7 @@ import sys
 import time
 from collections.abc import Awaitable, Callable
 
-from tests.support.processes import end_with_parent
+from tests.support.subprocesses.processes import end_with_parent
 from zkcoord import Coordinator
 from zkcoord.recipes import AsyncLeaderElection, AsyncTerm, LeaderElection, Term
 

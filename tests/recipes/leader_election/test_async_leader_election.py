@@ -10,8 +10,8 @@ from contextlib import suppress
 import pytest
 from kazoo.client import KazooClient
 
-from tests.support.faults import end_session, members
-from tests.support.fixtures import MakeCoordinator
+from tests.support.faults.sessions import end_session, members
+from tests.support.plugins.fixtures import MakeCoordinator
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import (
     AcquireCancelledError,

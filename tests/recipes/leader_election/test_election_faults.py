@@ -9,7 +9,7 @@ from contextlib import suppress
 import pytest
 from kazoo.client import KazooClient
 
-from tests.support.faults import add_member, members
+from tests.support.faults.sessions import add_member, members
 from tests.support.waiting import PATIENCE_S, ROOM_S, in_thread, wait_until
 from zkcoord import ConnectionLostError, Coordinator, GrantLostError
 from zkcoord.recipes import Leader, LeaderElection, Term

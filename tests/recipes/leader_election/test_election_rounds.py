@@ -11,7 +11,7 @@ import os
 import pytest
 
 from tests.recipes.leader_election.stage import EmbeddedPlace, Stage, play
-from tests.support.seeds import SEED
+from tests.support.samples.seeds import SEED
 from zkcoord.server import EmbeddedServer
 
 pytestmark = pytest.mark.timing

@@ -14,8 +14,8 @@ from itertools import islice
 import pytest
 from kazoo.client import KazooClient
 
-from tests.support.faults import end_session, members
-from tests.support.fixtures import MakeCoordinator
+from tests.support.faults.sessions import end_session, members
+from tests.support.plugins.fixtures import MakeCoordinator
 from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from zkcoord import (
     AcquireCancelledError,

@@ -5,8 +5,8 @@ from queue import SimpleQueue
 import pytest
 from kazoo.security import make_digest_acl
 
-from tests.support.faults import add_member, end_session
-from tests.support.proxy import Op
+from tests.support.faults.proxy import Op
+from tests.support.faults.sessions import add_member, end_session
 from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from tests.tools.bench.fleets import observer
 from tests.tools.bench.trips import traffic

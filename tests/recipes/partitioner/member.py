@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from tests.recipes.leader_election import candidate
-from tests.support.processes import end_with_parent
+from tests.support.subprocesses.processes import end_with_parent
 from zkcoord import Coordinator
 from zkcoord.recipes import AsyncPartitioner, AsyncTerm, Partitioner, Shard, Term
 

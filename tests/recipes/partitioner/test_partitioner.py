@@ -16,12 +16,12 @@ from kazoo.client import KazooClient
 from kazoo.security import make_acl
 
 from tests.recipes.partitioner.member import worker
-from tests.support.faults import end_session
-from tests.support.fixtures import MakeCoordinator
-from tests.support.fronts import Tasks
-from tests.support.recipe_helpers import in_tasks, on_threads
-from tests.support.section import Section
-from tests.support.shards import Notes, all_owned
+from tests.support.checks.section import Section
+from tests.support.checks.shards import Notes, all_owned
+from tests.support.faults.sessions import end_session
+from tests.support.front_ends.fronts import Tasks
+from tests.support.front_ends.recipe_helpers import in_tasks, on_threads
+from tests.support.plugins.fixtures import MakeCoordinator
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import (
     AcquireCancelledError,

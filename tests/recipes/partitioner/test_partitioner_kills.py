@@ -18,9 +18,9 @@ import pytest
 from kazoo.client import KazooClient
 from kazoo.exceptions import NoNodeError
 
-from tests.support import programs
-from tests.support.seeds import SEED
-from tests.support.shards import Notes
+from tests.support.checks.shards import Notes
+from tests.support.samples.seeds import SEED
+from tests.support.subprocesses import programs
 from tests.support.waiting import PATIENCE_S, ROOM_S, wait_until
 from zkcoord.recipes.partitioner import assign
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import programs
+from tests.support.subprocesses import programs
 from tests.support.waiting import PATIENCE_S, wait_until
 from tests.tools.bench.revisions import unpacked
 from zkcoord import Coordinator

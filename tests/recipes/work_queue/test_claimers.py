@@ -8,7 +8,7 @@ from contextlib import suppress
 import pytest
 
 from tests.recipes.work_queue.queue_worker import asleep
-from tests.support.trips import ListingProxy
+from tests.support.faults.trips import ListingProxy
 from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from zkcoord import Coordinator
 from zkcoord.recipes import AsyncWorkQueue, WaitTimeoutError, WorkQueue

@@ -5,7 +5,7 @@ import time
 import pytest
 from kazoo.security import READ_ACL_UNSAFE
 
-from tests.support.telemetry import Telemetry
+from tests.support.checks.telemetry import Telemetry
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import ZkLock, ZkReadWriteLock, ZkSemaphore, znodes
 from zkcoord.recipes._work_queue import items, items_async, line, line_async, pool, pool_async

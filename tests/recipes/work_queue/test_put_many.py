@@ -5,7 +5,7 @@ import re
 
 import pytest
 
-from tests.support.proxy import FaultProxy, Op
+from tests.support.faults.proxy import FaultProxy, Op
 from tests.support.waiting import PATIENCE_S, in_thread
 from zkcoord import AcquireCancelledError, ConfigError, Coordinator
 from zkcoord.recipes import AsyncWorkQueue, WorkQueue

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import programs
+from tests.support.subprocesses import programs
 from tests.support.waiting import PATIENCE_S
 
 pytestmark = pytest.mark.system

@@ -23,7 +23,7 @@ from kazoo.exceptions import NoNodeError
 from kazoo.security import make_acl
 
 from tests.recipes.work_queue.queue_worker import when_asleep
-from tests.support.faults import end_session
+from tests.support.faults.sessions import end_session
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import (
     AcquireCancelledError,

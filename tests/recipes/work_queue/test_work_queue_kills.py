@@ -19,7 +19,7 @@ from typing import IO
 
 import pytest
 
-from tests.support import programs
+from tests.support.subprocesses import programs
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import Coordinator
 from zkcoord.recipes import AsyncWorkQueue, WorkQueue

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.proxy import FaultProxy
+from tests.support.faults.proxy import FaultProxy
 from tests.support.waiting import PATIENCE_S, ROOM_S
 from zkcoord import Coordinator
 from zkcoord._runtime.clock import now

@@ -8,7 +8,7 @@ import gc
 import pytest
 from kazoo.client import KazooClient
 
-from tests.support.faults import end_session
+from tests.support.faults.sessions import end_session
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import Coordinator, GrantLostError
 from zkcoord._core.status import LossReason

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from tests.support.versions import version_of
-from tests.support.zk_raw import TICK_S, ClosedError, Connect, RawClient, create
-from tests.support.zookeeper import NoZooKeeperError, ZooKeeperServer, is_real_required
+from tests.support.servers.versions import version_of
+from tests.support.servers.zk_raw import TICK_S, ClosedError, Connect, RawClient, create
+from tests.support.servers.zookeeper import NoZooKeeperError, ZooKeeperServer, is_real_required
 from zkcoord.server import EmbeddedServer
 from zkcoord.server.codes import Code, Op
 

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from tests.support.zk_raw import Connect, RawClient, create, path_watch
-from tests.support.zookeeper import four_letter
+from tests.support.servers.zk_raw import Connect, RawClient, create, path_watch
+from tests.support.servers.zookeeper import four_letter
 from zkcoord.server import records as r
 from zkcoord.server.codes import Code, Op
 from zkcoord.server.wire import DEFAULT_MAX_FRAME_BYTES as MAX_FRAME_BYTES

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from tests.support import versions
-from tests.support.zk_raw import (
+from tests.support.servers import versions
+from tests.support.servers.zk_raw import (
     OPEN,
     Connect,
     RawClient,

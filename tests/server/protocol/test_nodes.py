@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
+from tests.support.servers.zk_raw import DELETED, OPEN, Connect, RawClient, create, multi, path_watch, stat_of
 from tests.support.waiting import wait_until
-from tests.support.zk_raw import DELETED, OPEN, Connect, RawClient, create, multi, path_watch, stat_of
 from zkcoord.server import records as r
 from zkcoord.server.codes import Code, Op
 

@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from tests.support.zk_raw import (
+from tests.support.servers.zk_raw import (
     CHANGED,
     CHILDREN,
     CREATED,

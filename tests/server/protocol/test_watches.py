@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support import versions
-from tests.support.zk_raw import (
+from tests.support.servers import versions
+from tests.support.servers.zk_raw import (
     CHANGED,
     CHILDREN,
     CREATED,

@@ -6,12 +6,12 @@ from functools import cache
 
 import pytest
 
-from tests.support import cli
-from tests.support.databases import MariaDb, NoServerError, PgBouncer, Postgres, Redis
-from tests.support.redis_cluster import start_cluster
-from tests.support.runs import shared_server
-from tests.support.stores import IS_FULL
-from tests.support.zookeeper import is_real_required
+from tests.support.plugins.runs import shared_server
+from tests.support.servers.databases import MariaDb, NoServerError, PgBouncer, Postgres, Redis
+from tests.support.servers.redis_cluster import start_cluster
+from tests.support.servers.stores import IS_FULL
+from tests.support.servers.zookeeper import is_real_required
+from tests.support.subprocesses import cli
 from zkcoord import close_connections
 from zkcoord._stores.leases.server import forget_servers
 from zkcoord._stores.memory.store import MemoryStore

@@ -7,7 +7,7 @@ import time
 import pytest
 
 from tests.stores.every_store.conftest import KINDS
-from tests.support.distant import Distant
+from tests.support.faults.distant import Distant
 from tests.tools.bench.listings import COMMANDS, filled
 from zkcoord._stores.redis import listing
 from zkcoord._stores.zookeeper.kazoo import private as kazoo_private

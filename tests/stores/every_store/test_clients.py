@@ -14,8 +14,8 @@ import redis.asyncio
 import sqlalchemy
 from sqlalchemy.ext.asyncio import create_async_engine
 
+from tests.support.servers.zookeeper import free_port
 from tests.support.waiting import PATIENCE_S
-from tests.support.zookeeper import free_port
 from zkcoord import (
     AsyncRedisLock,
     ConfigError,

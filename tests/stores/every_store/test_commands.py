@@ -10,9 +10,9 @@ import psycopg
 import pytest
 import redis
 
-from tests.support import cli
-from tests.support.databases import Postgres, Redis
-from tests.support.stores import IS_FULL
+from tests.support.servers.databases import Postgres, Redis
+from tests.support.servers.stores import IS_FULL
+from tests.support.subprocesses import cli
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import ConfigError, GrantLostError, configure
 from zkcoord._stores import sql

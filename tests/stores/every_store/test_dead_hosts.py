@@ -14,11 +14,11 @@ import sqlalchemy
 from sqlalchemy import create_engine
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from tests.support import django_site  # noqa: F401 - configures Django
-from tests.support.databases import Sentinel
-from tests.support.runs import shared_server
+from tests.support.plugins.runs import shared_server
+from tests.support.servers import django_site  # noqa: F401 - configures Django
+from tests.support.servers.databases import Sentinel
+from tests.support.servers.zookeeper import free_port
 from tests.support.waiting import PATIENCE_S, in_thread
-from tests.support.zookeeper import free_port
 from zkcoord import ConfigError, ConnectionLostError, RedisLock, SqlLock
 from zkcoord._stores.redis.client import RedisClient
 from zkcoord._stores.redis.discovery import with_own_sentinels

@@ -8,9 +8,9 @@ import psycopg
 import pymysql
 import pytest
 
-from tests.support.databases import MariaDb, PgBouncer, Postgres, Redis, Standby
-from tests.support.guest import ask, locked_table, new_user, url_of
-from tests.support.redis_cluster import start_cluster, tell
+from tests.support.checks.guest import ask, locked_table, new_user, url_of
+from tests.support.servers.databases import MariaDb, PgBouncer, Postgres, Redis, Standby
+from tests.support.servers.redis_cluster import start_cluster, tell
 from tests.support.waiting import wait_until
 from zkcoord import close_connections
 from zkcoord._stores.redis.health import check_settings

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import zkcoord as library
-from tests.support.databases import Redis
+from tests.support.servers.databases import Redis
 from tests.support.waiting import PATIENCE_S
 from zkcoord import ConfigError, Coordinator, locked, recipes
 from zkcoord._stores.sql.url import engine_of

@@ -6,7 +6,7 @@ from contextlib import ExitStack, closing, contextmanager
 
 import pytest
 
-from tests.support.databases import PgBouncer, Postgres
+from tests.support.servers.databases import PgBouncer, Postgres
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import ConnectionLostError, GrantLostError, SqlLock, SqlSemaphore
 from zkcoord.cli.common import exit_codes

@@ -9,8 +9,8 @@ from functools import partial
 
 import pytest
 
-from tests.support.databases import MariaDb, Postgres, Redis
-from tests.support.guest import ask
+from tests.support.checks.guest import ask
+from tests.support.servers.databases import MariaDb, Postgres, Redis
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import ConnectionLostError, RedisLock, RedisReadWriteLock, RedisSemaphore, SqlLock, SqlSemaphore
 from zkcoord._stores.leases import refusals

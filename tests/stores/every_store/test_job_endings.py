@@ -9,7 +9,7 @@ from functools import partial
 
 import pytest
 
-from tests.support import cli
+from tests.support.subprocesses import cli
 from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from zkcoord import GrantLostError, configure
 from zkcoord.recipes import AsyncRunOnce, RunOnce, SlotFailedError, SlotName, once

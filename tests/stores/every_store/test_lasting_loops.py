@@ -17,10 +17,10 @@ import redis
 from kazoo.exceptions import NoAuthError, NoNodeError, QuotaExceededError
 from kazoo.security import OPEN_ACL_UNSAFE, make_acl
 
-from tests.support import cli
-from tests.support.stores import IS_FULL
+from tests.support.servers.stores import IS_FULL
+from tests.support.servers.zookeeper import free_port
+from tests.support.subprocesses import cli
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
-from tests.support.zookeeper import free_port
 from zkcoord import (
     AcquireCancelledError,
     ConfigError,

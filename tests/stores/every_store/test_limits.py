@@ -6,7 +6,7 @@ import logging
 import pytest
 
 import zkcoord as package
-from tests.support.sites import lock_at, members
+from tests.support.servers.sites import lock_at, members
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import ConfigError, znodes
 from zkcoord._stores.leases.store import ask

@@ -6,11 +6,11 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.support import cli
-from tests.support.databases import MariaDb, Postgres, Redis
-from tests.support.doc_pages import read_blocks
-from tests.support.guest import ask, new_user, url_of
-from tests.support.manual import REPOSITORY
+from tests.support.checks.guest import ask, new_user, url_of
+from tests.support.checks.manual import REPOSITORY
+from tests.support.servers.databases import MariaDb, Postgres, Redis
+from tests.support.subprocesses import cli
+from tests.support.subprocesses.doc_pages import read_blocks
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import ConnectionLostError
 from zkcoord._stores.choose import lock_for, store_for

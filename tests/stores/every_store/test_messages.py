@@ -8,7 +8,7 @@ import pytest
 from kazoo.security import make_digest_acl
 
 import zkcoord as package
-from tests.support.sites import lock_at, look_at, members
+from tests.support.servers.sites import lock_at, look_at, members
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import AcquireTimeoutError, ConfigError, Coordinator, ZkLock, ZkMultiLock, znodes
 from zkcoord.cli.common.advice import PHRASES, for_commands

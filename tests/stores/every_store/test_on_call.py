@@ -10,8 +10,8 @@ import pytest
 from prometheus_client import CollectorRegistry, generate_latest
 from rich.console import Console
 
-from tests.support import cli
-from tests.support.sites import deadlock, lock_at, look_at
+from tests.support.servers.sites import deadlock, lock_at, look_at
+from tests.support.subprocesses import cli
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import (
     RedisLock,

@@ -9,8 +9,8 @@ from contextlib import ExitStack
 import pytest
 from opentelemetry.sdk.trace import SpanProcessor
 
-from tests.support.sites import async_lock_at, lock_at
-from tests.support.telemetry import Telemetry
+from tests.support.checks.telemetry import Telemetry
+from tests.support.servers.sites import async_lock_at, lock_at
 from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from zkcoord import AcquireCancelledError, AcquireTimeoutError, ConfigError, Coordinator, ZkLock
 from zkcoord.otel import instrument

@@ -5,9 +5,9 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.support.databases import LaggingStandby, NoServerError, Pgpool, Postgres
+from tests.support.servers.databases import LaggingStandby, NoServerError, Pgpool, Postgres
+from tests.support.servers.zookeeper import is_real_required
 from tests.support.waiting import PATIENCE_S, in_thread
-from tests.support.zookeeper import is_real_required
 from zkcoord.recipes import RunOnce, SlotName, once
 
 pytestmark = pytest.mark.system

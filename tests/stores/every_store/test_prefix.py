@@ -10,7 +10,7 @@ import pytest
 import redis
 import sqlalchemy
 
-from tests.support.databases import Redis
+from tests.support.servers.databases import Redis
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import (
     ConfigError,

@@ -5,8 +5,8 @@ from contextlib import ExitStack, closing
 
 import pytest
 
-from tests.support.databases import Redis
-from tests.support.redis_cluster import start_cluster
+from tests.support.servers.databases import Redis
+from tests.support.servers.redis_cluster import start_cluster
 from tests.support.waiting import PATIENCE_S
 from zkcoord import RedisLock
 from zkcoord._runtime.deadline import Deadline

@@ -8,10 +8,10 @@ from contextlib import ExitStack
 import pytest
 import redis
 
-from tests.support.databases import Redis, Sentinel
-from tests.support.link import Link
+from tests.support.faults.link import Link
+from tests.support.servers.databases import Redis, Sentinel
+from tests.support.servers.zookeeper import free_port
 from tests.support.waiting import PATIENCE_S, ROOM_S, in_thread, wait_until
-from tests.support.zookeeper import free_port
 from zkcoord import ConfigError, ConnectionLostError, RedisLock, RedisReadWriteLock, RedisSemaphore, Status
 from zkcoord._stores.leases.urls import without_password
 from zkcoord._stores.redis.settings import settings_of

@@ -14,8 +14,8 @@ import redis
 import sqlalchemy
 
 import zkcoord as library
-from tests.support import programs
-from tests.support.stores import queued
+from tests.support.servers.stores import queued
+from tests.support.subprocesses import programs
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import ConfigError, Prefixed, QueueConflictError
 from zkcoord._stores.sql.url import engine_of

@@ -10,7 +10,7 @@ import uuid
 
 import pytest
 
-from tests.support import cli
+from tests.support.subprocesses import cli
 from tests.support.waiting import wait_until
 from zkcoord import ZkLock
 from zkcoord._runtime import clock

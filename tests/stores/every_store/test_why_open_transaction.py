@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 import sqlalchemy
 
-from tests.support.databases import Postgres
+from tests.support.servers.databases import Postgres
 from tests.support.waiting import wait_until
 from zkcoord._stores.sql.backend import SqlBackend
 from zkcoord._stores.sql.open_transactions import open_transaction

@@ -8,7 +8,7 @@ from contextlib import ExitStack, contextmanager, suppress
 
 import pytest
 
-from tests.support.sites import async_lock_at, lock_at, members
+from tests.support.servers.sites import async_lock_at, lock_at, members
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import AcquireCancelledError
 from zkcoord.cli.commands import why as why_command

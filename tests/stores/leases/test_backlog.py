@@ -6,7 +6,7 @@ from queue import SimpleQueue
 
 import pytest
 
-from tests.support.faulty_store import EXCLUSIVE_KINDS, MemoryLock, memory_lock
+from tests.support.virtual_time.faulty_store import EXCLUSIVE_KINDS, MemoryLock, memory_lock
 from tests.support.waiting import in_thread
 from zkcoord import AcquireTimeoutError, ConnectionLostError
 from zkcoord._runtime import clock

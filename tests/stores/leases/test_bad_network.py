@@ -6,9 +6,9 @@ from contextlib import suppress
 
 import pytest
 
-from tests.support import lease_places
-from tests.support.faulty_store import MemoryLock
-from tests.support.lease_places import make_due, on
+from tests.support.servers import lease_places
+from tests.support.servers.lease_places import make_due, on
+from tests.support.virtual_time.faulty_store import MemoryLock
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import RedisLock, ZkCoordError, close_connections
 from zkcoord._stores.leases.backend import Writer

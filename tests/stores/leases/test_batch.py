@@ -15,7 +15,7 @@ from unittest.mock import patch
 import pytest
 import redis
 
-from tests.support.batches import (
+from tests.support.checks.batches import (
     KINDS,
     Site,
     as_one_batch,
@@ -26,11 +26,11 @@ from tests.support.batches import (
     held_back,
     steps_as_one_batch,
 )
-from tests.support.databases import MariaDb, PgBouncer, Postgres, Redis
-from tests.support.distant import Distant
-from tests.support.link import Link
-from tests.support.redis_cluster import start_cluster, tell
-from tests.support.seeds import SEED
+from tests.support.faults.distant import Distant
+from tests.support.faults.link import Link
+from tests.support.samples.seeds import SEED
+from tests.support.servers.databases import MariaDb, PgBouncer, Postgres, Redis
+from tests.support.servers.redis_cluster import start_cluster, tell
 from tests.support.waiting import PATIENCE_S, ROOM_S, in_thread, wait_until
 from zkcoord import ConnectionLostError, close_connections
 from zkcoord._runtime.clock import now

@@ -5,7 +5,7 @@ from threading import Event
 
 import pytest
 
-from tests.support.faulty_store import EXCLUSIVE_KINDS, memory_lock
+from tests.support.virtual_time.faulty_store import EXCLUSIVE_KINDS, memory_lock
 from tests.support.waiting import PATIENCE_S, in_thread
 from zkcoord import AcquireTimeoutError, ConnectionLostError, SqlLock, Status
 from zkcoord._runtime import clock

@@ -4,7 +4,7 @@ from contextlib import suppress
 
 import pytest
 
-from tests.support.faulty_store import MemoryLock
+from tests.support.virtual_time.faulty_store import MemoryLock
 from zkcoord import ConnectionLostError
 from zkcoord._runtime import clock
 from zkcoord._stores.memory import DRIVER

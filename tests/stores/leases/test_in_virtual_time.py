@@ -6,8 +6,8 @@ from itertools import pairwise
 
 import pytest
 
-from tests.support.faulty_store import EXCLUSIVE_KINDS, memory_lock
-from tests.support.memory_wire import add_wires, lock_on_the_loop
+from tests.support.virtual_time.faulty_store import EXCLUSIVE_KINDS, memory_lock
+from tests.support.virtual_time.memory_wire import add_wires, lock_on_the_loop
 from tests.support.waiting import in_thread
 from zkcoord import AcquireTimeoutError, ConnectionLostError, GrantLostError, Status
 from zkcoord._stores.leases.backend import NEWCOMER, TURN_S

@@ -13,12 +13,12 @@ from queue import SimpleQueue
 
 import pytest
 
-from tests.support import lease_places
-from tests.support.faulty_store import FaultyStore, MemoryLock, memory_lock
-from tests.support.late_network import LateNetwork
-from tests.support.lease_places import on
-from tests.support.memory_wire import add_wires
-from tests.support.virtual import VirtualTime
+from tests.support.servers import lease_places
+from tests.support.servers.lease_places import on
+from tests.support.virtual_time.faulty_store import FaultyStore, MemoryLock, memory_lock
+from tests.support.virtual_time.late_network import LateNetwork
+from tests.support.virtual_time.memory_wire import add_wires
+from tests.support.virtual_time.virtual import VirtualTime
 from zkcoord import ConnectionLostError, GrantLostError
 from zkcoord._stores.leases.backend import LATER_WRITES, SHARED, Writer
 from zkcoord._stores.leases.server import LeaseServer

@@ -28,8 +28,8 @@ import sqlalchemy
 from psycopg.errors import InsufficientPrivilege, SerializationFailure
 from redis.sentinel import Sentinel
 
-from tests.support.fixtures import ROOT
-from tests.support.stores import Apart
+from tests.support.plugins.fixtures import ROOT
+from tests.support.servers.stores import Apart
 from tests.support.waiting import ANSWER_S, PATIENCE_S, wait_until
 from zkcoord import (
     AcquireTimeoutError,
@@ -774,7 +774,7 @@ def test_exit_of_a_child_without_fork_hooks_leaves_the_parents_lock_alone(tmp_pa
     """uWSGI forks like this. A worker that ended without having used a lock released those of its parent."""
     code = f"""
 import functools, os, sqlite3, sys
-from tests.support.processes import fork_without_hooks
+from tests.support.subprocesses.processes import fork_without_hooks
 from zkcoord import SqlLock
 client = functools.partial(sqlite3.connect, {str(tmp_path / "locks.db")!r}, check_same_thread=False)
 kept = SqlLock("/a", client=client).acquire()

@@ -8,8 +8,8 @@ from unittest.mock import Mock
 import pytest
 
 import zkcoord
-from tests.support.lease_places import make_due, on
-from tests.support.lease_places import place as place
+from tests.support.servers.lease_places import make_due, on
+from tests.support.servers.lease_places import place as place
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord._runtime.clock import now
 from zkcoord._stores.leases import backend

@@ -7,8 +7,8 @@ from contextlib import suppress
 
 import pytest
 
-from tests.support.faulty_store import EXCLUSIVE_KINDS, MemoryReadWriteLock, memory_lock
-from tests.support.stores import KINDS, ZOOKEEPERS
+from tests.support.servers.stores import KINDS, ZOOKEEPERS
+from tests.support.virtual_time.faulty_store import EXCLUSIVE_KINDS, MemoryReadWriteLock, memory_lock
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import (
     AcquireCancelledError,

@@ -9,12 +9,12 @@ from itertools import count
 
 import pytest
 
-from tests.support.databases import MariaDb, Postgres, Redis
-from tests.support.distant import Distant
-from tests.support.faulty_store import EXCLUSIVE_KINDS, MemoryLock, memory_lock
-from tests.support.guest import ask, new_user
-from tests.support.memory_wire import add_wires
-from tests.support.sites import async_lock_at, lock_at
+from tests.support.checks.guest import ask, new_user
+from tests.support.faults.distant import Distant
+from tests.support.servers.databases import MariaDb, Postgres, Redis
+from tests.support.servers.sites import async_lock_at, lock_at
+from tests.support.virtual_time.faulty_store import EXCLUSIVE_KINDS, MemoryLock, memory_lock
+from tests.support.virtual_time.memory_wire import add_wires
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import ConnectionLostError, close_connections
 from zkcoord._stores.leases.backend import Lane

@@ -9,7 +9,7 @@ import pytest
 import redis.asyncio
 import sqlalchemy
 
-from tests.support.databases import Redis
+from tests.support.servers.databases import Redis
 from tests.support.waiting import PATIENCE_S
 from zkcoord import ConfigError, RedisLock, SqlLock
 from zkcoord._runtime import private_names

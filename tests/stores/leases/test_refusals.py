@@ -14,10 +14,10 @@ import pytest
 from redis._parsers import BaseParser
 
 import zkcoord._stores.redis
-from tests.support.databases import MariaDb, Postgres, Redis
-from tests.support.faulty_store import MemoryLock
-from tests.support.guest import ask, check_rights_at_once, url_of
-from tests.support.stores import IS_FULL
+from tests.support.checks.guest import ask, check_rights_at_once, url_of
+from tests.support.servers.databases import MariaDb, Postgres, Redis
+from tests.support.servers.stores import IS_FULL
+from tests.support.virtual_time.faulty_store import MemoryLock
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import ConfigError, ConnectionLostError, RedisLock, RedisSemaphore, SqlLock
 from zkcoord._stores.leases.refusals import Verdict

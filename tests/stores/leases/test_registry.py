@@ -8,9 +8,9 @@ from functools import partial
 import pytest
 import redis
 
-from tests.support import programs
-from tests.support.databases import Postgres
-from tests.support.faulty_store import EXCLUSIVE_KINDS, MemoryLock, memory_lock
+from tests.support.servers.databases import Postgres
+from tests.support.subprocesses import programs
+from tests.support.virtual_time.faulty_store import EXCLUSIVE_KINDS, MemoryLock, memory_lock
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import RedisLock, SqlLock, close_connections
 from zkcoord._stores import redis as redis_store
@@ -190,7 +190,7 @@ def test_fixtures_of_pytest_can_drop_their_databases(postgres, tmp_path):
 
 FORK = """
 import gc, os, sys, psycopg
-from tests.support.processes import fork_without_hooks
+from tests.support.subprocesses.processes import fork_without_hooks
 from tests.support.waiting import wait_until
 from zkcoord import SqlLock
 from zkcoord._stores.leases.registry import kept

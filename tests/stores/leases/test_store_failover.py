@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
-from tests.support.databases import NoServerError, Postgres, Redis, Standby
-from tests.support.link import Link
-from tests.support.stores import Apart
+from tests.support.faults.link import Link
+from tests.support.servers.databases import NoServerError, Postgres, Redis, Standby
+from tests.support.servers.stores import Apart
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from tests.tools.compare.faults import clocked, make_clock, step
 from zkcoord import GrantLostError, RedisLock, SqlLock

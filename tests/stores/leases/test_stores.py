@@ -23,12 +23,12 @@ from typing import Any
 
 import pytest
 
-from tests.support.databases import Database, MariaDb, Postgres, Redis
-from tests.support.lease_servers import Store
-from tests.support.lease_servers import kind as kind
-from tests.support.lease_servers import server as server
-from tests.support.lease_servers import store as store
-from tests.support.stores import LEASE_S
+from tests.support.servers.databases import Database, MariaDb, Postgres, Redis
+from tests.support.servers.lease_servers import Store
+from tests.support.servers.lease_servers import kind as kind
+from tests.support.servers.lease_servers import server as server
+from tests.support.servers.lease_servers import store as store
+from tests.support.servers.stores import LEASE_S
 from tests.support.waiting import PATIENCE_S, ROOM_S, in_thread, wait_until
 from zkcoord import (
     AcquireTimeoutError,

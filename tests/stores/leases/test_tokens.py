@@ -5,9 +5,9 @@ import uuid
 
 import pytest
 
-from tests.support import lease_places
-from tests.support.lease_places import on
-from tests.support.token_floor import HOUR_US, check_released_rows, run
+from tests.support.checks.token_floor import HOUR_US, check_released_rows, run
+from tests.support.servers import lease_places
+from tests.support.servers.lease_places import on
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import Prefixed, RedisLock
 from zkcoord._stores.leases.backend import RELEASED_S

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.faulty_store import MemoryLock
+from tests.support.virtual_time.faulty_store import MemoryLock
 from zkcoord import ConfigError
 from zkcoord._stores.memory.store import MemoryStore
 

@@ -12,12 +12,12 @@ import pytest
 import redis
 import redis.asyncio
 
-from tests.support.databases import Redis, Sentinel
-from tests.support.link import Link
-from tests.support.loops import loops, until
-from tests.support.section import Section
+from tests.support.checks.section import Section
+from tests.support.faults.link import Link
+from tests.support.front_ends.loops import loops, until
+from tests.support.servers.databases import Redis, Sentinel
+from tests.support.servers.zookeeper import free_port
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
-from tests.support.zookeeper import free_port
 from zkcoord import AsyncRedisLock, ConfigError, ConnectionLostError, RedisLock, close_connections
 from zkcoord._stores.leases import pipeline, pool
 from zkcoord._stores.leases.connections import MOST_CONNECTIONS

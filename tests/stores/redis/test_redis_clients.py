@@ -9,12 +9,12 @@ import pytest
 import redis
 import redis.asyncio
 
-from tests.support.databases import Redis
-from tests.support.link import Link
-from tests.support.redis_cluster import start_cluster, tell
-from tests.support.stores import IS_FULL
+from tests.support.faults.link import Link
+from tests.support.servers.databases import Redis
+from tests.support.servers.redis_cluster import start_cluster, tell
+from tests.support.servers.stores import IS_FULL
+from tests.support.servers.zookeeper import free_port
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
-from tests.support.zookeeper import free_port
 from zkcoord import AcquireTimeoutError, ConfigError, ConnectionLostError, RedisLock, close_connections
 from zkcoord._runtime.callbacks import wait_logged
 

@@ -9,13 +9,13 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.support.databases import Redis
-from tests.support.lease_places import make_due
-from tests.support.link import Link
-from tests.support.section import Section
-from tests.support.stores import LEASE_S
+from tests.support.checks.section import Section
+from tests.support.faults.link import Link
+from tests.support.servers.databases import Redis
+from tests.support.servers.lease_places import make_due
+from tests.support.servers.stores import LEASE_S
+from tests.support.servers.zookeeper import free_port
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
-from tests.support.zookeeper import free_port
 from zkcoord import AsyncRedisLock, ConfigError, ConnectionLostError, RedisLock
 from zkcoord._stores.redis import redlock
 from zkcoord.errors import explain

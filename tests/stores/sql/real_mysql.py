@@ -14,12 +14,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import batches, guest, new_paths, session_defaults
-from tests.support.databases import MySql, find_program
-from tests.support.fixtures import ROOT
-from tests.support.guest import ask, locked_table, new_user, url_of
-from tests.support.section import Section
-from tests.support.token_floor import check_released_rows
+from tests.support.checks import batches, guest, new_paths, session_defaults
+from tests.support.checks.guest import ask, locked_table, new_user, url_of
+from tests.support.checks.section import Section
+from tests.support.checks.token_floor import check_released_rows
+from tests.support.plugins.fixtures import ROOT
+from tests.support.servers.databases import MySql, find_program
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import ConfigError, SqlLock
 

@@ -11,10 +11,17 @@ from subprocess import PIPE
 
 import pytest
 
-from tests.support.databases import MariaDb, PgBouncer, Postgres
-from tests.support.guest import ask, check_eight_connections, locked_table, new_user, sessions_of, url_of
-from tests.support.lease_places import make_due
-from tests.support.stores import IS_FULL
+from tests.support.checks.guest import (
+    ask,
+    check_eight_connections,
+    locked_table,
+    new_user,
+    sessions_of,
+    url_of,
+)
+from tests.support.servers.databases import MariaDb, PgBouncer, Postgres
+from tests.support.servers.lease_places import make_due
+from tests.support.servers.stores import IS_FULL
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import ConnectionLostError, GrantLostError, SqlLock
 from zkcoord.errors import explain

@@ -11,8 +11,8 @@ from django.db import connection, connections, transaction
 from django.test import TestCase
 
 import zkcoord
-from tests.support.django_site import database as database
-from tests.support.django_site import execute, in_stock
+from tests.support.servers.django_site import database as database
+from tests.support.servers.django_site import execute, in_stock
 from tests.support.waiting import PATIENCE_S
 from zkcoord import ConfigError, SqlLock, SqlReadWriteLock, SqlSemaphore, hold_until_commit
 from zkcoord._stores.leases import django_atomic as atomic

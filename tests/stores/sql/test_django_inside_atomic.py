@@ -20,10 +20,10 @@ from django.urls import path as route
 from httpx import ASGITransport, AsyncClient
 from psycopg import IsolationLevel
 
-import tests.support.django_site  # noqa: F401 - makes the settings
+import tests.support.servers.django_site  # noqa: F401 - makes the settings
 import zkcoord
-from tests.support.databases import MariaDb, Postgres
-from tests.support.stores import Apart
+from tests.support.servers.databases import MariaDb, Postgres
+from tests.support.servers.stores import Apart
 from tests.support.waiting import PATIENCE_S, in_thread
 from zkcoord import (
     AcquireTimeoutError,

@@ -15,9 +15,9 @@ import pytest
 import sqlalchemy
 from sqlalchemy.orm import Session
 
-from tests.support import stores
-from tests.support.doc_pages import read_blocks
-from tests.support.stores import LEASE_S, Place
+from tests.support.servers import stores
+from tests.support.servers.stores import LEASE_S, Place
+from tests.support.subprocesses.doc_pages import read_blocks
 from tests.support.waiting import PATIENCE_S, in_thread
 from zkcoord import ConfigError, GrantLostError, NotHeldError, hold_until_commit
 from zkcoord._stores.leases.lease import Renewer

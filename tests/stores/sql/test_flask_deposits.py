@@ -10,7 +10,7 @@ from sqlalchemy import JSON, NullPool
 from sqlalchemy.orm import Mapped, mapped_column
 
 import zkcoord
-from tests.support.databases import Postgres
+from tests.support.servers.databases import Postgres
 from tests.support.waiting import PATIENCE_S
 from zkcoord import SqlLock, release_after_commit
 

@@ -6,8 +6,8 @@ from functools import cache
 
 import pytest
 
-from tests.support.databases import MariaDb, Postgres
-from tests.support.guest import ask, url_of
+from tests.support.checks.guest import ask, url_of
+from tests.support.servers.databases import MariaDb, Postgres
 from tests.support.waiting import PATIENCE_S
 from zkcoord import ConfigError, close_connections
 from zkcoord.recipes import AsyncLeaderElection, LeaderElection

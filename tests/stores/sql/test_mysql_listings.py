@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from tests.support.databases import MariaDb
-from tests.support.guest import ask, url_of
+from tests.support.checks.guest import ask, url_of
+from tests.support.servers.databases import MariaDb
 from zkcoord.cli.app import run
 from zkcoord.recipes import once
 

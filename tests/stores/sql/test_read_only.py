@@ -7,9 +7,9 @@ from functools import cache
 
 import pytest
 
-from tests.support.databases import MariaDb, Postgres
-from tests.support.faulty_store import AsyncMemorySemaphore, MemoryLock, MemorySemaphore
-from tests.support.guest import ask, new_user, url_of
+from tests.support.checks.guest import ask, new_user, url_of
+from tests.support.servers.databases import MariaDb, Postgres
+from tests.support.virtual_time.faulty_store import AsyncMemorySemaphore, MemoryLock, MemorySemaphore
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import (
     AsyncSqlLock,

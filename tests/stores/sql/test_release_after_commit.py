@@ -13,7 +13,7 @@ from sqlalchemy.orm import Mapped, Session, mapped_column
 from sqlalchemy.orm.exc import StaleDataError
 
 import zkcoord
-from tests.support.databases import MariaDb, Postgres
+from tests.support.servers.databases import MariaDb, Postgres
 from tests.support.waiting import PATIENCE_S
 from zkcoord import ConfigError, GrantLostError, SqlLock, hold_until_commit, release_after_commit
 

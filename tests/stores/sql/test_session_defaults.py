@@ -6,10 +6,10 @@ from functools import cache, partial
 import pymysql
 import pytest
 
-from tests.support import session_defaults
-from tests.support.databases import MariaDb, PgBouncer, Postgres
-from tests.support.guest import ask
-from tests.support.session_defaults import HARMLESS, OF_COMMITS, check_all_works, database_with
+from tests.support.checks import session_defaults
+from tests.support.checks.guest import ask
+from tests.support.checks.session_defaults import HARMLESS, OF_COMMITS, check_all_works, database_with
+from tests.support.servers.databases import MariaDb, PgBouncer, Postgres
 from tests.support.waiting import ANSWER_S, PATIENCE_S
 from zkcoord import ConfigError, ConnectionLostError, SqlLock, close_connections
 from zkcoord._stores.sql.backend import SqlBackend

@@ -12,11 +12,11 @@ import pytest
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
-from tests.support.databases import MariaDb, PgBouncer, Postgres
-from tests.support.link import Link
-from tests.support.stores import IS_FULL
+from tests.support.faults.link import Link
+from tests.support.servers.databases import MariaDb, PgBouncer, Postgres
+from tests.support.servers.stores import IS_FULL
+from tests.support.servers.zookeeper import free_port
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
-from tests.support.zookeeper import free_port
 from zkcoord import (
     AsyncSqlLock,
     ConfigError,

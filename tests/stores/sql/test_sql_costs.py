@@ -8,9 +8,8 @@ from functools import partial
 import pytest
 import sqlalchemy
 
-from tests.support.databases import MariaDb, PgBouncer, Postgres
-from tests.support.guest import ask, new_user, sessions_of, url_of
-from tests.support.new_paths import (
+from tests.support.checks.guest import ask, new_user, sessions_of, url_of
+from tests.support.checks.new_paths import (
     OWNER,
     check_path_is_not_taken_twice,
     check_token_of_a_new_row,
@@ -19,6 +18,7 @@ from tests.support.new_paths import (
     use,
     with_own_table,
 )
+from tests.support.servers.databases import MariaDb, PgBouncer, Postgres
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import AsyncSqlLock, SqlLock, close_connections
 from zkcoord._stores.leases.backend import Place

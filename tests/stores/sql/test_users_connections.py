@@ -18,8 +18,8 @@ from sqlalchemy import event
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
-from tests.support.databases import Postgres
-from tests.support.guest import ask, url_of
+from tests.support.checks.guest import ask, url_of
+from tests.support.servers.databases import Postgres
 from tests.support.waiting import PATIENCE_S
 from zkcoord import (
     AsyncSqlLock,

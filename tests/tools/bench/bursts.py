@@ -12,7 +12,7 @@ from functools import partial
 import click
 
 import zkcoord
-from tests.support.distant import Distant
+from tests.support.faults.distant import Distant
 from tests.tools.bench.cases import QUICK, Case, Size, _summed_up
 from tests.tools.bench.report import table
 from tests.tools.bench.subjects import REDIS, SQL

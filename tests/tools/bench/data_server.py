@@ -19,9 +19,9 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from tests.support.servers.zk_raw import ClosedError, RawClient, create, path_watch
+from tests.support.servers.zookeeper import find_classpath, find_java, four_letter, free_port
 from tests.support.waiting import PATIENCE_S, wait_until
-from tests.support.zk_raw import ClosedError, RawClient, create, path_watch
-from tests.support.zookeeper import find_classpath, find_java, four_letter, free_port
 from zkcoord import Coordinator, ZkLock
 from zkcoord.server import records as r
 from zkcoord.server.codes import Op

@@ -22,8 +22,8 @@ from pathlib import Path
 
 import click
 
-from tests.support.databases import MariaDb, PgBouncer, Postgres
-from tests.support.distant import Distant
+from tests.support.faults.distant import Distant
+from tests.support.servers.databases import MariaDb, PgBouncer, Postgres
 from tests.support.waiting import wait_until
 from tests.tools.bench.cases import QUICK, Case, Size, _summed_up
 from tests.tools.bench.processes import ROOT

@@ -4,7 +4,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from queue import SimpleQueue
 
-from tests.support.faults import add_member
+from tests.support.faults.sessions import add_member
 from tests.support.waiting import PATIENCE_S, in_thread
 from tests.tools.bench.scenes import worker_id
 from zkcoord import recipes

@@ -11,7 +11,7 @@ from itertools import product
 
 import click
 
-from tests.support.trips import ListingProxy
+from tests.support.faults.trips import ListingProxy
 from tests.tools.bench.cases import QUICK, Case, Size, figure
 from tests.tools.bench.processes import HERE, ROOT, Lab, Worker
 from tests.tools.bench.report import table

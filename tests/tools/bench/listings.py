@@ -21,10 +21,10 @@ from pathlib import Path
 import click
 
 import zkcoord
-from tests.support.databases import Postgres, Redis
-from tests.support.distant import Distant
-from tests.support.exporter import Exporter
-from tests.support.members import identity
+from tests.support.faults.distant import Distant
+from tests.support.samples.members import identity
+from tests.support.servers.databases import Postgres, Redis
+from tests.support.subprocesses.exporter import Exporter
 from tests.tools.bench.cases import Case, Size, _summed_up
 from tests.tools.bench.report import table
 from zkcoord._stores.choose import store_for

@@ -16,8 +16,8 @@ from itertools import count
 import click
 
 import zkcoord
-from tests.support.distant import Distant
-from tests.support.zookeeper import ZooKeeperServer
+from tests.support.faults.distant import Distant
+from tests.support.servers.zookeeper import ZooKeeperServer
 from tests.tools.bench.cases import QUICK, Case, Size, _summed_up
 from tests.tools.bench.report import table
 from tests.tools.bench.usage import Servers, postgres_url

@@ -14,9 +14,9 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from tests.support.databases import PgBouncer, Postgres
-from tests.support.transports import pem_file
-from tests.support.zookeeper import ZooKeeperServer, four_letter, free_port
+from tests.support.servers.databases import PgBouncer, Postgres
+from tests.support.servers.transports import pem_file
+from tests.support.servers.zookeeper import ZooKeeperServer, four_letter, free_port
 from tests.tools.bench.subjects import NO_TLS, POOLED, REDIS, SQL, SUBJECTS, TLS
 
 HERE = Path(__file__).parent

@@ -11,7 +11,7 @@ from functools import partial
 
 import click
 
-from tests.support.databases import MariaDb
+from tests.support.servers.databases import MariaDb
 from tests.tools.bench.cases import Case, Figures, Size, contend_in_turns, in_turns
 from tests.tools.bench.databases import url_of
 from tests.tools.bench.processes import HERE, ROOT, Lab, Worker

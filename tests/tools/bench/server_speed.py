@@ -15,7 +15,7 @@ import time
 import pytest
 from kazoo.client import KazooClient
 
-from tests.support.zookeeper import Server, four_letter
+from tests.support.servers.zookeeper import Server, four_letter
 from zkcoord.server import EmbeddedServer
 
 START_S = 0.3
@@ -28,7 +28,7 @@ REQUESTS = 3000
 MEASURE_MEMORY = """
 import gc, sys
 from zkcoord.server import EmbeddedServer
-from tests.support.zk_raw import RawClient, create
+from tests.support.servers.zk_raw import RawClient, create
 from zkcoord.server.codes import Op
 
 def resident():

@@ -7,8 +7,8 @@ from contextlib import ExitStack, contextmanager
 
 import click
 
-from tests.support.databases import MariaDb, Postgres
-from tests.support.guest import ask
+from tests.support.checks.guest import ask
+from tests.support.servers.databases import MariaDb, Postgres
 from tests.support.waiting import wait_until
 from tests.tools.bench.databases import url_of
 from tests.tools.bench.processes import ROOT

@@ -27,8 +27,8 @@ from kazoo.security import OPEN_ACL_UNSAFE
 
 import zkcoord
 from tests.promises.many_tasks import Watchdog
-from tests.support.databases import find_program
-from tests.support.transports import pem_file
+from tests.support.servers.databases import find_program
+from tests.support.servers.transports import pem_file
 from zkcoord._stores.zookeeper.session import wire
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from tests.support.zookeeper import find_classpath, find_java
+from tests.support.servers.zookeeper import find_classpath, find_java
 from tests.tools.bench import work_queues
 from tests.tools.bench.__main__ import main
 from tests.tools.bench.cases import QUICK, figure

@@ -12,8 +12,8 @@ import time
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.support import cli
-from tests.support.distant import Distant
+from tests.support.faults.distant import Distant
+from tests.support.subprocesses import cli
 from tests.support.waiting import wait_until
 from tests.tools.bench.cases import QUICK, Case, figure
 from zkcoord import Coordinator

@@ -10,9 +10,9 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 import click
 from kazoo.client import KazooClient
 
-from tests.support.trips import TripProxy
+from tests.support.faults.trips import TripProxy
+from tests.support.servers.zookeeper import find_zookeeper, first_address
 from tests.support.waiting import PATIENCE_S
-from tests.support.zookeeper import find_zookeeper, first_address
 from tests.tools.bench.fleets import FLEETS
 from tests.tools.bench.scenes import SCENES, Scene, Stage
 from zkcoord import Coordinator

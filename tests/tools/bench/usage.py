@@ -20,8 +20,8 @@ from itertools import count
 import click
 
 import zkcoord
-from tests.support.databases import Postgres
-from tests.support.distant import Distant
+from tests.support.faults.distant import Distant
+from tests.support.servers.databases import Postgres
 from tests.tools.bench.cases import QUICK, Case, Size, _summed_up
 from tests.tools.bench.processes import ROOT, RedisServer
 from tests.tools.bench.report import table

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 import click
 
-from tests.support.trips import ListingProxy
+from tests.support.faults.trips import ListingProxy
 from tests.support.waiting import wait_until
 from tests.tools.bench.cases import figure
 from tests.tools.bench.processes import HERE, ROOT, Lab, Worker

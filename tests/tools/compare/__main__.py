@@ -20,9 +20,9 @@ from functools import partial
 from pathlib import Path
 from unittest import mock
 
-from tests.support.databases import MariaDb, NoServerError, Postgres, Redis
-from tests.support.ensemble import Ensemble
-from tests.support.zookeeper import NoZooKeeperError, ZooKeeperServer
+from tests.support.servers.databases import MariaDb, NoServerError, Postgres, Redis
+from tests.support.servers.ensemble import Ensemble
+from tests.support.servers.zookeeper import NoZooKeeperError, ZooKeeperServer
 from tests.tools.compare import faults
 from tests.tools.compare.faults import Servers, clock_variables, clocked, make_clock, step
 from tests.tools.compare.ordinary import ORDINARY

@@ -14,9 +14,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from tests.support.databases import NoServerError, PgBouncer, Postgres, Redis
-from tests.support.ensemble import Ensemble
-from tests.support.link import Link
+from tests.support.faults.link import Link
+from tests.support.servers.databases import NoServerError, PgBouncer, Postgres, Redis
+from tests.support.servers.ensemble import Ensemble
 from tests.support.waiting import in_thread, wait_until
 from tests.tools.compare.subjects import LEASE_S, SUBJECTS, Advisory, Subject, postgres
 

@@ -6,7 +6,7 @@ import threading
 import time
 from collections.abc import Callable
 
-from tests.support.ensemble import Member
+from tests.support.servers.ensemble import Member
 from tests.support.waiting import wait_until
 from tests.tools.compare.faults import Holder, Servers, holding, next_one
 from tests.tools.compare.subjects import SUBJECTS

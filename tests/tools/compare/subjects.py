@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from tests.support.stores import Apart
+from tests.support.servers.stores import Apart
 
 #: Seconds after which the lock of a dead holder is free, for every lock that has such a time.
 LEASE_S = 3.0

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tests.promises.matrix.expected import CELLS
-from tests.support import margins
+from tests.support.checks import margins
 
 ROOT = Path(__file__).parents[3]
 STATE = ROOT / ".pytest_cache" / "full-runs.json"
@@ -35,7 +35,7 @@ class Run:
         variable: the environment variable that tells the test how much to do.
         batch: how much in one go.
         count: how much in all, unless the command line says otherwise.
-        has_margins: the test keeps its margins (`tests.support.margins`); they are shown at the end.
+        has_margins: the test keeps its margins (`tests.support.checks.margins`); they are shown at the end.
     """
 
     target: str

@@ -17,8 +17,8 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from tests.support.runs import RUNS
-from tests.support.zookeeper import (
+from tests.support.plugins.runs import RUNS
+from tests.support.servers.zookeeper import (
     THRIFTY,
     NoZooKeeperError,
     ServerStartError,

@@ -2,7 +2,7 @@
 
 from tests.tools.mutants import guards
 
-_CROWDED = "too many inside"  # from `tests.support.section`
+_CROWDED = "too many inside"  # from `tests.support.checks.section`
 _TRY_IS_GRANTED = " HELD>"  # the assertion shows a grant in place of None
 _WAITER_IS_GRANTED = "assert not wait("
 _NO_TIMEOUT = "DID NOT RAISE"

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from tests.support.stores import KINDS, ZOOKEEPERS
+from tests.support.servers.stores import KINDS, ZOOKEEPERS
 from tests.support.waiting import PATIENCE_S
 from zkcoord._core.names import READ, WRITE, permits
 from zkcoord._stores.leases.backend import CHANNEL, SHARED

@@ -5,8 +5,8 @@ from contextlib import suppress
 
 import pytest
 
-from tests.support.faulty_store import FaultyStore, MemoryReadWriteLock, MemorySemaphore
-from tests.support.virtual import VirtualTime
+from tests.support.virtual_time.faulty_store import FaultyStore, MemoryReadWriteLock, MemorySemaphore
+from tests.support.virtual_time.virtual import VirtualTime
 from zkcoord import ConnectionLostError, GrantLostError, NotHeldError, Status
 from zkcoord._stores.leases.backend import NEWCOMER
 

@@ -11,9 +11,9 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.support.tls import CERTIFICATE, ELSEWHERE, KEY
+from tests.support.servers.tls import CERTIFICATE, ELSEWHERE, KEY
+from tests.support.servers.zookeeper import ZooKeeperServer, four_letter, free_port
 from tests.support.waiting import PATIENCE_S, wait_until
-from tests.support.zookeeper import ZooKeeperServer, four_letter, free_port
 from zkcoord import ConnectionLostError, Coordinator, ZkLock
 from zkcoord.cli.app import run
 from zkcoord.errors import LoginRefusedError, explain

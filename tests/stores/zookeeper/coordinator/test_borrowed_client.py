@@ -18,9 +18,9 @@ from kazoo.protocol.states import WatchedEvent
 from kazoo.security import make_acl
 
 from tests.conftest import MakeClient
-from tests.support.fixtures import MakeCoordinator
+from tests.support.plugins.fixtures import MakeCoordinator
+from tests.support.servers.zookeeper import Server
 from tests.support.waiting import ANSWER_S, PATIENCE_S, coordinator_threads, in_thread, wait_until
-from tests.support.zookeeper import Server
 from zkcoord import (
     AcquireCancelledError,
     AlreadyHeldError,

@@ -19,9 +19,9 @@ from kazoo.protocol.states import WatchedEvent
 from kazoo.retry import KazooRetry
 
 from tests.conftest import MakeClient
-from tests.support.faults import members
-from tests.support.fixtures import MakeCoordinator
-from tests.support.proxy import FaultProxy
+from tests.support.faults.proxy import FaultProxy
+from tests.support.faults.sessions import members
+from tests.support.plugins.fixtures import MakeCoordinator
 from tests.support.waiting import PATIENCE_S, ROOM_S, coordinator_threads, in_thread, wait_until
 from zkcoord import AcquireCancelledError, ConfigError, Coordinator, Grant, GrantLostError, Status, ZkLock
 from zkcoord._core.messages import Cancelled, Stop

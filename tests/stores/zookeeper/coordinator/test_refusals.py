@@ -10,7 +10,7 @@ from contextlib import contextmanager, suppress
 import pytest
 from kazoo.client import KazooClient
 
-from tests.support.proxy import FaultProxy, Op
+from tests.support.faults.proxy import FaultProxy, Op
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import AsyncZkLock, Coordinator, ZkLock
 from zkcoord._stores.zookeeper.kazoo import admission

@@ -14,11 +14,11 @@ from kazoo.exceptions import NoAuthError, UnimplementedError
 from kazoo.security import make_acl, make_digest_acl
 
 from tests.conftest import MakeClient
-from tests.support.faults import members
-from tests.support.fixtures import MakeCoordinator, RunScript
-from tests.support.tls import CERTIFICATE, ENCRYPTED_KEY
+from tests.support.faults.sessions import members
+from tests.support.plugins.fixtures import MakeCoordinator, RunScript
+from tests.support.servers.tls import CERTIFICATE, ENCRYPTED_KEY
+from tests.support.servers.zookeeper import ZooKeeperServer
 from tests.support.waiting import ANSWER_S, PATIENCE_S, ROOM_S, in_thread, wait_until
-from tests.support.zookeeper import ZooKeeperServer
 from zkcoord import (
     AcquireTimeoutError,
     ConfigError,

@@ -13,8 +13,8 @@ from kazoo.exceptions import BadVersionError, NoAuthError, NoNodeError
 from kazoo.protocol.states import KazooState
 from kazoo.security import make_digest_acl
 
-from tests.support.fixtures import MakeCoordinator
-from tests.support.section import Section
+from tests.support.checks.section import Section
+from tests.support.plugins.fixtures import MakeCoordinator
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import Coordinator, ZkLock
 

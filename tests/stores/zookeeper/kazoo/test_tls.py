@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 from kazoo.client import KazooClient
 
-from tests.support.fixtures import MakeCoordinator
-from tests.support.section import Section
-from tests.support.tls import CERTIFICATE, KEY
+from tests.support.checks.section import Section
+from tests.support.plugins.fixtures import MakeCoordinator
+from tests.support.servers.tls import CERTIFICATE, KEY
+from tests.support.servers.zookeeper import NoZooKeeperError, ZooKeeperServer, free_port, is_real_required
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
-from tests.support.zookeeper import NoZooKeeperError, ZooKeeperServer, free_port, is_real_required
 from zkcoord import AsyncZkLock, ConnectionLostError, Coordinator, ZkLock
 from zkcoord._stores.zookeeper.kazoo.addresses import AddressBook
 from zkcoord.cli.app import run

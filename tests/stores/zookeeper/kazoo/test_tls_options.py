@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.tls import CERTIFICATE, ELSEWHERE, ENCRYPTED_KEY, EXPIRED, KEY
+from tests.support.servers.tls import CERTIFICATE, ELSEWHERE, ENCRYPTED_KEY, EXPIRED, KEY
 from tests.support.waiting import ANSWER_S, PATIENCE_S
 from zkcoord import ConfigError, ConnectionLostError, Coordinator, configure
 from zkcoord.cli.app import run

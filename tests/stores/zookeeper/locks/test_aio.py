@@ -13,10 +13,10 @@ from typing import Any
 import pytest
 from kazoo.client import KazooClient
 
-from tests.support.faults import members
-from tests.support.fixtures import MakeCoordinator
-from tests.support.loops import Run, lose, session_is_clean, until
-from tests.support.section import Section
+from tests.support.checks.section import Section
+from tests.support.faults.sessions import members
+from tests.support.front_ends.loops import Run, lose, session_is_clean, until
+from tests.support.plugins.fixtures import MakeCoordinator
 from tests.support.waiting import PATIENCE_S, ROOM_S, in_thread, wait_until
 from zkcoord import (
     AlreadyHeldError,

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 from kazoo.client import KazooClient
 
-from tests.support.faults import members
-from tests.support.loops import Run, session_is_clean, until, within
+from tests.support.faults.sessions import members
+from tests.support.front_ends.loops import Run, session_is_clean, until, within
 from tests.support.waiting import PATIENCE_S, ROOM_S
 from zkcoord import (
     AcquireCancelledError,

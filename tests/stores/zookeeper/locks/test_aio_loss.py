@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 from kazoo.client import KazooClient
 
-from tests.support.faults import end_session, members
-from tests.support.loops import Run, body_of, session_is_clean, until
+from tests.support.faults.sessions import end_session, members
+from tests.support.front_ends.loops import Run, body_of, session_is_clean, until
 from tests.support.waiting import PATIENCE_S, in_thread
 from zkcoord import (
     AsyncGrant,

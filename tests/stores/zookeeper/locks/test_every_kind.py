@@ -8,14 +8,14 @@ from collections.abc import Callable
 import pytest
 from kazoo.client import KazooClient
 
-from tests.support.faults import end_session, members
-from tests.support.fixtures import MakeCoordinator, RunScript
-from tests.support.fronts import Front
-from tests.support.lock_kinds import KINDS, Make, is_clean
-from tests.support.lock_kinds import kind as kind
-from tests.support.lock_kinds import make as make
-from tests.support.proxy import FaultProxy
-from tests.support.section import READER, Section
+from tests.support.checks.section import READER, Section
+from tests.support.faults.proxy import FaultProxy
+from tests.support.faults.sessions import end_session, members
+from tests.support.front_ends.fronts import Front
+from tests.support.plugins.fixtures import MakeCoordinator, RunScript
+from tests.support.samples.lock_kinds import KINDS, Make, is_clean
+from tests.support.samples.lock_kinds import kind as kind
+from tests.support.samples.lock_kinds import make as make
 from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from zkcoord import (
     AcquireCancelledError,

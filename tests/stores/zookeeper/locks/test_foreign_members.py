@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from kazoo.client import KazooClient
 
-from tests.support.faults import members
-from tests.support.fronts import Front
-from tests.support.lock_kinds import KINDS
+from tests.support.faults.sessions import members
+from tests.support.front_ends.fronts import Front
+from tests.support.samples.lock_kinds import KINDS
 from tests.support.waiting import wait_until
 from zkcoord import Coordinator, QueueConflictError, ZkLock
 

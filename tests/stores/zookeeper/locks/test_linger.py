@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 from kazoo.client import KazooClient
 
-from tests.support.faults import end_session, members
-from tests.support.fixtures import MakeCoordinator, RunScript
-from tests.support.leftovers import in_use
-from tests.support.proxy import FaultProxy
-from tests.support.section import READER, Section
+from tests.support.checks.leftovers import in_use
+from tests.support.checks.section import READER, Section
+from tests.support.faults.proxy import FaultProxy
+from tests.support.faults.sessions import end_session, members
+from tests.support.plugins.fixtures import MakeCoordinator, RunScript
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import (
     AcquireCancelledError,

@@ -20,9 +20,9 @@ from kazoo.exceptions import BadVersionError, NodeExistsError
 from kazoo.recipe.lock import Lock as KazooLock
 
 from tests.conftest import MakeClient
-from tests.support.faults import members
-from tests.support.fixtures import MakeCoordinator
-from tests.support.fronts import Front
+from tests.support.faults.sessions import members
+from tests.support.front_ends.fronts import Front
+from tests.support.plugins.fixtures import MakeCoordinator
 from tests.support.waiting import ANSWER_S, PATIENCE_S, ROOM_S, in_thread, wait_until
 from zkcoord import (
     AcquireCancelledError,

@@ -8,10 +8,10 @@ from random import Random
 import pytest
 from kazoo.client import KazooClient
 
-from tests.support.faults import add_member, end_session, members
-from tests.support.fixtures import MakeCoordinator
-from tests.support.proxy import FaultProxy, Op
-from tests.support.section import READER, Section
+from tests.support.checks.section import READER, Section
+from tests.support.faults.proxy import FaultProxy, Op
+from tests.support.faults.sessions import add_member, end_session, members
+from tests.support.plugins.fixtures import MakeCoordinator
 from tests.support.waiting import ANSWER_S, PATIENCE_S, ROOM_S, in_thread, wait_until
 from zkcoord import (
     AcquireTimeoutError,

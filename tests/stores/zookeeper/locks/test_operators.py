@@ -11,10 +11,10 @@ import time
 import pytest
 from kazoo.client import KazooClient
 
-from tests.support.faults import members
-from tests.support.fixtures import MakeCoordinator
-from tests.support.lock_kinds import KINDS, Make, is_clean, kind, make
-from tests.support.proxy import FaultProxy
+from tests.support.faults.proxy import FaultProxy
+from tests.support.faults.sessions import members
+from tests.support.plugins.fixtures import MakeCoordinator
+from tests.support.samples.lock_kinds import KINDS, Make, is_clean, kind, make
 from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from zkcoord import (
     ConfigError,

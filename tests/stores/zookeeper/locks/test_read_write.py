@@ -13,10 +13,10 @@ from kazoo.recipe.lock import ReadLock as KazooReadLock
 from kazoo.recipe.lock import WriteLock as KazooWriteLock
 
 from tests.conftest import MakeClient
-from tests.support.faults import members
-from tests.support.fixtures import MakeCoordinator
-from tests.support.proxy import FaultProxy, Op
-from tests.support.section import READER, Section
+from tests.support.checks.section import READER, Section
+from tests.support.faults.proxy import FaultProxy, Op
+from tests.support.faults.sessions import members
+from tests.support.plugins.fixtures import MakeCoordinator
 from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from zkcoord import (
     AcquireTimeoutError,

@@ -7,9 +7,9 @@ import threading
 import pytest
 from kazoo.client import KazooClient
 
-from tests.support.faults import members
-from tests.support.fixtures import MakeCoordinator, RunScript
-from tests.support.proxy import FaultProxy, Op
+from tests.support.faults.proxy import FaultProxy, Op
+from tests.support.faults.sessions import members
+from tests.support.plugins.fixtures import MakeCoordinator, RunScript
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import (
     ConfigError,

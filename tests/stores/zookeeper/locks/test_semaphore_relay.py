@@ -4,8 +4,8 @@ from random import Random
 
 import pytest
 
-from tests.support.proxy import Op
-from tests.support.trips import READS
+from tests.support.faults.proxy import Op
+from tests.support.faults.trips import READS
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import ZkSemaphore, znodes
 from zkcoord._stores.zookeeper.rules import relay

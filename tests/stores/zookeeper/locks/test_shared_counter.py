@@ -9,9 +9,9 @@ import sys
 import pytest
 from kazoo.client import KazooClient
 
-from tests.support import programs
-from tests.support.faults import members
-from tests.support.fixtures import ROOT
+from tests.support.faults.sessions import members
+from tests.support.plugins.fixtures import ROOT
+from tests.support.subprocesses import programs
 
 pytestmark = [pytest.mark.system, pytest.mark.servers("embedded", "real")]
 
@@ -25,7 +25,7 @@ def test_no_increment_is_lost_and_tokens_grow_in_the_order_of_grants(
     command = [
         sys.executable,
         "-m",
-        "tests.support.counter_worker",
+        "tests.support.subprocesses.counter_worker",
         hosts,
         root,
         str(THREADS),

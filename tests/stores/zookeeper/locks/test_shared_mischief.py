@@ -9,10 +9,10 @@ import pytest
 from kazoo.client import KazooClient
 from kazoo.security import OPEN_ACL_UNSAFE, make_acl, make_digest_acl
 
-from tests.support.faults import end_session, members
-from tests.support.fixtures import MakeCoordinator
-from tests.support.proxy import FaultProxy, Op
-from tests.support.section import FIRST_STAY_S, Section
+from tests.support.checks.section import FIRST_STAY_S, Section
+from tests.support.faults.proxy import FaultProxy, Op
+from tests.support.faults.sessions import end_session, members
+from tests.support.plugins.fixtures import MakeCoordinator
 from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from zkcoord import (
     AcquireTimeoutError,

@@ -16,7 +16,7 @@ import pytest
 from kazoo.client import KazooClient
 from kazoo.security import make_acl
 
-from tests.support.fixtures import MakeCoordinator
+from tests.support.plugins.fixtures import MakeCoordinator
 from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from zkcoord import (
     AcquireCancelledError,

@@ -9,8 +9,8 @@ from contextlib import suppress
 import pytest
 from kazoo.security import make_digest_acl
 
-from tests.support import cli
-from tests.support.members import add_member, identity
+from tests.support.samples.members import add_member, identity
+from tests.support.subprocesses import cli
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import ConfigError, GrantLostError, ZkLock
 from zkcoord._core.status import LossReason

@@ -1,5 +1,5 @@
 """
-Contenders against a tiny model of a server, under any schedule (`tests.support.schedules`).
+Contenders against a tiny model of a server, under any schedule (`tests.support.virtual_time.schedules`).
 
 A seed decides who contends for what, and each next step of those that are possible just then: the server serves a
 request, an answer arrives, a watch fires, a connection breaks or comes back, a session ends, somebody deletes a
@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.support.schedules import World
+from tests.support.virtual_time.schedules import World
 from zkcoord._core.messages import Busy, Stopped, Won
 from zkcoord._core.names import EXCLUSIVE, READ, WRITE, permits
 

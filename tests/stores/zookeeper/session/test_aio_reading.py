@@ -11,8 +11,8 @@ import time
 import pytest
 from kazoo.client import KazooClient
 
-from tests.support.faults import add_member
-from tests.support.loops import Run, until
+from tests.support.faults.sessions import add_member
+from tests.support.front_ends.loops import Run, until
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import AsyncZkLock, Coordinator, ZkLock
 from zkcoord._stores.zookeeper.session.reader import Reader

@@ -4,7 +4,7 @@ import threading
 
 import pytest
 
-from tests.support.proxy import Op
+from tests.support.faults.proxy import Op
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import AcquireTimeoutError, ZkLock
 from zkcoord._stores.zookeeper.session import service

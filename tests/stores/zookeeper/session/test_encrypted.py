@@ -11,8 +11,8 @@ from queue import SimpleQueue
 
 import pytest
 
-from tests.support.proxy import Op
-from tests.support.transports import options_for
+from tests.support.faults.proxy import Op
+from tests.support.servers.transports import options_for
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import AsyncZkLock, ZkLock
 from zkcoord._stores.zookeeper.session import encrypted, reader, wire

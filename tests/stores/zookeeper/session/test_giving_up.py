@@ -8,12 +8,12 @@ from functools import partial
 import pytest
 from kazoo.client import KazooClient
 
-from tests.support.leftovers import in_use
-from tests.support.loops import until
-from tests.support.proxy import Op
-from tests.support.trips import ListingProxy
+from tests.support.checks.leftovers import in_use
+from tests.support.faults.proxy import Op
+from tests.support.faults.trips import ListingProxy
+from tests.support.front_ends.loops import until
+from tests.support.servers.zookeeper import first_address
 from tests.support.waiting import PATIENCE_S
-from tests.support.zookeeper import first_address
 from zkcoord import AcquireTimeoutError, AsyncZkLock, AsyncZkReadWriteLock, AsyncZkSemaphore, ZkLock
 from zkcoord._runtime.clock import now
 from zkcoord._stores.zookeeper.session.connection import Connection

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from kazoo.protocol.states import ZnodeStat
 
-from tests.support.clock import FakeClock
+from tests.support.virtual_time.clock import FakeClock
 from zkcoord._core.messages import Node, Won
 from zkcoord._lock import hold as holds
 from zkcoord._stores.zookeeper.session import linger as _lingering

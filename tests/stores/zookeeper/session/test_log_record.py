@@ -10,9 +10,9 @@ from kazoo.protocol.serialization import Create
 from kazoo.security import CREATOR_ALL_ACL, make_acl
 
 from tests.conftest import own_server
-from tests.support.tls import CERTIFICATE, KEY
+from tests.support.servers.tls import CERTIFICATE, KEY
+from tests.support.servers.zookeeper import THRIFTY, ZooKeeperServer, free_port
 from tests.support.waiting import PATIENCE_S
-from tests.support.zookeeper import THRIFTY, ZooKeeperServer, free_port
 from zkcoord import (
     AsyncZkLock,
     AsyncZkMultiLock,

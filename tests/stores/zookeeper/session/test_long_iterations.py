@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from tests.support.transports import options_for
+from tests.support.servers.transports import options_for
 from tests.support.waiting import PATIENCE_S, in_thread
 from zkcoord import AsyncZkLock
 

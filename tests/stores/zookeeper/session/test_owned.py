@@ -21,7 +21,7 @@ from kazoo.exceptions import AuthFailedError, NodeExistsError, NoNodeError
 from kazoo.protocol.states import KazooState, WatchedEvent, ZnodeStat
 from kazoo.security import OPEN_ACL_UNSAFE
 
-from tests.support.faults import end_session
+from tests.support.faults.sessions import end_session
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord._core.messages import Won
 from zkcoord._core.names import EXCLUSIVE

@@ -2,11 +2,11 @@
 
 import pytest
 
-from tests.support.faults import members
-from tests.support.proxy import Op
-from tests.support.trips import TripProxy
+from tests.support.faults.proxy import Op
+from tests.support.faults.sessions import members
+from tests.support.faults.trips import TripProxy
+from tests.support.servers.zookeeper import first_address
 from tests.support.waiting import PATIENCE_S, wait_until
-from tests.support.zookeeper import first_address
 from zkcoord import ZkLock, ZkMultiLock, ZkReadWriteLock, ZkSemaphore
 from zkcoord._stores.zookeeper.rules import directories
 from zkcoord._stores.zookeeper.session.operations import CLOSINGS

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.clock import FakeClock
+from tests.support.virtual_time.clock import FakeClock
 from zkcoord._core.deadline import SessionDeadline
 from zkcoord._runtime import process
 from zkcoord._stores.zookeeper.session import wire

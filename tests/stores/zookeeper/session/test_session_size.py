@@ -10,7 +10,7 @@ from contextlib import suppress
 import pytest
 from kazoo.protocol.serialization import Create
 
-from tests.support.faults import members
+from tests.support.faults.sessions import members
 from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from zkcoord import AsyncZkLock, ConfigError, Coordinator, SessionFullError, ZkLock, ZkMultiLock, znodes
 from zkcoord._stores.zookeeper.session.budget import DEFAULT_LIMIT, RECORD_BYTES

@@ -11,8 +11,8 @@ import pytest
 from kazoo.client import KazooClient
 from kazoo.security import make_digest_acl
 
-from tests.support.faults import end_session
-from tests.support.fronts import Tasks
+from tests.support.faults.sessions import end_session
+from tests.support.front_ends.fronts import Tasks
 from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from zkcoord import AlreadyHeldError, ConnectionLostError, Coordinator, QueueConflictError
 from zkcoord._stores.zookeeper.znodes import upkeep as _keeping

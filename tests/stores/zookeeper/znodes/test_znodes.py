@@ -18,8 +18,8 @@ from kazoo.exceptions import NoNodeError
 from kazoo.protocol.states import ZnodeStat
 from kazoo.security import make_acl, make_digest_acl
 
-from tests.support.faults import end_session
-from tests.support.fronts import Tasks
+from tests.support.faults.sessions import end_session
+from tests.support.front_ends.fronts import Tasks
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import AcquireCancelledError, ConfigError, ConnectionLostError, Coordinator, znodes
 from zkcoord._stores.zookeeper.kazoo import private as kazoo_private

@@ -8,8 +8,8 @@ import pytest
 from kazoo.client import KazooClient
 
 from tests.promises.conftest import SESSION_S
-from tests.support.faults import Background, add_member, end_session, members
-from tests.support.proxy import FaultProxy, Op
+from tests.support.faults.proxy import FaultProxy, Op
+from tests.support.faults.sessions import Background, add_member, end_session, members
 from tests.support.waiting import wait_until
 from zkcoord import ConnectionLostError, Coordinator, ZkLock
 

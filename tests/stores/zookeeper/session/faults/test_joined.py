@@ -8,9 +8,9 @@ import threading
 import pytest
 from kazoo.client import KazooClient
 
-from tests.support.faults import Background, members
-from tests.support.loops import until
-from tests.support.proxy import FaultProxy, Op
+from tests.support.faults.proxy import FaultProxy, Op
+from tests.support.faults.sessions import Background, members
+from tests.support.front_ends.loops import until
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import AsyncZkLock, Coordinator, ZkLock
 from zkcoord._stores.zookeeper.session.turnstile import MOST_JOINING

@@ -9,8 +9,8 @@ from kazoo.client import KazooClient
 from kazoo.exceptions import NotEmptyError
 
 from tests.promises.conftest import SESSION_S
-from tests.support.faults import Background, add_member, members
-from tests.support.proxy import FaultProxy, Op
+from tests.support.faults.proxy import FaultProxy, Op
+from tests.support.faults.sessions import Background, add_member, members
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import Coordinator, ZkLock
 

@@ -11,7 +11,7 @@ from kazoo.client import KazooClient
 from kazoo.security import OPEN_ACL_UNSAFE, make_acl
 
 from tests.conftest import MakeClient
-from tests.support.faults import Background, members
+from tests.support.faults.sessions import Background, members
 from tests.support.waiting import ROOM_S, wait_until
 from zkcoord import (
     AlreadyHeldError,

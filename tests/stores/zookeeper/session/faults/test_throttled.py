@@ -12,7 +12,7 @@ import pytest
 from kazoo.exceptions import ThrottledOpError
 
 from tests.conftest import own_server
-from tests.support.faults import Background, members
+from tests.support.faults.sessions import Background, members
 from tests.support.waiting import wait_until
 from zkcoord import Coordinator, ZkLock
 from zkcoord.testing.installed import ZooKeeperServer

@@ -1,0 +1,1 @@
+"""Observes what happened, and has the assertions that several files share."""

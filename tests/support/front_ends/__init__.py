@@ -1,0 +1,1 @@
+"""Lets one test run with threads and with asyncio. Begin with `fronts`."""

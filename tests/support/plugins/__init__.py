@@ -1,0 +1,1 @@
+"""The fixtures and plugins for pytest that all tests share."""

@@ -1,0 +1,1 @@
+"""Ready-made input: locks of each kind, holders, uses of recipes, and random operations."""

@@ -1,0 +1,1 @@
+"""Starts real servers, and gives tests a place and a client on each."""
