@@ -94,6 +94,7 @@ def test_a_drop_is_noticed(rest, count):
 
 
 def test_each_broad_except_passes_a_handlers_exception_on():
+    assert all((PACKAGE / name).is_dir() for name in UNCHECKED)
     found = []
     for path in PACKAGE.rglob("*.py"):
         name, text = path.relative_to(PACKAGE), path.read_text("utf-8")

@@ -45,6 +45,7 @@ def calls_without_event(file):
 def test_each_call_of_a_logger_gives_an_event():
     files = sorted(set(PACKAGE.rglob("*.py")) - {PACKAGE / "_runtime/log.py"})
 
+    assert {PACKAGE / name for name in WITH_KAZOOS_LOGGER} <= set(files)
     assert [] == [call for file in files for call in calls_without_event(file)]
 
 

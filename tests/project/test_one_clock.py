@@ -19,6 +19,7 @@ READS = re.compile(
 
 
 def client_modules():
+    assert all((PACKAGE / name).exists() for name in OWN_CLOCKS)
     names = (path.relative_to(PACKAGE).as_posix() for path in PACKAGE.rglob("*.py"))
     return {name: (PACKAGE / name).read_text("utf-8") for name in names if not name.startswith(OWN_CLOCKS)}
 

@@ -4,6 +4,7 @@ import base64
 import copy
 import importlib
 import pickle
+import pkgutil
 import subprocess
 import sys
 from pathlib import Path
@@ -68,6 +69,34 @@ def test_each_moved_module_leads_to_its_successors(old):
     module = importlib.import_module(old)
     for home in map(importlib.import_module, _moved.MOVED[old].split()):
         assert all(hasattr(module, name) for name in vars(home))
+
+
+@pytest.mark.parametrize(("old", "new"), _moved.MOVED_PACKAGES.items())
+def test_the_modules_of_a_moved_package_are_not_loaded_twice(old, new):
+    names = [one.name for one in pkgutil.iter_modules(importlib.import_module(new).__path__) if not one.ispkg]
+
+    assert names
+    for name in names:
+        if f"{old}.{name}" not in _moved.MOVED and not hasattr(importlib.import_module(old), "__all__"):
+            assert importlib.import_module(f"{new}.{name}") is importlib.import_module(f"{old}.{name}")
+    with pytest.raises(ModuleNotFoundError):
+        importlib.import_module(f"{old}.unknown")
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(
+    "code",
+    [
+        "zkcoord.RedisLock\nfrom zkcoord.leases import locks\nprint(locks.RedisLock is zkcoord.RedisLock)",
+        "zkcoord.SqlLock\nfrom zkcoord.leases.sql import locks\nprint(hasattr(locks, 'SqlBackend'))",
+        "from zkcoord.znodes._values import Znode\nprint(Znode is zkcoord.znodes.Znode)",
+        "from zkcoord.coordinator._coordinator import configure\nprint(configure is zkcoord.configure)",
+        "zkcoord.ZkLock\nprint(zkcoord.coordinator.Coordinator is zkcoord.Coordinator)",
+        "zkcoord.ZkSemaphore\nprint(callable(zkcoord.znodes.get))",
+    ],
+)
+def test_a_path_of_1_2_works_in_a_new_process(tmp_path, code):
+    assert ["True"] == installed(tmp_path, f"import zkcoord\n{code}")
 
 
 @pytest.mark.system
