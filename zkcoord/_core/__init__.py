@@ -1,7 +1,7 @@
 """
-The algorithms, as pure functions and state machines: no I/O, no threads, no clock, no randomness.
+The values and rules below all stores: no I/O, no threads, no clock, no randomness. Begin with `status`.
 
-- `contender` is ZooKeeper's lock recipe, and `messages` has its events and commands.
-- `queue` and `names` decide who holds a lock, and `relay` how the waiters of a semaphore wake each other.
-- `deadline` says when heartbeats are due and what they prove, and `silence` when to leave an unresponsive server.
+- `status` has the states of a grant, and `messages` the events, commands and outcomes of an acquire.
+- `paths` and `template` make a lock's path. `names` says which members wait for which, and `limits` stores a limit.
+- `deadline` says when heartbeats are due and what they prove, and `stalls` whether this process caused a loss.
 """

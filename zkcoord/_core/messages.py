@@ -1,4 +1,4 @@
-"""The events, commands and outcomes of the state machine in `contender.py`."""
+"""The events, commands and outcomes of the state machine in `zookeeper.rules.contender`."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -419,7 +419,7 @@ class BadLimit(Message):
 
 
 class PairedNodeGone(Message):
-    """The paired node was deleted, or its session has ended; see `contender.py`."""
+    """The paired node was deleted, or its session has ended; see `zookeeper.rules.contender`."""
 
 
 Failure = Busy | Conflicted | Exhausted | Stopped | BadLimit | PairedNodeGone

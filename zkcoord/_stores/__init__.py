@@ -1,8 +1,9 @@
 """
-Finds the store that a ``client=`` leads to: ZooKeeper, or one of those in `leases`.
+The stores, one package each: `zookeeper`, `redis`, `sql`, and `memory` for tests. The last three share `leases`.
 
-`drivers` has the table of all kinds, and `default` the store that `configure` sets. `choose` gives recipes and commands
-a `Store`. Nothing here loads a store's library before that store is chosen.
+The files here find the store that a ``client=`` leads to. Begin with `drivers`, the table of all kinds. `default` has
+the store that `configure` sets, `choose` gives recipes and commands a `Store`, and `locked` is the decorator. Nothing
+here loads a store's library before that store is chosen.
 
 So a job on SQLite loads neither kazoo nor redis-py. To keep it so, the modules of jobs and elections name ZooKeeper's
 classes only for type checkers. Late imports are plain statements inside functions, so that tools like PyInstaller find

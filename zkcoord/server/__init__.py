@@ -5,7 +5,7 @@ A ZooKeeper server in Python, which runs inside this process and can simulate ne
         client = KazooClient(server.hosts)
 
 It keeps everything in memory, or in a folder with ``data=``. `ServerEngine` is the same server without sockets,
-threads and clocks, for simulations.
+threads and clocks, for simulations. To read the code, begin with `engine`.
 """
 
 from zkcoord.server.embedded import EmbeddedServer

@@ -1,5 +1,5 @@
 """
-Keeps a lock until a user's database transaction has ended.
+Keeps a lock until a user's database transaction has ended. Begin with `commit`.
 
 - `commit` has `hold_until_commit`, and `commit_django` adds what Django's ``atomic`` needs.
 - `async_commit` has `hold_until_commit_async`.

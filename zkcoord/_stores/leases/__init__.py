@@ -1,12 +1,11 @@
 """
-Locks on Redis and SQL databases. A lock is a name with a lease, which is renewed while the lock is held.
+What the locks on Redis, SQL and memory share. A lock is a name with a lease, which is renewed while the lock is held.
 
 Begin to read with `acquire.Acquire`, which waits for a lock, and go on with `lease.Lease`, which keeps it.
 
-Each store is a package: `redis`, `sql`, and `memory` for tests. Its ``__init__.py`` has its `driver`, by which the rest
-knows it. Its `locks` implement `backend`: they take, renew and drop a name, each in one atomic step. Its `records`
-have the steps of jobs and elections, and its `rosters` those of the locks in `shared`. Its `errors` only classify what
-its library raises.
+Nothing here imports a store. A store's ``__init__.py`` has its `driver`, by which this package knows it. Its `backend`
+takes, renews and drops a name, each in one atomic step. Its `records` have the steps of jobs and elections, and its
+`rosters` those of the locks in `shared`. Its `errors` only classify what its library raises.
 
 The files here serve all stores:
 
@@ -18,5 +17,5 @@ The files here serve all stores:
 - `Lease.take` and `Lease.drop` are generators of requests (`exchange`). For a plain lock on Redis, a task sends them on
   its own event loop (`pipeline`). Connects, renewals, other kinds of lock, records, Cluster, Redlock, custom connection
   classes, Windows and gevent always use the pool's threads.
-- `store` serves jobs and elections on a `server`.
+- `locks` has the base class of the public locks, and their grants. `store` serves jobs and elections on a `server`.
 """

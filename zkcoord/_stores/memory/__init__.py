@@ -1,4 +1,8 @@
-"""A store in this process's memory, for tests: `store` has the data, `locks` and `records` the steps on it."""
+"""
+A store in this process's memory, for tests.
+
+Begin with `store`, which has the data. `backend`, `rosters` and `records` have the steps on it.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """
-Leases on Redis.
+Locks on Redis. `locks` and `shared` have the public classes. Begin with `backend`, which has the algorithm.
 
-`locks` and `records` have the steps, as Lua scripts. `client` makes the connections, with `settings`, `tls`,
+`backend` and `records` have the steps, as Lua scripts. `client` makes the connections, with `settings`, `tls`,
 `sentinel`, `failover` and `cluster`. `redlock` runs the same steps on a `majority` of several servers. `search`
 finds the keys of all locks, and `health` checks a server. `wire` reads answers for an event loop, without waiting.
 

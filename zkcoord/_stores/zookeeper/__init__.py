@@ -1,9 +1,11 @@
 """
-ZooKeeper. Each part imports only those after it.
+Locks and znodes on ZooKeeper. Begin with `rules.contender` for the algorithm, or with `locks.locks` for `ZkLock`.
 
-- `locks`: the public locks and grants.
-- `znodes`: reads, writes and follows znodes.
-- `coordinator`: makes or borrows a kazoo client, and closes it.
+Each part imports only those in later lines:
+
+- `locks` has the public locks and grants.
+- `znodes` reads, writes and follows znodes.
+- `coordinator` makes or borrows a kazoo client, and closes it.
 - `session` runs acquires and heartbeats, and `monitoring` reads who holds and waits.
 - `kazoo` sets kazoo up, and `rules` has the lock recipe, without I/O.
 """

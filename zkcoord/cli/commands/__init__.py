@@ -1,1 +1,1 @@
-"""The commands that fit into a file or two."""
+"""The commands that fit into a file or two. Begin with the row of a command in `zkcoord.cli.app`."""

@@ -1,5 +1,5 @@
 """
-What `once`, `RunOnce` and ``zkcoord run --slot`` share.
+What `once`, `RunOnce` and ``zkcoord run --slot`` share. Begin with `loop`.
 
 - `loop` is the one loop of all three, and `calls` adds what a function needs.
 - `endings` says how an attempt has ended, and `hooks` tells ``on_end=``.

@@ -1,5 +1,5 @@
 """
-Makes kazoo clients, and wraps the private names of kazoo.
+Makes kazoo clients, and wraps the private names of kazoo. Begin with `client`.
 
 - `client` makes a client, with `credentials`, `tls` and a `handler`. `identities` measures its names in ACLs.
 - `servers` orders the hosts, `addresses` looks them up, and `admission` paces the attempts to connect.

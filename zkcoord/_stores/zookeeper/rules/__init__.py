@@ -1,1 +1,6 @@
-"""The lock recipe and its rules, without I/O. Begin with `contender`."""
+"""
+ZooKeeper's lock recipe, without I/O, threads, clock or randomness. Begin with `contender`, which is one acquire.
+
+- `queue` decides who holds a lock, and `relay` how the waiters of a semaphore wake each other.
+- `directories` guesses which parents are missing, and `silence` says when to leave an unresponsive server.
+"""
