@@ -17,7 +17,8 @@ from zkcoord._version import VERSION
 project = "zkcoord"
 html_title = f"zkcoord {VERSION}"
 
-extensions = ["myst_parser"]
+extensions = ["myst_parser", "sphinx_copybutton"]
+copybutton_exclude = ".linenos, .gp, .go"  # of a console block, copy only the commands
 include_patterns = ["*.md", "docs/**.md", "recipes/README.md"]
 exclude_patterns = [".*", "site", "stubs", "tests", "zkcoord"]  # not even looked through
 root_doc = "README"
