@@ -3,6 +3,7 @@ How long the names are under which the servers know a client.
 
 The servers are not asked: ZooKeeper 3.6 lacks ``whoAmI``, and closes the connection after an unknown request.
 That would fail the requests of other threads, and end the watches of a borrowed client.
+So a certificate counts even if the server does not ask for it, and one that a proxy adds is not seen.
 
 Source: ZooKeeper's authentication providers. That for certificates uses Java's ``X500Principal.getName`` (RFC 2253).
 """
