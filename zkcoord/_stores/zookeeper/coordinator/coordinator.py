@@ -97,7 +97,10 @@ class Coordinator:
         hosts: ``"zk1:2181,zk2:2181/chroot"``. Default: ``ZKCOORD_HOSTS``, else ``127.0.0.1:2181``. A missing chroot is
             created.
         kazoo: a started `KazooClient` to use instead of `hosts`, with kazoo's threading handler and not ``read_only``.
-            It is never started, stopped or reconfigured, and `close` leaves it as it was.
+            It is never started, stopped or reconfigured, and `close` leaves it as it was. A subclass works, unless its
+            connection class would hide events from zkcoord. The first lock can take 1.7 s longer, to prove the session
+            alive, and raises `ConnectionLostError` if its timeout is too short for that. On Linux, you avoid the delay
+            by passing the client within a third of the session timeout after ``start()``.
         session_timeout: seconds to ask for. The server decides (by default 2 to 20 times its ``tickTime``), and all
             deadlines follow its answer. Ignored for a borrowed client.
         tick_time: the ensemble's ``tickTime`` in seconds. Required if it is above 2.8 s or if ``minSessionTimeout`` is
