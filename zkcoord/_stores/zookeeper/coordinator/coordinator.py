@@ -93,6 +93,10 @@ class Coordinator:
     It connects when the first lock is acquired, and reconnects by itself until it is closed. Leaving the ``with`` or
     ``async with`` closes it. The number of its threads does not grow with the number of locks.
 
+    It backs off for up to two seconds between connection attempts, and resolves the host name again for each. If DNS
+    fails or is slow, it uses the last known address, so a DNS outage costs no lock. A borrowed client resolves names as
+    kazoo does, with no time limit and no fallback.
+
     Args:
         hosts: ``"zk1:2181,zk2:2181/chroot"``. Default: ``ZKCOORD_HOSTS``, else ``127.0.0.1:2181``. A missing chroot is
             created.
