@@ -517,7 +517,8 @@ class Coordinator:
         Release all locks and end the session.
 
         Pending acquires raise `AcquireCancelledError`, and grants are lost with reason "closed". The znodes of locks,
-        group members and registered services are deleted. A borrowed client is not stopped.
+        group members and registered services are deleted. A borrowed client is not stopped. The release does not wait
+        for running callbacks.
 
         Args:
             timeout: seconds to wait for the server. After that, the session ends by its own timeout; with a borrowed
