@@ -9,7 +9,7 @@ class Status(StrEnum):
     HELD = "HELD"
     """Held, and the servers have confirmed it recently."""
     UNCERTAIN = "UNCERTAIN"
-    """Still held, but the client is disconnected or the servers answer late. It is lost if its deadline passes."""
+    """Still held, but disconnected, or not confirmed for a quarter of the session timeout or half of the lease."""
     LOST = "LOST"
     """Lost: another client may hold the lock. Final."""
     RELEASED = "RELEASED"

@@ -272,10 +272,10 @@ def test_statement_of_the_docs_that_compares_tokens(place: Place) -> None:
     page = Path(__file__).parents[3] / "docs/concepts/session-loss.md"
     code = next(block.code for block in read_blocks(page) if "RAISE_FENCE" in block.code)
     table, statement = re.findall(r"CREATE TABLE fence [^\"]*|INSERT INTO fence [^\"]*", code)
-    if place.kind != "sqlite":
-        statement = re.sub(r":(\w+)", r"%(\1)s", statement)
+    if place.kind == "sqlite":
+        statement = statement.replace("%s", "?")
     with closing(place.client()) as mine:
         run(mine, table.replace("TABLE", "TEMPORARY TABLE"))
         tokens = (2**40, 2**40, 2**41, 2**40)
-        counts = [mine.execute(statement, {"lock": "/a", "token": token}).rowcount for token in tokens]
+        counts = [mine.execute(statement, ("/a", token)).rowcount for token in tokens]
     assert [1, 1, 1, 0] == counts

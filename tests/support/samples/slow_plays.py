@@ -137,7 +137,7 @@ def locks(path, client, timeout):
         yield "prepared"
 
 
-#: Each yields after every call with a timeout. With it, the seconds by which guarantees.md lets a call be late.
+#: Each yields after every call with a timeout. With it, the seconds by which timeouts.md lets a call be late.
 PLAYS = {
     **dict.fromkeys((lead, observe, share_shards, shut, count, update, join, register, follow, locks), 0),
     forget: 0,

@@ -1,4 +1,4 @@
-"""Plans whose faults stay within what ``docs/reference/loss.md`` says is tolerated: no grant may be lost."""
+"""Plans whose faults stay within what ``docs/concepts/session-loss.md`` tolerates: no grant may be lost."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ OF_ONE_SERVER = (
 
 #: Faults against which no other server helps, and for how long they may last at each session timeout.
 STANDSTILLS = ("pause", "pause_leader", "elect")
-STANDSTILL_S = {4.0: 1.0, 6.0: 2.0, 10.0: 5.0, 15.0: 7.5, 30.0: 15.0}
+STANDSTILL_S = {4.0: 1.0, 6.0: 2.0, 10.0: 5.0, 15.0: 7.5, 20.0: 10.0, 30.0: 15.0}
 
 TOLERATED = (*OF_ONE_SERVER, *STANDSTILLS)
 

@@ -72,10 +72,16 @@ class AsyncZkGrant(AsyncGrant):
     A grant of a ZooKeeper lock. It can also ask the servers whether it is held, and guard writes to ZooKeeper.
 
     If it is lost by its deadline in an ``async with`` and the session survives, other clients wait for the end of that
-    body. ``max_hold``, breaking the lock and closing the client end this, and so does the body's own wait for the lock.
+    body. The same goes for a decorated function or a recipe's callback, and an election still names that leader. It
+    does not apply to a bare `acquire` or to ``zkcoord run``.
+
+    The others stop waiting at ``max_hold``, when the lock is broken or released, when the client is closed, and when
+    the body acquires the lock again. They also stop once another caller in this process has waited 10 s for the lock
+    after the body saw the loss, because the body may be waiting for that caller.
 
     Attributes:
-        token: the fencing token: the transaction id (czxid) that created the holder's znode.
+        token: the fencing token: the transaction id (czxid) that created the holder's znode. Unlike a sequence number,
+            it keeps increasing if the lock's directory is deleted.
     """
 
     _free_by: float | None = None  # the deadline of a release that has begun before `_free`

@@ -37,7 +37,7 @@ from zkcoord._stores.zookeeper.session.tables import Tables
 
 log = get_logger("session")
 
-#: Age at which a hold's member gets a watch, in seconds.
+#: Age at which a hold's member gets a watch, in seconds. The delay saves a request for short holds.
 OWN_WATCH_AFTER_S = 0.05
 
 #: After a new hold, this thread checks for more by itself for this long, so that short holds need not wake it.
