@@ -3,6 +3,8 @@ Warns when separate callers are inside a lock together, because they share the t
 
 Such callers are the calls that a pool runs on one thread, and greenlets whose threads are not patched. Another context
 alone proves nothing: the cells of a notebook have one each. So calls are told apart only on the threads of known pools.
+
+The known pools are those of `concurrent.futures`, asyncio, anyio and asgiref. Locks with ``linger=`` are not checked.
 """
 
 from __future__ import annotations

@@ -9,6 +9,8 @@ sessions, or roll back a job's transaction. So they stop for good where they are
   out. That ends its wait, or the child would poll the parent's socket forever.
 - A greenlet that runs the user's code gets no exception. It stops when it is next woken.
 
+This uses ``greenlet.settrace``, so a tracer that the child sets before its first wait is lost.
+
 Without gevent, nothing here has any effect.
 """
 

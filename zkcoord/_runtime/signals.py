@@ -8,6 +8,9 @@ enforce their time limits. So code that catches unknown errors, and does not rai
 - Under gevent, zkcoord's threads are greenlets of the main thread, so a handler may run in one of them. There, the
   exception goes to the main greenlet, as it does from gevent's hub. zkcoord goes on as after any other failure, since
   the program may catch it, and needs its locks released in any case.
+
+Under gevent, the exception can still be swallowed by a `logging` handler, by the greenlets of the program's own
+``KazooClient``, and while `threading` starts a thread. If it hits kazoo's connection greenlet, the session may end.
 """
 
 import inspect

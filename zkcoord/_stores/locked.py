@@ -115,14 +115,24 @@ def locked(
         @locked("/locks/order/{order_id}", timeout=5.0)
         def ship(order_id): ...
 
-    Works for functions, methods, class methods, static methods (above or below ``@staticmethod``) and coroutine
-    functions. The signature stays the same. A generator, also an asynchronous one, holds the lock from its first step
-    until it ends or is closed. The generator itself is the owner, whichever thread or task advances it.
+    Works for functions, methods and coroutine functions. Put it below ``@classmethod`` or ``@property``, and on either
+    side of ``@staticmethod``. The signature stays the same. If the function returns an unfinished task, future or
+    Deferred, that work runs without the lock, and a warning is logged. The same goes for jobs, leaders and shards.
+
+    A generator, also an asynchronous one, holds the lock from its first step until it ends or is closed. The generator
+    itself is the owner, whichever thread or task advances it. It shares the lock with a caller that already holds it,
+    with the code that it calls, and with the loop that consumes it, including other generators in that loop.
+
+    Generators exclude each other if each is started in its own thread or task, or in its own job of a
+    ``ThreadPoolExecutor``, anyio or ``asyncio.to_thread``. If two tasks of one event loop use sync generators, the
+    second raises `AlreadyHeldError` instead of blocking the loop. Separate callers may get in together in other thread
+    pools, in tasks that the consumer starts, and if one task starts generators and hands them on. There, take the lock
+    inside the generator instead, with a new ``owner=`` for each call.
 
     Args:
-        key: the path of the lock. ``{name}`` stands for a parameter, ``{self.shop}`` for an attribute; each value is
-            quoted with `zkcoord.quote`. Or a function that gets the call's arguments and returns the path; it has to
-            quote them itself.
+        key: the path of the lock. ``{name}`` stands for a parameter, and ``{self.shop}`` for an attribute, which only
+            ``self`` and ``cls`` may have. Each value is quoted with `zkcoord.quote`. Or a function that gets the call's
+            arguments and returns the path; it has to quote them itself.
         on_busy: what to do if the lock is still busy after `timeout`. "raise": raise `AcquireTimeoutError`. "skip":
             return None without running the function. A function: call it with the error, and return its result. Any
             other value but text: return it. A generator yields nothing. If no server answers, the call always raises.

@@ -54,6 +54,9 @@ class ZkLock(QueueLock):
             owner does. If the owner acquires the lock again, the limit of the first acquire counts. None = no limit.
         linger: seconds to keep the lock after a release, as long as no other client queues for it. Meanwhile the
             same owner can acquire it again without asking the server, and gets the same token. None = do not keep it.
+            Another client's first `try_acquire` may return None, and a killed process keeps the lock until its session
+            expires. In a pool, give all workers the same `owner`, and serialize them with a local lock. It cannot be
+            combined with `max_hold`.
 
     Raises:
         ConfigError: an argument is wrong.
@@ -215,6 +218,9 @@ class ZkMultiLock(QueueLock):
 
     Multi-locks cannot deadlock each other, whatever the order of their paths: each joins all its queues in one
     transaction. A deadlock is still possible if you hold a single lock while you wait for a multi-lock.
+
+    While a multi-lock waits for one path, it already blocks the others. It takes up to about 2,000 short paths, and no
+    semaphores.
 
     An owner that took these paths together can acquire them again. If it holds only some of them, or took them one by
     one, `AlreadyHeldError` is raised. ``grant.token`` is the fencing token for all paths.
