@@ -86,7 +86,13 @@ def release_after_commit(
     lost before the commit, the commit raises `GrantLostError` and nothing is committed. With a `SqlLock` in the
     session's default database, the database enforces that. Savepoints do not release the grant.
 
-    Lock before you load, or name the loaded objects in ``refresh=``.
+    If the database cannot enforce it, ``commit.unfenced`` is logged once: the session has no default bind, its
+    ``Connection`` is in a transaction already, the user may not lock the row, or the transaction is read-only on
+    PostgreSQL.
+
+    Lock before you load, or name the loaded objects in ``refresh=``. This call does not flush, and the next read of an
+    attribute loads it. For an ``AsyncSession``, use `hold_until_commit_async`, or call this with a sync grant inside
+    ``run_sync``.
 
     Above READ COMMITTED, which includes the default of MySQL and MariaDB, the database keeps returning old rows:
     acquire before the transaction's first statement there. Otherwise a warning is logged.
@@ -97,7 +103,7 @@ def release_after_commit(
             an outer transaction of its connection, the grant is released before that one ends.
         refresh: the loaded objects that the lock guards, which are read again under it; ``()`` for none. Attributes
             that you have changed keep their values. The default expires all of the session's objects. It remains for
-            older programs, and ``docs/reference/transactions.md`` lists its limits.
+            older programs, is slow, and can lose changes to collections and JSON values, so always pass this.
 
     Raises:
         ConfigError: `session` is not a SQLAlchemy session; or `refresh` has anything but objects of that session, in

@@ -3,6 +3,23 @@ Has a session of SQLAlchemy, which is never imported here, read its objects agai
 
 Objects are expired, not loaded: on MySQL, a read would fix the transaction's snapshot before a second lock. Nothing is
 flushed either: objects may be incomplete, or in a flush already.
+
+A named object is loaded at once, without the options of its first query, in an async session or if it has a loaded
+``lazy="raise"`` relationship. ``get`` may miss that its row was deleted, except with ``populate_existing=True``, which
+overwrites unflushed changes if autoflush is off.
+
+With ``expire_on_commit=False``, the commit loads unread objects. They stay expired if the session closes without a
+commit, or on PostgreSQL after an SQL error that was caught without a savepoint.
+
+Without ``refresh=``, all objects are expired, which has these limits:
+
+- Each lock takes time for every object. With ``expire_on_commit=False``, the commit also loads the unread ones, one by
+  one if ``with_loader_criteria`` or ``with_expression`` affects them.
+- Collections and mutable values, such as JSON, are replaced. Changes through an older reference, in-place edits without
+  ``flag_modified``, and a collection's filter, as from ``contains_eager`` or ``.and_()``, are lost. zkcoord logs
+  ``commit.expired_collections`` once.
+- ``get`` may return a deleted row if the session has unflushed changes or ``expire_on_commit=False``.
+- A ``lazy="raise"`` or ``lazy="noload"`` relationship may keep its old value; see `_Fallback`.
 """
 
 import sys

@@ -5,6 +5,13 @@ A flush would load an expired version, and so always find it current. So it is c
 
 The flush must not fail, because the read may be yet to come: in ``row.note = "x"; row.total += 1``, reading the
 total flushes the note. Such a conflict is noted, and fails the commit unless the row has been read by then.
+
+This check applies without ``refresh=``. It raises ``StaleDataError`` even if the written value is fresh, and ``get``
+does not always count as a read.
+
+The check also misses some stale values. It skips SQL expressions, and ends with the program's own bulk update of the
+versions, or with any load of the row, even after the assignment. Using its key, a lazy load, a cascade, a flush
+listener and the flush of a child all load it.
 """
 
 import re
