@@ -9,6 +9,9 @@ While a loop has a lock, or has lately begun to wait for zkcoord, a timer checks
 uses. If that is nearly all, the timer sleeps for a moment, and for longer if other threads make use of the pause.
 
 No timer runs during a long iteration, such as that of a gathered batch. Tasks that begin to wait then pause instead.
+
+The pauses take 2 % of the loop's time, or up to 20 % if other threads use them. This works with asyncio and uvloop. It
+is off under gevent, without a GIL, and for an idle scheduler.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@ Keeps the exit of the process apart from the connects of zkcoord's threads.
 
 Drivers load certificates without the GIL, PyMySQL even for a connection without TLS. If the process exits meanwhile,
 OpenSSL frees what that thread is using, and the process ends with a segmentation fault.
+
+The exit waits at most `_WAIT_S`. That does not cover a slower connect, or locks that are used during an `atexit`
+function that was registered before zkcoord was imported.
 """
 
 import threading
