@@ -100,6 +100,14 @@ def cron(
 
     \b
     Exit code: 0 after a signal, 64 if FILE has an invalid line.
+
+    FILE is UTF-8, or UTF-16 with a byte order mark, and may have Windows line endings. Its limits are 1 MiB, 8,192
+    characters per line, 2,000 command lines, and 50 of them per job. Quotes around a variable's value are removed.
+    Variables such as ZKCOORD_HOSTS or ZKCOORD_RUN_LET_FINISH=1 apply to the jobs below them, as they would to
+    `zkcoord run`.
+
+    Commands get an empty stdin. Their starts and ends are logged to stderr; --quiet in the comment limits that to
+    failures and signals. As PID 1 in a container, zkcoord reaps orphaned processes, so the image needs no init.
     """
     if log_format == "text":
         return _cron(settings, file, check, convert, defaults, None)

@@ -1,4 +1,13 @@
-"""``zkcoord cron --convert``: adds a comment with a job name above each line of an ordinary crontab that has none."""
+"""
+``zkcoord cron --convert``: adds a comment with a job name above each line of an ordinary crontab that has none.
+
+Jobs that have a name keep it, and their behavior. If any line cannot be converted, all such lines are reported,
+nothing is printed, and the exit code is 64.
+
+Under a prefix that names no application, such as ``/cron``, a line that calls a framework's program gets its
+directory into its name, with a warning: ``cd /srv/shop && ./manage.py clearsessions`` becomes
+``/cron/shop-manage-clearsessions``.
+"""
 
 import posixpath
 import re

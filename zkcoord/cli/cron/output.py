@@ -1,4 +1,9 @@
-"""The output of one run under ``zkcoord cron``: passed on line by line, each line with the name of its job."""
+"""
+The output of one run under ``zkcoord cron``: passed on line by line, each line with the name of its job.
+
+If the reader of stdout or stderr stalls, only the jobs that write to it wait. With ``2>&1`` and a slow reader, one
+stream can split a line of the other.
+"""
 
 import os
 import re
