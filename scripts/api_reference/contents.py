@@ -33,7 +33,7 @@ The names of `zkcoord.testing`. The [pytest fixtures](../fixtures.md) are built 
     "zkcoord.znodes": f"""# Znodes
 
 The names of `zkcoord.znodes`, which read, write and follow znodes under a deadline, for \
-[recipes of your own](../recipes.md#write-a-recipe).
+[recipes of your own](../../howto/recipes.md#write-a-recipe).
 
 {TWINS}
 """,

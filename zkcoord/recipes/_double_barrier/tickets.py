@@ -7,6 +7,16 @@ one of them has withdrawn. The ticket to leave, ``l-ID``, is persistent: it stil
 
 Members of releases up to 1.1.0 use the roll call at any count, and are counted from the record. They see no tickets, so
 they may break a round that could have succeeded. The record alone decides, so all still learn the same outcome.
+
+A ticket can be left behind. Without DELETE, each ``enter`` leaves one until its session ends. If a member dies in
+``leave``, or is interrupted there and cannot clean up, its ticket can stay until a later round with tickets begins or
+ends.
+
+A surplus member keeps its ticket for a later round, so that faster ones cannot starve it. If it dies, a round can
+begin with it until its session expires, and then fails.
+
+Only one leaver watches all the others. If it hangs or is disconnected, they notice a death when its session expires,
+or after 30 s at most.
 """
 
 from collections.abc import Collection, Set

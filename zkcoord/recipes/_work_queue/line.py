@@ -4,6 +4,9 @@ The line of idle pools: a semaphore whose holders watch the queue, so that an it
 
 The line only saves work. A pool without a permit looks for itself every few seconds, and one that cannot use the line
 watches without a permit. A pool stands in line on a thread or task of its own, so no worker ever waits for it.
+
+The line has a price. Among only a few processes, an item takes more requests. A burst reaches the idle processes two
+at a time. If both holders hang, an item waits until another process polls, which each does every 3 to 7 s.
 """
 
 from collections.abc import Callable

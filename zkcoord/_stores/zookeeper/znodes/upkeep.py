@@ -3,6 +3,9 @@ Keeps recipes' znodes in place, on one background thread per process.
 
 The thread runs an event loop. Each step of a `Upkeep` depends only on the state that it has just read, so lost replies,
 lost watches and new sessions need no special handling.
+
+A service or group member that leaves just as its old session expires can delete a successor's znode. A zkcoord
+successor creates it again.
 """
 
 from __future__ import annotations
