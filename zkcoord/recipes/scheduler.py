@@ -156,6 +156,14 @@ class Scheduler:
     Start it in each process, after any fork. A new job waits for its first scheduled time. Errors are logged to
     ``zkcoord.recipes.scheduler``.
 
+    A plain function that outlasts its ``max_hold`` cannot be stopped. After the retry delay, its thread is left
+    behind, an error is logged, and the attempt counts as died. While five calls of a job hang, this process leaves
+    the job to other hosts.
+
+    The scheduler follows clock steps and suspends within 5 s. Setting the clock back repeats no run that the store
+    remembers. Even with ``catch_up=0``, a running scheduler starts a run that is up to 5 s late, or that has only
+    waited for other jobs to start.
+
     Args:
         functions: functions with `once` whose ``slot=`` is a schedule. They are called without arguments; use
             `functools.partial` or a bound method to give some.

@@ -4,6 +4,9 @@ The one loop of a job, under `once`, `RunOnce` and ``zkcoord run --slot``: ask, 
 
 A caller is a subclass. It gives the work and the way to wait for the lock, and turns the `Result` into a return value,
 an error or an exit code. What an ending means for the slot is decided here, and is the same for all of them.
+
+If the caller is cancelled or interrupted while finished work is being recorded, the record is tried once more, for at
+most 1 s. A second cancellation ends that try, and the work may then run again.
 """
 
 import math

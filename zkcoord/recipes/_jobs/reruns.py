@@ -1,4 +1,13 @@
-"""Running a job's function again by hand: the command that does it, and which call has been that attempt."""
+"""
+Running a job's function again by hand: the command that does it, and which call has been that attempt.
+
+Under ``zkcoord run --again``, the first call of ``once`` or ``RunOnce.run`` with the command's path gets its slot,
+attempt number and fencing token, and runs its ``on_end`` hook. Later calls find the slot done. A call on another
+store raises ``ConfigError``.
+
+A function with another path is not run again. If its slot has ended, it logs a warning with the right command, unless
+the command's function was called first.
+"""
 
 import os
 import shlex

@@ -1,4 +1,18 @@
-"""Makes a timer's schedule that of its job, or stands by while other hosts have another. `disputes` has the rules."""
+"""
+Makes a timer's schedule that of its job, or stands by while other hosts have another. `disputes` has the rules.
+
+During a dispute, each host makes a read and a write for the job every 1 to 25 s. A run that was due before a change
+happens only within ``catch_up``, and in three cases.
+
+First, the newest time of the new schedule is caught up if it was missed, and the former schedule planned it too.
+``zkcoord reschedule`` catches nothing up.
+
+Second, the current run of the former schedule is retried if it has failed or died and has attempts left. ``zkcoord
+cron`` does this only if all lines of the job have the same command.
+
+Third, a run that this timer left to other hosts is caught up when it takes over, if they had already stopped or the
+period would otherwise have no run.
+"""
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
