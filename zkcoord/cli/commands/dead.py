@@ -75,6 +75,14 @@ def dead(
 
     If one of the IDs is unknown, nothing is changed. If the command is interrupted, nothing is lost: the remaining dead
     letters stay where they are.
+
+    The list is sorted by priority, then oldest first. Revived items keep their ids, and go to the end of their
+    priority. They get this command's --acl, so give it that of your producers. An item that you may not read can be
+    discarded, but stops --revive. The ID of an item that was added twice stands for both copies. --timeout applies to
+    each batch of 50.
+
+    The exit code is 64 if PATH is no work queue or an ID is unknown. It is 1 if you answer no, or if another client
+    has removed one of the dead letters first.
     """
     changes = revive or discard
     has_limit = click.get_current_context().get_parameter_source("limit") is ParameterSource.COMMANDLINE

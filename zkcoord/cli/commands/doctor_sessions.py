@@ -1,4 +1,9 @@
-"""Finds sessions with so many ephemeral znodes that their end could stop the servers; see `session.budget`."""
+"""
+Finds sessions with so many ephemeral znodes that their end could stop the servers; see `session.budget`.
+
+The sample configurations omit ``dump``, which shows the paths of all ephemeral znodes to any client. Without it, the
+size is estimated from the znodes under ROOT, and leaves out the claims of work queues.
+"""
 
 import re
 from collections import Counter

@@ -35,6 +35,9 @@ def history(settings: Settings, root: str) -> None:
     ROOT is "/" by default. The last 1000 events are kept, below ZKCOORD_STATE (by default /zkcoord). If a holder loses
     its session, the event appears once it has connected again. If its process dies, there is an event only for jobs of
     `zkcoord run --slot`.
+
+    Events and the notes of holders are stored inside the chroot, with the ACL of their locks. So programs with
+    different ACLs each need their own ZKCOORD_STATE. Locks and jobs do not depend on this data.
     """
     with reading(settings) as look:
         look.show(history_view(read_events(look.client, root, look.deadline, look.unreadable), root))

@@ -37,6 +37,8 @@ def queues(settings: Settings, root: str) -> None:
 
     ROOT is "/" by default. ITEMS counts the free, delayed and claimed items, and CLAIMED those that a consumer is
     working on. DEAD counts the dead letters, which `zkcoord dead` shows.
+
+    A count is "-" if you have no permission to read it, or if this release cannot count it in the stored format.
     """
     with reading(settings) as look:
         batches = walk_batches(
