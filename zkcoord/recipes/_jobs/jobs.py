@@ -4,11 +4,6 @@ The records of a job that runs once for each slot. `recipes._jobs.slots` has the
 
 The loop in `recipes._jobs.loop` calls ``ask``, waits for the lock, calls ``begin``, and then ``finish`` or ``fail``.
 Each read is fresh: a standby that lags would hide a run.
-
-On Redis and SQL, an outage can outlast the lease of a host that has finished its attempt. So a standby that has just
-seen the outage gives it a head start of up to 2 s to record its result. The standby holds the lock meanwhile, which
-does not count against ``max_hold``. It gives no head start if at most 4 s of its timeout are left. A locked table or
-row is no outage. The work is still repeated if it is running, or if its host reconnects later or has stopped trying.
 """
 
 import os

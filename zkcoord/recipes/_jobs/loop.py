@@ -267,6 +267,9 @@ class Loop:
         Wait a moment for a host that lost the lock in an outage to record its attempt, which needs no lock.
 
         This call keeps the lock, or a waiter for another slot would overtake it. `_attempt` then decides afresh.
+
+        A locked table or row is no outage. The work is still repeated if it is running, or if its host reconnects
+        later or has stopped trying.
         """
         head_start, looks = Deadline(HEAD_START_S), 0
         with outside_max_hold(grant, HEAD_START_S):
