@@ -28,7 +28,7 @@ The names of `zkcoord.compat`. [Migrate from kazoo](../../howto/migrate-from-kaz
 """,
     "zkcoord.testing": """# Test helpers
 
-The names of `zkcoord.testing`. The [pytest fixtures](../fixtures.md) are built on them.
+The names of `zkcoord.testing`. The [pytest fixtures](../../howto/test-your-program.md) are built on them.
 """,
     "zkcoord.znodes": f"""# Znodes
 

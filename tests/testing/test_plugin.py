@@ -204,13 +204,13 @@ def test_program_of_the_docs_passes_its_tests(pytester: pytest.Pytester) -> None
     """And what it had before the test is back afterwards, its environment and the options it was configured with."""
     blocks = list(read_blocks(ROOT / "docs" / "howto" / "test-your-program.md"))
     codes = [block.code for block in blocks if block.language == "python"]
-    names = "shop test_shop export test_export test_report test_leader"
+    names = "shop test_shop export test_export test_report test_leader test_coroutines test_faults"
     files = dict(zip(names.split(), codes, strict=True))
     on_leases = files["test_leader"].replace("zk_default, expire_session", "zk_fake_store")
     files["test_lease_leader"] = on_leases.replace("expire_session(", 'zk_fake_store.lose("/shop/reminders"')
     pytester.makepyfile(**files, test_zz_afterwards=AFTERWARDS)
     result = pytester.runpytest_subprocess("-W", "error")
-    result.assert_outcomes(passed=11)
+    result.assert_outcomes(passed=13)
 
 
 def test_child_processes_use_the_server_of_their_own_test(pytester: pytest.Pytester) -> None:
@@ -328,10 +328,3 @@ def test_a_fresh_environment_needs_only_the_extra(tmp_path: Path) -> None:
     done = subprocess.run(run, cwd=project, env=bare, capture_output=True, text=True, timeout=120)
     assert 0 == done.returncode, done.stdout + done.stderr
     assert "1 passed" in done.stdout
-
-
-def test_examples_of_the_docs_pass(pytester: pytest.Pytester) -> None:
-    page = (ROOT / "docs" / "reference" / "fixtures.md").read_text()
-    first, coroutines = (piece.split("```")[0] for piece in page.split("```python\n")[1:3])
-    pytester.makepyfile(first + coroutines)
-    pytester.runpytest_subprocess("-W", "error").assert_outcomes(passed=4)

@@ -90,6 +90,9 @@ def fake_store() -> AbstractContextManager[FakeStore, None]:
     elections and `zkcoord.locked` without one. Enter it once for each test, so that no test finds the slots that
     another has done. Locks that are still held at the end are lost. With pytest, use the fixture ``zk_fake_store``.
 
+    Two locks with the same path are one lock, even if they name different servers or prefixes. If a job does nothing
+    because its slot was recorded outside the running test, zkcoord logs a warning.
+
     A job's slot follows the date of freezegun or time-machine, but leases and timeouts run in real time. For
     coroutines, give freezegun ``real_asyncio=True``, or no timeout of asyncio ever ends.
 
