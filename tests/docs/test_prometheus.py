@@ -64,7 +64,7 @@ def test_each_series_has_one_value() -> None:
 
 
 def test_page_has_every_metric_and_no_other() -> None:
-    page = (HOWTO.parent / "reference" / "metrics.md").read_text("utf-8")
+    page = (HOWTO / "prometheus.md").read_text("utf-8").partition("## JSON logs")[0]
     assert metrics() == set(METRIC.findall(page))
 
 
