@@ -1,4 +1,4 @@
-"""The kinds of ``client=`` for each store, with the settings that docs/reference/redis-and-sql.md advises."""
+"""The kinds of ``client=`` for each store, with the settings that docs/reference/clients.md advises."""
 
 from collections.abc import Callable
 from functools import partial

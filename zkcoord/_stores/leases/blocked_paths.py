@@ -4,6 +4,8 @@
 A statement that waits for a row takes one of the pool's few threads for a second. So while a path is known to be
 blocked, only one of its requests is sent at a time in each lane, and such requests never take a lane's last thread. The
 others get the same answer without being sent.
+
+Until a path is known to be blocked, it can delay the process's other locks for a second.
 """
 
 from __future__ import annotations

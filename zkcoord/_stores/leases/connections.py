@@ -7,6 +7,9 @@
   connection, such as a failover, has probably silenced them all.
 * **An aborted statement still counts as a connection**, since a database does not notice a closed socket while the
   statement waits. The next step ends it on the server.
+
+A stalled server that accepts connections but answers no login can get more than the limit: up to ten in 75 s, because
+hanging connects are replaced at growing intervals.
 """
 
 from __future__ import annotations

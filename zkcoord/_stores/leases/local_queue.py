@@ -7,6 +7,10 @@ cost nothing. The queue only decides who may ask; the store alone decides who ho
 
 It takes no lock, since an acquire may end in a signal handler, in a finalizer, or in a forked child. If threads race,
 the front may grow by one more. If Ctrl-C interrupts an admission, the renewer's next scan repeats it.
+
+All lock objects of a path share the queue. Readers and permit holders that fit in together may start in any order. A
+waiter whose timeout is about to expire is skipped in favor of one that still has time. Re-entry, ``try_upgrade`` and a
+writer that takes the read lock never wait here. ``AcquireTimeoutError.position`` includes those that do.
 """
 
 from __future__ import annotations

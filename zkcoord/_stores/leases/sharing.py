@@ -4,6 +4,9 @@
 Any failed connect beside an open connection counts, since a full server cannot be told by its error: libpq has no code
 for it, and Redis with TLS only closes the socket. So the open connections may also be dead, as in a failover. Steps
 therefore connect again soon if no connection comes back.
+
+Renewals go first, and waiters poll. Each step that waits for a locked row delays all others on its connection,
+including renewals, by up to a second.
 """
 
 from __future__ import annotations

@@ -32,6 +32,9 @@ On MySQL, ``grab`` only takes a lock that has no row. So a process tries it once
 The row of a released lock has the `until` -1, and is deleted once its token is `RELEASED_S` old. Before that, the
 `token` of the row ``#floor`` is raised above all that are deleted. A new row starts there, so tokens rise even if the
 clock is set back. All other unused rows are deleted after a day.
+
+A free lock on a new path takes two round trips, or four with asyncpg behind pgbouncer. On MySQL, a path that the
+process has used before takes three, and one that only others have used takes four the first time.
 """
 
 from __future__ import annotations

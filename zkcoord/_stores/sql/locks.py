@@ -16,6 +16,9 @@ class SqlLock(LeaseLock[SqlGrant]):
     commits if the lock is still held. Works with any connection pooler. The first acquire creates the table
     ``zkcoord_locks``.
 
+    While a fenced transaction blocks the lock's row, `try_acquire` returns None. It can raise `ConnectionLostError`
+    instead if the blocked lock has no holder, or at a process's first try of that path on MySQL.
+
     Args:
         path, timeout, reentrant, owner, label, max_hold: as for `ZkLock`.
         client: a URL, an SQLAlchemy engine of either kind, Django's ``connection``, or a function that

@@ -8,6 +8,9 @@ So a statement waits for a lock for a second at most. Where that does not help, 
 finds it by a comment with which each statement begins. The id of the session would not do: a pooler makes it up, and
 after a failover it belongs to somebody else. The socket is always shut first, because PostgreSQL reports success for
 a commit whose wait for the standby is cancelled.
+
+A session works with any default isolation level, time zone, character set and SQL mode. Statement timeouts and
+``synchronous_commit`` stay as they are. Nothing is set or prepared behind a pooler of PostgreSQL.
 """
 
 import os
