@@ -25,10 +25,13 @@ class Prefixed:
     A URL can have the option ``zkcoord_prefix=shop`` instead. Clients with different prefixes do not exclude each
     other, and those before zkcoord 0.3.0 know no prefix.
 
+    zkcoord adds the ``:`` or ``_`` unless the prefix already ends with a separator, so ``shop:`` equals ``shop`` on
+    Redis. A Redis user that is limited to ``~shop:* &shop:*`` needs no other keys or channels.
+
     Args:
         client: anything that `RedisLock` or `SqlLock` takes.
         prefix: for Redis, letters, digits and ``_-.:/@``. For a database, up to 32 lowercase letters, digits and
-            ``_``.
+            ``_``, not starting with a digit. It must not be empty, which usually comes from an unset variable.
 
     Raises:
         ConfigError: `prefix` is empty or no string. Its characters are checked when a lock or a job gets this client.

@@ -2,6 +2,10 @@
 Tells a server that refuses this client from one that is down: only the second is worth waiting for.
 
 Each store classifies its driver's errors as a `Verdict`. What follows from a verdict is the same on all stores.
+
+If a running server returns the same unrecognized error for 3 s, and this client has never succeeded, the wait ends with
+a `ConfigError` that quotes the error. After the first success, such an error counts as an outage, unless it keeps
+zkcoord from creating one of its tables.
 """
 
 import re

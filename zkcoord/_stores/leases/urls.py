@@ -1,4 +1,9 @@
-"""Reads the URLs of stores, as people type them and as hosting services and frameworks spell them."""
+"""
+Reads the URLs of stores, as people type them and as hosting services and frameworks spell them.
+
+Quotes, spaces, line endings and a comment around a URL are stripped. After a SQLite file name they are an error,
+because they would name a different file.
+"""
 
 import re
 from functools import lru_cache

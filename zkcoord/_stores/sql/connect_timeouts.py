@@ -7,6 +7,9 @@ login.
 
 The limit ends with the session's set-up, since the pool aborts its late statements. On an open connection, it would
 make the kernel give up a close during a short outage, and the server would keep that session for hours.
+
+No limit is added if the user's options, environment or service file set either of the two. Nor is one added for a
+system-wide service, unless ``PGSYSCONFDIR`` says where its file is.
 """
 
 import os

@@ -9,6 +9,9 @@ one that initialises the dialect: the user's first connection would skip it whil
 move the locks of a URL away from those of other processes with the same URL.
 
 The engine of a URL needs only SQLAlchemy's public API. That has no way to call the ``creator`` of the user's engine.
+
+``first_connect`` and the events of a ``Connection``, such as ``engine_connect`` and ``begin``, never run. On SQLite,
+the listeners only choose the file, which zkcoord then opens itself.
 """
 
 import socket

@@ -3,6 +3,8 @@ Gets new connections from the user's function, and leaves it as it was.
 
 zkcoord changes its connections: they commit each statement, and their sockets are shut when they are late. So it must
 never get one that the user has, too, or that goes back to a pool. Such a connection is refused before it is touched.
+
+To check a function, the first connect calls it one extra time.
 """
 
 import sys
