@@ -18,4 +18,14 @@ The files here serve all stores:
   its own event loop (`pipeline`). Connects, renewals, other kinds of lock, records, Cluster, Redlock, custom connection
   classes, Windows and gevent always use the pool's threads.
 - `locks` has the base class of the public locks, and their grants. `store` serves jobs and elections on a `server`.
+
+A waiter that misses its turn by 0.6 s is overtaken until it polls again. In a process with hundreds of waiters, a dead
+waiter's place lasts longer, but at most for its lease, or 3 s if that is shorter. On Redis, a waiter that freezes
+within 0.1 s before its turn can keep the lock taken for one lease. A thread that an unresponsive server blocks is
+replaced by a new one.
+
+A request that arrives after its caller has given up changes no grant, and undoes no later write of a job's holder.
+There are three exceptions. An acquire that arrives after its release takes the lock until the client repeats the
+release, at most for one lease. The late creation of a record can bring back an empty record of a job or slot that was
+deleted meanwhile. A late delete by ``zkcoord forget`` can remove a record that was created meanwhile.
 """

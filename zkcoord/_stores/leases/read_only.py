@@ -6,6 +6,8 @@ a database with logins during its maintenance. So once a new connection was refu
 connections, and one of them reconnects now and then: the sooner, the less time it has left.
 
 A release reconnects at once, since its caller does not ask again and may be about to exit.
+
+A connection is replaced a second after it last refused a write, even if reads still work.
 """
 
 from collections import deque

@@ -3,6 +3,10 @@ Finds the transaction that keeps a lock without a holder. A fence is a row lock,
 
 On PostgreSQL, this only reads: a probe with ``FOR UPDATE`` would have to commit, and would keep the row while a
 synchronous standby is down. MySQL logs no such probe, and frees the row when the statement ends.
+
+On PostgreSQL, this misses a fence in a savepoint that has been released. If the server refuses the probe, ``zkcoord
+why`` says that nobody holds the lock. That command probes only the path that it was given, not the locks that its
+holder waits for.
 """
 
 from functools import partial

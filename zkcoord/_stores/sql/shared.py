@@ -18,6 +18,9 @@ class SqlSemaphore(LeaseSemaphore):
 
     It behaves as `RedisSemaphore`, and uses the table of `SqlLock`. Its grants have no `fence`.
 
+    On SQLite, while other transactions write without a pause, a try of a full semaphore can raise an error instead of
+    reporting that it is busy.
+
     Args:
         path, permits: as for `RedisSemaphore`.
         client, lease, timeout, owner, label, max_hold: as for `SqlLock`.

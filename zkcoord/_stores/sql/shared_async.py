@@ -17,6 +17,9 @@ class AsyncSqlSemaphore(AsyncLeaseSemaphore):
 
     It behaves as `AsyncRedisSemaphore`, and uses the table of `AsyncSqlLock`. Its grants have no `fence`.
 
+    On SQLite, while other transactions write without a pause, a try of a full semaphore can raise an error instead of
+    reporting that it is busy.
+
     Args:
         path, permits: as for `AsyncRedisSemaphore`.
         client, lease, timeout, owner, label, max_hold, on_lost: as for `AsyncSqlLock`.
