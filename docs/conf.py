@@ -7,7 +7,6 @@ headings and tables of ``docs/README.md``.
 
 import re
 from pathlib import Path
-from posixpath import normpath
 
 from pygments.lexers.shell import BashLexer
 from sphinx.application import Sphinx
@@ -32,24 +31,30 @@ html_show_copyright = False
 html_use_index = False
 html_domain_indices = False
 
-INDEX = Path(__file__).with_name("README.md")
+INDEX = "docs/README"
 
 
-def menu() -> str:
-    """Return one part of the menu for each section of the index."""
-    parts = []
-    for section in INDEX.read_text("utf-8").split("\n## ")[1:]:
-        heading, _, table = section.partition("\n")
-        links = re.findall(r"^\| \[(.+?)\]\((.+?)\.md\)", table, re.MULTILINE)
-        pages = "\n".join(f"{title} <{normpath(f'/docs/{name}')}>" for title, name in links)
-        parts.append(f"```{{toctree}}\n:hidden:\n:caption: {heading}\n\n{pages}\n```\n")
-    return "\n```{toctree}\n:hidden:\n\nAll pages </docs/README>\n```\n" + "".join(parts)
+def toctree(entries: list[str]) -> str:
+    """Return entries of the menu, which the page itself does not show."""
+    return "\n".join(["\n```{toctree}\n:hidden:\n", *entries, "```\n"])
 
 
-def add_menu(_app: Sphinx, page: str, source: list[str]) -> None:
-    """Give the first page the menu, which only the site has."""
+def with_chapters(index: str) -> str:
+    """Make each section of the index a title with its pages below it, which the theme folds."""
+    text, *chapters = index.split("\n## ")
+    for chapter in chapters:
+        links = re.findall(r"^\| \[(.+?)\]\((.+?)\.md\)", chapter, re.MULTILINE)
+        text += f"\n# {chapter}" + toctree([f"{title} <{name}>" for title, name in links])
+    return text
+
+
+def add_menu(app: Sphinx, page: str, source: list[str]) -> None:
+    """Add the menu, which only the site has. Pages may be outside it; the tests check which."""
+    app.env.metadata[page]["orphan"] = True
     if page == root_doc:
-        source[0] += menu()
+        source[0] += toctree([INDEX])
+    elif page == INDEX:
+        source[0] = with_chapters(source[0])
 
 
 def write_front_page(app: Sphinx, _error: Exception | None) -> None:

@@ -65,8 +65,17 @@ def test_all_links_lead_somewhere_and_nothing_is_loaded_from_elsewhere(site: Pat
 
 
 def test_search_knows_the_pages(site: Path) -> None:
-    """That the menu has them all, Sphinx checks while it builds."""
     assert '"docs/howto/lock"' in (site / "searchindex.js").read_text("utf-8")
+
+
+def test_pages_stand_below_their_chapter(site: Path) -> None:
+    page = Page(site / "docs/howto/lock.html")
+
+    assert {"../README.html", "connect.html", "kinds-of-locks.html"} <= page.links
+
+
+def test_code_blocks_get_a_copy_button(site: Path) -> None:
+    assert any("copybutton.js" in name for name in Page(site / "docs/howto/lock.html").loaded)
 
 
 def test_warnings_are_rendered_as_boxes(site: Path) -> None:
