@@ -12,7 +12,7 @@ HEADS = {
     "zkcoord": f"""# Locks and grants
 
 The names of `zkcoord`. Durations are seconds or a `timedelta`. The manual explains \
-[asyncio](../../howto/lock.md#asyncio), and [what to do about each error](../errors.md).
+[asyncio](../../howto/asyncio.md), and [what to do about each error](../errors.md).
 
 {TWINS} `lost.wait()` is a coroutine there.
 """,
