@@ -43,19 +43,15 @@ def test_one_silent_connection_takes_the_idle_ones_with_it(virtual, memory, monk
     assert grant.release()
 
 
-def test_a_listing_leaves_an_idle_connection_that_has_died(virtual, memory, monkeypatch):
+def test_a_listing_waits_for_a_slow_server(virtual, memory, monkeypatch):
     lock = MemoryLock("/a", client=memory.url, lease=60)
-    grant, travel = lock.acquire(), memory._travel
-    silent = [connection for connection, _ in grant._renewer.pool.connections.free]
-
-    def swallow(connection):
-        if connection in silent:
-            virtual.wait(lambda: connection.is_broken, float("inf"))
-        travel(connection)
-
-    monkeypatch.setattr(memory, "_travel", swallow)
+    grant, holder = lock.acquire(), MemoryBackend.holder
+    monkeypatch.setattr(
+        MemoryBackend, "holder", lambda *given, name: virtual.sleep(4) or holder(*given, name)
+    )
     monkeypatch.setattr(grant._renewer.pool, "_runs_here", False)  # as for a task
-    assert [grant.token] == [member.token for member in lock.queue()]
+
+    assert [grant.token] == [member.token for member in lock.queue(timeout=5)]
     assert grant.release()
 
 

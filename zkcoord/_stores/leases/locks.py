@@ -34,7 +34,7 @@ from zkcoord._stores.leases.django_atomic import (
     warn_if_uncommitted,
 )
 from zkcoord._stores.leases.driver import LeaseDriver
-from zkcoord._stores.leases.lease import ASK_S, Renewer, lease_of, renewer_for
+from zkcoord._stores.leases.lease import Renewer, lease_of, renewer_for
 from zkcoord._stores.leases.pace import USUAL, Pace
 from zkcoord._stores.leases.refusals import QueuedError
 from zkcoord._stores.leases.server import LONGEST_S, SHORTEST_S, LeaseServer, default_server
@@ -177,19 +177,15 @@ class LeaseLock(Lock[G]):
         until = clock.now() + seconds("timeout", timeout, is_positive=True)
         renewer = self._renewer()
 
-        def ask_once(by: float = until) -> T | Exception | Stop:
+        def ask_once() -> T | Exception | Stop:
             mailbox: Mailbox[Mail] = Mailbox()
-            answer = run(renewer.pool, mailbox, renewer.call(mailbox, step, by, latest=until))
+            answer = run(renewer.pool, mailbox, renewer.call(mailbox, step, until))
             if isinstance(answer, MISTAKES):
                 raise answer
             return answer
 
-        # An idle connection may have died in silence. If there is time for another one, it must not take all of that.
-        first_by = clock.now() + ASK_S if until - clock.now() > 2 * ASK_S else until
-        answer = ask_once(first_by)
-        if isinstance(answer, TimeoutError) and first_by <= clock.now() < until - _ASK_AGAIN_S:
-            OneShotEvent().wait_until(clock.now() + _ASK_AGAIN_S)  # meanwhile, the pool aborts it
-            answer = ask_once()
+        # One try has all the time: no timer can tell a connection that has died in silence from a slow server.
+        answer = ask_once()
         # A host is left after a second or two, but the network may be back before the timeout.
         while was_host_left(answer) and (again_at := clock.now() + _ASK_AGAIN_S) < until:
             OneShotEvent().wait_until(again_at)

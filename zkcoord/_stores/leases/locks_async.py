@@ -33,7 +33,7 @@ from zkcoord._stores.leases.django_atomic import (
     warn_if_uncommitted,
 )
 from zkcoord._stores.leases.driver import LeaseDriver
-from zkcoord._stores.leases.lease import ASK_S, Renewer, lease_of, renewer_for
+from zkcoord._stores.leases.lease import Renewer, lease_of, renewer_for
 from zkcoord._stores.leases.pace import USUAL, Pace
 from zkcoord._stores.leases.refusals import QueuedError
 from zkcoord._stores.leases.server import LONGEST_S, SHORTEST_S, LeaseServer, default_server
@@ -178,19 +178,15 @@ class AsyncLeaseLock(AsyncLock[G]):
         until = clock.now() + seconds("timeout", timeout, is_positive=True)
         renewer = self._renewer()
 
-        async def ask_once(by: float = until) -> T | Exception | Stop:
+        async def ask_once() -> T | Exception | Stop:
             mailbox: Mailbox[Mail] = Mailbox()
-            answer = await run(renewer.pool, mailbox, renewer.call(mailbox, step, by, latest=until))
+            answer = await run(renewer.pool, mailbox, renewer.call(mailbox, step, until))
             if isinstance(answer, MISTAKES):
                 raise answer
             return answer
 
-        # An idle connection may have died in silence. If there is time for another one, it must not take all of that.
-        first_by = clock.now() + ASK_S if until - clock.now() > 2 * ASK_S else until
-        answer = await ask_once(first_by)
-        if isinstance(answer, TimeoutError) and first_by <= clock.now() < until - _ASK_AGAIN_S:
-            await OneShotEvent().wait_until(clock.now() + _ASK_AGAIN_S)  # meanwhile, the pool aborts it
-            answer = await ask_once()
+        # One try has all the time: no timer can tell a connection that has died in silence from a slow server.
+        answer = await ask_once()
         # A host is left after a second or two, but the network may be back before the timeout.
         while was_host_left(answer) and (again_at := clock.now() + _ASK_AGAIN_S) < until:
             await OneShotEvent().wait_until(again_at)
