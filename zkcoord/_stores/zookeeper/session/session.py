@@ -244,7 +244,7 @@ class Session(Connection):
         """Wait until the service thread has processed its current messages, for at most `_SERVED_S`."""
         self.service.ensure()
         served: SimpleQueue[None] = SimpleQueue()
-        self.inbox.put((served.put, None))
+        self.inbox.put((lambda: served.put(None),))
         with suppress(Empty):
             clock.get(served, now() + _SERVED_S)
 
