@@ -11,8 +11,8 @@ The one rule by which zkcoord ends a block of a task: a lock's body, a leader's 
    tasks are cancelled again that have left the ``finally``, ``except`` or ``__aexit__`` of their cancellation.
 
 Rule 4 cannot see a child task that swallows its cancellation behind `asyncio.wait`, or behind `asyncio.wait_for` on
-Python 3.11. Only a timeout ends that one. A shielded scope of anyio does not hold back the cancellation of rule 1.
-Neither the loss of a nested lock nor another ``stop`` shortens the time of rule 2.
+Python 3.11. Only a timeout ends that one. Neither the loss of a nested lock nor another ``stop`` shortens the time of
+rule 2.
 
 Rule 1 applies immediately after a loss, a revocation, a shard's move, or the ``stop`` of an election or partitioner.
 With ``timeout=None``, that ``stop`` never cancels again. A scheduler's ``stop`` applies rule 1 only after its timeout.

@@ -10,6 +10,8 @@ them, and are only replaced if they are broken. A connection with an open transa
 A coroutine reaches the ORM through ``sync_to_async``. A direct call keeps its caller's thread for that, which may have
 a transaction open, or objects that work on no other thread. A scheduled run or a term is like a request under ASGI: it
 gets a thread of its own, so that neither its queries nor closing its connections disturb another task.
+So it cannot use an object that is bound to asgiref's shared thread. A connection that another task uses during a call
+stays open, unless the job itself has started that task.
 
 In a program that has not imported Django, these context managers do nothing.
 """

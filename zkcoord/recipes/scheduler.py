@@ -160,9 +160,9 @@ class Scheduler:
     behind, an error is logged, and the attempt counts as died. While five calls of a job hang, this process leaves
     the job to other hosts.
 
-    The scheduler follows clock steps and suspends within 5 s. Setting the clock back repeats no run that the store
-    remembers. Even with ``catch_up=0``, a running scheduler starts a run that is up to 5 s late, or that has only
-    waited for other jobs to start.
+    The scheduler notices a clock step or the end of a suspend within 5 s. Setting the clock back repeats no run that
+    the store remembers. Even with ``catch_up=0``, a running scheduler starts a run that is up to 5 s late, or that has
+    only waited for other jobs to start.
 
     Args:
         functions: functions with `once` whose ``slot=`` is a schedule. They are called without arguments; use
@@ -207,7 +207,7 @@ class Scheduler:
         Begin no more runs, and wait for those that this process is doing. It can be started again afterwards.
 
         Any thread may call this, also a signal handler or a job. Under gevent, a handler of `signal.signal` usually
-        cannot wait; `run` and the end of a ``with`` do.
+        cannot wait; `run` and the end of a ``with`` do. Under those two, a handler waits only in the main greenlet.
 
         Args:
             timeout: seconds to wait; None = no limit.

@@ -6,13 +6,13 @@ has no hook before a commit or after a rollback, and drops the ``on_commit`` cal
 back. So `_Ending` wraps the public methods by which ``atomic`` ends a transaction, on that one connection, until then.
 
 A fence raises the errors of ``django.db``, like any other statement. On PostgreSQL above READ COMMITTED, an earlier
-savepoint counts as a statement. In a ``TestCase``, there is no fence, and no check of the isolation level.
+savepoint counts as a statement.
 
 A plain lock inside ``atomic`` cannot replace this, since it is released before the commit. On SQLite, it would also
 wait for the caller's own transaction, so it raises `ConfigError` while that blocks writers: under WAL after a write,
 otherwise after a read or write. Under WAL, a block that has read before the lock cannot write afterwards. A job that
 writes in its caller's block gets the error after its work, and the block rolls back even if the caller catches it. The
-attempt counts, and the next call repeats the job, including its effects outside the database.
+attempt counts.
 """
 
 import sys

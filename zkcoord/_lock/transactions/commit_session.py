@@ -86,9 +86,9 @@ def release_after_commit(
     lost before the commit, the commit raises `GrantLostError` and nothing is committed. With a `SqlLock` in the
     session's default database, the database enforces that. Savepoints do not release the grant.
 
-    If the database cannot enforce it, ``commit.unfenced`` is logged once: the session has no default bind, its
-    ``Connection`` is in a transaction already, the user may not lock the row, or the transaction is read-only on
-    PostgreSQL.
+    The database cannot reject a late commit if the session has no default bind, its ``Connection`` is in a transaction
+    already, the user may not lock the row, or the transaction is read-only on PostgreSQL. ``commit.unfenced`` is then
+    logged once.
 
     Lock before you load, or name the loaded objects in ``refresh=``. This call does not flush, and the next read of an
     attribute loads it. For an ``AsyncSession``, use `hold_until_commit_async`, or call this with a sync grant inside
@@ -104,6 +104,7 @@ def release_after_commit(
         refresh: the loaded objects that the lock guards, which are read again under it; ``()`` for none. Attributes
             that you have changed keep their values. The default expires all of the session's objects. It remains for
             older programs, is slow, and can lose changes to collections and JSON values, so always pass this.
+            Without it, a version counter can also miss a stale write, or raise ``StaleDataError`` for a fresh one.
 
     Raises:
         ConfigError: `session` is not a SQLAlchemy session; or `refresh` has anything but objects of that session, in

@@ -31,7 +31,7 @@ class Prefixed:
     Args:
         client: anything that `RedisLock` or `SqlLock` takes.
         prefix: for Redis, letters, digits and ``_-.:/@``. For a database, up to 32 lowercase letters, digits and
-            ``_``, not starting with a digit. It must not be empty, which usually comes from an unset variable.
+            ``_``, not starting with a digit. An empty one is rejected, since it usually comes from an unset variable.
 
     Raises:
         ConfigError: `prefix` is empty or no string. Its characters are checked when a lock or a job gets this client.

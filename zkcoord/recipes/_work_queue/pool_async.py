@@ -7,8 +7,7 @@ One call of ``run``: its workers, how they get their items, and how they stop.
 3. While a worker is idle, the pool stands in line (`line_async`). When it is the pool's turn, each change of the queue
    wakes that first worker. At other times, it looks every few seconds.
 
-An error that ends ``run`` lets the running items finish first. After a second interrupt, functions go on, on daemon
-threads, and coroutines are cancelled. Only ``stop`` and ``close`` are permanent.
+An error that ends ``run`` lets the running items finish first. Only ``stop`` and ``close`` are permanent.
 """
 
 import logging

@@ -114,12 +114,12 @@ class Coordinator:
         release_timeout: seconds that a release waits for the server; after that, the delete continues in the
             background.
         max_ephemeral_bytes: limit for the paths of the session's ephemeral znodes; see `SessionFullError`. To raise it,
-            first raise ``jute.maxbuffer`` on all servers, and use at most 1.7 times that value. This also lifts the
+            first raise ``jute.maxbuffer`` on all servers, and use at most 1.7 times that value. This also raises the
             limit for large transactions.
         refuse_large_transactions: raise `ConfigError` instead of sending a transaction that the servers may be unable
             to read from their logs; set this if your ACL is ``CREATOR_ALL_ACL``. It covers ``put_many``, multi-locks,
-            ``znodes.transaction`` and ``grant.transaction``, and also works with `kazoo`. By default, they log
-            ``transaction.too_large`` and send it, because a client cannot see whether its servers can read more.
+            ``znodes.transaction`` and ``grant.transaction``, and also works with `kazoo`. By default, zkcoord logs
+            ``transaction.too_large`` and sends it, because a client cannot see whether its servers can read more.
         auth: ``[("digest", "user:password"), …]``, as for kazoo. The scheme ``sasl`` logs in with DIGEST-MD5.
         acl: ACL of new znodes. Default: that of the borrowed client, else open to everyone.
         tls: use TLS, with `ca`, `certfile`, `keyfile`, `keyfile_password`, `verify_certs` and `check_hostname`. Unlike

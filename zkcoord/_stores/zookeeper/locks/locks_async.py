@@ -55,8 +55,8 @@ class AsyncZkLock(AsyncQueueLock):
         linger: seconds to keep the lock after a release, as long as no other client queues for it. Meanwhile the
             same owner can acquire it again without asking the server, and gets the same token. None = do not keep it.
             Another client's first `try_acquire` may return None, and a killed process keeps the lock until its session
-            expires. In a pool, give all workers the same `owner`, and serialize them with a local lock. It cannot be
-            combined with `max_hold`.
+            expires. In a pool, give all workers the same `owner`, and serialize them with a local lock, or they get in
+            together. It cannot be combined with `max_hold`.
         on_lost: what happens to an ``async with`` body whose grant is lost. "cancel" (default) cancels its task, and
             the ``async with`` raises `GrantLostError`. "signal" does not interrupt the body, which has to look at
             `AsyncGrant.lost` or call `check`.
