@@ -271,7 +271,7 @@ def test_statement_of_the_docs_that_compares_tokens(place: Place) -> None:
         pytest.skip("it has no ON CONFLICT")
     page = Path(__file__).parents[3] / "docs/concepts/session-loss.md"
     code = next(block.code for block in read_blocks(page) if "RAISE_FENCE" in block.code)
-    table, statement = re.findall(r"CREATE TABLE fence [^\"]*|INSERT INTO fence [^\"]*", code)
+    table, statement = re.findall(r"CREATE TABLE IF NOT EXISTS fence [^\"]*|INSERT INTO fence [^\"]*", code)
     if place.kind == "sqlite":
         statement = statement.replace("%s", "?")
     with closing(place.client()) as mine:
