@@ -3,22 +3,6 @@ Makes or borrows a kazoo client, and closes it. Begin with `coordinator`, which 
 
 `default` has the coordinator of locks without ``client=``. `waiting` waits for a session and for answers, and
 `refusals` makes the errors of calls that fail.
+
+Import nothing here: two threads that import this package and one of its modules at once could deadlock.
 """
-
-from zkcoord._stores.zookeeper.coordinator.coordinator import (
-    DEFAULT_HOSTS,
-    DEFAULT_SESSION_TIMEOUT_S,
-    HOSTS_VARIABLE,
-    SILENT_S,
-    Coordinator,
-)
-from zkcoord._stores.zookeeper.coordinator.default import redirected
-
-__all__ = [
-    "DEFAULT_HOSTS",
-    "DEFAULT_SESSION_TIMEOUT_S",
-    "HOSTS_VARIABLE",
-    "SILENT_S",
-    "Coordinator",
-    "redirected",
-]

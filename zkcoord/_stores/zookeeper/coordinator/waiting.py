@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from zkcoord._runtime import clock
 from zkcoord._runtime.mail import Mail
 from zkcoord._runtime.threads import Mailbox, run
-from zkcoord._stores.zookeeper.coordinator import Coordinator
+from zkcoord._stores.zookeeper.coordinator.coordinator import Coordinator
 from zkcoord._stores.zookeeper.session.session import Session
 
 if TYPE_CHECKING:

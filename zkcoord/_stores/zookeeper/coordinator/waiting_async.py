@@ -8,7 +8,7 @@ from zkcoord._runtime import clock
 from zkcoord._runtime.loops import off_loop
 from zkcoord._runtime.mail import Mail
 from zkcoord._runtime.tasks import ASYNC, Mailbox, OneShotEvent, run
-from zkcoord._stores.zookeeper.coordinator import Coordinator
+from zkcoord._stores.zookeeper.coordinator.coordinator import Coordinator
 from zkcoord._stores.zookeeper.session.session import Session
 
 if TYPE_CHECKING:

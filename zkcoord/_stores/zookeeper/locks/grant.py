@@ -32,7 +32,7 @@ from zkcoord._runtime import clock, process
 from zkcoord._runtime.checks import check_data, check_version, optional_seconds
 from zkcoord._runtime.mail import Mail
 from zkcoord._runtime.threads import Mailbox, OneShotEvent, run
-from zkcoord._stores.zookeeper.coordinator import Coordinator
+from zkcoord._stores.zookeeper.coordinator.coordinator import Coordinator
 from zkcoord._stores.zookeeper.coordinator.refusals import refused
 from zkcoord._stores.zookeeper.coordinator.waiting import answer_to, wait_connected
 from zkcoord._stores.zookeeper.kazoo.records import (

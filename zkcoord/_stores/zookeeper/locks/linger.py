@@ -11,7 +11,7 @@ from zkcoord._lock.lock import Lock
 from zkcoord._lock.spec import Spec
 from zkcoord._runtime import clock
 from zkcoord._runtime.threads import OneShotEvent
-from zkcoord._stores.zookeeper.coordinator import Coordinator
+from zkcoord._stores.zookeeper.coordinator.coordinator import Coordinator
 from zkcoord._stores.zookeeper.locks.grant import ZkGrant
 from zkcoord._stores.zookeeper.session.linger import Lingerer
 from zkcoord._stores.zookeeper.session.session import Session

@@ -10,7 +10,7 @@ from zkcoord._lock.lock_async import AsyncLock
 from zkcoord._lock.spec import Spec
 from zkcoord._runtime import clock
 from zkcoord._runtime.tasks import OneShotEvent
-from zkcoord._stores.zookeeper.coordinator import Coordinator
+from zkcoord._stores.zookeeper.coordinator.coordinator import Coordinator
 from zkcoord._stores.zookeeper.locks.grant_async import AsyncZkGrant
 from zkcoord._stores.zookeeper.session.linger import Lingerer
 from zkcoord._stores.zookeeper.session.session import Session

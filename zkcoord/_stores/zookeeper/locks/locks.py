@@ -11,7 +11,7 @@ from zkcoord._core.names import EXCLUSIVE, Dialect, ReadWriteDialect, Rule
 from zkcoord._core.paths import normalize
 from zkcoord._lock.lock import missing
 from zkcoord._lock.pickling import ByPublicName
-from zkcoord._stores.zookeeper.coordinator import Coordinator
+from zkcoord._stores.zookeeper.coordinator.coordinator import Coordinator
 from zkcoord._stores.zookeeper.kazoo.client import StockClient
 from zkcoord._stores.zookeeper.locks.grant import ZkGrant
 from zkcoord._stores.zookeeper.locks.queue_lock import QueueLock

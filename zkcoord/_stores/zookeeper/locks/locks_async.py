@@ -11,7 +11,7 @@ from zkcoord._core.paths import normalize
 from zkcoord._lock.lock_async import missing
 from zkcoord._lock.pickling import ByPublicName
 from zkcoord._lock.spec import with_on_lost
-from zkcoord._stores.zookeeper.coordinator import Coordinator
+from zkcoord._stores.zookeeper.coordinator.coordinator import Coordinator
 from zkcoord._stores.zookeeper.kazoo.client import StockClient
 from zkcoord._stores.zookeeper.locks.grant_async import AsyncZkGrant
 from zkcoord._stores.zookeeper.locks.queue_lock_async import AsyncQueueLock

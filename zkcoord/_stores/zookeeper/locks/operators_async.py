@@ -7,7 +7,7 @@ from functools import partial
 from zkcoord._lock.identity import REVOKE, describe, with_request
 from zkcoord._lock.members import Member, who
 from zkcoord._runtime.log import get_logger
-from zkcoord._stores.zookeeper.coordinator import Coordinator
+from zkcoord._stores.zookeeper.coordinator.coordinator import Coordinator
 from zkcoord._stores.zookeeper.znodes.calls_async import delete_async, get_async, replace_async
 from zkcoord._stores.zookeeper.znodes.follow_async import follow_async
 from zkcoord._stores.zookeeper.znodes.values import Deadline, Timeout

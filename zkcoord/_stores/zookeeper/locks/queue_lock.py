@@ -19,7 +19,7 @@ from zkcoord._runtime.checks import check_count, seconds
 from zkcoord._runtime.deadline import Deadline
 from zkcoord._runtime.mail import Mail
 from zkcoord._runtime.threads import Mailbox, run
-from zkcoord._stores.zookeeper.coordinator import Coordinator
+from zkcoord._stores.zookeeper.coordinator.coordinator import Coordinator
 from zkcoord._stores.zookeeper.coordinator.refusals import error_for
 from zkcoord._stores.zookeeper.coordinator.waiting import session_of, wait_connected
 from zkcoord._stores.zookeeper.kazoo.client import StockClient

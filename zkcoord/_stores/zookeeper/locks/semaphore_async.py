@@ -19,7 +19,7 @@ from zkcoord._runtime import clock
 from zkcoord._runtime.checks import check_count, seconds
 from zkcoord._runtime.deadline import DEFAULT_TIMEOUT_S
 from zkcoord._runtime.log import get_logger
-from zkcoord._stores.zookeeper.coordinator import Coordinator
+from zkcoord._stores.zookeeper.coordinator.coordinator import Coordinator
 from zkcoord._stores.zookeeper.coordinator.waiting_async import session_of
 from zkcoord._stores.zookeeper.kazoo.client import StockClient
 from zkcoord._stores.zookeeper.locks.grant_async import AsyncZkGrant

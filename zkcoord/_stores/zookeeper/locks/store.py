@@ -13,7 +13,7 @@ from zkcoord._lock.grant import Grant
 from zkcoord._lock.members import Member, member, ordered
 from zkcoord._lock.records import Format, Limit, Stored
 from zkcoord._lock.store import Changes
-from zkcoord._stores.zookeeper.coordinator import Coordinator
+from zkcoord._stores.zookeeper.coordinator.coordinator import Coordinator
 from zkcoord._stores.zookeeper.locks.grant import ZkGrant
 from zkcoord._stores.zookeeper.locks.locks import ZkLock
 from zkcoord._stores.zookeeper.rules.queue import find_conflicts

@@ -12,7 +12,7 @@ from zkcoord._lock.grant_async import AsyncGrant
 from zkcoord._lock.members import Member, member, ordered
 from zkcoord._lock.records import Format, Limit, Stored
 from zkcoord._lock.store_async import AsyncChanges
-from zkcoord._stores.zookeeper.coordinator import Coordinator
+from zkcoord._stores.zookeeper.coordinator.coordinator import Coordinator
 from zkcoord._stores.zookeeper.locks.grant_async import AsyncZkGrant
 from zkcoord._stores.zookeeper.locks.locks_async import AsyncZkLock
 from zkcoord._stores.zookeeper.rules.queue import find_conflicts

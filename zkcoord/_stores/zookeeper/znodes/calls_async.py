@@ -29,7 +29,7 @@ from zkcoord._core.paths import normalize, parent
 from zkcoord._core.refusals import GIVE_AUTH, rejection
 from zkcoord._runtime import clock
 from zkcoord._runtime.checks import check_data, check_function, check_size, check_version
-from zkcoord._stores.zookeeper.coordinator import Coordinator
+from zkcoord._stores.zookeeper.coordinator.coordinator import Coordinator
 from zkcoord._stores.zookeeper.coordinator.refusals import refused, timed_out
 from zkcoord._stores.zookeeper.coordinator.waiting_async import answer_to, session_of, wait_connected
 from zkcoord._stores.zookeeper.kazoo import private as kazoo_private

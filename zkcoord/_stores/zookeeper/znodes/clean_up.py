@@ -7,7 +7,7 @@ from contextlib import suppress
 
 from zkcoord._core.paths import normalize
 from zkcoord._runtime import process
-from zkcoord._stores.zookeeper.coordinator import Coordinator
+from zkcoord._stores.zookeeper.coordinator.coordinator import Coordinator
 from zkcoord._stores.zookeeper.session.watches import Watch, remove_later
 from zkcoord._stores.zookeeper.znodes.clients import Client, is_over
 from zkcoord._stores.zookeeper.znodes.waits import backoff

@@ -3,7 +3,7 @@
 import threading
 
 from zkcoord._runtime import process
-from zkcoord._stores.zookeeper.coordinator import Coordinator
+from zkcoord._stores.zookeeper.coordinator.coordinator import Coordinator
 from zkcoord._stores.zookeeper.kazoo import private as kazoo_private
 from zkcoord._stores.zookeeper.kazoo.client import StockClient
 from zkcoord.errors import ConfigError

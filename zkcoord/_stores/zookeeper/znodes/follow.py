@@ -20,7 +20,7 @@ from kazoo.protocol.states import EventType, KazooState, WatchedEvent
 from zkcoord._core.paths import parent
 from zkcoord._runtime.mutex import Mutex
 from zkcoord._runtime.threads import OneShotEvent
-from zkcoord._stores.zookeeper.coordinator import Coordinator
+from zkcoord._stores.zookeeper.coordinator.coordinator import Coordinator
 from zkcoord._stores.zookeeper.session.watches import remove_later
 from zkcoord._stores.zookeeper.znodes.calls import node_of, path_of, read_all
 from zkcoord._stores.zookeeper.znodes.clients import Client

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from zkcoord._runtime.checks import check_data
-from zkcoord._stores.zookeeper.coordinator import Coordinator
+from zkcoord._stores.zookeeper.coordinator.coordinator import Coordinator
 from zkcoord._stores.zookeeper.coordinator.refusals import timed_out
 from zkcoord._stores.zookeeper.znodes.upkeep import Upkeep
 from zkcoord._stores.zookeeper.znodes.values import DEFAULT_TIMEOUT_S, Deadline, Timeout

@@ -26,7 +26,7 @@ from zkcoord._core.paths import normalize, parent
 from zkcoord._runtime import clock, process, signals
 from zkcoord._runtime.log import as_event
 from zkcoord._runtime.tasks import new_loop
-from zkcoord._stores.zookeeper.coordinator import Coordinator
+from zkcoord._stores.zookeeper.coordinator.coordinator import Coordinator
 from zkcoord._stores.zookeeper.znodes import calls_async as znodes
 from zkcoord._stores.zookeeper.znodes.clients import Client, check_client, has_ended
 from zkcoord._stores.zookeeper.znodes.follow_async import follow_async

@@ -125,7 +125,7 @@ def _is_of_form(value: object, form: Any) -> bool:
 
 
 def _try_s(client: Any) -> float:
-    from zkcoord._stores.zookeeper.coordinator import Coordinator
+    from zkcoord._stores.zookeeper.coordinator.coordinator import Coordinator
 
     return Coordinator.of(client).try_s
 

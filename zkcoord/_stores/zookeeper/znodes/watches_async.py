@@ -6,7 +6,7 @@ from functools import partial
 from kazoo.client import KazooClient
 
 from zkcoord._runtime.tasks import OneShotEvent
-from zkcoord._stores.zookeeper.coordinator import Coordinator
+from zkcoord._stores.zookeeper.coordinator.coordinator import Coordinator
 from zkcoord._stores.zookeeper.session.watches import Watch, remove_later
 from zkcoord._stores.zookeeper.znodes.calls_async import node_of, read_all
 from zkcoord._stores.zookeeper.znodes.clients import Client
