@@ -105,8 +105,8 @@ def test_a_queue_is_whole_after_a_fault_at_each_write(coordinator, zk, path, mon
         place, writes = f"{path}/{step}", count()
         old_queue(zk, place)
 
-        def strike(*arguments, step=step, writes=writes):
-            answer = write(*arguments)
+        def strike(*arguments, step=step, writes=writes, **keywords):
+            answer = write(*arguments, **keywords)
             if next(writes) == step:
                 raise fault
             return answer
