@@ -22,9 +22,9 @@ def check_scheme(client: object) -> None:
     """Raise `ConfigError` for a URL that belongs to no store. For callers that take any store."""
     if isinstance(client, str) and re.match(r"[^/#]*://", client) and driver_for(client) is ZOOKEEPER:
         raise ConfigError(
-            "the URL has an unknown scheme: use redis://, rediss://, unix://, redis+sentinel://, postgresql://,"
-            " mysql://, mariadb:// or sqlite://. ZooKeeper has no scheme: write 'host:port,host:port/chroot'"
-            " as the hosts of Coordinator or configure()"
+            "the URL has an unknown scheme: give one URL with redis://, rediss://, unix://, redis+sentinel://,"
+            " postgresql://, mysql://, mariadb:// or sqlite://. ZooKeeper has no scheme: write"
+            " 'host:port,host:port/chroot' as the hosts of Coordinator or configure()"
         )
 
 
