@@ -41,7 +41,9 @@ def test_handlers_coordinators_and_leases_end_with_their_file(pytester, monkeypa
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
     pytester.makepyfile(test_a=LEAVES, test_b=FINDS)
 
-    pytester.runpytest_subprocess("-ptests.support.isolation", "-pno:randomly").assert_outcomes(passed=5)
+    pytester.runpytest_subprocess("-p", "tests.support.plugins.isolation", "-pno:randomly").assert_outcomes(
+        passed=5
+    )
 
 
 FAILS = """
@@ -61,6 +63,8 @@ def test_what_a_failed_test_leaves_open_does_not_fail_its_neighbour(pytester, mo
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
     pytester.makepyfile(FAILS)
 
-    result = pytester.runpytest_subprocess("-ptests.support.isolation", "-pno:randomly", "-Werror")
+    result = pytester.runpytest_subprocess(
+        "-p", "tests.support.plugins.isolation", "-pno:randomly", "-Werror"
+    )
 
     result.assert_outcomes(failed=1, passed=1)
