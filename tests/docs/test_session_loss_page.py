@@ -69,3 +69,43 @@ def test_fence_rejects_the_late_write(example, hosts, root):
     done = programs.run([sys.executable, "-W", "error", "-c", example], env=env)
 
     assert (0, "rejected: a newer holder has written\n") == (done.returncode, done.stdout), done.stderr
+
+
+#: Follows the page's example. The first holder is paused before its write, and resumes after the second one has read.
+LATE_WRITES = """
+lock = ZkLock("/fencing/tea", timeout=30.0)
+with lock as first:
+    old, old_etag = fence_and_read(first)
+with lock as second:
+    stock, etag = fence_and_read(second)
+    try:
+        write(old | {"count": 99}, old_etag)
+    except s3.exceptions.ClientError as error:
+        print(error.response["Error"]["Code"])
+    try:
+        fence_and_read(first)
+    except RuntimeError as error:
+        print(error)
+    write(stock | {"count": stock["count"] - 1}, etag)
+print(json.load(s3.get_object(**TEA)["Body"])["count"])
+"""
+
+MOCK_S3 = """
+import boto3, moto
+
+moto.mock_aws().start()
+boto3.client("s3").create_bucket(Bucket="shop")
+boto3.client("s3").put_object(Bucket="shop", Key="tea.json", Body='{"token": 0, "count": 5}')
+"""
+
+
+@pytest.mark.system
+def test_token_in_the_body_rejects_late_writes_to_s3(hosts, root, tmp_path):
+    (example,) = (block.code for block in read_blocks(PAGE) if "boto3" in block.code)
+    env = {name: value for name, value in programs.environment().items() if not name.startswith("AWS_")}
+    env |= {"ZKCOORD_HOSTS": hosts + root, "AWS_EC2_METADATA_DISABLED": "true"}
+    env |= dict.fromkeys(("AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE"), str(tmp_path / "none"))
+
+    done = programs.run([sys.executable, "-c", MOCK_S3 + example + LATE_WRITES], env=env)
+
+    assert ["PreconditionFailed", "a newer holder has written", "3"] == done.stdout.splitlines(), done.stderr
