@@ -1,5 +1,6 @@
 """The page on Django: its code is the shop's, and its commands work on the shop."""
 
+import re
 import shlex
 import shutil
 import sys
@@ -61,3 +62,55 @@ def test_a_failed_job_is_mailed_found_and_run_again(tmp_path):
         assert 0 == (result := run(check))[0], result
         with server.connect() as connection:
             assert (1,) == connection.execute("SELECT count(*) FROM shop_report").fetchone()
+
+
+#: A site whose replica never catches up. It adds 1 to an order three times for each way to read, and prints the total.
+BEHIND_A_ROUTER = """
+import shutil, sys
+import django, zkcoord
+from django.conf import settings
+
+class Router:
+    def db_for_read(self, model, **hints):
+        return "replica"
+
+    def db_for_write(self, model, **hints):
+        return "default"
+
+databases = {name: {"ENGINE": "django.db.backends.sqlite3", "NAME": name} for name in ("default", "replica")}
+settings.configure(DATABASES=databases, DATABASE_ROUTERS=[Router()])
+django.setup()
+from django.db import connection, models
+
+class Order(models.Model):
+    total = models.IntegerField(default=0)
+
+    class Meta:
+        app_label = "shop"
+
+with connection.schema_editor() as editor:
+    editor.create_model(Order)
+Order.objects.bulk_create(Order(pk=number) for number in range(1, len(sys.argv)))
+shutil.copy("default", "replica")
+
+for number, read in enumerate(sys.argv[1:], 1):
+    for _ in range(3):
+        order = Order.objects.get(pk=number)
+        with zkcoord.hold_until_commit(zkcoord.SqlLock(f"/orders/{number}", client=connection), connection):
+            exec(read)
+            order.total += 1
+            order.save()
+    print(Order.objects.using("default").get(pk=number).total)
+"""
+
+
+@pytest.mark.system
+def test_advised_reads_lose_no_update_behind_a_router(tmp_path):
+    (advice,) = re.findall(r"(?m)^> .*router.*", (DOCS / "howto/django.md").read_text("utf-8"))
+    advised = re.findall(r"`(order\b[^`]+)`", advice)
+
+    done = programs.run(
+        [sys.executable, "-c", BEHIND_A_ROUTER, "order.refresh_from_db()", *advised], cwd=tmp_path
+    )
+
+    assert ["1", "3", "3"] == done.stdout.split(), done.stderr
