@@ -436,3 +436,23 @@ def test_a_registry_of_a_module_starts_anew_in_each_test(server: EmbeddedServer)
                 assert picked is not None
                 assert host == picked.address
     registry.close()
+
+
+@pytest.mark.parametrize("how", ["register", "update"])
+def test_wildcard_address_is_registered_with_a_warning(make_registry, caplog, monkeypatch, how):
+    monkeypatch.setattr("zkcoord._runtime.settings._said", set())
+    wildcards = ["0.0.0.0", "::", "[::]", "0:0:0:0:0:0:0:0"]
+    addresses, registry = (
+        [*wildcards, *wildcards, "127.0.0.1", "::1", "10.0.0.0", "web-1", "", None],
+        make_registry(),
+    )
+
+    for address in addresses:
+        if how == "register":
+            registry.register(ServiceInstance("orders", address, 8080))
+        else:
+            registry.register(ServiceInstance("orders", "web-2", 8080)).update(address=address)
+
+    assert set(addresses) == {one.address for one in registry.instances("orders")}
+    told = [one.zkcoord_fields["hint"] for one in caplog.records if one.zkcoord_event == "settings.doubtful"]
+    assert wildcards == [hint.split()[0] for hint in told]
