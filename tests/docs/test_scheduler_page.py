@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.subprocesses import cli
+from tests.support.subprocesses import cli, programs
 from tests.support.subprocesses.doc_pages import SHARED_LOCK, read_blocks
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord._runtime.deadline import Deadline
@@ -104,3 +104,15 @@ def test_shutdown_with_a_limit_leaves_an_endless_job(hosts, path, tmp_path):
     )
     assert 0 == ended.returncode
     assert b"without a limit" not in ended.stderr
+
+
+@pytest.mark.system
+def test_failed_migration_stops_every_replica(hosts, path):
+    code = block_with("def migrate").replace("/howto/jobs/migrate", path)
+    code = code.replace('print("migrating")', 'print("migrating"); 1 / 0')
+
+    replicas = [programs.run([sys.executable, "-c", code], env=cli.environment(hosts)) for _ in range(2)]
+
+    assert [(1, "migrating\n"), (1, "")] == [(one.returncode, one.stdout) for one in replicas]
+    assert "SlotFailedError" in replicas[1].stderr
+    assert f"--slot-name v42 --again {path}" in replicas[1].stderr

@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.virtual_time.virtual_hosts import CALLERS, LEASE_S, NAME, PATH, RETRYING, Fleet, prepare
 from zkcoord.recipes import SlotName
-from zkcoord.recipes._jobs import slots
+from zkcoord.recipes._jobs import calls_async, slots
 from zkcoord.recipes._jobs.jobs import Job
 from zkcoord.znodes import Deadline
 
@@ -348,6 +348,31 @@ def test_failure_everywhere_is_a_choice(fleet, caller, is_asked_for):
     calls = [fleet.start(caller, fail_everywhere=is_asked_for) for _ in range(3)]
 
     assert [elsewhere, elsewhere, 3] == codes(calls)
+
+
+@each_retrying
+@pytest.mark.parametrize(
+    ("slot", "code", "options", "is_told"),
+    [
+        ("v42", 3, {}, True),
+        ("v42", 0, {}, False),
+        ("v42", 3, {"fail_everywhere": True}, False),
+        ("day", 3, {}, False),
+    ],
+)
+def test_function_warns_once_of_a_name_that_has_failed_elsewhere(
+    fleet, caplog, monkeypatch, caller, slot, code, options, is_told
+):
+    """A command stays silent, or cron would send a mail from each host."""
+    monkeypatch.setattr(calls_async, "_not_done", set())
+    fleet.script = going(code=code)
+
+    found = codes([fleet.start(caller, slot, attempts=1, **options) for _ in range(4)])
+
+    told = [one.getMessage() for one in caplog.records if one.zkcoord_event == "job.failed_elsewhere"]
+    assert (is_told and caller != "command") == len(told)
+    assert all(f"{PATH} is not done" in one and "fail_everywhere=True" in one for one in told)
+    assert options or [0, 0, 0, code] == found
 
 
 def test_start_long_after_a_failure_has_its_code_only_with_fail_everywhere(fleet, virtual):

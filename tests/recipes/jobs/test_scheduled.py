@@ -73,7 +73,8 @@ def test_next_process_takes_over_and_the_last_error_is_raised_once(schedulers, c
 
     assert [1, 2, 3] == numbers
     assert ["None", "None", "ZeroDivisionError(3)"] == sorted(map(repr, errors))
-    assert 2 == sum(record.levelno == logging.WARNING for record in caplog.records)
+    warned = sorted(record.zkcoord_event for record in caplog.records if record.levelno == logging.WARNING)
+    assert ["job.attempt_failed", "job.attempt_failed", "job.failed_elsewhere"] == warned
 
 
 def test_work_that_would_begin_later_is_refused(schedulers):

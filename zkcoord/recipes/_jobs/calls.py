@@ -23,6 +23,7 @@ from zkcoord.recipes._jobs.calls_async import check_keyword as check_keyword
 from zkcoord.recipes._jobs.calls_async import check_takes as check_takes
 from zkcoord.recipes._jobs.calls_async import options_of as options_of
 from zkcoord.recipes._jobs.calls_async import stopped_by as stopped_by
+from zkcoord.recipes._jobs.calls_async import warn_not_done as warn_not_done
 from zkcoord.recipes._jobs.calls_async import without_caller as without_caller
 from zkcoord.recipes._jobs.endings import Ending, Result, ending_of
 from zkcoord.recipes._jobs.hooks import SlotEnd as SlotEnd
@@ -138,6 +139,8 @@ class OnceCall(Call):
         if result.ending is None:
             if result.code and (result.is_settled_here or self.options.fail_everywhere):
                 raise self.failed(result.failure(self.slot.name))
+            if result.code and self.slot.every is None:  # no later run does the work of a name
+                warn_not_done(self.job.path, self.slot.name, result)
             return None
         error = result.ending.error
         if error is None:

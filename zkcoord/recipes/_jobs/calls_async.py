@@ -3,6 +3,7 @@
 import asyncio
 import inspect
 import logging
+import os
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import dataclass, replace
@@ -27,6 +28,9 @@ from zkcoord.recipes._jobs.slots import Slot, State
 from zkcoord.recipes.errors import SlotFailedError
 
 _log = logging.getLogger("zkcoord.recipes.scheduled")
+
+#: The process, path and slot of each warning of `warn_not_done`.
+_not_done: set[tuple[int, str, str]] = set()
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,6 +127,17 @@ def without_caller(ending: Ending) -> Ending:
     error = RuntimeError("the function has raised CancelledError: has it awaited a task that was cancelled?")
     error.__cause__ = ending.error
     return replace(ending, error=error, is_stop=False)
+
+
+def warn_not_done(path: str, slot: str, result: Result) -> None:
+    """Say once in each process that a call returns None, although its slot has failed."""
+    if (key := (os.getpid(), path, slot)) not in _not_done:
+        _not_done.add(key)
+        text = (
+            "%s is not done, but this call returns None: %s. To get an error here, pass fail_everywhere=True"
+        )
+        extra = as_event("job.failed_elsewhere", path=path, slot=slot)
+        _log.warning(text, path, result.failure(slot), extra=extra)
 
 
 class AsyncCall(AsyncLoop):
@@ -230,6 +245,8 @@ class AsyncOnceCall(AsyncCall):
         if result.ending is None:
             if result.code and (result.is_settled_here or self.options.fail_everywhere):
                 raise self.failed(result.failure(self.slot.name))
+            if result.code and self.slot.every is None:  # no later run does the work of a name
+                warn_not_done(self.job.path, self.slot.name, result)
             return None
         error = result.ending.error
         if error is None:
