@@ -9,35 +9,202 @@ import re
 
 from zkcoord._stores.leases.refusals import Verdict, describe
 
-#: By SQLSTATE or its class, by MySQL's number, and by SQLite's name.
-_CODES = {
-    Verdict.STARTING: "57P03",
-    Verdict.BLOCKED: "55P03 1205 3572 SQLITE_BUSY SQLITE_LOCKED",
-    # 3F000: the user may use no schema of the search path.
-    Verdict.NO_RIGHT: "42501 3F000 1044 1142 1143",
-    # Wrong logins, databases and options; and missing columns, if another program has created the table.
-    Verdict.REFUSED: "28 3D000 22023 42703 42704"
-    " 1045 1046 1049 1054 1115 1130 1251 1698 1820 1862 2019 2059 3118 3159 4151"
-    " SQLITE_READONLY SQLITE_CANTOPEN SQLITE_NOTADB",
-    # Lost connections, conflicts, limits, shutdowns, timeouts, and a replica that a failover has yet to promote. The
-    # class 53 and the last two lines are a lack of memory or disk space, and the failed writes that follow from it.
-    Verdict.OUTAGE: "08 40 53 57 25006"
-    " 1020 1040 1047 1053 1080 1129 1152 1158 1159 1160 1161 1180 1203 1213 1226 1290 1317 1792 1836 1927 1969"
-    " 3024 3032 3100 3101 4031 9001 9002 9006"
-    " 3 5 20 1021 1026 1037 1038 1041 1114 1135 1206 1534 1598 1637 3675 4081 4082"
-    " 58030 SQLITE_FULL SQLITE_IOERR SQLITE_NOMEM",
-    # pgbouncer's code for everything.
-    Verdict.UNKNOWN: "08P01",
+#: By SQLSTATE, or by its class of two characters. The names are those of PostgreSQL's errcodes.txt.
+_POSTGRES = {
+    Verdict.STARTING: (
+        "57P03",  # cannot_connect_now
+    ),
+    Verdict.BLOCKED: (
+        "55P03",  # lock_not_available
+    ),
+    Verdict.NO_RIGHT: (
+        "42501",  # insufficient_privilege
+        "3F000",  # invalid_schema_name: the user may use no schema of the search path
+    ),
+    Verdict.REFUSED: (
+        # A wrong login, database or option.
+        "28",  # invalid_authorization_specification
+        "3D000",  # invalid_catalog_name
+        "22023",  # invalid_parameter_value
+        "42704",  # undefined_object
+        # Another program has created the table.
+        "42703",  # undefined_column
+    ),
+    Verdict.OUTAGE: (
+        # Lost connections, conflicts, shutdowns and timeouts.
+        "08",  # connection_exception
+        "40",  # transaction_rollback
+        "57",  # operator_intervention
+        # A replica that a failover has yet to promote.
+        "25006",  # read_only_sql_transaction
+        # A lack of connections, memory or disk space.
+        "53",  # insufficient_resources
+        "58030",  # io_error
+    ),
+    Verdict.UNKNOWN: (
+        "08P01",  # protocol_violation: pgbouncer's code for everything
+    ),
 }
-_VERDICTS = {code: verdict for verdict, codes in _CODES.items() for code in codes.split()}
+
+#: MySQL and MariaDB, by number. One that is marked is unused on the other server, or means what zkcoord never causes.
+_MYSQL = {
+    Verdict.BLOCKED: (
+        "1205",  # ER_LOCK_WAIT_TIMEOUT
+        "3572",  # ER_LOCK_NOWAIT (MySQL)
+    ),
+    Verdict.NO_RIGHT: (
+        "1044",  # ER_DBACCESS_DENIED_ERROR
+        "1142",  # ER_TABLEACCESS_DENIED_ERROR
+        "1143",  # ER_COLUMNACCESS_DENIED_ERROR
+    ),
+    Verdict.REFUSED: (
+        # A wrong login.
+        "1045",  # ER_ACCESS_DENIED_ERROR
+        "1130",  # ER_HOST_NOT_PRIVILEGED
+        "1251",  # ER_NOT_SUPPORTED_AUTH_MODE
+        "1698",  # ER_ACCESS_DENIED_NO_PASSWORD_ERROR
+        "1820",  # ER_MUST_CHANGE_PASSWORD
+        "1862",  # ER_MUST_CHANGE_PASSWORD_LOGIN
+        "2059",  # CR_AUTH_PLUGIN_CANNOT_LOAD
+        "3118",  # ER_ACCOUNT_HAS_BEEN_LOCKED (MySQL)
+        "3159",  # ER_SECURE_TRANSPORT_REQUIRED (MySQL)
+        "4151",  # ER_ACCOUNT_HAS_BEEN_LOCKED (MariaDB)
+        # A wrong database or option.
+        "1046",  # ER_NO_DB_ERROR
+        "1049",  # ER_BAD_DB_ERROR
+        "1115",  # ER_UNKNOWN_CHARACTER_SET
+        "2019",  # CR_CANT_READ_CHARSET
+        # Another program has created the table.
+        "1054",  # ER_BAD_FIELD_ERROR
+    ),
+    Verdict.OUTAGE: (
+        # Lost connections.
+        "1152",  # ER_ABORTING_CONNECTION
+        "1158",  # ER_NET_READ_ERROR
+        "1159",  # ER_NET_READ_INTERRUPTED
+        "1160",  # ER_NET_ERROR_ON_WRITE
+        "1161",  # ER_NET_WRITE_INTERRUPTED
+        "1927",  # ER_CONNECTION_KILLED (MariaDB)
+        "4031",  # ER_CLIENT_INTERACTION_TIMEOUT (MySQL)
+        # A server that stops, or does not serve yet.
+        "1047",  # ER_UNKNOWN_COM_ERROR: a node of Galera is not ready
+        "1053",  # ER_SERVER_SHUTDOWN
+        "1080",  # ER_FORCING_CLOSE
+        "3032",  # ER_SERVER_OFFLINE_MODE
+        # Conflicts and failed commits.
+        "1020",  # ER_CHECKREAD
+        "1180",  # ER_ERROR_DURING_COMMIT
+        "1213",  # ER_LOCK_DEADLOCK
+        "3100",  # ER_RUN_HOOK_ERROR (MySQL): group replication refuses the commit
+        "3101",  # ER_TRANSACTION_ROLLBACK_DURING_COMMIT (MySQL)
+        # Timeouts and cancellations.
+        "1317",  # ER_QUERY_INTERRUPTED
+        "1969",  # ER_STATEMENT_TIMEOUT (MariaDB)
+        "3024",  # ER_QUERY_TIMEOUT (MySQL)
+        # Limits of connections and transactions.
+        "1040",  # ER_CON_COUNT_ERROR
+        "1129",  # ER_HOST_IS_BLOCKED
+        "1203",  # ER_TOO_MANY_USER_CONNECTIONS
+        "1226",  # ER_USER_LIMIT_REACHED
+        "1637",  # ER_TOO_MANY_CONCURRENT_TRXS
+        # A replica that a failover has yet to promote.
+        "1290",  # ER_OPTION_PREVENTS_STATEMENT: read_only
+        "1792",  # ER_CANT_EXECUTE_IN_READ_ONLY_TRANSACTION
+        "1836",  # ER_READ_ONLY_MODE
+        # A lack of memory.
+        "5",  # EE_OUTOFMEMORY
+        "1037",  # ER_OUTOFMEMORY
+        "1038",  # ER_OUT_OF_SORTMEMORY
+        "1041",  # ER_OUT_OF_RESOURCES
+        "1135",  # ER_CANT_CREATE_THREAD
+        "1206",  # ER_LOCK_TABLE_FULL
+        "4081",  # ER_DA_GLOBAL_CONN_LIMIT (MySQL)
+        "4082",  # ER_DA_CONN_LIMIT (MySQL)
+        # A lack of disk space, and the failed writes that follow from it.
+        "3",  # EE_WRITE
+        "20",  # EE_DISK_FULL
+        "1021",  # ER_DISK_FULL
+        "1026",  # ER_ERROR_ON_WRITE
+        "1114",  # ER_RECORD_FILE_FULL
+        "1534",  # ER_BINLOG_ROW_LOGGING_FAILED
+        "1598",  # ER_BINLOG_LOGGING_IMPOSSIBLE
+        "3675",  # ER_DISK_FULL_NOWAIT (MySQL)
+    ),
+}
+
+#: ProxySQL's numbers have messages, but no names.
+_PROXYSQL = {
+    Verdict.OUTAGE: (
+        "9001",  # Max connect timeout reached while reaching hostgroup
+        "9002",  # Max connect failure while reaching hostgroup
+        "9006",  # connection is locked to hostgroup
+    ),
+}
+
+_SQLITE = {
+    Verdict.BLOCKED: ("SQLITE_BUSY", "SQLITE_LOCKED"),
+    Verdict.REFUSED: ("SQLITE_READONLY", "SQLITE_CANTOPEN", "SQLITE_NOTADB"),
+    Verdict.OUTAGE: ("SQLITE_FULL", "SQLITE_IOERR", "SQLITE_NOMEM"),
+}
+
+_VERDICTS = {
+    code: verdict
+    for table in (_POSTGRES, _MYSQL, _PROXYSQL, _SQLITE)
+    for verdict, codes in table.items()
+    for code in codes
+}
 
 #: A read-only transaction, server, storage engine or table; and a full disk or table. The session stays usable.
-_REFUSES_WRITES = {"25006", "1792", "1290", "1836", "1874", "1036", "53100", "1021", "1114"}
+_REFUSES_WRITES = (
+    "25006",  # read_only_sql_transaction
+    "53100",  # disk_full
+    "1792",  # ER_CANT_EXECUTE_IN_READ_ONLY_TRANSACTION
+    "1290",  # ER_OPTION_PREVENTS_STATEMENT
+    "1836",  # ER_READ_ONLY_MODE
+    "1874",  # ER_INNODB_READ_ONLY
+    "1036",  # ER_OPEN_AS_READONLY
+    "1021",  # ER_DISK_FULL
+    "1114",  # ER_RECORD_FILE_FULL
+)
 
-#: A read-only storage engine under a general code, such as MariaDB's "cannot create table".
+#: A table does not exist.
+_NO_TABLE = (
+    "42P01",  # undefined_table
+    "1146",  # ER_NO_SUCH_TABLE
+)
+
+#: Another client has just created the table. On PostgreSQL, its row type or a catalog's index may collide first.
+_TABLE_EXISTS = (
+    "42P07",  # duplicate_table
+    "42710",  # duplicate_object
+    "23505",  # unique_violation
+    "1050",  # ER_TABLE_EXISTS_ERROR
+)
+
+#: A row has changed under strict isolation, or two transactions wait for each other.
+_CONFLICTS = (
+    "40001",  # serialization_failure
+    "40P01",  # deadlock_detected
+    "1020",  # ER_CHECKREAD
+    "1213",  # ER_LOCK_DEADLOCK
+)
+
+#: Drivers report any failed connect with these.
+_CANNOT_CONNECT = "08001"  # sqlclient_unable_to_establish_sqlconnection
+_CONNECT_REJECTED = "08004"  # sqlserver_rejected_establishment_of_sqlconnection
+
+#: The classes and the number that poolers use for all their errors.
+_VAGUE = (
+    "08",  # connection_exception
+    "58",  # system_error
+    "XX",  # internal_error
+    "1105",  # ER_UNKNOWN_ERROR
+)
+
+#: A read-only storage engine under a general code, such as MariaDB's "cannot create table": HA_ERR_TABLE_READONLY.
 _READ_ONLY_ENGINE = re.compile(r"\(errno: 165\b")
 
-#: MySQL's drivers give these numbers to errors of their own.
+#: MySQL's drivers give these numbers to errors of their own, whose names begin with CR_.
 _OF_CLIENTS = re.compile(r"0|2\d\d\d")
 
 # PyMySQL needs the module cryptography to send a password.
@@ -61,6 +228,7 @@ _OF_SERVER = re.compile(r"[^\s:]+ ?: {2}(.+)", re.DOTALL)
 
 #: A lack of memory or disk space at a login, which has no code, or under a general code, such as MySQL's "cannot
 #: create table". These are the operating system's words, and PostgreSQL's for "memory" in its languages.
+#: The numbers are ENOMEM, ENOSPC and EDQUOT.
 _EXHAUSTED = re.compile(
     r"(?i)no space left|disk quota exceeded|disk (is )?full|(errno|errcode|error):? (12|28|122)\b"
     "|out of (shared )?memory|cannot allocate memory"
@@ -115,7 +283,7 @@ def classify(error: Exception) -> Verdict:
     errors = [one for one in (error, error.__cause__) if one is not None]
     code, text = next(filter(None, map(code_of, errors)), ""), "\n".join(map(describe, errors))
     verdict = _VERDICTS.get(code) or (len(code) == 5 and _VERDICTS.get(code[:2])) or Verdict.UNKNOWN
-    if verdict is not Verdict.UNKNOWN and code not in ("08001", "08004"):  # a driver's codes for any connect
+    if verdict is not Verdict.UNKNOWN and code not in (_CANNOT_CONNECT, _CONNECT_REJECTED):
         return verdict
     if _EXHAUSTED.search(text) or refuses_writes(error):
         return Verdict.OUTAGE
@@ -124,9 +292,9 @@ def classify(error: Exception) -> Verdict:
     if _STARTING.search(text):
         return Verdict.STARTING
     said = _OF_SERVER.search(text)
-    has_answered = said or (code and code != "08001" and not _OF_CLIENTS.fullmatch(code))
+    has_answered = said or (code and code != _CANNOT_CONNECT and not _OF_CLIENTS.fullmatch(code))
     # A code that is not listed says more than its text, unless it is one that poolers use for all their errors.
-    is_vague = not code or code[:2] in ("08", "XX", "58") or code == "1105"
+    is_vague = not code or code[:2] in _VAGUE or code in _VAGUE
     if has_answered and not (is_vague and _PASSES.search(said[1] if said else text)):
         return Verdict.UNKNOWN
     return Verdict.OUTAGE
@@ -140,15 +308,15 @@ def refuses_writes(error: Exception) -> bool:
 
 def is_missing_table(error: Exception) -> bool:
     """Whether a statement has failed because one of zkcoord's tables does not exist."""
-    return code_of(error) in ("42P01", "1146") or bool(re.search(r"no such table: \w*zkcoord_", str(error)))
+    return code_of(error) in _NO_TABLE or bool(re.search(r"no such table: \w*zkcoord_", str(error)))
 
 
 def is_duplicate_table(error: Exception) -> bool:
     """Whether ``CREATE TABLE`` has failed because another client was faster."""
     is_in_sqlite = code_of(error) == "SQLITE_ERROR" and "already exists" in str(error)
-    return is_in_sqlite or code_of(error) in ("42P07", "42710", "23505", "1050")
+    return is_in_sqlite or code_of(error) in _TABLE_EXISTS
 
 
 def is_locked(error: Exception) -> bool:
     """Whether a transaction blocks the table, row or file, or has just changed the row under strict isolation."""
-    return classify(error) is Verdict.BLOCKED or code_of(error) in ("40001", "40P01", "1020", "1213")
+    return classify(error) is Verdict.BLOCKED or code_of(error) in _CONFLICTS
