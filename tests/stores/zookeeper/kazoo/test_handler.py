@@ -201,7 +201,9 @@ def test_a_connect_does_not_wait_long_for_dns(monkeypatch):
 
 def test_command_over_tls_goes_to_the_host_that_the_client_is_connected_to(monkeypatch):
     """kazoo passes its address, and its port in the place of the host name: this was a KeyError."""
-    monkeypatch.setattr("zkcoord._stores.zookeeper.kazoo.handler.connect_encrypted", lambda _, *asked: asked)
+    monkeypatch.setattr(
+        "zkcoord._stores.zookeeper.kazoo.handler.connect_encrypted", lambda _, *asked, tcp_s: asked
+    )
     handler, server = Handler(0.5, ssl.create_default_context), ("10.0.0.1", 2281)
     connected = handler.create_connection(address=server, hostname="10.0.0.1", use_ssl=True)
     assert (server, "10.0.0.1", 0.5) == connected

@@ -374,10 +374,10 @@ class Coordinator:
         silent_s = self._session.silent_s(self.patience_s) if self._session else None
         if busy is not None and silent_s is None:
             return busy
-        refusal = self.admission.refusal
+        refusal, asked = self.admission.refusal, self._asked_hosts()
         if refusal is not None and refusal.is_login and (refusal.is_certain or self.admission.final):
             kind = ConnectionLostError if self.admission.was_admitted else LoginRefusedError
-            note = f"asked: {self.hosts}{f' ({refusal.detail})' if refusal.detail else ''}"
+            note = f"asked: {asked}{f' ({refusal.detail})' if refusal.detail else ''}"
             heard = clock.utc() - timedelta(seconds=silent_s or 0.0)
             return kind(refusal.text, maybe_applied, note=note, since=heard, hosts=self.hosts)
         since, text = None, "no ZooKeeper server answered in time"
@@ -391,14 +391,21 @@ class Coordinator:
         if self.tls_problem:
             text = f"no connection to ZooKeeper: {self.tls_problem}"
         problem = f" ({self.last_problem})" if self.last_problem else ""
-        advice = "check the hosts, and that the ensemble has a quorum" if refusal is None else refusal.text
-        note = f"asked: {self.hosts}{problem}; {advice}"
+        advice = "check the hosts, and that the ensemble has a quorum"
+        if asked != self.hosts:
+            advice = "check the hosts, and allow more time to reach the other servers"
+        note = f"asked: {asked}{problem}; {advice if refusal is None else refusal.text}"
         if refusal is not None and refusal.is_certain:
-            text, note = f"no connection to ZooKeeper: {refusal.text}", f"asked: {self.hosts}{problem}"
+            text, note = f"no connection to ZooKeeper: {refusal.text}", f"asked: {asked}{problem}"
         # A server also closes new connections if it has older data than this client has seen.
         if self.session_timeout is not None and "connection broken" in problem:
             note += "; if its data was deleted or restored from a backup, restart this program"
         return ConnectionLostError(text, maybe_applied, note=note, since=since, hosts=self.hosts)
+
+    def _asked_hosts(self) -> str:
+        """Return `hosts` without the servers that were not tried; all of it if none was, as when DNS fails."""
+        asked = [address_of(*server) for server in self.client.hosts if server in self.admission.asked]
+        return ",".join(asked) if 0 < len(asked) < len(self.client.hosts) else self.hosts
 
     @property
     def admission(self) -> Admission:

@@ -73,11 +73,13 @@ class Admission:
 
     Attributes:
         was_admitted: whether a server has ever served a request.
+        asked: host and port of the server that was last connected, and of those that were tried since.
         on_final: called at each refusal of credentials that is `final`.
     """
 
     def __init__(self) -> None:
         self.was_admitted: bool = False
+        self.asked: frozenset[tuple[object, ...]] = frozenset()
         self.on_final: Callable[[], object] = lambda: None
         self._refusals: dict[object, Refusal] = {}  # by server, since the last served request
         self._count = 0  # how many of them were certain, or about the login
@@ -144,7 +146,7 @@ class Admission:
             kazoo_private.pause(client, pause_s * random.uniform(0.8, 1.0))
 
     def connect(
-        self, connection: Any, server: object, timeout_s: float | None, attempt: Callable[[], T]
+        self, connection: Any, server: tuple[object, ...], timeout_s: float | None, attempt: Callable[[], T]
     ) -> T:
         """
         Make one attempt to connect and log in, and note how a server refuses it.
@@ -153,6 +155,7 @@ class Admission:
         of giving up the session and ending its thread.
 
         Args:
+            server: its host name, IP address and port.
             timeout_s: the session timeout; None before the first connection.
 
         Raises:
@@ -168,7 +171,8 @@ class Admission:
         # kazoo forgets its zxid with the session. A server that was restored from a backup must still refuse it.
         client.last_zxid, self._zxid = max(client.last_zxid, self._zxid), 0
         self._give_up_if_unserved(client, timeout_s or kazoo_private.requested_timeout_s(client))
-        began = now()
+        began, this_one = now(), frozenset({server[::2]})
+        self.asked |= this_one
         try:
             result = attempt()
         except SessionExpiredError:
@@ -189,7 +193,7 @@ class Admission:
             if isinstance(error, ConnectionDropped | KazooTimeoutError) or not is_own:
                 raise
             raise ConnectionDropped(type(error).__name__) from error
-        self._answered_at = now()
+        self._answered_at, self.asked = now(), this_one
         self._note_renewal(began, is_certain=True)
         return result
 

@@ -4,7 +4,7 @@ Handlers for kazoo clients. A handler is kazoo's documented extension point for 
 They differ from kazoo's own in these ways:
 
 - kazoo waits up to the whole session timeout for each host that does not answer, so one dead server can cost the
-  session. Here it is an eighth of that.
+  session. Here it is an eighth of that, and less in a new client's first round.
 - kazoo looks up the host names of all servers at once, and may connect to the last one's address days later. It waits
   for DNS without a limit, and forgets an address when DNS fails. Here, `addresses` does the look-ups.
 - kazoo creates an epoll object for each ``select``, which takes most of the time of a request.
@@ -33,10 +33,15 @@ from zkcoord._runtime import clock, green, greenlets, process, signals
 from zkcoord._runtime.log import get_logger
 from zkcoord._runtime.mutex import Mutex
 from zkcoord._stores.zookeeper.kazoo.addresses import AddressBook
+from zkcoord._stores.zookeeper.kazoo.servers import Servers
 from zkcoord._stores.zookeeper.kazoo.tls import connect_encrypted
 
 #: A socket with one of these events counts as ready: the next read or write raises the error.
 _FAILED = _platform.POLL_FAILED
+
+#: How long a new client waits for one of several hosts to accept TCP, in seconds: its first lock is waiting, perhaps
+#: with a short timeout. Later rounds have the whole connect timeout, so a slower link costs only this one.
+_FIRST_ROUND_S = 0.5
 
 log = get_logger("session")
 
@@ -160,6 +165,7 @@ class Handler(QuickHandler):
         super().__init__()
         self.connect_timeout_s = connect_timeout_s
         self.addresses = AddressBook(connect_timeout_s)
+        self.servers = Servers()
         self._new_context = new_context
         self._is_connecting = False
         self._host = ""  # the latest one
@@ -180,15 +186,16 @@ class Handler(QuickHandler):
     def create_connection(self, *args: Any, **kwargs: Any) -> Any:
         """Connect to the host's current address, with this handler's timeout, which is shorter than kazoo's."""
         self._is_connecting = True
-        kwargs["timeout"] = min(kwargs.get("timeout") or self.connect_timeout_s, self.connect_timeout_s)
+        timeout_s = min(kwargs.get("timeout") or self.connect_timeout_s, self.connect_timeout_s)
+        tcp_s = min(timeout_s, _FIRST_ROUND_S) if self.servers.is_in_first_round else timeout_s
         if "address" in kwargs:  # not for `KazooClient.command`, which knows no host name
             self._host = kwargs["hostname"]
             kwargs["address"] = self.addresses.current(self._host, kwargs["address"])
         try:
             if self._new_context is not None and kwargs.get("use_ssl"):
                 address = args[0] if args else kwargs["address"]
-                return connect_encrypted(self._new_context, address, self._host, kwargs["timeout"])
-            return super().create_connection(*args, **kwargs)
+                return connect_encrypted(self._new_context, address, self._host, timeout_s, tcp_s=tcp_s)
+            return super().create_connection(*args, **kwargs | {"timeout": tcp_s})
         finally:
             greenlets.stop_if_inherited()
 

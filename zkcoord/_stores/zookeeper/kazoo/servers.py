@@ -16,9 +16,16 @@ class Servers:
     def __init__(self) -> None:
         self.has_choice: bool = False
         self.latest: Address | None = None
+        self._rounds = 0
+
+    @property
+    def is_in_first_round(self) -> bool:
+        """Whether a new client is in its first round of attempts, and has several servers to choose from."""
+        return self.has_choice and self._rounds == 1 and self.latest is None
 
     def in_order(self, found: list[Address]) -> list[Address]:
-        """Return the addresses to try; last the one that was just left, since it may be silent."""
+        """Begin a round, and return its addresses; last the one that was just left, since it may be silent."""
+        self._rounds += bool(found)
         # The IPv4 and the IPv6 address of a name, such as localhost, are one server.
         servers = {(ip, port) for _, ip, port in found}
         in_six = sum(":" in ip for ip, _ in servers)

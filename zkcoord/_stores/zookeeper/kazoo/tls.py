@@ -92,8 +92,14 @@ def connect_encrypted(
     address: tuple[str, int],
     hostname: str,
     timeout_s: float,
+    *,
+    tcp_s: float | None = None,
 ) -> ssl.SSLSocket:
-    """Open an encrypted connection. Raises `OSError`; if that is an `ssl.SSLError`, `problem_of` describes it."""
+    """
+    Open an encrypted connection. Raises `OSError`; if that is an `ssl.SSLError`, `problem_of` describes it.
+
+    The TCP connect and the handshake each have `timeout_s`, unless `tcp_s` gives the former another limit.
+    """
     try:
         context = new_context()
     except ConfigError as error:  # for example while a certificate file is being replaced
@@ -103,8 +109,9 @@ def connect_encrypted(
         _Socket, ssl.SSLSocket
     ):  # else gevent has replaced that since
         context.sslsocket_class = _Socket
-    link = socket.create_connection(address, timeout_s)
+    link = socket.create_connection(address, tcp_s or timeout_s)
     try:
+        link.settimeout(timeout_s)
         link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         return context.wrap_socket(link, server_hostname=hostname)
     except BaseException as error:

@@ -248,7 +248,7 @@ class Borrowed(Session):
             raise _unusable(connection, f"has no {', '.join(missing)}")
         super().__init__(client, name, tick_s, self._look_after_waiting)
         self._revive = revive
-        self.servers: Servers = Servers()
+        self.servers: Servers = client.handler.servers if isinstance(client.handler, Handler) else Servers()
         self._tends_by, self._stalled_at = float("inf"), 0.0
         self._given_timeout_s: float | None = None
         self._unwoken = 0  # requests in kazoo's queue for which its thread has not been woken yet

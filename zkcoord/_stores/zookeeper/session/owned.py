@@ -222,7 +222,7 @@ def serve(client: KazooClient, name: str, tick_s: float | None, revive: Callable
     kazoo_private.replace_call(client, session.wake)
     connection: Any = client._connection
     connection.__class__ = Connection
-    connection.session, connection.asked, connection.servers = session, [], Servers()
+    connection.session, connection.asked, connection.servers = session, [], connection.handler.servers
 
     def is_watched(path: str) -> bool:
         # In this order: kazoo first stores the watcher, then the path is removed from `asked`.
