@@ -41,10 +41,10 @@ GUARDED = {
                 "somebody is ahead | too much is ahead"
             ),
         },
-        "tests/stores/zookeeper/rules/test_queue_rule.py": {
+        "tests/stores/zookeeper/rules/test_queue_exclusive_against_models.py": {
             "test_at_most_one_member_is_granted": "assert len(granted) <= 1",
         },
-        "tests/stores/zookeeper/rules/test_shared_queue_rules.py": {
+        "tests/stores/zookeeper/rules/test_queue_shared_against_models.py": {
             "test_whatever_order_they_leave_in_the_limit_holds_and_nobody_misses_a_wake_up": "in held) <= limit",
         },
         "tests/docs/test_programs.py": {
