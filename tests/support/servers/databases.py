@@ -1,8 +1,6 @@
 """
 Redis, PostgreSQL with pgbouncer and Pgpool-II, and MariaDB as Debian installs them.
 
-Where one is not installed and a Docker engine answers, testcontainers brings it; but not those two poolers.
-
 Each on a free port of the loopback interface, with its data in a folder of its own. Under root they run as the user
 that their package has made, since PostgreSQL refuses root.
 """
@@ -11,7 +9,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import signal
 import socket
 import subprocess
 import sys
@@ -21,7 +18,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
-from tests.support.servers.zookeeper import free_port, ping_docker
+from tests.support.servers.zookeeper import free_port
 from tests.support.waiting import wait_until
 
 if sys.platform != "win32":
@@ -47,25 +44,18 @@ class Database:
     Attributes:
         programs: the first of these that is installed is the server.
         user: as whom to run if we are root.
-        image: what testcontainers brings if none is installed.
-        inner_port: where that listens.
-        variables: its environment.
-        program: the server's path; empty when it is a container.
+        program: the server's path.
     """
 
     programs: tuple[str, ...]
     user: str | None = None
-    image = ""
-    inner_port = 0
-    variables: dict[str, str] = {}  # noqa: RUF012
 
     def __init__(self) -> None:
         self.program = next(filter(None, map(find_program, self.programs)), "")
-        if not self.program and not (self.image and ping_docker()):
-            raise NoServerError(f"{self.programs[0]} is not installed, nor does a Docker engine bring it")
+        if not self.program:
+            raise NoServerError(f"{self.programs[0]} is not installed")
         self.port = free_port()
-        self.process: subprocess.Popen[bytes] | Container | None = None
-        self._container: Container | None = None
+        self.process: subprocess.Popen[bytes] | None = None
         self.folder = Path(tempfile.mkdtemp(prefix="zkcoord-", dir=self.parent_folder()))
         if self.is_other_user:
             shutil.chown(self.folder, self.user)
@@ -87,10 +77,6 @@ class Database:
     def command(self) -> list[str]:
         """Return how to start it."""
         raise NotImplementedError
-
-    def container_command(self) -> list[str]:
-        """Return what a container runs; empty = what its image says."""
-        return []
 
     def prepare(self) -> None:
         """Make what it needs before its first start."""
@@ -121,7 +107,7 @@ class Database:
 
     def start(self) -> None:
         """Start it, and wait until it takes connections."""
-        self.process = self.run(self.command()) if self.program else self._start_container()
+        self.process = self.run(self.command())
         give_up = time.monotonic() + START_S
         while not self.is_ready():
             if self.process.poll() is not None or time.monotonic() > give_up:
@@ -130,11 +116,6 @@ class Database:
                     f"{self.program} did not start:\n{(self.folder / 'log').read_text()[-2000:]}"
                 )
             time.sleep(0.02)
-
-    def _start_container(self) -> Container:
-        self._container = self._container or Container(self)
-        self._container.start()
-        return self._container
 
     def signal(self, number: int) -> None:
         """Send it a signal."""
@@ -149,8 +130,7 @@ class Database:
             self.process = None
 
     def __enter__(self) -> Self:
-        if self.program:
-            self.prepare()
+        self.prepare()
         self.start()
         return self
 
@@ -158,59 +138,13 @@ class Database:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.kill()
-        if self._container is not None:
-            self._container.remove()
         shutil.rmtree(self.folder, ignore_errors=True)
-
-
-class Container:
-    """A server in a container, with what `Database` asks of a process; it keeps its data when it is killed."""
-
-    def __init__(self, server: Database) -> None:
-        container = docker_container(server.image)
-        for name, value in server.variables.items():
-            container.with_env(name, value)
-        container.with_bind_ports(server.inner_port, server.port)
-        if server.container_command():
-            container.with_command(server.container_command())
-        self._made = container
-        self._is_made = False
-
-    def start(self) -> None:
-        """Start it, again if need be."""
-        self._made.get_wrapped_container().start() if self._is_made else self._made.start()
-        self._is_made = True
-
-    def send_signal(self, number: int) -> None:
-        """Send a signal to its first process."""
-        self._made.get_wrapped_container().kill(signal=int(number))
-
-    def kill(self) -> None:
-        """End it at once."""
-        if self.poll() is None:
-            self.send_signal(signal.SIGKILL)
-
-    def poll(self) -> int | None:
-        """Return None while it runs."""
-        found = self._made.get_wrapped_container()
-        found.reload()
-        return None if found.status in ("created", "running", "paused") else 1
-
-    def wait(self, timeout: float | None = None) -> None:
-        """Wait for its end."""
-        self._made.get_wrapped_container().wait(timeout=timeout)
-
-    def remove(self) -> None:
-        """Delete it, and its data."""
-        self._made.stop()
 
 
 class Redis(Database):
     """A Redis or Valkey server; takes more arguments for it."""
 
     programs = ("redis-server", "valkey-server")
-    image = "redis:7"
-    inner_port = 6379
 
     def __init__(self, *arguments: str) -> None:
         super().__init__()
@@ -230,15 +164,12 @@ class Redis(Database):
             *self.arguments,
         ]
 
-    def container_command(self) -> list[str]:
-        return ["redis-server", "--appendonly", "yes", "--appendfsync", "no", *self.arguments]
-
     def is_ready(self) -> bool:
         import redis
 
         try:
             return bool(self.client(socket_timeout=2).ping())
-        except redis.RedisError:  # a port of Docker's takes connections before the server does
+        except redis.RedisError:
             return False
 
     def client(self, **options: Any) -> Any:
@@ -260,9 +191,6 @@ class Postgres(Database):
 
     programs = ("postgres",)
     user = "postgres"
-    image = "postgres:16"
-    inner_port = 5432
-    variables = {"POSTGRES_HOST_AUTH_METHOD": "trust"}  # noqa: RUF012
 
     def prepare(self) -> None:
         initdb = Path(self.program).resolve().with_name("initdb")
@@ -294,9 +222,6 @@ class Postgres(Database):
         more = [text for name, value in settings.items() for text in ("-c", f"{name}={value}")]
         return [str(Path(self.program).resolve()), "-D", "data", "-p", str(self.port), *more]
 
-    def container_command(self) -> list[str]:
-        return ["postgres", "-c", "max_connections=200", "-c", "fsync=off"]
-
     def is_ready(self, **options: Any) -> bool:
         import psycopg
 
@@ -325,8 +250,6 @@ class Postgres(Database):
 
 class Standby(Postgres):
     """A standby of a PostgreSQL server, which commits nothing before this has it."""
-
-    image = ""
 
     def __init__(self, master: Postgres) -> None:
         super().__init__()
@@ -442,9 +365,6 @@ class MariaDb(Database):
 
     programs = ("mariadbd", "mysqld")
     user = "mysql"
-    image = "mariadb:11"
-    inner_port = 3306
-    variables = {"MARIADB_ALLOW_EMPTY_ROOT_PASSWORD": "1"}  # noqa: RUF012
 
     def parent_folder(self) -> Path | None:
         return None if MARIADB_PROFILE.exists() else super().parent_folder()
@@ -493,7 +413,6 @@ class MySql(MariaDb):
     Debian has none. It is taken from $MYSQLD, or else installed from conda-forge with micromamba, once for all runs.
     """
 
-    image = ""
     user = None  # another user may not be able to read where it is installed
 
     def __init__(self) -> None:
@@ -533,13 +452,6 @@ def _install_mysql() -> str:
         packages = ["--override-channels", "-c", "conda-forge", "mysql-server=8.4", "mysql-client=8.4"]
         subprocess.run(["micromamba", "create", "-q", "-y", "-p", str(home), *packages], check=True)
     return str(program)
-
-
-def docker_container(image: str) -> Any:
-    """Return a container of testcontainers' that is not started; tests put a fake in its place."""
-    from testcontainers.core.container import DockerContainer
-
-    return DockerContainer(image)
 
 
 def find_program(name: str) -> str | None:

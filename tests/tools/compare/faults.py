@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.support.faults.link import Link
-from tests.support.servers.databases import NoServerError, PgBouncer, Postgres, Redis
+from tests.support.servers.databases import PgBouncer, Postgres, Redis
 from tests.support.servers.ensemble import Ensemble
 from tests.support.waiting import in_thread, wait_until
 from tests.tools.compare.subjects import LEASE_S, SUBJECTS, Advisory, Subject, postgres
@@ -260,10 +260,6 @@ def pooled(name: str, servers: Servers) -> dict[str, str]:
 
 def clocked(server: Any, clock: Path | None) -> Any:
     """Have a server read its wall clock through a file."""
-    if not server.program:
-        raise NoServerError(
-            f"{server.programs[0]} is not installed, and containers cannot be played all faults on"
-        )
     if clock is not None:
         server.environment = clock_variables(clock)
     return server
