@@ -20,14 +20,13 @@ from typing import Any, Self
 
 from tests.support.servers.zookeeper import free_port
 from tests.support.waiting import wait_until
+from zkcoord.testing.installed import scratch_parent
 
 if sys.platform != "win32":
     import pwd
 
 #: Most seconds for a start. Long: the machine may have much else to do.
 START_S = 120.0
-
-SHARED_MEMORY = Path("/dev/shm")
 
 #: Newer Debian and Ubuntu packages have this AppArmor profile. It allows file locks in /tmp, but not in shared memory.
 MARIADB_PROFILE = Path("/etc/apparmor.d/mariadbd")
@@ -72,7 +71,7 @@ class Database:
 
     def parent_folder(self) -> Path | None:
         """Return where to keep its data; None = with the temporary files."""
-        return SHARED_MEMORY if SHARED_MEMORY.is_dir() else None
+        return scratch_parent()
 
     def command(self) -> list[str]:
         """Return how to start it."""

@@ -28,6 +28,7 @@ ENTER = """
 mount --bind "$0" "$0"
 mount -t proc proc "$0/proc"
 mount --rbind /dev "$0/dev"
+mount -t tmpfs -o size=64m shm "$0/dev/shm"  # as much as Docker gives a container
 mount --rbind /sys "$0/sys"
 exec chroot "$0" "$@"
 """
