@@ -65,7 +65,7 @@ jobs:
           sudo apt-get install -y --no-install-recommends libmariadb-dev pkg-config
           python -m pip install aiomysql mysqlclient psycopg2-binary
       - if: matrix.name == 'windows' || matrix.name == 'mysql' || matrix.name == 'pythons'
-        uses: mamba-org/setup-micromamba@v2
+        uses: mamba-org/setup-micromamba@v3
       - if: matrix.name == 'network'
         run: |
           sudo apt-get install -y --no-install-recommends iproute2 nftables
