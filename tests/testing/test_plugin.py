@@ -12,6 +12,7 @@ import pytest
 from tests.support.subprocesses.doc_pages import read_blocks
 from tests.support.waiting import PATIENCE_S
 from zkcoord.server import EmbeddedServer
+from zkcoord.testing import ZooKeeperServer
 
 pytestmark = pytest.mark.system
 
@@ -176,7 +177,9 @@ def test_fixtures_work_on_every_server(pytester: pytest.Pytester, choice: str) -
     result.assert_outcomes(passed=6)
 
 
-def test_real_server_is_started_for_the_run(pytester: pytest.Pytester, zookeeper) -> None:
+def test_real_server_is_started_for_the_run(pytester: pytest.Pytester, zookeeper, monkeypatch) -> None:
+    if isinstance(zookeeper, ZooKeeperServer):  # then no image is pulled
+        monkeypatch.setenv("DOCKER_HOST", f"unix://{pytester.path}/none")
     pytester.makepyfile(
         "def test_it(zk_client, zk_server):\n"
         "    assert zk_server.mntr()\n"

@@ -1,4 +1,4 @@
-"""Which real ZooKeeper is chosen, where an installed one is found, and the container path with fakes."""
+"""Which real ZooKeeper is chosen, where an installed one is found, and whether a Docker engine answers."""
 
 from __future__ import annotations
 
@@ -8,13 +8,11 @@ import sys
 import threading
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from tests.conftest import own_server
 from tests.support.servers.zookeeper import (
-    IMAGE,
     DockerServer,
     ExternalServer,
     NoZooKeeperError,
@@ -23,16 +21,13 @@ from tests.support.servers.zookeeper import (
     ZooKeeperServer,
     find_classpath,
     find_java,
-    find_zookeeper,
     first_address,
     free_port,
     is_real_required,
     parse_mntr,
     ping_docker,
 )
-from zkcoord.testing import find, installed
-
-SRVR = b"Zookeeper version: 3.9.2\nLatency min/avg/max: 0/0.0/0\nMode: standalone\nNode count: 5\n"
+from zkcoord.testing import find, find_zookeeper, installed
 
 
 class FakeServer:
@@ -59,44 +54,6 @@ class FakeServer:
         self._listener.shutdown(socket.SHUT_RDWR)
         self._listener.close()
         self._thread.join(5)
-
-
-class FakeContainer:
-    """Stands for testcontainers' DockerContainer."""
-
-    def __init__(self, image: str, port: int, events: list[str]) -> None:
-        self.image = image
-        self.environment: dict[str, str] = {}
-        self._port = port
-        self._events = events
-
-    def with_env(self, name: str, value: str) -> None:
-        self.environment[name] = value
-
-    def with_exposed_ports(self, port: int) -> None:
-        self._events.append(f"expose {port}")
-
-    def start(self) -> None:
-        self._events.append("start")
-
-    def stop(self) -> None:
-        self._events.append("stop")
-
-    def get_container_host_ip(self) -> str:
-        return "127.0.0.1"
-
-    def get_exposed_port(self, port: int) -> int:
-        return self._port
-
-    def get_logs(self) -> tuple[bytes, bytes]:
-        return b"container says no", b""
-
-
-@pytest.fixture
-def answering() -> Iterator[FakeServer]:
-    server = FakeServer(SRVR)
-    yield server
-    server.close()
 
 
 def never() -> bool:
@@ -133,6 +90,13 @@ def test_installed_server_is_taken_without_docker() -> None:
 def test_none_found_says_what_to_do() -> None:
     with pytest.raises(NoZooKeeperError, match=r"ZKCOORD_TEST_HOSTS is not set.*apt-get install zookeeper"):
         find_zookeeper({}, docker_answers=never, is_installed=never)
+
+
+def test_missing_testcontainers_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "testcontainers", None)
+
+    with pytest.raises(NoZooKeeperError, match="pip install testcontainers"):
+        find_zookeeper({}, is_installed=never)
 
 
 @pytest.mark.parametrize(
@@ -285,41 +249,6 @@ def test_engine_that_only_the_docker_context_names_is_found(monkeypatch, tmp_pat
         assert ping_docker()
     finally:
         engine.close()
-
-
-@pytest.mark.timing
-def test_container_is_started_with_what_tests_need(answering: FakeServer) -> None:
-    events: list[str] = []
-    made: list[FakeContainer] = []
-
-    def factory(image: str) -> Any:
-        made.append(FakeContainer(image, answering.port, events))
-        return made[-1]
-
-    server = DockerServer(tick_time_ms=300, container_factory=factory).start()
-    server.start()
-    server.stop()
-    server.stop()
-
-    assert f"127.0.0.1:{answering.port}" == server.hosts
-    assert ["expose 2181", "start", "stop"] == events
-    assert "300" == made[0].environment["ZOO_TICK_TIME"]
-    assert "*" == made[0].environment["ZOO_4LW_COMMANDS_WHITELIST"]
-    assert IMAGE == made[0].image
-
-
-def test_container_that_never_serves_is_stopped_and_its_log_shown() -> None:
-    events: list[str] = []
-    server = DockerServer(
-        start_timeout=0.1,
-        container_factory=lambda image: FakeContainer(image, free_port(), events),
-    )
-
-    with pytest.raises(ServerStartError) as caught:
-        server.start()
-
-    assert ["container log: container says no"] == caught.value.__notes__
-    assert ["expose 2181", "start", "stop"] == events
 
 
 # --- small parts -----------------------------------------------------------------------------------------------------

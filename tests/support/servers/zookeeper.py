@@ -1,14 +1,17 @@
 """The real ZooKeeper of the tests; the code is `zkcoord.testing`'s. As a program: which one would be used?"""
 
+import atexit
+import os
 import socket
 import sys
+from functools import cache
 
+from zkcoord.testing import find
 from zkcoord.testing.find import (
     DEFAULT_DOCKER_HOST,
     IMAGE,
     DockerServer,
     ExternalServer,
-    find_zookeeper,
     is_real_required,
     ping_docker,
 )
@@ -52,12 +55,45 @@ __all__ = [
     "wait_until_ready",
 ]
 
+#: With this variable, a process does not wait for Docker to fail as it has for its parent.
+DOCKER_HAS_FAILED = "ZKCOORD_TEST_NO_DOCKER"
+
 #: Options of the JVM that save processor time where many tests start servers.
 THRIFTY = (
     "-Dzookeeper.forceSync=no",  # what it wrote outlives a kill all the same; no test cuts its power
     "-Dzookeeper.nio.numWorkerThreads=0",  # the thread that selects also reads and writes
     "-XX:-UsePerfData",
 )
+
+
+def find_zookeeper() -> Server:
+    """
+    Return the servers in ``ZKCOORD_TEST_HOSTS``, else an installed one, else a container. Call its `start` before use.
+
+    Unlike users' tests, ours prefer the installed one: many need it anyway, and it takes no download.
+    """
+    try:
+        return find.find_zookeeper(docker_answers=lambda: False)
+    except NoZooKeeperError:
+        if DOCKER_HAS_FAILED in os.environ:
+            raise NoZooKeeperError("no ZooKeeper is installed, and Docker brings none") from None
+        if not ping_docker():
+            raise
+    return _started_container()
+
+
+@cache
+def _started_container() -> Server:
+    """It starts here already, since nothing else shows whether the tests must take the embedded server."""
+    print(f"zkcoord: Docker starts {IMAGE}; to pull it for the first time can take minutes", flush=True)
+    try:
+        server = DockerServer().start()
+    except (NoZooKeeperError, ServerStartError) as error:
+        os.environ[DOCKER_HAS_FAILED] = "1"
+        print(f"zkcoord: {error}", flush=True)
+        return find_zookeeper()
+    atexit.register(server.stop)
+    return server
 
 
 def free_port() -> int:
@@ -81,7 +117,7 @@ def main() -> int:
     try:
         print(f"zkcoord: using {find_zookeeper().description}")
     except NoZooKeeperError as error:
-        print(error)
+        print(f"zkcoord: {error}")
         return 1
     return 0
 
