@@ -21,7 +21,7 @@ x-environment: &environment
   ZOO_ADMINSERVER_ENABLED: "false"
   # zkcoord opens one session a process: the default of 60 connections an address is too low for a whole test machine.
   ZOO_MAX_CLIENT_CNXNS: "0"
-  # What zkcoord assumes by default (see docs/concepts/session-loss.md): a tick of at most 2.8 s.
+  # What zkcoord assumes by default (see docs/concepts/session-loss.md): a tick of at most 3 s.
   ZOO_TICK_TIME: "2000"
 
 x-ensemble: &ensemble

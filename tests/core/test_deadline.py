@@ -15,7 +15,7 @@ from zkcoord._core.deadline import (
 NEVER = float("-inf")
 HEARD, ORDERED, LED = Proof.HEARD, Proof.ORDERED, Proof.LED
 T = 10.0
-K = 1.5
+K = 1.575
 MARGIN = 0.2
 
 
@@ -43,10 +43,15 @@ def test_margin_is_a_fiftieth_but_never_less_than_a_tenth_of_a_second(timeout, m
 
 @pytest.mark.parametrize(
     ("timeout", "tick", "gap"),
-    [(4.0, None, 1.05), (6.0, None, 1.5), (30.0, None, 1.5), (30.0, 4.0, 2.1), (1.0, 2.0, 1.05)],
+    [(4.0, None, 1.05), (6.0, None, 1.575), (30.0, None, 1.575), (30.0, 4.0, 2.1), (1.0, 2.0, 1.05)],
 )
 def test_report_gap_is_a_little_more_than_half_a_tick(timeout, tick, gap):
     assert gap == pytest.approx(report_gap_s(timeout, tick))
+
+
+@pytest.mark.parametrize("timeout", [6.0, 6.001, 10.0, 60.0])
+def test_the_default_tick_of_zookeeper_need_not_be_stated(timeout):
+    assert report_gap_s(timeout) >= report_gap_s(timeout, 3.0)
 
 
 @pytest.mark.parametrize(
@@ -85,7 +90,7 @@ def test_each_request_of_the_chain_is_needed(missing):
     assert NEVER == lease.deadline
 
 
-@pytest.mark.parametrize("moments", [(100.0, 101.5, 101.7, 101.8), (100.0, 101.6, 101.7, 101.8)])
+@pytest.mark.parametrize("moments", [(100.0, 101.58, 101.8, 101.9), (100.0, 101.6, 101.7, 101.8)])
 def test_the_gaps_count_from_the_answer_before(moments):
     lease = fed(*zip(moments, (HEARD, ORDERED, ORDERED, LED), strict=True))
 

@@ -105,7 +105,10 @@ def test_tick_time_beyond_what_is_assumed():
 
     assert "fault" == levels(slow)["tick time"]
     assert "Coordinator(tick_time=4)" in text(slow, "tick time")
-    assert "tick time" not in levels([replace(server, tick_s=2.8) for server in HEALTHY])
+    assert "tick time" not in levels([replace(server, tick_s=3.0) for server in HEALTHY])
+    assert "tick time" not in levels([replace(LEADER, tick_s=3.0, negotiated_s=6.0)])
+    assert "fault" == levels([replace(LEADER, tick_s=3.001)])["tick time"]
+    assert "fault" == levels([replace(LEADER, tick_s=3.0, negotiated_s=5.9)])["tick time"]
 
 
 def test_slow_and_silent_servers():

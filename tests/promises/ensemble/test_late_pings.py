@@ -16,6 +16,7 @@ from itertools import count
 
 import pytest
 
+from tests.promises.ensemble.conftest import started
 from tests.promises.simulation.weaker_rules import AReadAndAWrite, TheFirstTimeGranted
 from tests.support.checks import margins
 from tests.support.faults.cut_scenarios import Outcome
@@ -152,6 +153,25 @@ def test_holder_sees_its_loss_first(slow_ensemble: Ensemble, name: str) -> None:
             chance.uniform(0.3, 2.0) if RUNS else 1.2,
         )
     ]
+
+    margins.keep(outcomes)
+    assert [] == [one for one in outcomes if one.margin_s <= 0]
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(180 + 120 * RUNS)
+def test_holder_sees_its_loss_first_with_the_default_tick_of_zookeeper() -> None:
+    """That is 3 s, the longest that a client need not be told. Sessions then last at least 6 s."""
+    names = ["late pings", "leader paused"] * RUNS or ["late pings"]
+    sessions_s, holders = (SESSIONS_S[1:], HOLDERS) if RUNS else ((6.0,), 3)
+
+    chance = random.Random(f"{SEED} default tick")
+    with started(tick_time_ms=3000, sync_limit=10) as ensemble:
+        outcomes = [
+            one
+            for run, name in enumerate(names)
+            for one in attack(ensemble, name, f"/tick{run}", sessions_s, holders, chance.uniform(0.3, 3.0))
+        ]
 
     margins.keep(outcomes)
     assert [] == [one for one in outcomes if one.margin_s <= 0]

@@ -26,6 +26,11 @@ def late_pings(seed: int) -> Plan:
     return replace(busy(draw_worst(seed)), limits=Limits(late_ping=5.0))
 
 
+def long_tick(seed: int) -> Plan:
+    """The tick is twice ZooKeeper's default, and the client is not told."""
+    return replace(busy(draw_worst(seed, (6.0,))), is_tick_stated=False)
+
+
 def slow_catching_up(seed: int) -> Plan:
     """After a pause the leader's pings go out 0.4 s later than its answers."""
     plan = draw_late_ping(seed)
@@ -68,11 +73,12 @@ def late_news_of_a_shorter_time(seed: int) -> Plan:
 
 #: Each with a seed from which on one of the next plans has two holders.
 ASSUMPTIONS: dict[Callable[[int], Plan], int] = {
-    clocks_run_apart: 6,
-    late_pings: 76,
-    slow_catching_up: 30,
-    lost_notes: 0,
-    two_majorities: 18,
+    clocks_run_apart: 11,
+    late_pings: 98,
+    long_tick: 55,
+    slow_catching_up: 36,
+    lost_notes: 21,
+    two_majorities: 37,
     observer_master: 7,
     late_news_of_a_shorter_time: 0,
 }

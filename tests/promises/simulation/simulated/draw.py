@@ -31,6 +31,11 @@ FAULTS = {
     "end_session": (0.0, 0.0),
 }
 
+#: The tick of a server without ``tickTime``, which is the longest that a client need not be told.
+DEFAULT_TICK_S = 3.0
+
+TICKS_S = (0.5, 2.0, DEFAULT_TICK_S)
+
 #: The fastest that clocks run apart: one part in a thousand, ten times a bad quartz.
 MOST_DRIFT = 0.001
 
@@ -38,7 +43,7 @@ MOST_DRIFT = 0.001
 def draw(seed: int) -> Plan:
     """Return the plan of a seed."""
     random = Random(seed)
-    tick_s = random.choice((0.5, 2.0))
+    tick_s = random.choice(TICKS_S)
     timeout_s = tick_s * random.choice((2, 2, 3, 5, 8))
     kind = random.choice(KINDS)
     count = random.choice((2, 2, 3))
@@ -98,15 +103,17 @@ def draw_deserted(seed: int) -> Plan:
 
 def draw_late_ping(seed: int) -> Plan:
     """Return a plan in which the leader's pings to a holder's server are late, and that is cut off just then."""
-    plan, random = draw_worst(seed, (2.0,)), Random(seed)  # with shorter ticks the margin covers it
+    plan = draw_worst(seed, (2.0, DEFAULT_TICK_S))  # with shorter ticks the margin covers it
+    random = Random(seed)
     first = random.choice(("stall_from_leader", "pause_leader", "pause_leader", "pause_leader"))
     disturbances = tuple(_late_ping(random, first, plan.tick_s, plan.timeout_s))
     (holds,), (waits,) = plan.rounds
     holds, waits = replace(holds, pause_s=0.0), replace(waits, pause_s=0.1)
-    return replace(plan, rounds=((holds,), (waits,)), disturbances=disturbances, is_tick_stated=True)
+    is_stated = plan.tick_s != DEFAULT_TICK_S  # either way, K is as short as it may be
+    return replace(plan, rounds=((holds,), (waits,)), disturbances=disturbances, is_tick_stated=is_stated)
 
 
-def draw_worst(seed: int, ticks_s: tuple[float, ...] = (0.5, 2.0)) -> Plan:
+def draw_worst(seed: int, ticks_s: tuple[float, ...] = TICKS_S) -> Plan:
     """Return a plan in which a holder's server is cut off at a bad moment while somebody else waits."""
     random = Random(seed)
     tick_s = random.choice(ticks_s)

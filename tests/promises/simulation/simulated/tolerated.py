@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from random import Random
 
-from tests.promises.simulation.simulated.draw import draw
+from tests.promises.simulation.simulated.draw import DEFAULT_TICK_S, draw
 from tests.promises.simulation.simulated.plan import Disturbance, Plan
 
 #: The usual tick.
@@ -50,7 +50,7 @@ def draw_tolerated(seed: int, faults: tuple[str, ...] = (*TOLERATED, "freeze_ser
     others = tuple((replace(first, pause_s=idle_s + first.pause_s),) for first, *_ in plan.rounds[1:])
     return replace(
         plan,
-        tick_s=TICK_S,
+        tick_s=random.choice([tick_s for tick_s in (TICK_S, DEFAULT_TICK_S) if 2 * tick_s <= timeout_s]),
         timeout_s=timeout_s,
         rounds=((holds,), *others),
         disturbances=tuple(disturbances),

@@ -102,12 +102,12 @@ class Coordinator:
             created.
         kazoo: a started `KazooClient` to use instead of `hosts`, with kazoo's threading handler and not ``read_only``.
             It is never started, stopped or reconfigured, and `close` leaves it as it was. A subclass works, unless its
-            connection class would hide events from zkcoord. The first lock can take 1.7 s longer, to prove the session
+            connection class would hide events from zkcoord. The first lock can take 1.8 s longer, to prove the session
             alive, and raises `ConnectionLostError` if its timeout is too short for that. On Linux, you avoid the delay
             by passing the client within a third of the session timeout after ``start()``.
         session_timeout: seconds to ask for. The server decides (by default 2 to 20 times its ``tickTime``), and all
             deadlines follow its answer. Ignored for a borrowed client.
-        tick_time: the ensemble's ``tickTime`` in seconds. Required if it is above 2.8 s or if ``minSessionTimeout`` is
+        tick_time: the ensemble's ``tickTime`` in seconds. Required if it is above 3 s or if ``minSessionTimeout`` is
             less than two ticks; otherwise it only makes deadlines a little longer.
         negotiated_timeout: the session timeout of a borrowed client in seconds, as the server granted it. Default: what
             kazoo says.
