@@ -18,8 +18,11 @@ from tests.support.virtual_time.clock import FakeClock
 from tests.support.waiting import PATIENCE_S
 from zkcoord import ConnectionLostError, Coordinator, ZkCoordError, ZkLock
 from zkcoord._stores.zookeeper.monitoring.requests import walk_batches
+from zkcoord._stores.zookeeper.monitoring.work_queues import ITEM_DIRECTORIES
 from zkcoord.cli.commands.doctor import measure_latency
 from zkcoord.cli.common import exit_codes
+from zkcoord.cli.common.liveness import ask
+from zkcoord.server import EmbeddedServer
 
 
 def by_check(out):
@@ -63,6 +66,48 @@ def test_what_is_wrong_with_locks_is_found(zkcoord, zk, root):
     assert f"left out, not readable with these credentials: {root}/closed (1 in all)\n" == err
     code, out, err = zkcoord("doctor", root, "-o", "plain")
     assert ["LEVEL", "CHECK", "WHERE", "FINDING"] == out.splitlines()[0].split("\t")
+
+
+@pytest.fixture
+def default_words(monkeypatch):
+    """Of the four-letter words, a server allows only ``srvr`` by default."""
+    monkeypatch.setattr(
+        "zkcoord.cli.commands.doctor.ask", lambda *words: ask(*words) if words[-1] == b"srvr" else None
+    )
+
+
+def test_checks_that_need_other_four_letter_words_give_notes(zkcoord, zk, root, default_words):
+    zk.ensure_path(root)
+
+    code, out, _ = zkcoord("doctor", root, "--json")
+
+    found = by_check(out)
+    assert (exit_codes.OK, {"ok", "note"}) == (code, {one["level"] for one in json.loads(out)})
+    assert "allow conf" in found["tick time"]["text"]
+    assert "allow dump" in found["session size"]["text"]
+
+
+@pytest.mark.servers("embedded")
+def test_sessions_are_checked_without_dump_if_the_walk_sees_all(zkcoord, default_words):
+    with EmbeddedServer() as server, Coordinator(server.hosts) as coordinator:
+        coordinator.connect(PATIENCE_S)
+        coordinator.client.create("/app")
+        whole, chrooted = (zkcoord("doctor", at=server.hosts + chroot)[1] for chroot in ("", "/app"))
+        coordinator.client.create(f"/app/{min(ITEM_DIRECTORIES)}")
+        with_items = zkcoord("doctor", at=server.hosts)[1]
+
+    assert [False, True, True] == ["session size" in out for out in (whole, chrooted, with_items)]
+
+
+def test_trial_of_a_write_that_fails_otherwise_gives_a_note(zkcoord, zk, root):
+    zk.create(f"{root}/ephemeral", ephemeral=True, makepath=True)
+    assert "writes" not in by_check(zkcoord("doctor", root, "--json")[1])
+
+    code, out, _ = zkcoord("doctor", f"{root}/ephemeral", "--json")
+
+    found = by_check(out)["writes"]
+    assert (exit_codes.OK, "note") == (code, found["level"])
+    assert "NoChildrenForEphemeralsError" in found["text"]
 
 
 @pytest.mark.servers("embedded")

@@ -78,7 +78,9 @@ def test_servers_that_do_not_know_each_other():
 def test_hosts_that_leave_servers_out():
     assert "names 1 of 3" in text([LEADER], "hosts")
     assert "hosts" not in levels([LEADER], known=1)
-    assert "hosts" not in levels([LEADER], known=None)
+    assert "note" == levels([LEADER], known=None)["hosts"]
+    assert "note" == levels([replace(LEADER, mode=None)], known=None)["hosts"]
+    assert "hosts" not in levels([replace(LEADER, mode="standalone")], known=None)
 
 
 def test_versions():
@@ -111,11 +113,22 @@ def test_tick_time_beyond_what_is_assumed():
     assert "fault" == levels([replace(LEADER, tick_s=3.0, negotiated_s=5.9)])["tick time"]
 
 
+@pytest.mark.parametrize(("tick_s", "others"), [(2.0, []), (4.0, [("fault", "-")])])
+def test_each_server_that_hides_its_tick_is_named_in_a_note(tick_s, others):
+    servers = [replace(LEADER, tick_s=tick_s), *(replace(server, tick_s=None) for server in HEALTHY[1:])]
+
+    found = [(one.level, one.where) for one in check_servers(servers, 15.0, 3) if one.check == "tick time"]
+
+    assert [("note", "zk2:2181, zk3:2181"), *others] == found
+
+
 def test_slow_and_silent_servers():
     assert "warning" == levels([replace(LEADER, latency_s=0.2)])["server"]
     silent = Server("zk1:2181", None, 0.001, 15.0)
     assert "note" == levels([silent])["server"]
     assert "4lw.commands.whitelist" in text([silent], "server")
+    both = [replace(silent, latency_s=0.2)]
+    assert ("note", True) == (levels(both)["server"], "slow" in text(both, "server"))
 
 
 def test_queues_that_do_not_see_each_other():

@@ -39,6 +39,7 @@ def doctor(zkcoord):
         ({"role": "slave"}, [("fault", "role")]),
         ({"connected_slaves": "2", "min-replicas-to-write": "0"}, [("warning", "replicas")]),
         ({"connected_slaves": "2", "min-replicas-to-write": "1"}, []),
+        ({"connected_slaves": "2"}, [("note", "replicas")]),  # without CONFIG
     ],
 )
 def test_settings_of_redis(fields, found):
@@ -89,6 +90,21 @@ def test_redis_that_evicts_and_users_with_few_rights(doctor):
     assert (1, True) == (reader[0], "hset" in reader[1]["rights"].partition("ACL SETUSER reader")[0])
     assert (1, ["access"]) == (stranger[0], [*stranger[1]])
     assert "s3cret" not in str([deaf, reader, stranger])
+
+
+@pytest.mark.system
+def test_redis_gets_a_note_for_each_check_that_it_prevents(doctor, started):
+    server = started(Redis, "--rename-command", "hkeys", "")
+    url = f"redis://app:s3cret@127.0.0.1:{server.port}"
+    server.client().execute_command(*"ACL SETUSER app on >s3cret ~* &* +@all -info".split())
+    code, findings = doctor(url)
+    assert (0, False) == (code, "writes" in findings)
+    assert findings["rights"].startswith("note: not checked for hkeys, which")
+    assert ("note", True) == (findings["settings"][:4], "+info" in findings["settings"])
+
+    server.client().execute_command(*"ACL SETUSER app resetkeys ~zkcoord:*/".split())
+    code, findings = doctor(url)
+    assert (0, True) == (code, findings["writes"].startswith("note: not checked"))
 
 
 @pytest.mark.system
@@ -146,7 +162,8 @@ def test_redis_that_refuses_writes_fails_even_without_config_and_info(doctor, st
         code, findings = doctor(url)
         assert (1, True) == (code, remedy in findings["writes"])
         admin.config_set(setting, good)
-        assert 0 == doctor(url)[0]
+        code, findings = doctor(url)
+        assert (0, False) == (code, "writes" in findings)
     assert {0} == {node.client().info()["rdb_changes_since_last_save"] for node in nodes}
 
     if is_cluster:
@@ -171,6 +188,13 @@ def test_postgres_fails_while_commits_would_wait_for_a_standby(doctor, started):
     code, findings = doctor(f"{url}?application_name=later")
     assert (1, True) == (code, "1 of 2 synchronous standbys" in findings["writes"])
     assert 0 == doctor(f"{url}?options=-csynchronous_commit%3Dlocal")[0]
+
+    ask(server, "ALTER SYSTEM SET synchronous_standby_names = '*'", "SELECT pg_reload_conf()")
+    wait_until(lambda: [("sync",)] == ask(server, "SELECT sync_state FROM pg_stat_replication"))
+    code, findings = doctor(f"{url}?application_name=blind")
+    assert (0, "note", True) == (code, findings["writes"][:4], "pg_read_all_stats" in findings["writes"])
+    ask(server, "GRANT pg_read_all_stats TO guest")
+    assert "writes" not in doctor(f"{url}?application_name=granted")[1]
 
 
 @pytest.mark.system
@@ -219,6 +243,7 @@ def test_sqlite_on_a_full_disk_fails(doctor, tmp_path, monkeypatch, uid, total, 
     monkeypatch.setattr("os.geteuid", lambda: uid)
     code, findings = doctor(f"sqlite:///{tmp_path}/locks.db")
     assert (is_full, is_full) == (code, "full disk" in findings.get("writes", ""))
+    assert (total == 0) == findings.get("writes", "").startswith("note: free space is not checked")
 
 
 @pytest.mark.timing
@@ -254,3 +279,15 @@ def test_galera_is_advised_to_write_to_one_node(doctor, hosts_of, monkeypatch):
     monkeypatch.setattr(pymysql.cursors.Cursor, "execute", as_galera)
     code, findings = doctor(url)
     assert (0, True) == (code, "all writes to one node" in findings["replicas"])
+
+
+@pytest.mark.system
+def test_mysql_that_does_not_count_its_connections_gets_a_note(doctor, hosts_of, monkeypatch):
+    execute = pymysql.cursors.Cursor.execute
+
+    def without_the_count(cursor, statement, *values):
+        return execute(cursor, statement.replace("Threads_connected", "none"), *values)
+
+    monkeypatch.setattr(pymysql.cursors.Cursor, "execute", without_the_count)
+    code, findings = doctor(hosts_of("mariadb").replace("mysql:", "mysql+pymysql:"))
+    assert (0, True) == (code, findings["connections"].startswith("note: not checked"))

@@ -22,11 +22,11 @@ _IGNORE_MIN_REPLICAS = {f"6.0.{patch}" for patch in range(17)} | {f"6.2.{patch}"
 #: Those of `COMMANDS` that a lock can do without, and what then happens.
 _OPTIONAL = {"publish", "subscribe", "pubsub|numsub"}
 
-# ARGV: a key, a channel, and commands. Answers with those that the user may not run; the right to the key or channel
-# counts, too. Redis 6 cannot tell.
+# ARGV: a key, a channel, and commands. Answers with those that the user may not run, and those that the server cannot
+# judge. The right to the key or channel counts, too. Redis 6 cannot tell.
 _DENIED = """
 if not redis.acl_check_cmd then return false end
-local key, channel, denied = ARGV[1], ARGV[2], {}
+local key, channel, denied, unknown = ARGV[1], ARGV[2], {}, {}
 local words = {
   eval = {'', 1, key}, evalsha = {'', 1, key}, time = {}, asking = {}, scan = {0}, select = {0},
   publish = {channel, ''}, subscribe = {channel}, ['pubsub|numsub'] = {}, ['cluster|slots'] = {}, ['cluster|myid'] = {},
@@ -41,9 +41,10 @@ for i = 3, #ARGV do
     call[#call + 1] = 0
     is_answered, is_allowed = pcall(redis.acl_check_cmd, unpack(call))
   end
-  if is_answered and not is_allowed then denied[#denied + 1] = ARGV[i] end
+  if not is_answered then unknown[#unknown + 1] = ARGV[i]
+  elseif not is_allowed then denied[#denied + 1] = ARGV[i] end
 end
-return denied
+return {denied, unknown}
 """
 
 # ARGV: a key that does not exist, so that XX writes nothing. Answers with the error that a lock's script would get.
@@ -63,6 +64,9 @@ _REFUSALS = {
     "cluster is down": "the cluster is down: start the failed nodes, and run redis-cli --cluster check",
     "can't run this command": "this user may not write: ask the administrator for +@write",
 }
+
+#: A part of the error of a node that has passed the trial, and does not have the key.
+_OF_ANOTHER_NODE = "non local key"
 
 
 def examine(connection: Any, backend: Backend[Any]) -> Iterator[Finding]:
@@ -86,7 +90,8 @@ def examine(connection: Any, backend: Backend[Any]) -> Iterator[Finding]:
 def check_settings(info: Mapping[str, str]) -> Iterator[Finding]:
     """Judge the fields of INFO, and those of CONFIG GET that could be read."""
     if "maxmemory_policy" not in info:
-        yield Finding("note", "settings", "eviction and persistence are unknown: this user may not run INFO")
+        text = "eviction, persistence, role and replicas are not checked: allow +info for this user"
+        yield Finding("note", "settings", text)
         return
     yield _check_eviction(
         info["maxmemory_policy"], int(info.get("maxmemory", 0)), int(info.get("used_memory", 0))
@@ -122,6 +127,9 @@ def _check_replicas(info: Mapping[str, str]) -> Iterator[Finding]:
         )
     elif has_replicas and required == "0":
         yield Finding("warning", "replicas", f"{risk}: set min-replicas-to-write 1")
+    elif has_replicas and required is None:
+        text = f"min-replicas-to-write is not checked: allow +config|get, or look it up. With 0, {risk}"
+        yield Finding("note", "replicas", text)
 
 
 def _check_eviction(policy: str, most: int, used: int) -> Finding:
@@ -143,9 +151,13 @@ def _check_eviction(policy: str, most: int, used: int) -> Finding:
 
 def _check_writes(node: Any, unused_key: str) -> Iterator[Finding]:
     error = (_ask(node, "EVAL", _TRY_WRITE, 0, unused_key) or b"").decode(errors="replace")
-    for part, why in _REFUSALS.items():
-        if part in error:
-            yield Finding("fault", "writes", f"Redis grants no lock, because {why}")
+    causes = [why for part, why in _REFUSALS.items() if part in error]
+    for why in causes:
+        yield Finding("fault", "writes", f"Redis grants no lock, because {why}")
+    if error and not causes and _OF_ANOTHER_NODE not in error:
+        yield Finding(
+            "note", "writes", f"not checked whether Redis accepts writes: the trial ended with {error}"
+        )
 
 
 def _settings(node: Any) -> dict[str, str]:
@@ -171,7 +183,13 @@ def _check_rights(connection: Any, backend: Backend[Any]) -> Finding:
         return Finding(
             "note", "rights", "this user can read locks; only Redis 7 and newer tell what else it may do"
         )
-    if not (denied := [word.decode() for word in answer]):
+    denied, unknown = ([word.decode() for word in words] for words in answer)
+    if unknown and not denied:
+        text = (
+            f"not checked for {', '.join(unknown)}, which the server does not know: undo any rename-command"
+        )
+        return Finding("note", "rights", text)
+    if not denied:
         return Finding("ok", "rights", "this user may do all that locks and jobs need")
     level, effect = ("warning", ", so its waiters poll") if _OPTIONAL.issuperset(denied) else ("fault", "")
     advice = backend.advice(Verdict.NO_RIGHT, connection)

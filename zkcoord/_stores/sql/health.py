@@ -73,19 +73,29 @@ def _of_sqlite(connection: Any) -> Iterator[Finding]:
     if denied := [path for path in needed if path and not os.access(path, os.W_OK)]:
         text = f"SQLite grants no lock: make {' and '.join(denied)} writable for this user"
         yield Finding("fault", "writes", text)
-    elif file and _is_on_full_disk(file):
+    elif file:
+        yield from _check_disk(file)
+
+
+def _check_disk(file: str) -> Iterator[Finding]:
+    free = _free_bytes(os.path.dirname(file))
+    if free is None:
+        yield Finding(
+            "note", "writes", f"free space is not checked: the file system of {file} reports no size"
+        )
+    elif free < _JOURNAL_BYTES:
         yield Finding("fault", "writes", f"SQLite grants no lock on a full disk: free some space for {file}")
 
 
-def _is_on_full_disk(file: str) -> bool:
+def _free_bytes(directory: str) -> int | None:
     try:
-        disk = shutil.disk_usage(os.path.dirname(file))
+        disk = shutil.disk_usage(directory)
     except OSError:
-        return False
+        return None
     free = disk.free
     if not _platform.IS_WINDOWS and os.geteuid() == 0:  # root may use the reserved blocks
         free = max(free, disk.total - disk.used - min(int(disk.total * _EXT4_SHARE), _EXT4_BYTES))
-    return disk.total > 0 and free < _JOURNAL_BYTES  # some file systems report no size
+    return free if disk.total > 0 else None
 
 
 def _of_postgres(connection: Session) -> Iterator[Finding]:
@@ -127,8 +137,8 @@ def _check_standbys(connection: Session, names: str) -> Iterator[Finding]:
     number = re.match(r"(?i)\s*(?:any|first)?\s*(\d+)\s*\(", names)
     needed = int(number[1]) if number else 1
     # Without pg_read_all_stats, the state is NULL, and each standby counts.
-    ((connected,),) = connection.rows(
-        "SELECT count(*) FROM pg_stat_replication WHERE sync_state IS DISTINCT FROM 'async'"
+    ((connected, confirming),) = connection.rows(
+        "SELECT count(*), count(sync_state) FROM pg_stat_replication WHERE sync_state IS DISTINCT FROM 'async'"
     )
     if connected < needed:
         yield Finding(
@@ -137,6 +147,11 @@ def _check_standbys(connection: Session, names: str) -> Iterator[Finding]:
             f"{connected} of {needed} synchronous standbys are connected, so commits wait and no lock is granted:"
             " start a standby, or change synchronous_standby_names",
         )
+    elif confirming < needed:
+        text = (
+            "not checked whether the connected standbys are synchronous: grant pg_read_all_stats to this user"
+        )
+        yield Finding("note", "writes", text)
 
 
 def _of_mysql(connection: Session) -> Iterator[Finding]:
@@ -166,8 +181,10 @@ def _of_mysql(connection: Session) -> Iterator[Finding]:
         )
     else:
         yield Finding("ok", "pooler", "none was noticed")
-    for _, used in connection.rows("SHOW GLOBAL STATUS WHERE Variable_name = 'Threads_connected'"):
-        yield _connections(int(used), int(most))
+    if used := connection.rows("SHOW GLOBAL STATUS WHERE Variable_name = 'Threads_connected'"):
+        yield _connections(int(used[0][1]), int(most))
+    else:
+        yield Finding("note", "connections", "not checked: the server does not report Threads_connected")
 
 
 def _persistence(cures: list[str]) -> Finding:

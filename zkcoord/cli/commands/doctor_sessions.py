@@ -13,6 +13,7 @@ from kazoo.protocol.paths import join
 
 from zkcoord._stores.zookeeper.kazoo.records import full_path
 from zkcoord._stores.zookeeper.monitoring.requests import read_stats
+from zkcoord._stores.zookeeper.monitoring.work_queues import may_have_items
 from zkcoord._stores.zookeeper.session.budget import RECORD_BYTES, size_of
 from zkcoord.cli.commands.doctor_rules import Finding
 from zkcoord.cli.common.look import Look
@@ -41,21 +42,35 @@ def sizes_in_dump(text: str) -> dict[int, int] | None:
 class Sample:
     """Estimates each session's bytes from a walk through the tree, for servers that do not allow ``dump``."""
 
-    def __init__(self, look: Look) -> None:
+    def __init__(self, look: Look, root: str) -> None:
         self._look = look
+        self._is_partial = root != "/" or bool(look.client.chroot)
         self._total = 0
         self._stands_for: dict[str, int] = {}  # bytes, by the paths to read
 
     def add(self, batch: Mapping[str, list[str]]) -> None:
         """Note the children of some znodes."""
         for directory, names in batch.items():
+            self._is_partial = self._is_partial or may_have_items(names)
             for name in names:
                 path, before = join(directory, name), self._total
                 self._total += size_of([full_path(self._look.client, path)])
                 if steps := self._total // _STEP_BYTES - before // _STEP_BYTES:
                     self._stands_for[path] = steps * _STEP_BYTES
 
-    def sizes(self) -> dict[int, int]:
+    def findings(self) -> Iterator[Finding]:
+        """Warn of large sessions. If there is none, say so if the walk may have missed one."""
+        warnings = list(check_sessions(self._sizes()))
+        yield from warnings
+        if self._is_partial and not warnings:
+            yield Finding(
+                "note",
+                "session size",
+                "not checked for znodes outside this path, or for the claims of work queues: allow dump in"
+                " 4lw.commands.whitelist, if every client may see the paths of all ephemeral znodes",
+            )
+
+    def _sizes(self) -> dict[int, int]:
         """Return the bytes by session. Reads nothing if all paths together are harmless."""
         sizes: Counter[int] = Counter()
         if self._total >= _NEAR_BYTES:

@@ -3,7 +3,7 @@
 import uuid
 from collections.abc import Iterator
 
-from kazoo.exceptions import KazooException, NoAuthError, NoNodeError, QuotaExceededError
+from kazoo.exceptions import KazooException, NoAuthError, NoNodeError, QuotaExceededError, RolledBackError
 from kazoo.handlers.threading import KazooTimeoutError
 from kazoo.security import Permissions
 
@@ -28,6 +28,11 @@ def check_writes(look: Look, root: str) -> Iterator[Finding]:
     elif isinstance(refusal, NoAuthError):
         text = "the ACL lets this client create no lock here: give --auth-file, or grant CREATE with setAcl"
         yield Finding("fault" if _is_closed(look, path, root) else "note", "writes", text, path_text(path))
+    elif not isinstance(refusal, RolledBackError):
+        text = (
+            f"not checked whether a lock can be created here: the trial ended with {type(refusal).__name__}"
+        )
+        yield Finding("note", "writes", text, path_text(path))
 
 
 def _is_closed(look: Look, path: str, root: str) -> bool:
