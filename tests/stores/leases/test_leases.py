@@ -47,6 +47,7 @@ from zkcoord._stores.leases.acquire import Acquire
 from zkcoord._stores.leases.backend import Busy, Lane
 from zkcoord._stores.leases.lease import Renewer
 from zkcoord._stores.leases.pace import USUAL
+from zkcoord._stores.leases.polling import Rank
 from zkcoord._stores.leases.pool import MOST
 from zkcoord._stores.redis.backend import RedisBackend
 from zkcoord._stores.sql.backend import SqlBackend
@@ -359,7 +360,7 @@ def test_who_becomes_next_in_line_asks_often_again(connect: Any, monkeypatch: py
     monkeypatch.setattr(renewer, "call", answer)
     monkeypatch.setattr("zkcoord._stores.leases.acquire.clock", SimpleNamespace(now=lambda: 60.0))
     call = Acquire(renewer, SimpleQueue(), lock._spec, lock._owner(), 10.0, USUAL, None)
-    call._waits_since = 0.0
+    call._rank = Rank(since=0.0)
     steps = call.run()
     assert [(60.5, 1), (60.005, 1)] == [next(steps), next(steps)]
     steps.close()

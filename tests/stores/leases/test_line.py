@@ -46,7 +46,7 @@ def no_polls(monkeypatch):
 
     monkeypatch.setattr(Acquire, "_pause_s", pause)
     monkeypatch.setattr(Acquire, "_place", backend.Place(0, 600.0))
-    monkeypatch.setattr("zkcoord._stores.leases.acquire.NEWCOMER", Acquire._place)
+    monkeypatch.setattr("zkcoord._stores.leases.polling.NEWCOMER", Acquire._place)
     monkeypatch.setattr("zkcoord._stores.leases.waiters._UNUSED_S", 600.0)
     return asleep
 

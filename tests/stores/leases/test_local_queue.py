@@ -550,7 +550,7 @@ def test_each_timeout_of_a_crowd_costs_the_same(virtual, memory, lock, held_else
 @each_kind
 def test_dead_waiters_of_many_paths_block_nobody_for_more_than_a_lease(virtual, memory, kind, monkeypatch):
     monkeypatch.setattr(
-        "zkcoord._stores.leases.acquire._PAUSE_EACH_S", 0.5
+        "zkcoord._stores.leases.polling._PAUSE_EACH_S", 0.5
     )  # each waiter stands for a hundred
     paths, crawler = [f"/{number}" for number in range(5)], virtual.new_host()
     held = [memory_lock(kind, path, client=memory.url).acquire() for path in paths]

@@ -176,6 +176,6 @@ def _run_hook(line, variables, limit_s, holding, streams, say):
 
 def prepare(monkeypatch):
     """The loop of ``zkcoord run --slot`` starts no program, since none would keep virtual time. Waiters look rarely."""
-    monkeypatch.setattr("zkcoord._stores.leases.acquire._BACKUP_POLL_S", 0.5)
+    monkeypatch.setattr("zkcoord._stores.leases.polling._BACKUP_POLL_S", 0.5)
     monkeypatch.setattr(command, "Command", _Command)
     monkeypatch.setattr(command, "run_hook", _run_hook)

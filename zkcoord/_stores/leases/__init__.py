@@ -14,6 +14,7 @@ The files here serve all stores:
 - Steps wait for a thread in the `backlog`, and share round trips in a `batch`. `blocked_paths` keeps a locked row from
   delaying other paths, and `diagnosis` turns failures into the callers' errors.
 - `local_queue` lets only a few waiters of a process ask the store, and `waiters` listens for notifications of releases.
+  `polling` says how long a waiter pauses without one.
 - `Lease.take` and `Lease.drop` are generators of requests (`exchange`). For a plain lock on Redis, a task sends them on
   its own event loop (`pipeline`). Connects, renewals, other kinds of lock, records, Cluster, Redlock, custom connection
   classes, Windows and gevent always use the pool's threads.

@@ -3,7 +3,7 @@
 
 It runs in the caller's thread or task. It re-enters the owner's hold if there is one. Otherwise it waits for its turn
 in the `LocalQueue`, and then asks the store for its `Lease` until that is granted. Between two requests it sleeps until
-a release notifies it or its next poll is due.
+a release notifies it or its next poll is due; `leases.polling` has the rule for that.
 """
 
 from __future__ import annotations
@@ -24,11 +24,13 @@ from zkcoord._lock.overload import blame_process
 from zkcoord._lock.spec import Spec
 from zkcoord._runtime import clock
 from zkcoord._runtime.mail import Mailbox, Steps
-from zkcoord._stores.leases.backend import MISTAKES, NEWCOMER, SHARED, Busy, Place, Priority, describe
+from zkcoord._stores.leases import polling
+from zkcoord._stores.leases.backend import MISTAKES, NEWCOMER, SHARED, Busy, Priority, describe
 from zkcoord._stores.leases.blocked_paths import StillBlockedError
 from zkcoord._stores.leases.lease import ASK_S, Lease, Renewer, hold_here, is_held_elsewhere
 from zkcoord._stores.leases.local_queue import SILENT_S, LocalQueue
 from zkcoord._stores.leases.pace import Pace
+from zkcoord._stores.leases.polling import RETRY_S, Mode, Rank
 from zkcoord._stores.leases.refusals import QueuedError
 from zkcoord.errors import (
     AcquireCancelledError,
@@ -49,24 +51,11 @@ _WAKE_S = 10.0
 #: A try gives up when its own process has held it up so often. Each grant that it sees too late keeps others out.
 _MOST_ROUNDS = 5
 
-#: The pause between two polls is a twentieth of the wait so far, but at most so many seconds. A waiter that moves up
-#: starts again with short pauses, so that a lock does not stay free for half a second.
-_LONGEST_PAUSE_S = 0.5
-
-#: To spare the store, a pause is at least so many seconds for each waiter of the same kind in this process.
-_PAUSE_EACH_S = 0.005
-
-#: With notifications, waiters poll at most this often. Without them, the first waiter polls at least this often.
-_BACKUP_POLL_S = 0.1
-
-#: Shortest and longest pause of a waiter that spares connections, in seconds.
-_SHORTEST_SPARING_S, _LONGEST_SPARING_S = 0.2, 3.0
-
 #: An acquire that gives up waits at most this many seconds for the store to remove it from the queue.
 _LEAVE_S = 0.1
 
-#: Seconds until the next request after an error.
-_RETRY_S = 0.1
+#: How a request for the lease ends: with the token, a refusal, an error, or a cancellation. None if it was not sent.
+Answer = int | Busy | Exception | Stop | None
 
 
 class Acquire(Attempt):
@@ -75,11 +64,9 @@ class Acquire(Attempt):
 
     Attributes:
         lease: what it asks the store for. After the grant, the renewer takes care of it.
-        is_next: whether it is the first waiter on the store.
         is_exclusive, loop, began, until: see `Queued`.
     """
 
-    is_next: bool = False
     is_exclusive: bool = True
     first_position: int | None = None
     _queue: LocalQueue | None = None  # None if the acquire skips the local queue
@@ -87,9 +74,8 @@ class Acquire(Attempt):
     _has_queued = False  # whether the acquire has waited in the local queue
     _place = NEWCOMER
     _rounds = 0  # how often a try has been held up
-    _ahead = 0  # how many waiters were ahead at the last answer
     _notified: int | None = None  # the argument of `wake`, if that was called since the last request began
-    _last: object = None  # the store's last answer: the holder, or an error
+    _last: Answer = None  # the answer that explains a timeout
 
     def __init__(
         self,
@@ -108,8 +94,13 @@ class Acquire(Attempt):
         self._spares_connections = pace.spares_connections
         self.loop: object = None if mailbox.__class__ is SimpleQueue else cast("Any", mailbox).loop
         self.began: float = clock.now()
-        self._waits_since = self.began
+        self._rank = Rank(self.began)
         self.until: float = math.inf if limit_s is None else self.began + (limit_s or _TRY_S)
+
+    @property
+    def is_next(self) -> bool:
+        """As `Waiter.is_next`."""
+        return self._rank.is_next
 
     def _new_lease(self, lease_s: float, renew_s: float) -> Lease:
         renewer = self.renewer
@@ -222,7 +213,7 @@ class Acquire(Attempt):
                 refresh_at = float("inf")
                 queue.refresh()
             yield from self.next(refresh_at)
-        self._waits_since = clock.now()
+        self._rank = Rank(clock.now())
 
     def _position_in(self, queue: LocalQueue) -> int:
         """Return how many are ahead of the newest acquire. In a waiting frame, these variables would cost memory."""
@@ -237,7 +228,7 @@ class Acquire(Attempt):
             self.renewer, self.spec.path, self.spec.rule.peers, self.owner.key
         )
 
-    def _tell_local_queue(self, answer: object, data: str, asked_at: float) -> None:
+    def _tell_local_queue(self, answer: Answer, data: str, asked_at: float) -> None:
         """Pass an answer on to the acquires that wait behind this one."""
         queue = self._queue
         assert queue is not None
@@ -301,8 +292,8 @@ class Acquire(Attempt):
             raise error
         self._last, self.until = None, max(self.until, now + _TRY_S)
 
-    def _ask(self) -> Steps[object]:
-        """Make one request for the lease. Return the token, `Busy`, an error, or a `Stop`."""
+    def _ask(self) -> Steps[Answer]:
+        """Make one request for the lease."""
         lease = self.lease
         is_poll = bool(self._place.ticket) and self._notified is None and not self.is_next
         priority = Priority.POLL if is_poll else Priority.NORMAL
@@ -319,7 +310,7 @@ class Acquire(Attempt):
         latest = math.inf if self.is_try else self.until
         if self._queue is not None:
             self._queue.note_request(self, asked)
-        answer = yield from self.renewer.call(
+        answer: Answer = yield from self.renewer.call(
             self.mailbox, take, until, latest=latest, priority=priority, path=lease.path
         )
         if isinstance(answer, StillBlockedError):
@@ -348,9 +339,9 @@ class Acquire(Attempt):
                 return found
             if not found or isinstance(found, Exception):
                 return error
-        return Busy(_RETRY_S, blocked=error.obstacle)
+        return Busy(RETRY_S, blocked=error.obstacle)
 
-    def _raise_if_final(self, answer: object) -> None:
+    def _raise_if_final(self, answer: Answer) -> None:
         """Raise if another request makes no sense after this answer."""
         if isinstance(answer, QueuedError):
             self._last = self._last if isinstance(self._last, Busy) else answer
@@ -366,7 +357,7 @@ class Acquire(Attempt):
         if isinstance(answer, Stop) or self.lease.is_over:
             raise AcquireCancelledError(self.spec.path, "cancelled")
 
-    def _pause(self, answer: object, now: float) -> Steps[int | None]:
+    def _pause(self, answer: Answer, now: float) -> Steps[int | None]:
         """Wait until it is time to ask again. Return the token if the lock was handed over meanwhile."""
         lease = self.lease
         if isinstance(answer, Busy) and answer.owner:
@@ -375,60 +366,34 @@ class Acquire(Attempt):
                     self.renewer.leases.pop(lease.id, None)  # there is nothing to drop
                 raise self._timed_out()
             self._check_holder(answer.owner)
-        pause_s = (
-            self._sparing_pause_s(answer, now) if self._spares_connections else self._pause_s(answer, now)
-        )
-        pause_s = min(pause_s, self._place.keep_s / 2)  # or the place would expire
+        pause_s = self._pause_s(answer, now)
         yield from self.next(now + pause_s if self._notified is None else now)
         # If a release has handed the lock over since the last request, that lease began after `lease_began_at`.
         token = self._notified
         is_fresh = clock.now() < lease.lease_began_at + lease.ask_s and not lease.is_over
         return token if token and is_fresh and isinstance(answer, Busy) and token > answer.newest else None
 
-    def _pause_s(self, answer: object, now: float) -> float:
-        """Note the place that an answer shows, and return the pause until the next poll."""
+    def _pause_s(self, answer: Answer, now: float) -> float:
+        """Note where an answer shows this waiter, listen or disconnect, and return the pause until the next poll."""
+        lease, waiters, spares = self.lease, self.renewer.waiters, self._spares_connections
         if not isinstance(answer, Busy):
-            return _RETRY_S
-        waiters = self.renewer.waiters
-        is_notified = bool(answer.ticket) and waiters.are_notified
-        if answer.ticket:
-            waiters.listen()
-            self._keep_place(answer, NEWCOMER.keep_s + 2 * _PAUSE_EACH_S * len(waiters.all))
-        if (answer.is_next and not self.is_next) or (answer.ahead < self._ahead and not is_notified):
-            self._waits_since = now
-        self.is_next = answer.is_next
-        self._ahead = answer.ahead
-        pause_s = min((now - self._waits_since) / 20, _LONGEST_PAUSE_S)
-        waiting = waiters.crowd()
-        crowd = waiting.first if self.is_next else waiting.others
-        if is_notified:
-            pause_s = _LONGEST_PAUSE_S if answer.may_rest else max(pause_s, _BACKUP_POLL_S)
-        elif self.is_next:
-            pause_s = min(pause_s, _BACKUP_POLL_S)
-        elif answer.ahead:  # Waiters near the front of a long queue must not miss their turn.
-            crowd = min(crowd, 10 * answer.ahead * waiting.paths)
-        answer_s = now - self.lease.lease_began_at  # a slow store is asked less often
-        return min(answer.left_s, max(pause_s, _PAUSE_EACH_S * crowd, answer_s))
-
-    def _keep_place(self, answer: Busy, wanted_s: float) -> None:
-        """Note the place for the next request. If this process dies, it must not block others for more than a lease."""
-        self._place = Place(answer.ticket, min(wanted_s, max(self.lease.lease_s, NEWCOMER.keep_s)))
-
-    def _sparing_pause_s(self, answer: object, now: float) -> float:
-        """As `_pause_s`, but close the connection while other waiters are ahead."""
+            return polling.pause_after_error_s(spares_connections=spares)
+        mode = polling.mode_after(answer, are_notified=waiters.are_notified, spares_connections=spares)
         connections = self.renewer.pool.connections
-        if not isinstance(answer, Busy):
-            return _SHORTEST_SPARING_S
-        connections.are_kept = answer.is_next or not (answer.ticket and answer.ahead)
-        if connections.are_kept:
-            return self._pause_s(answer, now)
-        if answer.ahead != self._ahead or not answer.owner:
-            self._waits_since = now
-        self.is_next = False
-        self._ahead = answer.ahead
-        self._keep_place(answer, 3 * _LONGEST_SPARING_S)
-        connections.disconnect(now)
-        return min(_LONGEST_SPARING_S, max(_SHORTEST_SPARING_S, now - self._waits_since))
+        if spares:
+            connections.are_kept = mode is not Mode.SPARING
+        if mode is Mode.SPARING:
+            connections.disconnect(now)
+        elif answer.ticket:
+            waiters.listen()
+        self._place = polling.place_after(
+            answer, mode, self._place, lease_s=lease.lease_s, waiters=len(waiters.all)
+        )
+        self._rank = polling.rank_after(answer, mode, self._rank, now)
+        waited_s, answer_s = now - self._rank.since, now - lease.lease_began_at
+        return polling.pause_s(
+            answer, mode, self._place, waiters.crowd(), waited_s=waited_s, answer_s=answer_s
+        )
 
     # --- errors
 

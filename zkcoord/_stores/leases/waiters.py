@@ -6,13 +6,14 @@ import logging
 import os
 from contextlib import closing, suppress
 from itertools import count
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
 
 from zkcoord._runtime import clock, connects, greenlets, signals
 from zkcoord._runtime.callbacks import Callbacks, log_later
 from zkcoord._runtime.log import EventLog, get_logger
 from zkcoord._runtime.mutex import Mutex
 from zkcoord._stores.leases.backend import CHANNEL, Announcer, Backend, describe
+from zkcoord._stores.leases.polling import Crowd
 
 log: EventLog = get_logger("lease")
 
@@ -35,18 +36,12 @@ _COUNTED_PER_POLL = 16
 class Waiter(Protocol):
     """An acquire that waits in the queue."""
 
-    is_next: bool
+    @property
+    def is_next(self) -> bool:
+        """Whether it is the first waiter on the store."""
 
     def wake(self, token: int = 0) -> None:
         """Have it ask again; with a token, tell it that the lock was handed over to it."""
-
-
-class Crowd(NamedTuple):
-    """How many acquires of this process wait on the store."""
-
-    first: int = 0  # those that are the next of their path
-    others: int = 0
-    paths: int = 0
 
 
 class Waiters:

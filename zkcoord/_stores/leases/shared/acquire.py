@@ -13,7 +13,7 @@ from zkcoord._lock.hold import Hold
 from zkcoord._lock.identity import alone
 from zkcoord._runtime import clock
 from zkcoord._runtime.mail import Steps
-from zkcoord._stores.leases.acquire import Acquire
+from zkcoord._stores.leases.acquire import Acquire, Answer
 from zkcoord._stores.leases.backend import Busy
 from zkcoord._stores.leases.lease import Lease, hold_here, lease_of
 from zkcoord._stores.leases.local_queue import MOST_FREE, LocalQueue
@@ -90,7 +90,7 @@ class SharedAcquire(Acquire):
         self._prepare(pairs=bool(self.spec.others))
         return super()._wait_on_store()
 
-    def _pause(self, answer: object, now: float) -> Steps[int | None]:
+    def _pause(self, answer: Answer, now: float) -> Steps[int | None]:
         if isinstance(answer, Refused):
             self._refuse(answer)
         else:
@@ -120,7 +120,7 @@ class SharedAcquire(Acquire):
             detail = "this happened while the other lock of the pair was being acquired"
             raise GrantLostError(self.spec.path, hold.token, reason.value, detail)
 
-    def _pause_s(self, answer: object, now: float) -> float:
+    def _pause_s(self, answer: Answer, now: float) -> float:
         pause_s = super()._pause_s(answer, now)
         if isinstance(answer, Behind) and answer.ahead and self.renewer.waiters.are_notified:
             return max(pause_s, REFRESH_S)  # each waiter is notified when its turn comes
