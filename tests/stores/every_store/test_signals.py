@@ -48,14 +48,14 @@ def after_next_step(monkeypatch):
     """``after_next_step(action)`` calls the action at the end of the next step that runs in this thread."""
     actions, run_here = [], Pool._run_here
 
-    def patched(pool, step, deadline):
+    def patched(pool, step, *more):
         def longer_step(connection):
             answer = step(connection)
             if actions:
                 actions.pop()()
             return answer
 
-        return run_here(pool, longer_step, deadline)
+        return run_here(pool, longer_step, *more)
 
     monkeypatch.setattr(Pool, "_run_here", patched)
     return actions.append

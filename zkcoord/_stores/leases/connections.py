@@ -2,6 +2,7 @@
 `Connections`: opens, counts, aborts and closes the connections of a `Pool`.
 
 * **There is a limit**, `MOST_CONNECTIONS`, as the server counts them.
+* **Callers have `SEATS` of them**, whoever sends their steps. The others are left for renewals.
 * **One connection is enough** if the server refuses more; see `leases.sharing`.
 * **A late step is aborted** by shutting its socket. The idle connections are closed with it: what has silenced one
   connection, such as a failover, has probably silenced them all.
@@ -23,6 +24,7 @@ from typing import Any, Generic, TypeVar
 
 from zkcoord._runtime import clock, connects, signals
 from zkcoord._runtime.callbacks import Callbacks
+from zkcoord._runtime.mail import Mailbox
 from zkcoord._runtime.mutex import BriefMutex
 from zkcoord._stores.leases.backend import MISTAKES, Lane, Pooled, describe
 from zkcoord._stores.leases.batch import Batch
@@ -32,6 +34,9 @@ from zkcoord._stores.leases.sharing import Sharing, Turn
 #: Most connections for steps, as the server counts them. One more may be opened to end aborted statements, and
 #: `Waiters` has one: eight in all.
 MOST_CONNECTIONS = 6
+
+#: Most connections that callers' steps use at once: in their own threads, on the pool's, and on an event loop.
+SEATS = 4
 
 #: A connection that has not answered for so many seconds is silent; an earlier abort says nothing about it.
 _SILENT_S = 0.1
@@ -59,9 +64,10 @@ class Use(Generic[C]):
         lane: None in the calling thread.
         deadline: when it is aborted.
         connection: while it may be aborted.
-        since: when it began to connect, or got its connection; None while it waits for room.
+        since: when it began to connect, or got its connection; None while it waits for room, and after `give_back`.
         latest: the deadline moves with each answer, but not beyond this.
         moved_at, answered_at: as in `Progress`.
+        mailbox: the caller's, if that is a guest; see `Pool._run_here`.
         path: as in `Request`.
         era: see `Connections.era`.
         is_new: whether the connection was made for it.
@@ -72,6 +78,7 @@ class Use(Generic[C]):
     connection: C | None = None
     since: float | None = None
     batch: Batch | None = None
+    mailbox: Mailbox | None = None
     moved_at = answered_at = float("-inf")
     path = ""
     era = 0
@@ -82,6 +89,7 @@ class Use(Generic[C]):
 
     def __init__(self, lane: Lane | None, deadline: float, latest: float = float("inf")) -> None:
         self.lane = lane
+        self.needs_seat: bool = lane is None or lane is Lane.CALLERS
         self.deadline = deadline
         self.latest = latest
 
@@ -94,9 +102,9 @@ class Use(Generic[C]):
 
     def has_connection(self, now: float) -> bool:
         """Whether the server counts a connection for it, other than among the abandoned ones."""
-        if self.since is None or self.is_aborted:
+        if (since := self.since) is None or self.is_aborted:
             return False
-        return self.connection is not None or not self.is_new or now < self.since + _UNHEARD_S
+        return self.connection is not None or not self.is_new or now < since + _UNHEARD_S
 
 
 class Connections(Generic[C]):
@@ -165,9 +173,25 @@ class Connections(Generic[C]):
             again_at = min(again_at, unused_at)
         return max(again_at, now + SLOW_S)
 
+    def has_seat(self, now: float) -> bool:
+        """Return whether one more step of a caller could use a connection."""
+        return len(self.running) < SEATS or self._count_seated(now) < SEATS
+
+    def _count_seated(self, now: float) -> int:
+        return sum(use.needs_seat and use.has_connection(now) for use in list(self.running))
+
+    def _admit(self, use: Use[C], now: float) -> bool:
+        """Count a connection for a try, unless it finds no seat. Needs no lock: in a race, both may find none."""
+        use.since = now  # first, so that the others see it
+        if use.needs_seat and len(self.running) > SEATS and self._count_seated(now) > SEATS:
+            use.since = None
+        return use.since is not None
+
     def take_free(self, use: Use[C]) -> C:
-        """Give a try the connection that was used last. Raises `IndexError` if none is free."""
-        use.since = now = clock.now()  # first, so that the connection is counted all the time
+        """Give a try the connection that was used last. Raises `IndexError` if none is free for it."""
+        now = clock.now()
+        if not self._admit(use, now):  # first, so that the connection is counted all the time
+            raise IndexError("the free connections are left for renewals")
         use.connection, idle_since = self.free.pop()
         if now >= idle_since + IDLE_S or idle_since < self._silent_at:
             raise TimeoutError(
@@ -220,8 +244,9 @@ class Connections(Generic[C]):
                     if not (wants_new and has_room) and (not is_shared or sharing.is_next(turn)):
                         with suppress(IndexError):
                             return self.take_free(use)
-                    if has_room and (wants_new or not is_shared or sharing.claim_connect(turn, now)):
-                        use.since, use.is_new = now, True
+                    may_connect = has_room and self._admit(use, now)
+                    if may_connect and (wants_new or not is_shared or sharing.claim_connect(turn, now)):
+                        use.is_new = True
                         return None
                     use.since = None
                 if now >= use.deadline:
@@ -271,7 +296,8 @@ class Connections(Generic[C]):
                 return
             connection, use.connection = use.connection, None  # |
             self.free.append((connection, now))  # |
-            if now < self.sharing.until:
+            use.since = None
+            if now < self.sharing.until or (self.sharing.turns and use.needs_seat):
                 self.sharing.note_free(now)
         if use.era != self.era or not self.are_kept:
             _close(self._store.close, self.free)

@@ -107,7 +107,7 @@ class Pipeline(Generic[C]):
         with self._lock:
             loan, era = self._loan, self._connections.era
             if loan is None:
-                if not self._connections.free:
+                if not (self._connections.free and self._connections.has_seat(clock.now())):
                     return False
                 loan = self._loan = _Loan(loop, lender, era)
             elif (
