@@ -105,9 +105,8 @@ def connect_encrypted(
     except ConfigError as error:  # for example while a certificate file is being replaced
         raise ssl.SSLError(ssl.SSL_ERROR_SSL, str(error)) from error
     assert context is not None
-    if _platform.CAN_TAKE_SIGNALS and issubclass(
-        _Socket, ssl.SSLSocket
-    ):  # else gevent has replaced that since
+    # It is no subclass if gevent has replaced that class since.
+    if _platform.CAN_TAKE_SIGNALS and issubclass(_Socket, ssl.SSLSocket):
         context.sslsocket_class = _Socket
     link = socket.create_connection(address, tcp_s or timeout_s)
     try:
