@@ -73,14 +73,43 @@ def test_each_moved_module_leads_to_its_successors(old):
 
 @pytest.mark.parametrize(("old", "new"), _moved.MOVED_PACKAGES.items())
 def test_the_modules_of_a_moved_package_are_not_loaded_twice(old, new):
-    names = [one.name for one in pkgutil.iter_modules(importlib.import_module(new).__path__) if not one.ispkg]
+    names = _moved.MOVED_ALONG[old].split()
 
     assert names
     for name in names:
-        if f"{old}.{name}" not in _moved.MOVED and not hasattr(importlib.import_module(old), "__all__"):
-            assert importlib.import_module(f"{new}.{name}") is importlib.import_module(f"{old}.{name}")
+        home = importlib.import_module(f"{new}.{name.removeprefix('_')}")
+        assert home is importlib.import_module(f"{old}.{name}")
     with pytest.raises(ModuleNotFoundError):
         importlib.import_module(f"{old}.unknown")
+
+
+@pytest.mark.parametrize(
+    "name", ["znodes.calls", "coordinator.default", "leases._pool", "leases.django_atomic", "stores.redis"]
+)
+def test_a_module_that_no_release_had_does_not_import(name):
+    with pytest.raises(ModuleNotFoundError):
+        importlib.import_module(f"zkcoord.{name}")
+
+
+@pytest.mark.parametrize("module", ["zkcoord.znodes", "zkcoord.coordinator"])
+def test_looking_up_a_dotted_name_replaces_no_function_by_a_module(module):
+    """As `help` does, which tries to import each part of the name."""
+    package = importlib.import_module(module)
+    for name in package.__all__:
+        before = getattr(package, name)
+        assert before is pkgutil.resolve_name(f"{module}.{name}") is getattr(package, name)
+
+
+@pytest.mark.system
+def test_looking_for_an_old_module_imports_nothing(tmp_path):
+    """Python holds its global import lock meanwhile, so two threads that load old pickles could deadlock."""
+    code = """
+from zkcoord._moved import MOVED, MOVED_ALONG, Finder
+names = [*MOVED, *MOVED_ALONG, *(f"{old}.{one}" for old, had in MOVED_ALONG.items() for one in had.split())]
+before = set(sys.modules)
+print(all(map(Finder().find_spec, names)), Finder().find_spec("zkcoord.leases.unknown"), *set(sys.modules) - before)
+"""
+    assert ["True", "None"] == installed(tmp_path, code)
 
 
 @pytest.mark.system
