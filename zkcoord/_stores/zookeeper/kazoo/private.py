@@ -144,9 +144,8 @@ def has_ended(client: KazooClient) -> bool:
 
 def is_inherited(client: KazooClient) -> bool:
     """Whether this is a forked child, and the client is connected in its parent: only there its thread runs."""
-    routine = (
-        client._connection._connection_routine
-    )  # None if the client has connected before `start` has stored it
+    # None if the client has connected before `start` has stored it.
+    routine = client._connection._connection_routine
     return is_live(client) and routine is not None and not process.runs_here(routine)
 
 
