@@ -140,6 +140,33 @@ with ThreadPoolExecutor(len(uses)) as pool:
     assert "0\n" == printed
 
 
+#: The main thread pauses at the start of `zkcoord`, so that the other one gets as far as it can.
+BESIDE_ZKCOORD = """
+import os, sys
+from concurrent.futures import ThreadPoolExecutor, wait
+
+pool, others = ThreadPoolExecutor(), []
+
+def pause(event, arguments):
+    file = getattr(arguments[0], "co_filename", "") if event == "exec" else ""
+    if file.endswith(os.path.join("zkcoord", "__init__.py")) and not others:
+        others.append(pool.submit(exec, "import " + os.environ["MODULE"], {}))
+        wait(others, 0.3)
+
+sys.addaudithook(pause)
+import zkcoord
+print(others[0].exception())
+"""
+
+
+@pytest.mark.servers("embedded")
+@pytest.mark.parametrize(
+    "module", "recipes znodes coordinator errors compat otel queues server testing cli".split()
+)
+def test_two_threads_may_be_the_first_to_import_zkcoord_and_a_public_module(module, run_script):
+    assert "None\n" == run_script(BESIDE_ZKCOORD, MODULE=f"zkcoord.{module}")
+
+
 def imported_by(path):
     nodes = list(ast.walk(ast.parse(path.read_bytes())))
     modules = {alias.name for node in nodes if isinstance(node, ast.Import) for alias in node.names}

@@ -4,6 +4,9 @@ The public names of a package, each imported on first use.
 Everything else that is slow or optional has a plain ``import`` statement inside a function, without a lock. Such a
 function runs on the caller's thread before a background thread needs the module: a fork in the middle of another
 thread's import would leave the child a module that is half imported and locked forever.
+
+A public module whose first import is this one needs ``import zkcoord`` above that. Otherwise its thread could hold
+this module's lock and wait for `zkcoord`, while a thread that is importing `zkcoord` waits for this module.
 """
 
 import os
