@@ -6,7 +6,7 @@ from tests.support.front_ends.recipe_helpers import lapse
 from tests.support.servers.databases import Postgres
 from tests.support.subprocesses.terminals import terminal as terminal
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
-from zkcoord import GrantLostError
+from zkcoord import GrantLostError, ZkLock, znodes
 from zkcoord.recipes import RunOnce, WorkQueue
 
 
@@ -38,6 +38,33 @@ def test_finished_item_is_repeated_if_its_late_acknowledgement_reaches_no_server
 
         with other.claim(timeout=PATIENCE_S) as again:
             assert (item_id, True) == (again.id, again.redelivered)
+
+
+@pytest.mark.parametrize("call", ["claim", "acquire", "connect", "get"])
+def test_loop_on_a_deadline_ends_with_is_over_and_not_with_an_error(coordinator, root, call):
+    with WorkQueue(f"{root}/queue", client=coordinator) as queue:
+        queue.put_many([b"work"] * 3)
+
+        def step(timeout):
+            if call == "claim":
+                with queue.claim(timeout=timeout):
+                    pass
+            elif call == "acquire":
+                ZkLock(f"{root}/lock", client=coordinator).acquire(timeout=timeout).release()
+            elif call == "connect":
+                coordinator.connect(timeout)
+            else:
+                znodes.get(root, client=coordinator, timeout=timeout)
+
+        deadline, steps = znodes.Deadline(PATIENCE_S), 0
+        while not deadline.is_over and steps < 3:
+            step(deadline.remaining())
+            steps += 1
+            if steps == 2:
+                deadline = deadline.within(0)
+
+        assert (2, 0) == (steps, deadline.remaining())
+        step(deadline.remaining())  # no error would have ended the loop
 
 
 EIGHT_JOBS = """
