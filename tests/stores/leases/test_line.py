@@ -145,14 +145,75 @@ def test_who_gives_up_leaves_the_line(place, ask, no_polls):
 
 @on("redis", "postgres", "redlock")
 def test_one_release_wakes_one_waiter(place, no_polls, monkeypatch):
-    grant = place.lock().acquire()
-    line = [in_line(place.lock(client=place.clients())) for _ in range(3)]
-    wait_until(lambda: len(no_polls) == 3)
+    """On Redis, it may also wake the waiter that it makes the first."""
+    grant, woken = place.lock().acquire(), 2 if place.kind == "redis" else 1
+    line = [in_line(place.lock(client=place.clients())) for _ in range(4)]
+    wait_until(lambda: len(no_polls) == 4)
     wakes = [spy(monkeypatch, call, "wake") for _, call in line]
     for number, (waiting, _) in enumerate(line):
         assert grant.release()
         grant = waiting.result(PATIENCE_S)
-        assert not any(wake.called for wake in wakes[number + 1 :])
+        assert not any(wake.called for wake in wakes[number + woken :])
+    assert grant.release()
+
+
+@on("redis", "redlock")
+def test_waiters_behind_the_second_rest_on_one_redis(place, ask):
+    is_redis = place.kind == "redis"
+    with place.lock():
+        assert [False, False, is_redis, is_redis] == [ask(letter).may_rest for letter in "abcd"]
+
+
+def set_asked_ago(place, owner, ago_s):
+    """Change when the store has last heard from a waiter."""
+    key, (seconds, micros) = f"zkcoord:waiters:{place.path}", place.client.time()
+    expires, _, rest = place.client.hget(key, owner).split(b" ", 2)
+    place.client.hset(key, owner, b"%b %d %b" % (expires, (seconds - ago_s) * 10**6 + micros, rest))
+
+
+@on("redis")
+def test_release_wakes_the_new_first_only_if_it_has_rested(place, ask):
+    def woken(ago_s):
+        place.client.delete(*(f"zkcoord:{kind}{place.path}" for kind in ("", "next:", "line:", "waiters:")))
+        with closing(place.client.pubsub()) as calls:
+            calls.subscribe(channel := f"zkcoord:wake:{place.path[2:][: backend.CHANNEL]}")
+            calls.get_message(timeout=PATIENCE_S)
+            with place.lock():
+                ask("a"), ask("b"), ask("c")
+                for letter in "cba":
+                    set_asked_ago(place, place.path[2:] + letter, ago_s)
+            place.client.publish(channel, "end")
+            letters = []
+            while (call := calls.get_message(timeout=PATIENCE_S)["data"]) != b"end":
+                letters.append(chr(call[31]))
+            return letters
+
+    assert ["a", "b"] == woken(ago_s=0.4)
+    wait_until(lambda: ["a"] == woken(ago_s=0))  # a busy machine may need another try
+
+
+@on("redis")
+def test_waiter_that_has_rested_asks_before_its_turn(place, no_polls):
+    """So that the next release can hand the lock over to it."""
+    with place.lock():
+        (first, _), (second, call) = (in_line(place.lock(client=place.clients())) for _ in range(2))
+        wait_until(lambda: len(no_polls) == 2)
+        set_asked_ago(place, call.lease.id, 0.4)
+    with first.result(PATIENCE_S):
+        wait_until(lambda: call.is_next)
+    assert second.result(PATIENCE_S).release()
+
+
+@on("redis")
+def test_release_needs_no_right_to_wake_the_new_first(place, ask):
+    place.client.execute_command(
+        *"ACL SETUSER mute on nopass ~zkcoord:* resetchannels +@all -@dangerous".split()
+    )
+    grant = place.lock(
+        client=f"redis://mute:any@127.0.0.1:{place.client.get_connection_kwargs()['port']}"
+    ).acquire()
+    ask("a"), ask("b")
+    set_asked_ago(place, place.path[2:] + "b", 0.4)
     assert grant.release()
 
 
