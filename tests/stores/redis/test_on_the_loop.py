@@ -233,6 +233,8 @@ def test_answers_that_come_byte_by_byte_block_nothing(run):
             return b"?"
 
     class Paired(redis.Connection):
+        zkcoord_watch = None
+
         def _connect(self):
             return near
 

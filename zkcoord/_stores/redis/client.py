@@ -71,11 +71,8 @@ class RedisClient(Pooled[Any]):
                     _warn_of_eviction()
             if _has_slots(connection):
                 connection = Cluster(connection, address, self._nodes, partial(_open, self._settings))
-            else:
-                connection.zkcoord_batch = None  # see `leases.batch`
-                connection.zkcoord_on_answer = do_nothing
-                if self._watch is not None:
-                    self._watch.attach(connection)
+            elif self._watch is not None:
+                self._watch.attach(connection)
             return connection
         except BaseException as error:
             self._nodes.failed(address)
@@ -180,8 +177,17 @@ def _open(settings: Settings, address: Address | None) -> Any:
     settings.has_worked = True
     if not hasattr(connection, "_sock"):
         warn_missing("redis", "Connection._sock", "abort a late request")
-    connection.zkcoord_namespace = settings.namespace
+    _add_attributes(connection, settings)
     return connection
+
+
+def _add_attributes(connection: Any, settings: Settings) -> None:
+    """Declare all that zkcoord adds to a connection of redis-py. A `Cluster` has the first two as well."""
+    connection.zkcoord_batch = None  # the `Batch` that is running on it
+    connection.zkcoord_on_answer = do_nothing  # see `Pooled.begin`
+    connection.zkcoord_namespace = settings.namespace  # see `namespace`
+    connection.zkcoord_watch = None  # the `MasterWatch`, if sentinels have named its server
+    connection.zkcoord_has_one_command = False  # True after ASKING, which covers only one
 
 
 def _has_slots(connection: Any) -> bool:

@@ -85,7 +85,7 @@ class RedisWire:
     def flush(self) -> None:
         connection, unsent, self._unsent = self._connection, self._unsent, []
         if unsent:
-            if (watch := getattr(connection, "zkcoord_watch", None)) is not None:
+            if (watch := connection.zkcoord_watch) is not None:
                 watch.check(connection)
             connection.send_packed_command([b"".join(unsent)], check_health=False)
 
