@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from datetime import datetime
-from typing import Any, cast
+from typing import Any
 
 import click
 
@@ -27,7 +27,7 @@ from zkcoord.cli.cron.crontab import MOST_BYTES, CronJob, Crontab, parse_lines, 
 from zkcoord.cli.cron.launcher import Launcher
 from zkcoord.cli.cron.orders import Order, comment_parser, order_of
 from zkcoord.cli.cron.runs import CronEntry
-from zkcoord.cli.run.loop import SESSION_TIMEOUT_S, Holding, say_later, wait_said
+from zkcoord.cli.run.loop import SESSION_TIMEOUT_S, checked_grace_s, say_later, wait_said
 from zkcoord.errors import ConfigError
 from zkcoord.recipes._jobs.timer import Timer
 from zkcoord.recipes._jobs.zones import zone_named
@@ -192,9 +192,7 @@ def _checked(
                     f"the lines of {job.path} have different ZKCOORD_ variables: set them at the top"
                 )
             client = clients.of(first.settings)
-            Holding(
-                first.plan, client, cast("Mailbox", None), 0.0
-            ).grace_s()  # refuses a --grace that is too long
+            checked_grace_s(first.plan, client)
             jobs.append((job, orders, client))
         except ConfigError as error:
             found.problems.append((job.number, str(error)))
