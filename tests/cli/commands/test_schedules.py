@@ -65,6 +65,62 @@ def test_a_job_is_missing_only_after_a_run_was_due(
     assert "done" == shown(missing)["state"]
 
 
+@pytest.mark.parametrize("command", ["jobs", "why"])
+def test_a_run_that_has_not_started_is_reported_before_it_is_missing(start, shown, zkcoord, path, command):
+    start("30 1 * * *", "08 01:30:01")
+    assert "done" == shown("09 03:00")["state"]
+    code, _, err = zkcoord(command, path)
+    assert 0 == code
+    assert f"{path} is late, and will count as missing at 2027-01-09 04:30:00Z" in err
+    assert "a run was due at 2027-01-09 01:30:00Z, but no host has started it" in err
+    assert (0, "", "") == zkcoord("jobs", "--check", path)
+
+
+@pytest.mark.parametrize(
+    ("slot", "late", "when", "is_late"),
+    [
+        ("30 1 * * *", 0, "09 01:32:00", False),
+        ("30 1 * * *", 0, "09 01:32:01", True),
+        ("30 1 * * *", 0, "09 04:31", False),  # It is missing.
+        ("30 1 * * *", 3600, "09 02:32:00", False),
+        ("30 1 * * *", 3600, "09 02:32:01", True),
+        ("*-*-* 01:30", 0, "09 01:33", True),
+        (["30 1 * * *", "0 12 * * *"], 0, "08 12:03", True),
+        ("day", 0, "09 03:00", False),
+        ("6h", 0, "08 07:40", False),
+        ("week", 0, "15 03:00", False),
+    ],
+)
+def test_only_a_run_with_a_fixed_time_can_be_late(at, coordinator, zkcoord, path, slot, late, when, is_late):
+    at("08 01:30:01")
+    once(path, slot=slot, client=coordinator, late=late)(lambda: None)()
+    at(when)
+    assert is_late == ("is late" in zkcoord("jobs", path)[2])
+
+
+def test_a_run_that_a_pause_has_skipped_is_not_late(start, at, zkcoord, path):
+    start("30 1 * * *", "08 01:30")
+    at("09 01:00")
+    assert 0 == zkcoord("pause", path, "--for", "1h")[0]
+    at("09 03:00")
+    assert "" == zkcoord("jobs", path)[2]
+
+
+def test_a_run_is_late_behind_one_that_hangs(start, at, zkcoord, path):
+    err = start("30 1 * * *", "08 01:30", work=lambda: at("09 03:00") or zkcoord("jobs", path)[2])
+    assert "is late" in err
+    assert "the last one still has the lock" in err
+
+
+def test_check_of_a_failed_job_does_not_mention_a_late_run(start, at, zkcoord, path):
+    with pytest.raises(ZeroDivisionError):
+        start("30 1 * * *", "08 01:30", work=lambda: 1 / 0)
+    before = zkcoord("jobs", "--check", path)
+    at("09 03:00")
+    assert before == zkcoord("jobs", "--check", path)
+    assert all(text in zkcoord("jobs", path)[2] for text in ("is late", "has failed"))
+
+
 @pytest.mark.parametrize("slot", ["30 1 * * *", "day"])
 def test_a_run_that_hangs_does_not_hide_the_missing_ones(start, shown, zkcoord, path, slot):
     def hang():
