@@ -209,6 +209,50 @@ def test_line_that_may_mean_something_else_under_cron_gets_a_warning(check, text
 
 
 @pytest.mark.parametrize(
+    ("command", "culprit"),
+    [
+        ("cronic work", "cronic"),
+        ("/usr/bin/cronic /opt/work --all", "cronic"),
+        ("cd /srv && A='b c' cronic work", "cronic"),
+        ("nice -n 5 flock -n /run/lock cronic work", "cronic"),
+        ("/bin/bash -l -c 'cd /srv && cronic work'", "cronic"),
+        ("work || echo failed", "|| echo"),
+        ("work >/dev/null 2>&1||/bin/echo failed >&2  # mail; please", "|| echo"),
+        ('work || echo "failed; see a > b | c at $(date | cut -c1-9)"', "|| echo"),
+        ("work && echo done || { printf 'failed' > /dev/stderr; }", "|| printf"),
+        ("sh -c 'work || echo failed'", "|| echo"),
+    ],
+)
+def test_line_that_hides_its_failure_gets_a_warning(check, convert, command, culprit):
+    for code, _, err in (read(f"MAILTO=ops\n{NAMED}@daily {command}") for read in (check, convert)):
+        assert (0, 1) == (code, err.count("counts as done"))
+        assert f"line 3: warning: {culprit} " in err
+
+
+@pytest.mark.parametrize(
+    ("mailto", "command"),
+    [
+        ("ops", "chronic work"),
+        ("ops", "ls /srv/cronic /tmp"),
+        ("ops", "cd /srv/cronic && work"),
+        ("ops", "echo 'a; cronic work'"),
+        ("ops", "work  # it was: true; cronic work || echo failed"),
+        ("ops", "work || { echo failed; exit 1; }"),
+        ("ops", "work || (echo failed && false)"),
+        ("ops", "work || echo failed | mail ops"),
+        ("ops", "work || echo failed >> /var/log/failures"),
+        ("ops", "work || echo-alert failed"),
+        ("ops", "work --since $(cat last || echo 0)"),
+        ("ops", "work 'a || echo b'"),
+        ('""', "work || echo failed"),
+    ],
+)
+def test_line_that_does_not_rely_on_mail_gets_no_such_warning(check, mailto, command):
+    code, _, err = check(f"MAILTO={mailto}\n{NAMED}@daily {command}")
+    assert (0, 0) == (code, err.count("counts as done"))
+
+
+@pytest.mark.parametrize(
     "command", ["php /srv/artisan", "cd /srv && make", "not-here renew -q", "bundle exec rake", "ls /srv"]
 )
 def test_command_is_not_taken_for_a_user(check, command):

@@ -16,6 +16,26 @@ _RUNNER = re.compile(
     r"|chronic|cronic|flock|gosu|ionice|nice|run-parts|su-exec|sudo|timeout"
 )
 
+#: The script of ``sh -c`` in group 1 or 2; or text in which the shell sees no command of the line, such as a string.
+_QUOTED = re.compile(
+    r"""\b(?:ba)?sh\s+(?:-l\s+)?-l?c\s+(?:'([^']*)'|"([^"]*)")"""
+    r"""|\\.|'[^']*'|"(?:\\.|[^"\\])*"|`[^`]*`|\$\([^()]*\)"""
+)
+
+#: cronic as the program of a simple command, also behind one that starts it, such as ``flock FILE``.
+_CRONIC = re.compile(
+    r"\s*((\w+=\S*|[!{]|if|then|else|do)\s+)*+"
+    r"((\S*/)?(command|env|exec|flock|gosu|ionice|nice|nohup|run-one|su-exec|sudo|time|timeout)\s+(\S+\s+){0,6}?)?"
+    r"(\S*/)?cronic\s+\S"
+)
+
+#: ``|| echo`` at the end of a line, unless it writes to a file or a program, which still gets the message.
+_OR_ECHO = re.compile(
+    r"\|\|[\s{(]*+((/usr)?/bin/)?(echo|printf)\s(>&[12]|>\s*/dev/std(out|err)|[^;&|>])*+[;\s})]*+$"
+)
+
+_COUNTS_AS_DONE = "so the run counts as done, and no alert follows"
+
 #: Variables that mean something to other cron daemons, and nothing here.
 _NO_EFFECT = ("RANDOM_DELAY", "START_HOURS_RANGE", "CRON_WITHIN")
 
@@ -47,6 +67,7 @@ def of_command(command: str, variables: Mapping[str, str]) -> Iterator[str]:
     """Yield the warnings about a command. Its first word may be a user who exists only on another machine."""
     if "\\\\" in command:
         yield r"the shell gets \\ as it is, but Debian's cron passes on only one \: write what the shell should get"
+    yield from _hidden_failures(command, variables)
     first, second, *_ = *command.split(maxsplit=2), "", ""
     if not second or not re.fullmatch(r"[A-Za-z_][\w.-]*", first) or _RUNNER.fullmatch(first):
         return
@@ -57,6 +78,25 @@ def of_command(command: str, variables: Mapping[str, str]) -> Iterator[str]:
         is_likely = bool(begins_command or _RUNNER.fullmatch(second) or is_program(second, variables))
     if is_likely:
         yield f"{first!r} is run as a program: if it is the user field of /etc/crontab, {REMOVE_USER}"
+
+
+def _hidden_failures(command: str, variables: Mapping[str, str]) -> Iterator[str]:
+    """Yield the warnings about a line that leaves its failure to cron's mail. A rough reading of it is enough."""
+    line = re.split(r"\s#", _without_strings(command), maxsplit=1)[0]
+    if any(map(_CRONIC.match, re.split(r"[;&|()]", line))):
+        yield f"cronic exits with 0 if its command fails, {_COUNTS_AS_DONE}: remove it"
+    if variables.get("MAILTO") and (echo := _OR_ECHO.search(line)):
+        yield f"|| {echo[3]} turns a failure into exit code 0, {_COUNTS_AS_DONE}: remove it"
+
+
+def _without_strings(command: str) -> str:
+    """Return a shell line with a placeholder for each string, and a subshell for each ``sh -c``."""
+
+    def instead(found: re.Match[str]) -> str:
+        script = found[1] or found[2]
+        return f"({_without_strings(script)})" if script else "_"
+
+    return _QUOTED.sub(instead, command)
 
 
 def is_program(word: str, variables: Mapping[str, str]) -> bool:
