@@ -1,6 +1,7 @@
 """`zkcoord cron`: the command, and its main thread, which only handles signals."""
 
 import os
+import shlex
 import signal
 import sys
 from collections.abc import Callable, Iterator
@@ -22,6 +23,7 @@ from zkcoord.cli.common.options import Settings, connection_options, duration
 from zkcoord.cli.common.signals import ENDING, USER_DEFINED, Mailbox
 from zkcoord.cli.common.stderr import say
 from zkcoord.cli.common.stores import access_to
+from zkcoord.cli.cron.by_hand import run_by_hand
 from zkcoord.cli.cron.convert import converted
 from zkcoord.cli.cron.crontab import MOST_BYTES, CronJob, Crontab, parse_lines, read_crontab, read_lines
 from zkcoord.cli.cron.launcher import Launcher
@@ -53,6 +55,20 @@ _ENDING_S = 0.05
     " its own, such as /cron/shop. Needs no server.",
 )
 @click.option(
+    "--run",
+    "job",
+    metavar="JOB",
+    allow_from_autoenv=False,
+    help="Run the newest run of JOB that was due, unless it has ended, and exit. Output and exit code are those of"
+    " `zkcoord run --slot`; --catch-up and --log-format do not apply.",
+)
+@click.option(
+    "--again",
+    is_flag=True,
+    allow_from_autoenv=False,
+    help="With --run: make one attempt, even if that run is done or has failed.",
+)
+@click.option(
     "--catch-up",
     type=duration,
     metavar="TIME",
@@ -74,7 +90,15 @@ _ENDING_S = 0.05
 @connection_options
 @click.pass_obj
 def cron(
-    settings: Settings, /, file: str, check: bool, convert: str | None, log_format: str, **defaults: Any
+    settings: Settings,
+    /,
+    file: str,
+    check: bool,
+    convert: str | None,
+    job: str | None,
+    again: bool,
+    log_format: str,
+    **defaults: Any,
 ) -> int:
     """
     Run the crontab FILE. Start this command on every host: each run happens on one of them.
@@ -90,6 +114,11 @@ def cron(
 
     \b
       crontab -l | zkcoord cron --convert /cron/shop - > crontab
+
+    --run runs one job by hand, under its lock and in its history:
+
+    \b
+      zkcoord cron crontab --run /cron/backup --again
 
     If a command fails or its host dies, another host takes over. If no host was up at a planned time, the newest missed
     run is caught up. A new job waits for its first planned time.
@@ -109,6 +138,12 @@ def cron(
     Commands get an empty stdin. Their starts and ends are logged to stderr; --quiet in the comment limits that to
     failures and signals. As PID 1 in a container, zkcoord reaps orphaned processes, so the image needs no init.
     """
+    if job is not None:
+        if check or convert is not None:
+            raise click.UsageError(f"--run and --{'check' if check else 'convert'} exclude each other")
+        return _run(settings, file, normalize(job, "--run"), defaults, again=again)
+    if again:
+        raise click.UsageError("--again needs --run")
     if log_format == "text":
         return _cron(settings, file, check, convert, defaults, None)
     from zkcoord.cli.cron.json_log import JsonLog  # imports structlog
@@ -143,9 +178,7 @@ def _cron(
                 limit = f"{attempts} attempt{'s' * (attempts != 1)}"
                 print(job.path, job.schedule, *_next_runs(job), limit, sep="\t", file=exact_stdout())
             return exit_codes.OK
-        for name in [*os.environ]:  # these options are not for a `run` or `cron` in a command
-            if name.startswith(("ZKCOORD_RUN_", "ZKCOORD_CRON_")):
-                del os.environ[name]
+        _unset_options()
         launcher = stack.enter_context(Launcher())
         mailbox = stack.enter_context(Mailbox(ENDING | USER_DEFINED))
         _allow_all_descriptors()
@@ -156,6 +189,26 @@ def _cron(
         return _serve(
             [CronEntry(*one, launcher, render) for one in jobs], mailbox, launcher, lets_finish=lets_finish
         )
+
+
+def _run(settings: Settings, file: str, path: str, defaults: dict[str, Any], *, again: bool) -> int:
+    if _platform.IS_WINDOWS:
+        raise ConfigError(_platform.needs_posix("`zkcoord cron`"))
+    found = replace(read_crontab(file), warnings=[])  # They are for the file's author.
+    with ExitStack() as stack:
+        jobs = _checked(file, found, settings, defaults, _Clients(stack))
+    for job, orders, _ in jobs:
+        if job.path == path:
+            _unset_options()
+            return run_by_hand(job, orders, again=again)
+    raise ConfigError(f"{file} has no job {path}: `zkcoord cron --check {shlex.quote(file)}` lists its jobs")
+
+
+def _unset_options() -> None:
+    """Remove the variables of options, which are not for a `run` or `cron` in a command."""
+    for name in [*os.environ]:
+        if name.startswith(("ZKCOORD_RUN_", "ZKCOORD_CRON_")):
+            del os.environ[name]
 
 
 def _convert(file: str, prefix: str, settings: Settings) -> int:

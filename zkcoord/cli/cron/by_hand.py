@@ -1,0 +1,99 @@
+"""
+``zkcoord cron --run``: an operator runs one job of a crontab, as ``zkcoord run --slot`` would.
+
+`run --slot` expects to be started by a scheduler on every host. An operator starts at any time, perhaps with another
+time zone or an outdated file, and waits for an answer.
+"""
+
+import os
+import shlex
+from contextlib import suppress
+from dataclasses import replace
+
+from zkcoord._lock.members import printable
+from zkcoord._runtime import clock
+from zkcoord.cli.common.stderr import say
+from zkcoord.cli.cron.crontab import CronJob
+from zkcoord.cli.cron.orders import Order
+from zkcoord.cli.run.command import ready_for_slot
+from zkcoord.cli.run.slots import SlotRun
+from zkcoord.errors import ConfigError
+from zkcoord.recipes._jobs.agenda import planned_slot
+from zkcoord.recipes._jobs.endings import Result
+from zkcoord.recipes._jobs.progress import Progress
+from zkcoord.recipes._jobs.reruns import how_to_rerun
+from zkcoord.recipes._jobs.slot_names import check_slot
+from zkcoord.recipes._jobs.slots import History, Slot, has_schedule_of, is_other_schedule, schedule_text
+from zkcoord.recipes._jobs.timetable import parse, timetable_of
+from zkcoord.znodes import Deadline
+
+
+def run_by_hand(job: CronJob, orders: dict[int, Order], *, again: bool) -> int:
+    """Run the newest run of a job that was due, and return the exit code. `orders` are by the numbers of its lines."""
+    slot = replace(_last_due(check_slot(job.schedule, say)), is_forced=again)
+    order = orders[job.line_at(slot.due).number]
+    options = replace(order.options, attempts=1) if again else order.options
+    plan = replace(order.plan, quiet=False)  # --quiet would hide why nothing has run
+    with open(os.devnull, "rb") as empty:  # the stdin of each line of a crontab
+        os.dup2(empty.fileno(), 0)
+    with ready_for_slot(order.settings, plan, options) as (holding, supervisor, output):
+        run = _RunByHand(holding, supervisor, order.argv, slot, options, output)
+        run.variables = order.variables
+        return run.exit_code()
+
+
+def _last_due(schedule: str) -> Slot:
+    """Return the slot of the last planned time. A scheduler's start shortly before the next would count as that one."""
+    table, now = timetable_of(schedule), clock.wall()
+    assert table is not None, "the crontab was checked"
+    return replace(planned_slot(schedule, table.around(now)[0]), asked=now)
+
+
+class _RunByHand(SlotRun):
+    """Leaves the job's schedule as it is, and always says why it has run nothing."""
+
+    def exit_code(self) -> int:
+        try:
+            return super().exit_code()
+        except ConfigError as error:
+            if is_other_schedule(error, self.job.path):  # Its advice would move the job for all hosts.
+                raise self._other_schedule(self._until_answered(self._history)) from None
+            raise
+
+    def ask(self, again: bool) -> Progress:
+        if not again:
+            self._use_stored_spelling(self._until_answered(self._history))
+        return super().ask(again)
+
+    def tell(self, text: str, result: Result) -> None:
+        if result.pause:  # The other message, about a late start, is for schedulers.
+            super().tell(text, result)
+
+    def _say_settled(self, text: str) -> None:
+        self.output.say(f"{'no further attempt' if self.has_worked else 'not run'} here: {text}")
+
+    def _say_failed(self, text: str) -> None:
+        advice = how_to_rerun(self.job.path, self.slot)
+        super()._say_failed(text.replace(advice, "to run it again, add --again"))
+
+    def _history(self, timeout: float) -> History:
+        with suppress(ConfigError):  # The job is new; `ask` raises any other error again.
+            return self.job.read(Deadline(timeout))
+        return History()
+
+    def _use_stored_spelling(self, history: History) -> None:
+        """A run stores its schedule, and would replace an equivalent one, such as Europe/Berlin by Europe/Paris."""
+        if history.plan and self.slot.plan and has_schedule_of(self.slot, history):
+            plan = replace(self.slot.plan, zone=history.plan.zone)
+            self.slot = replace(self.slot, every=history.every, plan=plan)
+
+    def _other_schedule(self, history: History) -> ConfigError:
+        table, zone = parse(self.slot.text), history.plan and history.plan.zone
+        advice = "use the crontab and the time zone that the job's hosts have"
+        if zone and table and table.is_local and table.text == history.every:
+            advice = f"its line has no CRON_TZ, so run this command with TZ={shlex.quote(printable(zone))}"
+        stored = printable(schedule_text(history.every, history.plan))
+        own = schedule_text(self.slot.every, self.slot.plan)
+        return ConfigError(
+            f"not run: {self.job.path} has the schedule {stored}, but here it is {own}: {advice}"
+        )
