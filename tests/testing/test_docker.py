@@ -131,7 +131,7 @@ def test_container_that_never_serves_is_removed_and_its_log_shown(engine):
     with pytest.raises(ServerStartError) as caught:
         DockerServer(start_timeout=0.1).start()
 
-    assert ["container log: Started!\n"] == caught.value.__notes__
+    assert ["container log: It has Started!\n"] == caught.value.__notes__
 
 
 @pytest.mark.parametrize(("fault", "reason"), [("pull", "toomanyrequests"), ("start", "no space left")])

@@ -16,7 +16,7 @@ from tests.support.servers.zookeeper import first_address, free_port
 from zkcoord.server import EmbeddedServer
 
 NO_PULL = "toomanyrequests: the limit of pulls\nis reached"
-LOG = b"Started!\n"
+LOG = b"It has Started!\n"  # testcontainers waits for the reaper to say so
 
 
 class Engine(ThreadingHTTPServer):
