@@ -66,6 +66,10 @@ def run_users_test(pytester, expected="ZooKeeper"):
 def run_our_test(pytester):
     """It passes on any server, and says which one it has."""
     test = pytester.makepyfile(
+        "import pytest\n"
+        "@pytest.fixture(scope='session', autouse=True)\n"
+        "def begin():\n"
+        "    print('the timeout runs')\n"
         "def test_it(zk, request):\n"
         "    print('on', 'a real' if 'zookeeper' in request.fixturenames else 'the embedded', 'server')\n"
     )
@@ -177,9 +181,9 @@ def test_our_tests_prefer_the_installed_server(engine, pytester):
 
 @pytest.mark.usefixtures("_no_java")
 def test_our_tests_get_a_container_before_the_first_begins(engine, pytester):
-    before, _, during = run_our_test(pytester).partition("collected 1 item")
+    before, _, during = run_our_test(pytester).partition("the timeout runs")
 
-    assert "can take minutes" in before + during.partition(".py")[0]
+    assert "can take minutes" in before
     assert "on a real server" in during
     assert 1 == [made["Image"] for made in engine.created].count(IMAGE)
 
