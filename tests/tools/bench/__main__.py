@@ -22,6 +22,7 @@ from tests.tools.bench import (
     listings,
     loops,
     permits,
+    redis_threads,
     stores,
     timers,
     usage,
@@ -30,10 +31,11 @@ from tests.tools.bench import cases as general
 from tests.tools.bench.cases import QUICK, Case, Size
 from tests.tools.bench.processes import Lab
 from tests.tools.bench.report import draw, table
-from tests.tools.bench.revisions import cases_against
+from tests.tools.bench.revisions import beside, cases_against
 
 CASES = general.CASES | stores.CASES | permits.CASES | timers.CASES | usage.CASES | listings.CASES
 CASES |= bursts.CASES | loops.CASES | databases.CASES | giving_up.CASES | batches.CASES | claimers.CASES
+CASES |= redis_threads.CASES
 
 
 def _version(package: str) -> str:
@@ -43,7 +45,9 @@ def _version(package: str) -> str:
         return "not installed"
 
 
-def measure(cases: dict[str, Case], size: Size, only: tuple[str, ...] = ()) -> dict[str, Any]:
+def measure(
+    cases: dict[str, Case], size: Size, only: tuple[str, ...] = (), against: str | None = None
+) -> dict[str, Any]:
     """Measure cases; returns what is written as JSON."""
     packages = ("zkcoord", "kazoo", "aiozk", "redis", "python-redis-lock", "apscheduler")
     result: dict[str, Any] = {
@@ -61,7 +65,7 @@ def measure(cases: dict[str, Case], size: Size, only: tuple[str, ...] = ()) -> d
             if name != "imports":
                 wanted = [subject for subject in wanted if lab.has(subject)]
             figures = case.run(lab, tuple(wanted), size)
-            result["cases"][name] = {"about": case.about, "figures": figures}
+            result["cases"][name] = {"about": case.about, "against": against, "figures": figures}
             click.echo(table({"cases": {name: result["cases"][name]}}), err=True)
     return result
 
@@ -71,7 +75,11 @@ def measure(cases: dict[str, Case], size: Size, only: tuple[str, ...] = ()) -> d
     "--case", "names", multiple=True, type=click.Choice(list(CASES)), help="Only this one; repeatable."
 )
 @click.option("--subject", "only", multiple=True, help="Only this one; repeatable.")
-@click.option("--against", metavar="REVISION", help="A free lock and hand-overs, beside this git revision.")
+@click.option(
+    "--against",
+    metavar="REVISION",
+    help="Also this git revision; without --case, a free lock and hand-overs.",
+)
 @click.option("--quick", is_flag=True, help="A moment of everything, to see that it works.")
 @click.option(
     "--rounds", type=int, default=Size.rounds, show_default=True, help="Turns that the subjects take."
@@ -92,14 +100,15 @@ def main(
     source: Path | None,
 ) -> None:
     """Measure zkcoord and every peer that is installed, in turns, and print medians and ratios."""
-    if against is not None and (names or only or source):
-        raise click.UsageError("--against goes with none of --case, --subject and --from")
+    if against is not None and (source or (only and not names)):
+        raise click.UsageError("--against does not go with --from, and with --subject only for a --case")
     size = QUICK if quick else Size(rounds=rounds)
     if source is not None:
         result = json.loads(source.read_text("utf-8"))
     elif against is not None:
-        with cases_against(against) as cases:
-            result = measure(cases, size)
+        chosen = {name: CASES[name] for name in names}
+        with beside(against, chosen) if chosen else cases_against(against) as cases:
+            result = measure(cases, size, only, against)
     else:
         result = measure({name: CASES[name] for name in names or CASES}, size, only)
     if target is not None:

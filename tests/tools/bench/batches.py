@@ -7,7 +7,7 @@ from functools import partial
 from itertools import product
 
 from tests.tools.bench.cases import Case, _summed_up
-from tests.tools.bench.processes import ROOT
+from tests.tools.bench.processes import ROOT, environment_of, kind_of
 
 
 def address_of(lab, subject):
@@ -22,8 +22,10 @@ def batch(way, lab, subjects, size):
     """Each batch has a new process, so that it reuses no memory of an earlier one."""
     samples, program = {}, [sys.executable, "-m", "tests.tools.bench.batch_worker"]
     for _, subject, count in product(range(size.contended_rounds), subjects, (size.tasks // 10, size.tasks)):
-        command = [*program, subject, way, address_of(lab, subject), lab.path(), str(count)]
-        for name, value in json.loads(subprocess.check_output(command, cwd=ROOT)).items():
+        kind = kind_of(subject)
+        command = [*program, kind, way, address_of(lab, kind), lab.path(), str(count)]
+        output = subprocess.check_output(command, cwd=ROOT, env=environment_of(subject))
+        for name, value in json.loads(output).items():
             samples.setdefault(f"{subject}, {count:,}", {}).setdefault(name, []).append(value)
     for found in samples.values():
         for name in ("skipped", "failed"):

@@ -98,6 +98,8 @@ def in_turns(workers: dict[str, Worker], size: Size, command: str = "cycle") -> 
         for subject, worker in workers.items():
             found[subject]["us"] += [1e6 * one for one in worker.ask(command, size.cycles)]
             found[subject]["client CPU us"].append(1e6 * worker.cpu_s / size.cycles)
+    for subject, worker in workers.items():
+        found[subject]["peak MB"] = worker.peak_mb()
     return _summed_up(found)
 
 
@@ -174,6 +176,8 @@ def contend_in_turns(workers: dict[str, list[Worker]], size: Size) -> Figures:
                 _add(rates[subject], sorted(holds), size.contended_s)
                 cpu_s = sum(worker.cpu_s for worker in group)
                 rates[subject]["client CPU us"].append(1e6 * cpu_s / max(1, len(holds)))
+    for subject, group in workers.items():
+        rates[subject]["peak MB"] = [mb for worker in group for mb in worker.peak_mb()]
     return _summed_up(rates)
 
 

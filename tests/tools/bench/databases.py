@@ -6,6 +6,7 @@ servers. The case ``sql-fsync`` keeps its data in the directory for temporary fi
 you want to measure.
 """
 
+import json
 import os
 import shutil
 import subprocess
@@ -17,7 +18,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from importlib.util import find_spec
-from itertools import count
+from itertools import count, product
 from pathlib import Path
 
 import click
@@ -26,7 +27,7 @@ from tests.support.faults.distant import Distant
 from tests.support.servers.databases import MariaDb, PgBouncer, Postgres
 from tests.support.waiting import wait_until
 from tests.tools.bench.cases import QUICK, Case, Size, _summed_up
-from tests.tools.bench.processes import ROOT
+from tests.tools.bench.processes import ROOT, Worker
 from tests.tools.bench.report import table
 from tests.tools.bench.subjects import AdvisoryLock
 from zkcoord import SqlLock, close_connections
@@ -79,19 +80,40 @@ def rate(cycles, seconds):
         return sum(pool.map(repeat, cycles)) / (time.monotonic() - began)
 
 
-def round_trips(_lab, _subjects, size):
+def serve(url, paths):
+    """In a process of its own: answer a number of seconds with the `rate` of a thread for each path, 0 with a cycle."""
+    cycles = [partial(cycle, url, path) for path in paths]
+    cycles[0]()
+    print(json.dumps(["ready", 0.0]), flush=True)
+    for seconds in map(float, sys.stdin):
+        before_s = time.process_time()
+        answer = rate(cycles, seconds) if seconds else cycles[0]()
+        print(json.dumps([answer, time.process_time() - before_s]), flush=True)
+
+
+def worker(stack, subject, url, paths):
+    """Start a process that runs `serve` until the stack ends. A path of None is a new one in each cycle."""
+    program = f"from tests.tools.bench.databases import serve; serve({url!r}, {paths!r})"
+    return stack.enter_context(closing(Worker([sys.executable, "-c", program], subject)))
+
+
+def packets_of(one_cycle, proxy, size):
     """Count the packets of a cycle at a proxy. Each waits for its answer."""
+    counts = []
+    for _ in range(10 + size.cycles // 3):
+        before = proxy.counts().packets
+        one_cycle()
+        counts.append(proxy.counts().packets - before)
+    return {"round trips": counts[10:]}
+
+
+def round_trips(_lab, _subjects, size):
     found = {}
     with Postgres() as postgres, MariaDb() as mariadb:
         servers = {"psycopg": postgres, "asyncpg": postgres} | dict.fromkeys(mysql_drivers(), mariadb)
         for driver, server in servers.items():
             with Distant(server.port, 0.002) as proxy:
-                counts = []
-                for _ in range(10 + size.cycles // 3):
-                    before = proxy.counts().packets
-                    cycle(url_of(driver, proxy.port))
-                    counts.append(proxy.counts().packets - before)
-                found[driver] = {"round trips": counts[10:]}
+                found[driver] = packets_of(partial(cycle, url_of(driver, proxy.port)), proxy, size)
                 close_connections()
     return _summed_up(found)
 
@@ -124,7 +146,20 @@ def get_lock(connection, path=None):
     cursor.execute("SELECT RELEASE_LOCK(%s)", [name])
 
 
-def on_mariadb(_lab, _subjects, size, *, reuses_paths=False):
+def trips_on_mariadb(_lab, subjects, size):
+    import pymysql
+
+    with MariaDb() as server, Distant(server.port, 0.002) as proxy:
+        with closing(pymysql.connect(host="127.0.0.1", port=proxy.port, user="root")) as connection:
+            found = {"GET_LOCK": packets_of(partial(get_lock, connection, "/orders"), proxy, size)}
+        for driver, subject in product(mysql_drivers(), subjects):
+            with ExitStack() as stack:
+                own = worker(stack, subject, url_of(driver, proxy.port), ["/orders"])
+                found[f"{subject}, {driver}"] = packets_of(partial(own.ask, 0), proxy, size)
+    return _summed_up(found)
+
+
+def on_mariadb(_lab, subjects, size, *, reuses_paths=False):
     """Let each thread take free locks. For ``GET_LOCK``, each has a connection of its own, by the fastest driver."""
     connect = __import__("MySQLdb" if find_spec("MySQLdb") else "pymysql").connect
     with MariaDb() as server, Distant(server.port, 0.020) as proxy, ExitStack() as stack:
@@ -133,39 +168,41 @@ def on_mariadb(_lab, _subjects, size, *, reuses_paths=False):
             for _ in range(THREADS)
         ]
         paths = [f"/orders/{number}" if reuses_paths else None for number in range(THREADS)]
-        subjects = {"GET_LOCK": [partial(get_lock, *pair) for pair in zip(connections, paths, strict=True)]}
-        for driver in mysql_drivers():
-            subjects[f"SqlLock, {driver}"] = [
-                partial(cycle, url_of(driver, proxy.port), path) for path in paths
-            ]
-        return _rates_in_turns(subjects, size)
+        turns = {"GET_LOCK": [partial(get_lock, *pair) for pair in zip(connections, paths, strict=True)]}
+        for driver, subject in product(mysql_drivers(), subjects):
+            turns[f"{subject}, {driver}"] = worker(stack, subject, url_of(driver, proxy.port), paths)
+        return _rates_in_turns(turns, size)
 
 
-def free_lock(_lab, _subjects, size):
+def free_lock(_lab, subjects, size):
     """Let one thread take a free lock on MariaDB, and on a SQLite file. Both have their data in memory if they can."""
     import pymysql
 
-    with (
-        MariaDb() as server,
-        closing(pymysql.connect(host="127.0.0.1", port=server.port, user="root")) as connection,
-    ):
-        subjects = {
-            "GET_LOCK": [partial(get_lock, connection, "/orders")],
-            "SqlLock, MariaDB": [partial(cycle, url_of("pymysql", server.port), "/orders")],
-            "SqlLock, SQLite": [partial(cycle, f"sqlite:///{server.folder}/locks.db", "/orders")],
-        }
-        return _rates_in_turns(subjects, size)
+    with MariaDb() as server, ExitStack() as stack:
+        connection = stack.enter_context(
+            closing(pymysql.connect(host="127.0.0.1", port=server.port, user="root"))
+        )
+        turns = {"GET_LOCK": [partial(get_lock, connection, "/orders")]}
+        urls = {"MariaDB": url_of("pymysql", server.port), "SQLite": f"sqlite:///{server.folder}/locks.db"}
+        for store, subject in product(urls, subjects):
+            turns[f"{subject}, {store}"] = worker(stack, subject, urls[store], ["/orders"])
+        return _rates_in_turns(turns, size)
 
 
-def _rates_in_turns(subjects, size):
-    found = {name: {"cycles a second": []} for name in subjects}
-    for cycles in subjects.values():
-        cycles[0]()
-        rate(cycles, size.contended_s / 4)
+def _rates_in_turns(turns, size):
+    """Each turn is a `worker`, or a peer's functions for `rate`."""
+
+    def run(turn, seconds):
+        return turn.ask(seconds) if isinstance(turn, Worker) else rate(turn, seconds)
+
+    found = {name: {"cycles a second": []} for name in turns}
+    for turn in turns.values():
+        run(turn, size.contended_s / 4)
     for _ in range(size.contended_rounds):
-        for name, cycles in subjects.items():
-            found[name]["cycles a second"].append(rate(cycles, size.contended_s))
-    close_connections()
+        for name, turn in turns.items():
+            found[name]["cycles a second"].append(run(turn, size.contended_s))
+    for name, turn in turns.items():
+        found[name]["peak MB"] = turn.peak_mb() if isinstance(turn, Worker) else []
     return _summed_up(found)
 
 
@@ -227,20 +264,19 @@ def advisory_lock(connection):
         pass
 
 
-def durable(_lab, _subjects, size):
+def durable(_lab, subjects, size):
     """A grant and a release each wait for the disk. An advisory lock does not."""
-    subjects = {}
+    turns = {}
     with ExitStack() as stack:
         for fsync in "off", "on":
             server = stack.enter_context(DurablePostgres(fsync))
-            own = partial(cycle, url_of("psycopg", server.port))
-            subjects |= {
-                f"fsync {fsync}, 1 thread": [own],
-                f"fsync {fsync}, {THREADS} threads": [own] * THREADS,
-            }
+            url = url_of("psycopg", server.port)
+            for threads, subject in product((1, THREADS), subjects):
+                name = f"{subject}, fsync {fsync}, {threads} at a time"
+                turns[name] = worker(stack, subject, url, [None] * threads)
         connection = stack.enter_context(server.connect(autocommit=True))
-        subjects["advisory lock, 1 thread"] = [partial(advisory_lock, connection)]
-        return _rates_in_turns(subjects, size)
+        turns["advisory lock, 1 at a time"] = [partial(advisory_lock, connection)]
+        return _rates_in_turns(turns, size)
 
 
 ONLY = ("SqlLock",)
@@ -248,6 +284,9 @@ CASES = {
     "sql-trips": Case("round trips of a free lock on a new path, by driver", ONLY, round_trips),
     "sql-rows": Case("rows that PostgreSQL reads for a lock, in a burst of new paths", ONLY, rows_read),
     "sql-free": Case("a free lock on MariaDB and on SQLite", ONLY, free_lock),
+    "sql-mariadb-trips": Case(
+        "round trips of a free lock with a fixed name on MariaDB", ONLY, trips_on_mariadb
+    ),
     "sql-mariadb": Case("30 threads on free locks on MariaDB, at 20 ms", ONLY, on_mariadb),
     "sql-mariadb-used": Case(
         "30 threads on free locks on MariaDB, on used paths, at 20 ms",

@@ -33,6 +33,35 @@ CURATOR = "curator"
 JAVA_OPTIONS = ("-XX:TieredStopAtLevel=4", "-Xmx1g")
 
 
+class AtRevision(str):
+    """
+    The name of one of zkcoord's subjects, whose processes import the zkcoord of another folder.
+
+    A case supports it by starting each subject's processes with `kind_of` and `environment_of`.
+    """
+
+    kind: str
+    folder: str
+
+    def __new__(cls, kind: str, revision: str, folder: str) -> AtRevision:
+        subject = super().__new__(cls, f"{kind} at {revision}")
+        subject.kind, subject.folder = kind, folder
+        return subject
+
+
+def kind_of(subject: str) -> str:
+    """Return a subject's name without its revision."""
+    return subject.kind if isinstance(subject, AtRevision) else subject
+
+
+def environment_of(subject: str) -> dict[str, str] | None:
+    """Return the environment for a subject's process; None for ours. The benchmark is always the working tree's."""
+    if not isinstance(subject, AtRevision):
+        return None
+    # Without a safe path, Python looks in the current directory first.
+    return {**os.environ, "PYTHONSAFEPATH": "1", "PYTHONPATH": os.pathsep.join([subject.folder, str(ROOT)])}
+
+
 class Worker:
     """
     One worker process.
@@ -43,7 +72,7 @@ class Worker:
 
     cpu_s: float
 
-    def __init__(self, command: list[str]) -> None:
+    def __init__(self, command: list[str], subject: str = "") -> None:
         self._process = subprocess.Popen(
             command,
             stdin=subprocess.PIPE,
@@ -52,8 +81,13 @@ class Worker:
             text=True,
             bufsize=1,
             cwd=ROOT,
+            env=environment_of(subject),
         )
-        self.answer()
+        try:
+            self.answer()
+        except RuntimeError:
+            self.close()
+            raise
 
     def send(self, *words: object) -> None:
         """Give a command."""
@@ -73,6 +107,12 @@ class Worker:
         """Give a command and wait for its answer."""
         self.send(*words)
         return self.answer()
+
+    def peak_mb(self) -> list[float]:
+        """Return the peak of its resident memory as one sample; none where the system does not tell."""
+        status = Path(f"/proc/{self._process.pid}/status")
+        lines = status.read_text().splitlines() if status.exists() else []
+        return [int(line.split()[1]) / 1024 for line in lines if line.startswith("VmHWM:")]
 
     def close(self) -> None:
         """End it by the end of its input, or else."""
@@ -165,12 +205,14 @@ class Lab:
         return f"/bench-{self._paths}"
 
     @contextmanager
-    def workers(self, subject: str, count: int = 1, path: str | None = None) -> Iterator[list[Worker]]:
-        """Workers of one subject on one path; by default on one of their own."""
-        path = path or self.path()
+    def workers(
+        self, subject: str, count: int = 1, path: str | None = None, via: str | None = None
+    ) -> Iterator[list[Worker]]:
+        """Workers of one subject on one path; by default on one of their own. `via` is the address of a proxy."""
+        command = self._command(kind_of(subject), path or self.path(), via)
         made: list[Worker] = []
         try:
-            made.extend(Worker(self._command(subject, path)) for _ in range(count))
+            made.extend(Worker(command, subject) for _ in range(count))
             yield made
         finally:
             for worker in made:
@@ -190,7 +232,7 @@ class Lab:
         worker.close()
         return int(counts.read_text().split()[-2])  # the last line is "N total"
 
-    def _command(self, subject: str, path: str) -> list[str]:
+    def _command(self, subject: str, path: str, via: str | None = None) -> list[str]:
         if subject == CURATOR:
             jars = os.pathsep.join([str(self._classes), *map(str, JARS)])
             return ["java", "-Xmx256m", "-cp", jars, "CuratorBench", self.server.hosts, path]
@@ -198,7 +240,7 @@ class Lab:
         hosts = self.postgres if subject in SQL else server.hosts
         hosts = self.secure[subject] if subject in TLS | NO_TLS else hosts
         hosts = self.pooler if subject in POOLED else hosts
-        return [sys.executable, "-m", "tests.tools.bench.worker", subject, hosts, path]
+        return [sys.executable, "-m", "tests.tools.bench.worker", subject, via or hosts, path]
 
     @cached_property
     def _has_curator(self) -> bool:

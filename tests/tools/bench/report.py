@@ -15,15 +15,19 @@ def _number(value: float) -> str:
 
 
 def rows(result: dict[str, Any]) -> list[tuple[str, str, str, str, str]]:
-    """Return case, subject, figure, value with quartiles, and ratio to the case's first subject."""
+    """Return case, subject, figure, value with quartiles, and ratios to the case's first subject and a revision."""
     found = []
     for name, case in result["cases"].items():
         figures = case["figures"]
         first = next(iter(figures.values()), {})
+        at = f" at {case.get('against')}"
+        earlier = {subject.replace(at, ""): figures[subject] for subject in figures if at in subject}
         for subject, measured in figures.items():
             for unit, figure in measured.items():
                 base = first.get(unit, {}).get("median")
                 ratio = f"{figure['median'] / base:.2f}" if base else ""
+                if before := earlier.get(subject, {}).get(unit, {}).get("median"):
+                    ratio = f"{ratio} ({figure['median'] / before:.2f} of {case['against']})".lstrip()
                 spread = f" ({_number(figure['low'])}–{_number(figure['high'])})" if figure["n"] > 1 else ""
                 found.append((name, subject, unit, _number(figure["median"]) + spread, ratio))
     return found

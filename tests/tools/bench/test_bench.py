@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -10,8 +11,10 @@ from click.testing import CliRunner
 
 from tests.support.servers.zookeeper import find_classpath, find_java
 from tests.tools.bench import work_queues
+from tests.tools.bench.__main__ import CASES as ALL_CASES
 from tests.tools.bench.__main__ import main
 from tests.tools.bench.cases import QUICK, figure
+from tests.tools.bench.processes import AtRevision, Lab
 from tests.tools.bench.report import rows
 from tests.tools.bench.subjects import REDIS_LOCKS
 
@@ -82,6 +85,27 @@ def test_an_unknown_revision_is_refused() -> None:
     assert "Invalid value for --against" in done.output
 
 
+def test_a_case_that_would_measure_the_working_tree_twice_is_refused():
+    done = CliRunner().invoke(main, ["--against", "HEAD", "--case", "loop-50"])
+
+    assert 2 == done.exit_code
+    assert "not with loop-50" in done.output
+
+
+@pytest.mark.system
+@pytest.mark.skipif("RedisLock" not in REDIS_LOCKS, reason="it starts an installed Redis")
+@pytest.mark.skipif(not (find_java() and find_classpath()), reason="it starts an installed ZooKeeper")
+def test_a_revision_runs_its_own_code_in_each_kind_of_process(tmp_path, capfd):
+    (tmp_path / "zkcoord.py").write_text("raise SystemExit('the code of the revision')")
+    subject = AtRevision("RedisLock", "v1", str(tmp_path))
+
+    with Lab() as lab:
+        for case in ("redis-threads-busy", "usage-new-redis", "batch"):
+            with pytest.raises((RuntimeError, subprocess.CalledProcessError)):
+                ALL_CASES[case].run(lab, (subject,), QUICK)
+            assert "the code of the revision" in capfd.readouterr().err, case
+
+
 def test_figures_are_medians_and_quartiles() -> None:
     assert {"median": 3, "low": 1.5, "high": 4.5, "n": 5} == figure([5, 1, 4, 2, 3])
     assert {"median": 7, "low": 7, "high": 7, "n": 1} == figure([7])
@@ -98,3 +122,12 @@ def test_ratios_are_to_the_first_subject_of_a_case() -> None:
         ("c", "b", "us", "100", "0.50"),
         ("c", "b", "x", "1", ""),
     ] == rows(result)
+
+
+def test_a_subject_has_a_ratio_to_itself_at_the_revision():
+    times = {"peer": 100, "SqlLock at v1, SQLite": 400, "SqlLock, SQLite": 200}
+    figures = {subject: {"us": figure([us])} for subject, us in times.items()}
+
+    found = rows({"cases": {"c": {"against": "v1", "figures": figures}}})
+
+    assert ["1.00", "4.00", "2.00 (0.50 of v1)"] == [row[-1] for row in found]

@@ -23,7 +23,7 @@ import zkcoord
 from tests.support.faults.distant import Distant
 from tests.support.servers.databases import Postgres
 from tests.tools.bench.cases import QUICK, Case, Size, _summed_up
-from tests.tools.bench.processes import ROOT, RedisServer
+from tests.tools.bench.processes import ROOT, RedisServer, environment_of, kind_of
 from tests.tools.bench.report import table
 from tests.tools.bench.subjects import REDIS, SQL, AdvisoryLock
 
@@ -171,16 +171,16 @@ def in_turns(lab, subjects, rounds, round_trip_s, work, *arguments):
     """Yield each subject with the results of one round, which include the packets and logins at the proxy."""
     for _ in range(rounds):
         for subject in subjects:
-            hosts = lab.postgres if subject in SQL else lab.redis.hosts
+            hosts = lab.postgres if kind_of(subject) in SQL else lab.redis.hosts
             with Distant(int(hosts.rpartition(":")[2]), round_trip_s) as proxy:
-                order = [work.__name__, subject, proxy.port, lab.path(), *arguments]
-                yield subject, _run(order, proxy)
+                order = [work.__name__, kind_of(subject), proxy.port, lab.path(), *arguments]
+                yield subject, _run(order, proxy, environment_of(subject))
 
 
-def _run(order, proxy):
+def _run(order, proxy, environment):
     program = f"from tests.tools.bench.usage import work_as_subject; work_as_subject(*{order!r})"
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True, "bufsize": 1}
-    with subprocess.Popen([sys.executable, "-c", program], cwd=ROOT, **pipes) as process:
+    with subprocess.Popen([sys.executable, "-c", program], cwd=ROOT, env=environment, **pipes) as process:
         try:
             if not process.stdout.readline():
                 raise RuntimeError(f"a subject has ended: {order}")

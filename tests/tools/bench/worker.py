@@ -16,6 +16,9 @@ answer and the CPU seconds that it took.
     busy C S           hold the lock through calls of C seconds that keep the GIL, for S seconds; answers the least
                        time that the grant had left
     waits S H          [asked, taken] of each hold of H seconds within S seconds
+    turns T S H        T threads want the lock for S seconds, and hold it for about H; answers [asked, taken, given
+                       back, released] of each hold, for each thread
+    requests T S H P   the same on free locks, with a new object each time, after a pause of P on average
     share P T S        T threads take one of P permits for S seconds; answers the requests, and the `waits` of each
     keep N, let_go     take N locks; release one of them, and answer when that began
     want N, granted    have a thread wait for each of those; answer when the next one has got its lock
@@ -27,13 +30,16 @@ from __future__ import annotations
 import ctypes
 import json
 import os
+import random
 import resource
 import socket
 import struct
 import sys
 import threading
 import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from itertools import count as numbers
 from queue import SimpleQueue
 from typing import Any
 from unittest.mock import patch
@@ -111,6 +117,8 @@ class Worker:
         self._line: Line | None = None
         self._kept: list[Any] = []
         self._granted: SimpleQueue[float] = SimpleQueue()
+        self._threads = ThreadPoolExecutor(32)
+        self._numbers = numbers()
 
     def cycle(self, count: str) -> Any:
         return self._subject.cycle(int(count))
@@ -161,6 +169,36 @@ class Worker:
                 found.append([asked, time.monotonic()])
                 time.sleep(float(hold_s))
         return found
+
+    def turns(self, threads: str, seconds: str, hold_s: str) -> Any:
+        locks = [self._subject.make(self._subject.path) for _ in range(int(threads))]
+        return self._in_threads(locks.__getitem__, int(threads), float(seconds), float(hold_s), 0.0)
+
+    def requests(self, threads: str, seconds: str, hold_s: str, pause_s: str) -> Any:
+        def new_lock(thread: int) -> Any:
+            return self._subject.make(f"{self._subject.path}-{thread}/{next(self._numbers) % 500}")
+
+        return self._in_threads(new_lock, int(threads), float(seconds), float(hold_s), float(pause_s))
+
+    def _in_threads(
+        self, lock_of: Callable[[int], Any], threads: int, seconds: float, hold_s: float, pause_s: float
+    ) -> Any:
+        def repeat(thread: int) -> Any:
+            holds = []
+            while not holds or holds[-1][2] < end:
+                if pause_s:
+                    time.sleep(random.uniform(0, 2 * pause_s))
+                asked = time.monotonic()
+                with lock_of(thread):
+                    taken = time.monotonic()
+                    if hold_s:
+                        time.sleep(hold_s * random.uniform(0.8, 1.2))
+                    given = time.monotonic()
+                holds.append([asked, taken, given, time.monotonic()])
+            return holds
+
+        end = time.monotonic() + seconds
+        return list(self._threads.map(repeat, range(threads)))
 
     def keep(self, count: str) -> None:
         self._kept = self._locks(count)
