@@ -4,6 +4,7 @@ import socket
 import sys
 from contextlib import ExitStack, closing, suppress
 from functools import partial
+from importlib.util import find_spec
 
 import django.db
 import psycopg
@@ -172,6 +173,49 @@ def test_only_our_limit_ends_with_the_set_up(kind, options, when_open, postgres,
     with closing(notifications(session, "channel")) as calls:  # Nor can it abort a LISTEN.
         next(calls)
     assert (2000, when_open) == (in_set_up[session], limit_ms(session.raw))
+
+
+PATCH = "import gevent.monkey; gevent.monkey.patch_all()"
+WAIT_CALLBACK = "import psycopg2.extras; psycopg2.extensions.set_wait_callback(psycopg2.extras.wait_select)"
+
+LIMITS_UNDER_GEVENT = """
+import os, socket, django.conf, django.db
+from contextlib import closing
+from zkcoord._stores.sql.client import SqlClient
+from zkcoord._stores.sql.notifications import notifications
+
+database = {"HOST": "127.0.0.1", "PORT": os.environ["PORT"], "NAME": "postgres", "USER": "postgres"}
+django.conf.settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.postgresql", **database}})
+for kind in os.environ["KINDS"].split():
+    url = f"postgresql+{kind}://postgres@127.0.0.1:{os.environ['PORT']}/postgres"
+    with closing(SqlClient(django.db.connection if kind == "django" else url).connect()) as session:
+        with closing(notifications(session, "channel")) as calls:
+            next(calls)
+        descriptor = getattr(session.raw, "driver_connection", session.raw).fileno()
+        with socket.socket(fileno=os.dup(descriptor)) as end:
+            print(end.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT))
+"""
+
+
+@pytest.mark.servers("embedded")
+@pytest.mark.parametrize(
+    ("driver", "start", "expected"),
+    [
+        ("psycopg", f"{PATCH}; import psycopg", {"psycopg": 0, "django": 0}),
+        ("psycopg", f"import psycopg; {PATCH}", {"psycopg": 2000, "django": 2000, "psycopg_async": 0}),
+        ("psycopg2", f"{PATCH}; {WAIT_CALLBACK}", {"psycopg2": 0, "django": 0}),
+        ("psycopg2", PATCH, {"psycopg2": 2000, "django": 2000}),
+    ],
+    ids=["psycopg-cooperates", "psycopg-blocks", "psycopg2-cooperates", "psycopg2-blocks"],
+)
+def test_a_driver_that_blocks_gevent_keeps_the_limit(driver, start, expected, postgres, run_script):
+    """Without it, one dead connection would freeze the process for a quarter of an hour."""
+    if not (find_spec("gevent") and find_spec(driver)):
+        pytest.skip(f"needs gevent and {driver}")
+    if driver == "psycopg2":
+        start = f"import sys; sys.modules['psycopg'] = None; {start}"  # Django would prefer it
+    limits = run_script(start + LIMITS_UNDER_GEVENT, PORT=str(postgres), KINDS=" ".join(expected))
+    assert expected == dict(zip(expected, map(int, limits.split()), strict=True))
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,8 @@ threads. ``tcp_user_timeout`` ends only a connect that gets no packet back; ``co
 login.
 
 The limit ends with the session's set-up, since the pool aborts its late statements. On an open connection, it would
-make the kernel give up a close during a short outage, and the server would keep that session for hours.
+make the kernel give up a close during a short outage, and the server would keep that session for hours. Under gevent,
+a driver that waits in C keeps the limit all the same: it also stops the greenlet that would abort it.
 
 No limit is added if the user's options, environment or service file set either of the two. Nor is one added for a
 system-wide service, unless ``PGSYSCONFDIR`` says where its file is.
@@ -22,7 +23,7 @@ from types import CodeType
 from typing import Any
 from weakref import WeakSet
 
-from zkcoord._runtime import signals
+from zkcoord._runtime import green, signals
 from zkcoord._stores.leases.dead_hosts import DEAD_S, has_tcp_user_timeout
 
 _FOR_ASYNCPG = (
@@ -32,7 +33,7 @@ _FOR_ASYNCPG = (
 
 _LIMIT_MS = 1000 * DEAD_S
 
-#: The drivers' connections whose ``tcp_user_timeout`` is ours, and not the user's.
+#: The drivers' connections whose ``tcp_user_timeout`` is ours to lift: not the user's, and not needed for good.
 _limited: WeakSet[Any] = WeakSet()
 
 
@@ -42,14 +43,26 @@ def connect_with_limit(
     """Return a connection that is made `with_dead_host_limit`. Call `lift_limit` once it is set up."""
     limited = with_dead_host_limit(driver, options)
     connection = connect(limited)
-    if limited is not options:
+    is_async = hasattr(connection, "driver_connection")  # SQLAlchemy's adapter; it waits on an event loop
+    if limited is not options and (is_async or not _blocks_gevent(driver)):
         with suppress(TypeError):  # a tracer's proxy may allow no weak reference
             _limited.add(getattr(connection, "driver_connection", connection))
     return connection
 
 
+def _blocks_gevent(driver: str) -> bool:
+    """Whether a statement of psycopg or psycopg2 stops all greenlets."""
+    if not green.is_on():
+        return False
+    if driver == "psycopg2":
+        return sys.modules[driver].extensions.get_wait_callback() is None  # psycogreen sets one
+    # psycopg chooses how to wait when it is imported, which may be before the patch. In doubt, it blocks.
+    wait = getattr(sys.modules.get("psycopg.waiting"), "wait", None)
+    return getattr(wait, "__name__", "wait_c") == "wait_c"
+
+
 def lift_limit(connection: Any) -> None:
-    """Remove the limit of `connect_with_limit`, if the connection has it."""
+    """Remove the limit of `connect_with_limit`, if the connection has it and can do without."""
     _set_limit(connection, 0)
 
 
