@@ -18,6 +18,7 @@ from tests.promises.network.report import Row
 from tests.promises.network.service import LOCKS
 from tests.promises.network.sessions import left_sessions, open_sessions
 from tests.promises.network.stores import STORES
+from tests.promises.network.timeouts import test_postgres_timeouts  # noqa: F401 - a part of this run
 from tests.support.samples.seeds import SEED
 from tests.support.servers.zookeeper import is_real_required
 from tests.support.waiting import PATIENCE_S

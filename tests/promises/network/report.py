@@ -13,6 +13,11 @@ next: to the next lock. steady: to the first lock after which no request fails; 
 failed: requests since the fault began. holder: what became of the lock that was held then."""
 
 
+LEGEND_OF_TIMEOUTS = """\
+Each figure stands beside its limit. seconds: from a usable store to the end of the operation.
+frozen: the longest pause of another thread or greenlet. sessions: those that stay, unless a NAT has forgotten them."""
+
+
 class Row(NamedTuple):
     """How one client has done with one front end."""
 
@@ -46,7 +51,31 @@ class Row(NamedTuple):
         return f"{self.client:37}{seconds}{self.failed:5}/{self.asked:<4} {verdict}"
 
 
+class Cell(NamedTuple):
+    """How one operation of `timeouts` has done with one front end."""
+
+    name: str
+    seconds: float
+    most_s: float
+    frozen_s: float
+    most_frozen_s: float
+    sessions: int
+    most_sessions: int
+    error: str
+
+    @property
+    def has_failed(self):
+        is_late = self.seconds > self.most_s or self.frozen_s > self.most_frozen_s
+        return is_late or self.sessions > self.most_sessions or bool(self.error)
+
+    def __str__(self):
+        times = f"{self.seconds:6.1f}/{self.most_s:<4.1f}{self.frozen_s:6.1f}/{self.most_frozen_s:<4.1f}"
+        verdict = f"  FAILED {self.error:.70}" * self.has_failed
+        return f"{self.name:28}{times}{self.sessions:6}/{self.most_sessions}{verdict}"
+
+
 def pytest_configure():
+    pytest.register_assert_rewrite("tests.promises.network.timeouts")
     if lacks := missing():
         raise pytest.UsageError(f"this run needs root, iproute2 and nftables; missing: {', '.join(lacks)}")
 
@@ -70,6 +99,12 @@ def pytest_terminal_summary(terminalreporter):
             before, left = results["sessions"]
             reasons = "".join(f"  {count}: {why or 'LEAKED'}" for why, count in Counter(left).items())
             terminalreporter.line(f"{cell:26}{before:6}{len(left):7}{reasons}")
+    terminalreporter.section("PostgreSQL's timeouts")
+    terminalreporter.line(f"{'situation':22}{'front end and operation':28}   seconds     frozen  sessions")
+    for situation, results in cells.items():
+        for cell in results.get("cells", ()):
+            terminalreporter.line(f"{situation:22}{Cell(*cell)}")
+    terminalreporter.line(LEGEND_OF_TIMEOUTS)
     left_out = {text for report in reports for name, text in report.user_properties if name == "left out"}
     for text in sorted(left_out):
         terminalreporter.line(f"not run: {text}", yellow=True)

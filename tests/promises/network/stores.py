@@ -1,7 +1,9 @@
 """Real servers, each on a host of its own and on its default port."""
 
 import shutil
+import signal
 import time
+from contextlib import contextmanager
 
 from tests.promises.network import clients
 from tests.support.servers.databases import START_S, NoServerError
@@ -154,6 +156,7 @@ class Postgres(Store):
 
     def __init__(self, network):
         primary, standby = self.hosts = [network.add("db-1"), network.add("db-2")]
+        self._started = {}
         for host in self.hosts:
             shutil.chown(host.directory, "postgres")
         primary.run(*"initdb -D data -A trust --no-sync --locale=C -E UTF8".split(), user="postgres")
@@ -162,20 +165,35 @@ class Postgres(Store):
         self._start(primary, "--synchronous_standby_names=*")
         standby.run(*"pg_basebackup -D data -R --no-sync -c fast -h db-1".split(), user="postgres")
         self._start(standby)
-        probe_until(lambda: self._ask(primary, "SELECT sync_state FROM pg_stat_replication") == "sync")
+        probe_until(lambda: self.ask(primary, "SELECT sync_state FROM pg_stat_replication") == "sync")
 
     def fail_over(self):
-        assert "t" == self._ask(self.hosts[1], "SELECT pg_promote()")
+        assert "t" == self.ask(self.hosts[1], "SELECT pg_promote()")
         return self.hosts[1]
+
+    @contextmanager
+    def frozen(self, host):
+        """Stop the processes that answer logins and statements."""
+        postmaster = (host.directory / "data" / "postmaster.pid").read_text().split()[0]
+        sessions = (
+            "SELECT pid FROM pg_stat_activity WHERE client_addr IS NOT NULL AND pid <> pg_backend_pid()"
+        )
+        pids = [postmaster, *self.ask(host, sessions).split()]
+        try:
+            host.run("kill", "-STOP", *pids)
+            yield
+        finally:
+            host.run("kill", "-CONT", *pids, check=False)
+            self._started[host].send_signal(signal.SIGCONT)  # nsenter stops when its child does
 
     def _start(self, host, *options):
         options += ("--listen_addresses=*", "--unix_socket_directories=", "--fsync=off")
         options += ("--max_connections=500",)  # also for those that the clients have abandoned
         options += ("--dynamic_shared_memory_type=sysv",)  # a crash would leave files in /dev/shm
-        host.start("postgres", "-D", "data", *options, user="postgres")
-        probe_until(lambda: self._ask(host, "SELECT 1"))
+        self._started[host] = host.start("postgres", "-D", "data", *options, user="postgres")
+        probe_until(lambda: self.ask(host, "SELECT 1"))
 
-    def _ask(self, host, statement):
+    def ask(self, host, statement):
         return host.run("psql", "-h", "127.0.0.1", "-U", "postgres", "-XAtc", statement, check=False)
 
 
