@@ -275,6 +275,10 @@ class Pooled(Protocol[C]):
         For `Verdict.OUTAGE`, return why a server that is up might not answer.
         """
 
+    def is_dead(self, connection: C) -> bool:
+        """Whether the packets of a running step go unacknowledged. False if that is unknown. Must not block."""
+        return False
+
     def abort(self, connection: C) -> None:
         """Make the step fail that another thread runs on this connection. Must not block."""
 

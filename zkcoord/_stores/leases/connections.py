@@ -6,6 +6,7 @@
 * **One connection is enough** if the server refuses more; see `leases.sharing`.
 * **A late step is aborted** by shutting its socket. The idle connections are closed with it: what has silenced one
   connection, such as a failover, has probably silenced them all.
+* **A step on a dead connection is late after `DEAD_S`**, if the store can tell that from a slow server.
 * **An aborted statement still counts as a connection**, since a database does not notice a closed socket while the
   statement waits. The next step ends it on the server.
 
@@ -28,6 +29,7 @@ from zkcoord._runtime.mail import Mailbox
 from zkcoord._runtime.mutex import BriefMutex
 from zkcoord._stores.leases.backend import MISTAKES, Lane, Pooled, describe
 from zkcoord._stores.leases.batch import Batch
+from zkcoord._stores.leases.dead_hosts import DEAD_S
 from zkcoord._stores.leases.diagnosis import SLOW_S, Diagnosis
 from zkcoord._stores.leases.sharing import Sharing, Turn
 
@@ -73,6 +75,7 @@ class Use(Generic[C]):
         is_new: whether the connection was made for it.
         is_kept: whether the server has refused a write, and a new connection is not worth a try.
         is_silent: whether it was aborted because the server did not answer.
+        is_dead: whether its deadline was cut short, because not even the server's host answered.
     """
 
     connection: C | None = None
@@ -86,6 +89,7 @@ class Use(Generic[C]):
     is_kept = False
     is_aborted = False
     is_silent = False
+    is_dead = False
 
     def __init__(self, lane: Lane | None, deadline: float, latest: float = float("inf")) -> None:
         self.lane = lane
@@ -337,6 +341,14 @@ class Connections(Generic[C]):
             if clock.now() + _SILENT_S >= deadline:
                 raise self._diagnosis.no_answer(connection)
             clock.sleep(_ROOM_S)
+
+    def expire_if_dead(self, use: Use[C], now: float) -> None:
+        """End a try's time if its connection is dead, so that the step can still be repeated on another."""
+        if not (use.since or now) + DEAD_S <= now < use.deadline or use.is_aborted:
+            return
+        with self._lock:  # so that nobody closes the socket meanwhile
+            if use.connection is not None and self._store.is_dead(use.connection):
+                use.is_dead, use.deadline = True, now
 
     def abort(self, use: Use[C], now: float) -> bool:
         """Make a late try fail. Return whether that has shown the server to be unresponsive."""

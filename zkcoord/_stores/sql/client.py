@@ -24,7 +24,7 @@ from zkcoord._stores.leases.prefix import OPTION, one_prefix, split_prefix
 from zkcoord._stores.leases.refusals import Verdict, rejected
 from zkcoord._stores.sql import django as sql_django
 from zkcoord._stores.sql import engines, errors, sources
-from zkcoord._stores.sql.connect_timeouts import advice_for, lift_limit, options_in
+from zkcoord._stores.sql.connect_timeouts import advice_for, is_over_limit, lift_limit, options_in
 from zkcoord._stores.sql.destination import destination_of
 from zkcoord._stores.sql.session import DRIVERS, POSTGRES, WHEN_FULL, Session, why_blocked
 from zkcoord._stores.sql.session import kind_of as kind_of
@@ -235,6 +235,9 @@ class SqlClient(Pooled[Any]):
             return why_blocked(connection)
         is_known = verdict is Verdict.NO_RIGHT and isinstance(connection, Session)
         return missing_rights(connection, self.prefix) if is_known else ""
+
+    def is_dead(self, connection: Any) -> bool:
+        return isinstance(connection, Session) and is_over_limit(connection.raw)
 
     def abort(self, connection: Any) -> None:
         if isinstance(connection, Session):  # SQLite's statements have a timeout

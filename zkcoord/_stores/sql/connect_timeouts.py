@@ -5,9 +5,10 @@ By default, libpq waits two minutes for such a host before it tries the next one
 threads. ``tcp_user_timeout`` ends only a connect that gets no packet back; ``connect_timeout`` would also end a slow
 login.
 
-The limit ends with the session's set-up, since the pool aborts its late statements. On an open connection, it would
-make the kernel give up a close during a short outage, and the server would keep that session for hours. Under gevent,
-a driver that waits in C keeps the limit all the same: it also stops the greenlet that would abort it.
+The limit ends with the session's set-up, since the pool aborts a statement that is late, or `is_over_limit`. On an open
+connection, it would make the kernel give up a close during a short outage, and the server would keep that session for
+hours. Under gevent, a driver that waits in C keeps the limit all the same: it also stops the greenlet that would abort
+it.
 
 No limit is added if the user's options, environment or service file set either of the two. Nor is one added for a
 system-wide service, unless ``PGSYSCONFDIR`` says where its file is.
@@ -24,7 +25,7 @@ from typing import Any
 from weakref import WeakSet
 
 from zkcoord._runtime import green, signals
-from zkcoord._stores.leases.dead_hosts import DEAD_S, has_tcp_user_timeout
+from zkcoord._stores.leases.dead_hosts import DEAD_S, has_tcp_user_timeout, is_unacknowledged
 
 _FOR_ASYNCPG = (
     "give asyncpg a shorter timeout, with connect_args={'timeout': 2} for an engine, or ?timeout=2 if the client is a"
@@ -72,6 +73,18 @@ def limit_restored(connection: Any) -> Iterator[None]:
     _set_limit(connection, _LIMIT_MS)
     yield  # After an error, the caller closes the connection.
     lift_limit(connection)
+
+
+def is_over_limit(connection: Any) -> bool:
+    """
+    Whether the limit would end a connection by now, had it not been lifted.
+
+    Never for other connections. In a short outage, their replacement would fail at the user's connect timeout.
+    """
+    connection = getattr(connection, "driver_connection", connection)
+    with signals.ignoring_errors():  # it is closed or has a Unix socket, or a proxy has no hash
+        return connection in _limited and is_unacknowledged(connection.fileno())
+    return False
 
 
 def _set_limit(connection: Any, limit_ms: int) -> None:

@@ -1,0 +1,97 @@
+"""
+An open connection to PostgreSQL dies in silence, or its server is slow. Only the kernel can tell which.
+
+The long run ``network`` has the whole table, in ``tests/promises/network/timeouts.py``.
+"""
+
+import asyncio
+import ctypes
+import inspect
+import socket
+import struct
+import sys
+
+import pytest
+
+import zkcoord
+from tests.support.waiting import PATIENCE_S, in_thread
+from zkcoord._runtime import clock
+from zkcoord._stores.leases.dead_hosts import DEAD_S
+from zkcoord._stores.sql.client import SqlClient
+
+pytestmark = [
+    pytest.mark.skipif(sys.platform != "linux", reason="other systems do not tell what is acknowledged"),
+    pytest.mark.slow,
+]
+
+SO_ATTACH_FILTER, BPF_RETURN = 26, 6
+
+
+def deafen(session):
+    """Let the kernel drop all packets for this connection, also the acknowledgements."""
+    drop_all = ctypes.create_string_buffer(struct.pack("HBBI", BPF_RETURN, 0, 0, 0))
+    with socket.socket(fileno=socket.dup(session.raw.fileno())) as end:
+        end.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, struct.pack("HP", 1, ctypes.addressof(drop_all)))
+
+
+@pytest.fixture
+def url(hosts_of, path):
+    """A URL whose connections no other test shares."""
+    yield f"{hosts_of('postgres')}?application_name={path.replace('/', '-')[-60:]}"
+    zkcoord.close_connections()
+
+
+@pytest.fixture
+def sessions(monkeypatch):
+    """All connections that are opened. A test may replace `on_connect`."""
+
+    class Sessions(list):
+        def on_connect(self, session):
+            pass
+
+    def connect_and_note(client):
+        opened.append(session := connect(client))
+        opened.on_connect(session)
+        return session
+
+    opened, connect = Sessions(), SqlClient.connect
+    monkeypatch.setattr(SqlClient, "connect", connect_and_note)
+    return opened
+
+
+def answer_of(method, *arguments):
+    answer = method(*arguments, timeout=PATIENCE_S / 2)
+    return asyncio.run(answer) if inspect.iscoroutine(answer) else answer
+
+
+@pytest.mark.parametrize("prefix", ["", "Async"], ids=["threads", "tasks"])
+def test_listings_replace_dead_connections(prefix, url, sessions, path):
+    lock = getattr(zkcoord, f"{prefix}SqlLock")(f"{path}/lock", client=url)
+    permits = getattr(zkcoord, f"{prefix}SqlSemaphore")(f"{path}/permits", permits=None, client=url)
+    answer_of(permits.resize, 2)
+    calls = [(lock.queue,), (permits.available,), (permits.resize, 2)]
+    expected = [answer_of(*call) for call in calls]
+    # Each caller needs a dead connection of its own: one of them may run its step itself, and gives up early.
+    pool = lock._renewer().pool
+    pool.connections.free += [(pool._store.connect(), clock.now()) for _ in calls]
+    for session, _ in pool.connections.free:
+        deafen(session)
+
+    callers = [in_thread(answer_of, *call) for call in calls]
+
+    assert expected == [caller.result(PATIENCE_S) for caller in callers]
+
+
+def test_a_listing_replaces_a_connection_that_dies_after_its_login(url, sessions, path):
+    sessions.on_connect = lambda session: len(sessions) == 1 and deafen(session)
+    assert () == answer_of(zkcoord.SqlLock(path, client=url).queue)
+
+
+def test_a_slow_server_keeps_its_connection(url, sessions, path, monkeypatch):
+    lock = zkcoord.AsyncSqlLock(path, client=url)
+    answer_of(lock.queue)
+    slow = f"SELECT pg_sleep({DEAD_S + 1})"
+    monkeypatch.setattr(lock._renewer().store, "holder", lambda session, name: session.rows(slow) and None)
+
+    assert () == answer_of(lock.queue)
+    assert 1 == len(sessions)
