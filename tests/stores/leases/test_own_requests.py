@@ -126,3 +126,14 @@ def test_all_get_their_locks_after_the_connections_have_died(virtual, memory, po
     began = virtual.now
     finish(start(8))
     assert virtual.now - began < 2.5
+
+
+def test_dead_connection_is_not_taken_for_a_busy_process(virtual, memory, pool, start):
+    """The first caller is aborted early, and then works on new connections. The others are out of time."""
+    memory.desert()
+    calls = start(4, timeout=1)
+    while not all(call.done() for call in calls.values()):
+        virtual.sleep(0.05)
+        pool.start(lambda _: None, virtual.now + 1)
+    errors = Counter(type(call.exception()) for call in calls.values())
+    assert {type(None): 1, ConnectionLostError: 3} == errors
