@@ -35,7 +35,9 @@ def examples(tmp_path):
 
 def test_mypy_accepts_the_examples(examples):
     (examples / "mypy.ini").write_text(
-        f"[mypy]\nmypy_path = {REPOSITORY}\nfollow_imports = silent\ncheck_untyped_defs = True\n"
+        f"[mypy]\nmypy_path = {REPOSITORY}\nfollow_imports = silent\nstrict = True\n"
+        # An example need not have annotations, and Django ships no types.
+        "disallow_untyped_defs = False\ndisallow_untyped_calls = False\ndisallow_subclassing_any = False\n"
         # The blocks of a page are separate programs, so they may use a name again.
         "allow_redefinition = True\ndisable_error_code = import-untyped, no-redef\n"
         "[mypy-shop.migrations.*]\nignore_errors = True\n"  # Django has generated them.
