@@ -212,6 +212,7 @@ def test_line_that_may_mean_something_else_under_cron_gets_a_warning(check, text
     ("command", "culprit"),
     [
         ("cronic work", "cronic"),
+        ('cronic sh -c "cd /srv && work"', "cronic"),
         ("/usr/bin/cronic /opt/work --all", "cronic"),
         ("cd /srv && A='b c' cronic work", "cronic"),
         ("nice -n 5 flock -n /run/lock cronic work", "cronic"),

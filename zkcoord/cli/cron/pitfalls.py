@@ -94,7 +94,7 @@ def _without_strings(command: str) -> str:
 
     def instead(found: re.Match[str]) -> str:
         script = found[1] or found[2]
-        return f"({_without_strings(script)})" if script else "_"
+        return f"_({_without_strings(script)})" if script else "_"
 
     return _QUOTED.sub(instead, command)
 
