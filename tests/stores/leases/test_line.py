@@ -209,12 +209,15 @@ def test_release_needs_no_right_to_wake_the_new_first(place, ask):
     place.client.execute_command(
         *"ACL SETUSER mute on nopass ~zkcoord:* resetchannels +@all -@dangerous".split()
     )
-    grant = place.lock(
-        client=f"redis://mute:any@127.0.0.1:{place.client.get_connection_kwargs()['port']}"
-    ).acquire()
-    ask("a"), ask("b")
-    set_asked_ago(place, place.path[2:] + "b", 0.4)
-    assert grant.release()
+    url = f"redis://mute:any@127.0.0.1:{place.client.get_connection_kwargs()['port']}"
+    store = place.lock(client=url)._renewer().store
+    connection = store.connect()
+    ask("a"), ask("b"), ask("c")
+    set_asked_ago(place, place.path[2:] + "c", 0.4)
+    assert store.drop(
+        connection, place.path, place.path[2:] + "a"
+    )  # a lock would hide an error, and try again
+    store.close(connection)
 
 
 @on("redis", "postgres")
