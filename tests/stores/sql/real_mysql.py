@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.checks import batches, guest, new_paths, session_defaults
+from tests.support.checks import batches, guest, new_paths, session_defaults, used_paths
 from tests.support.checks.guest import ask, locked_table, new_user, url_of
 from tests.support.checks.section import Section
 from tests.support.checks.token_floor import check_released_rows
@@ -63,6 +63,10 @@ def test_new_paths(mysql, driver):
     assert 2 == new_paths.count_round_trips(mysql, driver, new_user(mysql))
     new_paths.check_token_of_a_new_row(mysql, driver)
     new_paths.check_path_is_not_taken_twice(mysql, driver)
+
+
+class TestUsedPaths(used_paths.Checks):
+    pass
 
 
 def test_batches(mysql, driver):

@@ -10,8 +10,9 @@ from tests.support.checks.guest import ask, new_user, url_of
 from tests.support.servers.databases import MariaDb, MySql, Postgres
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import SqlLock, SqlSemaphore, close_connections
-from zkcoord._stores.sql.backend import SqlBackend
+from zkcoord._stores.sql.backend import SqlBackend, _run, _waiter
 from zkcoord._stores.sql.records import SqlRecords
+from zkcoord._stores.sql.session import next_row
 from zkcoord.recipes import RunOnce
 
 _LABEL = "it's \\ 100% ü"
@@ -140,6 +141,9 @@ def check_steps(client):
         assert 700 < records.queues(connection, ["/a"])["/a"][0][0].left_s <= 800
         first, second = (backend.take(connection, "/b", one * 32, 600.0, "{}", True) for one in "cd")
         assert first.ticket < second.ticket
+        if connection.can_batch and not connection.is_postgres:  # `take` would hide a refusal
+            values = {**_waiter("/a", "e" * 32), "lease_s": 600.0, "data": "{}"}
+            assert "a" * 32 == next_row(_run(connection, "survey_and_take", values))[0]
         assert {"/a", "/b"} <= records.held(connection, "/")
         assert [data, data] == [one.data for one in records.read(connection, "/a", ["/a", "/b"])]
 

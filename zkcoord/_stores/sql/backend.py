@@ -27,14 +27,16 @@ PostgreSQL has shortcuts. ``grab`` does steps 1 and 2 for a newcomer in one stat
 nobody if it came between a survey and a later ``join``. This way, either the release sees the waiter, or the survey
 sees the release.
 
-On MySQL, ``grab`` only takes a lock that has no row. So a process tries it once for each path.
+On MySQL, ``grab`` only takes a lock that has no row. So a process tries it once for each path. For a lock with a
+row, ``survey_and_take`` sends steps 1 and 2 as one message. A dump or a read-only server stops its ``UPDATE`` even if
+that matches no row. So only a newcomer that may wait sends it, which has to write in any case; tries and polls do not.
 
 The row of a released lock has the `until` -1, and is deleted once its token is `RELEASED_S` old. Before that, the
 `token` of the row ``#floor`` is raised above all that are deleted. A new row starts there, so tokens rise even if the
 clock is set back. All other unused rows are deleted after a day.
 
-A free lock on a new path takes two round trips, or four with asyncpg behind pgbouncer. On MySQL, a path that the
-process has used before takes three, and one that only others have used takes four the first time.
+A free lock takes two round trips, or four with asyncpg behind pgbouncer. On MySQL, a used path takes one more for a
+try, or if the connection cannot send several statements; and one more the first time, if only others have used it.
 """
 
 from __future__ import annotations
@@ -49,10 +51,11 @@ from typing import Any, NamedTuple
 from zkcoord._lock.transactions.connections import open_transaction
 from zkcoord._runtime import signals
 from zkcoord._stores.leases.backend import CHANNEL, NEWCOMER, OLD_ID, RELEASED_S, TURN_S, Busy, Place
+from zkcoord._stores.leases.refusals import Verdict
 from zkcoord._stores.sql.client import SqlClient, kind_of, next_row
-from zkcoord._stores.sql.errors import code_of, is_locked, is_missing_table
+from zkcoord._stores.sql.errors import classify, code_of, is_locked, is_missing_table, refuses_writes
 from zkcoord._stores.sql.notifications import notifications
-from zkcoord._stores.sql.session import obstacle_of
+from zkcoord._stores.sql.session import obstacle_of, rows_before
 from zkcoord._stores.sql.statements import Statements, all_rows, if_made
 from zkcoord._stores.sql.tables import MAX_NAME, make_table
 
@@ -171,6 +174,22 @@ _MYSQL = {
     "new_holder": """INTO zkcoord_locks SELECT :name,
  LAST_INSERT_ID(greatest(coalesce(max(token), 0) + 1, {now})), :owner, {now} + 1000000 * :lease_s, :data, '', 0
  FROM zkcoord_locks WHERE name = '#floor'""",
+    # An UPDATE that read the line itself would lock the waiters' rows. So ``offer``, a survey, hands the token that it
+    # has seen to the next statement if the lock is free and nobody waits, and else 0. It uses LAST_INSERT_ID, because
+    # MySQL deprecates variables that are set among a result's columns. With `max`, each read has a result even without
+    # a row, and so replaces what an earlier message has left. The join is cheaper than subqueries.
+    "survey_and_take": "{offer};{pick};{take_picked}",
+    "offer": """SELECT max(own.owner) AS owner, max(own.token) AS token, max(own.data) AS data,
+ max(own.until) - {now} AS time_left, max(own.next_until) - {now} AS reserved, max(own.next_owner) AS next_owner,
+ {now} AS clock, count(nullif(waiter.owner, :owner)) AS ahead, LAST_INSERT_ID(IF(count(waiter.owner) = 0
+ AND max(greatest(own.until, own.next_until) <= {now} AND own.owner <> :owner), max(own.token), 0)) AS offered
+ FROM zkcoord_locks AS own LEFT JOIN zkcoord_locks AS waiter ON waiter.token = :line AND waiter.until > {now}
+ WHERE own.name = :name""",
+    # Skips a row that is locked by a fence. If their first condition fails, these two read and lock no row.
+    "pick": """SELECT max(token) INTO @picked FROM zkcoord_locks
+ WHERE LAST_INSERT_ID() > 0 AND token = LAST_INSERT_ID() AND name = :name FOR UPDATE SKIP LOCKED""",
+    "take_picked": """UPDATE zkcoord_locks SET token = LAST_INSERT_ID(greatest(token + 1, {now})), {holding}
+ WHERE @picked IS NOT NULL AND token = @picked AND name = :name AND greatest(until, next_until) <= {now}""",
     # A plain DELETE would wait for every row that it reads, including those locked by a fence.
     "forget": """DELETE old FROM ({old} FOR UPDATE SKIP LOCKED) AS found
  STRAIGHT_JOIN zkcoord_locks AS old ON old.name = found.name""",
@@ -218,8 +237,18 @@ class _Survey(NamedTuple):
     first: str | None  # of the other waiters
     kept: float | None  # until the owner's place expires
 
+    @classmethod
+    def of_offer(cls, result: Any) -> _Survey | None:
+        """Read what ``offer`` has found. A lost request may have left a place, so it assumes one that has expired."""
+        row = next_row(result)
+        return None if row is None or row[1] is None else cls._make([*row[:-1], None, 0.0])
+
     def is_next(self, owner: str) -> bool:
         return self.next_owner == owner if self.reserved > 0 else not self.ahead
+
+    def other_holder(self, owner: str) -> tuple[str, bytes]:
+        """Return the holder and its data, unless the lock is free or this owner's."""
+        return ("", b"") if self.left <= 0 or self.holder == owner else (self.holder, self.data.encode())
 
 
 class SqlBackend(SqlClient):
@@ -262,9 +291,12 @@ class SqlBackend(SqlClient):
                 if waits and not place.ticket:
                     entered = _run(connection, "enter", {**values, "keep_s": place.keep_s})
                     values["ticket"] = float(next_row(entered)[0])
-            elif is_mysql and not place.ticket and (token := self._take_new(connection, values)):
-                return token
-            return _take_or_wait(connection, values, waits, place, self.sweep)
+            elif is_mysql and not place.ticket:
+                if token := self._take_new(connection, values):
+                    return token
+                if waits and connection.can_batch:
+                    return self._take_used(connection, values, place)
+            return _take_or_wait(connection, values, _survey(connection, values), waits, place, self.sweep)
         except Exception as error:
             if is_missing_table(error):
                 make_table(connection, "zkcoord_locks", self.prefix)
@@ -307,6 +339,24 @@ class SqlBackend(SqlClient):
         if token := made.rowcount and made.lastrowid:
             self.sweep(connection)
         return int(token or 0)
+
+    def _take_used(self, connection: Any, values: dict[str, Any], place: Place) -> int | Busy:
+        """As `take`, for a newcomer on MySQL that may wait. A free lock takes one message."""
+        try:
+            result = _run(connection, "survey_and_take", values)
+        except Exception as error:
+            signals.pass_on(error)
+            obstacle, found = obstacle_of(error, connection), _Survey.of_offer(rows_before(error))
+            if obstacle and found is not None:
+                return _blocked(found, values["owner"], obstacle)
+            if is_locked(error) or (classify(error) is Verdict.OUTAGE and not refuses_writes(error)):
+                raise
+            found = _survey(connection, values)  # the server has refused the message
+        else:
+            if result.rowcount:  # the offer proves nothing: another client may have been faster
+                return int(result.lastrowid)
+            found = _Survey.of_offer(result)
+        return _take_or_wait(connection, values, found, True, place, self.sweep)
 
     def sweep(self, connection: Any) -> None:
         """Call this when a row is added. Now and then, it deletes the rows of unused locks and dead waiters."""
@@ -370,20 +420,29 @@ class SqlBackend(SqlClient):
             return None
 
 
+def _survey(connection: Any, values: dict[str, Any]) -> _Survey | None:
+    """Return None if the lock has no row."""
+    row = next_row(_run(connection, "survey", values))
+    return None if row is None else _Survey(*row)
+
+
 def _take_or_wait(
-    connection: Any, values: dict[str, Any], waits: bool, place: Place, sweep: Callable[[Any], None]
+    connection: Any,
+    values: dict[str, Any],
+    found: _Survey | None,
+    waits: bool,
+    place: Place,
+    sweep: Callable[[Any], None],
 ) -> int | Busy:
-    """As `SqlBackend.take`, in statements that all databases have. Most polls only read."""
-    owner, row = values["owner"], next_row(_run(connection, "survey", values))
-    ticket = 0 if values["ticket"] == _LAST else int(values["ticket"])
-    if row is None:
+    """As `SqlBackend.take` after its survey, in statements that all databases have. Most polls write nothing."""
+    owner, ticket = values["owner"], 0 if values["ticket"] == _LAST else int(values["ticket"])
+    if found is None:
         sweep(connection)
         _run(connection, "make", values)
         # Continue in this step, because the cleanup by other acquires deletes a row that was never taken.
-        row = next_row(_run(connection, "survey", values))
-    if row is None:
+        found = _survey(connection, values)
+    if found is None:
         return Busy(0.0, ticket=ticket)  # try again
-    found = _Survey(*row)
     if waits and OLD_ID in found.holder and not found.ahead and not found.is_next(owner):
         _run(connection, "leave", {**values, "owner": found.next_owner})
         found = found._replace(reserved=0)
@@ -408,10 +467,15 @@ def _take_or_wait(
     if waits and is_next and found.reserved < 2e6 and _run(connection, "wait", values).rowcount:
         # A release that was under way has not seen a place as new as this one: look again at once.
         left = 0 if found.kept is None or not place.ticket else left
-    holder, data = ("", "") if is_free or found.holder == owner else (found.holder, found.data)
-    return Busy(
-        left / 1e6, holder, data.encode(), waits and is_next, found.ahead, ticket, may_rest=found.ahead > 1
-    )
+    holder, data = found.other_holder(owner)
+    return Busy(left / 1e6, holder, data, waits and is_next, found.ahead, ticket, may_rest=found.ahead > 1)
+
+
+def _blocked(found: _Survey, owner: str, obstacle: str) -> Busy:
+    """Answer a newcomer without another write, which would wait again. With its ticket, it polls from now on."""
+    holder, data = found.other_holder(owner)
+    ticket = _later_ticket(int(found.now))
+    return Busy(_SOON / 1e6, holder, data, ahead=found.ahead, ticket=ticket, blocked=obstacle)
 
 
 def _remember(names: set[str], name: str) -> None:

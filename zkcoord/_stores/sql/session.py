@@ -69,6 +69,9 @@ _MARIADB_DEFAULTS = f"{_MYSQL_DEFAULTS}, sql_mode = replace(@@sql_mode, 'EMPTY_S
 #: as good as another, whatever the costs.
 _REPLAN_AFTER = 250
 
+#: The attribute of an error that `rows_before` reads.
+_ROWS = "zkcoord_rows"
+
 
 class Session:
     """
@@ -150,10 +153,14 @@ class Session:
         return _Cursor(self.raw.cursor(), self.tag)
 
     def run(self, text: str, values: Mapping[str, object]) -> Any:
-        """Run a statement that begins with `tag`. Faster than a new cursor, but the next `run` replaces the result."""
+        """
+        Run a statement that begins with `tag`. Faster than a new cursor, but the next `run` replaces the result.
+
+        On MySQL, a session that `can_batch` also takes several; see `read_answers`.
+        """
         self.age_plans(1)
         self._cursor.execute(text, values)
-        return self._cursor
+        return read_answers(self._cursor, text) if ";" in text else self._cursor
 
     def age_plans(self, statements: int) -> None:
         """Call this before statements are sent. Now and then, it makes the server plan for the table's new size."""
@@ -272,6 +279,30 @@ def obstacle_of(error: Exception, connection: Any) -> str:
     """As `why_blocked`, but empty for a mere collision. In SQLite, any two writes can collide."""
     has_waited = isinstance(connection, Session) and classify(error) is Verdict.BLOCKED
     return why_blocked(connection) if has_waited else ""
+
+
+def read_answers(cursor: Any, text: str) -> Result:
+    """Read MySQL's answers to the statements in `text`. Return the rows of all, with the count and id of the last."""
+    rows = list(cursor.fetchall())
+    try:
+        for _ in range(text.count(";")):
+            next_answer(cursor)
+            rows += cursor.fetchall()
+    except Exception as error:
+        vars(error)[_ROWS] = rows
+        raise
+    return Result(rows, cursor.rowcount, cursor.lastrowid)
+
+
+def rows_before(error: Exception) -> Result:
+    """Return what `read_answers` had read when a later statement failed with this error."""
+    return Result(vars(error).get(_ROWS, []))
+
+
+def next_answer(cursor: Any) -> None:
+    """Go on to the answer to the next statement of a message."""
+    if not cursor.nextset():
+        raise ConnectionError("a proxy has dropped some of the answers")
 
 
 def next_row(cursor: Any) -> Any:

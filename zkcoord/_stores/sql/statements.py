@@ -31,7 +31,7 @@ class Statements:
 
     ``parts_of(kind, size)`` returns them for a driver, as `kind_of` names it, and for lists of `size` values. A part
     includes another one as ``{name}``, and a value as ``:name``. ``{names}`` and ``{owners}`` are the lists
-    ``:n0, :n1, …`` and ``:o0, :o1, …``.
+    ``:n0, :n1, …`` and ``:o0, :o1, …``. A semicolon always ends a statement; see `Session.run`.
     """
 
     def __init__(self, parts_of: Callable[[str, int], dict[str, str]]) -> None:
@@ -48,7 +48,8 @@ class Statements:
         if isinstance(connection, Session):
             if (text := connection.texts.get((self, what, size))) is None:
                 text = prefixed(self.text(connection.kind, what, True, size), prefix_of(connection))
-                text = connection.texts[self, what, size] = connection.tag + text
+                text = ";".join(connection.tag + statement for statement in text.split(";"))
+                connection.texts[self, what, size] = text
             if (batch := getattr(connection, "zkcoord_batch", None)) is not None:
                 send = together.send_together if connection.is_postgres else together_mysql.send_together
                 return batch.ask(send, (text, values)) or connection.run(text, values)

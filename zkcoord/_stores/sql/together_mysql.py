@@ -12,14 +12,13 @@ ProxySQL, a process sends three requests at a time instead, as it does with Redl
 """
 
 from contextlib import closing
-from typing import Any
 
 from zkcoord._runtime import clock
 from zkcoord._stores.leases.batch import RunAloneError
 from zkcoord._stores.leases.refusals import Verdict
 from zkcoord._stores.sql.client import prefix_of
 from zkcoord._stores.sql.errors import classify, is_locked
-from zkcoord._stores.sql.session import Result, Session
+from zkcoord._stores.sql.session import Result, Session, next_answer, read_answers
 from zkcoord._stores.sql.tables import prefixed
 from zkcoord._stores.sql.together import Statement
 
@@ -52,16 +51,14 @@ def send_together(session: Session, statements: list[Statement]) -> list[Answer]
 def _send(session: Session, statements: list[Statement], answers: list[Answer]) -> None:
     """Send one message, and append the results up to the first error."""
     probe = session.tag + prefixed(_PROBE, prefix_of(session))
-    parts: list[tuple[str, dict[str, Any]]] = []
+    parts: list[Statement] = []
     for text, values in statements:
-        if text.startswith(("UPDATE", "DELETE"), len(session.tag)) and " name = %(name)s" in text:
-            parts.append((probe, values))
-        parts.append((text, values))
+        needs_probe = text.startswith(("UPDATE", "DELETE"), len(session.tag)) and " name = %(name)s" in text
+        parts.append((f"{probe};{text}" if needs_probe else text, values))
     with closing(session.raw.cursor()) as cursor:
         cursor.execute(";".join(cursor.mogrify(text, values) for text, values in parts))
         for number, (text, _) in enumerate(parts):
-            if number and not cursor.nextset():
-                raise ConnectionError("a proxy has dropped some of the answers")
-            if text is not probe:
-                answers.append(Result(list(cursor.fetchall()), cursor.rowcount, cursor.lastrowid))
-                session.on_answer()  # on a slow disk, the commits add up
+            if number:
+                next_answer(cursor)
+            answers.append(read_answers(cursor, text))
+            session.on_answer()  # on a slow disk, the commits add up
