@@ -93,9 +93,8 @@ def sleep(seconds: float) -> None:
         finally:
             greenlets.stop_if_inherited()
     else:  # A test has replaced `time.sleep`. With a mock, zkcoord's threads would spin or die.
-        with suppress(
-            Empty
-        ):  # A detector of blocking calls would raise in the wait of a `threading.Event`, too.
+        # A detector of blocking calls would raise in the wait of a `threading.Event`, too.
+        with suppress(Empty):
             get(SimpleQueue(), now() + seconds)
 
 

@@ -20,9 +20,8 @@ class Picklable:
 
         @wraps(make)
         def remember(self: Picklable, /, *given: Any, **named: Any) -> None:
-            vars(self).setdefault(
-                "_remake", partial(type(self), *given, **named)
-            )  # a subclass calls this first
+            # A subclass calls this first, and its arguments stay.
+            vars(self).setdefault("_remake", partial(type(self), *given, **named))
             make(self, *given, **named)
 
         cls.__init__ = remember  # type: ignore[assignment]

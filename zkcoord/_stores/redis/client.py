@@ -60,9 +60,8 @@ class RedisClient(Pooled[Any]):
             connection.send_command("INFO")
             with contextlib.suppress(redis.ResponseError):  # this user may not be allowed to run INFO
                 info = connection.read_response()
-                if (
-                    b"redis_mode:sentinel" in info or b"server_mode:sentinel" in info
-                ):  # the second is Valkey's
+                # The second is Valkey's.
+                if b"redis_mode:sentinel" in info or b"server_mode:sentinel" in info:
                     raise ConfigError(
                         "this server is a Sentinel, which keeps no locks: name its master, as in"
                         " redis+sentinel://HOST:26379/MASTER, or pass what Sentinel's master_for(name) returns"

@@ -76,9 +76,8 @@ def parse(url: str) -> SentinelUrl:
         if name.startswith("sentinel_")
     }
     shared = {name: value for name, value in options.items() if name.startswith("ssl")}
-    login = "".join(
-        f"{one}@" if ":" in one else f":{one}@" for one in logins
-    )  # Lettuce has the password alone
+    # Lettuce has the password alone.
+    login = "".join(f"{one}@" if ":" in one else f":{one}@" for one in logins)
     return SentinelUrl(
         sentinels,
         names.pop(),

@@ -203,9 +203,8 @@ def _of_url(text: str) -> Settings:
         options["ssl_cert_reqs"] = options["ssl_cert_reqs"].lower().removeprefix("cert_")  # as for Celery
     is_tls = str(options.get("ssl")).lower() == "true"
     kind = options.get("connection_class", redis.SSLConnection if is_tls else redis.Connection)
-    given = {
-        name for name, _ in parse_qsl(parts.query) if not name.startswith("ssl_")
-    }  # those are refused later
+    # Options that begin with ssl_ are refused later.
+    given = {name for name, _ in parse_qsl(parts.query) if not name.startswith("ssl_")}
     warn_of_options(sorted(given.difference(_OF_URLS, _parameters(kind))), "redis-py")
     return _copy(kind, options)
 

@@ -112,9 +112,8 @@ class SqlRecords:
         values: dict[str, Any] = {"token": token, "owner": owner}
         if _run(connection, "disown", name, **values).rowcount > 0:
             return True
-        return bool(
-            all_rows(_run(connection, "disowned", name, **values))
-        )  # by this step, when it was first sent
+        # This step may have done it when it was first sent.
+        return bool(all_rows(_run(connection, "disowned", name, **values)))
 
     def held(self, connection: Any, prefix: str) -> set[str]:
         rows = all_rows(_run(connection, "held", ""))

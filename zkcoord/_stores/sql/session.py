@@ -168,9 +168,8 @@ class Session:
         if self.prepares and self._since_plans > _REPLAN_AFTER:
             self._since_plans = 0
             try:
-                self.rows(
-                    "DO $$ BEGIN DISCARD PLANS; END $$"
-                )  # after a bare DISCARD, psycopg would deallocate all
+                # After a bare DISCARD, psycopg would deallocate all.
+                self.rows("DO $$ BEGIN DISCARD PLANS; END $$")
             except Exception as error:
                 if classify(error) is Verdict.OUTAGE:
                     raise

@@ -192,9 +192,8 @@ def _libpq_options_for_asyncpg(options: dict[str, Any]) -> dict[str, Any]:
         options.pop("ssl", None)
         return {"ssl": context}
     for name in _TLS_FILES:
-        if name in given and not os.access(
-            given[name], os.R_OK
-        ):  # asyncpg would report it like a server that is down
+        # asyncpg would report an unreadable file like a server that is down.
+        if name in given and not os.access(given[name], os.R_OK):
             raise ConfigError(f"the client's {name} is not the name of a file that this user can read")
     return {"dsn": f"postgresql://?{urlencode(given)}"} if given else {}
 

@@ -90,9 +90,8 @@ def converted(lines: NumberedLines, prefix: str) -> tuple[NumberedLines, Numbere
                 added.append(_GUARD_NOTE)
             options = "--attempts 1" if has_variable else "--attempts 1 --let-finish"
             name, directory, is_framework = _name_of(command)
-            path = paths.new(
-                name
-            )  # also if it is not used, so that the numbers of the other names do not change
+            # Take the path also if it is not used, so that the numbers of the other names do not change.
+            path = paths.new(name)
             if is_shared and is_framework and directory:
                 former, path = path, paths.new(f"{directory}-{name}")
                 why = f"other applications have this command too, so the job is named {path}"

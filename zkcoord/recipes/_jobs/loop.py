@@ -284,9 +284,8 @@ class Loop:
     def _attempt(self, grant: Grant, now: _Round) -> None:
         # This call may have waited for the lock while another host began.
         found = self.ask(again=True) if clock.wall() >= self.latest_start else None
-        self._busy_until = (
-            clock.now() + _RECORDS_S
-        )  # first, so that a timer that stops now either waits or is seen
+        # This comes first, so that a timer that stops now either waits or is seen.
+        self._busy_until = clock.now() + _RECORDS_S
         self._check_wanted(found)
         now.turn = turn = self.begin(grant, self._delayed if self.delay_s(is_own=False) else None)
         self._troubles = 0

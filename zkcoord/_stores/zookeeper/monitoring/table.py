@@ -34,9 +34,8 @@ class Row:
     waiters: int
     held_since: datetime | None  # of the oldest holder; None if there is none, or it was not read yet
     waiting_since: datetime | None  # of the oldest waiter. Candidates in an election do not count
-    sequences_left: (
-        int | None
-    )  # how many members can be created before the numbers run out; None on Redis and SQL
+    # How many members can be created before the numbers run out; None on Redis and SQL.
+    sequences_left: int | None
     members: tuple[Member, ...] = ()  # those that were read, oldest first
     limit: int | None = None  # of a semaphore
 

@@ -378,9 +378,8 @@ class Reader(Session):
                     self._woken[mailbox] = mail  # |
                 del self._calls[xid]  # |
                 _PUT(mailbox, mail)  # |
-            elif (
-                code and watch is not None
-            ):  # overtaken: it may have been set anew, so its owner must read again
+            elif code and watch is not None:
+                # Overtaken: the watch may have been set anew, so its owner must read again.
                 mailbox.put((watch[1], 0, None, None))
             if mailbox is self.others:  # after the step: the connection's thread looks only once
                 self._wakeup.write(_ONE)

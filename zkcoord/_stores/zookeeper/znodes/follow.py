@@ -124,9 +124,8 @@ class Follower:
                         self._last = state
                         return None if state is None else self._shown()
                 except ZkCoordError as error:
-                    if isinstance(
-                        error, LoginRefusedError
-                    ):  # it has ended the deadline, but not the iteration
+                    # A refused login has ended the deadline, but not the iteration.
+                    if isinstance(error, LoginRefusedError):
                         limit.at = ends_at
                     elif isinstance(error, ConnectionLostError) and limit.is_over:
                         break

@@ -123,9 +123,8 @@ class AsyncFollower:
                         self._last = state
                         return None if state is None else self._shown()
                 except ZkCoordError as error:
-                    if isinstance(
-                        error, LoginRefusedError
-                    ):  # it has ended the deadline, but not the iteration
+                    # A refused login has ended the deadline, but not the iteration.
+                    if isinstance(error, LoginRefusedError):
                         limit.at = ends_at
                     elif isinstance(error, ConnectionLostError) and limit.is_over:
                         break
