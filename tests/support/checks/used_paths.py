@@ -17,7 +17,7 @@ from tests.support.checks.new_paths import with_own_table
 from tests.support.faults.distant import Distant
 from tests.support.servers.databases import find_program
 from tests.support.waiting import PATIENCE_S
-from zkcoord import SqlLock, close_connections
+from zkcoord import AcquireTimeoutError, SqlLock, close_connections
 from zkcoord._stores.leases.backend import Busy, Place
 from zkcoord._stores.sql import backend as sql
 from zkcoord._stores.sql import together_mysql
@@ -300,6 +300,15 @@ class Checks:
         table.theirs.take("later")
         assert 0 == table.ours.take("me", ticket=answer.ticket).ahead
         assert (_survey_of(table.ours), ["me", "later"]) == (table.ours.sent[0], table.waiters())
+
+    @pytest.mark.timing
+    def test_timeout_during_a_dump_names_the_dump(self, table):
+        """The timeout leaves room for the message, but not for a second blocked statement."""
+        with SqlLock("/a", client=table.url):
+            pass
+        table.theirs.take("holder")
+        with table.dumped(), pytest.raises(AcquireTimeoutError, match="mysqldump"):
+            SqlLock("/a", client=table.url).acquire(timeout=1.9)
 
     def test_table_that_cannot_be_read_is_waited_for_once(self, table):
         with table.during("LOCK TABLES {} WRITE"):

@@ -432,7 +432,7 @@ class Acquire(Attempt):
             waiters = max(last.ahead, queue.count_ahead(self)) if queue and is_local else last.ahead
             ahead = max(1, self._count_holders(last) + waiters)
         if isinstance(last, Busy) and last.owner:
-            holder = identity.describe("its holder", last.data)
+            holder, why = identity.describe("its holder", last.data), last.blocked or why
         elif blocked := self.renewer.pool.diagnosis.blocked:
             why = blocked
         elif isinstance(last, Busy):
