@@ -11,6 +11,7 @@ from types import SimpleNamespace
 import pytest
 from kazoo.client import KazooClient
 
+from tests.support.servers.zookeeper import free_port
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import AsyncZkLock, ConnectionLostError, ZkLock
 from zkcoord._stores.zookeeper.kazoo.handler import Handler
@@ -116,16 +117,19 @@ def test_dead_hosts_fail_no_command_that_does_not_wait(two_of_five_dead, path):
 
 
 @pytest.mark.usefixtures("loop")
-def test_second_round_has_the_whole_timeout(make_coordinator, hosts, refused_hosts, connects):
-    connects.failing = 2
-    make_coordinator(f"{hosts},{refused_hosts}", session_timeout=SESSION_S).connect(PATIENCE_S)
+@pytest.mark.parametrize(("count", "short"), [(2, 1), (3, 1), (5, 2)])
+def test_only_a_minority_of_the_first_round_is_cut_short(make_coordinator, hosts, connects, count, short):
+    """So a slow link does not lose the whole round."""
+    connects.failing = count
+    servers = [hosts, *(f"127.0.0.1:{free_port()}" for _ in range(count - 1))]
+    make_coordinator(",".join(servers), session_timeout=SESSION_S).connect(PATIENCE_S)
 
-    assert [SHORT_S, SHORT_S, WHOLE_S] == connects.limits
+    assert [SHORT_S] * short + [WHOLE_S] * (count + 1 - short) == connects.limits
 
 
 @pytest.mark.usefixtures("loop")
 def test_first_connection_ends_the_first_round(make_coordinator, hosts, proxy, connects):
-    make_coordinator(f"{proxy.hosts},{hosts}", session_timeout=SESSION_S).connect(PATIENCE_S)
+    make_coordinator(",".join([proxy.hosts, *[hosts] * 4]), session_timeout=SESSION_S).connect(PATIENCE_S)
     proxy.cut()
     wait_until(lambda: len(connects.limits) > 1)
 
@@ -144,7 +148,7 @@ def test_round_without_an_address_does_not_count():
     servers.in_order([])
     servers.in_order([("a", "10.0.0.1", 2181), ("b", "10.0.0.2", 2181)])
 
-    assert servers.is_in_first_round
+    assert servers.begin_attempt()
 
 
 def test_tls_and_the_login_have_the_whole_timeout(connects, monkeypatch):

@@ -40,7 +40,7 @@ from zkcoord._stores.zookeeper.kazoo.tls import connect_encrypted
 _FAILED = _platform.POLL_FAILED
 
 #: How long a new client waits for one of several hosts to accept TCP, in seconds: its first lock is waiting, perhaps
-#: with a short timeout. Later rounds have the whole connect timeout, so a slower link costs only this one.
+#: with a short timeout. `Servers.begin_attempt` says which attempts have this limit.
 _FIRST_ROUND_S = 0.5
 
 log = get_logger("session")
@@ -187,7 +187,7 @@ class Handler(QuickHandler):
         """Connect to the host's current address, with this handler's timeout, which is shorter than kazoo's."""
         self._is_connecting = True
         timeout_s = min(kwargs.get("timeout") or self.connect_timeout_s, self.connect_timeout_s)
-        tcp_s = min(timeout_s, _FIRST_ROUND_S) if self.servers.is_in_first_round else timeout_s
+        tcp_s = min(timeout_s, _FIRST_ROUND_S) if self.servers.begin_attempt() else timeout_s
         if "address" in kwargs:  # not for `KazooClient.command`, which knows no host name
             self._host = kwargs["hostname"]
             kwargs["address"] = self.addresses.current(self._host, kwargs["address"])

@@ -16,19 +16,25 @@ class Servers:
     def __init__(self) -> None:
         self.has_choice: bool = False
         self.latest: Address | None = None
-        self._rounds = 0
+        self._attempts = 0
+        self._most_dead = 0
 
-    @property
-    def is_in_first_round(self) -> bool:
-        """Whether a new client is in its first round of attempts, and has several servers to choose from."""
-        return self.has_choice and self._rounds == 1 and self.latest is None
+    def begin_attempt(self) -> bool:
+        """
+        Count an attempt to connect, and return whether it is to be cut short.
+
+        A new client hurries past as many addresses as can be dead in an ensemble that has a quorum. If the next one is
+        slow too, so is the network.
+        """
+        self._attempts += 1
+        return self.latest is None and self._attempts <= self._most_dead
 
     def in_order(self, found: list[Address]) -> list[Address]:
-        """Begin a round, and return its addresses; last the one that was just left, since it may be silent."""
-        self._rounds += bool(found)
+        """Return the addresses to try; last the one that was just left, since it may be silent."""
         # The IPv4 and the IPv6 address of a name, such as localhost, are one server.
         servers = {(ip, port) for _, ip, port in found}
         in_six = sum(":" in ip for ip, _ in servers)
         names = {(host, port) for host, _, port in found}
         self.has_choice = max(len(names), in_six, len(servers) - in_six) > 1
+        self._most_dead = len(found) // 2 if self.has_choice else 0
         return sorted(found, key=lambda one: one == self.latest)
