@@ -6,10 +6,12 @@ The long run ``network`` has the whole table, in ``tests/promises/network/timeou
 
 import asyncio
 import ctypes
+import errno
 import inspect
 import socket
 import struct
 import sys
+import threading
 
 import pytest
 
@@ -17,6 +19,7 @@ import zkcoord
 from tests.support.waiting import PATIENCE_S, in_thread
 from zkcoord._runtime import clock
 from zkcoord._stores.leases.dead_hosts import DEAD_S
+from zkcoord._stores.leases.shared.stored_roster import StoredRoster
 from zkcoord._stores.sql.client import SqlClient
 
 pytestmark = [
@@ -24,7 +27,7 @@ pytestmark = [
     pytest.mark.slow,
 ]
 
-SO_ATTACH_FILTER, BPF_RETURN = 26, 6
+SO_ATTACH_FILTER, SO_DETACH_FILTER, BPF_RETURN = 26, 27, 6
 
 
 def deafen(session):
@@ -85,6 +88,43 @@ def test_listings_replace_dead_connections(prefix, url, sessions, path):
 def test_a_listing_replaces_a_connection_that_dies_after_its_login(url, sessions, path):
     sessions.on_connect = lambda session: len(sessions) == 1 and deafen(session)
     assert () == answer_of(zkcoord.SqlLock(path, client=url).queue)
+
+
+def test_a_listing_goes_on_if_the_first_replacement_is_refused(url, sessions, path):
+    def on_connect(session):
+        if len(sessions) == 2:
+            session.close()
+            raise OSError(errno.EHOSTUNREACH, "No route to host")
+
+    lock = zkcoord.AsyncSqlLock(path, client=url)
+    answer_of(lock.queue)
+    sessions.on_connect = on_connect
+    deafen(sessions[0])
+
+    assert () == answer_of(lock.queue)
+    assert 3 == len(sessions)
+
+
+def test_a_resize_waits_for_its_write(url, sessions, path, monkeypatch):
+    """If it went on with another connection, the first write could still arrive, after a later resize."""
+
+    def swap_in_a_blip(stored, session, *arguments):
+        deafen(session)
+        with socket.socket(fileno=socket.dup(session.raw.fileno())) as end:
+            blip = threading.Timer(DEAD_S + 0.8, end.setsockopt, (socket.SOL_SOCKET, SO_DETACH_FILTER, 0))
+            blip.start()
+            try:
+                return swap(stored, session, *arguments)
+            finally:
+                blip.join()
+
+    permits, swap = zkcoord.AsyncSqlSemaphore(path, permits=None, client=url), StoredRoster.swap
+    answer_of(permits.resize, 2)
+    monkeypatch.setattr(StoredRoster, "swap", swap_in_a_blip)
+
+    answer_of(permits.resize, 5)
+
+    assert (5, 1) == (answer_of(permits.available), len(sessions))
 
 
 def test_a_slow_server_keeps_its_connection(url, sessions, path, monkeypatch):

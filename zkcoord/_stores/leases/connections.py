@@ -76,6 +76,7 @@ class Use(Generic[C]):
         is_kept: whether the server has refused a write, and a new connection is not worth a try.
         is_silent: whether it was aborted because the server did not answer.
         is_dead: whether its deadline was cut short, because not even the server's host answered.
+        may_expire: whether that may happen.
     """
 
     connection: C | None = None
@@ -90,6 +91,7 @@ class Use(Generic[C]):
     is_aborted = False
     is_silent = False
     is_dead = False
+    may_expire = True
 
     def __init__(self, lane: Lane | None, deadline: float, latest: float = float("inf")) -> None:
         self.lane = lane
@@ -342,9 +344,15 @@ class Connections(Generic[C]):
                 raise self._diagnosis.no_answer(connection)
             clock.sleep(_ROOM_S)
 
+    def keep_to_deadline(self, connection: C) -> None:
+        """Exempt the try that runs on this connection from `expire_if_dead`."""
+        for use in list(self.running):
+            if use.connection is connection:
+                use.may_expire = False
+
     def expire_if_dead(self, use: Use[C], now: float) -> None:
         """End a try's time if its connection is dead, so that the step can still be repeated on another."""
-        if not (use.since or now) + DEAD_S <= now < use.deadline or use.is_aborted:
+        if not (use.since or now) + DEAD_S <= now < use.deadline or use.is_aborted or not use.may_expire:
             return
         with self._lock:  # so that nobody closes the socket meanwhile
             if use.connection is not None and self._store.is_dead(use.connection):

@@ -184,10 +184,12 @@ class LeaseLock(Lock[G]):
                 raise answer
             return answer
 
-        # One try has all the time: no timer can tell a connection that has died in silence from a slow server.
+        # One try has all the time, unless the pool finds its connection dead: the server may only be slow.
         answer = ask_once()
-        # A host is left after a second or two, but the network may be back before the timeout.
-        while was_host_left(answer) and (again_at := clock.now() + _ASK_AGAIN_S) < until:
+        # A host is left after a second or two, but the network may be back before the timeout. Until then, a new
+        # connection can fail in any way.
+        was_left = was_host_left(answer)
+        while was_left and isinstance(answer, Exception) and (again_at := clock.now() + _ASK_AGAIN_S) < until:
             OneShotEvent().wait_until(again_at)
             later = ask_once()
             if not isinstance(later, TimeoutError):  # which would hide the cause

@@ -191,7 +191,10 @@ class AsyncLeaseSemaphore(AsyncRosterLock):
         def resize(stored: StoredRoster, connection: object) -> ZkCoordError | None:
             # A former primary would refuse the write, or show a stale limit that needs none.
             connections.reject_if_refused(connection)
-            return stored.resize(connection, limit)
+            roster = stored.read(connection)
+            # A write that was given up early could still arrive, and undo a later resize.
+            connections.keep_to_deadline(connection)
+            return stored.resize(connection, roster, limit)
 
         await self._on_roster(resize, timeout)
 

@@ -120,10 +120,9 @@ class StoredRoster:
 
     # --- for operators
 
-    def resize(self, connection: object, limit: int) -> ZkCoordError | None:
+    def resize(self, connection: object, roster: Roster, limit: int) -> ZkCoordError | None:
         """Set a semaphore's limit, and keep it. Return the error if the path has another kind of lock."""
         rule, wanted = permits(1, None), limit_text(limit, True)
-        roster = self.read(connection)
         while True:
             roster = self.tidy(connection, roster)
             if error := roster.conflict(rule):
