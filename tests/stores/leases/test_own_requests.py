@@ -101,6 +101,18 @@ def test_short_stall_costs_one_connection_in_use(virtual, pool, start, timeout):
     assert [False, False, False, True] == sorted(connection.is_broken for connection in used)
 
 
+@pytest.mark.parametrize("kind", ["permit", "read"])
+def test_short_stall_costs_one_connection_of_those_who_share_a_lock(virtual, memory, pool, kind):
+    """Their local queue leaves mail for them, which is no cancellation."""
+    locks = [memory_lock(kind, "/shared", permits=4, client=memory.url) for _ in range(4)]
+    virtual.host.cut(0.6)
+    calls = {lock: in_thread(lambda lock=lock: lock.acquire().release()) for lock in locks}
+    virtual.sleep(0.1)
+    used = pool.connections.in_use()
+    finish(calls)
+    assert [False, False, False, True] == sorted(connection.is_broken for connection in used)
+
+
 def test_short_timeouts_in_a_stall_cost_one_connection_in_use(virtual, pool, start):
     virtual.host.cut(0.6)
     calls = start(4, timeout=0.2)
@@ -128,7 +140,7 @@ def test_all_get_their_locks_after_the_connections_have_died(virtual, memory, po
     assert virtual.now - began < 2.5
 
 
-def test_dead_connection_is_not_taken_for_a_busy_process(virtual, memory, pool, start):
+def test_dead_connection_is_not_taken_for_a_busy_process(virtual, memory, pool, start, caplog):
     """The first caller is aborted early, and then works on new connections. The others are out of time."""
     memory.desert()
     calls = start(4, timeout=1)
@@ -137,3 +149,5 @@ def test_dead_connection_is_not_taken_for_a_busy_process(virtual, memory, pool, 
         pool.start(lambda _: None, virtual.now + 1)
     errors = Counter(type(call.exception()) for call in calls.values())
     assert {type(None): 1, ConnectionLostError: 3} == errors
+    virtual.sleep(0.1)
+    assert "lease.no_answer" in caplog.text
