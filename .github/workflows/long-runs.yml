@@ -63,7 +63,7 @@ jobs:
       - if: matrix.name == 'stores' || matrix.name == 'mysql' || matrix.name == 'network'
         run: |
           sudo apt-get install -y --no-install-recommends libmariadb-dev pkg-config
-          python -m pip install aiomysql mysqlclient psycopg2-binary
+          python -m pip install aiomysql mysqlclient psycopg2-binary psycogreen
       - if: matrix.name == 'windows' || matrix.name == 'mysql' || matrix.name == 'pythons'
         uses: mamba-org/setup-micromamba@v3
       - if: matrix.name == 'network'
