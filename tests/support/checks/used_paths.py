@@ -1,6 +1,9 @@
 """The one message with which a newcomer takes a lock that has a row, as tests that MariaDB and MySQL share."""
 
+import os
+import socket
 import subprocess
+import sys
 import uuid
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
@@ -215,6 +218,20 @@ class Checks:
             assert [(tokens[-1],)] == ask(mysql, f"SELECT token FROM zkcoord_locks WHERE name = '{path}'")
             theirs.take("them", path)
             assert "them" == ours.take(uuid.uuid4().hex, path).owner
+
+    @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has TCP_QUICKACK")
+    def test_first_answer_is_acknowledged_at_once(self, table):
+        """Or a forwarder without TCP_NODELAY would hold the other answers back for 40 ms."""
+
+        def is_quick():
+            with socket.socket(fileno=os.dup(table.ours.session._fileno())) as end:
+                return end.getsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK)
+
+        was_blocking = os.get_blocking(table.ours.session._fileno())
+        table.ours.take("me")
+
+        assert is_quick()
+        assert was_blocking == os.get_blocking(table.ours.session._fileno())
 
     def test_busy_lock_takes_no_more_round_trips(self, table):
         table.theirs.take("holder")

@@ -16,9 +16,11 @@ A session works with any default isolation level, time zone, character set and S
 import os
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from zkcoord import _platform
 from zkcoord._runtime import signals
 from zkcoord._runtime.private_names import warn_missing
 from zkcoord._stores.leases.backend import do_nothing, shut_down
@@ -160,7 +162,12 @@ class Session:
         """
         self.age_plans(1)
         self._cursor.execute(text, values)
-        return read_answers(self._cursor, text) if ";" in text else self._cursor
+        if ";" not in text:
+            return self._cursor
+        # A forwarder without TCP_NODELAY, such as socat, holds the later answers back until the first is acknowledged.
+        with suppress(OSError, AttributeError):  # a Unix socket, or one that the driver hides
+            _platform.acknowledge_now(self._fileno())
+        return read_answers(self._cursor, text)
 
     def age_plans(self, statements: int) -> None:
         """Call this before statements are sent. Now and then, it makes the server plan for the table's new size."""
@@ -184,8 +191,12 @@ class Session:
         """Make the statement fail that another thread waits for."""
         if hasattr(self.raw, "bridged_dialect"):
             self.raw.abort()
-        else:  # PyMySQL has no `fileno`
-            shut_down(self._descriptor or getattr(self.raw, "_sock", self.raw).fileno())
+        else:
+            shut_down(self._fileno())
+
+    def _fileno(self) -> int:
+        # PyMySQL has no `fileno`.
+        return self._descriptor or getattr(self.raw, "_sock", self.raw).fileno()
 
     def close(self) -> None:
         self.raw.close()
