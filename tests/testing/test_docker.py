@@ -83,6 +83,20 @@ def run_our_test(pytester):
 # --- a user's tests --------------------------------------------------------------------------------------------------
 
 
+def test_start_after_an_interrupted_one_begins_anew(engine, monkeypatch):
+    def interrupt(_):
+        raise KeyboardInterrupt
+
+    engine.fault, server = "pull", DockerServer()
+    with monkeypatch.context() as patched:
+        patched.setattr("testcontainers.core.container.DockerContainer.start", interrupt)
+        with pytest.raises(KeyboardInterrupt):
+            server.start()
+
+    with pytest.raises(NoZooKeeperError):
+        server.start()
+
+
 def test_fixture_runs_on_a_container_and_leaves_none(engine, pytester):
     run_users_test(pytester, "in Docker").assert_outcomes(passed=1)
 
