@@ -220,7 +220,8 @@ class Checks:
             assert "them" == ours.take(uuid.uuid4().hex, path).owner
 
     @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has TCP_QUICKACK")
-    def test_first_answer_is_acknowledged_at_once(self, table):
+    @pytest.mark.parametrize("default_s", [None, PATIENCE_S])
+    def test_first_answer_is_acknowledged_at_once(self, table, default_s):
         """Or a forwarder without TCP_NODELAY would hold the other answers back for 40 ms."""
 
         def is_quick():
@@ -228,10 +229,14 @@ class Checks:
                 return end.getsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK)
 
         was_blocking = os.get_blocking(table.ours.session._fileno())
-        table.ours.take("me")
+        socket.setdefaulttimeout(default_s)
+        try:
+            table.ours.take("me")
+        finally:
+            socket.setdefaulttimeout(None)
 
-        assert is_quick()
         assert was_blocking == os.get_blocking(table.ours.session._fileno())
+        assert is_quick()
 
     def test_busy_lock_takes_no_more_round_trips(self, table):
         table.theirs.take("holder")

@@ -16,7 +16,6 @@ A session works with any default isolation level, time zone, character set and S
 import os
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -165,7 +164,7 @@ class Session:
         if ";" not in text:
             return self._cursor
         # A forwarder without TCP_NODELAY, such as socat, holds the later answers back until the first is acknowledged.
-        with suppress(OSError, AttributeError):  # a Unix socket, or one that the driver hides
+        with signals.ignoring_errors():  # a Unix socket, or one that the driver hides
             _platform.acknowledge_now(self._fileno())
         return read_answers(self._cursor, text)
 
