@@ -3,6 +3,9 @@ The cases for locks in an event loop: beside ``redis.asyncio``, at full load, an
 
 ``python -m tests.tools.bench.loops [CASE…]`` runs them alone. Each cycle has a new lock object and a new path. A busy
 loop starves other threads only if a second core is idle, so figures from a crowded machine look too good.
+
+A thread that computes between short system calls starves the heartbeats: with a call every millisecond on any store,
+and with one every 4 ms on ZooKeeper. The async locks of an event loop at full load keep more than 6 of their 10 s.
 """
 
 import asyncio
