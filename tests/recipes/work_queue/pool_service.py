@@ -6,6 +6,10 @@ It prints ``began`` for each item, and ``stopping`` once its pool begins no more
 
 import sys
 
+# Taken before gevent's patch. A greenlet that reports could be running when the signal comes, and would swallow it.
+from _thread import start_new_thread
+from time import sleep
+
 if sys.argv[2] == "gevent":
     from gevent import monkey
 
@@ -15,16 +19,19 @@ import asyncio
 import os
 import select
 import signal
-import threading
-import time
 
 from zkcoord import configure
 from zkcoord.recipes import AsyncWorkQueue, WorkQueue
 
 
+def report_begin():
+    sleep(0.1)
+    os.write(1, b"began\n")
+
+
 def work(item):
     # Under gevent, a signal interrupts whichever greenlet runs: say it only once this one waits.
-    threading.Timer(0.1, os.write, (1, b"began\n")).start()
+    start_new_thread(report_begin, ())
     select.select([0], [], [])
 
 
@@ -36,9 +43,9 @@ async def work_in_task(item):
 
 def report_stop(queue):
     while not (pools := list(queue._own_parts.pools)):
-        time.sleep(0.01)
+        sleep(0.01)
     while not pools[0]._stopped.is_set():
-        time.sleep(0.1)
+        sleep(0.1)
     os.write(1, b"stopping\n")
 
 
@@ -52,7 +59,7 @@ def main(hosts, front, handler):
     configure(hosts=hosts, session_timeout=60)
     signal.signal(signal.SIGINT, signal.default_int_handler)
     queue = (AsyncWorkQueue if front == "asyncio" else WorkQueue)("/q", max_attempts=1)
-    threading.Thread(target=report_stop, args=(queue,), daemon=True).start()
+    start_new_thread(report_stop, (queue,))
     if front == "asyncio":
         return asyncio.run(serve(queue))
     signal.signal(signal.SIGTERM, lambda *_: queue.stop() if handler == "stop" else sys.exit(3))
