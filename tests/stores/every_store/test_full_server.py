@@ -1,6 +1,7 @@
 """A server that is out of memory or disk space has an outage: each caller waits, and goes on when there is room."""
 
 import os
+import re
 import sqlite3
 import sys
 import threading
@@ -181,7 +182,8 @@ def test_command_waits_until_there_is_room(full, servers, spawn, path, command):
     process = spawn(url, *words, program=[sys.executable, "-c", code])
 
     def refusals_so_far():
-        return admin.info("errorstats").get("errorstat_OOM", {"count": 0})["count"]
+        found = admin.info("errorstats").get("errorstat_OOM", 0)  # "count=5" in redis-py 5.0.0, else a dict
+        return int(re.search(r"\d+", str(found))[0])
 
     wait_until(lambda: refusals_so_far() >= 5 or process.poll() is not None)
     make_room()
