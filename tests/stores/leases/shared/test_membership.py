@@ -306,7 +306,7 @@ def test_broken_holder_keeps_its_permit_until_its_lease_ends(store):
 def test_holders_above_a_smaller_limit_are_still_listed_as_holders(store):
     for _ in range(4):
         store.joined(permits(1, 3))
-    store.stored.resize(store.connection, 1)
+    store.stored.resize(store.connection, store.read(), 1)
     assert [True, True, True, False] == [
         bool(one.token) for one in store.stored.standings(store.connection, store.read())
     ]
