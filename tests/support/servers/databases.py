@@ -376,6 +376,7 @@ class MariaDb(Database):
                 program,
                 "--no-defaults",
                 f"--datadir={self.folder}/data",
+                f"--tmpdir={self.folder}",
                 "--auth-root-authentication-method=normal",
                 "--skip-test-db",
             ]
@@ -384,6 +385,7 @@ class MariaDb(Database):
 
     def command(self) -> list[str]:
         where = [f"--datadir={self.folder}/data", f"--port={self.port}", f"--socket={self.folder}/socket"]
+        where.append(f"--tmpdir={self.folder}")  # at its start, a server deletes all temporary tables there
         fast = ["--innodb-flush-log-at-trx-commit=0", "--innodb-buffer-pool-size=16M", "--skip-name-resolve"]
         return [self.program, "--no-defaults", *where, "--bind-address=127.0.0.1", *fast]
 
