@@ -6,6 +6,8 @@ import json
 import os
 import subprocess
 import sys
+import tempfile
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -38,13 +40,14 @@ def assert_told(grant: Any) -> None:
 
 
 @pytest.fixture
-def clock(tmp_path: Path) -> Path:
-    for folder in (tmp_path, *tmp_path.parents[:2]):
-        folder.chmod(0o755)  # the server may run as another user
-    made = make_clock(tmp_path)
-    if made is None:
-        pytest.skip("no C compiler, which the clock needs")
-    return made
+def clock() -> Iterator[Path]:
+    # The server may run as another user, who cannot enter the folders above `tmp_path`.
+    with tempfile.TemporaryDirectory(prefix="zkcoord-clock-") as folder:
+        os.chmod(folder, 0o755)
+        made = make_clock(Path(folder))
+        if made is None:
+            pytest.skip("no C compiler, which the clock needs")
+        yield made
 
 
 @pytest.mark.parametrize("kind", [Redis, Postgres])
