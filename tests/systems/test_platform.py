@@ -1,6 +1,7 @@
 """Stand-ins for Windows and macOS, for every day. A real Python for Windows runs in ``elsewhere.py``."""
 
 import re
+import socket
 import subprocess
 import sys
 
@@ -90,3 +91,15 @@ def test_an_installed_zookeeper_is_not_started_on_windows(monkeypatch):
 
     with pytest.raises(NoZooKeeperError, match="needs Linux or macOS"):
         ZooKeeperServer().start()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has TCP_QUICKACK")
+def test_acknowledging_on_a_unix_socket_is_no_error():
+    """Each acquire on MySQL would pay for the error, which is checked against all signal handlers."""
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        theirs.send(b"answer")
+
+        _platform.acknowledge_now(ours.fileno())
+
+        assert b"answer" == ours.recv(10)

@@ -164,7 +164,7 @@ class Session:
         if ";" not in text:
             return self._cursor
         # A forwarder without TCP_NODELAY, such as socat, holds the later answers back until the first is acknowledged.
-        with signals.ignoring_errors():  # a Unix socket, or one that the driver hides
+        with signals.ignoring_errors():  # the driver may hide its socket
             _platform.acknowledge_now(self._fileno())
         return read_answers(self._cursor, text)
 
