@@ -19,6 +19,7 @@ ROOT = Path(__file__).resolve().parents[2]
 
 
 @pytest.mark.system
+@pytest.mark.usefixtures("executable_tmp")
 def test_the_line_for_cron_runs_once_on_two_hosts(hosts, root, tmp_path):
     (first,) = [one for one in read_blocks(ROOT / "docs/howto/cron.md") if one.code.startswith("ZKCOORD_")]
     setting, line = first.code.splitlines()

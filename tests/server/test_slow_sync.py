@@ -31,7 +31,7 @@ CLIENTS = 64
 
 
 @pytest.fixture
-def hosts(tmp_path: Path) -> Iterator[str]:
+def hosts(tmp_path: Path, executable_tmp: None) -> Iterator[str]:
     if shutil.which("cc") is None:
         pytest.skip("no C compiler")
     source, library = tmp_path / "slow.c", tmp_path / "slow.so"

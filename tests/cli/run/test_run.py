@@ -164,6 +164,7 @@ def test_empty_name_of_a_command_is_said_not_to_exist(zkcoord, path):
     assert missing == zkcoord("run", path, "--", "", "x")
 
 
+@pytest.mark.usefixtures("executable_tmp")
 def test_script_without_a_line_that_names_its_shell_runs_as_under_cron(zkcoord, path, tmp_path):
     script, foreign = tmp_path / "script", tmp_path / "foreign"
     script.write_text('echo "$1"; exit 3\n')

@@ -101,7 +101,7 @@ class Line:
 
 
 @pytest.fixture(params=["dash", "bash"])
-def line(request, link, tmp_path):
+def line(request, link, tmp_path, executable_tmp):
     return Line(link, shutil.which(request.param) or pytest.skip("this shell is not installed"), tmp_path)
 
 
@@ -191,6 +191,7 @@ def test_command_that_takes_too_long_is_still_killed(line, text, cause):
     assert (cause == "deadline") == line.ended["is_ended_by_us"]
 
 
+@pytest.mark.usefixtures("executable_tmp")
 def test_run_with_shell_exits_with_the_code_of_its_command(tmp_path):
     line = Line(None, None, tmp_path)
     words = "run", "--shell", "--grace", "0.05", "/a", f"cd {tmp_path} && ./work 3 | cat"
@@ -217,6 +218,7 @@ def test_line_of_a_leader_starts_nothing_further(line, text, code, log):
     assert (code, log) == line.end()
 
 
+@pytest.mark.usefixtures("executable_tmp")
 def test_elect_ends_after_term_although_its_command_exits_with_zero(tmp_path):
     line = Line(None, None, tmp_path)
     words = "elect", "--shell", "/a", f"cd {tmp_path}; ./work 0 && echo next >> log"
@@ -250,6 +252,7 @@ shell_line.send = lambda pid, number: number == signal.SIGSTOP or send(pid, numb
 
 
 @pytest.mark.parametrize("trouble", [SLOW_SCAN, NO_STOP], ids=["slow scan", "shell does not stop"])
+@pytest.mark.usefixtures("executable_tmp")
 def test_killed_work_has_failed_on_an_overloaded_host(tmp_path, trouble):
     with supervised(trouble) as link:
         line = Line(link, "/bin/sh", tmp_path)
@@ -270,6 +273,7 @@ NOBODY = "setpriv --reuid=65534 --regid=65534 --clear-groups"
     ],
     ids=["list", "pipeline", "after the signal"],
 )
+@pytest.mark.usefixtures("executable_tmp")
 def test_killed_work_of_another_user_has_failed(tmp_path, text):
     """Without SYS_PTRACE, as in a container, /proc shows the exit status 0 for it."""
     container = ["setpriv", "--bounding-set=-sys_ptrace"]

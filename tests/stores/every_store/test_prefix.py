@@ -1,5 +1,6 @@
 """One server, several applications."""
 
+import os
 import pickle
 import sqlite3
 import threading
@@ -78,7 +79,10 @@ def test_a_redis_user_needs_no_right_outside_the_prefix(hosts_of, path, prefix, 
             for words in ("jobs", "locks", "top --once", "elections", "doctor"):
                 assert zkcoord("--hosts", own, *words.split())[0] in (0, 1)
         # Without that channel, listings scan again instead of being told of new keys.
-        assert {one["object"] for one in admin.acl_log()} <= {"__redis__:invalidate"}
+        refused = {
+            os.fsdecode(one["object"]) for one in admin.acl_log()
+        }  # bytes in some releases of redis-py
+        assert refused <= {"__redis__:invalidate"}
 
 
 def test_tables_and_the_fence(tmp_path):
