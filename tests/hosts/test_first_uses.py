@@ -80,7 +80,7 @@ def start(tmp_path, host, use):
                 request.sendall(b"GET / HTTP/1.0\r\n\r\n")
                 request.shutdown(socket.SHUT_WR)
         # gunicorn makes a socket in one of the two directories.
-        variables |= {"HOST": host, "USE": use, "HOME": str(tmp_path), "XDG_RUNTIME_DIR": str(tmp_path)}
+        variables |= {"HOST": host, "USE": use, "HOME": str(tmp_path), "XDG_RUNTIME_DIR": programs.CWD}
         process = programs.start(
             [sys.executable, *arguments],
             cwd=tmp_path,

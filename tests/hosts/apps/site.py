@@ -40,7 +40,7 @@ class Host:
             self.process = programs.start(
                 command,
                 cwd=release,
-                env={**variables, "HOME": str(home), "XDG_RUNTIME_DIR": str(home)},
+                env={**variables, "HOME": str(home), "XDG_RUNTIME_DIR": f"{programs.CWD}/../{name}"},
                 stdout=log,
                 stderr=log,
                 start_new_session=True,

@@ -76,8 +76,10 @@ def scenarios(request, tmp_path_factory):
 
 @pytest.mark.timeout(3 * LIMIT_S)
 @pytest.mark.parametrize("name", APPLICATIONS)
-def test_an_operator_sees_no_problem(scenarios, name):
+def test_an_operator_sees_no_problem(scenarios, name, request):
     require(missing_for(name))
+    if name == "backups":
+        request.getfixturevalue("executable_tmp")  # for the library that sets its clock
 
     done = scenarios[name].result()
 

@@ -10,6 +10,9 @@ from tests.support.waiting import PATIENCE_S
 
 ROOT = Path(__file__).parents[3]
 
+#: A program's working directory on Linux, by a name that fits into the 107 bytes of a socket's path.
+CWD = "/proc/self/cwd"
+
 
 def environment() -> dict[str, str]:
     """Return the variables of this process, with what lets a program find this code and show where it hangs."""
