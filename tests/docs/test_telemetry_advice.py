@@ -72,7 +72,8 @@ REPORTED = {"job", "item 1", "item 2", "leader 1", "leader 2"}
     ids=["as printed", "without logs", "default"],
 )
 def test_sentry_reports_failures_only_with_its_logging_integration(terminal, setup, reported):
-    pytest.importorskip("sentry_sdk")
+    if pytest.importorskip("sentry_sdk").VERSION.startswith("2."):
+        pytest.skip("the manual's advice is for Sentry's SDK 3")
 
     assert reported == set(output(terminal("-c", SENTRY_IN_MEMORY + setup + FAILURES)))
 
