@@ -348,6 +348,25 @@ def test_output_for_which_the_disk_has_no_room_is_shown_once_and_in_order(cron):
     assert (0, "one\ntwo\n", "") == cli.finish(cron.start("printf 'one\\ntwo\\n'", program=program))
 
 
+#: No temporary file can be made, as in a pod with a read-only root file system.
+NO_DIRECTORY = (
+    "import os, sys, tempfile, zkcoord.cli; tempfile.tempdir = os.devnull; sys.exit(zkcoord.cli.main())"
+)
+
+
+@pytest.mark.parametrize("start", [NO_DIRECTORY, FULL_DISK], ids=["no directory", "full disk"])
+def test_last_lines_of_each_attempt_are_kept_without_a_temporary_file(cron, zk, path, start):
+    script = "if [ $ZKCOORD_ATTEMPT = 1 ]; then seq 2000; else echo second; fi >&2; echo out; exit 3"
+    program = [*cli.PROGRAM[:1], "-c", start]
+
+    code, out, err = cli.finish(cron.start(script, "--attempts", "2", "--keep-output", program=program))
+
+    numbers = [str(number) for number in range(1, 2001)]
+    assert (3, "out\nout\n", [*numbers, "second"]) == (code, out, err.splitlines())
+    errors = [run["error"].splitlines() for run in json.loads(zk.get(path)[0])["runs"]]
+    assert [["exit code 3", *numbers[-10:]], ["exit code 3", "second"]] == errors
+
+
 def test_closed_output_is_no_reason_not_to_run(hosts, path, tmp_path):
     line = f"exec {' '.join(cli.PROGRAM)} run --slot 1 {path} touch {tmp_path}/done <&- >&- 2>&-"
     ended = subprocess.run(["sh", "-c", line], env=cli.environment(hosts), check=False)
