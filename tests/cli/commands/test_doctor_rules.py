@@ -204,3 +204,31 @@ def test_servers_that_reconfig_has_replaced_are_named(servers, members, removed)
 
     assert removed == [finding.where for finding in findings]
     assert all("zk4:2181" in finding.text for finding in findings)
+
+
+@pytest.mark.parametrize(
+    ("groups", "weights", "needed"),
+    [
+        ([], [], []),
+        (["1:2:3"], [1, 1, 1], []),
+        (["1:2:3"], [10, 1, 1], [1]),
+        (["1:2:3"], [1, 1, 2], [3]),
+        (["1:2:3"], [3, 2, 2], []),
+        (["1:2:3"], [1, 1, 0], [1, 2]),
+        (["1:2:3"], [2], [1]),
+        (["1:2"], [1, 1], []),
+        (["1:2:3", "4:5:6"], [1, 1, 1, 5, 1, 1], [4]),
+        (["1:2:3", "4:5:6", "7:8:9"], [10], []),
+        (["1:2:3", "4:5:6", "7:8:9"], [10, 1, 1, 0, 0, 0], [1]),
+    ],
+)
+def test_server_whose_weight_decides_the_quorum_gets_a_warning(groups, weights, needed):
+    lines = [f"group.{number}={ids}\n" for number, ids in enumerate(groups, 1)]
+    lines += [f"weight.{number}={weight}\n" for number, weight in enumerate(weights, 1)]
+    members = config(*(":".join(groups) or "1:2:3").split(":"))
+
+    found = check_membership([LEADER], members + "".join(lines).encode() + b"version=0")
+
+    assert [("warning", "quorum", f"server.{number}") for number in needed] == [
+        (one.level, one.check, one.text.split()[0]) for one in found
+    ]
