@@ -1,12 +1,16 @@
 """``zkcoord cron --convert``."""
 
 import os
+import re
 import select
+import shlex
 import socket
+import subprocess
+import tempfile
 
 import pytest
 
-from tests.support.subprocesses import cli
+from tests.support.subprocesses import cli, programs
 from tests.support.waiting import wait_until
 from zkcoord.cli.cron.crontab import MOST_BYTES
 
@@ -78,6 +82,69 @@ def test_name_says_what_the_line_runs_and_has_no_option(convert, command, name):
 )
 def test_line_that_exits_with_one_when_all_is_well_gets_a_comment(convert, command, is_marked):
     assert is_marked == ("can exit with 1" in convert(f"@daily {command}")[1])
+
+
+@pytest.mark.parametrize(
+    ("one", "other", "is_shared"),
+    [
+        ("flock /run/a dump", "/usr/bin/flock -x -n /run/a load", True),
+        ("flock -w 0.5 -E 0 /run/a dump", "nice flock --timeout 5 --verbose '/run/a' -c 'load; more'", True),
+        ("flock -xw 5 1.lock dump", "sh -c 'flock --wait=5 ./1.lock load'", True),
+        ("cd /run && flock a dump", '(flock -n 200 && load) 200> "/run/a"', True),
+        ("flock /run/a dump", "flock /run/b load", False),
+        ("flock -w 5 /run/a dump", "flock -w 5 /run/b load", False),
+        ("cd /shop && flock lock dump", "cd /blog && flock lock load", False),
+        ("(flock 9; dump) 9> /run/a", "(flock 9; load) 9> /run/b", False),
+        ("flock 9", "flock 9", False),
+        ("flock /run/a dump; flock /run/a load", "report  # without flock /run/a", False),
+        ("count-flock sheep", "count-flock sheep", False),
+    ],
+)
+def test_lines_that_share_a_flock_get_a_warning(convert, one, other, is_shared):
+    code, out, err = convert(f"@daily {one}\n@hourly {other}\n", "/shop")
+    assert (0, True) == (code, one in out and other in out)
+    assert (is_shared, is_shared) == (bool(err), "line 2: warning: lines 1 and 2 share a flock" in err)
+
+
+def test_flock_of_named_lines_counts_unless_they_are_one_job(convert):
+    named = "# job: /a\n0 1 * * * flock lock dump\n# job: /a\n0 2 * * * flock lock load\n"
+    assert "" == convert(named)[2]
+    (warning,) = convert(f"@daily flock lock report\n{named}")[2].splitlines()
+    assert "lines 1, 3 and 5 share a flock" in warning
+
+
+@pytest.mark.system
+@pytest.mark.servers("embedded")
+def test_lines_exclude_each_other_on_two_hosts_with_the_advice_for_flock(hosts, path, tmp_path):
+    def start(*words):
+        # Each host has its own directory, and with it another store for a command that is given no --hosts.
+        env = cli.environment("sqlite:///local.db")
+        command = [*cli.PROGRAM, "cron", "--hosts", hosts, str(crontab), *words]
+        pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
+        return programs.start(command, cwd=tempfile.mkdtemp(dir=tmp_path), env=env, **pipes)
+
+    crontab, log, gate = (tmp_path / name for name in ("crontab", "log", "gate"))
+    os.mkfifo(gate)
+    crontab.write_text(
+        "@daily flock file sh -c 'echo begun >> ../log; cat ../gate; echo ended >> ../log'\n"
+        "@daily flock -n file sh -c 'echo tried >> ../log'\n"
+        "@daily flock file sh -c 'echo waited >> ../log'\n"
+    )
+    _, out, err = cli.finish(start("--convert", path))
+    run, option = re.search(r"replace `flock FILE` with `(.*)`; for -n, add (.*) after run", err).groups()
+    run = run.replace("HOSTS", hosts).replace("zkcoord", shlex.join(cli.PROGRAM), 1)
+    out = out.replace("flock -n file", run.replace(" run ", f" run {option} ")).replace("flock file", run)
+    crontab.write_text(out)
+    holding, trying, waiting = names(out)
+
+    holder = start("--run", holding)
+    wait_until(log.exists)
+    waiter = start("--run", waiting)
+    tried = cli.finish(start("--run", trying))
+    gate.write_text("")
+
+    assert [0, 1, 0] == [cli.finish(holder)[0], tried[0], cli.finish(waiter)[0]]
+    assert ["begun", "ended", "waited"] == log.read_text().split()
 
 
 def test_names_are_unique_and_named_lines_keep_their_options(convert):

@@ -18,7 +18,7 @@ from collections.abc import Iterator
 from itertools import takewhile
 
 from zkcoord._core.paths import normalize
-from zkcoord.cli.cron.crontab import LONGEST_LINE, NumberedLines, parse_lines
+from zkcoord.cli.cron.crontab import LONGEST_LINE, Crontab, NumberedLines, parse_lines
 from zkcoord.cli.run.labels import label_of
 
 _NOTE = (
@@ -42,6 +42,11 @@ _GUARD_NOTE = "# The next line can exit with 1 when all is well. That counts as 
 
 #: Matches a line that begins with a test or ends in a grep, and so may exit with 1 when all is well.
 _GUARD = re.compile(r"^(\[\[?|test|command -v)\s(?!.*(;|\|\|)).*&&|\|\s*[ef]?grep\s[^|;]*$")
+
+#: flock, its options with their values, and its file.
+_FLOCK = re.compile(
+    r"(?<![^\s/])flock( (-[a-z]*[wE]|--(wait|timeout|conflict-exit-code)) [^\s-]+| -\S+)* (?P<file>[^\s-]\S*)"
+)
 
 #: Commands that prepare or guard a line's work, and so say little about it.
 _PREPARATION = re.compile(
@@ -102,7 +107,49 @@ def converted(lines: NumberedLines, prefix: str) -> tuple[NumberedLines, Numbere
             added.append(f"# job: {shlex.quote(path)} {options}")
             result += [(number, line) for line in added]
         result.append((number, text))
-    return result, warnings
+    return result, [*warnings, *_shared_flocks(found, prefix)]
+
+
+def _shared_flocks(found: Crontab, prefix: str) -> Iterator[tuple[int, str]]:
+    """Yield a warning for each file that several jobs lock. The lines of one job exclude each other anyway."""
+    jobs = [{line.number: line.command for line in job.lines} for job in found.jobs.values()]
+    jobs += [{number: command[:LONGEST_LINE]} for number, command in found.unnamed.items()]
+    users: dict[str, dict[int, int]] = {}  # for each file, the job of each line that locks it
+    for job, commands in enumerate(jobs):
+        for number, command in commands.items():
+            for file in _flock_files(command):
+                users.setdefault(file, {})[number] = job
+    for lines in users.values():
+        if len(set(lines.values())) > 1:
+            *earlier, last = sorted(lines)
+            run = f"zkcoord run --hosts HOSTS {shlex.quote(f'/locks{prefix}/NAME')} --"
+            yield (
+                last,
+                f"lines {', '.join(map(str, earlier))} and {last} share a flock, which does not exclude them on"
+                f" different hosts: in each, replace `flock FILE` with `{run}`; for -n, add --wait 0 after run",
+            )
+
+
+def _flock_files(command: str) -> Iterator[str]:
+    """Yield the files that a shell line locks with flock."""
+    directory = ""
+    for words in _simple_commands(command):
+        directory = _directory_after(words, directory)
+        if flock := _FLOCK.search(" ".join(words)):
+            file = flock["file"]
+            if file.isdecimal():  # a descriptor, as in (flock 9; work) 9> FILE
+                opened = re.search(rf"""\b{file}[<>]+\s*["']?([^\s;&|)"']+)""", command)
+                if opened is None:
+                    continue
+                file = opened[1]
+            yield posixpath.normpath(posixpath.join(directory, file))
+
+
+def _directory_after(words: list[str], directory: str) -> str:
+    """Return the working directory after a simple command."""
+    if words[:1] != ["cd"]:
+        return directory
+    return posixpath.join(directory, words[-1] if words[1:] else "~")
 
 
 class _Paths:
@@ -134,8 +181,7 @@ def _name_of(command: str) -> tuple[str, str, bool]:
     directory, program = "", ""
     chosen: list[str] = []
     for words in _simple_commands(command):
-        if words[:1] == ["cd"]:
-            directory = posixpath.join(directory, words[-1] if words[1:] else "~")
+        directory = _directory_after(words, directory)
         chosen = _program_and_subcommand(words) or chosen
         if chosen and not _PREPARATION.fullmatch(chosen[0]):
             program = next((word for word in words if word.rpartition("/")[2].startswith(chosen[0])), "")
