@@ -222,6 +222,14 @@ def test_line_that_may_mean_something_else_under_cron_gets_a_warning(check, text
         ('work || echo "failed; see a > b | c at $(date | cut -c1-9)"', "|| echo"),
         ("work && echo done || { printf 'failed' > /dev/stderr; }", "|| printf"),
         ("sh -c 'work || echo failed'", "|| echo"),
+        ("flock -x /run/lock work -n || echo failed", "|| echo"),
+        ("flock -n /run/lock sh -c 'work || echo failed'", "|| echo"),
+        ("zkcoord run /locks/a -- work --wait 0 || echo failed", "|| echo"),
+        ("[ -f x ] && { work || echo failed; }", "|| echo"),
+        ("[ -f x ] && prepare; work || echo failed", "|| echo"),
+        ("[ -f done ] || work || echo failed", "|| echo"),
+        ("make test all && work || echo failed", "|| echo"),
+        ("work && test -s result || echo failed", "|| echo"),
     ],
 )
 def test_line_that_hides_its_failure_gets_a_warning(check, convert, command, culprit):
@@ -246,6 +254,16 @@ def test_line_that_hides_its_failure_gets_a_warning(check, convert, command, cul
         ("ops", "work --since $(cat last || echo 0)"),
         ("ops", "work 'a || echo b'"),
         ('""', "work || echo failed"),
+        ("ops", "flock -n /run/lock work || echo busy"),
+        ("ops", "cd /srv && /usr/bin/flock -xn lock -c 'work; more' || echo busy"),
+        ("ops", "flock -E 3 --nonblock /run/lock work || echo busy"),
+        ("ops", "flock -w 10 /run/lock work || echo busy"),
+        ("ops", "(flock -n 9 || exit 1; work) 9> /run/lock || echo busy"),
+        ("ops", "zkcoord run --wait 0 /locks/a -- work || echo busy"),
+        ("ops", "[ -f x ] && work || echo skipped"),
+        ("ops", "cd /srv; [[ -f x || -f y ]] && work || echo skipped"),
+        ("ops", "cd ${HOME} && test -f x && work || echo skipped"),
+        ("ops", "command -v work > /dev/null 2>&1 && work || echo skipped"),
     ],
 )
 def test_line_that_does_not_rely_on_mail_gets_no_such_warning(check, mailto, command):

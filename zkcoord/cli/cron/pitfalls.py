@@ -34,6 +34,13 @@ _OR_ECHO = re.compile(
     r"\|\|[\s{(]*+((/usr)?/bin/)?(echo|printf)\s(>&[12]|>\s*/dev/std(out|err)|[^;&|>])*+[;\s})]*+$"
 )
 
+#: What exits with 1 to skip the work: a test before ``&&``, or a lock that may stay busy.
+_SKIP = re.compile(
+    r"(^|[;&({])[\s!]*+(\[\[[^;]*\]\]\s*|(\[|test|command -v)\s[^;|]*)&&"
+    r"|\bflock\s+(-\S+\s+(\d+\s+)?)*(-[a-z]*[nw]|--(nb|nonblock|wait|timeout))"
+    r"|\bzkcoord\s((?!\s--\s)[^;&|])*\s(-w|--wait)"
+)
+
 _COUNTS_AS_DONE = "so the run counts as done, and no alert follows"
 
 #: Variables that mean something to other cron daemons, and nothing here.
@@ -85,8 +92,21 @@ def _hidden_failures(command: str, variables: Mapping[str, str]) -> Iterator[str
     line = re.split(r"\s#", _without_strings(command), maxsplit=1)[0]
     if any(map(_CRONIC.match, re.split(r"[;&|()]", line))):
         yield f"cronic exits with 0 if its command fails, {_COUNTS_AS_DONE}: remove it"
-    if variables.get("MAILTO") and (echo := _OR_ECHO.search(line)):
+    echo = _OR_ECHO.search(line) if variables.get("MAILTO") else None
+    if echo and not _SKIP.search(
+        _last_list(line[: echo.start()])
+    ):  # Without the echo, a skip would be a failure.
         yield f"|| {echo[3]} turns a failure into exit code 0, {_COUNTS_AS_DONE}: remove it"
+
+
+def _last_list(line: str) -> str:
+    """Return the commands whose failure a ``||`` after `line` would catch: those since a ``;`` or an open bracket."""
+    depth = 0
+    for at in reversed(range(len(line))):
+        depth += (line[at] in ")}") - (line[at] in "({")
+        if depth < 0 or (depth == 0 and line[at] == ";"):
+            return line[at + 1 :]
+    return line
 
 
 def _without_strings(command: str) -> str:
