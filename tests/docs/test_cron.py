@@ -71,3 +71,27 @@ def test_systemd_accepts_the_units_and_the_slot_repeats_the_timer(tmp_path):
 
     assert (0, False) == (done.returncode, "backup" in done.stderr), done.stderr
     assert f"--slot '{re.search('OnCalendar=(.*)', units[0])[1]}'" in units[1]
+
+
+def examples_of_work():
+    """Each line of the help texts and of the page that dumps a database, and each advice for a line with `work`."""
+    page = (ROOT / "docs/howto/cron.md").read_text("utf-8")
+    helps = (ROOT / "docs/reference/commands.md").read_text("utf-8")
+    dumps = re.findall(r"pg_dump [^'\n]*", page + helps)
+    rows = re.findall(r"(?m)^\| .* \| `(.*?work.*?)`(?:, below `SHELL=(.*)`)? \|$", page)
+    assert (3, 4) == (len(dumps), len(rows))
+    lines = [*((line, "") for line in dumps), *rows]
+    return [(shell or "/bin/sh", re.sub(r"\\([%|])", r"\1", line)) for line, shell in lines]
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("code", [0, 3])
+def test_examples_and_advice_exit_with_the_code_of_the_work(tmp_path, code):
+    (tmp_path / "x").touch()
+    programs = f"work() {{ echo ok; return {code}; }}; pg_dump() {{ work; }}"
+
+    for shell, line in examples_of_work():
+        script = f"{programs}; {line.replace('/backups/', '')}"
+        assert code == subprocess.run([shell, "-c", script], cwd=tmp_path, capture_output=True).returncode, (
+            line
+        )

@@ -108,7 +108,7 @@ def cron(
     \b
       CRON_TZ=Europe/Berlin
       # job: /cron/backup --max-hold 2h
-      30 1 * * * pg_dump shop | gzip > /backups/shop.gz
+      30 1 * * * pg_dump -Z 6 shop > /backups/shop.gz
 
     --convert adds these comments to a crontab that you already have:
 
