@@ -43,7 +43,7 @@ The names of `zkcoord.znodes`, which read, write and follow znodes under a deadl
 GROUPS = {
     "zkcoord": {
         "Locks on ZooKeeper": "ZkLock ZkReadWriteLock ZkSemaphore ZkMultiLock",
-        "Grants and holders": "Grant ZkGrant SqlGrant Status Member",
+        "Grants and holders": "Grant ZkGrant SqlGrant LostSignal Transaction Status Member",
         "Functions and transactions": "locked hold_until_commit release_after_commit",
         "Connections": "configure configure_from_env Coordinator Prefixed close_connections",
         "Locks on Redis": "RedisLock RedisReadWriteLock RedisSemaphore",
@@ -56,7 +56,7 @@ GROUPS = {
         "Scheduled functions": "once SlotEnd SlotName SlotWarning",
         "The scheduler": "Scheduler",
         "Run once": "RunOnce Run Outcome",
-        "Work queue": "WorkQueue Item DeadItem",
+        "Work queue": "WorkQueue Item ItemSignal DeadItem",
         "Config watch": "ConfigWatch Config",
         "Service registry": "ServiceRegistry ServiceInstance Registration ServiceType",
         "Groups": "Group GroupMember HashRing",
@@ -84,6 +84,16 @@ GROUPS = {
     },
 }
 
+#: Classes that public methods return, but that no module exports; each with the module that defines it.
+UNEXPORTED = {
+    "zkcoord": {
+        "LostSignal": "zkcoord._lock.grant",
+        "Transaction": "zkcoord._stores.zookeeper.locks.grant",
+        "AsyncTransaction": "zkcoord._stores.zookeeper.locks.grant_async",
+    },
+    "zkcoord.recipes": {"ItemSignal": "zkcoord.recipes._work_queue.claimed_item"},
+}
+
 #: The members that a class shows first. The others follow in the order of the source.
 FIRST = ("acquire", "try_acquire", "check", "release", "lead", "run")
 
@@ -93,6 +103,7 @@ UNLISTED = re.compile(r"zkcoord\.znodes\.(Mutex|Picklable|at_end|safe_\w+|check_
 #: Members that only zkcoord itself uses. A docstring can also say so, with "For zkcoord itself".
 INTERNAL = re.compile(
     r"Coordinator\.(check_process|disinherit|last_problem|patience_s|tls_problem|try_s)|(Async)?Event\.wait_until"
+    r"|(Async)?Transaction\.(request|take)"
 )
 
 #: Public names that are neither class nor function, and so have no docstring.
@@ -103,7 +114,7 @@ VALUES = {
 
 #: Classes whose objects only zkcoord creates, so that their arguments are of no use to a reader.
 RETURNED = re.compile(
-    r"(Async)?(\w*Grant|FakeStore|Faults?|Follower|Item|Registration|Server|Shard|Term|Worker)"
+    r"(Async)?(\w*Grant|FakeStore|Faults?|Follower|Item|Registration|Server|Shard|\w+Signal|Term|Transaction|Worker)"
 )
 
 #: Words of a section that look like a name of the reference, but mean something else.

@@ -39,6 +39,8 @@ class Page:
         exported = importlib.import_module(module)
         names = [name for name in exported.__all__ if not contents.UNLISTED.fullmatch(f"{module}.{name}")]
         self._values = {name: getattr(exported, name) for name in names}
+        for name, home in contents.UNEXPORTED.get(module, {}).items():
+            self._values[name] = getattr(importlib.import_module(home), name)
         self.groups = {heading: text.split() for heading, text in contents.GROUPS[module].items()}
 
         for heading, group in self.groups.items():
@@ -77,6 +79,8 @@ class Page:
         else:
             shown = "" if contents.RETURNED.fullmatch(name) else signature(name, value)
             section = self._section(3, name, value, _text(value), shown)
+            if name in contents.UNEXPORTED.get(self.module, ()):
+                section.text += f"\n`{self.module}` does not export this class.\n"
             if inspect.isclass(value):
                 self._add_members(section, value)
         for twin in (f"Async{name}", f"{name}_async"):

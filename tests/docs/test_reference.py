@@ -1,9 +1,11 @@
 """The generated references are up to date, and have every public name and option."""
 
+import builtins
 import importlib
 import inspect
 import os
 import re
+import typing
 from collections.abc import Callable
 from typing import Literal
 
@@ -49,6 +51,18 @@ def test_reference_has_every_public_name(module):
     missing = names - anchors(PYTHON / f"{module.rpartition('.')[2]}.md")
 
     assert (helpers if module == "zkcoord.znodes" else set()) == missing
+
+
+def test_each_type_that_a_public_method_returns_has_an_entry():
+    text = "".join(page.read_text("utf-8") for page in PYTHON.glob("*.md"))
+    results = re.findall(r"(?m)^```\n(?:\w+: |[^`]*\) -> )(.*)\n```", text)
+    names = {name for result in results for name in re.findall(r"\b[A-Z]\w+", result)}
+    of_others = {*dir(builtins), *dir(typing), "Future", "KazooClient", "Path"}
+
+    undescribed = names - of_others - set(re.findall(r"(?m)^### (\w+)$", text))
+
+    assert {"Decorator", "SupplyingDecorator"} == undescribed  # They have no members.
+    assert "set_data(path: str, value: bytes, version: int = -1)" in entry("Transaction.set_data")
 
 
 def test_signatures_show_only_arguments_that_can_be_given():
