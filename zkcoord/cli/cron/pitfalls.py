@@ -93,9 +93,8 @@ def _hidden_failures(command: str, variables: Mapping[str, str]) -> Iterator[str
     if any(map(_CRONIC.match, re.split(r"[;&|()]", line))):
         yield f"cronic exits with 0 if its command fails, {_COUNTS_AS_DONE}: remove it"
     echo = _OR_ECHO.search(line) if variables.get("MAILTO") else None
-    if echo and not _SKIP.search(
-        _last_list(line[: echo.start()])
-    ):  # Without the echo, a skip would be a failure.
+    # After a skip, the echo must stay: without it, the skip would be a failure.
+    if echo and not _SKIP.search(_last_list(line[: echo.start()])):
         yield f"|| {echo[3]} turns a failure into exit code 0, {_COUNTS_AS_DONE}: remove it"
 
 
