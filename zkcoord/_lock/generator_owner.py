@@ -102,14 +102,19 @@ def current_work_item() -> object:
     return None
 
 
+def generators_of(runner: Owner) -> list[GeneratorOwner]:
+    """Return the generators whose locks the calling thread or task may re-enter, the innermost first."""
+    stepping = advancing.get(runner.key, [])[::-1]
+    return stepping + [generator for generator in consumed.get() if generator.is_consumed_by(runner)]
+
+
 def acting_owner(runner: Owner, holds: Callable[[str], bool], refuses: Callable[[str], bool]) -> Owner:
     """
     Return the owner for an acquire by a thread or task.
 
     `holds` tells whether a key's owner has the lock, and `refuses` whether another task keeps the caller out of it.
     """
-    generators = advancing.get(runner.key, [])[::-1]
-    generators += [generator for generator in consumed.get() if generator.is_consumed_by(runner)]
+    generators = generators_of(runner)
     if not generators:
         return runner
     is_acquiring = generators[0].is_acquiring
