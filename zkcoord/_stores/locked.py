@@ -48,7 +48,7 @@ class LockedOptions(TypedDict, total=False):
     lock: Callable[..., AbstractContextManager[Any]] | Callable[..., AbstractAsyncContextManager[Any]]
     client: object
     lease: float | timedelta
-    reentrant: bool
+    reentrant: bool | Literal["strict"]
     owner: str | None
     label: str | None
     dialect: Dialect

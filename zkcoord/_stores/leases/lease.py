@@ -302,6 +302,7 @@ class Renewer(Guard):
         self.urgent: set[str] = set()
         self._scan_at = self._sweep_at = float("-inf")
         self.owners: Owners = Owners()
+        self.lost = self.owners.lost
         self.callbacks: Callbacks = Callbacks("zkcoord-lease")
         self.late_s: float = 0.0
         self.wrote_at: float = float("-inf")

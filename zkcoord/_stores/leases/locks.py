@@ -6,7 +6,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
-from typing import TypeVar, cast
+from typing import Literal, TypeVar, cast
 
 from zkcoord._core.messages import Stop
 from zkcoord._core.names import EXCLUSIVE
@@ -123,7 +123,7 @@ class LeaseLock(Lock[G]):
         client: object = None,
         lease: float | timedelta = 10.0,
         timeout: float | timedelta | None = None,
-        reentrant: bool = True,
+        reentrant: bool | Literal["strict"] = True,
         owner: str | None = None,
         label: str | None = None,
         max_hold: float | timedelta | None = None,

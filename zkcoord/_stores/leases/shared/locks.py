@@ -7,7 +7,7 @@ import copy
 from collections.abc import Callable
 from dataclasses import replace
 from datetime import timedelta
-from typing import TYPE_CHECKING, Never, Self, TypeVar
+from typing import TYPE_CHECKING, Literal, Never, Self, TypeVar
 
 from zkcoord._core.limits import bad_limit
 from zkcoord._core.names import READ, WRITE, Rule
@@ -236,7 +236,7 @@ class LeaseReadWriteLock(ByPublicName):
         client: object = None,
         lease: float | timedelta = 10.0,
         timeout: float | timedelta | None = None,
-        reentrant: bool = True,
+        reentrant: bool | Literal["strict"] = True,
         owner: str | None = None,
         label: str | None = None,
         max_hold: float | timedelta | None = None,

@@ -239,7 +239,7 @@ class AsyncLeaseReadWriteLock(ByPublicName):
         client: object = None,
         lease: float | timedelta = 10.0,
         timeout: float | timedelta | None = None,
-        reentrant: bool = True,
+        reentrant: bool | Literal["strict"] = True,
         owner: str | None = None,
         label: str | None = None,
         max_hold: float | timedelta | None = None,

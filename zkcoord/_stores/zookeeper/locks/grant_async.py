@@ -212,6 +212,8 @@ class AsyncZkGrant(AsyncGrant):
         """With `work`, this is one of several bodies under the grant, and `_end_body` ends it."""
         claim = self._claim
         self._hold.bodies[id(work or claim)] = claim, process.pid, get_ident(), running_task()
+        if work is None:
+            super()._begin_body()
 
     def _end_on_revoke(self) -> None:
         self._coordinator.notes.note(self._hold, listens=True)

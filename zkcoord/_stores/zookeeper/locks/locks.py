@@ -3,7 +3,7 @@
 
 from collections.abc import Sequence
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 from kazoo.security import ACL
 
@@ -40,7 +40,11 @@ class ZkLock(QueueLock):
             Encode names that come from data with `zkcoord.quote`.
         client: a `Coordinator` or a started `KazooClient`. None = the process's own, see `zkcoord.configure`.
         timeout: seconds to wait. None = forever, 0 = try once.
-        reentrant: False makes a second acquire by the same owner raise `AlreadyHeldError`.
+        reentrant: False makes a second acquire by the same owner raise `AlreadyHeldError`. If the owner has lost the
+            lock and not released it, True and False give it a new token, and log a warning. With "strict", on the outer
+            or the inner lock, each such acquire raises `GrantLostError` until the lost grants are released. So a helper
+            that retries forever inside the lost block never succeeds, and a callback of Django's ``on_commit`` that
+            takes the lock can raise after the commit.
         owner: a name to use instead of the calling thread. Threads of this process with the same owner name share the
             lock. In another process, the same name is another owner.
         label: text that operators see next to the host, process and thread.
@@ -71,7 +75,7 @@ class ZkLock(QueueLock):
         *,
         client: Coordinator | StockClient | None = None,
         timeout: float | timedelta | None = None,
-        reentrant: bool = True,
+        reentrant: bool | Literal["strict"] = True,
         owner: str | None = None,
         label: str | None = None,
         dialect: Dialect = "curator",
@@ -149,7 +153,7 @@ class ZkReadWriteLock(ByPublicName):
         *,
         client: Coordinator | StockClient | None = None,
         timeout: float | timedelta | None = None,
-        reentrant: bool = True,
+        reentrant: bool | Literal["strict"] = True,
         owner: str | None = None,
         label: str | None = None,
         dialect: ReadWriteDialect = "curator",
@@ -243,7 +247,7 @@ class ZkMultiLock(QueueLock):
         *,
         client: Coordinator | StockClient | None = None,
         timeout: float | timedelta | None = None,
-        reentrant: bool = True,
+        reentrant: bool | Literal["strict"] = True,
         owner: str | None = None,
         label: str | None = None,
         acl: Sequence[ACL] | None = None,

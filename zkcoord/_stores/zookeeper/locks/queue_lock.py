@@ -171,6 +171,7 @@ class QueueLock(Lock[ZkGrant]):
         is_down = limit_s == 0 and session.id and not session.is_up and self._answer_by is None
         # Without a server, only a lock that this owner holds can be acquired: again.
         if is_down and session.find(self._spec.keys(self._owner().key)[0]) is None:
+            session.tables.owners.lost.check(self._spec, self._owner())
             is_back = wait_connected(session, session.down_at + _RECONNECT_S)
             if not is_back and session.id:  # without an id, a server has answered that the session is over
                 raise coordinator.error_for()

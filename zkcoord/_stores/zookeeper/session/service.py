@@ -76,6 +76,7 @@ class Service(Guard):
         self.clean_up: CleanUp = CleanUp(session, self.at)
         self.callbacks: Callbacks = Callbacks(name)
         self.admission: Admission = Admission()
+        self.lost = tables.owners.lost
         self._tables = tables
         self._session = session
         self._revive = revive
