@@ -100,6 +100,7 @@ def test_default_gives_a_new_token_and_warns_once_for_each_loss(place, warned):
             for _ in range(2):
                 with inner() as grant:
                     assert lost.token != grant.token, kind
+                    assert is_refused(inner(reentrant="strict").acquire), kind  # the new hold hides nothing
             assert is_refused(inner(reentrant="strict").acquire), kind
         assert count == len(warned()), kind
         assert f"token={lost.token}" in warned()[-1]
