@@ -3,6 +3,8 @@
 from dataclasses import replace
 
 from tests.promises.simulation.simulated.plan import Disturbance, Plan, Round
+from tests.promises.simulation.simulated.run import fault_of
+from tests.promises.simulation.simulated.tolerated import draw_tolerated
 from tests.promises.simulation.simulated.world import play
 
 
@@ -84,3 +86,8 @@ def test_a_grant_right_after_a_silence_lasts_until_the_next_proof() -> None:
         plan = locks(held(5.0, 3.0), disturbances=(silent,))
 
         assert 1 == play(replace(plan, tick_s=2.0, timeout_s=4.0, is_tolerated=True)).grants
+
+
+def test_watch_events_keep_no_holder_on_a_server_that_gets_no_requests() -> None:
+    """Each event began the silence anew, so the holder left too late to save its lock."""
+    assert fault_of(draw_tolerated(304406920)) is None

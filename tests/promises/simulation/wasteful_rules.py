@@ -7,7 +7,9 @@ from zkcoord._stores.zookeeper.rules.silence import Silence
 def stays_with_a_silent_server(patch):
     """For two thirds of the session timeout, as other clients do."""
     due = Silence.due
-    patch.setattr(Silence, "due", lambda self, heard_at, _: due(self, heard_at, False))
+    patch.setattr(
+        Silence, "due", lambda self, answered_at, heard_at, _: due(self, answered_at, heard_at, False)
+    )
 
 
 def beats_half_as_often(patch):

@@ -229,16 +229,17 @@ class Client(Worker):
         session = self.session
         if not session.is_up:
             return _NEVER
-        return self._silence.due(session.heard_at, bool(session.tables.holds) and self._servers.has_choice)
+        is_hurried = bool(session.tables.holds) and self._servers.has_choice
+        return self._silence.due(session.answered_at, session.heard_at, is_hurried)
 
     def _ping_or_leave(self, moment: float) -> None:
-        heard_at = self.session.heard_at
-        if self._silence.is_pinged(heard_at):
+        answered_at = self.session.answered_at
+        if self._silence.is_pinged(answered_at):
             assert self.wire is not None
             self.disconnected(self.wire)
         else:
             self.session.tell(wire.PING_XID, wire.PING, b"")
-            self._silence.pinged(heard_at, moment)
+            self._silence.pinged(answered_at, moment)
 
     def _next_server(self) -> Server:
         """Go through the shuffled addresses, as kazoo does."""

@@ -1,27 +1,40 @@
-"""When to ping a silent server, and when to leave it."""
+"""When to ping a server that does not answer, and when to leave it."""
+
+#: Bytes keep arriving as long as their gaps are shorter than this, in seconds: about one retransmission of TCP.
+_GAP_S = 0.25
 
 
 class Silence:
     """
-    The patience of one connection. The caller passes in all times; `heard_at` is when the server was last heard.
+    The patience of one connection. The caller passes in all times.
 
-    After a third of the session timeout, a ping is due. If that has no answer for as long, the server is to be left.
-    The second wait counts from when the ping was sent, so that a stall of this process is not blamed on the server.
+    Only an answer ends a silence, and `answered_at` is the time of the last one. A server sends watch events even if it
+    can serve no request.
+
+    After a third of the session timeout, a ping is due. If that has no answer for as long, the server is to be left,
+    but not while bytes keep arriving: the answer may wait behind them. The second wait counts from when the ping was
+    sent, so that a stall of this process is not blamed on the server.
     """
 
     def __init__(self, timeout_s: float) -> None:
         self.hurried_s: float = timeout_s / 6
         self._pinged_for = self._pinged_at = float("-inf")
 
-    def due(self, heard_at: float, is_hurried: bool) -> float:
-        """Return when to ping, or to leave if `is_pinged`. Hurry with locks to lose and another server to go to."""
-        since = self._pinged_at if self.is_pinged(heard_at) else heard_at
-        return since + self.hurried_s * (1 if is_hurried else 2)
+    def due(self, answered_at: float, heard_at: float, is_hurried: bool) -> float:
+        """
+        Return when to ping, or to leave if `is_pinged`.
 
-    def is_pinged(self, heard_at: float) -> bool:
+        `heard_at` is when the last bytes arrived. Hurry with locks to lose and another server to go to.
+        """
+        wait_s = self.hurried_s * (1 if is_hurried else 2)
+        if not self.is_pinged(answered_at):
+            return answered_at + wait_s
+        return max(self._pinged_at + wait_s, heard_at + min(_GAP_S, wait_s))
+
+    def is_pinged(self, answered_at: float) -> bool:
         """Whether a ping was sent during this silence."""
-        return heard_at == self._pinged_for
+        return answered_at == self._pinged_for
 
-    def pinged(self, heard_at: float, moment: float) -> None:
+    def pinged(self, answered_at: float, moment: float) -> None:
         """Note that a ping had been sent by `moment`."""
-        self._pinged_for, self._pinged_at = heard_at, moment
+        self._pinged_for, self._pinged_at = answered_at, moment

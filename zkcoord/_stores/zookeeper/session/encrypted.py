@@ -22,6 +22,7 @@ from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any
 
 from zkcoord import _platform
+from zkcoord._runtime.clock import now
 from zkcoord._runtime.mail import Mail
 from zkcoord._stores.zookeeper.session import reader
 
@@ -74,6 +75,14 @@ class EncryptedReader(reader.Reader):
     def _may_have_data(self) -> bool:
         return bool(self._readable.poll(0))  # a stale `SSLError` cannot be told from a real one
 
+    def read_arrived(self) -> None:
+        with self._receiving:  # another thread may have taken bytes, and not noted that yet
+            has_bytes = self._reports(select.POLLIN)
+        if has_bytes:  # see `_decrypt`
+            super().read_arrived()
+        else:
+            self._route()
+
     def read_on(self, loop: AbstractEventLoop) -> None:
         if self._may_use_socket():
             super().read_on(loop)
@@ -104,7 +113,7 @@ class EncryptedReader(reader.Reader):
             raise BlockingIOError from None
 
     def _decrypt(self, buffer: mmap | bytearray, size: int, flags: int) -> int:
-        """Receive one record. Without `flags`, wait for it for at most `READ_S`."""
+        """Receive one record. Without `flags`, wait for it for at most `READ_S`; with them, bytes have arrived."""
         if not flags and not self._readable.poll(reader.READ_S * 1000):
             raise BlockingIOError
         ident = threading.get_ident()
@@ -121,6 +130,7 @@ class EncryptedReader(reader.Reader):
                 self._is_broken = True
                 self._hang_up()
                 raise
+            self.heard_at = now()  # a part of a record, which takes long on a narrow link
             raise BlockingIOError from None
 
     def _must_wait(self, error: BaseException) -> bool:
@@ -129,9 +139,13 @@ class EncryptedReader(reader.Reader):
             return isinstance(error, ssl.SSLWantReadError | ssl.SSLWantWriteError)
         if not isinstance(error, OSError) or error.errno is None or type(error).__module__ != "builtins":
             return False  # not the system's: see `_check_whole`
-        ended = select.poll()
-        ended.register(self._fd, _platform.EPOLLRDHUP)  # equal to POLLRDHUP
-        return not ended.poll(0)
+        return not self._reports(_platform.EPOLLRDHUP)  # equal to POLLRDHUP
+
+    def _reports(self, event: int) -> bool:
+        """Whether the socket has this event now. Not with `_readable`, which only one thread can use at a time."""
+        poller = select.poll()
+        poller.register(self._fd, event)
+        return bool(poller.poll(0))
 
     def _check_whole(self) -> None:
         """Refuse to go on after any exception: one that another thread throws into this one can lose bytes."""

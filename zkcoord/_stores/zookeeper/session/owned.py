@@ -140,13 +140,12 @@ class Connection(ConnectionHandler):
         """Read answers and send the user's requests, until the client is closed or the server is silent."""
         session = self.session
         while not session.has_ended:
-            heard_at = session.heard_at
-            left_s = silence.due(heard_at, bool(session.tables.holds) and self.servers.has_choice) - now()
-            if left_s <= 0 and session.is_silent_since(heard_at):
-                if silence.is_pinged(heard_at):
-                    raise ConnectionDropped(f"the server has been silent for {now() - heard_at:.1f} s")
-                session.tell(wire.PING_XID, wire.PING, b"")
-                silence.pinged(heard_at, now())
+            moment = now()
+            left_s = self._patient_until(silence) - moment
+            if left_s <= 0:
+                session.read_arrived()  # a process that was stalled has not looked yet
+                if self._patient_until(silence) <= moment:
+                    self._ping_or_leave(silence)
             wait_s = min(max(left_s, 0.0), silence.hurried_s)
             session.hear(2 * silence.hurried_s if session.is_starved else wait_s)
             while not session.others.empty():
@@ -154,6 +153,18 @@ class Connection(ConnectionHandler):
                     return
             self._pass_on()
         raise ConnectionDropped("the server has closed the connection")
+
+    def _patient_until(self, silence: Silence) -> float:
+        session = self.session
+        is_hurried = bool(session.tables.holds) and self.servers.has_choice
+        return silence.due(session.answered_at, session.heard_at, is_hurried)
+
+    def _ping_or_leave(self, silence: Silence) -> None:
+        answered_at = self.session.answered_at
+        if silence.is_pinged(answered_at):
+            raise ConnectionDropped(f"the server has been silent for {now() - answered_at:.1f} s")
+        self.session.tell(wire.PING_XID, wire.PING, b"")
+        silence.pinged(answered_at, now())
 
     def _pass_on(self) -> None:
         """Send the requests that the user has made through the kazoo client, in order."""

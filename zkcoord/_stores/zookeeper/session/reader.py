@@ -89,6 +89,7 @@ class Reader(Session):
 
     Attributes:
         others: mailbox for the replies to kazoo's requests on this connection.
+        answered_at: as `heard_at`, but without watch events.
         has_ended: whether the server has closed the connection.
         ended_by: the error code with which it did so; 0 if there was none.
         is_starved: whether other threads keep the GIL, so that the service thread reads its answers itself.
@@ -102,6 +103,7 @@ class Reader(Session):
         self, client: KazooClient, name: str, tick_s: float | None, revive: Callable[[], object]
     ) -> None:
         super().__init__(client, name, tick_s, revive)
+        self.answered_at: float = self.heard_at
         self.has_ended = False
         self.zxid = self.ended_by = 0
         self.is_starved: bool = False
@@ -352,6 +354,8 @@ class Reader(Session):
                 break
             length, xid, zxid, code = wire.REPLY.unpack_from(data, at)
             body, end = at + _HEADER_SIZE, at + 4 + length
+            if xid != wire.EVENT_XID:  # a part of a long answer counts, too
+                self.answered_at = self.heard_at
             if end > len(data):
                 break
             if code and (code not in EXCEPTIONS or code in wire.SESSION_GONE or code == LOGIN_REQUIRED):
@@ -422,6 +426,7 @@ class Reader(Session):
             self._fd = sock.fileno()
             self._send, self._receive = self._attach(sock)
             self.renew(session, timeout_s)
+            self.answered_at = self.heard_at
             self.is_starved = False
             self._forget_data()
             self.ended_by = 0
@@ -487,9 +492,10 @@ class Reader(Session):
                     if not is_held_up:
                         self._reading.release()
 
-    def is_silent_since(self, moment: float) -> bool:
-        """Whether nothing has arrived since then, not even unread: a process that was stalled has not looked yet."""
-        return not self._read(_AT_ONCE) and self.heard_at <= moment
+    def read_arrived(self) -> None:
+        """Bring `heard_at` and `answered_at` up to date, without waiting."""
+        self._read(_AT_ONCE)
+        self._route()  # a signal handler may keep the thread that has read an answer
 
     def detach(self) -> None:
         self.is_starved = False
