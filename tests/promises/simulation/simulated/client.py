@@ -261,7 +261,8 @@ class Client(Worker):
         session = self.session
         id_, timeout_ms = session.id if self._password else 0, int(self._timeout_s * 1000)
         wire.up.send(server.connect, wire, self._last_zxid, timeout_ms, id_, self._password)
-        self.scheduler.after(max(0.5, self._timeout_s / 8), self.run, self._give_up, wire)
+        patience = 1 if self._password else self._servers.patience
+        self.scheduler.after(max(0.5, self._timeout_s / 8) * patience, self.run, self._give_up, wire)
 
     def _connect_later(self) -> None:
         pause_s = self._random.uniform(0.01, min(1.0, self._timeout_s / 20))
@@ -269,6 +270,8 @@ class Client(Worker):
 
     def _give_up(self, wire: Wire) -> None:
         if self.wire is wire and not self.session.is_up:
+            if not self._password:
+                self._servers.note_unanswered()
             self.disconnected(wire)
 
     def accepted(self, wire: Wire, session: int, timeout_ms: int, password: bytes) -> None:
@@ -280,7 +283,8 @@ class Client(Worker):
             self.session.over(LossReason.EXPIRED)
             return  # and the server hangs up
         self._password = password
-        self._silence, self._servers.latest = Silence(timeout_ms / 1000), self._address
+        self._silence = Silence(timeout_ms / 1000)
+        self._servers.note_connected(self._address)
         self.session.up(_Socket(wire), session, timeout_ms / 1000, self._sent)
         self.on_event("connection")
 

@@ -237,7 +237,7 @@ def make_client(
             tls_options[name] = os.path.abspath(tls_options[name])
     new_context = partial(make_context, tls=tls, **tls_options)
     handler = Handler(min(max(timeout_s / 8, _MIN_CONNECT_S), _MAX_CONNECT_S), new_context)
-    return KazooClient(
+    client = KazooClient(
         hosts=hosts,
         timeout=timeout_s,
         handler=handler,
@@ -254,3 +254,9 @@ def make_client(
         sasl_options=sasl_options,
         **tls_options,
     )
+    handler.needs_session = partial(_needs_session, client)
+    return client
+
+
+def _needs_session(client: KazooClient) -> bool:
+    return not (kazoo_private.has_session(client) or kazoo_private.is_stopped(client))

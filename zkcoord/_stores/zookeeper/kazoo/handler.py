@@ -4,7 +4,8 @@ Handlers for kazoo clients. A handler is kazoo's documented extension point for 
 They differ from kazoo's own in these ways:
 
 - kazoo waits up to the whole session timeout for each host that does not answer, so one dead server can cost the
-  session. Here it is an eighth of that, and less in a new client's first round.
+  session. Here it is an eighth of that, less in a new client's first round, and more if the servers are slow to
+  make a new session.
 - kazoo looks up the host names of all servers at once, and may connect to the last one's address days later. It waits
   for DNS without a limit, and forgets an address when DNS fails. Here, `addresses` does the look-ups.
 - kazoo creates an epoll object for each ``select``, which takes most of the time of a request.
@@ -153,6 +154,9 @@ class Handler(QuickHandler):
     Args:
         connect_timeout_s: timeout for connecting to one host, and for each answer while the session is established.
         new_context: makes a TLS context for each connection, so that renewed certificates are used; None = no TLS.
+
+    Attributes:
+        needs_session: tells whether the client is running and has no session. Only then may it wait longer.
     """
 
     queue_impl: Any = Calls
@@ -166,6 +170,7 @@ class Handler(QuickHandler):
         self.connect_timeout_s = connect_timeout_s
         self.addresses = AddressBook(connect_timeout_s)
         self.servers = Servers()
+        self.needs_session: Callable[[], bool] = lambda: False
         self._new_context = new_context
         self._is_connecting = False
         self._host = ""  # the latest one
@@ -203,9 +208,14 @@ class Handler(QuickHandler):
         """Like `QuickHandler.select`, with this handler's timeout until the session is established."""
         if len(args[0]) > 1:  # kazoo waits for replies and for requests, so it is established
             self._is_connecting = False
-        if self._is_connecting and len(args) == 4:
-            args = (*args[:3], min(args[3], self.connect_timeout_s))
-        return super().select(*args, **kwargs)
+        if not self._is_connecting or len(args) != 4:
+            return super().select(*args, **kwargs)
+        for _ in range(self.servers.patience):  # in parts, so that a stop does not wait for all of them
+            ready = super().select(*args[:3], min(args[3], self.connect_timeout_s), **kwargs)
+            if any(ready) or not self.needs_session():
+                return ready
+        self.servers.note_unanswered()
+        return ready
 
 
 def _decrypted(readers: Sequence[Any]) -> list[Any]:

@@ -1,7 +1,10 @@
-"""The order in which a client of zkcoord tries the servers."""
+"""The order in which a client of zkcoord tries the servers, and how long it waits for each."""
 
 #: Host name, IP address and port.
 Address = tuple[str, str, int]
+
+#: So many requests for a new session may stay unanswered by chance. After more, a client waits so many times as long.
+_BY_CHANCE, _PATIENT = 2, 4
 
 
 class Servers:
@@ -18,6 +21,25 @@ class Servers:
         self.latest: Address | None = None
         self._attempts = 0
         self._most_dead = 0
+        self._unanswered = 0  # requests for a new session, since the latest connection
+
+    @property
+    def patience(self) -> int:
+        """
+        How many connect timeouts a server gets to answer a request for a new session.
+
+        That is a write, which a slow disk delays on all servers, and each retry adds another. A few servers that do not
+        answer may just be frozen, and are passed as quickly as ever.
+        """
+        return _PATIENT if self._unanswered > max(_BY_CHANCE, self._most_dead) else 1
+
+    def note_unanswered(self) -> None:
+        """Note that a server has accepted the connection, but not answered a request for a new session in time."""
+        self._unanswered += 1
+
+    def note_connected(self, server: Address) -> None:
+        """Note that a server has let the client in."""
+        self.latest, self._unanswered = server, 0
 
     def begin_attempt(self) -> bool:
         """

@@ -166,7 +166,7 @@ class _Hooks:
             sessions[0].service.admission.pause(self._connection.client, sessions[0].timeout_s)
         sent, timeouts_ms = now(), attempt()
         for session in sessions:
-            session.servers.latest = given
+            session.servers.note_connected(given)
             session._on_connect(sent, timeouts_ms[0] * 1.5 / 1000)  # kazoo reports 2/3 of what was negotiated
         return timeouts_ms
 

@@ -103,7 +103,7 @@ class Connection(ConnectionHandler):
                 self, server, self.session.timeout_s, partial(self._connect, *server)
             )
             retry.reset()
-            self.servers.latest = server
+            self.servers.note_connected(server)
             timeout_s = read_ms * 1.5 / 1000  # kazoo reports 2/3 of what was negotiated
             self.asked.clear()
             session: Any = client._session_id
