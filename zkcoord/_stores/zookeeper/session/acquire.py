@@ -213,7 +213,8 @@ class Acquire(Attempt):
         if len(session.tables.acquires) > MOST_THREADS:
             self._crowd = session.tables.crowds.setdefault(spec.path, Joining())
         crowd = self._crowd
-        if self.mailbox.__class__ is not SimpleQueue:
+        is_thread_waiting = self.mailbox.__class__ is SimpleQueue  # not a task
+        if not is_thread_waiting:
             task: Any = None if self.task is None else self.task()
             self._ticket = Ticket(self, session.tables.joining.setdefault(task.get_loop(), {}))
             event = yield from self._ticket.wait(self._is_late)
@@ -258,7 +259,8 @@ class Acquire(Attempt):
             mail = self.mailbox.get_nowait()
         self._expected = 1
         if mail is not None:
-            found: m.Event | None = mail[0](mail[1], mail[2], mail[3])
+            read, code, data, at = mail
+            found: m.Event | None = read(code, data, at)
             return found
         self._was_throttled |= resumes_at is not None
         if not is_pausing:

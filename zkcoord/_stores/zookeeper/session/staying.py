@@ -36,7 +36,7 @@ def in_the_way(directory: str) -> list[tuple[Session, Hold, str]]:
         (session, hold, member)
         for session in all_sessions()
         for hold in list(session.service.staying)
-        if any(body[1] == process.pid for body in list(hold.bodies.values()))
+        if any(pid == process.pid for _, pid, _, _ in list(hold.bodies.values()))
         for member in hold.members
         if member.rpartition("/")[0] == directory
     ]
@@ -44,12 +44,13 @@ def in_the_way(directory: str) -> list[tuple[Session, Hold, str]]:
 
 def _is_own(hold: Hold, attempt: Attempt, is_same_client: bool) -> bool:
     """Whether the acquire that is running here acts for a body of this hold."""
-    if hold.keys[0][-1] == attempt.owner.key or reacting_to.get() is hold:
+    _, _, owner_key = hold.keys[0]
+    if owner_key == attempt.owner.key or reacting_to.get() is hold:
         return True
     if attempt.is_try and attempt.owner.name:  # another owner, and it does not wait
         return False
-    is_blocking = attempt.mailbox.__class__ is SimpleQueue
-    is_here = any(is_inside(body, is_blocking) for body in list(hold.bodies.values()))
+    is_thread_waiting = attempt.mailbox.__class__ is SimpleQueue  # not a task
+    is_here = any(is_inside(body, is_thread_waiting) for body in list(hold.bodies.values()))
     return is_here or (is_same_client and seen_by_body.get() == hold.members)
 
 
@@ -83,7 +84,8 @@ def make_way_for_try(places: Places, mailbox: Mailbox, until: float) -> Steps[bo
             mail = yield until, 1
             if mail is None:
                 return False
-            if not mail[1]:  # else it is on other servers
+            _, code, _, _ = mail
+            if not code:  # else it is on other servers
                 hold.give_up()
                 has_made_way = True
                 while any(
