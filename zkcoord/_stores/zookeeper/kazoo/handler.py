@@ -212,7 +212,7 @@ class Handler(QuickHandler):
             return super().select(*args, **kwargs)
         for _ in range(self.servers.patience):  # in parts, so that a stop does not wait for all of them
             ready = super().select(*args[:3], min(args[3], self.connect_timeout_s), **kwargs)
-            if any(ready) or not self.needs_session():
+            if not self.needs_session() or any(ready):
                 return ready
         self.servers.note_unanswered()
         return ready
