@@ -279,7 +279,7 @@ def test_a_closed_coordinator_says_so():
             Busy(),
             AcquireTimeoutError,
             {"position": 3, "holder": "host h", "path": "/a"},
-            "held up by host h",
+            "/a is held by h",
         ),
         (Conflicted("/b", ("x",)), QueueConflictError, {"path": "/b", "children": ("x",)}, "'x'"),
         (
@@ -292,7 +292,7 @@ def test_a_closed_coordinator_says_so():
             Stopped(TimedOut(), 2),
             AcquireTimeoutError,
             {"position": 2, "holder": "host h", "waited_s": 1.5},
-            "held up by host h",
+            "/a is held by h",
         ),
         (
             Stopped(TimedOut(), None),

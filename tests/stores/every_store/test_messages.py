@@ -59,7 +59,7 @@ def test_a_timeout_counts_all_who_are_ahead(anywhere, path, permits):
         waiter.result(PATIENCE_S)
 
     assert "3 ahead" in str(caught.value)
-    assert f"`zkcoord holders {path}`" in explain(caught.value)
+    assert f"`zkcoord why {path}`" in explain(caught.value)
 
 
 def test_no_session_or_token_is_made_up(url, path, zkcoord):

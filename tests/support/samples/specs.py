@@ -17,6 +17,7 @@ class Ended:
 
     position = first_position = 3
     blocker = "host h"
+    cause = "/a is held by h"
     was_held_up_here = False
     session = SimpleNamespace(lease=SimpleNamespace(unproven_s=0.0))
     paired_hold = SimpleNamespace(token=5, loss=lambda: None)

@@ -16,7 +16,7 @@ from queue import SimpleQueue
 from typing import Any, cast
 
 from zkcoord._core.messages import Node, Stop, Won
-from zkcoord._lock import identity
+from zkcoord._lock import blame, identity
 from zkcoord._lock.attempt import HELD_BY_TASK, HELD_ELSEWHERE, Attempt
 from zkcoord._lock.hold import Hold
 from zkcoord._lock.identity import Owner, running_task
@@ -39,7 +39,6 @@ from zkcoord.errors import (
     ConfigError,
     ConnectionLostError,
     QueueConflictError,
-    how_to_look,
 )
 
 #: How long a try, which is an acquire with ``timeout=0``, waits for the store's answer, in seconds.
@@ -426,18 +425,26 @@ class Acquire(Attempt):
             error = ConnectionLostError(why, maybe_applied=True, note=f"{path}: {problem}")
             error.__cause__ = last
             return error
-        holder, why, ahead = None, how_to_look(path), 1
+        holder, cause, ahead = None, "", 1
         if isinstance(last, Busy):
             is_local = queue is not None and self in queue.rest
             waiters = max(last.ahead, queue.count_ahead(self)) if queue and is_local else last.ahead
             ahead = max(1, self._count_holders(last) + waiters)
         if isinstance(last, Busy) and last.owner:
-            holder, why = identity.describe("its holder", last.data), last.blocked or why
+            holder, cause = identity.describe("its holder", last.data), self._held_by(last)
         elif blocked := self.renewer.pool.diagnosis.blocked:
-            why = blocked
+            cause = f"{path}: {blocked}"
         elif isinstance(last, Busy):
-            why = "it has no holder, but an open transaction blocks it, or it is reserved for another waiter"
-        return AcquireTimeoutError(path, waited_s, ahead, holder, why)
+            cause = f"{path} has no holder, but an open transaction blocks it, or it is reserved for another waiter"
+        return blame.timed_out([path], path, waited_s, ahead, holder, cause)
+
+    def _held_by(self, answer: Busy) -> str:
+        """Return a sentence with the holder's process and any other obstacle; empty if neither is known."""
+        path, process, count = self.spec.path, blame.process_of(answer.data), self._count_holders(answer)
+        if not (process and count):
+            return answer.blocked and f"{path}: {answer.blocked}"
+        held = f"{path} is held by {process}" + (f" and {count - 1} more" if count > 1 else "")
+        return f"{held}; {answer.blocked}" if answer.blocked else held
 
     def _count_holders(self, answer: Busy) -> int:
         return int(bool(answer.owner))

@@ -18,6 +18,7 @@ from zkcoord._core import messages as m
 from zkcoord._core.limits import bad_limit
 from zkcoord._core.refusals import GIVE_AUTH, rejection
 from zkcoord._core.status import LossReason
+from zkcoord._lock import blame
 from zkcoord._lock.overload import blame_process
 from zkcoord._runtime import clock
 from zkcoord._stores.zookeeper.coordinator.coordinator import Coordinator
@@ -35,7 +36,6 @@ from zkcoord.errors import (
     SequenceExhaustedError,
     SessionFullError,
     ZkCoordError,
-    how_to_look,
 )
 
 #: What to do if the server refuses a request with one of these errors.
@@ -121,9 +121,8 @@ def _unproven(acquire: Acquire, coordinator: Coordinator) -> ConnectionLostError
 
 
 def _busy(acquire: Acquire, waited_s: float, position: int | None) -> AcquireTimeoutError:
-    spec = acquire.spec
-    look = how_to_look(*(path for path, _ in spec.places))
-    return AcquireTimeoutError(spec.title, waited_s, position or 1, acquire.blocker, look)
+    paths = [path for path, _ in acquire.spec.places]
+    return blame.timed_out(paths, acquire.spec.title, waited_s, position or 1, acquire.blocker, acquire.cause)
 
 
 def refused(path: str, error: Exception, coordinator: Coordinator) -> ZkCoordError:

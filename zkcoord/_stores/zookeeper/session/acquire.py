@@ -114,6 +114,13 @@ class Acquire(Attempt):
             return f"this owner ({self.owner.name}), acquiring in another {elsewhere}"
         return None if self._ahead is None else self._ahead.blocker
 
+    @property
+    def cause(self) -> str:
+        """A sentence that names who is in the way, for messages; empty if that is unknown."""
+        if self._ahead is not None:
+            return self._ahead.cause
+        return f"{self.spec.title} is held up by {self.blocker}" if self.blocker else ""
+
     def run(self) -> Steps[m.Outcome]:
         """
         Acquire or re-enter the lock, and return the outcome. If that is `Won`, `claim` contains the hold.

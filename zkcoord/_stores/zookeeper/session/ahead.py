@@ -16,6 +16,7 @@ from zkcoord._core.limits import decode_limit
 from zkcoord._core.names import DIGITS
 from zkcoord._lock import identity
 from zkcoord._lock.attempt import HELD_BY_TASK, HELD_ELSEWHERE, Attempt
+from zkcoord._lock.blame import process_of
 from zkcoord._lock.hold import Hold
 from zkcoord._runtime.clock import now
 from zkcoord._runtime.log import get_logger
@@ -46,6 +47,7 @@ class Ahead:
         self._places = places
         self._contender = contender
         self._nearest: tuple[str, bytes] | None = None
+        self._nearest_place = 0
         self._before: Attempt | Hold | None = None  # the predecessor, if it belongs to the same session
         self._connections = 0
 
@@ -57,6 +59,17 @@ class Ahead:
         if nearest is None or head is None or nearest.startswith(head):
             return nearest or head
         return f"{head} (nearest waiter ahead: {nearest})"
+
+    @property
+    def cause(self) -> str:
+        """A sentence that names the first blocker's process; empty unless that is the member which was read."""
+        name, data = self._nearest or ("", b"")
+        if name != self._contender.head or not (process := process_of(data)):
+            return ""
+        path, rule = self._places.spec.places[self._nearest_place]
+        if rule.marker in rule.blockers:
+            return f"{path} is held by {process}"
+        return f"{path} is held or awaited by a writer: {process}"  # it may wait for other readers
 
     def watch(self, place: int, name: str) -> list[Request]:
         """Return the requests that read and watch a member, or with an empty name the directory."""
@@ -104,7 +117,7 @@ class Ahead:
         text, by = wire.node(data, at)
         if not name:
             return m.Watched(place, name, True, decode_limit(text))
-        self._nearest = name, text
+        self._nearest, self._nearest_place = (name, text), place
         self._before = session.tables.sought.get(path[:-DIGITS]) or session.tables.holds.get(path)
         if self._blocks_tasks():
             return self._already_held(HELD_BY_TASK, name, text)

@@ -1,0 +1,23 @@
+"""What a timeout says on every store about the process that is in the way. It uses only what the acquire has read."""
+
+from zkcoord._lock.members import name_of, sole_holder
+from zkcoord.errors import AcquireTimeoutError, how_to_look
+
+
+def process_of(data: bytes) -> str:
+    """Name the process that has written a member's data, escaped; empty if the data says nothing."""
+    member = sole_holder("", 0, data)
+    worker = f"task {member.task}" if member.task else member.thread and f"thread {member.thread}"
+    process = ", ".join(filter(None, (member.host, member.pid and f"pid {member.pid}", worker)))
+    if not (name := name_of(member)):
+        return process
+    return f'{process} ("{name}")' if process else f'"{name}"'
+
+
+def timed_out(
+    paths: list[str], title: str, waited_s: float, position: int, holder: str | None, cause: str
+) -> AcquireTimeoutError:
+    """Return the error for a lock that stayed busy. Its note has `cause`, if that is known, in place of `holder`."""
+    error = AcquireTimeoutError(title, waited_s, position, holder)
+    error.__notes__ = [*filter(None, [cause]), f"hint: {how_to_look(*paths)}"]
+    return error
