@@ -106,7 +106,7 @@ def test_kazoos_lock_on_a_path_of_another_dialect_is_an_error_before_anything_is
     with their_lock:
         for lock in locks:
             for attempt in (lock.acquire, lock.try_acquire, lock.queue):
-                with pytest.raises(QueueConflictError, match=MARKERS[kind]):
+                with pytest.raises(QueueConflictError, match="dialect kazoo"):
                     attempt()
         queued(zk, path, 1)
     # The reverse: one of kazoo's that comes while ours is held is found when the grant is verified.
@@ -114,7 +114,7 @@ def test_kazoos_lock_on_a_path_of_another_dialect_is_an_error_before_anything_is
         with lock as grant:
             grant.verify()
             assert their_lock.acquire(blocking=False), "kazoo does not see ours"
-            with pytest.raises(QueueConflictError, match=MARKERS[kind]):
+            with pytest.raises(QueueConflictError, match="dialect kazoo"):
                 grant.verify()
             their_lock.release()
             grant.verify()

@@ -74,7 +74,9 @@ def bad_limit(directory: str, rule: Rule, recorded: int | None) -> ZkCoordError:
             " semaphore, or --permits K/N to `zkcoord run`"
         )
     if rule.limit not in (None, recorded):
-        return LimitMismatchError(directory, rule.limit or 0, recorded)
+        error = LimitMismatchError(directory, rule.limit or 0, recorded)
+        error.add_note(f"hint: give permits=None to use the recorded limit, or call resize({rule.limit})")
+        return error
     return ConfigError(f"permits={rule.weight} can never be granted by {directory}, which has {recorded}")
 
 

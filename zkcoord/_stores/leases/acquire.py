@@ -15,6 +15,7 @@ from functools import partial
 from queue import SimpleQueue
 from typing import Any, cast
 
+from zkcoord._core.conflicts import READ_WRITE, SEMAPHORE, other_kind
 from zkcoord._core.messages import Node, Stop, Won
 from zkcoord._lock import blame, identity
 from zkcoord._lock.attempt import HELD_BY_TASK, HELD_ELSEWHERE, Attempt
@@ -38,7 +39,6 @@ from zkcoord.errors import (
     AlreadyHeldError,
     ConfigError,
     ConnectionLostError,
-    QueueConflictError,
 )
 
 #: How long a try, which is an acquire with ``timeout=0``, waits for the store's answer, in seconds.
@@ -351,8 +351,9 @@ class Acquire(Attempt):
         if isinstance(answer, MISTAKES):
             raise answer
         if isinstance(answer, Busy) and answer.owner == SHARED:
-            kind = "a semaphore" if b'"label":"semaphore"' in answer.data else "a read/write lock"
-            raise QueueConflictError(self.spec.path, (kind,))
+            raise other_kind(
+                self.spec.path, SEMAPHORE if b'"label":"semaphore"' in answer.data else READ_WRITE
+            )
         if isinstance(answer, Stop) or self.lease.is_over:
             raise AcquireCancelledError(self.spec.path, "cancelled")
 

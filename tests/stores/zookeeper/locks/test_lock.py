@@ -38,6 +38,7 @@ from zkcoord import (
     TransactionError,
     ZkLock,
 )
+from zkcoord._core.conflicts import kind_of
 from zkcoord._core.status import LossReason
 from zkcoord._lock.hold import Hold
 from zkcoord._stores.zookeeper.kazoo import private as kazoo_private
@@ -733,7 +734,7 @@ def test_waits_in_a_kazoo_listener_are_refused_and_lose_no_lock(coordinator: Coo
 def test_verify_finds_a_foreign_member(coordinator: Coordinator, zk: KazooClient, path: str) -> None:
     with ZkLock(path, client=coordinator) as grant:
         zk.create(f"{path}/{'0' * 32}__lock__0000000009")
-        with pytest.raises(QueueConflictError, match="__lock__"):
+        with pytest.raises(QueueConflictError, match="dialect kazoo"):
             grant.verify()
 
 
@@ -870,7 +871,7 @@ def test_foreign_member_is_a_conflict_and_nothing_of_ours_stays(
     lock = ZkLock(path, client=coordinator, dialect=dialect)
 
     for attempt in (lock.acquire, lock.try_acquire):
-        with pytest.raises(QueueConflictError, match=re.escape(foreign)) as caught:
+        with pytest.raises(QueueConflictError, match=re.escape(kind_of(foreign) or foreign)) as caught:
             attempt()
         assert (path, (foreign,)) == (caught.value.path, caught.value.children)
 
@@ -881,13 +882,13 @@ def test_kazoos_lock_in_our_queue_is_a_conflict(
     coordinator: Coordinator, make_client: MakeClient, path: str
 ) -> None:
     theirs = KazooLock(make_client(), path, "them")
-    with theirs, pytest.raises(QueueConflictError, match="__lock__"):
+    with theirs, pytest.raises(QueueConflictError, match="dialect kazoo"):
         ZkLock(path, client=coordinator).acquire()
 
 
 def test_queue_names_a_conflict_too(coordinator: Coordinator, zk: KazooClient, path: str) -> None:
     zk.create(f"{path}/latch-0000000000", makepath=True)
-    with pytest.raises(QueueConflictError, match="latch-"):
+    with pytest.raises(QueueConflictError, match="dialect curator-latch"):
         ZkLock(path, client=coordinator).queue()
 
 

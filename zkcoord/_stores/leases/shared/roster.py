@@ -13,9 +13,11 @@ from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from typing import NamedTuple
 
+from zkcoord._core.conflicts import PLAIN, READ_WRITE, SEMAPHORE, other_kind
 from zkcoord._core.limits import bad_limit
 from zkcoord._core.names import READ, WRITE, Rule, permits
 from zkcoord._lock import identity
+from zkcoord._lock.blame import process_of
 from zkcoord._stores.leases.backend import SHARED
 from zkcoord._stores.leases.rosters import ANY_ROOM, END, Room, Snapshot
 from zkcoord.errors import QueueConflictError, ZkCoordError
@@ -186,11 +188,12 @@ class Roster:
         """Return the error if another kind of lock uses the path."""
         owner, text = self.snapshot.owner, self.snapshot.text
         if owner and owner != SHARED:
-            return QueueConflictError(self.path, (identity.describe("a plain lock", text.encode()),))
+            data = text.encode()
+            return other_kind(self.path, PLAIN, [identity.describe(PLAIN, data)], process_of(data))
         if owner and not self.is_ours:
             return QueueConflictError(self.path, (), "a list of holders in an unknown format", is_newer=True)
         if owner and bool(self.limit) != bool(rule.weight):
-            return QueueConflictError(self.path, ("a semaphore" if self.limit else "a read/write lock",))
+            return other_kind(self.path, SEMAPHORE if self.limit else READ_WRITE)
         return None
 
     def refusal(self, rule: Rule) -> ZkCoordError | None:

@@ -15,6 +15,7 @@ from kazoo.exceptions import (
 )
 
 from zkcoord._core import messages as m
+from zkcoord._core.conflicts import foreign_children
 from zkcoord._core.limits import bad_limit
 from zkcoord._core.refusals import GIVE_AUTH, rejection
 from zkcoord._core.status import LossReason
@@ -32,7 +33,6 @@ from zkcoord.errors import (
     ConnectionLostError,
     GrantLostError,
     LoginRefusedError,
-    QueueConflictError,
     SequenceExhaustedError,
     SessionFullError,
     ZkCoordError,
@@ -70,7 +70,7 @@ def error_for(
         case m.Busy():
             return _busy(acquire, waited_s, acquire.position)
         case m.Conflicted(directory, children):
-            return QueueConflictError(directory, children)
+            return foreign_children(directory, children)
         case m.Exhausted(directory, sequence):
             return SequenceExhaustedError(directory, sequence)
         case m.BadLimit(directory, recorded):

@@ -20,6 +20,7 @@ from kazoo.interfaces import IAsyncResult
 from kazoo.protocol import serialization
 from kazoo.protocol.states import ZnodeStat
 
+from zkcoord._core.conflicts import foreign_children
 from zkcoord._core.paths import normalize
 from zkcoord._core.status import LossReason
 from zkcoord._lock.grant_async import AsyncGrant
@@ -49,7 +50,6 @@ from zkcoord.errors import (
     ConfigError,
     ConnectionLostError,
     GrantLostError,
-    QueueConflictError,
     TransactionError,
 )
 
@@ -160,7 +160,7 @@ class AsyncZkGrant(AsyncGrant):
                 children = await self._ask(request, deadline, is_repeatable=True)
                 conflicts = conflicts_of(children, node.name, rules[node.directory])
                 if conflicts:
-                    raise QueueConflictError(node.directory, conflicts)
+                    raise foreign_children(node.directory, conflicts)
         self.check()
 
     def on_revoke(self, callback: Callable[[Self], object]) -> Callable[[], None]:

@@ -11,6 +11,7 @@ from typing import Literal, Never, Self
 
 from kazoo.security import ACL
 
+from zkcoord._core.conflicts import foreign_children, kind_of
 from zkcoord._core.limits import bad_limit, decode_limit, encode_limit, is_missing_limit
 from zkcoord._core.names import parse
 from zkcoord._lock.identity import Owner, alone
@@ -28,7 +29,7 @@ from zkcoord._stores.zookeeper.locks.specs import semaphore_spec
 from zkcoord._stores.zookeeper.rules.queue import find_conflicts, free_permits
 from zkcoord._stores.zookeeper.znodes import calls_async as znodes
 from zkcoord._stores.zookeeper.znodes.values import Deadline
-from zkcoord.errors import ConfigError, LimitMismatchError, QueueConflictError
+from zkcoord.errors import ConfigError, LimitMismatchError
 
 log = get_logger("acquire")
 
@@ -127,7 +128,7 @@ class AsyncZkSemaphore(AsyncQueueLock):
             (await session_of(self._coordinator())).limits.note(self.path, limit)
         children = await znodes.children_async(self.path, client=self._coordinator(), timeout=by) or []
         if conflicts := find_conflicts(children, self._spec.rule):
-            raise QueueConflictError(self.path, conflicts)
+            raise foreign_children(self.path, conflicts)
         if limit is None:
             raise bad_limit(self.path, self._spec.rule, None)
         return free_permits(children, limit)
@@ -194,9 +195,12 @@ class AsyncZkSemaphore(AsyncQueueLock):
         if foreign := [
             name for name in children if not ((member := parse(name)) and member.kind == "permit")
         ]:
+            kind = kind_of(first_child := min(foreign))
+            use = (
+                f"is {kind}" if kind else f"has the child {first_child!r:.80} of another lock or application"
+            )
             raise ConfigError(
-                f"the semaphore {self.path} does not exist yet, and its path has the child {min(foreign)!r:.80} of"
-                " another lock or application: choose another path"
+                f"the semaphore {self.path} does not exist yet, and its path {use}: choose another path"
             )
         first = copy.copy(self)
         first._spec = replace(self._spec, rule=replace(self._spec.rule, limit=limit))

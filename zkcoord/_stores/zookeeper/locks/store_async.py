@@ -7,6 +7,7 @@ from typing import Any
 
 from kazoo.protocol.paths import join
 
+from zkcoord._core.conflicts import foreign_children
 from zkcoord._lock.driver import Driver
 from zkcoord._lock.grant_async import AsyncGrant
 from zkcoord._lock.members import Member, member, ordered
@@ -20,7 +21,7 @@ from zkcoord._stores.zookeeper.znodes import calls_async as znodes
 from zkcoord._stores.zookeeper.znodes.clients import Client, has_ended
 from zkcoord._stores.zookeeper.znodes.follow_async import AsyncHeadFollower
 from zkcoord._stores.zookeeper.znodes.values import Deadline, Record
-from zkcoord.errors import ConfigError, QueueConflictError
+from zkcoord.errors import ConfigError
 
 #: If a holder leaves between the listing and the read, its successor is read instead: at most so many, one by one.
 _MOST_HOLDERS = 5
@@ -76,7 +77,7 @@ class AsyncZkStore:
         ((path, rule),) = lock._spec.places
         names = ordered(await self.children(path, deadline))
         if conflicts := find_conflicts(names, rule):
-            raise QueueConflictError(path, conflicts)
+            raise foreign_children(path, conflicts)
         if not names:
             return None
         with suppress(ConfigError):

@@ -12,6 +12,7 @@ from kazoo.client import KazooClient
 from kazoo.exceptions import NoAuthError, NoNodeError
 from kazoo.protocol.states import ZnodeStat
 
+from zkcoord._core.conflicts import foreign_children
 from zkcoord._core.limits import decode_limit
 from zkcoord._core.names import ParsedName, Rule
 from zkcoord._core.paths import normalize
@@ -33,7 +34,6 @@ from zkcoord._stores.zookeeper.monitoring.requests import (
 )
 from zkcoord._stores.zookeeper.monitoring.table import LockTable
 from zkcoord._stores.zookeeper.rules.queue import find_conflicts
-from zkcoord.errors import QueueConflictError
 
 #: If a holder leaves between the listing and the read, its successor is read instead, at most this many times.
 _ROUNDS = 5
@@ -80,7 +80,7 @@ def read_places(client: KazooClient, places: Sequence[tuple[str, Rule]], until: 
         members = read_queue(client, path, timeout=max(_LAST_LOOK_S, until - clock.now()))
         conflicts = find_conflicts((member.name for member in members), rule)
         if conflicts:
-            raise QueueConflictError(path, conflicts)
+            raise foreign_children(path, conflicts)
         found += members
     return tuple(found)
 

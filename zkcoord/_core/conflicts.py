@@ -1,0 +1,59 @@
+"""The error for a path that another kind of lock uses, on every store: it names that kind, and what to use."""
+
+from collections.abc import Iterable
+
+from zkcoord._core.names import parse
+from zkcoord.errors import QueueConflictError
+
+PLAIN, READ_WRITE, SEMAPHORE = "a plain lock", "a read/write lock", "a semaphore"
+_KAZOO, _LATCH = "a lock of the dialect kazoo", "a lock of the dialect curator-latch"
+
+#: The kind of lock by the marker in a member's name.
+_KINDS = {
+    "lock-": PLAIN,
+    "__READ__": READ_WRITE,
+    "__WRIT__": READ_WRITE,
+    "permit-": SEMAPHORE,
+    "__lock__": _KAZOO,
+    "__rlock__": _KAZOO,
+    "latch-": _LATCH,
+}
+
+#: What can share a path with each kind.
+_INSTEAD = {
+    PLAIN: "a plain lock of the default dialect",
+    READ_WRITE: "the .read or .write of a read/write lock",
+    SEMAPHORE: "a semaphore with permits=None",
+    _KAZOO: 'a lock with dialect="kazoo"',
+    _LATCH: 'a lock with dialect="curator-latch"',
+}
+
+
+def kind_of(name: str) -> str | None:
+    """Return the kind of lock that a znode is a member of; None if it is unknown, or its number has overflowed."""
+    member = parse(name)
+    return _KINDS[member.marker] if member and member.sequence >= 0 else None
+
+
+def other_kind(path: str, kind: str, children: Iterable[str] = (), holder: str = "") -> QueueConflictError:
+    """Return the error for a path that is a lock of this `kind`. `holder` is a process that is known to hold it."""
+    error = QueueConflictError(path, tuple(children) or (kind,))
+    error.__notes__ = [
+        f"{path} is {kind}" + (f", held by {holder}" if holder else ""),
+        f"hint: use {_INSTEAD[kind]} there, or choose another path",
+    ]
+    return error
+
+
+def foreign_children(path: str, children: tuple[str, ...]) -> QueueConflictError:
+    """Return the error for znodes that cannot share a queue with this lock. It names only those of no known kind."""
+    kinds = sorted(set(filter(None, map(kind_of, children))))
+    unknown = tuple(name for name in children if not kind_of(name))
+    if len(kinds) == 1 and not unknown:
+        return other_kind(path, kinds[0], children)
+    error = QueueConflictError(path, unknown)
+    error.children = children
+    if kinds:
+        error.__notes__ = [f"{path} is {' and '.join(kinds)}", *(error.__notes__ if unknown else ())]
+    error.add_note("hint: find out which programs use this path, and give each kind of lock its own")
+    return error
