@@ -1,5 +1,6 @@
 """What the refusals of several packages share."""
 
+import errno
 import re
 
 from zkcoord.errors import ConfigError
@@ -18,6 +19,19 @@ GIVE_AUTH = (
 
 #: Hosts with ports, and a chroot. Any other string may contain a password.
 _HOSTS = r"(?:(?:[\w.-]+|\[[\da-fA-F:]+\]):\d{1,5}\b(?:, ?)?)+(?:/[\w./-]*)?"
+
+#: How kazoo and the drivers report a closed port. Many keep only the text of the system's error, or its number.
+_CLOSED_PORT = (
+    rf"(?i)connection ?refused|actively refused|\[Errno {errno.ECONNREFUSED}]|\({errno.ECONNREFUSED}\)"
+)
+
+#: What to do about a closed port.
+CHECK_PORT = "hint: check the host and the port, and that the server is running"
+
+
+def is_closed_port(problem: str) -> bool:
+    """Return whether the text of a client's error says that nothing listens at the server's address."""
+    return re.search(_CLOSED_PORT, problem) is not None
 
 
 def instead_of_client(client: object) -> str:

@@ -32,7 +32,7 @@ from zkcoord._stores.leases.lease import ASK_S, Lease, Renewer, hold_here, is_he
 from zkcoord._stores.leases.local_queue import SILENT_S, LocalQueue
 from zkcoord._stores.leases.pace import Pace
 from zkcoord._stores.leases.polling import RETRY_S, Mode, Rank
-from zkcoord._stores.leases.refusals import QueuedError
+from zkcoord._stores.leases.refusals import UNAVAILABLE, QueuedError, unanswered
 from zkcoord.errors import (
     AcquireCancelledError,
     AcquireTimeoutError,
@@ -421,9 +421,9 @@ class Acquire(Attempt):
         if isinstance(last, QueuedError):
             return AcquireTimeoutError(path, waited_s, 1, None, str(last))
         if isinstance(last, Exception):
-            why = f"the server was unavailable for {waited_s:.2f} s"
+            why = f"{UNAVAILABLE} for {waited_s:.2f} s"
             problem = self.renewer.pool.diagnosis.blocked or describe(last)
-            error = ConnectionLostError(why, maybe_applied=True, note=f"{path}: {problem}")
+            error = unanswered(why, f"{path}: {problem}", maybe_applied=True)
             error.__cause__ = last
             return error
         holder, cause, ahead = None, "", 1

@@ -36,9 +36,9 @@ from zkcoord._stores.leases.django_atomic import (
 from zkcoord._stores.leases.driver import LeaseDriver
 from zkcoord._stores.leases.lease import Renewer, lease_of, renewer_for
 from zkcoord._stores.leases.pace import USUAL, Pace
-from zkcoord._stores.leases.refusals import QueuedError
+from zkcoord._stores.leases.refusals import QueuedError, unanswered
 from zkcoord._stores.leases.server import LONGEST_S, SHORTEST_S, LeaseServer, default_server
-from zkcoord.errors import ConfigError, ConnectionLostError
+from zkcoord.errors import ConfigError
 
 T = TypeVar("T")
 G = TypeVar("G", bound="LeaseGrant")
@@ -196,7 +196,7 @@ class LeaseLock(Lock[G]):
                 answer = later
         if isinstance(answer, Exception):
             why = str(answer) if isinstance(answer, QueuedError) else "no answer in time"
-            raise ConnectionLostError(why, note=f"{self.path}: {describe(answer)}") from answer
+            raise unanswered(why, f"{self.path}: {describe(answer)}") from answer
         assert not isinstance(answer, Stop), "nobody else knows the mailbox"
         return answer
 

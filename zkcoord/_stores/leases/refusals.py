@@ -11,9 +11,9 @@ zkcoord from creating one of its tables.
 import re
 from enum import Enum, auto
 
-from zkcoord._core.refusals import rejection
+from zkcoord._core.refusals import CHECK_PORT, is_closed_port, rejection
 from zkcoord._runtime import clock
-from zkcoord.errors import ConfigError
+from zkcoord.errors import ConfigError, ConnectionLostError
 
 #: An `UNKNOWN` error counts as a refusal once it has come so often, over so many seconds.
 _TIMES, _LASTS_S = 3, 3.0
@@ -23,6 +23,8 @@ _MOST_COUNTED = 16
 
 #: The attribute that `mark_untried` sets.
 _UNTRIED = "zkcoord_is_untried"
+
+UNAVAILABLE = "the server was unavailable"
 
 _REJECTS = (
     "the server rejects this client: check the user, password, TLS settings, database, tables and permissions that"
@@ -68,6 +70,19 @@ class QueuedError(TimeoutError):
 def describe(error: BaseException) -> str:
     """Return an error's type and text. The repr of redis-py's errors lacks the text."""
     return f"{type(error).__name__}: {error}"
+
+
+def unanswered(
+    text: str, note: str, *, maybe_applied: bool = False, hosts: str | None = None
+) -> ConnectionLostError:
+    """Return the error for a server that did not answer. If the `note` tells of a closed port, that comes first."""
+    note = " ".join(note.split())  # libpq's errors have several lines
+    if not is_closed_port(note):
+        return ConnectionLostError(text, maybe_applied, note=note, hosts=hosts)
+    text = f"connection refused: {text if text.startswith(UNAVAILABLE) else UNAVAILABLE}"
+    error = ConnectionLostError(text, maybe_applied, note=note, hosts=hosts)
+    error.add_note(CHECK_PORT)
+    return error
 
 
 def rejected(error: Exception, rights: str = "") -> ConfigError:

@@ -24,7 +24,7 @@ from zkcoord._stores.leases.lease import ASK_S, Renewer, lease_of
 from zkcoord._stores.leases.listing import break_holder, members_of, unpack
 from zkcoord._stores.leases.locks_async import AsyncLeaseGrant, AsyncLeaseLock, AsyncSqlGrant
 from zkcoord._stores.leases.pace import LONG, SPARING
-from zkcoord._stores.leases.refusals import QueuedError
+from zkcoord._stores.leases.refusals import QueuedError, unanswered
 from zkcoord._stores.leases.server import LeaseServer
 from zkcoord.errors import ConnectionLostError
 
@@ -72,7 +72,7 @@ async def ask_async(
         if clock.now() >= until:
             note = f"asked: {server.hosts} ({describe(problem)})"
             why = str(problem) if isinstance(problem, QueuedError) else "the server did not answer in time"
-            raise ConnectionLostError(why, True, note=note, hosts=server.hosts) from problem
+            raise unanswered(why, note, maybe_applied=True, hosts=server.hosts) from problem
 
 
 async def queue_async(server: LeaseServer, path: str, timeout: float | None) -> tuple[Member, ...]:
