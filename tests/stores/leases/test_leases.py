@@ -762,7 +762,7 @@ def test_logging_handler_that_blocks_delays_no_lock(connect: Any, monkeypatch: p
 
 
 @pytest.mark.parametrize(
-    ("module", "cure"), [("sqlalchemy", "pip install sqlalchemy"), ("MySQLdb", "install that driver")]
+    ("module", "cure"), [("sqlalchemy", "pip install sqlalchemy"), ("MySQLdb", "pip install mysqlclient")]
 )
 def test_missing_module_is_named(module: str, cure: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, module, None)  # its import fails

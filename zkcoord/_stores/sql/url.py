@@ -21,6 +21,19 @@ _DRIVERS = {
     "mariadb": _MYSQL,
 }
 
+#: What to install for each of these modules.
+_PACKAGES = {
+    "psycopg": '"psycopg[binary]"',
+    "psycopg2": "psycopg2-binary",
+    "asyncpg": "asyncpg",
+    "MySQLdb": "mysqlclient",
+    "pymysql": '"pymysql[rsa]"',
+    "aiomysql": "aiomysql",
+}
+
+#: The driver to ask for if a URL names none, and none is installed. These need no compiler.
+_ADVISED = {"postgresql": "psycopg", "mysql": "pymysql", "mariadb": "pymysql"}
+
 #: Options for the connection pools of Prisma, Supabase, Rails, Django and JDBC. A lock has its own.
 _OF_POOLS = (
     "pgbouncer connection_limit pool_timeout supa pool reconnect conn_max_age conn_health_checks autoReconnect"
@@ -90,6 +103,8 @@ def _new_engine(given: Any) -> Any:
             cure = _SCHEMES
         elif error.name == "sqlalchemy":
             cure = "pip install sqlalchemy, or pass a function that returns a new connection"
+        elif error.name in _PACKAGES:
+            cure = f"pip install {_PACKAGES[error.name]}"
         raise ConfigError(f"client is a URL, which needs the module {error.name}: {cure}") from error
     except Exception as error:
         signals.pass_on(error)
@@ -135,10 +150,12 @@ def _with_hosts_as_options(start: str, hosts: str, database: str, options: str) 
 def _with_driver(url: Any) -> Any:
     if url.drivername == "sqlite+aiosqlite":
         return url.set(drivername="sqlite")
-    installed = [name for name, module in _DRIVERS.get(url.drivername, {}).items() if find_spec(module)]
-    if not installed or url.get_driver_name() in installed:
+    if url.drivername not in _DRIVERS:
         return url
-    return url.set(drivername=f"{url.drivername}+{installed[0]}")
+    installed = [name for name, module in _DRIVERS[url.drivername].items() if find_spec(module)]
+    if url.get_driver_name() in installed:
+        return url
+    return url.set(drivername=f"{url.drivername}+{installed[0] if installed else _ADVISED[url.drivername]}")
 
 
 def _respell_postgres(options: dict[str, Any], driver: str) -> dict[str, Any]:
