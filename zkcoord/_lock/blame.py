@@ -8,7 +8,7 @@ def process_of(data: bytes) -> str:
     """Name the process that has written a member's data, escaped; empty if the data says nothing."""
     member = sole_holder("", 0, data)
     worker = f"task {member.task}" if member.task else member.thread and f"thread {member.thread}"
-    process = ", ".join(filter(None, (member.host, member.pid and f"pid {member.pid}", worker)))
+    process = ", ".join(filter(None, (member.host, f"pid {member.pid}" if member.pid else None, worker)))
     if not (name := name_of(member)):
         return process
     return f'{process} ("{name}")' if process else f'"{name}"'

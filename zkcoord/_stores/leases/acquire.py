@@ -444,7 +444,7 @@ class Acquire(Attempt):
         path, process, count = self.spec.path, blame.process_of(answer.data), self._count_holders(answer)
         if not (process and count):
             return answer.blocked and f"{path}: {answer.blocked}"
-        held = f"{path} is held by {process}" + (f" and {count - 1} more" if count > 1 else "")
+        held = f"{path} is held by {process}" + (f", and by {count - 1} more" if count > 1 else "")
         return f"{held}; {answer.blocked}" if answer.blocked else held
 
     def _count_holders(self, answer: Busy) -> int:

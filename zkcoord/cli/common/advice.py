@@ -1,8 +1,10 @@
 """Rewrites the advice in the library's errors for the command line, where there are options and no arguments."""
 
 import re
+import sys
 
 from zkcoord import errors
+from zkcoord.cli.common import stderr
 
 #: Phrases of the library, and what a command says instead.
 PHRASES = {
@@ -27,6 +29,7 @@ PHRASES = {
     "resize() or `zkcoord resize`, or give permits= to the semaphore, or": "`zkcoord resize`, or give",
     "names that come from data with zkcoord.quote()": "such names, for example as in a URL (%2F)",
     " as the hosts of Coordinator or configure()": "",
+    ", or pass a function that returns a new connection": "",
     " or SlotName()": "",
     " or late=": "",
     "use a longer timeout": "give a longer --timeout",
@@ -34,6 +37,9 @@ PHRASES = {
 
 #: An argument that has an option of the same name. Inside a path or URL, it is part of the user's own text.
 _ARGUMENT = re.compile(r"(?<![^\s(])(auth|acl|ca|certfile|keyfile|keyfile_password|permits)=(?=(\S?))")
+
+#: How the library begins an error about a store's URL.
+_CLIENT = re.compile(r"\A(?:client(?= is | has | lists | must list )|RedisLock(?= needs ))")
 
 
 def for_commands(text: str) -> str:
@@ -46,6 +52,21 @@ def for_commands(text: str) -> str:
 def explain(error: BaseException) -> str:
     """As `zkcoord.errors.explain`, with advice for the command line."""
     return for_commands(errors.explain(error))
+
+
+def report(error: BaseException, store_option: str = "--hosts") -> None:
+    """Print an error: in one line, or on a terminal with a line for each note. `store_option` has named the store."""
+    is_terminal = stderr.structured is None and sys.stderr.isatty()
+    text = for_commands(_in_lines(error)) if is_terminal else explain(error)
+    stderr.say(_CLIENT.sub(store_option, text))
+
+
+def _in_lines(error: BaseException) -> str:
+    """Return the error's text, its notes, and last its hints. A note that is only the path goes before the text."""
+    text, notes = str(error) or type(error).__name__, list(getattr(error, "__notes__", ()))
+    if notes and notes[0] == getattr(error, "path", None):
+        text = f"{notes.pop(0)}: {text}"
+    return "\n".join([text, *sorted(notes, key=lambda note: note.startswith("hint: "))])
 
 
 def _as_option(argument: re.Match[str]) -> str:

@@ -1,0 +1,48 @@
+"""Suggests the path that a user at a terminal may have meant. It walks down the path, and never reads the tree."""
+
+import sys
+from contextlib import suppress
+from difflib import get_close_matches
+from itertools import takewhile
+
+import click
+from kazoo.client import KazooClient
+
+from zkcoord._runtime.deadline import Deadline
+from zkcoord._stores.zookeeper.monitoring.requests import answer_if_any
+from zkcoord.cli.common.look import BaseLook, Look
+from zkcoord.cli.common.options import Settings
+from zkcoord.cli.common.views import path_text
+from zkcoord.errors import ConnectionLostError
+
+#: The longest time for the requests and the comparisons together, in seconds.
+_LIMIT_S = 0.8
+
+#: Two names count as similar if at least this share of their characters matches.
+_SIMILAR = 0.75
+
+
+def suggest_spelling(settings: Settings, look: BaseLook, path: str) -> None:
+    """Name on stderr a znode that resembles a missing one. Scripts get no suggestion, and pay for none."""
+    if not isinstance(look, Look) or settings.is_json or not (sys.stdout.isatty() and sys.stderr.isatty()):
+        return
+    with suppress(ConnectionLostError):  # this is only a hint
+        meant = _nearest(look.client, path, look.deadline.within(_LIMIT_S))
+        if meant and meant != path:
+            click.echo(f"hint: did you mean {path_text(meant)}?", err=True)
+
+
+def _nearest(client: KazooClient, path: str, deadline: Deadline) -> str | None:
+    """Return the path with the most similar name in place of each missing one; None if one resembles nothing."""
+    found = ""
+    for name in path.split("/")[1:]:
+        if answer_if_any(client.exists_async(f"{found}/{name}"), deadline) is None:
+            children = answer_if_any(client.get_children_async(found or "/"), deadline) or ()
+            by_lowercase = {child.lower(): child for child in children}
+            in_time = takewhile(lambda _: not deadline.is_over, by_lowercase)
+            similar = get_close_matches(name.lower(), in_time, n=1, cutoff=_SIMILAR)
+            if not similar or deadline.is_over:
+                return None
+            name = by_lowercase[similar[0]]
+        found += f"/{name}"
+    return found
