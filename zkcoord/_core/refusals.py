@@ -25,9 +25,6 @@ _CLOSED_PORT = (
     rf"(?i)connection ?refused|actively refused|\[Errno {errno.ECONNREFUSED}]|\({errno.ECONNREFUSED}\)"
 )
 
-#: What to do about a closed port.
-CHECK_PORT = "hint: check the host and the port, and that the server is running"
-
 
 def is_closed_port(problem: str) -> bool:
     """Return whether the text of a client's error says that nothing listens at the server's address."""

@@ -233,7 +233,7 @@ def test_a_closed_port_is_named_first(form, closed_port, use, zkcoord, on_termin
     assert (69, 1, True) == (code, piped.count("\n"), piped.startswith("zkcoord: connection refused: ")), (
         piped
     )
-    assert lines[-1].startswith("hint: check the host and the port"), lines
+    assert lines[-1].startswith("hint: check the host"), lines
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ zkcoord from creating one of its tables.
 import re
 from enum import Enum, auto
 
-from zkcoord._core.refusals import CHECK_PORT, is_closed_port, rejection
+from zkcoord._core.refusals import is_closed_port, rejection
 from zkcoord._runtime import clock
 from zkcoord.errors import ConfigError, ConnectionLostError
 
@@ -81,7 +81,7 @@ def unanswered(
         return ConnectionLostError(text, maybe_applied, note=note, hosts=hosts)
     text = f"connection refused: {text if text.startswith(UNAVAILABLE) else UNAVAILABLE}"
     error = ConnectionLostError(text, maybe_applied, note=note, hosts=hosts)
-    error.add_note(CHECK_PORT)
+    error.add_note("hint: check the host and the port, and that the server is running")
     return error
 
 

@@ -26,7 +26,7 @@ SESSION_S, WHOLE_S, SHORT_S = 40.0, 5.0, 0.5
 
 
 def note_of(client):
-    return client.error_for().__notes__[0]
+    return "; ".join(client.error_for().__notes__)
 
 
 @pytest.fixture(autouse=True)
@@ -174,7 +174,7 @@ def test_error_names_only_the_servers_that_were_asked(make_coordinator, refused_
         with frozen.accept()[0], pytest.raises(ConnectionLostError) as caught:
             client.connect(0.01)
 
-    [note] = caught.value.__notes__
+    note = "; ".join(caught.value.__notes__)
     assert note.startswith(f"asked: {asked} (")
     assert "quorum" not in note
     assert client.hosts == caught.value.hosts

@@ -21,7 +21,7 @@ from kazoo.client import KazooClient
 from kazoo.security import ACL, OPEN_ACL_UNSAFE
 
 from zkcoord._core.messages import Cancelled, Refused, Stop
-from zkcoord._core.refusals import CHECK_PORT, instead_of_client, is_closed_port
+from zkcoord._core.refusals import instead_of_client, is_closed_port
 from zkcoord._lock.hold import Hold
 from zkcoord._lock.spec import Key
 from zkcoord._moved import deprecated
@@ -398,7 +398,8 @@ class Coordinator:
         if refusal is None and since is not None and not self.client.connected and is_closed_port(problem):
             text, note = f"connection refused: {text}", f"asked: {asked}{problem}"
             error = ConnectionLostError(text, maybe_applied, note=note, since=since, hosts=self.hosts)
-            error.add_note(CHECK_PORT if asked == self.hosts else f"hint: {advice}")
+            running = "check the hosts and ports, and that the servers are running and have a quorum"
+            error.add_note(f"hint: {running if asked == self.hosts else advice}")
             return error
         note = f"asked: {asked}{problem}; {advice if refusal is None else refusal.text}"
         if refusal is not None and refusal.is_certain:
