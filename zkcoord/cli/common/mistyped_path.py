@@ -16,7 +16,7 @@ from zkcoord.cli.common.views import path_text
 from zkcoord.errors import ConnectionLostError
 
 #: The longest time for the requests and the comparisons together, in seconds.
-_LIMIT_S = 0.8
+_LIMIT_S = 0.5
 
 #: Two names count as similar if at least this share of their characters matches.
 _SIMILAR = 0.75
