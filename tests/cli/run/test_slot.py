@@ -356,15 +356,26 @@ NO_DIRECTORY = (
 
 @pytest.mark.parametrize("start", [NO_DIRECTORY, FULL_DISK], ids=["no directory", "full disk"])
 def test_last_lines_of_each_attempt_are_kept_without_a_temporary_file(cron, zk, path, start):
-    script = "if [ $ZKCOORD_ATTEMPT = 1 ]; then seq 2000; else echo second; fi >&2; echo out; exit 3"
+    script = "if [ $ZKCOORD_ATTEMPT = 1 ]; then seq 2000 >&2; else echo second >&2; echo out; fi; exit 3"
     program = [*cli.PROGRAM[:1], "-c", start]
 
     code, out, err = cli.finish(cron.start(script, "--attempts", "2", "--keep-output", program=program))
 
     numbers = [str(number) for number in range(1, 2001)]
-    assert (3, "out\nout\n", [*numbers, "second"]) == (code, out, err.splitlines())
+    assert (3, "out\n", [*numbers, "second"]) == (code, out, err.splitlines())
     errors = [run["error"].splitlines() for run in json.loads(zk.get(path)[0])["runs"]]
     assert [["exit code 3", *numbers[-10:]], ["exit code 3", "second"]] == errors
+
+
+@pytest.mark.parametrize("to", [1, 2])
+def test_a_stalled_reader_delays_no_attempt_without_a_temporary_file(cron, zk, path, to):
+    program = [*cli.PROGRAM[:1], "-c", NO_DIRECTORY]
+    script = f"[ $ZKCOORD_ATTEMPT = 2 ] || head -c 100000 /dev/zero >&{to}; exit 3"  # one pipe is not enough
+    process = cron.start(script, "--attempts", "2", "--keep-output", program=program)
+
+    wait_until(lambda: zk.exists(path) and 2 == zk.get(path)[0].count(b"exit code 3"))
+
+    assert 3 == cli.finish(process)[0]
 
 
 def test_closed_output_is_no_reason_not_to_run(hosts, path, tmp_path):
