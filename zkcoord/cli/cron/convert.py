@@ -126,7 +126,8 @@ def _shared_flocks(found: Crontab, prefix: str) -> Iterator[tuple[int, str]]:
             yield (
                 last,
                 f"lines {', '.join(map(str, earlier))} and {last} share a flock, which does not exclude them on"
-                f" different hosts: in each, replace `flock FILE` with `{run}`; for -n, add --wait 0 after run",
+                f" different hosts: in each, replace `flock FILE` with `{run}`; for -n, add --wait 0 after run, and"
+                " for -c, write sh -c",
             )
 
 
