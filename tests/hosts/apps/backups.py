@@ -95,7 +95,7 @@ class Backups(Application):
         self.operator_variables = {**variables, "ZKCOORD_HOSTS": f"localhost:{self.operators_port(port)}"}
         self._prepare_releases()
         # A new JVM takes seconds for its first TLS handshake, and the hosts would rightly warn of that.
-        wait_until(lambda: 0 == self.command("locks").returncode)
+        wait_until(lambda: 0 == self.command("jobs").returncode)
         self.hosts = [self._start(self.first) for _ in range(3)]
         self._wait_until_running()
         wait_until(lambda: len(self.listing("jobs")) == 1 + self._housekeeping)

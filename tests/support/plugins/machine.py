@@ -1,8 +1,9 @@
-"""A plugin for pytest that keeps the machine's zone data, shell settings and mount options from deciding a test."""
+"""A plugin for pytest that keeps the machine's zone data, settings, servers and mounts from deciding a test."""
 
 import os
 import time
 import zoneinfo
+from collections.abc import Iterator
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -20,6 +21,14 @@ def _use_zones(folder: str) -> None:
     os.environ["TZDIR"] = os.environ["PYTHONTZPATH"] = folder
     zoneinfo.reset_tzpath()
     time.tzset()
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _no_admin_server() -> Iterator[None]:
+    """Commands may ask ZooKeeper's admin server, but port 8080 is the user's. Nothing can listen on port 0."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("zkcoord.cli.common.liveness._ADMIN_PORT", 0)
+        yield
 
 
 @pytest.fixture(scope="session")
