@@ -419,6 +419,28 @@ class Checks:
         assert (2**60 + 1, 1) == (table.ours.take("me"), len(table.ours.sent))
         assert ("me", 2**60 + 1) == table.row()
 
+    @pytest.mark.parametrize("when", ["BEFORE", "AFTER"])
+    @pytest.mark.parametrize("event", ["INSERT", "UPDATE"])
+    def test_trigger_hides_no_token(self, table, when, event):
+        """As of an audit, whose rows have ids of their own."""
+        table.run("CREATE TABLE {}_audit (id SERIAL)")
+        table.run(
+            f"CREATE TRIGGER {{0}}_on {when} {event} ON {{0}} FOR EACH ROW INSERT INTO {{0}}_audit VALUES ()"
+        )
+        for path in "/a", "/new":
+            token = table.ours.take("me", path)
+            assert ("me", token) == table.row(path)
+            table.ours.drop("me", path)
+        tokens = table.take_as_one_batch("me", ["/a", "/new", "/newer"])
+        assert {path: table.row(path)[1] for path in tokens} == tokens
+
+    def test_trigger_keeps_no_old_row_from_being_deleted(self, table):
+        table.run("CREATE TRIGGER {0}_on AFTER INSERT ON {0} FOR EACH ROW SET @audited = 1")
+        table.change("token = 5")
+        with closing(Client(table.url)) as newcomer:
+            newcomer.take("me", "/new")
+        assert [] == table.run("SELECT 1 FROM {} WHERE name = '/a'")
+
     @pytest.mark.parametrize("until", [1e18, 1], ids=["held", "expired"])
     def test_repeated_request_keeps_the_token(self, table, until):
         token = table.ours.take("me")

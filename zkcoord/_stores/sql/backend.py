@@ -336,9 +336,11 @@ class SqlBackend(SqlClient):
             if code_of(error) != "1062":  # the row exists
                 raise
             return 0
-        if token := made.rowcount and made.lastrowid:
-            self.sweep(connection)
-        return int(token or 0)
+        if not made.rowcount:
+            return 0
+        token = _token_in(made)
+        self.sweep(connection)
+        return token
 
     def _take_used(self, connection: Any, values: dict[str, Any], place: Place) -> int | Busy:
         """As `take`, for a newcomer on MySQL that may wait. A free lock takes one message."""
@@ -353,9 +355,12 @@ class SqlBackend(SqlClient):
                 raise
             found = _survey(connection, values)  # the server has refused the message
         else:
-            if result.rowcount:  # the offer proves nothing: another client may have been faster
-                return int(result.lastrowid)
-            found = _Survey.of_offer(result)
+            if not result.rowcount:  # the offer proves nothing: another client may have been faster
+                found = _Survey.of_offer(result)
+            elif token := _token_in(result):
+                return token
+            else:
+                found = _survey(connection, values)
         return _take_or_wait(connection, values, found, True, place, self.sweep)
 
     def sweep(self, connection: Any) -> None:
@@ -418,6 +423,15 @@ class SqlBackend(SqlClient):
             if not is_missing_table(error):
                 raise
             return None
+
+
+def _token_in(written: Any) -> int:
+    """
+    Return the token with which MySQL has answered a statement that took a lock, or 0.
+
+    After a trigger, the answer lacks it. A survey then finds the caller as the holder, with its token.
+    """
+    return int(written.lastrowid or 0)
 
 
 def _survey(connection: Any, values: dict[str, Any]) -> _Survey | None:
