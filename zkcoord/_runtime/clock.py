@@ -87,11 +87,10 @@ def other_threads_cpu_s() -> float:
 
 def sleep(seconds: float) -> None:
     """Let the calling thread sleep."""
-    if isinstance(time.sleep, BuiltinFunctionType) or green.is_on():
-        try:
-            time.sleep(seconds)
-        finally:
-            greenlets.stop_if_inherited()
+    if green.is_on():
+        greenlets.call(time.sleep, seconds)
+    elif isinstance(time.sleep, BuiltinFunctionType):
+        time.sleep(seconds)
     else:  # A test has replaced `time.sleep`. With a mock, zkcoord's threads would spin or die.
         # A detector of blocking calls would raise in the wait of a `threading.Event`, too.
         with suppress(Empty):
@@ -110,6 +109,8 @@ def get(queue: SimpleQueue[T], until: float | None) -> T:
     Raises:
         queue.Empty: there was no item until then; None = wait forever.
     """
+    if green.is_followed and not greenlets.is_in_call():
+        return greenlets.call(get, queue, until)
     is_main = threading.get_ident() == threading.main_thread().ident
     longest_s = _LONGEST_S if is_main else threading.TIMEOUT_MAX
     while True:

@@ -1,5 +1,5 @@
 """
-Which greenlets are zkcoord's own, and how they stop in a forked child.
+Which greenlets are zkcoord's own or wait in its code, and how they stop in a forked child.
 
 Under gevent, zkcoord's and kazoo's threads are greenlets, and these survive a fork. They would send the parent's
 heartbeats and read its replies. They cannot simply be killed either: their ``finally`` blocks would close the parent's
@@ -7,9 +7,12 @@ sessions, or roll back a job's transaction. So they stop for good where they are
 
 - A greenlet that runs only zkcoord's code gets `Disinherited`, and stops at the first `stop_if_inherited` on its way
   out. That ends its wait, or the child would poll the parent's socket forever.
-- A greenlet that runs the user's code gets no exception. It stops when it is next woken.
+- One of zkcoord's that runs the user's code gets no exception. It stops when it is next woken.
+- A greenlet of the program stops if it is within a `call`, and else goes on. It gets `Disinherited`, which never leaves
+  that call: after an error, a web handler would answer the parent's request.
 
-This uses ``greenlet.settrace``, so a tracer that the child sets before its first wait is lost.
+This uses ``greenlet.settrace``, so a tracer that the child sets before its first wait is lost. If the child calls
+``sys.exit`` before that wait, and the main greenlet is within psycopg, that cancels the parent's statement.
 
 Without gevent, nothing here has any effect.
 """
@@ -17,17 +20,23 @@ Without gevent, nothing here has any effect.
 import os
 import sys
 import weakref
+from collections.abc import Callable
 from contextlib import suppress
-from typing import Any
+from typing import Any, TypeVar
 
 from zkcoord._runtime import green
 from zkcoord._runtime.late_imports import child_hooks
+
+T = TypeVar("T")
 
 #: Maps each greenlet of zkcoord's own to the number of calls of the user's code that it is in.
 _own: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
 
 #: The process that has started them. The hooks for a child also run after gevent's patches, without a fork.
 _started_in = 0
+
+#: Maps each greenlet that is within a `call` to the process in which that began.
+_callers: dict[Any, int] = {}
 
 #: The greenlets of this process's ancestors. They are kept, since the garbage collector would kill them.
 inherited: set[Any] = set()
@@ -66,19 +75,55 @@ def count_user_call(change: int) -> None:
         _own[_current()] += change
 
 
+def is_in_call() -> bool:
+    """Whether the caller is within a `call`. Only under gevent."""
+    return _current() in _callers
+
+
+def call(function: Callable[..., T], *arguments: object) -> T:
+    """Call a function that may wait, under gevent. If another greenlet forks meanwhile, never return in the child."""
+    caller = _current()
+    is_outermost = caller not in _callers
+    try:
+        _callers.setdefault(caller, os.getpid())
+        return function(*arguments)
+    finally:
+        if is_outermost:
+            _callers.pop(caller, None)  # first, for Ctrl-C
+        stop_if_inherited()
+
+
 def stop_if_inherited() -> None:
     """Never return if the caller is a greenlet of the parent process."""
-    while inherited and (caller := _current()) in inherited:
-        with suppress(BaseException):  # a timeout, or `Disinherited`
-            caller.parent.switch()  # gevent's hub
+    if not inherited or (caller := _current()) not in inherited:
+        return
+    gevent, error = sys.modules["gevent"], sys.exception()
+    # gevent ends a process by throwing one of these into the main greenlet.
+    ends = (SystemExit, KeyboardInterrupt, gevent.hub.LoopExit) if caller.parent is None else ()
+    while error is None or not isinstance(error, ends):
+        try:
+            gevent.get_hub().switch()
+        except BaseException as thrown:  # such as a timeout, or `Disinherited`
+            error = thrown
+    inherited.discard(caller)
+    raise error
+
+
+def _take_parents() -> dict[Any, int]:
+    """Forget the greenlets that have to stop, and return them as in `_own`."""
+    here = os.getpid()
+    parents = {} if _started_in == here else dict(_own)
+    parents |= {one: 0 for one, began_in in _callers.items() if began_in != here}
+    for one in parents:
+        _own.pop(one, None)
+        _callers.pop(one, None)
+    return {one: user_calls for one, user_calls in parents.items() if one is not _current() and not one.dead}
 
 
 def _stop_all() -> None:
     """In a forked child, stop all but the greenlet that has forked. Nothing runs before the child's first wait."""
-    if not _own or _started_in == os.getpid():
+    if not (parents := _take_parents()):
         return
-    parents = {one: user_calls for one, user_calls in _own.items() if one is not _current() and not one.dead}
-    _own.clear()
     inherited.update(parents)
     hub, set_tracer = sys.modules["gevent"].get_hub(), sys.modules["greenlet"].settrace
 
@@ -92,12 +137,17 @@ def _stop_all() -> None:
         elif event == "switch":  # its wake-up was queued before the exception
             sys.call_tracing(hub.switch, ())
 
-    for one, user_calls in parents.items():
-        if not user_calls:
-            one.kill(Disinherited, block=False)
+    def end_waits(waiting: list[Any]) -> None:
+        """All in one callback: between two, the hub might wake a greenlet while no tracer holds it back."""
+        for one in waiting:
+            if one in inherited:
+                with suppress(sys.modules["greenlet"].error):  # it belongs to another thread of the system
+                    one.throw(Disinherited)
+        # greenlet drops a tracer through which an exception has passed.
+        set_tracer(hold_back if any(parents.values()) else earlier)
+
+    hub.loop.run_callback(end_waits, [one for one, user_calls in parents.items() if not user_calls])
     earlier = set_tracer(hold_back)
-    # greenlet drops a tracer through which an exception has passed.
-    hub.loop.run_callback(set_tracer, hold_back if any(parents.values()) else earlier)
 
 
 child_hooks.append(_stop_all)

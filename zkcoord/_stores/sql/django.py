@@ -4,7 +4,7 @@ import os
 import sys
 from typing import Any
 
-from zkcoord._runtime import process
+from zkcoord._runtime import greenlets, process
 from zkcoord._stores.leases.pool import close_connections
 from zkcoord._stores.sql.connect_timeouts import advice_for, connect_with_limit, with_dead_host_limit
 
@@ -24,6 +24,7 @@ def connect(alias: str) -> Any:
             connection.cursor().execute("SELECT set_config('role', %s, false)", [role])
             connection.commit()
         except BaseException:
+            greenlets.stop_if_inherited()
             connection.close()
             raise
     return connection

@@ -20,7 +20,7 @@ from functools import partial
 from typing import Any
 
 from zkcoord import _platform
-from zkcoord._runtime import signals
+from zkcoord._runtime import greenlets, signals
 from zkcoord._runtime.private_names import warn_missing
 from zkcoord._stores.leases.backend import do_nothing, shut_down
 from zkcoord._stores.leases.refusals import Verdict
@@ -228,6 +228,7 @@ class Session:
                 f" WHERE state = 'active' AND {tag} IN ({tags})"
             )
         finally:
+            greenlets.stop_if_inherited()
             self._round_trip("ROLLBACK")
         return {
             tag: _OF_POSTGRES if kind == "Lock" else _OF_STANDBY if event == "SyncRep" else ""
