@@ -151,15 +151,28 @@ def leave():
     sys.exit(7)
 
 def forks():
-    while len(codes) < 6:
+    for _ in range(4):
         codes.append(fork(leave))
         gevent.sleep(1e-9)
 
+def hold_and_fork():
+    is_held.set()
+    while not any(waiter._place.ticket for _, waiter in renewer.waiters.all.values()):
+        gevent.sleep(0.005)
+    forks()
+
+from zkcoord._runtime import callbacks
+from zkcoord._stores.leases.lease import _registry
+callbacks._IDLE_S = 0.0  # as after a long wait: the pool would start a thread in the child
 under_lock("first")
-codes, forker = [], gevent.spawn(forks)
+(renewer,), codes, is_held = _registry.all(), [], gevent.event.Event()
+forker = gevent.spawn(forks)
 try:
     while not forker.dead:
         under_lock("free")
+    gevent.spawn(under_lock, "held", hold_and_fork)
+    is_held.wait()
+    under_lock("held")
 except SystemExit as error:
     gevent.sleep(0.02)
     os._exit(error.code)
@@ -169,7 +182,7 @@ say(*codes)
 
 @pytest.mark.parametrize("store", ["redis", "mariadb"])
 def test_child_can_exit_and_undoes_nothing_of_its_parent(run_on, store):
-    assert ["7 7 7 7 7 7"] == run_on(store, EXIT)
+    assert ["7 7 7 7 7 7 7 7"] == run_on(store, EXIT)
 
 
 #: The call goes on in the child, since its own thread has forked. That needs no gevent.
