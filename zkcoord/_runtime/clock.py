@@ -110,7 +110,7 @@ def get(queue: SimpleQueue[T], until: float | None) -> T:
         queue.Empty: there was no item until then; None = wait forever.
     """
     if green.is_followed and not greenlets.is_in_call():
-        return greenlets.call(get, queue, until)
+        return greenlets.call(lambda: get(queue, until))
     is_main = threading.get_ident() == threading.main_thread().ident
     longest_s = _LONGEST_S if is_main else threading.TIMEOUT_MAX
     while True:

@@ -22,12 +22,13 @@ import sys
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any, TypeVar, TypeVarTuple
 
 from zkcoord._runtime import green
 from zkcoord._runtime.late_imports import child_hooks
 
 T = TypeVar("T")
+Ts = TypeVarTuple("Ts")
 
 #: Maps each greenlet of zkcoord's own to the number of calls of the user's code that it is in.
 _own: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
@@ -80,7 +81,7 @@ def is_in_call() -> bool:
     return _current() in _callers
 
 
-def call(function: Callable[..., T], *arguments: object) -> T:
+def call(function: Callable[[*Ts], T], *arguments: *Ts) -> T:
     """Call a function that may wait, under gevent. If another greenlet forks meanwhile, never return in the child."""
     caller = _current()
     is_outermost = caller not in _callers
