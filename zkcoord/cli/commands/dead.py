@@ -21,6 +21,7 @@ from zkcoord._stores.zookeeper.monitoring.requests import answer_of, get_data, r
 from zkcoord._stores.zookeeper.monitoring.work_queues import RECIPE, is_work_queue
 from zkcoord.cli.common import exit_codes, views
 from zkcoord.cli.common.asking import confirm
+from zkcoord.cli.common.columns import Column, Kind
 from zkcoord.cli.common.look import Look, reading
 from zkcoord.cli.common.options import Decorator, Settings, common_options
 from zkcoord.cli.common.stderr import say
@@ -192,22 +193,27 @@ def dead_view(letters: Iterable[tuple[Entry, bytes | None]], path: str) -> View:
             "data_bytes": None if data is None else len(data),
             "data": None if data is None else printable(start.decode("utf-8", "backslashreplace")),
         }
-        return views.Entry(dict(zip(columns, fields.values(), strict=True)), fields)
+        return views.Entry(dict(zip((one.heading for one in columns), fields.values(), strict=True)), fields)
 
-    columns = ("ID", "PRIORITY", "ATTEMPTS", "BYTES", "DATA")
+    columns = (
+        Column("ID", Kind.WHOLE),
+        Column("PRIORITY", priority=2),
+        Column("ATTEMPTS"),
+        Column("BYTES", priority=1),
+        Column("DATA"),
+    )
     return View(
         title=f"dead letters of {path_text(path)}",
         columns=columns,
         entries=(line(*each) for each in letters),
         empty=f"no dead letters in {path_text(path)}",
-        spare=("BYTES", "PRIORITY"),
     )
 
 
 def changes_view(ids: Iterable[str], outcome: str, path: str) -> View:
     return View(
         title=f"dead letters of {path_text(path)}",
-        columns=("OUTCOME", "ID"),
+        columns=(Column("OUTCOME"), Column("ID", Kind.WHOLE)),
         entries=(
             views.Entry({"OUTCOME": outcome, "ID": one}, {"outcome": outcome, "id": one}) for one in ids
         ),

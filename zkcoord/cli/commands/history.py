@@ -12,6 +12,7 @@ from zkcoord._runtime.deadline import Deadline
 from zkcoord._stores.zookeeper.monitoring.notes import state_path
 from zkcoord._stores.zookeeper.monitoring.requests import answer_of, get_data, read_each
 from zkcoord.cli.common import views
+from zkcoord.cli.common.columns import Column, Kind
 from zkcoord.cli.common.look import reading
 from zkcoord.cli.common.options import Settings, common_options, root_argument
 from zkcoord.cli.common.views import Entry, Json, View, path_text
@@ -46,11 +47,18 @@ def history(settings: Settings, root: str) -> None:
 def history_view(events: Iterable[Entry], root: str) -> View:
     return View(
         title=f"history of the locks under {path_text(root)}",
-        columns=("WHEN", "WHAT", "LOCK", "HOLDER", "BY", "REASON", "TAKEN OVER BY", "TOKEN"),
+        columns=(
+            Column("WHEN", Kind.WHOLE),
+            Column("WHAT"),
+            Column("LOCK", Kind.PATH),
+            Column("HOLDER", priority=3),
+            Column("BY", priority=4),
+            Column("REASON", priority=5),
+            Column("TAKEN OVER BY", priority=2),
+            Column("TOKEN", Kind.WHOLE, priority=1, is_wide_only=True),
+        ),
         entries=events,
         empty=f"no events of locks under {path_text(root)}",
-        wide_only=("TOKEN",),
-        spare=("TAKEN OVER BY", "HOLDER", "BY", "REASON"),
     )
 
 

@@ -17,6 +17,7 @@ from zkcoord._stores.zookeeper.monitoring.requests import (
     walk_batches,
 )
 from zkcoord._stores.zookeeper.monitoring.work_queues import ITEM_DIRECTORIES, is_work_queue, may_have_items
+from zkcoord.cli.common.columns import Column, Kind
 from zkcoord.cli.common.look import Look, reading
 from zkcoord.cli.common.options import Settings, common_options, root_argument
 from zkcoord.cli.common.views import Entry, View, path_text
@@ -106,7 +107,12 @@ def queues_view(backlogs: Iterable[Backlog], root: str) -> View:
 
     return View(
         title=f"work queues under {path_text(root)}",
-        columns=("QUEUE", "ITEMS", "CLAIMED", "DEAD"),
+        columns=(
+            Column("QUEUE", Kind.PATH),
+            Column("ITEMS", Kind.WHOLE),
+            Column("CLAIMED"),
+            Column("DEAD", Kind.WHOLE),
+        ),
         entries=map(line, backlogs),
         empty=f"no work queues under {path_text(root)}",
     )

@@ -11,6 +11,7 @@ from zkcoord._runtime import clock
 from zkcoord._stores.zookeeper.kazoo.client import check_hosts
 from zkcoord._stores.zookeeper.monitoring.reading import iter_queues
 from zkcoord.cli.common import views
+from zkcoord.cli.common.columns import Column, Kind
 from zkcoord.cli.common.connect import check_znodes
 from zkcoord.cli.common.filters import naming_filters
 from zkcoord.cli.common.liveness import Connection, Connections
@@ -94,13 +95,20 @@ def sessions_view(sessions: Iterable[Session], root: str, now: datetime) -> View
     return View(
         title=f"connected clients, and sessions with locks under {path_text(root)}",
         columns=(
-            *("SESSION", "HOST", "PID", "HOLDS", "WAITS FOR", "OLDEST", "CONNECTED"),
-            *("WHO", "TIMEOUT", "SERVER", "SILENT"),
+            Column("SESSION", Kind.WHOLE),
+            Column("HOST"),
+            Column("PID", Kind.WHOLE, priority=7),
+            Column("HOLDS", Kind.PATH),
+            Column("WAITS FOR", Kind.PATH, priority=8),
+            Column("OLDEST", priority=5),
+            Column("CONNECTED", priority=4),
+            Column("WHO", priority=1, is_wide_only=True),
+            Column("TIMEOUT", priority=2, is_wide_only=True),
+            Column("SERVER", priority=3, is_wide_only=True),
+            Column("SILENT", priority=6),
         ),
         entries=[_entry(session, now) for session in sessions],
         empty=f"no session has locks under {path_text(root)}",
-        wide_only=("WHO", "TIMEOUT", "SERVER"),
-        spare=("CONNECTED", "OLDEST", "SILENT", "PID", "WAITS FOR"),
     )
 
 

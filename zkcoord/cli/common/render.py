@@ -4,12 +4,13 @@ import json
 import math
 import sys
 import textwrap
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 
 from rich.cells import cell_len, chop_cells, set_cell_size
 
 from zkcoord._runtime import clock
+from zkcoord.cli.common.columns import NEEDED, Column, Kind
 from zkcoord.cli.common.masking import exact_stdout
 from zkcoord.cli.common.views import PATH_LIMIT, Entry, View
 
@@ -32,14 +33,6 @@ _SHORT = 10
 
 #: Spaces between two columns of a table.
 GAP = 2
-
-#: Columns with paths. They are cut last, keep their end, and are repeated below the table for users to copy.
-_PATHS = frozenset(("LOCK", "HOLDS", "WAITS FOR", "ELECTION", "JOB", "NODE", "PARENT", "QUEUE"))
-
-#: Columns with numbers and times, which are never cut.
-_WHOLE = frozenset(
-    ("PID", "TOKEN", "SESSION", "WHEN", "LAST", "BEGAN", "SINCE", "CREATED", "ITEMS", "DEAD", "ID")
-)
 
 
 def show(
@@ -99,10 +92,10 @@ def _json(chunks: Iterable[list[Entry]]) -> int:
 
 
 def _plain(view: View, chunks: Iterable[list[Entry]]) -> int:
-    count = 0
+    count, headings = 0, [column.heading for column in view.columns]
     for chunk in chunks:
         rows = [view.row(entry) for entry in chunk]
-        exact_stdout().writelines("\t".join(row) + "\n" for row in (rows if count else [view.columns, *rows]))
+        exact_stdout().writelines("\t".join(row) + "\n" for row in (rows if count else [headings, *rows]))
         sys.stdout.flush()
         count += len(rows)
     return count
@@ -151,20 +144,20 @@ class _Table:
         self.cut_paths: dict[str, None] = {}
 
     def choose_columns(self, entries: list[Entry]) -> None:
-        """Drop as many columns as these entries require: see `View.wide_only` and `View.spare`."""
+        """Drop as many columns as these entries require."""
         view = self._view
         if self._width < _WIDE:
-            self._drop(*view.wide_only)
+            self._drop(*(column for column in view.columns if column.is_wide_only))
         widest = dict(zip(self._view.columns, _widest(self._rows(entries)), strict=True))
         if len(entries) < _CHUNK:  # Otherwise, later rows may need the column.
-            self._drop(*(heading for heading in view.optional if widest.get(heading) == "-"))
+            self._drop(*(column for column in widest if column.is_optional and widest[column] == "-"))
         self._is_short = self._is_too_wide(entries)
         if self._is_short and len(entries) < _CHUNK:
             self._drop(*empty_columns(view, entries))
-        spare = [heading for heading in (*view.wide_only, *view.spare) if heading in widest]
-        for heading in sorted(spare, key=lambda heading: widest[heading] != "-"):  # empty columns go first
+        spare = [column for column in widest if column.priority < NEEDED]
+        for column in sorted(spare, key=lambda one: (widest[one] != "-", one.priority)):  # empty ones first
             if self._is_too_wide(entries):
-                self._drop(heading)
+                self._drop(column)
         while len(self._view.columns) > 1 and self._least_width(entries) > self._width:
             self._drop(self._view.columns[-1])
 
@@ -172,19 +165,19 @@ class _Table:
         """Return the headings, and a line for each entry. Columns never become narrower than in earlier calls."""
         rows = self._rows(entries)
         self._widest = _widest([*rows, self._widest] if self._widest else rows)
-        headings, _, *lines = cut_rows([[*self._view.columns], self._widest, *rows], self._width)
+        headings, _, *lines = cut_rows(self._view.columns, [self._widest, *rows], self._width)
         for entry, row, line in zip(entries, rows, lines, strict=True):
             cells = zip(self._view.columns, row, strict=True)
-            self._note(entry, {heading: cell for heading, cell in cells if cell not in line})
+            self._note(entry, {column: cell for column, cell in cells if cell not in line})
         return [line.rstrip() for line in (headings, *lines)]
 
-    def _note(self, entry: Entry, cut_cells: dict[str, str]) -> None:
+    def _note(self, entry: Entry, cut_cells: dict[Column, str]) -> None:
         if cut_cells and entry.details:
             text, *places = entry.details.splitlines()
             self.details += ["", *wrap(text, self._width), *places]
-        for heading, cell in cut_cells.items():
+        for column, cell in cut_cells.items():
             # A cell of `PATH_LIMIT` characters was already truncated, so it has no full path to repeat.
-            if heading in _PATHS and len(cell) < PATH_LIMIT:
+            if column.kind is Kind.PATH and len(cell) < PATH_LIMIT:
                 self.cut_paths[cell.strip()] = None
 
     def _rows(self, entries: list[Entry]) -> list[list[str]]:
@@ -192,9 +185,9 @@ class _Table:
             entries = [replace(entry, cells={**entry.cells, **entry.short}) for entry in entries]
         return [*map(self._view.row, entries)]
 
-    def _drop(self, *headings: str) -> None:
+    def _drop(self, *columns: Column) -> None:
         self._view = replace(
-            self._view, columns=tuple(name for name in self._view.columns if name not in headings)
+            self._view, columns=tuple(one for one in self._view.columns if one not in columns)
         )
 
     def _is_too_wide(self, entries: list[Entry]) -> bool:
@@ -206,16 +199,16 @@ class _Table:
     def _width_within(self, entries: list[Entry], text_limit: int, path_limit: int) -> int:
         """Return the width of the table if cells are cut to these limits, but not below their headings."""
         widths = []
-        for heading, cell in zip(self._view.columns, _widest(self._rows(entries)), strict=True):
-            limit = math.inf if heading in _WHOLE else path_limit if heading in _PATHS else text_limit
-            widths.append(max(cell_len(heading), int(min(cell_len(cell), limit))))
+        limits = {Kind.WHOLE: math.inf, Kind.PATH: path_limit, Kind.TEXT: text_limit}
+        for column, cell in zip(self._view.columns, _widest(self._rows(entries)), strict=True):
+            widths.append(max(cell_len(column.heading), int(min(cell_len(cell), limits[column.kind]))))
         return _total(widths)
 
 
-def empty_columns(view: View, entries: Iterable[Entry]) -> list[str]:
-    """Return the headings, except the first, of the columns that are empty in these entries; none without entries."""
+def empty_columns(view: View, entries: Iterable[Entry]) -> list[Column]:
+    """Return the columns, except the first, that are empty in these entries; none without entries."""
     cells = _widest([*map(view.row, entries)])
-    return [heading for heading, cell in zip(view.columns[1:], cells[1:], strict=False) if cell == "-"]
+    return [column for column, cell in zip(view.columns[1:], cells[1:], strict=False) if cell == "-"]
 
 
 def _widest(rows: list[list[str]]) -> list[str]:
@@ -223,13 +216,14 @@ def _widest(rows: list[list[str]]) -> list[str]:
     return [max(cells, key=lambda cell: (cell_len(cell), cell != "-")) for cells in zip(*rows, strict=True)]
 
 
-def cut_rows(rows: list[list[str]], width: int) -> list[str]:
+def cut_rows(columns: Sequence[Column], rows: list[list[str]], width: int) -> list[str]:
     """Return one line for each row, headings first; cells that are too wide are cut."""
-    widths = fit(rows, width)
+    rows = [[column.heading for column in columns], *rows]
+    widths = fit(columns, rows, width)
     return [
         (" " * GAP).join(
-            set_cell_size(cut(cell, size, keeps_end=heading in _PATHS), size)
-            for cell, size, heading in zip(row, widths, rows[0], strict=True)
+            set_cell_size(cut(cell, size, keeps_end=column.kind is Kind.PATH), size)
+            for cell, size, column in zip(row, widths, columns, strict=True)
         )
         for row in rows
     ]
@@ -264,29 +258,30 @@ def wrap(text: str, width: int) -> list[str]:
     return found
 
 
-def fit(rows: list[list[str]], width: int) -> list[int]:
+def fit(columns: Sequence[Column], rows: list[list[str]], width: int) -> list[int]:
     """
     Return the width of each column so that the table fits into `width`. The first row has the headings.
 
     Each column is as wide as its longest cell. If that is too much, the widest columns shrink: first text, then paths.
     They become narrower than their headings only as a last resort.
     """
-    headings = rows[0]
     widths = [min(width, cell_len(cell)) for cell in _widest(rows)]
     for text_least, path_least in ((_LONG, _LONG_PATH), (_SHORT, _LONG_PATH), (_SHORT, _SHORT), (0, 0)):
-        least = [max(cell_len(name), path_least if name in _PATHS else text_least) for name in headings]
-        _shrink(widths, least, headings, width)
-    _shrink(widths, [1] * len(widths), headings, width)
+        least = [
+            max(cell_len(one.heading), path_least if one.kind is Kind.PATH else text_least) for one in columns
+        ]
+        _shrink(widths, least, columns, width)
+    _shrink(widths, [1] * len(widths), columns, width)
     return widths
 
 
-def _shrink(widths: list[int], least: list[int], headings: list[str], width: int) -> None:
+def _shrink(widths: list[int], least: list[int], columns: Sequence[Column], width: int) -> None:
     """Narrow the widest columns until the table fits into `width`, or each has its `least` width."""
     while _total(widths) > width:
         wide = [
             index
-            for index, name in enumerate(headings)
-            if name not in _WHOLE and widths[index] > least[index]
+            for index, column in enumerate(columns)
+            if column.kind is not Kind.WHOLE and widths[index] > least[index]
         ]
         if not wide:
             return
