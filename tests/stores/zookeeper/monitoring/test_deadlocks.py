@@ -12,7 +12,7 @@ import pytest
 from zkcoord._core.names import parse
 from zkcoord._lock.members import holding, member, ordered
 from zkcoord._stores.zookeeper.monitoring.deadlocks import WaitGraph
-from zkcoord.cli.commands.why import chain
+from zkcoord.cli.commands.why_chain import chain
 
 UUID = "_c_01234567-89ab-4cde-8f01-23456789abcd"
 PERMIT = "-permit-"

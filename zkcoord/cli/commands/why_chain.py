@@ -1,0 +1,122 @@
+"""Follows the waits from a lock's holders to the processes that block them. No I/O."""
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+
+from zkcoord._lock.members import Member
+from zkcoord._stores.zookeeper.monitoring.deadlocks import WaitGraph
+from zkcoord._stores.zookeeper.monitoring.foreign import OF_SEMAPHORE
+from zkcoord.cli.common import views
+from zkcoord.cli.common.views import path_text
+
+#: Most locks listed in one line.
+_NAMED = 3
+
+
+@dataclass(frozen=True, slots=True)
+class Link:
+    step: int  # from 1
+    holder: Member  # the member that blocks the previous link: a holder, or a waiter ahead
+    waits_for: tuple[str, ...]  # paths of locks that the holder's process waits for
+    met_at: int | None = None  # the earlier step with the same process
+    is_certain: bool | None = None  # if `met_at` is in a deadlock: whether that is certain
+    is_possible: bool = (
+        False  # whether a wait belongs to another owner, and so perhaps not to the holder's work
+    )
+    nearby: tuple[str, ...] = ()  # without `waits_for`: paths for which the holder's work may or may not wait
+    is_in_transaction: bool = (
+        False  # whether the lease has ended, and only an open transaction keeps the lock
+    )
+
+    @property
+    def and_that(self) -> str:
+        """The end of the sentence about the holder, such as "waits for /locks/a"."""
+        if self.is_in_transaction:
+            return "keeps it in an open transaction"
+        if self.met_at is not None:
+            what = {True: ": a deadlock", False: ": a possible deadlock", None: ""}[self.is_certain]
+            return f"is that of step {self.met_at}{what}"
+        if not self.waits_for and self.holder.path.endswith(OF_SEMAPHORE):
+            return f"waits for a permit of {path_text(self.holder.path.removesuffix(OF_SEMAPHORE))}"
+        if self.nearby:
+            return f"cannot be followed: its process waits for {named(self.nearby)}"
+        if not self.waits_for:
+            return "waits for no lock: look there" if self.holder.holds else "is the next waiter"
+        return f"{'may wait' if self.is_possible else 'waits'} for {named(self.waits_for)}"
+
+    @property
+    def and_that_short(self) -> str:
+        """The same for a narrow table, whose next row names the lock."""
+        if self.is_in_transaction:
+            return "transaction"
+        if self.met_at is not None:
+            return {True: "deadlock", False: "deadlock?", None: "see"}[
+                self.is_certain
+            ] + f" (step {self.met_at})"
+        if self.waits_for or self.holder.path.endswith(OF_SEMAPHORE):
+            return "may wait" if self.is_possible else "waits"
+        if self.nearby:
+            return "unknown"
+        return "look there" if self.holder.holds else "is next"
+
+    def text(self, now: datetime) -> str:
+        """Return the link as one sentence. The first link does not repeat the lock's path."""
+        path = f"{path_text(self.holder.path)} is " if self.step > 1 else ""
+        has = "held by" if self.holder.holds else "wanted before by"
+        age = views.age_text(views.age_s(self.holder, now))
+        return f"{path}{has} {views.holder_text(self.holder)} for {age}, which {self.and_that}"
+
+
+def named(paths: Sequence[str]) -> str:
+    more = len(paths) - _NAMED
+    return ", ".join(map(path_text, paths[:_NAMED])) + (f" and {more} more" if more > 0 else "")
+
+
+def chain(
+    graph: WaitGraph,
+    holders: Iterable[Member],
+    find_blockers: Callable[[Member], Iterable[Member]] = lambda _: (),
+) -> Iterator[Link]:
+    """
+    Follow the waits from a lock's holders to the processes that wait for no lock, nearest first.
+
+    For a holder without waits in the graph, `find_blockers` returns the members that it waits for.
+    """
+    pending = list(holders)
+    met: dict[tuple[str, ...], int] = {}
+    told: set[tuple[str, str]] = set()
+    deadlocked: dict[tuple[str, ...], bool] | None = None
+    step = 0
+    while pending:
+        holder = pending.pop(0)
+        actor, place = graph.actor(holder), (holder.path, holder.name)
+        waits = [*graph.waits_of(actor), *graph.linked_waits(holder)]
+        further = () if waits or actor.key in met else tuple(find_blockers(holder))
+        paths = tuple(dict.fromkeys([*(wait.member.path for wait in waits), *(one.path for one in further)]))
+        is_possible = actor.is_exact and any(wait.actor.key != actor.key for wait in waits)
+        if actor.key in met:
+            # The same process again is not always a deadlock: two waiters may wait for it.
+            deadlocked = graph.deadlocked() if deadlocked is None else deadlocked
+            is_certain = deadlocked.get(actor.key)
+            if is_certain is not None or place not in told:
+                step += 1
+                yield Link(step, holder, paths, met[actor.key], is_certain, is_possible)
+            told.add(place)
+            continue
+        step += 1
+        met[actor.key] = step
+        told.add(place)
+        nearby = () if paths else _nearby(graph, holder, {path for path, _ in told})
+        yield Link(step, holder, paths, is_possible=is_possible, nearby=nearby)
+        pending += further
+        for wait in waits:
+            ahead = [member for member, _ in wait.ahead]
+            pending += [member for member in ahead if member.holds] or ahead
+
+
+def _nearby(graph: WaitGraph, holder: Member, behind: set[str]) -> tuple[str, ...]:
+    """Return the locks for which a holder's work may wait. Others of its process that wait `behind` it do not count."""
+    if graph.runners.waits_for_itself(holder):
+        return (holder.path,)
+    return tuple(dict.fromkeys(one.path for one in graph.runners.nearby(holder) if one.path not in behind))
