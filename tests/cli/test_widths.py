@@ -134,4 +134,5 @@ def test_top_keeps_read_or_write_and_why_the_process_id(busy_store, capsys, monk
 
     assert ("read", "write") == (top["/locks/catalog/prices"], top["/locks/catalog/stock"])
     for path in ("/locks/inventory/a", POOL, LOCK):
-        assert all(str(os.getpid()) in row for row in table("why", path)[1:])
+        rows = list(takewhile(bool, table("why", path)[1:]))
+        assert {True} == {row[1].endswith(f"{HOST[-5:]}:{os.getpid()}") for row in rows}

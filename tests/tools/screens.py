@@ -49,17 +49,17 @@ FRONT_WIDTH = 80
 #: Path, marker, who (host, pid, thread, label), and since when: seconds, over an hour, where ages are shown in minutes,
 #: and half a minute into each.
 MEMBERS = (
-    ("orders", "-lock-", ("worker-7", 311, "MainThread", "nightly report"), 7530),
-    ("orders", "-lock-", ("worker-3", 94, "MainThread", None), 4230),
-    ("stock", "-lock-", ("worker-3", 94, "MainThread", None), 4290),
-    ("stock", "-lock-", ("worker-1", 20, "pool-4", None), 3870),
-    ("invoices", "-__READ__", ("worker-1", 20, "pool-1", None), 94_530),
-    ("invoices", "-__READ__", ("worker-2", 77, "pool-2", None), 94_530),
-    ("mail", "-permit-", ("worker-2", 77, "pool-5", None), 9030),
-    ("north", "-lock-", ("worker-4", 501, "MainThread", "resettle north"), 5430),
-    ("south", "-lock-", ("worker-5", 17, "MainThread", "resettle south"), 5430),
-    ("north", "-lock-", ("worker-5", 17, "MainThread", "resettle south"), 5370),
-    ("south", "-lock-", ("worker-4", 501, "MainThread", "resettle north"), 5370),
+    ("orders", "-lock-", ("report-29341760-k8t2d", 1, "MainThread", "nightly report"), 7530),
+    ("orders", "-lock-", ("checkout-7d9f8b6c5d-m8vtz", 8, "MainThread", None), 4230),
+    ("stock", "-lock-", ("checkout-7d9f8b6c5d-m8vtz", 8, "MainThread", None), 4290),
+    ("stock", "-lock-", ("checkout-7d9f8b6c5d-x2kqp", 7, "pool-4", None), 3870),
+    ("invoices", "-__READ__", ("checkout-7d9f8b6c5d-x2kqp", 7, "pool-1", None), 94_530),
+    ("invoices", "-__READ__", ("checkout-7d9f8b6c5d-r5wjn", 7, "pool-2", None), 94_530),
+    ("mail", "-permit-", ("checkout-7d9f8b6c5d-r5wjn", 7, "pool-5", None), 9030),
+    ("north", "-lock-", ("ledger-0", 12, "MainThread", "resettle north"), 5430),
+    ("south", "-lock-", ("ledger-1", 12, "MainThread", "resettle south"), 5430),
+    ("north", "-lock-", ("ledger-1", 12, "MainThread", "resettle south"), 5370),
+    ("south", "-lock-", ("ledger-0", 12, "MainThread", "resettle north"), 5370),
 )
 
 

@@ -89,6 +89,8 @@ def test_young_parents_and_the_root_stay(zkcoord, zk, root):
         out,
         err,
     )
+    said = f"nothing to remove under {root}\nkept: 1 created in the last 1h00m (--older-than)\n"
+    assert said == zkcoord("gc", root, "-o", "table")[2]
     assert zk.exists(f"{root}/a")
     zk.delete(f"{root}/a")
     assert exit_codes.OK == zkcoord("gc", root, "--older-than", "0", "--delete")[0]

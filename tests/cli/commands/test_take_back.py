@@ -83,7 +83,8 @@ def test_without_a_terminal_and_yes_nothing_is_done(hosts, lock, zk, path):
             code, out, err = cli.finish(cli.start(hosts, *command))
 
             assert (exit_codes.USAGE, "") == (code, out)
-            assert "add --yes" in err
+            assert err.endswith("add --yes\n")
+            assert "Usage" not in err
         grant.verify()
 
 
@@ -124,6 +125,11 @@ def test_revoke_that_is_ignored(zkcoord, lock, path):
 
         code, out, _err = zkcoord("revoke", path, "--wait", "100ms", "--json")
         assert (exit_codes.WAIT_ENDED, "still holds") == (code, json.loads(out)[0]["outcome"])
+
+        code, out, _err = zkcoord("revoke", path, "--wait", "10ms", "-o", "table")
+        assert exit_codes.WAIT_ENDED == code
+        assert "\n\nStill held after 0.01 s by nightly report on" in out
+        assert out.endswith(f" zkcoord break {path} --token {grant.token}\n")
         grant.verify()
     assert (exit_codes.FAILED, "") == zkcoord("revoke", path)[:2]
 

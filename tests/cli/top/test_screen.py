@@ -95,13 +95,13 @@ def test_eighty_columns_show_what_matters():
 
     assert "12:00:00Z  /locks: 2 locks, 1 held, 1 contended, 3 waiters" == lines[0]
     assert "by waiters, read in 12 ms" == lines[1]
-    assert ["LOCK", "HOLDER", "WAITERS", "AGE", "TOKEN", "SILENT"] == lines[2].split()
+    assert ["LOCK", "HOLDER", "WAITERS", "AGE"] == lines[2].split()
     mark, path, *others = lines[3].split()
-    assert (">", ["nightly", "3", "1h00m", "20", "2/10s"]) == (mark, others)
+    assert (">", ["node-1:123", "3", "1h00m"]) == (mark, others)
     assert path.startswith("…xxxx")
-    assert ["/b", "-", "0", "-", "-", "-"] == lines[4].split()
-    wide = console(rows=[lock("/b", 3)], width=200)[1]
-    assert ["nightly", "3", "node-1", "123", "1h00m", "20", "2/10s", "-"] == wide[3].split()[-8:]
+    assert ["/b", "-", "0", "-"] == lines[4].split()
+    short = console(rows=[lock("/b", 3)])[1]
+    assert ["node-1:123", "nightly", "3", "1h00m", "2/10s", "20"] == short[3].split()[3:9]
 
 
 def test_of_a_long_path_as_much_is_shown_as_there_is_room_for():
@@ -173,14 +173,15 @@ def test_locks_of_frozen_holders_are_marked_too():
 
     _, lines = console(rows=[lock("/a", 3), lock("/b", 2)], connections=frozen)
 
-    assert ["!", "/b", "nightly", "2", "1h00m", "20", "frozen", "8/10s"] == lines[4].split()
+    assert lines[4].startswith("! /b")
+    assert " frozen 8/10s " in lines[4]
 
 
 # --- the other pages
 
 
 def test_enter_opens_the_queue_with_its_chain_and_escape_leaves_it():
-    there = replace(HOLDER, path="/b", session=9, label="export", token=50)
+    there = replace(HOLDER, path="/b", session=9, host="node-3", token=50)
     behind = replace(
         HOLDER, path="/b", name=WAITER.name, holds=False, token=51
     )  # the holder of /a waits for /b
@@ -190,9 +191,9 @@ def test_enter_opens_the_queue_with_its_chain_and_escape_leaves_it():
     controls, lines = console("/", "/", "a", "enter", "enter", rows=[a, b], graph=graph)
 
     assert "12:00:00Z  /a: 1 hold, 1 wait" == lines[0]
-    assert "held by nightly for 1h00m, which waits for /b" == lines[2]
-    assert "/b is held by export for 2h00m, which waits for no lock: look there" == lines[3]
-    assert [[">", "1", "holds", "20", "node-1"], ["2", "waits", "22", "node-2"]] == [
+    assert "held by node-1:123 for 1h00m, which waits for /b" == lines[2]
+    assert "/b is held by node-3:123 for 2h00m, which waits for no lock" == lines[3]
+    assert [[">", "1", "holds", "exclusive", "node-1:123"], ["2", "waits", "exclusive", "node-2:123"]] == [
         lines[5].split()[:5],
         lines[6].split()[:4],
     ]

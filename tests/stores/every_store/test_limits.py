@@ -43,11 +43,14 @@ def test_commands_show_the_limit_and_the_permits_of_each_member(anywhere, path, 
         commands = "holders", "locks", "top", "why"
         plain = {command: column(zkcoord(command, path)[1]) for command in commands}
         data = {command: json.loads(zkcoord(command, path, "--json")[1]) for command in commands}
-        tables = [zkcoord(command, path, "-o", "table")[1] for command in commands]
+        tables = {command: zkcoord(command, path, "-o", "wide")[1] for command in commands}
     waiter.result(PATIENCE_S)
 
     assert {"holders": ["5/7", "3/7"], "locks": ["5/7"], "top": ["5/7"], "why": ["5/7"]} == plain
-    assert all("5/7" in table for table in tables)
+    assert tables["holders"].splitlines()[0].endswith(": 5 of 7 permits in use")
+    for command, cell in {"holders": "3", "locks": "5/7", "top": "5/7", "why": "5"}.items():
+        _, headings, *rows = tables[command].splitlines()
+        assert cell == rows[command == "holders"][headings.index("PERMITS") :].split()[0]
     assert [(5, 7), (3, 7)] == [(member["permits"], member["limit"]) for member in data["holders"]]
     assert (5, 7) == (data["why"][0]["holder"]["permits"], data["why"][0]["holder"]["limit"])
     for (lock,) in (data["locks"], data["top"]):

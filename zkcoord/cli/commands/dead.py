@@ -21,7 +21,7 @@ from zkcoord._stores.zookeeper.monitoring.requests import answer_of, get_data, r
 from zkcoord._stores.zookeeper.monitoring.work_queues import RECIPE, is_work_queue
 from zkcoord.cli.common import exit_codes, views
 from zkcoord.cli.common.asking import confirm
-from zkcoord.cli.common.columns import Column, Kind
+from zkcoord.cli.common.columns import Column, Kind, Priority
 from zkcoord.cli.common.look import Look, reading
 from zkcoord.cli.common.options import Decorator, Settings, common_options
 from zkcoord.cli.common.stderr import say
@@ -197,9 +197,9 @@ def dead_view(letters: Iterable[tuple[Entry, bytes | None]], path: str) -> View:
 
     columns = (
         Column("ID", Kind.WHOLE),
-        Column("PRIORITY", priority=2),
-        Column("ATTEMPTS"),
-        Column("BYTES", priority=1),
+        Column("PRIORITY", Kind.WHOLE, Priority.USEFUL),
+        Column("ATTEMPTS", Kind.WHOLE),
+        Column("BYTES", Kind.WHOLE, Priority.USEFUL),
         Column("DATA"),
     )
     return View(

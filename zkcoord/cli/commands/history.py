@@ -12,7 +12,7 @@ from zkcoord._runtime.deadline import Deadline
 from zkcoord._stores.zookeeper.monitoring.notes import state_path
 from zkcoord._stores.zookeeper.monitoring.requests import answer_of, get_data, read_each
 from zkcoord.cli.common import views
-from zkcoord.cli.common.columns import Column, Kind
+from zkcoord.cli.common.columns import Column, Kind, Priority, Process
 from zkcoord.cli.common.look import reading
 from zkcoord.cli.common.options import Settings, common_options, root_argument
 from zkcoord.cli.common.views import Entry, Json, View, path_text
@@ -51,12 +51,15 @@ def history_view(events: Iterable[Entry], root: str) -> View:
             Column("WHEN", Kind.WHOLE),
             Column("WHAT"),
             Column("LOCK", Kind.PATH),
-            Column("HOLDER", priority=3),
-            Column("BY", priority=4),
-            Column("REASON", priority=5),
-            Column("TAKEN OVER BY", priority=2),
-            Column("TOKEN", Kind.WHOLE, priority=1, is_wide_only=True),
+            Column("HOLDER", Kind.PROCESS),
+            Column("LABEL", priority=Priority.DETAIL),
+            Column("REASON", priority=Priority.IMPORTANT),
+            Column("USER", priority=Priority.USEFUL),
+            Column("BY", Kind.PROCESS, Priority.DETAIL),
+            Column("TAKEN OVER BY", Kind.PROCESS, Priority.DETAIL),
+            Column("TOKEN", Kind.WHOLE, Priority.DETAIL),
         ),
+        plain=("WHEN", "WHAT", "LOCK", "HOLDER", "BY", "REASON", "TAKEN OVER BY", "TOKEN"),
         entries=events,
         empty=f"no events of locks under {path_text(root)}",
     )
@@ -105,7 +108,25 @@ def entry_of(path: str, fields: dict[str, object]) -> Entry:
     }
     cells = {name.replace("_", " ").upper(): value for name, value in known.items()}
     cells |= {"WHEN": views.since_text(at), "LOCK": path_text(path)}
-    return Entry(cells, known, views.short_times(cells, "WHEN"))
+    holder, by = _described(fields.get("holder")), _described(fields.get("by"))
+    shown = {
+        "WHAT": "revoke" if known["what"] == "asked back" else known["what"],
+        "HOLDER": _process(holder),
+        "LABEL": text_of(holder.get("label")) if holder.get("host") else None,
+        "USER": text_of(by.get("user")) if by.get("host") else None,
+        "BY": _process(by),
+        "TAKEN OVER BY": _process(_described(fields.get("taken_over_by"))),
+    }
+    return Entry(cells, known, shown, views.short_times(cells, "WHEN"))
+
+
+def _described(value: object) -> dict[str, object]:
+    return value if isinstance(value, dict) else {}
+
+
+def _process(who: dict[str, object]) -> Process | str | None:
+    host, pid = text_of(who.get("host")), who.get("pid")
+    return Process(host, pid if isinstance(pid, int) else None) if host else _who(who)
 
 
 def _who(value: object) -> str | None:

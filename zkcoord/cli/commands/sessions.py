@@ -11,7 +11,7 @@ from zkcoord._runtime import clock
 from zkcoord._stores.zookeeper.kazoo.client import check_hosts
 from zkcoord._stores.zookeeper.monitoring.reading import iter_queues
 from zkcoord.cli.common import views
-from zkcoord.cli.common.columns import Column, Kind
+from zkcoord.cli.common.columns import Column, Kind, Priority
 from zkcoord.cli.common.connect import check_znodes
 from zkcoord.cli.common.filters import naming_filters
 from zkcoord.cli.common.liveness import Connection, Connections
@@ -96,16 +96,19 @@ def sessions_view(sessions: Iterable[Session], root: str, now: datetime) -> View
         title=f"connected clients, and sessions with locks under {path_text(root)}",
         columns=(
             Column("SESSION", Kind.WHOLE),
-            Column("HOST"),
-            Column("PID", Kind.WHOLE, priority=7),
+            Column("PROCESS", Kind.PROCESS),
             Column("HOLDS", Kind.PATH),
-            Column("WAITS FOR", Kind.PATH, priority=8),
-            Column("OLDEST", priority=5),
-            Column("CONNECTED", priority=4),
-            Column("WHO", priority=1, is_wide_only=True),
-            Column("TIMEOUT", priority=2, is_wide_only=True),
-            Column("SERVER", priority=3, is_wide_only=True),
-            Column("SILENT", priority=6),
+            Column("WAITS FOR", Kind.PATH, Priority.IMPORTANT),
+            Column("SILENT", Kind.LIVENESS, Priority.USEFUL),
+            Column("OLDEST", Kind.WHOLE, Priority.DETAIL),
+            Column("CONNECTED", priority=Priority.DETAIL),
+            Column("LABEL", priority=Priority.DETAIL),
+            Column("TIMEOUT", Kind.WHOLE, Priority.DETAIL),
+            Column("SERVER", priority=Priority.DETAIL),
+        ),
+        plain=(
+            *("SESSION", "HOST", "PID", "HOLDS", "WAITS FOR", "OLDEST", "CONNECTED"),
+            *("WHO", "TIMEOUT", "SERVER", "SILENT"),
         ),
         entries=[_entry(session, now) for session in sessions],
         empty=f"no session has locks under {path_text(root)}",
@@ -118,8 +121,8 @@ def _entry(session: Session, now: datetime) -> Entry:
     ages = [age for member in session.members if (age := views.age_s(member, now)) is not None]
     known = {
         "SESSION": views.session_text(session.number) if session.number else "none",
-        "HOLDS": _paths(session.holds),
-        "WAITS FOR": _paths(session.waits),
+        "HOLDS": views.first_path(member.path for member in session.holds),
+        "WAITS FOR": views.first_path(member.path for member in session.waits),
         "OLDEST": views.age_text(max(ages, default=None)),
         "CONNECTED": {
             True: link.address if link else "yes",
@@ -144,9 +147,4 @@ def _entry(session: Session, now: datetime) -> Entry:
         **views.client_object(session.client),
         "connected_since": views.iso(server_time(link.opened_ms or 0)) if link else None,
     }
-    return Entry(views.member_cells(first, now) | known, data)
-
-
-def _paths(members: tuple[Member, ...]) -> str:
-    paths = list(dict.fromkeys(member.path for member in members))
-    return "".join(map(path_text, paths[:1])) + (f" +{len(paths) - 1}" if len(paths) > 1 else "")
+    return Entry(views.member_cells(first, now) | known, data, views.process_cells(first, "PROCESS"))

@@ -1,7 +1,7 @@
 """Follows the waits from a lock's holders to the processes that block them. No I/O."""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 
 from zkcoord._lock.members import Member
@@ -46,26 +46,31 @@ class Link:
         return f"{'may wait' if self.is_possible else 'waits'} for {named(self.waits_for)}"
 
     @property
-    def and_that_short(self) -> str:
-        """The same for a narrow table, whose next row names the lock."""
-        if self.is_in_transaction:
-            return "transaction"
-        if self.met_at is not None:
-            return {True: "deadlock", False: "deadlock?", None: "see"}[
-                self.is_certain
-            ] + f" (step {self.met_at})"
+    def waits_cell(self) -> str | None:
+        """What the holder waits for, in a table."""
+        if self.waits_for:
+            return views.first_path(self.waits_for) + " (maybe)" * self.is_possible
+        if self.holder.path.endswith(OF_SEMAPHORE):
+            return "a permit"
+        return "unknown" if self.nearby else None
+
+    @property
+    def waiting(self) -> str:
+        """`and_that` for a terminal, where no steps are numbered."""
+        if self.met_at is not None and self.is_certain is not None:
+            return f"is in a {'' if self.is_certain else 'possible '}deadlock"
         if self.waits_for or self.holder.path.endswith(OF_SEMAPHORE):
-            return "may wait" if self.is_possible else "waits"
+            return replace(self, met_at=None).and_that
         if self.nearby:
-            return "unknown"
-        return "look there" if self.holder.holds else "is next"
+            return f"may wait for {named(self.nearby)}, as a thread or task of its process does"
+        return "waits for no lock" if self.holder.holds else "is the next waiter"
 
     def text(self, now: datetime) -> str:
         """Return the link as one sentence. The first link does not repeat the lock's path."""
         path = f"{path_text(self.holder.path)} is " if self.step > 1 else ""
         has = "held by" if self.holder.holds else "wanted before by"
         age = views.age_text(views.age_s(self.holder, now))
-        return f"{path}{has} {views.holder_text(self.holder)} for {age}, which {self.and_that}"
+        return f"{path}{has} {views.process_of(self.holder)} for {age}, which {self.waiting}"
 
 
 def named(paths: Sequence[str]) -> str:

@@ -4,13 +4,15 @@ import sys
 
 import click
 
+from zkcoord.cli.common import exit_codes
 from zkcoord.cli.common.stderr import say
 
 
 def confirm(question: str) -> bool:
-    """Return whether the user agrees. Without a terminal, raise an error that names ``--yes``."""
+    """Return whether the user agrees. Without a terminal, name ``--yes`` and exit."""
     if not sys.stdin.isatty():
-        raise click.UsageError(f"{question} Cannot ask without a terminal: add --yes to confirm")
+        say("nothing was done, since there is no terminal to ask on: add --yes")
+        raise click.exceptions.Exit(exit_codes.USAGE)
     if not (agrees := click.confirm(question, err=True)):
         say("nothing was done")
     return agrees

@@ -1,10 +1,8 @@
-"""What a view says about each of its columns. `render` lays out tables by that."""
+"""What a view says about each column of its table. `render` lays out tables by that."""
 
 from dataclasses import dataclass
-from enum import Enum, auto
-
-#: The priority of a column that a table drops only as a last resort.
-NEEDED = 100
+from enum import Enum, IntEnum, auto
+from typing import NamedTuple
 
 
 class Kind(Enum):
@@ -13,21 +11,41 @@ class Kind(Enum):
     TEXT = auto()  # loses its end
     PATH = auto()  # is cut last, keeps its end, and is repeated below the table for users to copy
     WHOLE = auto()  # a number or time, which is never cut
+    PROCESS = auto()  # a `Process`; see `process_names`
+    LIVENESS = auto()  # never cut. A table without it shows `Process.state` instead
+
+
+class Priority(IntEnum):
+    """Which columns a table keeps if not all fit. Among equals, it prefers those on the left."""
+
+    WIDE = auto()  # only with ``-o wide``
+    DETAIL = auto()  # only if no process has to be shortened for it
+    USEFUL = auto()  # only if the processes can still be told apart
+    IMPORTANT = auto()  # the same, but it gets its room first
+    NEEDED = auto()  # even if paths have to be cut
 
 
 @dataclass(frozen=True, slots=True)
 class Column:
-    """
-    One column of a view.
-
-    Attributes:
-        priority: a table drops the lowest ones first, until each entry fits on one line.
-        is_wide_only: whether a table omits it on a narrow terminal.
-        is_optional: whether a table omits it if it is empty.
-    """
-
     heading: str
     kind: Kind = Kind.TEXT
-    priority: int = NEEDED
-    is_wide_only: bool = False
-    is_optional: bool = False
+    priority: Priority = Priority.NEEDED
+
+
+class Process(NamedTuple):
+    """A cell that identifies a process, as ``host:pid``."""
+
+    name: str  # its host; if that is unknown, whatever else is known
+    pid: int | None = None
+    more: int = 0  # how many further holders the row stands for
+    state: str = ""  # only if it is not alive
+    is_host: bool = True
+
+    def tail(self, *, with_state: bool = False) -> str:
+        """Return what follows the name, and is never cut."""
+        pid = "" if self.pid is None else f":{self.pid}"
+        more = f" +{self.more}" if self.more else ""
+        return pid + more + (f" ({self.state})" if with_state and self.state else "")
+
+    def __str__(self) -> str:
+        return self.name + self.tail()

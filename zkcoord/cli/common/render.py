@@ -2,20 +2,19 @@
 
 import json
 import math
+import re
 import sys
 import textwrap
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import replace
+from typing import NamedTuple
 
 from rich.cells import cell_len, chop_cells, set_cell_size
 
 from zkcoord._runtime import clock
-from zkcoord.cli.common.columns import NEEDED, Column, Kind
+from zkcoord.cli.common.columns import Column, Kind, Priority, Process
 from zkcoord.cli.common.masking import exact_stdout
-from zkcoord.cli.common.views import PATH_LIMIT, Entry, View
-
-#: Narrower terminals get fewer columns.
-_WIDE = 120
+from zkcoord.cli.common.process_names import ProcessNames
+from zkcoord.cli.common.views import PATH_LIMIT, Answer, Entry, View
 
 #: Width of a table that is not printed to a terminal.
 _FILE_WIDTH = 160
@@ -24,15 +23,37 @@ _FILE_WIDTH = 160
 _CHUNK = 500
 _CHUNK_S = 0.5
 
-#: Cells are truncated to this width, and paths to the second, before any column is dropped. So one long label does
-#: not cost a whole column.
-_LONG, _LONG_PATH = 20, 48
-
-#: When cells must be cut, other columns shrink to this width before any path is cut.
-_SHORT = 10
-
 #: Spaces between two columns of a table.
-GAP = 2
+_GAP = 2
+
+
+class _Limits(NamedTuple):
+    """To which widths cells may be cut."""
+
+    text: int
+    path: int
+    keeps_processes: bool = False  # otherwise, they are shortened as far as they can be told apart
+
+
+#: One long label or path does not cost a column: those of `Priority.DETAIL` must fit with the first limits, the more
+#: important ones with the second, and those of `Priority.NEEDED` with the last.
+_ROOMY, _TIGHT, _LEAST = _Limits(30, 48, keeps_processes=True), _Limits(14, 48), _Limits(0, 10)
+
+#: The steps in which a table that is too wide shrinks.
+_STEPS = (_ROOMY, _TIGHT, _Limits(10, 48), _Limits(10, 10), _LEAST)
+
+
+class _Size(NamedTuple):
+    """The widths that a column's cells need. They differ only for processes."""
+
+    whole: int
+    without_domains: int
+    least: int
+
+
+class _Chunk(NamedTuple):
+    entries: list[Entry]
+    is_last: bool = False
 
 
 def show(
@@ -46,14 +67,15 @@ def show(
 
     Args:
         view: what to print.
-        output: "table", "plain" (a line for each row, with tabs between the fields; headings first) or "json" (a list
-            of objects, in ASCII); None = a table on a terminal, else plain.
+        output: "table", "wide" (a table with all columns, of any width), "plain" (a line for each row, with tabs
+            between the fields; headings first) or "json" (a list of objects, in ASCII); None = a table on a
+            terminal, else plain.
         is_missing: called for an empty view: does its path not exist? That is no error, since the directory of a free
             lock may be deleted.
         begin: called before anything is printed, perhaps more than once.
     """
 
-    def chunks() -> Iterator[list[Entry]]:
+    def chunks() -> Iterator[_Chunk]:
         for chunk in _chunks(view.entries, is_quick=not is_table(output)):
             begin()
             yield chunk
@@ -61,7 +83,7 @@ def show(
 
     if output == "json":
         return _json(chunks())
-    count = _table(view, chunks()) if is_table(output) else _plain(view, chunks())
+    count = _table(view, chunks(), is_wide=output == "wide") if is_table(output) else _plain(view, chunks())
     if not count:
         missing = ": there is no such path now" if is_missing() else ""
         print(f"{view.empty}{missing}", file=sys.stderr)
@@ -70,14 +92,14 @@ def show(
 
 def is_table(output: str | None) -> bool:
     """Return whether `show` prints a table."""
-    return output == "table" or (output is None and sys.stdout.isatty())
+    return output in ("table", "wide") or (output is None and sys.stdout.isatty())
 
 
-def _json(chunks: Iterable[list[Entry]]) -> int:
+def _json(chunks: Iterable[_Chunk]) -> int:
     count = 0
     try:
         for chunk in chunks:
-            for entry in chunk:
+            for entry in chunk.entries:
                 # `default=dict` is for mappings of other types.
                 text = textwrap.indent(json.dumps(entry.data, indent=2, default=dict), "  ")
                 print(f"{',' if count else '['}\n{text}", end="", file=exact_stdout())
@@ -91,29 +113,32 @@ def _json(chunks: Iterable[list[Entry]]) -> int:
     return count
 
 
-def _plain(view: View, chunks: Iterable[list[Entry]]) -> int:
-    count, headings = 0, [column.heading for column in view.columns]
+def _plain(view: View, chunks: Iterable[_Chunk]) -> int:
+    count = 0
     for chunk in chunks:
-        rows = [view.row(entry) for entry in chunk]
-        exact_stdout().writelines("\t".join(row) + "\n" for row in (rows if count else [headings, *rows]))
+        rows = [view.row(entry) for entry in chunk.entries]
+        exact_stdout().writelines(
+            "\t".join(row) + "\n" for row in (rows if count else [view.plain_headings, *rows])
+        )
         sys.stdout.flush()
         count += len(rows)
     return count
 
 
-def _table(view: View, chunks: Iterable[list[Entry]]) -> int:
+def _table(view: View, chunks: Iterable[_Chunk], *, is_wide: bool) -> int:
     from rich.console import Console  # slow to load, and only needed here
     from rich.text import Text
 
     console = Console(file=sys.stdout, width=None if sys.stdout.isatty() else _FILE_WIDTH)
-    count, table = 0, _Table(view, console.width)
+    width = sys.maxsize if is_wide else console.width
+    count, table = 0, Table(view.columns, width)
     try:
-        for chunk in chunks:
+        for entries, is_last in chunks:
+            if not (count or is_wide):
+                table.choose_columns(entries, are_all=is_last)
+            headings, *lines = (line.rstrip() for line in table.lines(entries))
             if not count:
-                table.choose_columns(chunk)
-            headings, *lines = table.lines(chunk)
-            if not count:
-                console.print(Text(cut(view.title, console.width), style="italic"), soft_wrap=True)
+                console.print(Text(cut(view.title, width), style="italic"), soft_wrap=True)
                 console.print(Text(headings, style="bold"), soft_wrap=True)
             # Not with rich, which needs a millisecond for each row.
             sys.stdout.writelines(line + "\n" for line in lines)
@@ -123,56 +148,95 @@ def _table(view: View, chunks: Iterable[list[Entry]]) -> int:
         sys.stdout.writelines(line + "\n" for line in table.details)
         sys.stdout.flush()
         sys.stderr.writelines(f"in full: {path}\n" for path in table.cut_paths)
+    if view.answer:
+        sys.stdout.writelines(line + "\n" for line in _answer_lines(view.answer, console.width))
+        sys.stdout.flush()
     return count
 
 
-class _Table:
+def _answer_lines(answer: Answer, width: int) -> Iterator[str]:
+    """Hosts, paths and the command stay on one line, for users to copy."""
+    yield ""
+    for sentence in answer.sentences:
+        yield from wrap(sentence, width, breaks_words=False)
+    hint = f"hint: {answer.advice}{':' if answer.command else ''}"
+    if cell_len(f"{hint} {answer.command}") <= width:
+        yield f"{hint} {answer.command}".rstrip()
+    else:
+        yield from wrap(hint, width, breaks_words=False)
+        if answer.command:
+            yield f"  {answer.command}"
+
+
+class Table:
     """
-    Lays out a view with one line for each entry. If that is too wide, it drops columns, and only then cuts cells.
+    Lays out entries with one line for each. If that is too wide, it drops columns, and cuts cells.
 
     Attributes:
         details: the lines of `Entry.details` of the entries that were cut.
         cut_paths: the paths that were cut, as keys.
     """
 
-    def __init__(self, view: View, width: int) -> None:
-        self._view = view
+    def __init__(self, columns: Sequence[Column], width: int) -> None:
+        self._columns = columns
         self._width = width
         self._is_short = False
-        self._widest: list[str] = []  # the widest cell of each column so far
+        self._names = ProcessNames()
+        self._sizes: dict[Column, _Size] = {}  # of all lines so far
         self.details: list[str] = []
         self.cut_paths: dict[str, None] = {}
 
-    def choose_columns(self, entries: list[Entry]) -> None:
-        """Drop as many columns as these entries require."""
-        view = self._view
-        if self._width < _WIDE:
-            self._drop(*(column for column in view.columns if column.is_wide_only))
-        widest = dict(zip(self._view.columns, _widest(self._rows(entries)), strict=True))
-        if len(entries) < _CHUNK:  # Otherwise, later rows may need the column.
-            self._drop(*(column for column in widest if column.is_optional and widest[column] == "-"))
-        self._is_short = self._is_too_wide(entries)
-        if self._is_short and len(entries) < _CHUNK:
-            self._drop(*empty_columns(view, entries))
-        spare = [column for column in widest if column.priority < NEEDED]
-        for column in sorted(spare, key=lambda one: (widest[one] != "-", one.priority)):  # empty ones first
-            if self._is_too_wide(entries):
-                self._drop(column)
-        while len(self._view.columns) > 1 and self._least_width(entries) > self._width:
-            self._drop(self._view.columns[-1])
+    def choose_columns(self, entries: list[Entry], *, are_all: bool) -> None:
+        """Keep the columns for which these entries leave room. If they `are_all`, drop the empty ones."""
+        offered = [column for column in self._columns if column.priority > Priority.WIDE]
+        cells = self._cells(offered, entries)
+        empty = {column for column in offered[1:] if set(cells[column]) == {"-"}}
+        if are_all:
+            offered = [column for column in offered if column not in empty]
+        sizes = {with_state: self._measure(cells, with_state) for with_state in (False, True)}
+
+        def fits(columns: list[Column], limits: _Limits) -> bool:
+            known = sizes[_lacks_liveness(columns)]
+            return _total([_within(column, known[column], limits) for column in columns]) <= self._width
+
+        main = [column for column in offered if column.priority > Priority.DETAIL]
+        if any(entry.short for entry in entries) and not fits(main, _ROOMY):
+            self._is_short = True
+            cells = self._cells(offered, entries)
+            sizes = {with_state: self._measure(cells, with_state) for with_state in (False, True)}
+        chosen = [column for column in offered if column.priority is Priority.NEEDED]
+        while len(chosen) > 1 and not fits(chosen, _LEAST):
+            chosen.remove(min(reversed(chosen), key=lambda column: column.kind is Kind.PROCESS))
+        others = (column for column in offered if column.priority < Priority.NEEDED)
+        for column in sorted(others, key=lambda column: (column in empty, -column.priority)):
+            is_detail = column.priority is Priority.DETAIL or column in empty
+            if fits([*chosen, column], _ROOMY if is_detail else _TIGHT):
+                chosen.append(column)
+        self._columns = [column for column in offered if column in chosen]
 
     def lines(self, entries: list[Entry]) -> list[str]:
-        """Return the headings, and a line for each entry. Columns never become narrower than in earlier calls."""
-        rows = self._rows(entries)
-        self._widest = _widest([*rows, self._widest] if self._widest else rows)
-        headings, _, *lines = cut_rows(self._view.columns, [self._widest, *rows], self._width)
-        for entry, row, line in zip(entries, rows, lines, strict=True):
-            cells = zip(self._view.columns, row, strict=True)
-            self._note(entry, {column: cell for column, cell in cells if cell not in line})
-        return [line.rstrip() for line in (headings, *lines)]
+        """Return the headings, and a line for each entry. Columns keep room for the cells of earlier calls."""
+        cells, with_state = self._cells(self._columns, entries), _lacks_liveness(self._columns)
+        for column, size in self._measure(cells, with_state).items():
+            self._sizes[column] = _Size(*map(max, size, self._sizes.get(column, size)))
+        laid_out, cut_cells = [], dict[int, dict[Column, str]]()
+        for column, width in _fit(self._sizes, self._width).items():
+            if column.kind is Kind.PROCESS:
+                texts = self._names.fitted(_processes(cells[column]), width, with_state=with_state)
+            else:
+                texts = [*map(str, cells[column])]
+            keeps_end = column.kind in (Kind.PATH, Kind.PROCESS)
+            for at, text in enumerate(texts):
+                if cell_len(text) > width:
+                    cut_cells.setdefault(at, {})[column] = text
+                    texts[at] = cut(text, width, keeps_end=keeps_end)
+            laid_out.append([set_cell_size(text, width) for text in (cut(column.heading, width), *texts)])
+        for at in sorted(cut_cells):
+            self._note(entries[at], cut_cells[at])
+        return [(" " * _GAP).join(row) for row in zip(*laid_out, strict=True)]
 
     def _note(self, entry: Entry, cut_cells: dict[Column, str]) -> None:
-        if cut_cells and entry.details:
+        if entry.details:
             text, *places = entry.details.splitlines()
             self.details += ["", *wrap(text, self._width), *places]
         for column, cell in cut_cells.items():
@@ -180,53 +244,67 @@ class _Table:
             if column.kind is Kind.PATH and len(cell) < PATH_LIMIT:
                 self.cut_paths[cell.strip()] = None
 
-    def _rows(self, entries: list[Entry]) -> list[list[str]]:
-        if self._is_short:
-            entries = [replace(entry, cells={**entry.cells, **entry.short}) for entry in entries]
-        return [*map(self._view.row, entries)]
+    def _cells(self, columns: Sequence[Column], entries: list[Entry]) -> dict[Column, list[object]]:
+        rows = [
+            {**entry.cells, **entry.shown, **(entry.short if self._is_short else {})} for entry in entries
+        ]
+        cells: dict[Column, list[object]] = {}
+        for column in columns:
+            found = (row.get(column.heading) for row in rows)
+            cells[column] = ["-" if cell in (None, "") else cell for cell in found]
+            if column.kind is Kind.PROCESS:
+                self._names.learn(_processes(cells[column]))
+        return cells
 
-    def _drop(self, *columns: Column) -> None:
-        self._view = replace(
-            self._view, columns=tuple(one for one in self._view.columns if one not in columns)
-        )
-
-    def _is_too_wide(self, entries: list[Entry]) -> bool:
-        return self._width_within(entries, _LONG, _LONG_PATH) > self._width
-
-    def _least_width(self, entries: list[Entry]) -> int:
-        return self._width_within(entries, 0, 0)
-
-    def _width_within(self, entries: list[Entry], text_limit: int, path_limit: int) -> int:
-        """Return the width of the table if cells are cut to these limits, but not below their headings."""
-        widths = []
-        limits = {Kind.WHOLE: math.inf, Kind.PATH: path_limit, Kind.TEXT: text_limit}
-        for column, cell in zip(self._view.columns, _widest(self._rows(entries)), strict=True):
-            widths.append(max(cell_len(column.heading), int(min(cell_len(cell), limits[column.kind]))))
-        return _total(widths)
+    def _measure(self, cells: dict[Column, list[object]], with_state: bool) -> dict[Column, _Size]:
+        sizes = {}
+        for column, own in cells.items():
+            if column.kind is Kind.PROCESS:
+                sizes[column] = _Size(*self._names.widths(_processes(own), with_state=with_state))
+            else:
+                widest = max((cell_len(str(cell)) for cell in set(own)), default=0)
+                sizes[column] = _Size(widest, widest, widest)
+        return sizes
 
 
-def empty_columns(view: View, entries: Iterable[Entry]) -> list[Column]:
-    """Return the columns, except the first, that are empty in these entries; none without entries."""
-    cells = _widest([*map(view.row, entries)])
-    return [column for column, cell in zip(view.columns[1:], cells[1:], strict=False) if cell == "-"]
+def _processes(cells: list[object]) -> list[Process]:
+    return [cell if isinstance(cell, Process) else Process(str(cell), is_host=False) for cell in cells]
 
 
-def _widest(rows: list[list[str]]) -> list[str]:
-    """Return the widest cell of each column; "-" only if there is no other."""
-    return [max(cells, key=lambda cell: (cell_len(cell), cell != "-")) for cells in zip(*rows, strict=True)]
+def _lacks_liveness(columns: Iterable[Column]) -> bool:
+    return all(column.kind is not Kind.LIVENESS for column in columns)
 
 
-def cut_rows(columns: Sequence[Column], rows: list[list[str]], width: int) -> list[str]:
-    """Return one line for each row, headings first; cells that are too wide are cut."""
-    rows = [[column.heading for column in columns], *rows]
-    widths = fit(columns, rows, width)
-    return [
-        (" " * GAP).join(
-            set_cell_size(cut(cell, size, keeps_end=column.kind is Kind.PATH), size)
-            for cell, size, column in zip(row, widths, columns, strict=True)
-        )
-        for row in rows
-    ]
+def _within(column: Column, size: _Size, limits: _Limits) -> int:
+    """Return the width of a column whose cells are cut to these limits, but not below its heading."""
+    process = size.whole if limits.keeps_processes else size.least
+    limit = {Kind.TEXT: limits.text, Kind.PATH: limits.path, Kind.PROCESS: process}.get(
+        column.kind, size.whole
+    )
+    return max(len(column.heading), min(size.whole, limit))
+
+
+def _fit(sizes: dict[Column, _Size], width: int) -> dict[Column, int]:
+    """Return the width of each column: that of its longest cell, or less, so that the table fits into `width`."""
+    keeps_domains = _total([_within(column, size, _ROOMY) for column, size in sizes.items()]) <= width
+    widths = {
+        column: min(width, max(len(column.heading), size.whole if keeps_domains else size.without_domains))
+        for column, size in sizes.items()
+    }
+    for limits in _STEPS:
+        _shrink(widths, {column: _within(column, size, limits) for column, size in sizes.items()}, width)
+    # Rows that come after the first chunk can need even that.
+    for kinds in ((Kind.TEXT, Kind.PATH), (Kind.PROCESS,)):
+        _shrink(widths, {column: 1 for column in sizes if column.kind in kinds}, width)
+    return widths
+
+
+def _shrink(widths: dict[Column, int], least: dict[Column, int], width: int) -> None:
+    """Narrow the widest of some columns until the table fits into `width`, or each has its `least` width."""
+    for _ in range(_total([*widths.values()]) - width):
+        if not (wide := [column for column in least if widths[column] > least[column]]):
+            return
+        widths[max(wide, key=widths.__getitem__)] -= 1
 
 
 def cut(text: str, width: int, *, keeps_end: bool = False) -> str:
@@ -242,65 +320,37 @@ def cut(text: str, width: int, *, keeps_end: bool = False) -> str:
 
 
 def _total(widths: list[int]) -> int:
-    return sum(widths) + GAP * (len(widths) - 1)
+    return sum(widths) + _GAP * (len(widths) - 1)
 
 
-def wrap(text: str, width: int) -> list[str]:
-    """Wrap a string between words; break only words that are wider than `width`."""
+def wrap(text: str, width: int, *, breaks_words: bool = True) -> list[str]:
+    """Wrap a string between words; break only words that are wider than `width`, and only with `breaks_words`."""
     if cell_len(text) <= width:
         return [text]
     found: list[str] = []
-    for word in text.split(" "):
+    for word in re.split("(?<! pid) ", text):  # a pid stays with its word
         if found and cell_len(found[-1]) + 1 + cell_len(word) <= width:
             found[-1] += f" {word}"
         else:
-            found += chop_cells(word, width)
+            found += chop_cells(word, width) if breaks_words else [word]
     return found
 
 
-def fit(columns: Sequence[Column], rows: list[list[str]], width: int) -> list[int]:
-    """
-    Return the width of each column so that the table fits into `width`. The first row has the headings.
-
-    Each column is as wide as its longest cell. If that is too much, the widest columns shrink: first text, then paths.
-    They become narrower than their headings only as a last resort.
-    """
-    widths = [min(width, cell_len(cell)) for cell in _widest(rows)]
-    for text_least, path_least in ((_LONG, _LONG_PATH), (_SHORT, _LONG_PATH), (_SHORT, _SHORT), (0, 0)):
-        least = [
-            max(cell_len(one.heading), path_least if one.kind is Kind.PATH else text_least) for one in columns
-        ]
-        _shrink(widths, least, columns, width)
-    _shrink(widths, [1] * len(widths), columns, width)
-    return widths
-
-
-def _shrink(widths: list[int], least: list[int], columns: Sequence[Column], width: int) -> None:
-    """Narrow the widest columns until the table fits into `width`, or each has its `least` width."""
-    while _total(widths) > width:
-        wide = [
-            index
-            for index, column in enumerate(columns)
-            if column.kind is not Kind.WHOLE and widths[index] > least[index]
-        ]
-        if not wide:
-            return
-        widths[max(wide, key=widths.__getitem__)] -= 1
-
-
-def _chunks(entries: Iterable[Entry], *, is_quick: bool = False) -> Iterator[list[Entry]]:
+def _chunks(entries: Iterable[Entry], *, is_quick: bool = False) -> Iterator[_Chunk]:
     """Group entries that are printed together; with `is_quick`, the first one is not delayed."""
     chunk: list[Entry] = []
-    began = -math.inf if is_quick else clock.now()
+    # A table's time runs from its first entry. Otherwise, that alone would choose the columns on a slow link.
+    began = -math.inf if is_quick else None
     try:
         for entry in entries:
             chunk.append(entry)
+            began = clock.now() if began is None else began
             if len(chunk) >= _CHUNK or clock.now() - began > _CHUNK_S:
-                yield chunk
+                yield _Chunk(chunk)
                 chunk, began = [], clock.now()
     except Exception:
         if chunk:
-            yield chunk  # show what was found before the error
+            yield _Chunk(chunk, is_last=True)  # show what was found before the error
         raise
     if chunk:
-        yield chunk
+        yield _Chunk(chunk, is_last=True)

@@ -1,0 +1,88 @@
+"""The sentences below the table of ``zkcoord why`` claim only what is known. No server."""
+
+from dataclasses import replace
+
+import pytest
+
+from tests.support.samples.members import HOLDER, NOW
+from zkcoord._lock.members import Client, LeaseClient
+from zkcoord.cli.commands.why_answer import of_chain, of_transaction
+from zkcoord.cli.commands.why_chain import Link
+
+ALIVE, FROZEN = Client(True, 1.0, 10.0), Client(True, 8.0, 10.0)
+REVOKE, BREAK = "zkcoord revoke /a", "zkcoord break /a --token 4020"
+WHO = "nightly on node-1, pid 123"
+
+
+def link(*waits_for, step=1, met_at=None, is_certain=None, is_possible=False, nearby=(), **changes):
+    holder = replace(HOLDER, **{"path": "/a", "client": ALIVE, **changes})
+    return Link(step, holder, waits_for, met_at, is_certain, is_possible, nearby)
+
+
+def cycle(is_certain, **first):
+    return [link("/b", **first), link("/a", path="/b"), link("/b", met_at=1, is_certain=is_certain, **first)]
+
+
+CASES = {
+    "alive": (
+        [link()],
+        f"Blocked by {WHO}. It is alive, has held /a for 1m15s, and waits for no lock.",
+        REVOKE,
+    ),
+    "no label": ([link(label=None)], "Blocked by node-1, pid 123. It", REVOKE),
+    "unknown state": ([link(client=Client())], ". It has held /a for 1m15s, and", REVOKE),
+    "chain": ([link("/b c"), link(path="/b c", label="x")], "Blocked by x on", "zkcoord revoke '/b c'"),
+    "uncertain chain": (
+        [link("/a", path="/b", is_possible=True), link()],
+        f"Perhaps blocked by {WHO}.",
+        REVOKE,
+    ),
+    "waits nearby": (
+        [link(nearby=("/b",))],
+        "and may wait for /b, as a thread or task of its process",
+        REVOKE,
+    ),
+    "lease": ([link(client=LeaseClient(True, 1.0, 30.0, 29.0, 10.0))], "It is alive", BREAK),
+    "silent lease": (
+        [link(client=LeaseClient(True, 19.0, 30.0, 11.0, 10.0))],
+        "It has been silent for 19 s, and loses /a in 11 s, unless it recovers.",
+        "zkcoord holders /a",
+    ),
+    "frozen": (
+        [link(client=FROZEN)],
+        "frozen for 8 s, and loses /a when its session ends",
+        "zkcoord holders /a",
+    ),
+    "cut off": ([link(client=Client(False))], "It is cut off, and loses /a", "zkcoord holders /a"),
+    "no session": ([link(session=0)], "It has no session", BREAK),
+    "key": ([link(kind="key")], "has held /a", ""),
+    "readers": ([link(kind="read")] * 2, f"Blocked by 2 readers: - {WHO} is alive", REVOKE),
+    "many permits": ([link(kind="permit")] * 5, "and waits for no lock. - and 2 more.", REVOKE),
+    "deadlock": (cycle(True), f"Blocked by a deadlock. One process in it is {WHO}. It holds /a", BREAK),
+    "possible deadlock": (cycle(False), "Perhaps blocked by a deadlock", BREAK),
+    "two ways into a deadlock": ([*cycle(True), cycle(True)[-1]], "a deadlock", "zkcoord deadlocks"),
+    "deadlock of a dead holder": (cycle(True, client=FROZEN), "It has been frozen", "zkcoord holders /a"),
+    "cycle without a deadlock": (cycle(None), "no deadlock is known", "zkcoord why /a"),
+}
+
+
+@pytest.mark.parametrize(("links", "text", "command"), CASES.values(), ids=CASES)
+def test_each_cause_has_its_sentence_and_command(links, text, command):
+    answer = of_chain(links, NOW, has_waiters=True, is_complete=True)
+
+    assert text in " ".join(answer.sentences)
+    assert command == answer.command
+
+
+def test_nobody_is_blocked_without_waiters_and_unread_locks_are_admitted():
+    first, second = of_chain([link()], NOW, has_waiters=False, is_complete=False).sentences
+
+    assert f"Nobody waits for it. Held by {WHO}." == first
+    assert second.endswith("waits for no lock among those that were read.")
+
+
+@pytest.mark.parametrize(("pid", "command"), [(77, "SELECT pg_terminate_backend(77)"), (None, "")])
+def test_open_transaction_is_ended_on_the_database(pid, command):
+    answer = of_transaction(HOLDER, pid)
+
+    assert (f"The last holder was {WHO}.", command) == (answer.sentences[1], answer.command)

@@ -1,0 +1,138 @@
+"""The sentences that end the tables of `zkcoord why` and `deadlocks`. They claim only what is known. No I/O."""
+
+from collections.abc import Sequence
+from datetime import datetime
+
+from zkcoord._lock.members import Client, LeaseClient, Member
+from zkcoord._stores.zookeeper.monitoring.deadlocks import Step
+from zkcoord.cli.commands.why_chain import Link, named
+from zkcoord.cli.common import views
+from zkcoord.cli.common.views import Answer, command_for, is_dying, is_permanent, path_text, placed
+
+#: Most holders that are described. The table has the others.
+_DESCRIBED = 3
+
+#: What to do about a deadlock, by whether it is certain.
+_END_IT = {
+    True: "stop one of its processes, or break one of its locks",
+    False: "look at the stacks of its processes, and if they are stuck, break a lock",
+}
+
+
+def of_chain(links: Sequence[Link], now: datetime, *, has_waiters: bool, is_complete: bool) -> Answer:
+    """
+    Say who blocks a lock.
+
+    Args:
+        links: the result of `chain`, with the states of the clients; not empty.
+        now: for ages.
+        has_waiters: whether anybody waits for the lock.
+        is_complete: whether all other locks were read, so that no wait can be missing.
+    """
+    firsts = [link for link in links if link.met_at is None]
+    # A dead holder's own waits end with it, and so does its deadlock.
+    blockers = [link for link in firsts if link.waits_for and is_dying(link.holder)]
+    if not blockers and (closing := [link for link in links if link.is_certain is not None]):
+        return _of_deadlock(closing)
+    blockers = blockers or [link for link in firsts if not link.waits_for]
+    if not blockers:
+        sentence = "Each of these processes waits for a lock, but no deadlock is known."
+        return Answer((sentence,), "look again in a moment", command_for("why", links[0].holder))
+    blockers.sort(key=lambda link: not is_dying(link.holder))
+    if any(link.is_possible for link in links if link not in blockers):
+        lead = "Perhaps blocked by"
+    elif has_waiters or blockers[0].holder.path != links[0].holder.path:
+        lead = "Blocked by"
+    else:
+        lead = "Nobody waits for it. Held by"
+    if len(blockers) == 1:
+        sentences = [f"{lead} {placed(blockers[0].holder)}.", f"It {_doing(blockers[0], now, is_complete)}."]
+    else:
+        are_readers = all(link.holder.kind == "read" for link in blockers)
+        sentences = [f"{lead} {len(blockers)} {'readers' if are_readers else 'holders'}:"]
+        for link in blockers[:_DESCRIBED]:
+            sentences.append(f"- {placed(link.holder)} {_doing(link, now, is_complete)}.")
+        if len(blockers) > _DESCRIBED:
+            sentences.append(f"- and {len(blockers) - _DESCRIBED} more.")
+    return Answer(tuple(sentences), *_next_step([link.holder for link in blockers]))
+
+
+def _doing(link: Link, now: datetime, is_complete: bool) -> str:
+    """Return the end of a sentence about a holder."""
+    holder, client, path = link.holder, link.holder.client or Client(), path_text(link.holder.path)
+    if is_permanent(holder):
+        return f"has no session, so it keeps {path} until its znode is deleted"
+    if is_dying(holder):
+        return f"{_fate(client, path)}, unless it recovers"
+    if not holder.holds:
+        return f"is ahead in the queue of {path}"
+    age = views.age_s(holder, now)
+    held = f"holds {path}" if age is None else f"has held {path} for {views.age_text(age)}"
+    unread = "" if is_complete or link.nearby else " among those that were read"
+    return f"{'is alive, ' if client.state == 'alive' else ''}{held}, and {link.waiting}{unread}"
+
+
+def _fate(client: Client, path: str) -> str:
+    if isinstance(client, LeaseClient):
+        return f"has been silent for {client.silent_s:.0f} s, and loses {path} in {client.left_s or 0:.0f} s"
+    state = "is cut off" if client.state == "cut off" else f"has been frozen for {client.silent_s:.0f} s"
+    return f"{state}, and loses {path} when its session ends"
+
+
+def _next_step(holders: list[Member]) -> tuple[str, str]:
+    """Return the advice, and a command for the first holder."""
+    first = holders[0]
+    if is_dying(first) or not first.holds:
+        return "wait, and look again", command_for("holders", first)
+    logs = f"look at {'its' if len(holders) == 1 else 'their'} logs"
+    if first.kind == "key":  # neither command can take it back
+        return f"{logs}, or stop the process", ""
+    if is_permanent(first):
+        return "if its process has ended, break the lock", command_for("break", first)
+    if isinstance(first.client, LeaseClient):
+        whom = "it" if len(holders) == 1 else "the first"
+        return f"{logs}; if {whom} hangs, stop it, or break its lock", command_for("break", first)
+    return f"{logs}, or ask {'it' if len(holders) == 1 else 'them'} to release", command_for("revoke", first)
+
+
+def _of_deadlock(closing: list[Link]) -> Answer:
+    """`closing` are the links that come back to a deadlocked process."""
+    link = max(closing, key=lambda one: bool(one.is_certain))
+    holder, is_certain = link.holder, bool(link.is_certain)
+    has = "holds" if holder.holds else "is ahead in the queue of"
+    sentences = (
+        "Blocked by a deadlock."
+        if is_certain
+        else "Perhaps blocked by a deadlock; another thread may still end it.",
+        f"One process in it is {placed(holder)}.",
+        f"It {has} {path_text(holder.path)}, and {'waits' if is_certain else 'may wait'} for {named(link.waits_for)}.",
+    )
+    if len(closing) > 1 or not holder.holds:  # breaking this lock may not be enough
+        return Answer(sentences, "see which locks are in the cycle", "zkcoord deadlocks")
+    return Answer(sentences, _END_IT[is_certain], command_for("break", holder))
+
+
+def of_cycles(cycles: Sequence[tuple[Step, ...]]) -> Answer:
+    """Say how to end the first of some deadlocks, or the first certain one."""
+    are_certain = [all(step.is_exact for step in cycle) for cycle in cycles]
+    is_certain = any(are_certain)
+    at = are_certain.index(is_certain)
+    what = (
+        "is a deadlock: each row waits for the next"
+        if is_certain
+        else "may be a deadlock; another thread may still end it"
+    )
+    holder = next((step.blocker for step in (cycles[at][-1], *cycles[at]) if step.blocker.holds), None)
+    return Answer(
+        (f"Cycle {at + 1} {what}.",), _END_IT[is_certain], command_for("break", holder) if holder else ""
+    )
+
+
+def of_transaction(holder: Member, backend_pid: int | None) -> Answer:
+    """Say that an open transaction keeps a lock. `backend_pid` is its process in PostgreSQL, if that is known."""
+    sentences = (
+        f"Blocked by an open transaction, which keeps {path_text(holder.path)} although its lease has ended.",
+        f"The last holder was {placed(holder)}.",
+    )
+    command = f"SELECT pg_terminate_backend({backend_pid})" if backend_pid else ""
+    return Answer(sentences, "if it is stuck, end its session on the database", command)
