@@ -262,16 +262,16 @@ class Client(Worker):
         id_, timeout_ms = session.id if self._password else 0, int(self._timeout_s * 1000)
         wire.up.send(server.connect, wire, self._last_zxid, timeout_ms, id_, self._password)
         patience = 1 if self._password else self._servers.patience
-        self.scheduler.after(max(0.5, self._timeout_s / 8) * patience, self.run, self._give_up, wire)
+        self.scheduler.after(max(0.5, self._timeout_s / 8) * patience, self.run, self._give_up, wire, server)
 
     def _connect_later(self) -> None:
         pause_s = self._random.uniform(0.01, min(1.0, self._timeout_s / 20))
         self.scheduler.after(_MOMENT_S if self._untried else pause_s, self.run, self._connect)
 
-    def _give_up(self, wire: Wire) -> None:
+    def _give_up(self, wire: Wire, server) -> None:
         if self.wire is wire and not self.session.is_up:
             if not self._password:
-                self._servers.note_unanswered()
+                self._servers.note_unanswered(server)
             self.disconnected(wire)
 
     def accepted(self, wire: Wire, session: int, timeout_ms: int, password: bytes) -> None:

@@ -118,11 +118,21 @@ def test_close_does_not_wait_for_the_longer_timeout(slow, make_coordinator):
 def test_a_frozen_minority_is_passed_as_quickly_as_ever(count, quick):
     servers, waits = Servers(), []
     servers.in_order([(f"zk{number}", f"10.0.0.{number}", 2181) for number in range(count)])
-    for _ in range(quick + 1):
+    for attempt in range(quick + 1):
         waits.append(servers.patience)
-        servers.note_unanswered()
+        servers.note_unanswered(attempt % count)
 
     assert [1] * quick + [4] == waits
+
+
+@pytest.mark.parametrize(("count", "frozen"), [(2, 1), (3, 1), (5, 2)])
+def test_frozen_servers_do_not_add_up_during_an_election(count, frozen):
+    servers = Servers()
+    servers.in_order([(f"zk{number}", f"10.0.0.{number}", 2181) for number in range(count)])
+    for attempt in range(20):
+        servers.note_unanswered(attempt % frozen)
+
+    assert 1 == servers.patience
 
 
 @pytest.mark.timing

@@ -174,6 +174,7 @@ class Handler(QuickHandler):
         self._new_context = new_context
         self._is_connecting = False
         self._host = ""  # the latest one
+        self._address: object = None  # the same
 
     def start(self) -> None:
         super().start()
@@ -195,7 +196,7 @@ class Handler(QuickHandler):
         tcp_s = min(timeout_s, _FIRST_ROUND_S) if self.servers.begin_attempt() else timeout_s
         if "address" in kwargs:  # not for `KazooClient.command`, which knows no host name
             self._host = kwargs["hostname"]
-            kwargs["address"] = self.addresses.current(self._host, kwargs["address"])
+            kwargs["address"] = self._address = self.addresses.current(self._host, kwargs["address"])
         try:
             if self._new_context is not None and kwargs.get("use_ssl"):
                 address = args[0] if args else kwargs["address"]
@@ -214,7 +215,7 @@ class Handler(QuickHandler):
             ready = super().select(*args[:3], min(args[3], self.connect_timeout_s), **kwargs)
             if not self.needs_session() or any(ready):
                 return ready
-        self.servers.note_unanswered()
+        self.servers.note_unanswered(self._address)
         return ready
 
 

@@ -1,5 +1,8 @@
 """The order in which a client of zkcoord tries the servers, and how long it waits for each."""
 
+from collections import Counter
+from collections.abc import Hashable
+
 #: Host name, IP address and port.
 Address = tuple[str, str, int]
 
@@ -21,25 +24,28 @@ class Servers:
         self.latest: Address | None = None
         self._attempts = 0
         self._most_dead = 0
-        self._unanswered = 0  # requests for a new session, since the latest connection
+        self._minority = 0
+        self._unanswered: Counter[Hashable] = Counter()  # each server's, since the latest connection
 
     @property
     def patience(self) -> int:
         """
         How many connect timeouts a server gets to answer a request for a new session.
 
-        That is a write, which a slow disk delays on all servers, and each retry adds another. A few servers that do not
-        answer may just be frozen, and are passed as quickly as ever.
+        That is a write, which a slow disk delays on all servers, and each retry adds another. A minority that does not
+        answer may just be frozen, and is passed as quickly as ever.
         """
-        return _PATIENT if self._unanswered > max(_BY_CHANCE, self._most_dead) else 1
+        is_slow = len(self._unanswered) > self._minority and self._unanswered.total() > _BY_CHANCE
+        return _PATIENT if is_slow else 1
 
-    def note_unanswered(self) -> None:
+    def note_unanswered(self, server: Hashable) -> None:
         """Note that a server has accepted the connection, but not answered a request for a new session in time."""
-        self._unanswered += 1
+        self._unanswered[server] += 1
 
     def note_connected(self, server: Address) -> None:
         """Note that a server has let the client in."""
-        self.latest, self._unanswered = server, 0
+        self.latest = server
+        self._unanswered.clear()
 
     def begin_attempt(self) -> bool:
         """
@@ -57,6 +63,7 @@ class Servers:
         servers = {(ip, port) for _, ip, port in found}
         in_six = sum(":" in ip for ip, _ in servers)
         names = {(host, port) for host, _, port in found}
-        self.has_choice = max(len(names), in_six, len(servers) - in_six) > 1
+        count = max(len(names), in_six, len(servers) - in_six)
+        self.has_choice, self._minority = count > 1, count // 2
         self._most_dead = len(found) // 2 if self.has_choice else 0
         return sorted(found, key=lambda one: one == self.latest)
