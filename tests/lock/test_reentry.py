@@ -335,3 +335,28 @@ def test_nothing_is_kept_of_a_lost_hold(store, is_released):
 
     wait_until(is_collected)
     assert ({}, []) == (lost, [weak for table in tables for weak in list(table) if weak() is None])
+
+
+def test_kept_refusal_does_not_keep_a_dropped_grant_lost(store):
+    grant = lock(reentrant="strict").acquire()
+    lose(grant)
+    with pytest.raises(GrantLostError) as kept:
+        lock(reentrant="strict").acquire()
+    del grant
+
+    def is_granted():
+        gc.collect()
+        return not is_refused(lock(reentrant="strict").acquire)
+
+    wait_until(is_granted)
+    assert kept.value.__traceback__
+
+
+def test_released_grants_that_are_kept_are_looked_at_only_once(store):
+    grants = []
+    for _ in range(5):
+        grants.append(lock().acquire())
+        lose(grants[-1])
+        grants[-1].release()
+
+    assert 1 == sum(len(holds()) for holds in grants[0]._guard.lost.values())

@@ -78,30 +78,40 @@ class LostHolds(dict[Key, "ref[set[ref[Hold]]]"]):
         Raises:
             GrantLostError: instead, if this lock or a lost grant is strict.
         """
+        if error := self._refusal(spec, owner):
+            raise error  # from a frame without the hold: a kept traceback would keep that lost for good
+
+    def _refusal(self, spec: Spec, owner: Owner) -> GrantLostError | None:
         for hold in self._of_caller(spec, owner):
             reason = hold.loss()
-            if reason is None or not hold.grants or hold.is_idle:
+            if reason is None or hold.is_idle:
                 continue
             if spec.is_reentrant == STRICT or strict_grants.has_unreleased(hold):
                 hold.note_seen()
-                raise GrantLostError(spec.title, hold.token, reason.value, _REFUSED)
+                return GrantLostError(spec.title, hold.token, reason.value, _REFUSED)
             # Outside a block, a program that has seen the loss need not release its grant.
             if hold.seen_at == inf or block_grants.has_unreleased(hold):
                 _warn_once(hold, spec)
+        return None
 
     def _at(self, key: Key) -> set[ref[Hold]] | None:
         weak = self.get(key)
         return None if weak is None else weak()
 
     def _of_caller(self, spec: Spec, owner: Owner) -> Iterator[Hold]:
-        """Yield the holds that this acquire would have re-entered or been paired with."""
+        """Yield the unreleased holds that this acquire would have re-entered or been paired with."""
         callers = {owner.key}
         if owner.name is None:  # `acting_owner` passes over a generator, thread or task whose hold is lost
             runner = current_thread_owner() if owner.task is None else current_task_owner()
             callers |= {runner.key, *(generator.key for generator in generators_of(runner))}
         for path, rule in spec.places:
             for key in [(path, marker, caller) for marker in rule.peers for caller in callers]:
-                yield from filter(None, [weak() for weak in list(self._at(key) or ())])
+                holds = self._at(key) or set()
+                for weak in list(holds):
+                    if (hold := weak()) and hold.grants:
+                        yield hold
+                    else:
+                        holds.discard(weak)  # a program may keep thousands of old grants, in its errors
 
 
 def _warn_once(hold: Hold, spec: Spec) -> None:
