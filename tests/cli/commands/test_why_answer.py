@@ -26,11 +26,11 @@ def cycle(is_certain, **first):
 CASES = {
     "alive": (
         [link()],
-        f"Blocked by {WHO}. It is alive, has held /a for 1m15s, and waits for no lock.",
+        f"Blocked by {WHO}. It is alive and has held /a for 1m15s; its thread MainThread waits for no lock.",
         REVOKE,
     ),
     "no label": ([link(label=None)], "Blocked by node-1, pid 123. It", REVOKE),
-    "unknown state": ([link(client=Client())], ". It has held /a for 1m15s, and", REVOKE),
+    "unknown state": ([link(client=Client())], ". It has held /a for 1m15s; its", REVOKE),
     "chain": ([link("/b c"), link(path="/b c", label="x")], "Blocked by x on", "zkcoord revoke '/b c'"),
     "uncertain chain": (
         [link("/a", path="/b", is_possible=True), link()],
@@ -39,7 +39,7 @@ CASES = {
     ),
     "waits nearby": (
         [link(nearby=("/b",))],
-        "and may wait for /b, as a thread or task of its process",
+        "and has a thread or task that waits for /b.",
         REVOKE,
     ),
     "lease": ([link(client=LeaseClient(True, 1.0, 30.0, 29.0, 10.0))], "It is alive", BREAK),
@@ -57,7 +57,7 @@ CASES = {
     "no session": ([link(session=0)], "It has no session", BREAK),
     "key": ([link(kind="key")], "has held /a", ""),
     "readers": ([link(kind="read")] * 2, f"Blocked by 2 readers: - {WHO} is alive", REVOKE),
-    "many permits": ([link(kind="permit")] * 5, "and waits for no lock. - and 2 more.", REVOKE),
+    "many permits": ([link(kind="permit")] * 5, "waits for no lock. - and 2 more.", REVOKE),
     "deadlock": (cycle(True), f"Blocked by a deadlock. One process in it is {WHO}. It holds /a", BREAK),
     "possible deadlock": (cycle(False), "Perhaps blocked by a deadlock", BREAK),
     "two ways into a deadlock": ([*cycle(True), cycle(True)[-1]], "a deadlock", "zkcoord deadlocks"),

@@ -69,7 +69,12 @@ def _doing(link: Link, now: datetime, is_complete: bool) -> str:
     age = views.age_s(holder, now)
     held = f"holds {path}" if age is None else f"has held {path} for {views.age_text(age)}"
     unread = "" if is_complete or link.nearby else " among those that were read"
-    return f"{'is alive, ' if client.state == 'alive' else ''}{held}, and {link.waiting}{unread}"
+    if client.state == "alive":
+        held = f"is alive and {held}"
+    runner = f"task {holder.task}" if holder.task else f"thread {holder.thread}" if holder.thread else ""
+    if runner and not link.nearby:  # others of its process may well wait
+        return f"{held}; its {runner} {link.waiting}{unread}"
+    return f"{held}, and {link.waiting}{unread}"
 
 
 def _fate(client: Client, path: str) -> str:

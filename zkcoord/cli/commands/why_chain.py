@@ -62,7 +62,7 @@ class Link:
         if self.waits_for or self.holder.path.endswith(OF_SEMAPHORE):
             return replace(self, met_at=None).and_that
         if self.nearby:
-            return f"may wait for {named(self.nearby)}, as a thread or task of its process does"
+            return f"has a thread or task that waits for {named(self.nearby)}"
         return "waits for no lock" if self.holder.holds else "is the next waiter"
 
     def text(self, now: datetime) -> str:
