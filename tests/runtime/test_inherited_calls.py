@@ -119,6 +119,52 @@ def test_inherited_call_stops_and_the_parent_notices_nothing(run_on, store, call
     assert ["granted"] * 4 == run_on(store, CALLS, caller)
 
 
+#: A child kills the caller wherever that waits, as a hook of gunicorn may.
+KILL = """
+from contextlib import suppress
+
+def work(name):
+    with suppress(zkcoord.AcquireTimeoutError):
+        return under_lock(name, timeout=0.3 if name == "held" else 30)
+
+def kill():
+    caller.kill(timeout=1)
+    gevent.sleep(0.005)
+    caller.dead or say("it lives")
+
+for name in "first", "free", "held":
+    if name == "held":
+        hold(name)
+    caller = gevent.spawn(work, name)
+    for _ in range(4):
+        gevent.sleep(1e-9)
+        caller.dead or fork(kill)
+    say(caller.get())
+"""
+
+
+@pytest.mark.parametrize("store", ["zookeeper", "redis", "postgres", "mariadb"])
+def test_child_can_kill_an_inherited_caller(run_on, store):
+    assert ["granted", "granted", "None"] == run_on(store, KILL)
+
+
+#: psycopg polls every 0.1 s. The loop is blocked for longer, so that this timeout is due behind the one that forks.
+TIMEOUT_IS_DUE = """
+under_lock("first")
+for _ in range(3):
+    caller = gevent.spawn(request, under_lock, "free")
+    forker = gevent.spawn(lambda: (gevent.sleep(0.001), fork(lambda: gevent.sleep(0.005))))
+    gevent.sleep(0)
+    gevent.monkey.get_original("time", "sleep")(0.12)
+    say(caller.get())
+    forker.get()
+"""
+
+
+def test_timeout_that_is_due_at_the_fork_wakes_no_caller(run_on):
+    assert ["granted"] * 3 == run_on("postgres", TIMEOUT_IS_DUE)
+
+
 #: These wait without a request, as recipes do between two.
 PAUSES = """
 from zkcoord._runtime import clock, threads

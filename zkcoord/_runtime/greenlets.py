@@ -9,10 +9,11 @@ sessions, or roll back a job's transaction. So they stop for good where they are
   out. That ends its wait, or the child would poll the parent's socket forever.
 - One of zkcoord's that runs the user's code gets no exception. It stops when it is next woken.
 - A greenlet of the program stops if it is within a `call`, and else goes on. It gets `Disinherited`, which never leaves
-  that call: after an error, a web handler would answer the parent's request.
+  that call: after an error, a web handler would answer the parent's request. It ends only if the child kills it.
 
-This uses ``greenlet.settrace``, so a tracer that the child sets before its first wait is lost. If the child calls
-``sys.exit`` before that wait, and the main greenlet is within psycopg, that cancels the parent's statement.
+This uses ``greenlet.settrace``, so a tracer that the child sets before its first wait is lost. It lets exceptions into
+the main greenlet, for an exit. If that greenlet is within psycopg, a ``sys.exit`` before the first wait cancels the
+parent's statement, and after a timeout that was due at the fork, psycopg may still read.
 
 Without gevent, nothing here has any effect.
 """
@@ -39,8 +40,8 @@ _started_in = 0
 #: Maps each greenlet that is within a `call` to the process in which that began.
 _callers: dict[Any, int] = {}
 
-#: The greenlets of this process's ancestors. They are kept, since the garbage collector would kill them.
-inherited: set[Any] = set()
+#: The greenlets of this process's ancestors, and whether each is the program's. The garbage collector would kill them.
+inherited: dict[Any, bool] = {}
 
 
 class Disinherited(BaseException):
@@ -99,14 +100,17 @@ def stop_if_inherited() -> None:
     if not inherited or (caller := _current()) not in inherited:
         return
     gevent, error = sys.modules["gevent"], sys.exception()
-    # gevent ends a process by throwing one of these into the main greenlet.
-    ends = (SystemExit, KeyboardInterrupt, gevent.hub.LoopExit) if caller.parent is None else ()
+    ends: tuple[type[BaseException], ...] = ()
+    if caller.parent is None:  # gevent ends a process by throwing one of these into the main greenlet
+        ends = SystemExit, KeyboardInterrupt, gevent.hub.LoopExit
+    elif inherited[caller]:  # `kill` waits for its end
+        ends = (gevent.GreenletExit,)
     while error is None or not isinstance(error, ends):
         try:
             gevent.get_hub().switch()
         except BaseException as thrown:  # such as a timeout, or `Disinherited`
             error = thrown
-    inherited.discard(caller)
+    del inherited[caller]
     raise error
 
 
@@ -123,23 +127,32 @@ def _take_parents() -> dict[Any, int]:
 
 def _stop_all() -> None:
     """In a forked child, stop all but the greenlet that has forked. Nothing runs before the child's first wait."""
+    of_program = {one for one in _callers if one not in _own}
     if not (parents := _take_parents()):
         return
-    inherited.update(parents)
+    inherited.update({one: one in of_program for one in parents})
+    is_ending = False
     hub, set_tracer = sys.modules["gevent"].get_hub(), sys.modules["greenlet"].settrace
 
-    def hold_back(event: str, pair: tuple[object, object]) -> None:
+    def hold_back(event: str, pair: tuple[Any, Any]) -> None:
         """greenlet calls this in each greenlet that is woken, before that goes on."""
         if (user_calls := parents.pop(pair[1], None)) is None:
             if earlier is not None:
                 earlier(event, pair)
         elif user_calls:
             sys.call_tracing(stop_if_inherited, ())  # a plain call would turn off debuggers for good
-        elif event == "switch":  # its wake-up was queued before the exception
-            sys.call_tracing(hub.switch, ())
+        elif event == "switch" or not (is_ending or pair[1].parent is None):
+            sys.call_tracing(wait_for_end, ())  # its wake-up or its timeout was queued before `Disinherited`
+
+    def wait_for_end() -> None:
+        while True:
+            with suppress(sys.modules["gevent"].Timeout):
+                hub.switch()
 
     def end_waits(waiting: list[Any]) -> None:
         """All in one callback: between two, the hub might wake a greenlet while no tracer holds it back."""
+        nonlocal is_ending
+        is_ending = True
         for one in waiting:
             if one in inherited:
                 with suppress(sys.modules["greenlet"].error):  # it belongs to another thread of the system
