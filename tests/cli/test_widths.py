@@ -12,6 +12,7 @@ import pytest
 from tests.support.servers.databases import Redis
 from tests.support.servers.sites import deadlock, lock_at
 from zkcoord import RedisReadWriteLock, ZkLock, ZkReadWriteLock, close_connections
+from zkcoord._lock import identity
 from zkcoord._stores.leases.server import forget_servers
 from zkcoord._stores.zookeeper.coordinator import default as _default
 from zkcoord.cli.app import cli, run
@@ -58,7 +59,9 @@ def busy_store(request, monkeypatch):
         raise RuntimeError("could not connect to the server of the accounting department")
 
     monkeypatch.setattr("zkcoord._lock.identity._host", lambda: HOST)
+    identity._head.cache_clear()  # it has the host's name
     with ExitStack() as stack:
+        stack.callback(identity._head.cache_clear)
         if request.param == "redis":
             hosts = f"redis://127.0.0.1:{stack.enter_context(Redis()).port}"
         else:
