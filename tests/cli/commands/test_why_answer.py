@@ -56,6 +56,7 @@ CASES = {
     "cut off": ([link(client=Client(False))], "It is cut off, and loses /a", "zkcoord holders /a"),
     "no session": ([link(session=0)], "It has no session", BREAK),
     "key": ([link(kind="key")], "has held /a", ""),
+    "of kazoo": ([link(host=None, pid=None)], "has held /a", ""),
     "readers": ([link(kind="read")] * 2, f"Blocked by 2 readers: - {WHO} is alive", REVOKE),
     "many permits": ([link(kind="permit")] * 5, "waits for no lock. - and 2 more.", REVOKE),
     "deadlock": (cycle(True), f"Blocked by a deadlock. One process in it is {WHO}. It holds /a", BREAK),

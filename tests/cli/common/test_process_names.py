@@ -121,6 +121,16 @@ def test_domain_goes_first_and_then_the_middle(table, hosts, width, cells):
     assert cells == table(views.View("", (Column("P", Kind.PROCESS),), entries), width)[1:]
 
 
+@pytest.mark.parametrize(("width", "operator"), [(80, "ops-laptop.fritz.box"), (120, PODS[1])])
+def test_history_names_the_process_that_took_a_lock_back(table, width, operator):
+    holder, by = ({"host": host, "pid": 12345, "user": "root"} for host in (PODS[0], operator))
+    event = {"at": "2026-11-30", "what": "broken", "holder": holder, "by": by, "reason": "it hangs"}
+
+    _, row = table(history_view([entry_of("/locks/orders", event)], "/"), width)
+
+    assert re.search("x2kqp:12345 .*(ops-laptop|m8vtz):12345", row)
+
+
 def test_columns_go_before_hosts_that_differ_in_the_middle_look_the_same(table):
     held = [replace(POD, host=f"production-frankfurt-web-{number}-large-on-demand") for number in (1, 2)]
 

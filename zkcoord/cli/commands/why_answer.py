@@ -90,10 +90,11 @@ def _next_step(holders: list[Member]) -> tuple[str, str]:
     if is_dying(first) or not first.holds:
         return "wait, and look again", command_for("holders", first)
     logs = f"look at {'its' if len(holders) == 1 else 'their'} logs"
-    if first.kind == "key":  # neither command can take it back
-        return f"{logs}, or stop the process", ""
-    if is_permanent(first):
+    if is_permanent(first) and first.kind != "key":
         return "if its process has ended, break the lock", command_for("break", first)
+    # No command can take back a key. Another library's holder may not listen, and `revoke` would overwrite its name.
+    if first.kind == "key" or first.pid is None:
+        return f"{logs}, or stop the process", ""
     if isinstance(first.client, LeaseClient):
         whom = "it" if len(holders) == 1 else "the first"
         return f"{logs}; if {whom} hangs, stop it, or break its lock", command_for("break", first)
