@@ -28,11 +28,13 @@ pytestmark = pytest.mark.system
 SECURE = REPOSITORY / "docs" / "howto" / "secure-zookeeper.md"
 TIMEOUT_S = 180
 
-#: The interpreter and the command under test, whatever is installed on the path.
+#: The interpreter and the command under test, whatever is installed on the path. It leaves port 8080 alone.
 HEAD = """\
 set -eo pipefail
 python() { "$ZKCOORD_PYTHON" "$@"; }
-zkcoord() { python -m zkcoord "$@"; }
+zkcoord() { python -c 'import sys, zkcoord.cli.common.liveness
+zkcoord.cli.common.liveness._ADMIN_PORT = 0
+sys.exit(zkcoord.cli.main())' "$@"; }
 export -f python zkcoord
 """
 
