@@ -803,8 +803,8 @@ def test_import_loads_no_driver() -> None:
 @pytest.mark.parametrize(
     ("arguments", "problem"),
     [
-        (["--redis", ""], "client is not the URL of a Redis server"),
-        (["--sql", ""], "client is not a URL that SQLAlchemy can use"),
+        (["--redis", ""], "--redis is not the URL of a Redis server"),
+        (["--sql", ""], "--sql is not a URL that SQLAlchemy can use"),
         (["--sql", "sqlite:////nowhere/typo.db"], "there is no database /nowhere/typo.db"),
         (["--sql", "sqlite:///locks.db", "--waiting"], "give the URL as --hosts"),
     ],

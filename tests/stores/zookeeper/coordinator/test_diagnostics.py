@@ -37,7 +37,7 @@ def test_hosts_as_a_client_show_the_coordinator_to_make(kind, client, shown):
 )
 def test_a_server_is_missing_after_five_seconds_in_which_the_process_ran(looks, warned_at, monkeypatch):
     session = Mock(is_up=False, heard_at=0.0)
-    tables = SimpleNamespace(acquires=["one"], waiters=[], holds={}, young=[])
+    tables = SimpleNamespace(acquires=["one"], waiters=[], holds={}, young=[], owners=Mock())
     thread, logged = service.Service(session, tables, "test", lambda: None), []
     monkeypatch.setattr(service, "now", lambda: moment)
     monkeypatch.setattr(service, "log_later", lambda _, event, **fields: logged.append((moment, event)))

@@ -12,6 +12,7 @@ import pytest
 
 from tests.support.virtual_time.clock import FakeClock
 from zkcoord._core.deadline import SessionDeadline
+from zkcoord._lock.attempt import Owners
 from zkcoord._runtime import process
 from zkcoord._stores.zookeeper.session import wire
 from zkcoord._stores.zookeeper.session.clean_up import CleanUp
@@ -26,7 +27,7 @@ class Session(SimpleNamespace):
     """As much of a session as heartbeats need."""
 
     def __init__(self, **tables: dict[Any, Any]) -> None:
-        super().__init__(**{"holds": {}, "acquires": {}} | tables)
+        super().__init__(**{"holds": {}, "acquires": {}, "owners": Owners()} | tables)
         self.inbox: SimpleQueue[Any] = SimpleQueue()
         self.asked: list[Any] = []
         self.lease = SessionDeadline(10.0)
