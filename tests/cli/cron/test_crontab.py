@@ -224,7 +224,7 @@ def test_line_that_may_mean_something_else_under_cron_gets_a_warning(check, text
         ("sh -c 'work || echo failed'", "|| echo"),
         ("flock -x /run/lock work -n || echo failed", "|| echo"),
         ("flock -nE 0 /run/lock work || echo failed", "|| echo"),
-        ("flock -w 5 -E 0 /run/lock work || echo failed", "|| echo"),
+        ("flock -w 0.5 -E 0 /run/lock work || echo failed", "|| echo"),
         ("flock -n /run/lock sh -c 'work || echo failed'", "|| echo"),
         ("zkcoord run /locks/a -- work --wait 0 || echo failed", "|| echo"),
         ("[ -f x ] && { work || echo failed; }", "|| echo"),

@@ -37,7 +37,7 @@ _OR_ECHO = re.compile(
 #: What exits with 1 to skip the work: a test before ``&&``, or a lock that may stay busy.
 _SKIP = re.compile(
     r"(^|[;&({])[\s!]*+(\[\[[^;]*\]\]\s*|(\[|test|command -v)\s[^;|]*)&&"
-    r"|\bflock(?!(\s+(-\S+|\d+))*\s+(-[a-z]*E\s*|--conflict-exit-code[\s=])0\b)"
+    r"|\bflock(?!(\s+(-\S+|[\d.]+))*\s+(-[a-z]*E\s*|--conflict-exit-code[\s=])0\b)"
     r"\s+(-\S+\s+(\d+\s+)?)*(-[a-z]*[nw]|--(nb|nonblock|wait|timeout))"
     r"|\bzkcoord\s((?!\s--\s)[^;&|])*\s(-w|--wait)"
 )
