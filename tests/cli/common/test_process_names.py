@@ -126,9 +126,12 @@ def test_history_names_the_process_that_took_a_lock_back(table, width, operator)
     holder, by = ({"host": host, "pid": 12345, "user": "root"} for host in (PODS[0], operator))
     event = {"at": "2026-11-30", "what": "broken", "holder": holder, "by": by, "reason": "it hangs"}
 
-    _, row = table(history_view([entry_of("/locks/orders", event)], "/"), width)
+    events = [entry_of("/locks/orders", one) for one in (event, event | {"what": "lost", "by": holder})]
+
+    _, row, lost = table(history_view(events, "/"), width)
 
     assert re.search("x2kqp:12345 .*(ops-laptop|m8vtz):12345", row)
+    assert 1 == lost.count(":12345")
 
 
 def test_columns_go_before_hosts_that_differ_in_the_middle_look_the_same(table):

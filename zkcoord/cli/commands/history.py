@@ -114,7 +114,7 @@ def entry_of(path: str, fields: dict[str, object]) -> Entry:
         "HOLDER": _process(holder),
         "LABEL": text_of(holder.get("label")) if holder.get("host") else None,
         "USER": text_of(by.get("user")) if by.get("host") else None,
-        "BY": _process(by),
+        "BY": None if _process(by) == _process(holder) else _process(by),  # a holder reports its own loss
         "TAKEN OVER BY": _process(_described(fields.get("taken_over_by"))),
     }
     return Entry(cells, known, shown, views.short_times(cells, "WHEN"))
