@@ -30,11 +30,25 @@ pytestmark = [
 SO_ATTACH_FILTER, SO_DETACH_FILTER, BPF_RETURN = 26, 27, 6
 
 
-def deafen(session):
-    """Let the kernel drop all packets for this connection, also the acknowledgements."""
-    drop_all = ctypes.create_string_buffer(struct.pack("HBBI", BPF_RETURN, 0, 0, 0))
-    with socket.socket(fileno=socket.dup(session.raw.fileno())) as end:
-        end.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, struct.pack("HP", 1, ctypes.addressof(drop_all)))
+def drop_all(end):
+    program = ctypes.create_string_buffer(struct.pack("HBBI", BPF_RETURN, 0, 0, 0))
+    end.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, struct.pack("HP", 1, ctypes.addressof(program)))
+
+
+@pytest.fixture
+def deafen():
+    """Lets the kernel drop all packets for a connection, also the acknowledgements."""
+
+    def call(session):
+        with socket.socket(fileno=socket.dup(session.raw.fileno())) as end:
+            drop_all(end)
+
+    with socket.socket() as probe:
+        try:
+            drop_all(probe)
+        except PermissionError:
+            pytest.skip("this kernel needs CAP_NET_ADMIN for a filter on a TCP socket")
+    return call
 
 
 @pytest.fixture
@@ -68,7 +82,7 @@ def answer_of(method, *arguments):
 
 
 @pytest.mark.parametrize("prefix", ["", "Async"], ids=["threads", "tasks"])
-def test_listings_replace_dead_connections(prefix, url, sessions, path):
+def test_listings_replace_dead_connections(prefix, url, sessions, path, deafen):
     lock = getattr(zkcoord, f"{prefix}SqlLock")(f"{path}/lock", client=url)
     permits = getattr(zkcoord, f"{prefix}SqlSemaphore")(f"{path}/permits", permits=None, client=url)
     answer_of(permits.resize, 2)
@@ -85,12 +99,12 @@ def test_listings_replace_dead_connections(prefix, url, sessions, path):
     assert expected == [caller.result(PATIENCE_S) for caller in callers]
 
 
-def test_a_listing_replaces_a_connection_that_dies_after_its_login(url, sessions, path):
+def test_a_listing_replaces_a_connection_that_dies_after_its_login(url, sessions, path, deafen):
     sessions.on_connect = lambda session: len(sessions) == 1 and deafen(session)
     assert () == answer_of(zkcoord.SqlLock(path, client=url).queue)
 
 
-def test_a_listing_goes_on_if_the_first_replacement_is_refused(url, sessions, path):
+def test_a_listing_goes_on_if_the_first_replacement_is_refused(url, sessions, path, deafen):
     def on_connect(session):
         if len(sessions) == 2:
             session.close()
@@ -105,7 +119,7 @@ def test_a_listing_goes_on_if_the_first_replacement_is_refused(url, sessions, pa
     assert 3 == len(sessions)
 
 
-def test_a_resize_waits_for_its_write(url, sessions, path, monkeypatch):
+def test_a_resize_waits_for_its_write(url, sessions, path, monkeypatch, deafen):
     """If it went on with another connection, the first write could still arrive, after a later resize."""
 
     def swap_in_a_blip(stored, session, *arguments):

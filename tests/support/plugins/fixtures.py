@@ -13,6 +13,7 @@ import json
 import os
 import subprocess
 import sys
+import time
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -172,9 +173,21 @@ def reaping_hosts(request: pytest.FixtureRequest) -> Iterator[str]:
 
 @pytest.fixture
 def virtual(request: pytest.FixtureRequest) -> Iterator[VirtualTime]:
-    """The test runs in virtual time. An indirect parameter holds the arguments of `VirtualTime`."""
-    with VirtualTime(**getattr(request, "param", {})) as time:
-        yield time
+    """The test runs in virtual time, and in UTC. An indirect parameter holds the arguments of `VirtualTime`."""
+    with _in_utc(), VirtualTime(**getattr(request, "param", {})) as virtual_time:
+        yield virtual_time
+
+
+@contextmanager
+def _in_utc() -> Iterator[None]:
+    tzset = getattr(time, "tzset", lambda: None)  # Windows has none
+    try:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("TZ", "UTC")
+            tzset()
+            yield
+    finally:
+        tzset()
 
 
 @pytest.fixture
