@@ -131,7 +131,8 @@ def test_only_the_given_authority_is_trusted(files, monkeypatch):
 def test_what_failed_is_said(files, capsys, certificate, wants_one, words):
     Path("trusted.pem").write_text(certificate or CERTIFICATE)
     with serve(certificate, wants_one=wants_one) as server:
-        hosts = server.hosts.replace("127.0.0.1", "localhost")
+        # Only a certificate needs the name. It may also have ::1, whose closed port would be the latest problem.
+        hosts = server.hosts.replace("127.0.0.1", "localhost") if certificate else server.hosts
 
         assert f"no connection to ZooKeeper: {words}" in refusal(hosts, ca="trusted.pem")
         shared = ["--hosts", hosts, "--tls", "--ca", "trusted.pem", "--timeout", str(ANSWER_S)]
