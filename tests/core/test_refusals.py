@@ -2,7 +2,7 @@
 
 import pytest
 
-from zkcoord._core.refusals import ELSEWHERE, instead_of_client, rejection
+from zkcoord._core.refusals import ELSEWHERE, instead_of_client, is_closed_port, rejection
 from zkcoord.errors import ConfigError
 
 
@@ -28,3 +28,10 @@ def test_a_rejection_is_a_plain_config_error_with_a_mark():
         error._is_rejection,
         ConfigError("wrong")._is_rejection,
     )
+
+
+@pytest.mark.parametrize(
+    ("problem", "is_closed"), [("socket connection error: Connection refused", True), ("timed out", False)]
+)
+def test_closed_port_is_told_from_silence(problem, is_closed):
+    assert is_closed == is_closed_port(problem)

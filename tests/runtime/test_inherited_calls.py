@@ -121,12 +121,6 @@ def test_inherited_call_stops_and_the_parent_notices_nothing(run_on, store, call
 
 #: A child kills the caller wherever that waits, as a hook of gunicorn may.
 KILL = """
-from contextlib import suppress
-
-def work(name):
-    with suppress(zkcoord.AcquireTimeoutError):
-        return under_lock(name, timeout=0.3 if name == "held" else 30)
-
 def kill():
     caller.kill(timeout=1)
     gevent.sleep(0.005)
@@ -135,17 +129,17 @@ def kill():
 for name in "first", "free", "held":
     if name == "held":
         hold(name)
-    caller = gevent.spawn(work, name)
+    caller = gevent.spawn(under_lock, name)
     for _ in range(4):
         gevent.sleep(1e-9)
         caller.dead or fork(kill)
-    say(caller.get())
+    say(caller.dead if name == "held" else caller.get())
 """
 
 
 @pytest.mark.parametrize("store", ["zookeeper", "redis", "postgres", "mariadb"])
 def test_child_can_kill_an_inherited_caller(run_on, store):
-    assert ["granted", "granted", "None"] == run_on(store, KILL)
+    assert ["granted", "granted", "False"] == run_on(store, KILL)
 
 
 #: psycopg polls every 0.1 s. The loop is blocked for longer, so that this timeout is due behind the one that forks.
