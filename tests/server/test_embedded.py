@@ -10,6 +10,7 @@ import socket
 import ssl
 import threading
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -178,7 +179,18 @@ def test_ttl_nodes_can_be_off() -> None:
         assert Code.UNIMPLEMENTED == client.call(Op.CREATE_TTL, request).error
 
 
+@pytest.fixture
+def _many_files() -> Iterator[None]:
+    """Both ends of each connection are in this process, and a shell often allows 1,024 files."""
+    resource = pytest.importorskip("resource")
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(hard, 4096)), hard))
+    yield
+    resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+
+
 @pytest.mark.slow
+@pytest.mark.usefixtures("_many_files")
 def test_five_hundred_idle_sessions() -> None:
     with EmbeddedServer(tick_time=2.0) as server:
         clients = [RawClient(server.hosts, timeout_ms=40_000) for _ in range(500)]
