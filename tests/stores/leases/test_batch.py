@@ -256,6 +256,8 @@ def test_requests_share_one_packet_for_each_node_and_follow_a_slot_that_has_move
     slot = tell(nodes[0], "KEYSLOT", f"{site.root}/moved")
     old, new = nodes[slot // 5462], nodes[slot // 5462 - 1]
     old.client().flushall()
+    # Only an import raises the new node's epoch. Without it, a heartbeat of the old node takes the slot back.
+    tell(new, "SETSLOT", slot, "IMPORTING", tell(old, "MYID"))
     for node in (new, *nodes):
         tell(node, "SETSLOT", slot, "NODE", tell(new, "MYID"))
     asyncio.run(cycle("plain", ["moved", *range(10)]))
