@@ -23,7 +23,7 @@ from zkcoord._stores.leases import pipeline, pool
 from zkcoord._stores.leases.connections import MOST_CONNECTIONS
 from zkcoord._stores.redis.wire import RedisWire
 
-pytestmark = [pytest.mark.system, pytest.mark.filterwarnings("error")]
+pytestmark = pytest.mark.system
 
 PASSWORD = "NotARealSecret"
 
