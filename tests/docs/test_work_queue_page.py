@@ -34,14 +34,17 @@ def queue(coordinator, root):
 
 # --- workers
 
-WORKERS = {"threads": [SHARE_WORK], "asyncio": ["-c", block_with("AsyncWorkQueue(")]}
+WORKERS = {"threads": SHARE_WORK.read_text("utf-8"), "asyncio": block_with("AsyncWorkQueue(")}
 
 
 @pytest.mark.system
 @pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGTERM], ids=["Ctrl-C", "TERM"])
 @pytest.mark.parametrize("program", WORKERS.values(), ids=WORKERS)
 def test_stopped_worker_finishes_its_items_and_the_others_do_the_rest(terminal, queue, program, signum):
-    workers, numbers = [terminal(*program) for _ in range(3)], count()
+    # A used attempt shows as a dead letter. `item.attempt` cannot tell: it also counts a claim that `stop` hands back.
+    with_one_attempt = program.replace('"/examples/mail"', '"/examples/mail", max_attempts=1')
+    assert with_one_attempt != program
+    workers, numbers = [terminal("-c", with_one_attempt) for _ in range(3)], count()
 
     def keep_a_backlog_until_all_work():
         if queue.size() < 10:
@@ -55,8 +58,9 @@ def test_stopped_worker_finishes_its_items_and_the_others_do_the_rest(terminal, 
     assert 0 == terminal(SHARE_WORK, str(next(numbers)), str(next(numbers))).finish()
     wait_until(lambda: 0 == queue.size())
     assert [0, 0] == [one.stop(signum) for one in workers[1:]]
+    assert [] == queue.dead()
     all_mail = list(range(next(numbers)))
-    for line in (r"sending (\d+), .*", r"sending (\d+), attempt 1", r"sent (\d+)"):
+    for line in (r"sending (\d+), .*", r"sent (\d+)"):
         assert all_mail == sorted(int(mail) for one in workers for mail in one.shows(line))
 
 
