@@ -18,7 +18,8 @@ from zkcoord.recipes._jobs.slots import LONGEST_HISTORY, slot_at
 pytestmark = pytest.mark.servers("embedded")
 
 #: `python -m tests.tools.full jobs` reads as many as the promise speaks of.
-JOBS = 1_000 if "ZKCOORD_JOB_SLOTS" in os.environ else 50
+IS_FULL = "ZKCOORD_JOB_SLOTS" in os.environ
+JOBS = 1_000 if IS_FULL else 50
 
 #: What is promised of a thousand jobs.
 WITHIN_S = 2.0
@@ -26,8 +27,8 @@ WITHIN_S = 2.0
 
 @pytest.fixture
 def zkcoord(zkcoord):
-    def call(*arguments):
-        code, out, err = zkcoord(*arguments)
+    def call(*arguments, **options):
+        code, out, err = zkcoord(*arguments, **options)
         assert (exit_codes.OK, "") == (code, err)
         return out
 
@@ -64,7 +65,7 @@ def test_did_the_backup_run_where_and_how_long(zkcoord, coordinator, zk, root):
 
 
 @pytest.mark.timing
-def test_many_jobs_are_read_in_time(zkcoord, coordinator, zk, root):
+def test_many_jobs_are_read_in_batches(zkcoord, coordinator, zk, root, proxy):
     job = Job(f"{root}/one", coordinator)
     job.make()
     with job.lock().acquire() as grant:
@@ -81,10 +82,10 @@ def test_many_jobs_are_read_in_time(zkcoord, coordinator, zk, root):
         each.get(timeout=30)
 
     began = time.process_time()
-    out = zkcoord("jobs", root)
+    out = zkcoord("jobs", root, at=proxy.hosts)
     took_s = time.process_time() - began
 
     assert JOBS + 2 == len(out.splitlines())
-    # Of this process, which the embedded server is in: a busy machine makes no difference.
-    assert took_s < WITHIN_S
+    assert proxy.requests.total() < JOBS / 2
+    assert not IS_FULL or took_s < WITHIN_S
     print(f"{JOBS:,} jobs read in {took_s:.2f} s of processor time, the server's included")

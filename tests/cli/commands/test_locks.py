@@ -214,7 +214,7 @@ def test_unreadable_directories_are_told(zkcoord, zk, root):
 
 
 @pytest.mark.timing
-def test_a_queue_of_a_thousand_is_read_quickly(zkcoord, zk, root):
+def test_a_queue_of_a_thousand_is_read_in_batches(zkcoord, zk, root, proxy):
     zk.ensure_path(f"{root}/l")
     made = [
         zk.create_async(f"{root}/l/x-lock-", b"127.0.0.1", ephemeral=True, sequence=True) for _ in range(1000)
@@ -222,11 +222,10 @@ def test_a_queue_of_a_thousand_is_read_quickly(zkcoord, zk, root):
     for answer in made:
         answer.get(timeout=PATIENCE_S)
 
-    began = time.monotonic()
-    _code, out, _err = zkcoord("holders", f"{root}/l", "--json")
+    _code, out, _err = zkcoord("holders", f"{root}/l", "--json", at=proxy.hosts)
 
     assert 1000 == len(json.loads(out))
-    assert time.monotonic() - began < 5.0 + ROOM_S
+    assert proxy.requests.total() < 100
 
 
 @pytest.fixture

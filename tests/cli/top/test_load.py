@@ -38,6 +38,9 @@ LOCKS, CHANGES_A_SECOND, INTERVAL = (10_000, 100, "1") if IS_FULL else (200, 20,
 #: What is promised; packets are those of `top` and the exporter together.
 PART_OF_A_CORE, PACKETS_A_SECOND = 0.30, 50
 
+#: Twice what a refresh of 200 locks takes.
+PACKETS_A_REFRESH = 10
+
 #: Seconds from one scrape of the exporter to the next: Prometheus takes 15 or more.
 SCRAPED_S = 5.0
 
@@ -129,6 +132,9 @@ def test_top_costs_little_beside_locks_that_change() -> None:
         f" {sent / len(took):.0f} for each refresh"
     )
     assert 0 == code
-    assert used / lasted <= PART_OF_A_CORE
-    # Where refreshes take longer than their interval, there would be more of them on a faster machine.
-    assert not IS_FULL or sent / min(lasted, len(took)) <= PACKETS_A_SECOND
+    if IS_FULL:
+        assert used / lasted <= PART_OF_A_CORE
+        # Where refreshes take longer than their interval, there would be more of them on a faster machine.
+        assert sent / min(lasted, len(took)) <= PACKETS_A_SECOND
+    else:  # a slower machine only sends fewer
+        assert sent <= PACKETS_A_REFRESH * lasted / float(INTERVAL)

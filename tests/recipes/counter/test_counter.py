@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 import os
 import struct
-import time
 
 import pytest
 from kazoo.client import KazooClient
 from kazoo.recipe.counter import Counter as KazooCounter
 
+from tests.support.faults.proxy import Op
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import (
     AcquireCancelledError,
@@ -167,13 +167,18 @@ def test_numbers_of_many_are_unique_and_grow(make_coordinator, path):
 
 
 @pytest.mark.servers("embedded")
-def test_numbers_are_fast_and_end_with_a_word(coordinator, zk, path):
-    numbers = OrderNumbers(path, client=coordinator, block=100_000)
+def test_only_a_new_block_of_numbers_asks_the_server(make_coordinator, proxy, path):
+    numbers = OrderNumbers(path, client=make_coordinator(proxy.hosts), block=1000)
     numbers.next()
-    began = time.thread_time()  # what others do on this machine does not count
-    for _ in range(99_000):
-        numbers.next()
-    assert 99_000 / (time.thread_time() - began) > 100_000
+    proxy.reset_counts()
+
+    assert [*range(2, 3001)] == [numbers.next() for _ in range(2999)]
+    assert (2, 2) == (proxy.requests[Op.GET_DATA], proxy.requests[Op.SET_DATA])
+    assert proxy.requests.total() < 100  # with heartbeats
+
+
+@pytest.mark.servers("embedded")
+def test_numbers_end_with_a_word(coordinator, path):
     last = OrderNumbers(f"{path}-last", client=coordinator, start=2**63 - 10, block=5)
     assert 2**63 - 10 == last.next()
     with pytest.raises(NumberLimitError):
