@@ -1,0 +1,139 @@
+"""No child inherits an open SQLite file from zkcoord. ``tests/hosts`` shows the rows that it would lose."""
+
+import os
+
+import pytest
+
+pytestmark = [
+    pytest.mark.servers("embedded"),
+    pytest.mark.skipif(not os.path.isdir("/proc/self/fd"), reason="needs /proc"),
+]
+
+HEAD = """
+import contextlib, functools, os, sqlite3, sys, threading, time, types
+import zkcoord
+os.chdir(os.environ["FOLDER"])
+FILE, URL = os.path.realpath("app.db"), "sqlite:///app.db"
+sys.unraisablehook = lambda failure: print("a hook has raised", repr(failure.exc_value))
+with contextlib.closing(sqlite3.connect(FILE)) as database:
+    database.execute("PRAGMA journal_mode = WAL")
+
+def is_open():
+    return any(os.path.realpath(one).startswith(FILE) for one in list(os.scandir("/proc/self/fd")))
+
+def fork():
+    if not (child := os.fork()):
+        os._exit(is_open())
+    return "inherited" if os.waitpid(child, 0)[1] else "closed"
+"""
+
+
+@pytest.fixture
+def run(run_script, tmp_path):
+    return lambda source: run_script(HEAD + source, FOLDER=str(tmp_path)).split()
+
+
+CLIENTS = {
+    "url": "client = URL",
+    "url for asyncio": "client = 'sqlite+aiosqlite:///app.db'",
+    "engine": "import sqlalchemy; client = sqlalchemy.create_engine(URL)",
+    "function": "client = lambda: sqlite3.connect('app.db')",
+    "function that sets WAL": "client = lambda: sqlite3.connect(FILE).execute('PRAGMA journal_mode = WAL').connection",
+    "partial": "client = functools.partial(sqlite3.connect, 'app.db')",
+    "django": """
+from django.conf import settings
+settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": FILE}})
+from django.db import connection as client""",
+}
+
+HELD = """
+locks = [
+    zkcoord.SqlLock("/lock", client=client, lease=600),
+    zkcoord.SqlSemaphore("/semaphore", permits=1, client=client, lease=600),
+    zkcoord.SqlReadWriteLock("/shared", client=client, lease=600).write,
+]
+grants = [lock.acquire(timeout=30) for lock in locks]
+os.mkdir("elsewhere")
+os.chdir("elsewhere")
+print(is_open(), fork(), all([grant.release() for grant in grants]), fork(), os.listdir())
+"""
+
+
+@pytest.mark.parametrize("client", CLIENTS.values(), ids=CLIENTS)
+def test_file_is_closed_and_held_locks_survive_in_another_directory(run, client):
+    assert ["True", "closed", "True", "closed", "[]"] == run(client + HELD)
+
+
+CONNECT = """
+from zkcoord._stores.sql import backend, sqlite_file
+connection = backend.SqlBackend(URL).connect()
+connection.execute("CREATE TABLE rows (number)")
+"""
+
+FAILED = """
+with contextlib.closing(sqlite3.connect(FILE)) as other:
+    other.execute("BEGIN IMMEDIATE")
+    try:
+        connection.execute("INSERT INTO rows VALUES (1)")
+    except sqlite3.OperationalError as error:
+        kept = error
+print(kept.sqlite_errorname, fork())
+"""
+
+
+def test_error_of_a_blocked_statement_does_not_keep_the_file_open(run):
+    assert ["SQLITE_BUSY", "closed"] == run(CONNECT + FAILED)
+
+
+#: A statement runs until `may_end()`, and its thread then goes straight on to the next.
+BUSY = """
+class Slow:
+    def __conform__(self, _):
+        has_begun.set()
+        while not may_end():
+            time.sleep(0.001)
+        return 1
+
+def insert():
+    connection.execute("INSERT INTO rows VALUES (?)", [Slow()])
+    connection.execute("INSERT INTO rows VALUES (2)")
+
+has_begun, thread, result = threading.Event(), threading.Thread(target=insert), None
+thread.start()
+has_begun.wait()
+result = fork()
+thread.join()
+print(result, *connection.execute("SELECT count(*) FROM rows").fetchone())
+"""
+
+
+def test_fork_waits_for_a_running_statement_and_the_next_waits_for_the_fork(run):
+    slow_fork = "os.register_at_fork(before=lambda: thread.join(0.2))"  # runs after zkcoord's hook
+    patient = "sqlite_file._WAIT_S, may_end = 600.0, lambda: sqlite_file._forks"
+    assert ["closed", "2"] == run(slow_fork + CONNECT + patient + BUSY)
+
+
+def test_statement_that_does_not_end_does_not_stop_the_fork(run):
+    assert ["inherited", "2"] == run(CONNECT + "may_end = lambda: result" + BUSY)
+
+
+IN_HOOK = """
+import concurrent.futures.thread, logging  # their own hooks fail if they are imported during a fork
+os.register_at_fork(before=lambda: print(zkcoord.SqlLock("/a", client=URL).acquire(timeout=30).release()))
+fork()
+fork()
+"""
+
+
+def test_programs_own_fork_hook_gets_its_first_lock_and_later_ones(run):
+    assert ["True", "True"] == run(IN_HOOK)
+
+
+@pytest.mark.parametrize(
+    ("worker", "master", "stays_open"),
+    [(0, "os.getpid()", False), (0, "0", False), (1, "0", True), (0, "os.getppid()", True)],
+    ids=["master", "no master", "worker", "mule"],
+)
+def test_under_uwsgi_only_the_process_that_forks_closes_after_each_statement(run, worker, master, stays_open):
+    uwsgi = f"sys.modules['uwsgi'] = types.SimpleNamespace(worker_id=lambda: {worker}, masterpid=lambda: {master})"
+    assert [str(stays_open)] == run(uwsgi + CONNECT + "print(is_open())")
