@@ -75,14 +75,15 @@ def beside_forks(function, in_child, most):
 
 @pytest.fixture
 def run_on(run_script, hosts_of, hosts):  # noqa: F811
-    def run(store, source, caller="other"):
+    def run(store, source, caller="other", before_import=""):
         url = hosts if store == "zookeeper" else hosts_of("redis" if store == "sentinel" else store)
         if store == "sentinel":
             watch = f"sentinel monitor shop 127.0.0.1 {urlsplit(url).port} 1"
             url = f"redis+sentinel://127.0.0.1:{stack.enter_context(Sentinel(watch)).port}/shop"
         elif port := urlsplit(url).port:  # a near server may answer before the caller has begun to wait
             url = url.replace(f":{port}", f":{stack.enter_context(Distant(port, 0.002)).port}")
-        return run_script(HEAD + source, ZKCOORD_HOSTS=url, CALLER=caller).splitlines()
+        head = HEAD.replace("import zkcoord", f"{before_import}\nimport zkcoord")
+        return run_script(head + source, ZKCOORD_HOSTS=url, CALLER=caller).splitlines()
 
     with ExitStack() as stack:
         yield run
@@ -117,6 +118,34 @@ say(under_lock("last"))
 )
 def test_inherited_call_stops_and_the_parent_notices_nothing(run_on, store, caller):
     assert ["granted"] * 4 == run_on(store, CALLS, caller)
+
+
+#: As OpenTelemetry's, this hook runs before zkcoord's, and waits.
+EARLIER_HOOK = "os.register_at_fork(after_in_child=lambda: (sys.setprofile(spy), gevent.sleep(0.02)))"
+
+
+@pytest.mark.parametrize("store", ["zookeeper", "redis", "postgres", "mariadb", "sqlite"])
+def test_inherited_call_stops_before_an_earlier_hook_waits(run_on, store):
+    assert ["granted"] * 4 == run_on(store, CALLS, before_import=EARLIER_HOOK)
+
+
+HOOKS_RUN = """
+from zkcoord._runtime import process
+under_lock("first")
+runs = []
+process.in_child(lambda: runs.append(1))
+report = lambda: say(len(runs), getattr(gevent.getcurrent(), "switch_out", None) is own)
+for own in None, lambda: None:
+    if own:
+        gevent.getcurrent().switch_out = own
+    fork(lambda: (report(), fork(report)))
+    report()
+"""
+
+
+@pytest.mark.parametrize("earlier", ["", EARLIER_HOOK], ids=["in turn", "early"])
+def test_hooks_run_once_for_each_fork_and_leave_the_greenlet_as_it_was(run_on, earlier):
+    assert ["1 True", "2 True", "0 True"] * 2 == run_on("sqlite", HOOKS_RUN, before_import=earlier)
 
 
 #: A child kills the caller wherever that waits, as a hook of gunicorn may.
