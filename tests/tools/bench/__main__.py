@@ -26,6 +26,7 @@ from tests.tools.bench import (
     stores,
     timers,
     usage,
+    work_queues,
 )
 from tests.tools.bench import cases as general
 from tests.tools.bench.cases import QUICK, Case, Size
@@ -35,7 +36,17 @@ from tests.tools.bench.revisions import beside, cases_against
 
 CASES = general.CASES | stores.CASES | permits.CASES | timers.CASES | usage.CASES | listings.CASES
 CASES |= bursts.CASES | loops.CASES | databases.CASES | giving_up.CASES | batches.CASES | claimers.CASES
-CASES |= redis_threads.CASES
+CASES |= redis_threads.CASES | {"work-queue": work_queues.RATE}
+
+#: The cases that have a figure in docs/concepts/performance.md. By default, each takes at least five turns.
+PAGE = (
+    *("cycle", "sql", "sql-free"),
+    *("asyncio", "read-mostly", "semaphore", "contended-2", "contended-8", "tls-cycle", "tls-2"),
+    *("usage-new-redis", "loop-50", "redis-waiters-32", "redis-waiters-64"),
+    *("usage-new-postgres", "sql-fsync", "usage-threads", "stores-8", "sql-mariadb", "stores-pooler"),
+    *("imports", "commands", "timer-crowd"),
+    "work-queue",  # last, because its backlogs stay on the server
+)
 
 
 def _version(package: str) -> str:
@@ -74,6 +85,9 @@ def measure(
 @click.option(
     "--case", "names", multiple=True, type=click.Choice(list(CASES)), help="Only this one; repeatable."
 )
+@click.option(
+    "--page", is_flag=True, help="The cases of the manual's Performance page. fsync uses the disk of $TMPDIR."
+)
 @click.option("--subject", "only", multiple=True, help="Only this one; repeatable.")
 @click.option(
     "--against",
@@ -91,6 +105,7 @@ def measure(
 )
 def main(
     names: tuple[str, ...],
+    page: bool,
     only: tuple[str, ...],
     against: str | None,
     quick: bool,
@@ -100,6 +115,8 @@ def main(
     source: Path | None,
 ) -> None:
     """Measure zkcoord and every peer that is installed, in turns, and print medians and ratios."""
+    if page:
+        names += PAGE
     if against is not None and (source or (only and not names)):
         raise click.UsageError("--against does not go with --from, and with --subject only for a --case")
     size = QUICK if quick else Size(rounds=rounds)

@@ -12,7 +12,7 @@ from click.testing import CliRunner
 from tests.support.servers.zookeeper import find_classpath, find_java
 from tests.tools.bench import work_queues
 from tests.tools.bench.__main__ import CASES as ALL_CASES
-from tests.tools.bench.__main__ import main
+from tests.tools.bench.__main__ import PAGE, main
 from tests.tools.bench.cases import QUICK, figure
 from tests.tools.bench.processes import AtRevision, Lab
 from tests.tools.bench.report import rows
@@ -54,6 +54,7 @@ def test_a_moment_of_it_gives_figures_for_everybody(tmp_path: Path) -> None:
         ("batch", {"zkcoord, 5", "zkcoord, 50"}, {"CPU ms each", "KB each", "skipped", "failed"}),
         ("claimers", {"zkcoord, 4 claimers", "zkcoord, 64 claimers"}, {"CPU ms an item"}),
         ("commands", {"zkcoord"}, {"--help, ms", "run, ms"}),
+        ("work-queue", {"kazoo", "run"}, {"items a second"}),
     ],
 )
 def test_a_case_gives_its_figures(case, subjects, units, tmp_path):
@@ -104,6 +105,10 @@ def test_a_revision_runs_its_own_code_in_each_kind_of_process(tmp_path, capfd):
             with pytest.raises((RuntimeError, subprocess.CalledProcessError)):
                 ALL_CASES[case].run(lab, (subject,), QUICK)
             assert "the code of the revision" in capfd.readouterr().err, case
+
+
+def test_cases_of_the_page_exist():
+    assert set() == set(PAGE) - set(ALL_CASES)
 
 
 def test_figures_are_medians_and_quartiles() -> None:

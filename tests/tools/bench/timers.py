@@ -15,7 +15,7 @@ from pathlib import Path
 from tests.support.faults.distant import Distant
 from tests.support.subprocesses import cli
 from tests.support.waiting import wait_until
-from tests.tools.bench.cases import QUICK, Case, figure
+from tests.tools.bench.cases import QUICK, Case, _summed_up, figure
 from zkcoord import Coordinator
 
 TIMERS = ("APScheduler", "Scheduler")
@@ -88,6 +88,11 @@ def settle(lab, path, count):
 
 
 def idle(lab, subjects, size):
+    """
+    APScheduler connects at its first run. zkcoord's timers have a session's threads and heartbeats from the start.
+
+    The memory of ``zkcoord cron`` does not include its launcher, a fork that shares most of its pages.
+    """
     found, watch_s = {}, 1.0 if size is QUICK else 15.0
     for count in (100,) if size is QUICK else (100, 1_000):
         for kind in (*TIMERS, "cron"):
@@ -137,13 +142,13 @@ def together(lab, subjects, size):
 def crowd(lab, subjects, size):
     found = {}
     with Distant(int(lab.redis.hosts.rpartition(":")[2]), 0.002) as link:
-        for kind in ("Scheduler", "AsyncScheduler"):
+        for kind in ("Scheduler", "AsyncScheduler") * size.contended_rounds:
             for count in (50, 100 if size is QUICK else 5_000):
                 arguments = json.dumps([kind, f"redis://127.0.0.1:{link.port}", lab.path(), count])
                 command = [sys.executable, "-m", "tests.tools.bench.timer_crowd", arguments]
-                figures = json.loads(subprocess.check_output(command))
-                found[f"{kind}, {count:,} jobs"] = {name: figure([value]) for name, value in figures.items()}
-    return found
+                for name, value in json.loads(subprocess.check_output(command)).items():
+                    found.setdefault(f"{kind}, {count:,} jobs", {}).setdefault(name, []).append(value)
+    return _summed_up(found)
 
 
 CASES = {

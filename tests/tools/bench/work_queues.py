@@ -14,7 +14,7 @@ import click
 
 from tests.support.faults.trips import ListingProxy
 from tests.support.waiting import wait_until
-from tests.tools.bench.cases import figure
+from tests.tools.bench.cases import QUICK, Case, figure
 from tests.tools.bench.processes import HERE, ROOT, Lab, Worker
 from tests.tools.bench.report import table
 from tests.tools.bench.revisions import unpacked
@@ -143,6 +143,18 @@ def first(on, threads):
             "MB of memory": consumer.ask("size")["MB at most"],
         }
 
+
+def rate_in_turns(lab, _subjects, size):
+    """Measure ``rate-most`` as a case of the main benchmark."""
+    rates = {"kazoo": [], "run": []}
+    with Coordinator(lab.server.hosts, session_timeout=40) as client:
+        for way in [*rates] * size.contended_rounds:
+            stage = Stage(lab, client, str(ROOT), way, 0.02 if size is QUICK else 1)
+            rates[way].append(rate(stage, 2, 0)["items a second"])
+    return {way: {"items a second": figure(samples)} for way, samples in rates.items()}
+
+
+RATE = Case("2 processes of 8 workers on a backlog of 20,000 items", ("zkcoord",), rate_in_turns)
 
 ALL = "claim", "run", "kazoo"
 
