@@ -2,6 +2,9 @@
 What the clients have left on the servers.
 
 A session is a connection that a server still has open. Its kernel lists them, so one count fits every store.
+
+Two kinds stay until the server's TCP keep-alive: connections that a NAT has forgotten, and those that ``master_for()``
+had to a sentinel during an outage. By default, that takes two hours on PostgreSQL and five minutes on Redis.
 """
 
 import time
