@@ -8,6 +8,9 @@ one that initialises the dialect: the user's first connection would skip it whil
 ``checkout`` listeners run only for the user's own. A program may register them for the class ``Pool``, and they would
 move the locks of a URL away from those of other processes with the same URL.
 
+``checkin`` listeners get None for our connections, so one that counts connections has to track them by their record.
+If the program listens for ``detach``, that event replaces ``checkin``.
+
 The engine of a URL needs only SQLAlchemy's public API. That has no way to call the ``creator`` of the user's engine.
 
 ``first_connect`` and the events of a ``Connection``, such as ``engine_connect`` and ``begin``, never run. On SQLite,
