@@ -212,6 +212,50 @@ def test_greenlet_stops_only_within_a_call(run_on):
     assert ["goes on"] == run_on("sqlite", PAUSES)
 
 
+#: gevent's timers fire in order, so a child that sleeps for longer than zkcoord's has seen the warning.
+WARNINGS = """
+import multiprocessing
+from zkcoord._runtime import greenlets, process
+greenlets._LONG_LIVED_S, handler, said = 0.01, logging.Handler(), []
+handler.emit = lambda record: said.append(record.zkcoord_fields)
+logging.getLogger("zkcoord.callbacks").addHandler(handler)
+logging.disable(logging.NOTSET)
+
+def live(name):
+    gevent.get_hub().loop.update_now()
+    for _ in range(2):
+        gevent.sleep(0.03)
+    say(name, [fields["count"] for fields in said if "post_worker_init" in fields["hint"]])
+
+hold("held")
+fork(lambda: live("nobody waits"))
+waiters = [gevent.spawn(under_lock, "held") for _ in range(2)]
+gevent.sleep(0.05)
+fork(lambda: live("worker"))
+fork(lambda: (process.after_fork(), live("hooks run twice")))
+fork(lambda: fork(lambda: live("daemon")))
+child = multiprocessing.get_context("fork").Process(target=live, args=["multiprocessing"])
+child.start()
+child.join()
+greenlets._LONG_LIVED_S = 600.0
+fork(lambda: live("short-lived"))
+live("parent")
+"""
+
+
+@pytest.mark.parametrize("store", ["zookeeper", "redis"])
+def test_long_lived_child_warns_once_of_stopped_greenlets(run_on, store):
+    assert [
+        "nobody waits []",
+        "worker [2]",
+        "hooks run twice [2]",
+        "daemon [2]",
+        "multiprocessing []",
+        "short-lived []",
+        "parent []",
+    ] == run_on(store, WARNINGS)
+
+
 #: gevent ends a process through its main greenlet, which is within a call here.
 EXIT = """
 def leave():
