@@ -1,6 +1,7 @@
 """zkcoord reads the variables of a connect function to tell clients apart. That never fails a function that works."""
 
 import sqlite3
+from functools import partial
 
 import pytest
 import sqlalchemy
@@ -8,7 +9,8 @@ from django.utils.functional import SimpleLazyObject
 from werkzeug.local import LocalProxy
 
 from tests.support.waiting import PATIENCE_S
-from zkcoord import SqlLock
+from zkcoord import SqlLock, close_connections
+from zkcoord._runtime import settings as zkcoord_settings
 from zkcoord._stores.sql import DRIVER
 
 
@@ -65,3 +67,42 @@ def test_variables_that_are_set_later_lead_to_each_database(tmp_path):
     for name, lock in {name: lock_of(name) for name in "ab"}.items():
         assert lock.acquire().release()
         assert (tmp_path / name).exists()
+
+
+FILE = None
+
+
+@pytest.mark.parametrize(
+    ("kind", "count"),
+    [
+        *((kind, 1) for kind in ("closure", "global", "dictionary")),
+        *((kind, 0) for kind in ("default", "partial", "url", "engine")),
+    ],
+)
+def test_function_whose_variables_have_changed_gets_one_warning(tmp_path, caplog, monkeypatch, kind, count):
+    def connect_anew():
+        assert close_connections(PATIENCE_S)
+        assert lock.acquire().release()
+        return [record.getMessage() for record in caplog.records if record.name == "zkcoord.settings"]
+
+    global FILE
+    monkeypatch.setattr(zkcoord_settings, "_said", set())
+    login = {}
+    FILE = login["database"] = file = tmp_path / "secret-1"
+    clients = {
+        "closure": lambda: sqlite3.connect(file),
+        "global": lambda: sqlite3.connect(FILE),
+        "dictionary": lambda: sqlite3.connect(**login),
+        "default": lambda file=file: sqlite3.connect(file),
+        "partial": partial(sqlite3.connect, file),
+        "url": f"sqlite:///{file}",
+        "engine": sqlalchemy.create_engine("sqlite://", creator=lambda: sqlite3.connect(file)),
+    }
+    lock = SqlLock("/a", client=clients[kind], timeout=PATIENCE_S)
+    assert [] == connect_anew() == connect_anew()
+
+    for name in "secret-2", "secret-3":
+        FILE = login["database"] = file = tmp_path / name
+        warnings = connect_anew()
+        assert count == len(warnings)
+    assert all("URL, or functools.partial" in one and "secret" not in one for one in warnings)

@@ -9,7 +9,7 @@ class SqlLock(LeaseLock[SqlGrant]):
     """
     An exclusive lock in PostgreSQL, MySQL, MariaDB or SQLite. Transactions in that database can be tied to it.
 
-        with SqlLock("/locks/orders", client="sqlite:///shop.db", timeout=5.0) as grant:
+        with SqlLock("/locks/orders", client="sqlite:///locks.db", timeout=5.0) as grant:
             ...
 
     Acquiring returns the same `Grant` as `ZkLock`, with one more method: after `fence`, a transaction only
@@ -23,8 +23,8 @@ class SqlLock(LeaseLock[SqlGrant]):
         path, timeout, reentrant, owner, label, max_hold: as for `ZkLock`.
         client: a URL, an SQLAlchemy engine of either kind, Django's ``connection``, or a function that
             returns a new connection of psycopg, psycopg2, PyMySQL, mysqlclient or sqlite3, always to the same
-            database. The lock opens its own connections. None = the store of `zkcoord.configure` or
-            ``ZKCOORD_HOSTS``, which must be a database.
+            database: in a loop, pass a URL or a ``functools.partial``, not a lambda. The lock opens its own
+            connections. None = the store of `zkcoord.configure` or ``ZKCOORD_HOSTS``, which must be a database.
         lease: as for `RedisLock`.
 
     Raises:

@@ -13,7 +13,7 @@ class SqlSemaphore(LeaseSemaphore):
     """
     A pool of permits in PostgreSQL, MySQL, MariaDB or SQLite.
 
-        with SqlSemaphore("/pools/api", permits=3, client="sqlite:///shop.db") as grant:
+        with SqlSemaphore("/pools/api", permits=3, client="sqlite:///locks.db") as grant:
             ...
 
     It behaves as `RedisSemaphore`, and uses the table of `SqlLock`. Its grants have no `fence`.
@@ -42,7 +42,7 @@ class SqlReadWriteLock(LeaseReadWriteLock):
     """
     A lock in PostgreSQL, MySQL, MariaDB or SQLite that many readers can hold together, or one writer alone.
 
-        with SqlReadWriteLock("/locks/index", client="sqlite:///shop.db").write as grant:
+        with SqlReadWriteLock("/locks/index", client="sqlite:///locks.db").write as grant:
             ...
 
     It behaves as `RedisReadWriteLock`, and uses the table of `SqlLock`. Its grants have no `fence`.

@@ -12,7 +12,7 @@ class AsyncSqlSemaphore(AsyncLeaseSemaphore):
     """
     A pool of permits in PostgreSQL, MySQL, MariaDB or SQLite.
 
-        async with AsyncSqlSemaphore("/pools/api", permits=3, client="sqlite:///shop.db") as grant:
+        async with AsyncSqlSemaphore("/pools/api", permits=3, client="sqlite:///locks.db") as grant:
             ...
 
     It behaves as `AsyncRedisSemaphore`, and uses the table of `AsyncSqlLock`. Its grants have no `fence`.
@@ -41,7 +41,7 @@ class AsyncSqlReadWriteLock(AsyncLeaseReadWriteLock):
     """
     A lock in PostgreSQL, MySQL, MariaDB or SQLite that many readers can hold together, or one writer alone.
 
-        async with AsyncSqlReadWriteLock("/locks/index", client="sqlite:///shop.db").write as grant:
+        async with AsyncSqlReadWriteLock("/locks/index", client="sqlite:///locks.db").write as grant:
             ...
 
     It behaves as `AsyncRedisReadWriteLock`, and uses the table of `AsyncSqlLock`. Its grants have no `fence`.
