@@ -1,0 +1,170 @@
+"""A lock that is lost while a SQLAlchemy session flushes for its commit."""
+
+import asyncio
+
+import pytest
+from sqlalchemy import NullPool, create_engine, event, orm
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from werkzeug.local import LocalProxy
+
+import zkcoord
+from tests.support.servers.databases import Postgres
+from tests.support.waiting import PATIENCE_S
+from zkcoord import (
+    AsyncZkLock,
+    GrantLostError,
+    SqlLock,
+    ZkLock,
+    hold_until_commit,
+    hold_until_commit_async,
+    release_after_commit,
+)
+from zkcoord._core.status import LossReason
+
+pytestmark = [pytest.mark.system, pytest.mark.servers("embedded")]
+
+
+class Base(orm.DeclarativeBase):
+    pass
+
+
+class Sale(Base):
+    __tablename__ = "flushed_sale"
+    id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
+    outlasts = None  # a grant whose deadline passes during the INSERT
+
+
+@event.listens_for(Sale, "after_insert")
+def pass_deadline(mapper, connection, sale):
+    if sale.outlasts is not None:
+        sale.outlasts._hold.lose(LossReason.DEADLINE)
+
+
+class Wrapper:
+    def __init__(self, session):
+        self._session = session
+
+    def __getattr__(self, name):
+        return getattr(self._session, name)
+
+
+@pytest.fixture(scope="module")
+def url(started):
+    return f"postgresql+psycopg://postgres@127.0.0.1:{started(Postgres).port}/postgres"
+
+
+@pytest.fixture
+def engine(url):
+    engine = create_engine(url, poolclass=NullPool)
+    Base.metadata.drop_all(engine)
+    Base.metadata.create_all(engine)
+    yield engine
+    zkcoord.close_connections()
+
+
+@pytest.fixture
+def session(engine):
+    with orm.Session(engine) as session:
+        yield session
+
+
+@pytest.fixture
+def lock(coordinator, path):
+    return ZkLock(path, client=coordinator, timeout=PATIENCE_S)
+
+
+def sales(engine):
+    with orm.Session(engine) as session:
+        return session.query(Sale).count()
+
+
+def hold(lock, session):
+    with hold_until_commit(lock, session) as grant:
+        session.add(Sale(outlasts=grant))
+
+
+def hold_and_retry(lock, session):
+    with hold_until_commit(lock, session) as grant:
+        session.rollback()
+        session.add(Sale(outlasts=grant))
+
+
+async def hold_async(lock, url):
+    async with (
+        AsyncSession(create_async_engine(url, poolclass=NullPool)) as session,
+        hold_until_commit_async(lock, session) as grant,
+    ):
+        session.add(Sale(outlasts=grant))
+
+
+def release_after(lock, session):
+    with session.begin():
+        grant = lock.acquire()
+        release_after_commit(grant, session, refresh=())
+        session.add(Sale(outlasts=grant))
+
+
+WAYS = "session scoped proxy wrapper wrapped-scoped retry other-database async release-after"
+
+
+@pytest.mark.parametrize("way", WAYS.split())
+def test_loss_during_the_flush_commits_nothing(lock, coordinator, engine, session, tmp_path, way):
+    scoped = orm.scoped_session(lambda: session)
+    elsewhere = SqlLock(lock.path, client=f"sqlite:///{tmp_path}/locks.db", lease=600)
+    for_tasks = AsyncZkLock(lock.path, client=coordinator, on_lost="signal")
+
+    with pytest.raises(GrantLostError):
+        {
+            "session": lambda: hold(lock, session),
+            "scoped": lambda: hold(lock, scoped),
+            "proxy": lambda: hold(lock, LocalProxy(lambda: session)),
+            "wrapper": lambda: hold(lock, Wrapper(session)),
+            "wrapped-scoped": lambda: hold(lock, Wrapper(scoped)),
+            "retry": lambda: hold_and_retry(lock, session),
+            "other-database": lambda: hold(elsewhere, session),
+            "async": lambda: asyncio.run(hold_async(for_tasks, engine.url)),
+            "release-after": lambda: release_after(lock, session),
+        }[way]()
+
+    assert 0 == sales(engine)
+    with session.begin():  # the lost grant no longer concerns the session
+        session.add(Sale())
+    assert 1 == sales(engine)
+
+
+def test_fenced_flush_commits_after_the_deadline(engine, session, path):
+    hold(SqlLock(path, client=engine, lease=600), session)
+
+    assert 1 == sales(engine)
+
+
+def test_before_commit_listeners_see_pending_objects(lock, session):
+    sale, pending = Sale(), []
+    event.listen(session, "before_commit", lambda _: pending.extend(session.new))
+
+    with hold_until_commit(lock, session):
+        session.add(sale)
+
+    assert [sale] == pending
+    assert not session.dispatch.after_flush_postexec
+
+
+def test_loss_in_a_flush_after_the_commit_is_no_error(lock, engine):
+    class Auditing(orm.Session):
+        def commit(self):
+            super().commit()
+            self.add(Sale(outlasts=grant))
+            super().commit()
+
+    with Auditing(engine) as session, hold_until_commit(lock, session) as grant:
+        session.add(Sale())
+
+    assert 2 == sales(engine)
+
+
+def test_listener_may_release_an_inner_grant(lock, engine, session):
+    with lock, hold_until_commit(lock, session) as grant:
+        event.listen(session, "before_commit", lambda _: grant.release())
+        session.add(Sale())
+
+    assert 1 == sales(engine)
