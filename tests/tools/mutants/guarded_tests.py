@@ -54,6 +54,10 @@ GUARDED = {
             "test_one_call_does_the_billing": '["busy", "busy"]) ==',
             "test_each_scheduled_run_happens_in_one_process": "len(set(slots))",
         },
+        "tests/docs/test_transactions_page.py": {
+            "test_take_loses_no_sale": "assert sold ==",
+            "test_sell_loses_no_sale": "assert sold ==",
+        },
         "tests/hosts/test_servers.py": {
             "test_requests_exclude_each_other_and_no_worker_dies": "== sorted(counted)",
             "test_celery_tasks_exclude_each_other": "== sorted(counted)",

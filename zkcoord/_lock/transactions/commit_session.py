@@ -86,13 +86,16 @@ def release_after_commit(
     lost before the commit, the commit raises `GrantLostError` and nothing is committed. With a `SqlLock` in the
     session's default database, the database enforces that. Savepoints do not release the grant.
 
+    Let the session own the lock: give the lock a unique ``owner=``, and keep that name in ``session.info``. Otherwise
+    the thread owns it, and in a pool such as FastAPI's, the next request on that thread re-enters it before the commit.
+    Any other code that takes this lock in the request needs the same owner, or the request waits for itself.
+
     The database cannot reject a late commit if the session has no default bind, its ``Connection`` is in a transaction
     already, the user may not lock the row, or the transaction is read-only on PostgreSQL. ``commit.unfenced`` is then
     logged once.
 
     Lock before you load, or name the loaded objects in ``refresh=``. This call does not flush, and the next read of an
-    attribute loads it. For an ``AsyncSession``, use `hold_until_commit_async`, or call this with a sync grant inside
-    ``run_sync``.
+    attribute loads it. For an ``AsyncSession``, use `hold_until_commit_async`.
 
     Above READ COMMITTED, which includes the default of MySQL and MariaDB, the database keeps returning old rows:
     acquire before the transaction's first statement there. Otherwise a warning is logged.
