@@ -89,6 +89,7 @@ class _BorrowedSqlGrant(_BorrowedGrant):
         standings = listings[self.path].queue
         owner = next((standing.owner for standing in standings if standing.token == self.token), None)
         if owner is None:
+            self._note_seen()
             raise self._lost_error(LossReason.DELETED)
         backend = cast("FencingBackend[object]", server.renewer().store)
         if not backend.fence(connection, name=self.path, owner=owner, token=self.token):

@@ -92,6 +92,32 @@ def test_the_function_may_know_the_store_by_another_address_but_not_use_another(
     assert (1, "", True) == (code, out, "this function uses another store" in err), err
 
 
+CATCHES_THE_LOSS = """
+import os, sqlite3
+from contextlib import closing, suppress
+from zkcoord import GrantLostError
+from zkcoord.recipes import once
+
+@once(os.environ["JOB"], slot="0 0 1 1 *", grant="grant", on_end=lambda end: print(end.outcome))
+def job(grant):
+    file = os.environ["ZKCOORD_HOSTS"].removeprefix("sqlite:///")
+    with closing(sqlite3.connect(file, isolation_level=None)) as connection, suppress(GrantLostError):
+        connection.execute("DELETE FROM zkcoord_locks WHERE name = ?", [grant.path])
+        connection.execute("BEGIN")
+        grant.fence(connection)
+
+job()
+"""
+
+
+@pytest.mark.system
+def test_a_function_that_catches_a_refused_fence_is_not_done(hosts_of, use, path):
+    hosts = use(hosts_of("sqlite"))
+    code, out, err = under_run(hosts, ["--slot", SLOT, "--again", path], CATCHES_THE_LOSS, JOB=path)
+    assert (True, False) == (code != 0, "done" in out), err
+    assert "Traceback" not in err or "GrantLostError" in err
+
+
 @pytest.mark.system
 def test_without_again_the_function_is_refused(hosts_of, path):
     code, out, err = under_run(

@@ -6,7 +6,7 @@ from contextlib import AbstractContextManager
 from dataclasses import replace
 from typing import Any, cast
 
-from zkcoord import AlreadyHeldError, Grant, NotHeldError
+from zkcoord import AlreadyHeldError, Grant, GrantLostError, NotHeldError
 from zkcoord._runtime import signals
 from zkcoord._runtime.checks import check_result
 from zkcoord._runtime.log import as_event
@@ -79,6 +79,8 @@ class Call(Loop):
             self.slot = replace(self.slot, name=rerun.slot)
             with user_call():
                 ending = self.work(grant, Turn(self.slot, State.RUNNING, rerun.number, is_last=True))
+        if ending.state is State.DONE and not ending.is_whole:  # it has caught the error of a fence
+            ending = ending_of(GrantLostError(grant.path, grant.token, "deleted"))
         if ending.state is State.DONE:
             reruns.done.add(rerun)
         result = Result(ending.state, rerun.number, True, ending)
