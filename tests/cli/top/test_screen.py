@@ -191,8 +191,8 @@ def test_enter_opens_the_queue_with_its_chain_and_escape_leaves_it():
     controls, lines = console("/", "/", "a", "enter", "enter", rows=[a, b], graph=graph)
 
     assert "12:00:00Z  /a: 1 hold, 1 wait" == lines[0]
-    assert "held by node-1:123 for 1h00m, which waits for /b" == lines[2]
-    assert "/b is held by node-3:123 for 2h00m, which waits for no lock" == lines[3]
+    assert "held by node-1:123 for at most 1h00m, which waits for /b" == lines[2]
+    assert "/b is held by node-3:123 for at most 2h00m, which waits for no lock" == lines[3]
     assert [[">", "1", "holds", "exclusive", "node-1:123"], ["2", "waits", "exclusive", "node-2:123"]] == [
         lines[5].split()[:5],
         lines[6].split()[:4],
@@ -230,7 +230,7 @@ def test_nothing_is_broken_before_the_user_has_seen_whether_the_holder_lives():
 
     assert [
         "Break nightly on node-1, pid 123?",
-        "it has held this for 1h00m: /a",
+        "it has held this for at most 1h00m: /a",
         "nightly is alive: its server heard from it 2 s ago",
         "next waiter: 在庫 on node-2, pid 123",
         "y yes  n no",

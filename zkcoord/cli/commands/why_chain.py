@@ -69,7 +69,7 @@ class Link:
         """Return the link as one sentence. The first link does not repeat the lock's path."""
         path = f"{path_text(self.holder.path)} is " if self.step > 1 else ""
         has = "held by" if self.holder.holds else "wanted before by"
-        age = views.age_text(views.age_s(self.holder, now))
+        age = views.held_text(self.holder, now)
         return f"{path}{has} {views.process_of(self.holder)} for {age}, which {self.waiting}"
 
 
