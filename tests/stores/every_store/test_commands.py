@@ -4,6 +4,7 @@ import json
 import signal
 import subprocess
 import time
+from contextlib import suppress
 from urllib.request import ProxyHandler, build_opener
 
 import psycopg
@@ -87,6 +88,24 @@ def test_broken_holder_cannot_write_and_nobody_follows_before_its_lease_ends(url
     assert election.leader().member.lost_since
     with pytest.raises(TimeoutError), election.lead(timeout=0):
         pass
+
+
+def test_break_that_why_advises_spares_a_successor_and_is_advised_once(url, path, zkcoord):
+    def why():
+        text = " ".join(zkcoord("why", path, "-o", "table")[1].split())
+        return text, text.rpartition(": zkcoord ")[2].split()
+
+    configure(session_timeout=600)
+    election = LeaderElection(path)
+    with election.lead():
+        _, outdated = why()
+    with suppress(GrantLostError), election.lead():
+        codes = [zkcoord(*hint, "--yes")[0] for hint in (outdated, why()[1])]
+        text, hint = why()
+
+    assert [1, 0] == codes
+    assert f"It has lost {path}, and its lease ends in " in text
+    assert ["holders", path] == hint
 
 
 @pytest.mark.timing
