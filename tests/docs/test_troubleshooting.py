@@ -10,8 +10,8 @@ import pytest
 import zkcoord
 from tests.support.checks.manual import DOCS
 
-#: zkcoord passes these words of PostgreSQL and Redis on.
-OF_SERVERS = {"permission denied", "NOPERM"}
+#: zkcoord passes these words of PostgreSQL, Redis and Python on.
+OF_OTHERS = {"permission denied", "NOPERM", "can't register atexit after shutdown"}
 
 
 def quoted_messages():
@@ -47,11 +47,11 @@ def is_in_the_code(message):
     return False
 
 
-@pytest.mark.parametrize("message", [message for message in quoted_messages() if message not in OF_SERVERS])
+@pytest.mark.parametrize("message", [message for message in quoted_messages() if message not in OF_OTHERS])
 def test_quoted_message_is_in_the_code(message):
     assert is_in_the_code(message)
 
 
 def test_the_check_reads_headings_and_tables_and_can_fail():
-    assert {"grant.dropped", "its max_hold is over", *OF_SERVERS} <= set(quoted_messages())
+    assert {"grant.dropped", "its max_hold is over", *OF_OTHERS} <= set(quoted_messages())
     assert not is_in_the_code("the semaphore has 4 permits, never 5")
