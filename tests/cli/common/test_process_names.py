@@ -134,6 +134,20 @@ def test_history_names_the_process_that_took_a_lock_back(table, width, operator)
     assert 1 == lost.count(":12345")
 
 
+@pytest.mark.parametrize(
+    ("pid", "changes", "cell"),
+    [(7, {}, "-"), (7, {"label": "mail"}, "mail"), (7, {"pid": 8}, "web:8"), (None, {}, "web")],
+    ids=["itself", "another label", "another process", "unknown process"],
+)
+def test_history_tells_a_successor_from_the_holder(table, pid, changes, cell):
+    holder = {"host": "web", "pid": pid, "label": "load"}
+    event = entry_of("/a", {"what": "died", "holder": holder, "taken_over_by": holder | changes})
+
+    headings, row = table(history_view([event], "/"), 80, "wide")
+
+    assert cell == row[headings.index("TAKEN OVER BY") :].split()[0]
+
+
 def test_columns_go_before_hosts_that_differ_in_the_middle_look_the_same(table):
     held = [replace(POD, host=f"production-frankfurt-web-{number}-large-on-demand") for number in (1, 2)]
 

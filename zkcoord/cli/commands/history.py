@@ -96,6 +96,11 @@ def read_events(client: KazooClient, root: str, deadline: Deadline, unreadable: 
 
 def entry_of(path: str, fields: dict[str, object]) -> Entry:
     at, token = time_of(fields.get("at")), fields.get("token")
+    holder, by, successor = (_described(fields.get(key)) for key in ("holder", "by", "taken_over_by"))
+    is_same_process = bool(holder.get("pid")) and _process(successor) == _process(holder)
+    # An event is written some time after the loss. The holder may be back by then, after others have had the lock.
+    if is_same_process and _who(successor) == _who(holder):
+        successor = {}
     known: dict[str, Json] = {
         "at": views.iso(at),
         "what": text_of(fields.get("what")),
@@ -103,19 +108,20 @@ def entry_of(path: str, fields: dict[str, object]) -> Entry:
         "holder": _who(fields.get("holder")),
         "by": _who(fields.get("by")),
         "reason": text_of(fields.get("reason")),
-        "taken_over_by": _who(fields.get("taken_over_by")),
+        "taken_over_by": _who(successor),
         "token": token if isinstance(token, int) else None,
     }
     cells = {name.replace("_", " ").upper(): value for name, value in known.items()}
     cells |= {"WHEN": views.since_text(at), "LOCK": path_text(path)}
-    holder, by = _described(fields.get("holder")), _described(fields.get("by"))
+    # Within one process, only the label tells a successor from the holder.
+    next_label = text_of(successor.get("label")) if is_same_process else None
     shown = {
         "WHAT": "revoke" if known["what"] == "asked back" else known["what"],
         "HOLDER": _process(holder),
         "LABEL": text_of(holder.get("label")) if holder.get("host") else None,
         "USER": text_of(by.get("user")) if by.get("host") else None,
         "BY": None if _process(by) == _process(holder) else _process(by),  # a holder reports its own loss
-        "TAKEN OVER BY": _process(_described(fields.get("taken_over_by"))),
+        "TAKEN OVER BY": next_label or _process(successor),
     }
     return Entry(cells, known, shown, views.short_times(cells, "WHEN"))
 

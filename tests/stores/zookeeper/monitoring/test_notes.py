@@ -14,6 +14,7 @@ from tests.support.subprocesses import cli
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import ConfigError, GrantLostError, ZkLock
 from zkcoord._core.status import LossReason
+from zkcoord._lock.members import who
 from zkcoord._stores.zookeeper.monitoring import notes as kept
 from zkcoord.cli.app import run
 from zkcoord.cli.common import exit_codes
@@ -92,6 +93,25 @@ def test_breaks_revocations_losses_and_takeovers_are_kept(ask, zk, root, coordin
         events[what]["taken_over_by"] for what in ("asked back", "broken", "lost")
     ]
     assert [] == ask("history", f"{root}/b")
+
+
+@pytest.mark.parametrize("what", ["lost", "broken"])
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [(None, None), ("load", "load"), ("long " * 30,) * 2, ("load", "mail"), (None, "mail"), ("load", None)],
+)
+def test_holder_is_not_its_own_successor_but_another_label_is(ask, path, coordinator, what, first, second):
+    lock = ZkLock(path, client=coordinator, label=first)
+    with lock:
+        (holder,) = lock.queue()
+    fields = {"names": (first, None)} if what == "lost" else {"holder": who(holder)}
+
+    with ZkLock(path, client=coordinator, label=second):  # before the event is written
+        coordinator.notes.record(what, path, holder.token, **fields)
+        coordinator.notes.flush(PATIENCE_S)
+
+    (event,) = ask("history", path)
+    assert (first == second) == (event["taken_over_by"] is None)
 
 
 def test_break_after_a_revocation_has_the_same_reason(ask, root, coordinator):
