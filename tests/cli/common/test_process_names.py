@@ -156,6 +156,15 @@ def test_columns_go_before_hosts_that_differ_in_the_middle_look_the_same(table):
     assert first != second
 
 
+@pytest.mark.parametrize("length", [50, 300])
+@pytest.mark.parametrize("listing", ["locks", "top"])
+def test_one_long_path_does_not_hide_the_ages(table, listing, length):
+    lines = table(LISTINGS[listing]([POD, replace(POD, path="/" + "x" * length)]), 80)
+
+    assert ["AGE", "1m15s", "1m15s"] == [line.split()[-1] for line in lines]
+    assert max(map(cell_len, lines)) <= 80
+
+
 def test_later_rows_keep_what_tells_them_from_earlier_ones(table, monkeypatch):
     monkeypatch.setattr(render, "_CHUNK", 1)
     hosts = [f"db.{region}.{'x' * 40}.example.com" for region in ("eu", "us")]
