@@ -111,6 +111,7 @@ def test_flock_of_named_lines_counts_unless_they_are_one_job(convert):
     assert "" == convert(named)[2]
     (warning,) = convert(f"@daily flock lock report\n{named}")[2].splitlines()
     assert "lines 1, 3 and 5 share a flock" in warning
+    assert "NAME must be the same in each line" in warning
 
 
 @pytest.mark.system
