@@ -11,6 +11,7 @@ import pytest
 from sqlalchemy.ext.asyncio import AsyncSession
 
 import zkcoord
+from tests.support.virtual_time.faulty_store import MemoryLock
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import ConfigError, GrantLostError, ZkLock, hold_until_commit_async, locked
 from zkcoord._core.status import LossReason
@@ -90,6 +91,17 @@ def test_strict_refuses_each_acquire_until_the_lost_grant_is_released(place, war
                 assert [True] * 3 == list(map(is_refused, tries)), (kind, of_outer, of_inner)
         assert not is_refused(inner(reentrant="strict").acquire), kind
     assert [] == warned()
+
+
+def test_strict_refusal_names_a_stall(virtual, memory):
+    lock = MemoryLock("/a", client=memory.url, lease=10.0, reentrant="strict")
+    grant = lock.acquire()
+    virtual.sleep(1.0)
+    virtual.host.pause(20.0)
+
+    with pytest.raises(GrantLostError, match=r'this process was stalled.*; with reentrant="strict"'):
+        lock.acquire()
+    grant.release()
 
 
 @on_both_fronts
