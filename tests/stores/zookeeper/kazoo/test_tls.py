@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -20,6 +21,8 @@ from zkcoord._stores.zookeeper.kazoo.addresses import AddressBook
 from zkcoord.cli.app import run
 from zkcoord.cli.commands.serve import server_tls
 from zkcoord.cli.common import exit_codes
+from zkcoord.cli.common.liveness import ask
+from zkcoord.cli.common.options import Settings
 from zkcoord.server import EmbeddedServer
 from zkcoord.testing import expire
 
@@ -140,6 +143,29 @@ def test_server_that_has_moved_is_found(secure: str, make: Make, monkeypatch: py
     host, _, port = secure.partition(":")
     monkeypatch.setattr(AddressBook, "all_of", lambda *_: [(host, "127.0.0.2", int(port))])
     assert make(session_timeout=SESSION_S).connect(PATIENCE_S).exists("/")
+
+
+@pytest.mark.parametrize("secure", ["real"], indirect=True)
+@pytest.mark.parametrize(("host", "is_checked"), [("localhost.", True), ("shop_zk", False)])
+def test_locks_and_four_letter_words_work_with_a_name_that_java_refuses(
+    secure: str,
+    options: dict[str, Any],
+    make_coordinator: MakeCoordinator,
+    monkeypatch: pytest.MonkeyPatch,
+    path: str,
+    host: str,
+    is_checked: bool,
+) -> None:
+    port, look_up = int(secure.partition(":")[2]), socket.getaddrinfo
+    monkeypatch.setattr(socket, "getaddrinfo", lambda _, *more, **named: look_up("127.0.0.1", *more, **named))
+    options |= {"tls": True, "check_hostname": is_checked}
+
+    assert "Mode: " in (ask(Settings(timeout=PATIENCE_S, **options), host, port, b"srvr") or "")
+    assert (
+        ZkLock(path, client=make_coordinator(f"{host}:{port}", **options))
+        .acquire(timeout=PATIENCE_S)
+        .release()
+    )
 
 
 def test_many_requests_at_once_and_large_answers(make: Make, root: str) -> None:
