@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dis
 import signal
 import socket
 from types import SimpleNamespace
@@ -65,3 +66,12 @@ def test_the_connections_thread_is_woken_once_its_message_is_there() -> None:
     reader._received = wire.REPLY.pack(16, 1, 7, 0) + wire.REPLY.pack(16, 2, 7, 0)
     reader._route()
     assert [1, 2] == woken_with
+
+
+def test_a_signal_between_two_reads_cannot_skip_the_release_of_the_mutex() -> None:
+    """Handlers run when a loop jumps back, and Python 3.13.5 leaves some of these jumps out of their `try`."""
+    code: Any = dis.Bytecode(Reader._read_for)
+    jumps = {one.offset for one in code if "JUMP_BACKWARD" in one.opname}
+    guarded = {offset for entry in code.exception_entries for offset in range(entry.start, entry.end)}
+    assert jumps
+    assert set() == jumps - guarded
