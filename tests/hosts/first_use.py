@@ -53,11 +53,15 @@ def is_over(term):
     return any(not worker.alive for worker in workers)
 
 
+def wait_until_over(term):  # inline, Python 3.13.5 would let a signal skip the `with` around this loop
+    while not is_over(term):
+        time.sleep(STEP_S)
+
+
 def work(term=None):
     time.sleep(STEP_S)
     with reported():
-        while not is_over(term):
-            time.sleep(STEP_S)
+        wait_until_over(term)
 
 
 async def work_async(term=None):

@@ -92,14 +92,18 @@ def test_main_thread_whose_handler_takes_longer(queue: SimpleQueue[str]) -> None
 @NEEDS_SIGNALS
 def test_handler_that_raises_at_any_moment_leaves_no_signal_blocked(queue):
     """Programs that are started later would inherit the mask, and only SIGKILL would end them."""
+
+    def wait_again_and_again():  # inline, Python 3.13.5 would let the signal skip the `with` around this loop
+        while not signal.pthread_sigmask(signal.SIG_BLOCK, ()):
+            with suppress(Empty):
+                clock.get(queue, clock.now() + 1e-5)
+
     before = signal.signal(signal.SIGALRM, signal.default_int_handler)
     try:
         for number in range(2_000):
             with suppress(KeyboardInterrupt):
                 signal.setitimer(signal.ITIMER_REAL, 1e-6 * (1 + number % 40))
-                while not signal.pthread_sigmask(signal.SIG_BLOCK, ()):
-                    with suppress(Empty):
-                        clock.get(queue, clock.now() + 1e-5)
+                wait_again_and_again()
             assert set() == signal.pthread_sigmask(signal.SIG_SETMASK, ())
     finally:
         signal.signal(signal.SIGALRM, before)

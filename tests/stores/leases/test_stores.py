@@ -359,12 +359,14 @@ random.seed(7)
 signal.signal(signal.SIGALRM, signal.default_int_handler)
 lock, struck = make(60.0), 0
 with lock: pass
+def use_until(end):  # inline, Python 3.13.5 would let the signal skip the `try` around this loop
+    while time.monotonic() < end:  # what strikes in a finalizer is only reported
+        with lock: pass
 for _ in range(60):
     end = time.monotonic() + 0.1
     try:
         signal.setitimer(signal.ITIMER_REAL, random.uniform(0.00002, 0.0015))
-        while time.monotonic() < end:  # what strikes in a finalizer is only reported
-            with lock: pass
+        use_until(end)
     except KeyboardInterrupt:
         struck += 1
 assert struck > 40, struck
