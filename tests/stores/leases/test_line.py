@@ -199,7 +199,13 @@ def test_waiter_that_has_rested_asks_before_its_turn(place, no_polls):
         (first, _), (second, call) = (in_line(place.lock(client=place.clients())) for _ in range(2))
         wait_until(lambda: len(no_polls) == 2)
         set_asked_ago(place, call.lease.id, 0.4)
+        # It is next only once the first holds the lock, which can take a request. So delay its notification.
+        wake = call.wake
+        call.wake = notified = Mock()
     with first.result(PATIENCE_S):
+        wait_until(lambda: notified.called)
+        call.wake = wake
+        wake(*notified.call_args.args)
         wait_until(lambda: call.is_next)
     assert second.result(PATIENCE_S).release()
 
