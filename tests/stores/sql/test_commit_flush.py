@@ -1,6 +1,7 @@
 """A lock that is lost while a SQLAlchemy session flushes for its commit."""
 
 import asyncio
+from contextlib import nullcontext, suppress
 
 import pytest
 from sqlalchemy import NullPool, create_engine, event, orm
@@ -14,6 +15,8 @@ from zkcoord import (
     AsyncZkLock,
     GrantLostError,
     SqlLock,
+    SqlReadWriteLock,
+    SqlSemaphore,
     ZkLock,
     hold_until_commit,
     hold_until_commit_async,
@@ -89,6 +92,12 @@ def hold_and_retry(lock, session):
         session.add(Sale(outlasts=grant))
 
 
+def hold_in_savepoint(lock, session):
+    with hold_until_commit(lock, session) as grant:
+        session.begin_nested()
+        session.add(Sale(outlasts=grant))
+
+
 async def hold_async(lock, url):
     async with (
         AsyncSession(create_async_engine(url, poolclass=NullPool)) as session,
@@ -104,7 +113,7 @@ def release_after(lock, session):
         session.add(Sale(outlasts=grant))
 
 
-WAYS = "session scoped proxy wrapper wrapped-scoped retry other-database async release-after"
+WAYS = "session scoped proxy wrapper wrapped-scoped retry savepoint other-database async release-after"
 
 
 @pytest.mark.parametrize("way", WAYS.split())
@@ -121,6 +130,7 @@ def test_loss_during_the_flush_commits_nothing(lock, coordinator, engine, sessio
             "wrapper": lambda: hold(lock, Wrapper(session)),
             "wrapped-scoped": lambda: hold(lock, Wrapper(scoped)),
             "retry": lambda: hold_and_retry(lock, session),
+            "savepoint": lambda: hold_in_savepoint(lock, session),
             "other-database": lambda: hold(elsewhere, session),
             "async": lambda: asyncio.run(hold_async(for_tasks, engine.url)),
             "release-after": lambda: release_after(lock, session),
@@ -136,6 +146,37 @@ def test_fenced_flush_commits_after_the_deadline(engine, session, path):
     hold(SqlLock(path, client=engine, lease=600), session)
 
     assert 1 == sales(engine)
+
+
+KINDS = {
+    "lock": SqlLock,
+    "write": lambda path, **options: SqlReadWriteLock(path, **options).write,
+    "permit": lambda path, **options: SqlSemaphore(path, permits=1, **options),
+}
+
+
+@pytest.mark.parametrize("make", KINDS.values(), ids=KINDS)
+@pytest.mark.parametrize(("file", "count"), [("shop.db", 1), ("locks.db", 0)])
+def test_flush_that_blocks_the_locks_sqlite_file_commits_after_the_deadline(tmp_path, make, file, count):
+    engine = create_engine(f"sqlite:///{tmp_path}/shop.db", poolclass=NullPool)
+    Base.metadata.create_all(engine)
+
+    with orm.Session(engine) as session, nullcontext() if count else pytest.raises(GrantLostError):
+        hold(make("/a", client=f"sqlite:///{tmp_path}/{file}", lease=600), session)
+
+    assert count == sales(engine)
+
+
+def test_listener_that_drops_errors_of_its_savepoint_gets_no_half_commit(lock, engine, session):
+    def audit(_):
+        with suppress(Exception), session.begin_nested():
+            session.add(Sale(outlasts=grant))
+
+    event.listen(session, "before_commit", audit, once=True)
+    with hold_until_commit(lock, session) as grant:
+        session.add(Sale())
+
+    assert 2 == sales(engine)
 
 
 def test_before_commit_listeners_see_pending_objects(lock, session):

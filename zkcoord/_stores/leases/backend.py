@@ -216,12 +216,14 @@ class Pooled(Protocol[C]):
     Attributes:
         statements_wait: whether a statement can wait for a row, and go on waiting after its connection was closed.
         locks_rows: False if a writer blocks all paths at once, so that none of them counts as blocked.
+        sqlite_file: the absolute path of the file with the locks, once it is connected; empty on other stores.
         kept_s: for how many seconds unused connections outlive the last lock object, at most.
         pools: the pools to which the store passes its steps on, if it has no connections of its own.
     """
 
     statements_wait: bool = False
     locks_rows: bool = True
+    sqlite_file: str = ""
     kept_s: float = float("inf")
     pools: Sequence[InnerPool] = ()
 
