@@ -64,6 +64,33 @@ def test_file_is_closed_and_held_locks_survive_in_another_directory(run, client)
     assert ["True", "closed", "True", "closed", "[]"] == run(client + HELD)
 
 
+#: SQLite forbids this, but it works as long as the lock's connection keeps the log.
+OWN_CONNECTION = """
+connect = lambda: contextlib.closing(sqlite3.connect(FILE, isolation_level=None))
+(from_parent, to_child), (from_child, to_parent) = os.pipe(), os.pipe()
+with zkcoord.SqlLock("/job", client=URL, lease=600, timeout=30):
+    with connect() as own:
+        own.execute("CREATE TABLE rows (number)")
+        if not (child := os.fork()):
+            with connect() as new:
+                new.execute("INSERT INTO rows VALUES (1)")
+                os.write(to_parent, b"x")
+                os.read(from_parent, 1)
+                new.execute("INSERT INTO rows VALUES (2)")
+            os._exit(0)
+        os.read(from_child, 1)
+    os.write(to_child, b"x")
+    os.waitpid(child, 0)
+    print(fork())
+with connect() as own:
+    print(*own.execute("SELECT count(*) FROM rows").fetchone())
+"""
+
+
+def test_holder_that_forks_with_its_own_connection_and_then_closes_it_loses_no_row(run):
+    assert ["closed", "2"] == run(OWN_CONNECTION)
+
+
 CONNECT = """
 from zkcoord._stores.sql import backend, sqlite_file
 connection = backend.SqlBackend(URL).connect()
