@@ -141,11 +141,19 @@ def test_history_names_the_process_that_took_a_lock_back(table, width, operator)
 )
 def test_history_tells_a_successor_from_the_holder(table, pid, changes, cell):
     holder = {"host": "web", "pid": pid, "label": "load"}
-    event = entry_of("/a", {"what": "died", "holder": holder, "taken_over_by": holder | changes})
+    event = entry_of("/a", {"what": "lost", "holder": holder, "taken_over_by": holder | changes})
 
     headings, row = table(history_view([event], "/"), 80, "wide")
 
     assert cell == row[headings.index("TAKEN OVER BY") :].split()[0]
+
+
+def test_restarted_container_with_the_same_pid_is_a_successor():
+    holder = {"host": "web", "pid": 1, "label": "load"}
+
+    event = entry_of("/a", {"what": "died", "holder": holder, "taken_over_by": holder})
+
+    assert "load on web:1" == event.data["taken_over_by"]
 
 
 def test_columns_go_before_hosts_that_differ_in_the_middle_look_the_same(table):

@@ -121,6 +121,17 @@ def test_next_host_takes_over_from_one_that_fails_or_dies_and_nobody_is_mailed(c
     assert event["taken_over_by"].startswith("sh on ")
 
 
+def test_host_that_retries_after_a_loss_is_not_its_own_successor(cron, zk, path, hosts, capsys):
+    host = cron.start("[ $ZKCOORD_ATTEMPT = 2 ] || sleep 99")
+    wait_until(cron.runs)
+
+    zk.delete(f"{path}/lock/{members(zk, f'{path}/lock')[0]}")
+
+    assert (0, ["batch-1 1", "batch-1 2"]) == (cli.finish(host)[0], cron.runs())
+    run(["--hosts", hosts, "history", path, "--json"])
+    assert {None} == {event["taken_over_by"] for event in json.loads(capsys.readouterr().out)}
+
+
 def test_all_attempts_fail_and_one_host_tells(cron):
     script = 'echo "trouble $ZKCOORD_ATTEMPT" >&2; exit 7'
     found = sorted(cli.finish(process) for process in [cron.start(script) for _ in range(3)])

@@ -99,7 +99,8 @@ def entry_of(path: str, fields: dict[str, object]) -> Entry:
     holder, by, successor = (_described(fields.get(key)) for key in ("holder", "by", "taken_over_by"))
     is_same_process = bool(holder.get("pid")) and _process(successor) == _process(holder)
     # An event is written some time after the loss. The holder may be back by then, after others have had the lock.
-    if is_same_process and _who(successor) == _who(holder):
+    # One that has died is not: a restarted container only has the same host name and pid.
+    if is_same_process and _who(successor) == _who(holder) and fields.get("what") != "died":
         successor = {}
     known: dict[str, Json] = {
         "at": views.iso(at),
