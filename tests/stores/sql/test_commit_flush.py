@@ -167,6 +167,16 @@ def test_flush_that_blocks_the_locks_sqlite_file_commits_after_the_deadline(tmp_
     assert count == sales(engine)
 
 
+def test_session_without_a_default_database_may_block_the_locks_sqlite_file_too(tmp_path):
+    engine = create_engine(f"sqlite:///{tmp_path}/shop.db", poolclass=NullPool)
+    Base.metadata.create_all(engine)
+
+    with orm.Session(binds={Base: engine}) as session:
+        hold(KINDS["write"]("/a", client=engine, lease=600), session)
+
+    assert 1 == sales(engine)
+
+
 def test_listener_that_drops_errors_of_its_savepoint_gets_no_half_commit(lock, engine, session):
     def audit(_):
         with suppress(Exception), session.begin_nested():
