@@ -23,8 +23,9 @@ class SqlLock(LeaseLock[SqlGrant]):
         path, timeout, reentrant, owner, label, max_hold: as for `ZkLock`.
         client: a URL, an SQLAlchemy engine of either kind, Django's ``connection``, or a function that
             returns a new connection of psycopg, psycopg2, PyMySQL, mysqlclient or sqlite3, always to the same
-            database: in a loop, pass a URL or a ``functools.partial``, not a lambda. The lock opens its own
-            connections. None = the store of `zkcoord.configure` or ``ZKCOORD_HOSTS``, which must be a database.
+            database. For a database whose name is in a variable that changes, pass a URL or a ``functools.partial``,
+            not a lambda. The lock opens its own connections. None = the store of `zkcoord.configure` or
+            ``ZKCOORD_HOSTS``, which must be a database.
         lease: as for `RedisLock`.
 
     Raises:
