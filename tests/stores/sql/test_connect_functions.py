@@ -9,7 +9,7 @@ from django.utils.functional import SimpleLazyObject
 from werkzeug.local import LocalProxy
 
 from tests.support.waiting import PATIENCE_S
-from zkcoord import SqlLock, close_connections
+from zkcoord import SqlLock
 from zkcoord._runtime import settings as zkcoord_settings
 from zkcoord._stores.sql import DRIVER
 
@@ -81,8 +81,9 @@ FILE = None
 )
 def test_function_whose_variables_have_changed_gets_one_warning(tmp_path, caplog, monkeypatch, kind, count):
     def connect_anew():
-        assert close_connections(PATIENCE_S)
-        assert lock.acquire().release()
+        grant = lock.acquire()
+        assert grant.release()
+        grant._renewer.pool.connections.disconnect(0.0)  # only this one: those of other tests may be busy
         return [record.getMessage() for record in caplog.records if record.name == "zkcoord.settings"]
 
     global FILE
