@@ -18,7 +18,9 @@ import sys
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
+from contextlib import suppress
 from itertools import count
+from tempfile import TemporaryFile
 from types import FrameType
 from typing import Any, Protocol, TypeVar
 
@@ -75,10 +77,13 @@ class RemoteActor:
     """In a process of its own, for any number of victims one after the other; `end` it."""
 
     def __init__(self) -> None:
+        # pytest would show an inherited stderr with whichever test runs just then, and only if that one fails.
+        self._errors = TemporaryFile()  # noqa: SIM115
         self._process = programs.start(
             [sys.executable, "-m", "tests.promises.matrix.actor"],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
+            stderr=self._errors,
             text=True,
         )
         self._numbers = count()
@@ -127,13 +132,19 @@ class RemoteActor:
     def resume(self) -> None:
         self._process.send_signal(signal.SIGCONT)
 
-    def end(self) -> None:
-        """End the process."""
+    def end(self) -> str:
+        """End the process; returns whether it was still running, and what it wrote to stderr."""
+        code = self._process.poll()
         self._process.kill()
         self._process.wait()
         for pipe in (self._process.stdin, self._process.stdout):
             if pipe is not None:
-                pipe.close()
+                with suppress(BrokenPipeError):
+                    pipe.close()
+        state = "was still running" if code is None else f"had exited with {code}"
+        with self._errors as errors:
+            errors.seek(0)
+            return f"the victim's process {state}; its stderr:\n{errors.read().decode(errors='replace')}"
 
     def _ask(self, method: str, *arguments: Any) -> Any:
         try:

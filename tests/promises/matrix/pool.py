@@ -105,9 +105,9 @@ class Pool:
         try:
             with self._open(lambda: actor.look().session) as theatre:
                 Play(cell, theatre, actor, self._metronome).run()
-        except BaseException:
+        except BaseException as error:
             if cell.is_apart:
-                self._end_remote()  # it may hang
+                error.add_note(self._end_remote())  # it may hang
             raise
 
     def _remote(self) -> RemoteActor:
@@ -117,10 +117,9 @@ class Pool:
         remote: RemoteActor = self._local.remote
         return remote
 
-    def _end_remote(self) -> None:
-        if hasattr(self._local, "remote"):
-            self._local.remote.end()
-            del self._local.remote
+    def _end_remote(self) -> str:
+        remote = vars(self._local).pop("remote", None)
+        return remote.end() if remote else ""
 
 
 def play_selected(
