@@ -69,9 +69,5 @@ def test_the_connections_thread_is_woken_once_its_message_is_there() -> None:
 
 
 def test_a_signal_between_two_reads_cannot_skip_the_release_of_the_mutex() -> None:
-    """Handlers run when a loop jumps back, and Python 3.13.5 leaves some of these jumps out of their `try`."""
-    code: Any = dis.Bytecode(Reader._read_for)
-    jumps = {one.offset for one in code if "JUMP_BACKWARD" in one.opname}
-    guarded = {offset for entry in code.exception_entries for offset in range(entry.start, entry.end)}
-    assert jumps
-    assert set() == jumps - guarded
+    """Handlers run when a loop jumps back, and Python 3.12 to 3.14 leave some of these jumps out of their `try`."""
+    assert [] == [one for one in dis.get_instructions(Reader._read_for) if "JUMP_BACKWARD" in one.opname]
