@@ -155,13 +155,31 @@ KINDS = {
 }
 
 
+def attaching(engine):
+    other = create_engine("sqlite://", poolclass=NullPool)
+    event.listen(other, "connect", lambda raw, _: raw.execute("ATTACH ? AS shop", [engine.url.database]))
+    return other
+
+
+SESSIONS = {
+    "default": orm.Session,
+    "second-engine": lambda engine: orm.Session(
+        create_engine("sqlite://", poolclass=NullPool), binds={Base: engine}
+    ),
+    "attached": lambda engine: orm.Session(attaching(engine)),
+}
+
+
 @pytest.mark.parametrize("make", KINDS.values(), ids=KINDS)
+@pytest.mark.parametrize("connect", SESSIONS.values(), ids=SESSIONS)
 @pytest.mark.parametrize(("file", "count"), [("shop.db", 1), ("locks.db", 0)])
-def test_flush_that_blocks_the_locks_sqlite_file_commits_after_the_deadline(tmp_path, make, file, count):
+def test_flush_that_blocks_the_locks_sqlite_file_commits_after_the_deadline(
+    tmp_path, make, connect, file, count
+):
     engine = create_engine(f"sqlite:///{tmp_path}/shop.db", poolclass=NullPool)
     Base.metadata.create_all(engine)
 
-    with orm.Session(engine) as session, nullcontext() if count else pytest.raises(GrantLostError):
+    with connect(engine) as session, nullcontext() if count else pytest.raises(GrantLostError):
         hold(make("/a", client=f"sqlite:///{tmp_path}/{file}", lease=600), session)
 
     assert count == sales(engine)
