@@ -1,7 +1,8 @@
 """A lock that is lost while a SQLAlchemy session flushes for its commit."""
 
 import asyncio
-from contextlib import nullcontext, suppress
+import gc
+from contextlib import closing, nullcontext, suppress
 
 import pytest
 from sqlalchemy import NullPool, create_engine, event, orm
@@ -161,11 +162,21 @@ def attaching(engine):
     return other
 
 
+def binding(engine):
+    return orm.Session(create_engine("sqlite://", poolclass=NullPool), binds={Base: engine})
+
+
+def connecting_at_begin(engine):
+    session = binding(engine)
+    event.listen(session, "after_transaction_create", lambda *_: session.connection({"bind": engine}))
+    return session
+
+
 SESSIONS = {
     "default": orm.Session,
-    "second-engine": lambda engine: orm.Session(
-        create_engine("sqlite://", poolclass=NullPool), binds={Base: engine}
-    ),
+    "second-engine": binding,
+    "connected-at-begin": connecting_at_begin,
+    "wrapped": lambda engine: closing(Wrapper(binding(engine))),
     "attached": lambda engine: orm.Session(attaching(engine)),
 }
 
@@ -183,6 +194,20 @@ def test_flush_that_blocks_the_locks_sqlite_file_commits_after_the_deadline(
         hold(make("/a", client=f"sqlite:///{tmp_path}/{file}", lease=600), session)
 
     assert count == sales(engine)
+
+
+def test_session_that_is_never_closed_returns_its_connection_when_it_is_collected(tmp_path):
+    engine = create_engine(f"sqlite:///{tmp_path}/shop.db")
+    session = orm.Session(engine)
+    with hold_until_commit(SqlLock("/a", client=f"sqlite:///{tmp_path}/locks.db", lease=600), session):
+        pass
+    session.connection()
+
+    del session
+    gc.collect()
+
+    assert 0 == engine.pool.checkedout()
+    engine.dispose()
 
 
 def test_session_without_a_default_database_may_block_the_locks_sqlite_file_too(tmp_path):
