@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import sqlite3
 from contextlib import closing, nullcontext, suppress
 
 import pytest
@@ -50,6 +51,11 @@ class Wrapper:
 
     def __getattr__(self, name):
         return getattr(self._session, name)
+
+
+class WrapperWithBegin(Wrapper):
+    def begin(self):
+        return self._session.begin()
 
 
 @pytest.fixture(scope="module")
@@ -176,7 +182,8 @@ SESSIONS = {
     "default": orm.Session,
     "second-engine": binding,
     "connected-at-begin": connecting_at_begin,
-    "wrapped": lambda engine: closing(Wrapper(binding(engine))),
+    "proxy": lambda engine: closing(Wrapper(connecting_at_begin(engine))),
+    "own-begin": lambda engine: closing(WrapperWithBegin(binding(engine))),
     "attached": lambda engine: orm.Session(attaching(engine)),
 }
 
@@ -194,6 +201,21 @@ def test_flush_that_blocks_the_locks_sqlite_file_commits_after_the_deadline(
         hold(make("/a", client=f"sqlite:///{tmp_path}/{file}", lease=600), session)
 
     assert count == sales(engine)
+
+
+def test_write_of_another_client_to_the_locks_sqlite_file_does_not_count(tmp_path):
+    engine = create_engine(f"sqlite:///{tmp_path}/shop.db", poolclass=NullPool)
+    locks = create_engine(f"sqlite:///{tmp_path}/locks.db?timeout=0", poolclass=NullPool)
+    Base.metadata.create_all(engine)
+
+    with orm.Session(engine) as session, closing(sqlite3.connect(locks.url.database)) as other:
+        event.listen(session, "before_flush", lambda *_: session.connection({"bind": locks}))
+        event.listen(session, "before_flush", lambda *_: other.execute("BEGIN EXCLUSIVE"))
+        event.listen(session, "after_transaction_end", lambda *_: other.rollback())
+        with pytest.raises(GrantLostError):
+            hold(SqlLock("/a", client=locks, lease=600), session)
+
+    assert 0 == sales(engine)
 
 
 def test_session_that_is_never_closed_returns_its_connection_when_it_is_collected(tmp_path):
