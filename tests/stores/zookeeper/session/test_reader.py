@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 import dis
 import signal
 import socket
+from contextlib import closing
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
+
+import pytest
 
 from zkcoord._lock import identity
 from zkcoord._stores.zookeeper.kazoo import private as kazoo_private
@@ -25,6 +30,47 @@ def test_a_closed_connection_can_still_be_woken() -> None:
     reader.shut()
     assert 8 == write((1).to_bytes(8, "little"))
     reader.wake()
+    reader.shut()
+
+
+@pytest.mark.parametrize("moment", ["checked", "adding", "added"])
+def test_a_connection_may_close_while_a_loop_begins_to_read(moment):
+    reader = make_reader()
+    descriptor = reader._loops_epoll.fileno()
+
+    def reach(step):
+        if step == moment:
+            reader.shut()  # as by another thread
+
+    class Loop(asyncio.SelectorEventLoop):
+        def add_reader(self, *arguments):
+            reach("adding")
+            super().add_reader(*arguments)
+            reach("added")
+
+    with closing(Loop()) as loop:
+        reader.is_up, reader._loop = True, asyncio.new_event_loop()
+        reader._loop.close()
+        reader._loop.is_closed = lambda: reach("checked") or True
+        reader.read_on(loop)
+        loop.run_until_complete(asyncio.sleep(0))
+
+        assert reader._loops_epoll.closed
+        assert not loop.remove_reader(descriptor)
+
+
+def test_a_loop_that_was_interrupted_begins_to_read_at_its_next_wait():
+    reader = make_reader()
+    reader.is_up = True
+    with closing(asyncio.new_event_loop()) as loop:
+        with (
+            patch.object(loop, "add_reader", side_effect=KeyboardInterrupt),
+            pytest.raises(KeyboardInterrupt),
+        ):
+            reader.read_on(loop)
+        reader.read_on(loop)
+
+        assert loop.remove_reader(reader._loops_epoll.fileno())
     reader.shut()
 
 
