@@ -78,7 +78,7 @@ def test_sentry_reports_failures_only_with_its_logging_integration(terminal, set
     assert reported == set(output(terminal("-c", SENTRY_IN_MEMORY + setup + FAILURES)))
 
 
-#: Gives each statement a client span, as a driver's instrumentation does. Those packages pin OpenTelemetry's version.
+#: Gives each statement a client span, as a driver's instrumentation does.
 POLLS = """
 import sqlite3
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
