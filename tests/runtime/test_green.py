@@ -57,10 +57,26 @@ print([(module.__name__, key) for module in ours for key, one in vars(module).it
 """
 
 
+#: One of its default integrations wraps each thread's ``run``.
+SENTRY = """
+import sentry_sdk
+class Printer(sentry_sdk.Transport):
+    def capture_envelope(self, envelope):
+        if event := envelope.get_event():
+            print(event)
+sentry_sdk.init("http://key@sentry.invalid/1", transport=Printer, spotlight=False, auto_enabling_integrations=False)
+"""
+
+
 @pytest.mark.parametrize(
     ("head", "first"),
-    [(PATCH % "" + APP, 0), (APP + PATCH % "", 1), (APP + PATCH % "aggressive=False", 0)],
-    ids=["before", "after", "after-with-epoll"],
+    [
+        (PATCH % "" + APP, 0),
+        (APP + PATCH % "", 1),
+        (APP + PATCH % "aggressive=False", 0),
+        (PATCH % "" + SENTRY + APP, 0),
+    ],
+    ids=["before", "after", "after-with-epoll", "with-sentry"],
 )
 def test_each_greenlet_is_an_owner_and_no_blocking_name_is_left(run_script, tmp_path, head, first):
     assert "[]\n" == run_script(head + USE, DB=str(tmp_path / "db"), FIRST=str(first))
