@@ -4,6 +4,8 @@ import os
 
 import pytest
 
+from tests.stores.sql.test_traced_sqlite import TRACE_SQLITE
+
 pytestmark = [
     pytest.mark.servers("embedded"),
     pytest.mark.skipif(not os.path.isdir("/proc/self/fd"), reason="needs /proc"),
@@ -108,8 +110,9 @@ print(kept.sqlite_errorname, fork())
 """
 
 
-def test_error_of_a_blocked_statement_does_not_keep_the_file_open(run):
-    assert ["SQLITE_BUSY", "closed"] == run(CONNECT + FAILED)
+@pytest.mark.parametrize("tracer", ["", TRACE_SQLITE], ids=["plain", "traced"])
+def test_error_of_a_blocked_statement_does_not_keep_the_file_open(run, tracer):
+    assert ["SQLITE_BUSY", "closed"] == run(tracer + CONNECT + FAILED)
 
 
 #: A statement runs until `may_end()`, and its thread then goes straight on to the next.
