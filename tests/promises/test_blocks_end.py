@@ -321,8 +321,27 @@ def test_a_shield_holds_against_the_repeated_cancellations_of_anyio(kind, embedd
     assert subject.is_clean
 
 
+class Proxy:
+    """Passes for a coroutine, as the proxy of a monitoring agent does."""
+
+    def __init__(self, coroutine):
+        self.__wrapped__ = coroutine
+
+    def __getattr__(self, name):
+        return getattr(self.__wrapped__, name)
+
+    def __await__(self):
+        return self
+
+    def __next__(self):
+        return self.send(None)
+
+
+@pytest.mark.parametrize(
+    "wrap", [lambda one: one, Proxy, lambda one: Proxy(Proxy(one))], ids=["plain", "proxy", "two proxies"]
+)
 @each_kind
-def test_cleanup_after_check_has_raised_is_not_cut_short(subject):
+def test_cleanup_after_check_has_raised_is_not_cut_short(subject, wrap):
     async def body(subject):
         try:
             subject.began.set()
@@ -332,7 +351,7 @@ def test_cleanup_after_check_has_raised_is_not_cut_short(subject):
         finally:
             await subject.clean_up()
 
-    play(subject, body, lambda subject: subject.sleep(0))
+    play(subject, lambda subject: wrap(body(subject)), lambda subject: subject.sleep(0))
 
     assert subject.is_clean
 
