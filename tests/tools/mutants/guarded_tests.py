@@ -60,6 +60,7 @@ GUARDED = {
         },
         "tests/hosts/test_servers.py": {
             "test_requests_exclude_each_other_and_no_worker_dies": "== sorted(counted)",
+            "test_monitored_requests_exclude_each_other_and_report_a_loss": "== sorted(counted)",
             "test_celery_tasks_exclude_each_other": "== sorted(counted)",
         },
         "tests/interop/test_curator_elections.py": {
