@@ -147,6 +147,43 @@ def test_statement_that_does_not_end_does_not_stop_the_fork(run):
     assert ["inherited", "2"] == run(CONNECT + "may_end = lambda: result" + BUSY)
 
 
+#: Another thread's connect has the file open until `may_end()`.
+CONNECTING = """
+from zkcoord._stores.sql import backend, sqlite_file
+
+def slow(*arguments, connect=sqlite3.connect, **options):
+    connection = connect(*arguments, **options)
+    connection.execute("PRAGMA journal_mode = WAL")
+    has_begun.set()
+    while not may_end():
+        time.sleep(0.001)
+    return connection
+
+store = backend.SqlBackend(client)
+if isinstance(client, types.FunctionType):
+    store.connect().close()  # only this shows that it leads to SQLite
+sqlite3.connect = sqlite3.dbapi2.connect = slow
+has_begun, thread, result = threading.Event(), threading.Thread(target=store.connect), None
+%s
+thread.start()
+has_begun.wait()
+result = fork()
+thread.join()
+print(result, len(sqlite_file._connects))
+"""
+
+
+@pytest.mark.parametrize("client", ["url", "url for asyncio", "engine", "function", "django"])
+def test_fork_waits_for_a_connect(run, client):
+    patient = "sqlite_file._CONNECT_S, may_end = 600.0, lambda: sqlite_file._forks and not time.sleep(0.1)"
+    assert ["closed", "0"] == run(CLIENTS[client] + CONNECTING % patient)
+
+
+def test_connect_that_does_not_end_does_not_stop_the_fork(run):
+    endless = "sqlite_file._WAIT_S, may_end = 600.0, lambda: result"
+    assert ["inherited", "0"] == run(CLIENTS["url"] + CONNECTING % endless)
+
+
 IN_HOOK = """
 import concurrent.futures.thread, logging  # their own hooks fail if they are imported during a fork
 os.register_at_fork(before=lambda: print(zkcoord.SqlLock("/a", client=URL).acquire(timeout=30).release()))
