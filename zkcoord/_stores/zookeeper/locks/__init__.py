@@ -1,7 +1,7 @@
 """
 `ZkLock` and its kin. Begin with `queue_lock`, their base class, which starts an acquire on a session.
 
-- `locks` and `semaphore` have the public classes, and `specs` checks their arguments.
+- `locks` and `semaphore` have the public classes, and `specs` and `other_clients` check their arguments.
 - `grant` is what an acquire returns, and `linger` a grant that keeps the lock after its release.
 - `operators` revokes and breaks locks, and `store` serves jobs and elections.
 """
