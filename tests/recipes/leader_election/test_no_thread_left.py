@@ -1,0 +1,59 @@
+"""An election goes on without the thread that only logs ``election.overdue``."""
+
+import signal
+import threading
+
+import pytest
+
+from tests.stores.every_store.conftest import hosts_of as hosts_of
+from zkcoord.recipes import LeaderElection
+
+pytestmark = pytest.mark.servers("embedded")
+
+
+@pytest.fixture(params=["zookeeper", "redis", "sqlite"])
+def election(request, coordinator, hosts_of, path):
+    return LeaderElection(
+        path, client=coordinator if request.param == "zookeeper" else hosts_of(request.param)
+    )
+
+
+@pytest.fixture
+def instead_of_start(election, monkeypatch):
+    def replace(function, start=threading.Thread.start):
+        monkeypatch.setattr(
+            threading.Thread,
+            "start",
+            lambda one: function() if one._target == election._watch else start(one),
+        )
+
+    return replace
+
+
+def test_candidate_leads_at_a_limit_of_threads(election, instead_of_start):
+    def refuse():
+        steps.append("refused")
+        raise RuntimeError("can't start new thread")
+
+    def lead(term):
+        steps.append("led")
+        election.stop(0)
+
+    steps = []
+    instead_of_start(refuse)
+    election.run(lead)
+
+    assert ["refused", "led"] == steps
+
+
+def test_error_of_a_signal_handler_still_ends_the_run(election, instead_of_start):
+    def handler(*_):
+        raise RuntimeError("time is up")
+
+    instead_of_start(lambda: signal.raise_signal(signal.SIGUSR1))
+    before = signal.signal(signal.SIGUSR1, handler)
+    try:
+        with pytest.raises(RuntimeError, match="time is up"):
+            election.run(lambda term: election.stop(0))
+    finally:
+        signal.signal(signal.SIGUSR1, before)
