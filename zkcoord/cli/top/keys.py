@@ -80,7 +80,7 @@ class Controls:
         return self.pages[-1]
 
     def press(self, key: str) -> None:
-        """Handle a key: a character, or a name as in `top_terminal`."""
+        """Handle a key: a character, or a name as in `terminal`."""
         self.message = ""
         if self.typing is not None:
             self._type(key, self.typing)
