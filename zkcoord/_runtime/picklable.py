@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from functools import partial, wraps
-from typing import Any
+from typing import Any, cast
 
 
 class Picklable:
@@ -24,7 +24,7 @@ class Picklable:
             vars(self).setdefault("_remake", partial(type(self), *given, **named))
             make(self, *given, **named)
 
-        cls.__init__ = remember  # type: ignore[assignment]
+        cast(Any, cls).__init__ = remember
 
     def __reduce__(self) -> tuple[Any, ...]:
         return self._remake, ()

@@ -54,7 +54,8 @@ class Lane(Enum):
     RENEWALS = "renew"  # must not wait for a row
     RETRIES = "retry"  # renewals that may have to, and other work that nobody waits for
 
-    __hash__ = object.__hash__  # `Enum` hashes in Python, and each request looks up its lane
+    # `Enum` hashes in Python, and each request looks up its lane.
+    __hash__: Callable[..., int] = object.__hash__
 
 
 class Priority(Enum):

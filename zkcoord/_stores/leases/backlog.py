@@ -65,7 +65,7 @@ class Request:
         self.callback = callback
         self.backlog = backlog
         self.progress: Progress = backlog
-        self.latest = latest
+        self.latest: float = latest
         self._deadline = deadline
         self._made_at = clock.now()
 

@@ -83,7 +83,8 @@ class Use(Generic[C]):
     since: float | None = None
     batch: Batch | None = None
     mailbox: Mailbox | None = None
-    moved_at = answered_at = float("-inf")
+    moved_at: float = float("-inf")
+    answered_at: float = float("-inf")
     path = ""
     era = 0
     is_new = False
@@ -96,7 +97,7 @@ class Use(Generic[C]):
     def __init__(self, lane: Lane | None, deadline: float, latest: float = float("inf")) -> None:
         self.lane = lane
         self.needs_seat: bool = lane is None or lane is Lane.CALLERS
-        self.deadline = deadline
+        self.deadline: float = deadline
         self.latest = latest
 
     def note_answer(self) -> None:

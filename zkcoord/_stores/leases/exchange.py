@@ -29,8 +29,8 @@ class Exchange(Generic[T]):
     __slots__ = ("begin", "store")
 
     def __init__(self, store: Holding[Any], begin: Callable[[], Questions[T]]) -> None:
-        self.store = store
-        self.begin = begin
+        self.store: Holding[Any] = store
+        self.begin: Callable[[], Questions[T]] = begin
 
     def __call__(self, connection: object) -> T:
         """Run it in the calling thread."""

@@ -17,7 +17,7 @@ from zkcoord._core.stalls import Stalls
 from zkcoord._core.status import LossReason
 from zkcoord._lock import observer
 from zkcoord._lock.attempt import Owners
-from zkcoord._lock.hold import Guard, Hold
+from zkcoord._lock.hold import Guard, Hold, Losses
 from zkcoord._lock.transactions.fence import ElsewhereError
 from zkcoord._runtime import clock, process, signals
 from zkcoord._runtime.cached import cached
@@ -302,7 +302,7 @@ class Renewer(Guard):
         self.urgent: set[str] = set()
         self._scan_at = self._sweep_at = float("-inf")
         self.owners: Owners = Owners()
-        self.lost = self.owners.lost
+        self.lost: Losses = self.owners.lost
         self.callbacks: Callbacks = Callbacks("zkcoord-lease")
         self.late_s: float = 0.0
         self.wrote_at: float = float("-inf")

@@ -70,8 +70,8 @@ class LeaseAccess:
     def __init__(self, server: LeaseServer) -> None:
         self.client = server
         self.driver: Driver = server.driver
-        self.hosts = server.hosts
-        self.session_s = server.lease_s
+        self.hosts: str = server.hosts
+        self.session_s: float | None = server.lease_s
 
     def connect(self, timeout: float) -> None:
         from zkcoord._stores.leases.store import queue

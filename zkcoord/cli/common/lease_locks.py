@@ -41,7 +41,7 @@ class LeaseLook(BaseLook):
         if not may_create:
             server.driver.check_exists(server.client)
         self.server = server
-        self.lease_store = server.driver.name
+        self.lease_store: str = server.driver.name
         self._finder: Finder | None = None
         self._rows: tuple[Row, ...] = ()  # the result of the last `refresh`
 

@@ -28,6 +28,7 @@ class Launcher:
     """
 
     def __init__(self) -> None:
+        self.socket: socket.socket
         self.socket, theirs = socket.socketpair()
         ignored = supervisor.ignored_signals()
         self._pid = os.fork()

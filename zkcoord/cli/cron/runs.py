@@ -39,7 +39,7 @@ class RunMailbox(Mailbox):
         super().__init__()
         self._closing = Mutex()  # a late poke must not hit a descriptor that has been used again
         self._is_closed = False
-        self.is_spared = False  # the next signal to end is not for this run
+        self.is_spared: bool = False  # the next signal to end is not for this run
 
     def post(self, number: int) -> None:
         if self.is_spared and number in ENDING:
@@ -139,7 +139,7 @@ class CronEntry(Entry):
         self._lines, self._orders, self._access, self._launcher = job, orders, access, launcher
         self._render = render
         self._mailbox: RunMailbox | None = None
-        self.can_run_any_slot = all(
+        self.can_run_any_slot: bool = all(
             (line.command, line.variables) == (job.lines[0].command, job.lines[0].variables)
             for line in job.lines
         )

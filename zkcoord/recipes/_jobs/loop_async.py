@@ -86,10 +86,11 @@ class AsyncLoop:
     can_retry = True
 
     #: Whether this call has begun an attempt, and whether it is to begin no more.
-    has_worked = is_called_off = False
+    has_worked: bool = False
+    is_called_off: bool = False
 
     #: Whether the work of an attempt is running now.
-    is_working = False
+    is_working: bool = False
 
     _busy_until = -math.inf
 
@@ -97,7 +98,7 @@ class AsyncLoop:
         self, job: AsyncJob, slot: Slot, label: str | None, timeout: float | None, retry_delay: float
     ) -> None:
         self.job = job
-        self.slot = slot
+        self.slot: Slot = slot
         self.label = label
         self.timeout = timeout
         self.deadline: Deadline = job.deadline(timeout)

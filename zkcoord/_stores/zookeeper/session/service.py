@@ -21,7 +21,7 @@ from zkcoord._core.deadline import Proof, SessionDeadline, least_grant_s
 from zkcoord._core.stalls import Stalls
 from zkcoord._core.status import LossReason
 from zkcoord._lock import observer
-from zkcoord._lock.hold import Guard, Hold
+from zkcoord._lock.hold import Guard, Hold, Losses
 from zkcoord._lock.identity import decode, request_in, stamp, with_fields
 from zkcoord._runtime import clock, process, signals
 from zkcoord._runtime.callbacks import Callbacks, log_later
@@ -76,7 +76,7 @@ class Service(Guard):
         self.clean_up: CleanUp = CleanUp(session, self.at)
         self.callbacks: Callbacks = Callbacks(name)
         self.admission: Admission = Admission()
-        self.lost = tables.owners.lost
+        self.lost: Losses = tables.owners.lost
         self._tables = tables
         self._session = session
         self._revive = revive
