@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
-import os
-import subprocess
+import shutil
 import sys
 
 import pytest
 
+from tests.support.servers.java import need
+
 
 @pytest.fixture
-def pyright() -> list[str]:
-    """The command that runs it."""
-    if "ZKCOORD_PYRIGHT" not in os.environ:
-        pytest.skip("long: python -m tests.tools.full types")
-    pytest.importorskip("pyright")
-    command = [sys.executable, "-m", "pyright"]  # loads itself from npm when it first runs
-    if subprocess.run([*command, "--version"], capture_output=True, check=False).returncode:
-        pytest.skip("pyright cannot be loaded from npm")
-    return command
+def pyright(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """The command that runs it. It needs no network."""
+    need("Node.js (apt-get install nodejs)", bool(shutil.which("node")))  # or pyright would download one
+    monkeypatch.setenv("PYRIGHT_PYTHON_IGNORE_WARNINGS", "1")  # or it would ask PyPI for a newer version
+    return [sys.executable, "-m", "pyright"]

@@ -433,13 +433,6 @@ RUNS = {
         1,
         "uses of each dependency in its lowest declared version",
     ),
-    "types": Run(
-        "tests/project/test_typing.py tests/docs/test_types.py",
-        "ZKCOORD_PYRIGHT",
-        1,
-        1,
-        "checks of all public types with pyright, which comes from npm",
-    ),
     "soak": Run(
         "tests/promises/test_soak.py",
         "ZKCOORD_SOAK_S",
