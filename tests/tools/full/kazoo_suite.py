@@ -22,6 +22,8 @@ LEFT_OUT = {
     "test_read_only": "it stops two of three servers",
     "test_update_host_list": "it stops one of three servers",
     "TestReconfig": "it changes the members of an ensemble",
+    "TestLegacySASLDigestAuthentication": "the embedded server has no SASL",
+    "TestSASLDigestAuthentication": "the embedded server has no SASL",
     "TestSSLClient": "its certificates come from the packages that are missing",
 }
 
