@@ -3,6 +3,7 @@
 import pytest
 
 from tests.stores.every_store.conftest import hosts_of  # noqa: F401
+from tests.support.subprocesses.profiling import ALLOW_PROFILING
 
 pytestmark = pytest.mark.servers("embedded")
 
@@ -58,7 +59,8 @@ def fork():
         sys.setprofile(spy)
         time.sleep(0.3)
         os._exit(0)
-    os.waitpid(pid, 0)
+    if status := os.waitpid(pid, 0)[1]:
+        print("a child has ended with status", status, flush=True)
 
 def hold_and_fork():
     for _ in range(4):
@@ -86,7 +88,7 @@ with recipes.Scheduler(job):
 
 @pytest.mark.parametrize("store", ["zookeeper", "borrowed", "redis", "postgres", "sqlite"], indirect=True)
 def test_a_forked_child_runs_none_of_its_parents_greenlets(run_script, store):
-    assert "True\n" == run_script(HEAD + FORK, STORE=store)
+    assert "True\n" == run_script(ALLOW_PROFILING + HEAD + FORK, STORE=store)
 
 
 #: Sends itself a signal within one function call after the other, on any greenlet that is not the program's.
@@ -146,7 +148,9 @@ print(len(places), under_lock("last", lambda: "works"))
 @pytest.mark.parametrize("kind", ["exit", "limit"])
 @pytest.mark.parametrize("store", ["zookeeper", "redis", "postgres"], indirect=True)
 def test_a_handlers_exception_reaches_the_program_from_any_greenlet(run_script, store, kind):
-    assert "23 works\n" == run_script(HEAD + SIGNALS, STORE=store, KIND=kind, CALLS="300", STEP="13")
+    assert "23 works\n" == run_script(
+        ALLOW_PROFILING + HEAD + SIGNALS, STORE=store, KIND=kind, CALLS="300", STEP="13"
+    )
 
 
 CALLBACKS = """
@@ -204,7 +208,7 @@ print("works")
 
 @pytest.mark.parametrize("store", ["zookeeper", "redis", "postgres"], indirect=True)
 def test_a_handlers_exception_leaves_no_mutex_locked(run_script, store):
-    assert "works\n" == run_script(HEAD + MUTEXES, STORE=store)
+    assert "works\n" == run_script(ALLOW_PROFILING + HEAD + MUTEXES, STORE=store)
 
 
 FIRST_THREAD = """

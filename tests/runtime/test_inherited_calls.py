@@ -8,6 +8,7 @@ import pytest
 from tests.stores.every_store.conftest import hosts_of  # noqa: F401
 from tests.support.faults.distant import Distant
 from tests.support.servers.databases import Sentinel
+from tests.support.subprocesses.profiling import ALLOW_PROFILING
 
 pytestmark = pytest.mark.servers("embedded")
 
@@ -35,7 +36,9 @@ def fork(in_child):
         sys.setprofile(spy)
         in_child()
         os._exit(0)
-    return os.waitstatus_to_exitcode(wait_for_child(pid, 0)[1])
+    if (code := os.waitstatus_to_exitcode(wait_for_child(pid, 0)[1])) < 0:
+        say("a child has died of signal", -code)
+    return code
 
 def under_lock(name, function=lambda: "granted", timeout=30):
     return zkcoord.locked(f"{ROOT}/{name}", timeout=timeout)(function)()
@@ -82,7 +85,7 @@ def run_on(run_script, hosts_of, hosts):  # noqa: F811
             url = f"redis+sentinel://127.0.0.1:{stack.enter_context(Sentinel(watch)).port}/shop"
         elif port := urlsplit(url).port:  # a near server may answer before the caller has begun to wait
             url = url.replace(f":{port}", f":{stack.enter_context(Distant(port, 0.002)).port}")
-        head = HEAD.replace("import zkcoord", f"{before_import}\nimport zkcoord")
+        head = ALLOW_PROFILING + HEAD.replace("import zkcoord", f"{before_import}\nimport zkcoord")
         return run_script(head + source, ZKCOORD_HOSTS=url, CALLER=caller).splitlines()
 
     with ExitStack() as stack:
