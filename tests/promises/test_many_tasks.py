@@ -15,8 +15,8 @@ pytestmark = pytest.mark.timing
 #: In the everyday run; ``python -m tests.tools.full tasks`` has ten thousand.
 TASKS = int(os.environ.get("ZKCOORD_TASKS", "1000"))
 
-#: Longest that the loop may be blocked; the everyday run leaves room for a machine that has other things to do.
-BLOCKED_S = 0.05 if TASKS >= 10_000 else 0.5
+#: Longest that the loop may be blocked. Shorter stops depend on the machine: see the benchmark's case ``tasks``.
+BLOCKED_S = 0.5
 
 MEMBER = "_c_00000000-0000-4000-8000-000000000000-lock-0000000000"
 
