@@ -41,6 +41,7 @@ jobs:
       matrix:
         name: ${{ fromJSON(needs.names.outputs.names) }}
         exclude:
+          - name: pythons # the workflow `tests` has a job for each; together they would outlast this one
           - name: zookeepers
     steps:
       - uses: actions/checkout@v6
@@ -64,7 +65,7 @@ jobs:
         run: |
           sudo apt-get install -y --no-install-recommends libmariadb-dev pkg-config
           python -m pip install aiomysql mysqlclient psycopg2-binary psycogreen
-      - if: matrix.name == 'windows' || matrix.name == 'mysql' || matrix.name == 'pythons'
+      - if: matrix.name == 'windows' || matrix.name == 'mysql'
         uses: mamba-org/setup-micromamba@v3
       - if: matrix.name == 'network'
         run: |

@@ -29,3 +29,11 @@ def test_job_that_a_release_needs_has_enough_time(job):
 @pytest.mark.parametrize("job", ["other-systems", "free-threaded"])
 def test_release_skips_unsupported_platforms(job):
     assert "github.ref_type != 'tag'" in job_setting(job, "if").split(" && ")
+
+
+def test_workflow_turns_on_no_test_that_local_runs_leave_out():
+    variables = re.compile(r"ZKCOORD_\w+").findall
+
+    assert set(variables((WORKFLOWS / "tests.yml").read_text())) <= set(
+        variables((ROOT / ".ci/run").read_text())
+    )

@@ -59,11 +59,7 @@ def passes(system: Path, command: str) -> bool:
 def test_commands_of_the_readme() -> None:
     if os.geteuid() != 0 or not shutil.which("debootstrap"):
         pytest.fail("this long run needs root, and debootstrap (apt-get install debootstrap)", pytrace=False)
-    commands = [
-        "scripts/demo",
-        "ZKCOORD_REQUIRE_REAL=1 scripts/test --version",  # the tests would skip a server that apt cannot install
-        f"scripts/test {debian_option('tests')}",
-    ]
+    commands = ["scripts/demo", f"ZKCOORD_REQUIRE_REAL=1 scripts/test {debian_option('tests')}"]
     CACHE.mkdir(parents=True, exist_ok=True)
     with TemporaryDirectory(prefix="debian-", dir=CACHE) as directory:  # /tmp may allow no devices
         system = Path(directory, "system")

@@ -1,8 +1,7 @@
 """
-The long run ``python -m tests.tools.full pythons``: all runs but the system run on each declared version of Python.
+The long run ``python -m tests.tools.full pythons``: the four runs on each declared version of Python.
 
-Of the system run, it has only the tests of imports. `scripts/test` makes the environments.
-A version that it cannot get fails.
+It is the workflow's job ``tests``. `scripts/test` makes the environments, and a version that it cannot get fails.
 """
 
 import os
@@ -11,6 +10,7 @@ import subprocess
 
 import pytest
 
+from tests.support.plugins.runs import RUNS
 from tests.tools.mirror import ROOT
 
 DECLARED = re.findall(r'Python :: (3\.\d+)"', (ROOT / "pyproject.toml").read_text("utf-8"))
@@ -19,15 +19,20 @@ DECLARED = re.findall(r'Python :: (3\.\d+)"', (ROOT / "pyproject.toml").read_tex
 _OF_LONG_RUNS = ("ZKCOORD_SEED", "ZKCOORD_FULL_DONE")
 
 
-@pytest.mark.timeout(3600)
-@pytest.mark.parametrize("run", ["quick", "more", "timing", "system tests/runtime/test_imports.py"])
+def scripts_test(version, *arguments):
+    variables = {name: value for name, value in os.environ.items() if name not in _OF_LONG_RUNS}
+    variables |= {"ZKCOORD_TEST_PYTHON": version, "ZKCOORD_REQUIRE_REAL": "1"}
+    return subprocess.run([ROOT / "scripts/test", *arguments], env=variables, check=False).returncode
+
+
+@pytest.mark.timeout(3 * 3600)
+@pytest.mark.parametrize("run", RUNS)
 @pytest.mark.parametrize("version", DECLARED)
 def test_run(version, run):
-    variables = {name: value for name, value in os.environ.items() if name not in _OF_LONG_RUNS}
-    variables["ZKCOORD_TEST_PYTHON"] = version
     print(f"\nPython {version}", flush=True)
+    assert 0 == scripts_test(version, "--version"), f"Python {version} could not be set up"
 
-    code = subprocess.run([ROOT / "scripts/test", *run.split()], env=variables, check=False).returncode
-
-    assert 69 != code, f"Python {version} could not be set up, so nothing has run on it"
-    assert 0 == code
+    if run == "system" and not (ROOT / ".venvs" / version / "bin/uwsgi").exists():
+        assert 0 == scripts_test(version, run, "-k", "not (hosts and uwsgi)")
+        pytest.skip(f"all has passed but the tests in uWSGI: this Python {version} has no libpython")
+    assert 0 == scripts_test(version, run)
