@@ -1,6 +1,7 @@
 """A multi-lock ignores the clients of its lock objects, and says so once if they lead to another place."""
 
 import pickle
+from unittest.mock import Mock
 
 import pytest
 
@@ -59,3 +60,18 @@ def test_a_default_that_is_set_after_the_lock_was_made_gives_no_false_alarm(warn
     multi = ZkMultiLock([ZkLock(path, client=zk)], timeout=PATIENCE_S)
     with redirected(hosts), multi:
         assert 0 == warnings()
+
+
+def test_another_name_of_the_server_does_not_use_up_the_warning_of_a_chroot(warnings):
+    for other in "alias.invalid", "a.invalid/shop":
+        with Coordinator("a.invalid") as own, Coordinator(other) as its:
+            ZkMultiLock([ZkLock("/a", client=its)], client=own)
+
+    assert 2 == warnings()
+
+
+def test_mocks_are_not_compared(warnings, coordinator):
+    ZkMultiLock([ZkLock("/a", client=Mock(spec=Coordinator))], client=coordinator)
+    ZkMultiLock([ZkLock("/a", client=coordinator)], client=Mock(spec=Coordinator))
+
+    assert 0 == warnings()
