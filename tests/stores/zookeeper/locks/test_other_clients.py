@@ -4,6 +4,7 @@ import pickle
 from unittest.mock import Mock
 
 import pytest
+from kazoo.client import KazooClient
 
 import zkcoord
 from tests.support.faults.sessions import members
@@ -72,6 +73,8 @@ def test_another_name_of_the_server_does_not_use_up_the_warning_of_a_chroot(warn
 
 def test_mocks_are_not_compared(warnings, coordinator):
     ZkMultiLock([ZkLock("/a", client=Mock(spec=Coordinator))], client=coordinator)
-    ZkMultiLock([ZkLock("/a", client=coordinator)], client=Mock(spec=Coordinator))
+    ZkMultiLock(
+        [ZkLock("/a", client=coordinator)], client=Mock(spec=Coordinator, client=Mock(spec=KazooClient))
+    )
 
     assert 0 == warnings()

@@ -1,8 +1,7 @@
 """Warns of a multi-lock that locks in another place than its lock objects do."""
 
 from collections.abc import Iterable
-
-from kazoo.client import KazooClient
+from typing import Any
 
 from zkcoord._runtime.settings import warn_once
 
@@ -11,17 +10,17 @@ Destination = tuple[frozenset[tuple[str, int]], str]
 
 _HINT = (
     "a multi-lock takes all paths through its own client, or else the default one. Its lock objects seem to have"
-    " %s, so it does not exclude them: give all the same client="
+    " %s, so it may not exclude them: give all the same client="
 )
 
 
-def destinations_of(clients: Iterable[object]) -> frozenset[Destination]:
+def destinations_of(clients: Iterable[Any]) -> frozenset[Destination]:
     """Return where coordinators and kazoo's clients lock. None and mocks are left out."""
-    kazoos = (one if isinstance(one, KazooClient) else getattr(one, "client", None) for one in clients)
+    kazoos = (getattr(one, "client", one) for one in clients)
     return frozenset(
         (frozenset(one.hosts), (one.chroot or "").rstrip("/"))
         for one in kazoos
-        if isinstance(one, KazooClient)
+        if type(getattr(one, "hosts", None)) is list
     )
 
 
