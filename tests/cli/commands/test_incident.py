@@ -1,7 +1,8 @@
 """
 The questions of an incident, each answered by one command, among many locks of all libraries.
 
-``ZKCOORD_INCIDENT_LOCKS`` sets how many; ``python -m tests.tools.full incident`` takes 10,000.
+``ZKCOORD_INCIDENT_LOCKS`` sets how many; ``python -m tests.tools.full incident`` takes 10,000, and looks at the clock
+too.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import time
 import pytest
 from kazoo.client import KazooClient
 
-from tests.support.waiting import PATIENCE_S, ROOM_S
+from tests.support.waiting import ROOM_S
 from tests.tools import incident
 from zkcoord._stores.zookeeper.monitoring.reading import read_queue
 from zkcoord.cli.app import run
@@ -21,6 +22,9 @@ from zkcoord.cli.common import exit_codes
 from zkcoord.server import EmbeddedServer
 
 LOCKS = int(os.environ.get("ZKCOORD_INCIDENT_LOCKS", "300"))
+
+#: For 10,000 locks on a quiet machine; fewer are read on a busy one.
+WITHIN_S = 2.0 + ROOM_S if LOCKS >= 10_000 else 30.0
 
 #: A stalled session answers nothing more, so a command waits out ``--timeout 2``, and then a second for the close.
 STALLED_S = 2.0 + 1.0 + ROOM_S
@@ -38,7 +42,7 @@ def server():
 
 @pytest.fixture
 def ask(server, capsys):
-    def call(*arguments, within_s=PATIENCE_S):
+    def call(*arguments, within_s=WITHIN_S):
         capsys.readouterr()
         began = time.monotonic()
         code = run(["--hosts", server.hosts, *arguments, "--json"])
