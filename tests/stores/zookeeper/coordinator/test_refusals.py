@@ -29,6 +29,7 @@ from zkcoord.recipes import (
     once,
 )
 from zkcoord.server import EmbeddedServer
+from zkcoord.server.transport import Transport
 
 
 @pytest.fixture(params=["own loop", "kazoo's loop"])
@@ -240,7 +241,11 @@ def test_a_client_that_cannot_work_lets_its_session_expire(kind, fault, caplog):
 
 
 @pytest.mark.timing
-def test_a_session_is_resumed_after_an_outage_in_which_nothing_has_renewed_it(tmp_path):
+def test_a_session_is_resumed_after_an_outage_in_which_nothing_has_renewed_it(tmp_path, monkeypatch):
+    def forget_slowly(transport, link, forget=Transport._forget):
+        forget(transport, link)
+        time.sleep(0.3)  # the client tries to reconnect while the server is still stopping
+
     with (
         EmbeddedServer(tick_time=0.1, data=tmp_path) as server,
         connected("own", server.hosts, 1.5) as one,
@@ -248,7 +253,9 @@ def test_a_session_is_resumed_after_an_outage_in_which_nothing_has_renewed_it(tm
         client = one.connect(PATIENCE_S)
         client.create("/mine", ephemeral=True)
         before = one.session_id
-        server.stop()
+        with monkeypatch.context() as patch:
+            patch.setattr(Transport, "_forget", forget_slowly)
+            server.stop()
         time.sleep(2.0)
         server.start()
 
