@@ -41,6 +41,8 @@ os.register_at_fork(after_in_child=connect)
 import zkcoord
 from zkcoord import Coordinator
 if not os.fork():
+    from zkcoord._stores.zookeeper.session.session import all_sessions
+    assert coordinator.session() in all_sessions()
     contend(hold(coordinator), coordinator)
     os._exit(0)
 os.wait()
