@@ -1,6 +1,7 @@
 /* Steps a server's wall clock by as many seconds as the first eight bytes of $CLOCK_FILE say; its monotonic clock runs on. */
 #define _GNU_SOURCE
 #include <fcntl.h>
+#include <semaphore.h>
 #include <stdlib.h>
 #include <sys/mman.h>
 #include <sys/syscall.h>
@@ -29,4 +30,10 @@ int gettimeofday(struct timeval *now, void *zone) {
   now->tv_sec = exact.tv_sec;
   now->tv_usec = exact.tv_nsec / 1000;
   return 0;
+}
+
+/* The kernel compares this deadline with the true time. Python waits here if it was built for a glibc before 2.30, as conda's is. */
+int sem_timedwait(sem_t *semaphore, const struct timespec *until) {
+  struct timespec true_until = {until->tv_sec - (step ? *step : 0), until->tv_nsec};
+  return sem_clockwait(semaphore, CLOCK_REALTIME, &true_until);
 }
