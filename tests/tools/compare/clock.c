@@ -32,6 +32,13 @@ int gettimeofday(struct timeval *now, void *zone) {
   return 0;
 }
 
+time_t time(time_t *now) {
+  struct timespec exact;
+  clock_gettime(CLOCK_REALTIME, &exact);
+  if (now) *now = exact.tv_sec;
+  return exact.tv_sec;
+}
+
 /* The kernel compares this deadline with the true time. Python waits here if it was built for a glibc before 2.30, as conda's is. */
 int sem_timedwait(sem_t *semaphore, const struct timespec *until) {
   struct timespec true_until = {until->tv_sec - (step ? *step : 0), until->tv_nsec};
