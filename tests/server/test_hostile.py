@@ -128,10 +128,10 @@ def test_memory_stays_bounded_under_masses_of_broken_frames(
     dice = random.Random(SEED)
     caplog.set_level(logging.ERROR, "zkcoord.server")
     with RawClient(server.hosts) as witness:
-        _attack(server, dice, FRAMES // 10)
+        _attack(server, witness, dice, FRAMES // 10)
         tracemalloc.start()
         before = tracemalloc.get_traced_memory()[0]
-        _attack(server, dice, FRAMES)
+        _attack(server, witness, dice, FRAMES)
         assert Code.OK == witness.call(Op.EXISTS, path_watch("/")).error
         for session in server.sessions():
             if session != witness.response.session_id:
@@ -160,10 +160,11 @@ def test_client_that_reads_nothing_is_answered_as_it_reads(server: EmbeddedServe
     assert peak < 32 * 1024 * 1024
 
 
-def _attack(server: EmbeddedServer, dice: random.Random, frames: int) -> None:
+def _attack(server: EmbeddedServer, witness: RawClient, dice: random.Random, frames: int) -> None:
     """Send broken frames on connection after connection, reading nothing but what a full pipe needs."""
     sent = 0
     while sent < frames:
+        assert Code.OK == witness.call(Op.EXISTS, path_watch("/")).error  # also keeps its session alive
         try:
             with RawClient(server.hosts) as client:
                 client.sock.settimeout(2.0)
