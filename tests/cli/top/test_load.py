@@ -91,6 +91,7 @@ def test_top_costs_little_beside_locks_that_change() -> None:
         client = KazooClient(server.hosts, timeout=40.0)
         client.start()
         changing: Background[int] | None = None
+        scraping: Background[None] | None = None
         exporter = Exporter(server.hosts, root="/app") if IS_FULL else None
         terminal = cli.on_terminal(
             server.hosts, "top", "/app", "--interval", INTERVAL, COLUMNS="80", LINES="24"
@@ -101,7 +102,7 @@ def test_top_costs_little_beside_locks_that_change() -> None:
             terminal.wait_for(f"{LOCKS} locks".encode())
             if exporter is not None:
                 exporter.fetch()
-                threading.Thread(target=scrape, args=(exporter.url, over), daemon=True).start()
+                scraping = Background(lambda: scrape(exporter.url, over))
             changing = Background(lambda: change(client, paths, over))
             terminal.seen.clear()
             own = (client.client_id or (0,))[0]
@@ -113,6 +114,8 @@ def test_top_costs_little_beside_locks_that_change() -> None:
             sent = packets(server.hosts, own) - before
             over.set()
             count = changing.result()
+            if scraping is not None:
+                scraping.result()
             terminal.type(b"q")
             code, shown = terminal.finish()
         finally:
