@@ -105,7 +105,23 @@ def measure(store, kinds, size):
                     assert size.held + 1 == len(out.splitlines())
                     figures = {"round trips": proxy.counts().packets - before, "s": time.monotonic() - began}
                     found[f"{kind}: {command}"] = {name: [value] for name, value in figures.items()}
+                if kind == "locks":
+                    found["locks: scrape"] = _scrapes(form.format(proxy.port), f"/{number}", proxy, size.held)
     return _summed_up(found)
+
+
+def _scrapes(hosts, root, proxy, locks):
+    found, exporter = defaultdict(list), Exporter(hosts, "--timeout", "60", root=root)
+    try:
+        for _ in range(5):
+            before, began = proxy.counts().packets, time.monotonic()
+            text = exporter.fetch()
+            found["round trips"].append(proxy.counts().packets - before)
+            found["s"].append(time.monotonic() - began)
+            assert locks == exporter.read(text)["locks", ""]
+    finally:
+        exporter.end()
+    return found
 
 
 def _create_all(client, nodes, **options):
