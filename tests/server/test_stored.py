@@ -32,7 +32,7 @@ from zkcoord.server.data_folder import load, write_snapshot
 
 # 20 ms each. `python -m tests.tools.full stored` plays more.
 EXAMPLES = int(os.environ.get("ZKCOORD_STORED_EXAMPLES") or 25)
-# No container or TTL node may go while a sequence runs.
+# No container, TTL node or session may go while a sequence runs.
 NEVER_S = 86_400
 #: Sessions outlive all moves.
 SESSION_S = 600.0
@@ -80,7 +80,13 @@ def test_folder_holds_the_live_state(tmp_path: Path, monkeypatch: pytest.MonkeyP
         write_snapshot(copy, state)
         assert expected == plain(load(copy).state)
 
-    with EmbeddedServer(data=data, container_check_interval=NEVER_S, max_frame_bytes=65536) as server:
+    with EmbeddedServer(
+        data=data,
+        container_check_interval=NEVER_S,
+        min_session_timeout=NEVER_S,
+        max_session_timeout=NEVER_S,
+        max_frame_bytes=65536,
+    ) as server:
         play(server.hosts, EXAMPLES, check)
 
 
