@@ -20,6 +20,12 @@ NEVER = float("-inf")
 KINDS = {"read": Proof.HEARD, "sync": Proof.ORDERED, "either": Proof.ORDERED, "write": Proof.LED}
 
 
+def _count_from(rule: SessionDeadline, moment: float) -> None:
+    """Move the basis, and with it the deadline, which is what holders look at."""
+    rule.basis = max(rule.basis, moment)
+    rule.deadline = rule.basis + rule._usable_s
+
+
 class _Chain(SessionDeadline):
     """The rule of a text in `tests.promises.model.rules`."""
 
@@ -43,7 +49,7 @@ class _Chain(SessionDeadline):
             before = self._proved[bisect_right(self._proved, (sent - gap, float("inf"))) - 1]
             begun.append(before[length] if proof >= kind else NEVER)
         self._proved.append((arrived, *map(max, begun, self._proved[-1][1:])))
-        self.basis = max(self.basis, min(begun[-1], self.led if "led=1" in self.text else begun[-1]))
+        _count_from(self, min(begun[-1], self.led if "led=1" in self.text else begun[-1]))
 
     def needs_write(self, now: float) -> bool:
         return "write" in self.text or super().needs_write(now)
@@ -53,10 +59,6 @@ class AReadAndAWrite(_Chain):
     """zkcoord's rule at first: a report may be late because the ping for it was."""
 
     text = rules.READ_WRITE
-
-    def __init__(self, timeout_s: float, tick_s: float | None = None) -> None:
-        super().__init__(timeout_s, tick_s)
-        self.heartbeat_s = timeout_s / 8
 
 
 class NoCatchUp(_Chain):
@@ -73,7 +75,7 @@ class FromTheCreateAlone(SessionDeadline):
     def answered(self, sent: float, arrived: float, proof: Proof) -> None:
         super().answered(sent, arrived, proof)
         if proof is Proof.LED:
-            self.basis = max(self.basis, sent - self.less_s)
+            _count_from(self, sent - self.less_s)
 
     def needs_write(self, now: float) -> bool:
         return True  # nothing else counts
@@ -108,7 +110,7 @@ class AConnectAlone(SessionDeadline):
     def connected(self, sent: float | None, timeout_s: float = float("inf")) -> None:
         super().connected(sent, timeout_s)
         if sent is not None:
-            self.basis = max(self.basis, sent)
+            _count_from(self, sent)
 
 
 class TheFirstTimeGranted(SessionDeadline):
