@@ -12,7 +12,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
-from itertools import count
+from itertools import count, cycle
 
 import pytest
 
@@ -77,10 +77,24 @@ ATTACKS: dict[str, Callable[[Ensemble, Member, float], AbstractContextManager[No
 }
 
 
-#: The attack in which a rule fails. In the second one tenths of a second decide, so it is for a quiet machine.
+class AReadAndALateWrite(AReadAndAWrite):
+    """
+    With heartbeats a little over K apart, so that one can be sent late in the stall: none follows an unanswered one.
+
+    Each session has a pace of its own, so that they are not all in step.
+    """
+
+    _extras_s = cycle((0.05, 0.1, 0.15, 0.2, 0.25, 0.3, 0.35))
+
+    def connected(self, sent: float | None, timeout_s: float = float("inf")) -> None:
+        super().connected(sent, timeout_s)
+        self.heartbeat_s = self._report_gap_s + next(self._extras_s)
+
+
+#: The attack in which a rule fails. In the second one tenths of a second decide: it may take several tries.
 WEAKER = [
     ("restarted", TheFirstTimeGranted, (30.0,)),  # longer than a busy machine takes to restart a server
-    ("late pings", AReadAndAWrite, (4.0, 4.2, 4.4, 4.6, 4.8)),  # one of them ends right after a tick
+    ("late pings", AReadAndALateWrite, (4.0, 4.2, 4.4, 4.6, 4.8)),  # one of them ends right after a tick
 ]
 
 
@@ -178,7 +192,7 @@ def test_holder_sees_its_loss_first_with_the_default_tick_of_zookeeper() -> None
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(120)
+@pytest.mark.timeout(120 + 120 * RUNS)
 @pytest.mark.parametrize(("name", "rule", "sessions_s"), WEAKER if RUNS else WEAKER[:1])
 def test_a_weaker_rule_lets_two_believe(
     slow_ensemble: Ensemble,
@@ -188,5 +202,9 @@ def test_a_weaker_rule_lets_two_believe(
     sessions_s: tuple[float, ...],
 ) -> None:
     monkeypatch.setattr(session, "SessionDeadline", rule)
-    outcomes = attack(slow_ensemble, name, f"/weaker-{name[0]}", sessions_s, 1, STALL_S)
-    assert [one for one in outcomes if one.margin_s <= 0]
+    attacks, holders = (12, HOLDERS) if RUNS else (1, 1)
+    assert any(
+        one.margin_s <= 0
+        for run in range(attacks)
+        for one in attack(slow_ensemble, name, f"/weaker-{name[0]}{run}", sessions_s, holders, STALL_S)
+    )
