@@ -18,6 +18,7 @@ from tests.support.samples.random_steps import (
     STEPS,
 )
 from tests.support.servers import versions
+from tests.support.servers.zk_raw import digest_auth
 from tests.support.servers.zookeeper import NoZooKeeperError, ZooKeeperServer, is_real_required
 from zkcoord.server import EmbeddedServer
 from zkcoord.server import records as r
@@ -90,12 +91,18 @@ UNREADABLE = (r.ACL(30, r.Id("world", "anyone")),)
             Step(0, Op.SET_ACL, r.SetACLRequest("/a", OPEN, -1)),
             Step(0, Op.DELETE, r.PathVersionRequest("/a", -1)),
         ],
+        [
+            Step(0, Op.AUTH, digest_auth("one:1")),
+            Step(0, Op.AUTH, digest_auth("two:2")),
+            Step(0, Op.CREATE, r.CreateRequest("/a", b"", (r.ACL(31, r.Id("auth", "")),), 0)),
+        ],
     ],
     ids=[
         "texts beyond U+FFFF",
         "events on unreadable nodes",
         "watches on the empty path",
         "exists without rights",
+        "the scheme auth with two users",
     ],
 )
 def test_found_difference_is_gone(servers: tuple[str, str], steps: list[Step]) -> None:

@@ -153,6 +153,10 @@ class Player:
                 return sorted(str(self._relative(text)) for text in record.texts)
             case r.GetChildren2Response():
                 return (sorted(record.children), self._plain(record.stat))
+            case r.GetACLResponse():
+                # ZooKeeper expands the scheme "auth" in the order of a hash set.
+                alike = itertools.groupby(record.acl, lambda entry: (entry.perms, entry.id.scheme))
+                return ([sorted(entries) for _, entries in alike], self._plain(record.stat))
             case r.WhoAmIResponse():
                 return sorted(record.clients)
             case MultiResponse():
