@@ -191,7 +191,10 @@ class Play:
         if struck is not None:
             struck.wait()
         own = self._theatre.own_members(self._directories[0])
-        if self._cell.expected == "anew":  # the server may still be busy with the create that was sent before
+        needs_member = self._cell.expected == "anew" or (
+            fault == "data" and self._point.stage is not Stage.RELEASE
+        )
+        if needs_member:  # the server may still be busy with the create that was sent before
             own = wait_until(lambda: self._theatre.own_members(self._directories[0]))
         self._first = own[0] if own else ""
         if is_cut_later:
