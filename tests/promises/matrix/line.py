@@ -121,15 +121,22 @@ class ProxiedLine:
         self.hosts = proxy.hosts
         self._proxy = proxy
         self._direct = direct
+        self._drops: list[Rule] = []
 
     def hold(self, operation: str, skip: int, path: str = "") -> Struck:
-        return _Held(self._proxy.hold(OPCODES[operation], skip, path))
+        return _Held(self._proxy.hold(OPCODES[operation], skip + self._taken(operation), path))
 
     def cut_before(self, operation: str, skip: int, path: str = "") -> Struck:
+        skip += self._taken(operation)
         return _Ruled(self._proxy.cut_before(OPCODES[operation], skip=skip, path=path))
 
     def cut_after(self, operation: str, skip: int, path: str = "") -> Struck:
-        return _Ruled(self._proxy.drop_reply(OPCODES[operation], skip=skip, path=path))
+        self._drops.append(self._proxy.drop_reply(OPCODES[operation], skip=skip, path=path))
+        return _Ruled(self._drops[-1])
+
+    def _taken(self, operation: str) -> int:
+        """How many requests are meant for an earlier `cut_after`, which the proxy looks at last."""
+        return sum(rule.left for rule in self._drops if rule.opcode == OPCODES[operation])
 
     def break_down(self) -> None:
         self._proxy.cut()
