@@ -12,10 +12,18 @@ from zkcoord._runtime.rate_limit import RateLimit
 from zkcoord._stores.zookeeper.monitoring import unreadable
 from zkcoord.cli.app import run as run_command
 from zkcoord.recipes import ConfigWatch, Group, LeaderElection, ServiceInstance, ServiceRegistry, WorkQueue
+from zkcoord.server import EmbeddedServer
 
 pytestmark = pytest.mark.servers("embedded")
 
 HIDDEN = [make_acl("world", "anyone", admin=True)]
+
+
+@pytest.fixture
+def embedded_server():
+    """One for each test: hidden znodes stay behind, and `why` looks at the whole server."""
+    with EmbeddedServer() as server:
+        yield server
 
 
 def group(stack, path, client):
