@@ -46,8 +46,11 @@ def test_candidate_leads_at_a_limit_of_threads(election, instead_of_start):
     assert ["refused", "led"] == steps
 
 
-def test_error_of_a_signal_handler_still_ends_the_run(election, instead_of_start):
-    def handler(*_):
+@pytest.mark.parametrize("is_one_shot", [False, True])
+def test_error_of_a_signal_handler_still_ends_the_run(election, instead_of_start, is_one_shot):
+    def handler(number, _):
+        if is_one_shot:
+            signal.signal(number, signal.SIG_IGN)
         raise RuntimeError("time is up")
 
     instead_of_start(lambda: signal.raise_signal(signal.SIGUSR1))
