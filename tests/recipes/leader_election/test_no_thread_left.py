@@ -60,3 +60,15 @@ def test_error_of_a_signal_handler_still_ends_the_run(election, instead_of_start
             election.run(lambda term: election.stop(0))
     finally:
         signal.signal(signal.SIGUSR1, before)
+
+
+def test_error_of_a_signal_handler_is_not_replaced_by_its_context(election, instead_of_start):
+    def interrupt():
+        try:
+            raise OSError("earlier")
+        except OSError as error:
+            raise KeyError("of the handler") from error
+
+    instead_of_start(interrupt)
+    with pytest.raises(KeyError, match="of the handler"):
+        election.run(lambda term: election.stop(0))
