@@ -341,9 +341,9 @@ def test_question_that_arrives_after_the_release_leaves_nothing(
     monkeypatch.setattr(SqlBackend, "take", lose_first)
     grant = SqlLock("/a", client=connect, lease=3_600.0).acquire()
     assert grant.release()
-    with contextlib.closing(connect()) as connection:
-        assert grant.token < take(grant._renewer.store, connection, **late[0])
-        connection.commit()
+    store = grant._renewer.store
+    with contextlib.closing(store.connect()) as connection:
+        assert grant.token < take(store, connection, **late[0])
     assert SqlLock("/a", client=connect, owner="another").acquire(timeout=PATIENCE_S).release()
 
 

@@ -45,9 +45,8 @@ def test_server_answers_four_letter_words(zookeeper: Server) -> None:
     assert "standalone" == zookeeper.mntr()["zk_server_state"]
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def own_zookeeper() -> Iterator[ZooKeeperServer]:
-    """One for all tests here: the last of them stops it."""
     yield from own_server(ZooKeeperServer())
 
 
