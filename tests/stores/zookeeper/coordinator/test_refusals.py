@@ -253,6 +253,7 @@ def test_a_session_is_resumed_after_an_outage_in_which_nothing_has_renewed_it(tm
         client = one.connect(PATIENCE_S)
         client.create("/mine", ephemeral=True)
         before = one.session_id
+        wait_until(lambda: one.admission.was_admitted)  # by a heartbeat; requests through kazoo do not count
         with monkeypatch.context() as patch:
             patch.setattr(Transport, "_forget", forget_slowly)
             server.stop()
