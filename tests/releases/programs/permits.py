@@ -6,7 +6,7 @@ A `store` is a URL.
 
 import json
 import sys
-import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial
 
@@ -40,7 +40,8 @@ def _locks(store, prefix, label):
 
 def hold(store):
     """Take each kind under each prefix, print an empty list, and keep them until stdin ends."""
-    with ExitStack() as stack:
+    # The waiters end before the process does: early releases can crash in OpenSSL if they exit during a connect.
+    with ThreadPoolExecutor() as waiters, ExitStack() as stack:
         for prefix in PREFIXES:
             locks = _locks(store, prefix, f"import {prefix}")
             locks["resized"].resize(2)
@@ -51,7 +52,7 @@ def hold(store):
             for name in ("resized", "reader beside a reader", "writer beside a writer", "plain"):
                 stack.enter_context(locks[name])
             waiter = _locks(store, prefix, "waiter")["full"]
-            threading.Thread(target=outcome, args=(waiter.acquire,), daemon=True).start()
+            waiters.submit(lambda waiter=waiter: waiter.acquire().release())
             wait_until(lambda waiter=waiter: len(waiter.queue()) == 3)
         print(json.dumps([]), flush=True)
         sys.stdin.read()
