@@ -18,6 +18,7 @@ from functools import cache, partial
 from types import FrameType
 
 import pytest
+from redis import VERSION as REDIS_PY
 
 import zkcoord
 from tests.support.checks.guest import ask, locked_table, new_user, url_of
@@ -39,6 +40,13 @@ FAULTS = {
     "refused": (ConfigError, PATIENCE_S),
     "cut": ((), PATIENCE_S),
 }
+
+#: Functions of drivers whose error is a cycle by itself. It may keep the pool's frames, but none of the program.
+CYCLES_OF_DRIVERS = {"Connection.connect"}  # psycopg
+if REDIS_PY < (8, 2):
+    CYCLES_OF_DRIVERS.add("Connection._connect")
+if REDIS_PY < (5, 0, 1):
+    CYCLES_OF_DRIVERS.add("AbstractConnection.read_response")
 
 
 @pytest.fixture(scope="module")
@@ -98,10 +106,9 @@ def no_cycle_in(pool):
     try:
         yield
         gc.set_debug(gc.DEBUG_SAVEALL)
-        # psycopg's failed connect is a cycle by itself. It keeps frames of the pool's threads, but none of the program.
-        while psycopgs := [one for one in collect_frames() if one.f_code.co_qualname == "Connection.connect"]:
-            while psycopgs:
-                psycopgs.pop().clear()
+        while drivers := [one for one in collect_frames() if one.f_code.co_qualname in CYCLES_OF_DRIVERS]:
+            while drivers:
+                drivers.pop().clear()
         frames = (one for one in gc.garbage if isinstance(one, FrameType))
         assert [] == [one.f_code.co_qualname for one in frames if one.f_locals.get("self") is pool]
     finally:
@@ -164,6 +171,31 @@ def test_a_failed_call_keeps_no_variable(request, stack, store, fault, front):
             assert not cursors
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("front", ["", "Async"], ids=["threads", "asyncio"])
+def test_loading_a_script_keeps_no_variable(server_of, redis, front):
+    """NOSCRIPT is a cycle in redis-py 5.0.0, which the job `oldest-dependencies` installs."""
+    cls, url, _ = redis
+    lock = getattr(zkcoord, front + cls)(f"/{uuid.uuid4().hex}", client=url)
+    cursors = weakref.WeakSet()
+
+    async def take(cursor):
+        try:
+            raise LookupError(cursor)  # in a thread, the context of NOSCRIPT
+        except LookupError:
+            grant = await done(lock.acquire(timeout=PATIENCE_S))
+            await done(grant.release())
+
+    def program():
+        cursors.add(cursor := Cursor())  # on an event loop, the traceback of NOSCRIPT leads here
+        asyncio.run(take(cursor))
+
+    program()  # with a free connection, the next requests do not go to the pool's threads
+    with server_of(Redis).client() as admin, no_cycle_in(lock._renewer().pool):
+        admin.script_flush()
+        program()
+        assert not cursors
 
 
 def test_a_failed_batch_leaves_no_cycle(redis):

@@ -93,7 +93,8 @@ class RedisWire:
         while True:
             try:
                 answer = self._connection.read_response(disconnect_on_error=False)
-            except self._errors.NoScriptError:
+            except self._errors.NoScriptError as error:
+                error.__traceback__ = None  # as in `backend._evaluate`
                 self._send(*self._calls.popleft(), "EVAL")
             except self._errors.ConnectionError as error:
                 if isinstance(error.__context__, _WOULD_WAIT):
