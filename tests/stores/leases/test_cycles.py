@@ -106,7 +106,10 @@ def no_cycle_in(pool):
     try:
         yield
         gc.set_debug(gc.DEBUG_SAVEALL)
-        while drivers := [one for one in collect_frames() if one.f_code.co_qualname in CYCLES_OF_DRIVERS]:
+        for _ in range(10):  # a cleared frame comes back for ever if a cycle of ours holds it
+            drivers = [one for one in collect_frames() if one.f_code.co_qualname in CYCLES_OF_DRIVERS]
+            if not drivers:
+                break
             while drivers:
                 drivers.pop().clear()
         frames = (one for one in gc.garbage if isinstance(one, FrameType))
