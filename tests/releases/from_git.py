@@ -7,11 +7,12 @@ It needs the history of the repository and a package index.
 
 import os
 import re
+import sqlite3
 import subprocess
 import sysconfig
 import uuid
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from functools import cache
 from pathlib import Path
 
@@ -24,6 +25,7 @@ from tests.support.servers.databases import MariaDb, NoServerError, Postgres, Re
 from tests.support.servers.redis_cluster import start_cluster
 from tests.support.subprocesses import doc_pages
 from tests.support.waiting import PATIENCE_S
+from zkcoord._stores.sql.tables import TABLES, make_table
 from zkcoord.server import EmbeddedServer
 
 pytestmark = pytest.mark.timeout(1800)
@@ -99,6 +101,14 @@ def place(request, started):
     return hosts, "zookeeper" if request.param == "embedded" else "sqlite:///locks.db"
 
 
+def prepare_for_a_crowd(release, store, folder):
+    """Make the tables for a release that can forget to free a lock while they are new; see test_sqlite_schema.py."""
+    if store.startswith("sqlite") and release in ("cdd79b4d", "ba0aef4c", "5c2e749a", "4fdf5ce9", "c01f98a2"):
+        with closing(sqlite3.connect(folder / "locks.db")) as database:
+            for table in TABLES:
+                make_table(database, table, "")
+
+
 @pytest.mark.parametrize("first", ["old", "new"])
 @pytest.mark.parametrize(
     ("release", "place"),
@@ -171,6 +181,7 @@ def test_old_and_new_clients_share_permits_limits_and_read_write_locks(
     ("release", "place"), [*((one, "zookeeper") for one in releases()), *WITH_PERMITS], indirect=["place"]
 )
 def test_old_and_new_waiters_share_a_busy_semaphore(release, place, old_python, new_python, tmp_path):
+    prepare_for_a_crowd(release, place[1], tmp_path)
     with ThreadPoolExecutor() as pool:
         sides = [
             pool.submit(Host(python, place[0], tmp_path).call, "sharing.crowd", place[1], side, 4, 5 * TURNS)
@@ -199,6 +210,7 @@ def test_old_and_new_hosts_share_a_job(slot, old_python, new_python, started, tm
 @pytest.mark.parametrize("release", releases("records-sql.json"))
 def test_old_and_new_hosts_make_each_attempt_once(release, place, old_python, new_python, tmp_path):
     (hosts, store), count = place, 16
+    prepare_for_a_crowd(release, store, tmp_path)
     with ThreadPoolExecutor() as pool:
         sides = [
             pool.submit(Host(python, hosts, tmp_path).call, "sharing.share_jobs", store, side, count)
