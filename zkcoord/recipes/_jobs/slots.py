@@ -392,10 +392,13 @@ def check_schedule(path: str, slot: Slot, history: History) -> str | None:
     """
     Raise `ConfigError` if a host has another schedule than its job: it would run the job a second time.
 
-    Released programs may mix "minute", "hour" and "day". For them, return the text as a warning.
+    Released programs may mix "minute", "hour" and "day". For them, return the text as a warning, as for a zone that
+    the hosts read differently.
     """
-    if slot.every is None or slot.plan is None or has_schedule_of(slot, history):
+    if slot.every is None or slot.plan is None:
         return None
+    if has_schedule_of(slot, history):
+        return _misread_zone(path, slot.plan, history)
     simple = [every in PERIODS_S for every in (slot.every, history.every)]
     wanted = f"CRON_TZ={slot.plan.zone} {slot.every}" if slot.plan.zone and not simple[0] else slot.every
     text = (
@@ -414,6 +417,27 @@ def check_schedule(path: str, slot: Slot, history: History) -> str | None:
     error = ConfigError(f"not run: {text}")
     vars(error)["_other_schedule_at"] = path
     raise error
+
+
+def _misread_zone(path: str, own: Plan, history: History) -> str | None:
+    """
+    Return a warning if the job's last planned time is no time of its schedule here: a zone's name has two meanings.
+
+    In most images, /etc/localtime is a link, so a mount or copy replaces the file of Etc/UTC. To refuse such a host
+    could stop a whole fleet after a late update of tzdata.
+    """
+    plan = history.plan
+    if plan is None or history.every is None or plan.due == own.due:
+        return None
+    with suppress(ConfigError, StopIteration):  # A wrong clock has left a time outside the schedule's years.
+        if (table := parse(history.every)) and replace(table, zone=plan.zone).around(plan.due)[0] != plan.due:
+            when = f"{datetime.fromtimestamp(plan.due, UTC):%Y-%m-%d %H:%M:%SZ}"
+            return (
+                f"{path} may run twice: it was last planned for {when}, which is no time of"
+                f" {schedule_text(history.every, plan)} on this host. The hosts read that time zone differently: set TZ"
+                " in place of a mount or copy to /etc/localtime, and give them the same tzdata"
+            )
+    return None
 
 
 def rescheduled(history: History, schedule: str, now: datetime) -> tuple[History, str | None]:
