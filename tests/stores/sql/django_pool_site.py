@@ -1,0 +1,142 @@
+"""
+A Django site with another project's pool, which has two connections. It prints the result of a function below as JSON.
+
+``python -m tests.stores.sql.django_pool_site BACKEND PORT FUNCTION ARGUMENT…``
+"""
+
+import sys
+
+if "gevent" in sys.argv[1]:
+    from gevent import monkey
+
+    monkey.patch_all()
+
+import importlib
+import json
+import types
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, nullcontext
+from threading import Barrier
+
+import django
+import psycopg
+import pymysql
+from django.conf import settings
+from django.db import connection, transaction
+
+from zkcoord import ConfigError, GrantLostError, SqlLock, hold_until_commit
+
+BACKEND, PORT = sys.argv[1:3]
+SIZE, PATIENCE_S = 2, 30
+IS_MYSQL = "mysql" in BACKEND
+URL = (
+    f"mysql://root@127.0.0.1:{PORT}/shop" if IS_MYSQL else f"postgresql://postgres@127.0.0.1:{PORT}/postgres"
+)
+PATH = f"/orders/{'-'.join(sys.argv[1:]).replace(' ', '')}"
+
+
+def set_up():
+    """The name "own BACKEND" means a project's subclass of that backend."""
+    engine = BACKEND.removeprefix("own ")
+    if IS_MYSQL:
+        pymysql.install_as_MySQLdb()
+    database = {"ENGINE": engine if engine == BACKEND else "own", "HOST": "127.0.0.1", "PORT": PORT}
+    database |= {"NAME": "shop", "USER": "root"} if IS_MYSQL else {"NAME": "postgres", "USER": "postgres"}
+    if "gevent" in engine:
+        database["OPTIONS"] = {"MAX_CONNS": SIZE, "REUSE_CONNS": SIZE}
+    else:
+        database["POOL_OPTIONS"] = {"POOL_SIZE": SIZE, "MAX_OVERFLOW": 0}
+    settings.configure(DATABASES={"default": database})
+    stock = importlib.import_module(f"{engine}.base").DatabaseWrapper
+    sys.modules["own.base"] = own = types.ModuleType("own.base")
+    own.DatabaseWrapper = type("DatabaseWrapper", (stock,), {"__module__": "own.base"})
+    django.setup()
+
+
+def outside(statement):
+    """Run a statement as another process would, and return its rows."""
+    if IS_MYSQL:
+        other = pymysql.connect(
+            host="127.0.0.1", port=int(PORT), user="root", database="shop", autocommit=True
+        )
+    else:
+        other = psycopg.connect(URL, autocommit=True)
+    with closing(other), other.cursor() as cursor:
+        cursor.execute(statement)
+        return cursor.description and cursor.fetchall()
+
+
+def lock_of(client, name=""):
+    """Its lease is so long that no renewal comes during a test."""
+    client = URL if client == "url" else connection
+    return SqlLock(f"{PATH}/order{name}", client=client, timeout=PATIENCE_S, lease=600)
+
+
+def order():
+    connection.cursor().execute("INSERT INTO orders VALUES (1)")
+
+
+def orders():
+    return outside("SELECT count(*) FROM orders")[0][0]
+
+
+def requests_fill_the_pool(client):
+    """As under ATOMIC_REQUESTS, the requests have all connections before they take their locks."""
+    all_inside = Barrier(SIZE)
+
+    def request(number):
+        try:
+            with transaction.atomic():
+                connection.cursor().execute("SELECT 1")
+                all_inside.wait(PATIENCE_S)
+                with hold_until_commit(lock_of(client, number), connection):
+                    order()
+        finally:
+            connection.close()
+
+    for _ in range(3):  # The locks must not keep a connection of the pool, either.
+        with ThreadPoolExecutor(SIZE) as threads:
+            list(threads.map(request, range(SIZE)))
+    return orders()
+
+
+def lock_is_lost_before_the_commit(client, place):
+    """The lease ends on the server, and another holder takes the lock."""
+    request = transaction.atomic() if place == "inside" else nullcontext()
+    try:
+        with request, hold_until_commit(lock_of(client), connection):
+            order()
+            outside("UPDATE zkcoord_locks SET until = 0")
+            second = SqlLock(f"{PATH}/order", client=URL, owner="second", timeout=PATIENCE_S).acquire()
+    except GrantLostError:
+        return "lost", orders()
+    finally:
+        second.release()
+    return "committed", orders()
+
+
+def lock_is_the_first_use():
+    try:
+        with lock_of("connection"):
+            return connection.pool.maxsize
+    except ConfigError as error:
+        return str(error)
+
+
+def pool_has_a_function_to_connect():
+    calls = []
+
+    def connect(**options):
+        calls.append(options)
+        return psycopg.connect(**options)
+
+    connection.settings_dict["OPTIONS"]["connect"] = connect
+    with lock_of("connection"):
+        return bool(calls)
+
+
+if __name__ == "__main__":
+    set_up()
+    outside("DROP TABLE IF EXISTS orders")
+    outside("CREATE TABLE orders (id INTEGER)")
+    print(json.dumps(globals()[sys.argv[3]](*sys.argv[4:])))
