@@ -21,6 +21,7 @@ from zkcoord._core.status import LossReason
 from zkcoord._lock import identity
 from zkcoord._lock.attempt import Attempt
 from zkcoord._lock.hold import Hold
+from zkcoord._lock.members import text_of
 from zkcoord._lock.spec import Spec
 from zkcoord._runtime.clock import now
 from zkcoord._runtime.log import get_logger
@@ -307,7 +308,10 @@ class Acquire(Attempt):
         hold = Hold(
             session.service, session.lease, self.keys, outcome, self.spec.max_hold_s, task, session.chroot
         )
-        hold.names = self.spec.label, self.owner.name
+        if self.spec.identifier is None:
+            hold.names = self.spec.label, self.owner.name
+        else:  # As in a listing. A whole identifier could make an event too large for the server.
+            hold.names = text_of(self.spec.identifier.decode()), None
         won, members = [hold], hold.members
         waited_s = 0.0 if self._ahead is None else hold.granted_at - self._ahead.since
         if waited_s > _STAMP_AFTER_S and self.spec.is_exclusive and self.spec.identifier is None:
