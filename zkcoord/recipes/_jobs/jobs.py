@@ -101,7 +101,8 @@ class Job:
 
     def deadline(self, timeout: float | None) -> Deadline:
         """Return the deadline of a call. 0 means one try, and leaves time for the server's answer."""
-        return Deadline(self.store.try_s if timeout == 0 else timeout)
+        store = self.store  # before the clock starts, since it may import a driver
+        return Deadline(store.try_s if timeout == 0 else timeout)
 
     def lock(self, slot: Slot | None = None, **options: Any) -> StoreLock:
         """Return the job's lock, with these options. With a slot, other hosts can see which slot this one waits for."""

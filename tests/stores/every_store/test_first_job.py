@@ -1,0 +1,45 @@
+"""The timeout of a job's first call begins after its driver is imported, however long that takes."""
+
+import sys
+
+import pytest
+
+from tests.support.subprocesses import cli
+
+#: Each import of a store's library takes an hour, by zkcoord's clock.
+HEAD = """
+import asyncio, sys
+from zkcoord._runtime import clock
+
+path, imported, real_now = sys.argv[1], [], clock.now
+clock.now = lambda: real_now() + 3_600 * len(imported)
+
+class SlowImports:
+    def find_spec(self, name, *_):
+        if name in ("redis", "sqlalchemy") or name.startswith("zkcoord._stores.zookeeper.locks.store"):
+            imported.append(name)
+
+def plain(*_):
+    print("ran", bool(imported))
+
+async def task(*_):
+    plain()
+
+from zkcoord.recipes import AsyncRunOnce, RunOnce, once
+sys.meta_path.insert(0, SlowImports())
+"""
+
+CALLS = {
+    "once": "once(path, slot='day', timeout=600)(plain)()",
+    "async once": "asyncio.run(once(path, slot='day', timeout=600)(task)())",
+    "RunOnce": "RunOnce(path, timeout=600).run(plain, slot='day')",
+    "RunOnce without a slot": "RunOnce(path, timeout=600).run(plain)",
+    "AsyncRunOnce": "asyncio.run(AsyncRunOnce(path, timeout=600).run(task, slot='day'))",
+}
+
+
+@pytest.mark.parametrize("caller", CALLS)
+def test_slow_import_of_the_driver_does_not_use_up_the_timeout(anywhere, path, spawn, caller):
+    process = spawn(anywhere, path, program=[sys.executable, "-c", HEAD + CALLS[caller]])
+
+    assert (0, "ran True\n", "") == cli.finish(process)
