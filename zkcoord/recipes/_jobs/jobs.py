@@ -395,13 +395,24 @@ class Job:
 
     def forget(self, timeout: float) -> None:
         """Delete the job and its slots, but nothing else below it. Raises `AcquireTimeoutError` if it is running."""
-        with self.lock(label="forget", timeout=0, answer_by=Deadline(timeout)) as grant:
-            for path in self._slot_paths(Deadline(timeout)):
-                grant.check()
+        gone = ""
+        try:
+            with self.lock(label="forget", timeout=0, answer_by=Deadline(timeout)) as grant:
+                slots = self._slot_paths(Deadline(timeout))
+                for path in slots:
+                    grant.check()
+                    self.store.delete(path, None, Deadline(timeout))
+                    gone = "its slots" if path == slots[-1] else "some of its slots"
+                self._write(grant, {self.path: self._record.encode()}, Deadline(timeout))
+                gone = "its schedule, runs and slots"
+            for path in (self.lock_path, self.path):  # they stay if they have children
                 self.store.delete(path, None, Deadline(timeout))
-            self._write(grant, {self.path: self._record.encode()}, Deadline(timeout))
-        for path in (self.lock_path, self.path):  # they stay if they have children
-            self.store.delete(path, None, Deadline(timeout))
+        except ZkCoordError as error:
+            if gone:
+                error.add_note(
+                    f"{gone} are already forgotten, so a host that starts the job can repeat a run"
+                )
+            raise
 
     def _write(
         self, grant: Grant, values: dict[str, bytes], deadline: Deadline, old: Collection[str] = ()

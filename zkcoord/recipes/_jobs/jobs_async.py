@@ -431,13 +431,24 @@ class AsyncJob:
 
     async def forget(self, timeout: float) -> None:
         """Delete the job and its slots, but nothing else below it. Raises `AcquireTimeoutError` if it is running."""
-        async with self.lock(label="forget", timeout=0, answer_by=Deadline(timeout)) as grant:
-            for path in await self._slot_paths(Deadline(timeout)):
-                grant.check()
+        gone = ""
+        try:
+            async with self.lock(label="forget", timeout=0, answer_by=Deadline(timeout)) as grant:
+                slots = await self._slot_paths(Deadline(timeout))
+                for path in slots:
+                    grant.check()
+                    await self.store.delete(path, None, Deadline(timeout))
+                    gone = "its slots" if path == slots[-1] else "some of its slots"
+                await self._write(grant, {self.path: self._record.encode()}, Deadline(timeout))
+                gone = "its schedule, runs and slots"
+            for path in (self.lock_path, self.path):  # they stay if they have children
                 await self.store.delete(path, None, Deadline(timeout))
-            await self._write(grant, {self.path: self._record.encode()}, Deadline(timeout))
-        for path in (self.lock_path, self.path):  # they stay if they have children
-            await self.store.delete(path, None, Deadline(timeout))
+        except ZkCoordError as error:
+            if gone:
+                error.add_note(
+                    f"{gone} are already forgotten, so a host that starts the job can repeat a run"
+                )
+            raise
 
     async def _write(
         self, grant: AsyncGrant, values: dict[str, bytes], deadline: Deadline, old: Collection[str] = ()
