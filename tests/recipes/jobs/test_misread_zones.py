@@ -17,6 +17,7 @@ from zkcoord.recipes._jobs.slots import (
     State,
     check_schedule,
     history_of,
+    misread_zone,
     rescheduled,
     slot_at,
 )
@@ -74,6 +75,10 @@ def slot_of(schedule, at):
     return slot_at(schedule, datetime.fromtimestamp(at, UTC))
 
 
+def warning_for(slot, history):
+    return check_schedule("/job", slot, history) or misread_zone("/job", slot, history)
+
+
 def after_run(history, slot):
     """Return the history that the next host reads."""
     run = Attempt(slot.name, slot.due, slot.asked, 1, State.DONE, "host", slot.asked)
@@ -99,7 +104,7 @@ def test_hosts_that_are_alike_get_no_warning(mount, kind, seed):
                 for _ in range(6):
                     span_s = random.choice([2 * 3_600, 2 * 3_600, DAY_S, 40 * DAY_S])
                     slot = slot_of(schedule, middle + random.uniform(-span_s, span_s))
-                    assert check_schedule("/job", slot, history) is None, (zone, schedule, slot.asked)
+                    assert warning_for(slot, history) is None, (zone, schedule, slot.asked)
                     history = after_run(history, slot)
                     if random.random() < 0.2:
                         history, _ = rescheduled(history, schedule, datetime.fromtimestamp(middle, UTC))
@@ -110,7 +115,7 @@ def test_another_spelling_gets_no_warning_after_a_night_in_which_it_differs():
     skipped = slot_of("CRON_TZ=Europe/Berlin 30 2 * * *", datetime(2027, 3, 28, 1, tzinfo=UTC).timestamp())
     slots = [slot_of("*-*-* 02:30 Europe/Berlin", skipped.asked + days * DAY_S) for days in (3, 4)]
 
-    assert [None, None] == [check_schedule("/job", slot, after_run(History(), skipped)) for slot in slots]
+    assert [None, None] == [warning_for(slot, after_run(History(), skipped)) for slot in slots]
 
 
 @pytest.mark.parametrize("zones", [("UTC", "Europe/Berlin"), ("Europe/Berlin", "UTC")], ids=str)
@@ -123,7 +128,7 @@ def test_each_schedule_with_clock_times_gets_the_warning(mount, schedule, zones)
     for zone in zones:
         mount(zone)
         slot = slot_of(f"CRON_TZ=Etc/UTC {schedule}", NEW_YEAR + 10.5 * DAY_S)
-        told.append(check_schedule("/job", slot, history))
+        told.append(warning_for(slot, history))
         history = after_run(history, slot)
 
     assert told[0] is None
@@ -136,7 +141,7 @@ def test_schedule_with_the_same_times_in_both_zones_gets_no_warning(mount, sched
     for days, zone in enumerate(("UTC", "Europe/Berlin", "UTC")):
         mount(zone)
         slot = slot_at(schedule, datetime.fromtimestamp(NEW_YEAR + days * DAY_S, UTC), "Etc/UTC")
-        assert check_schedule("/job", slot, history) is None
+        assert warning_for(slot, history) is None
         history = after_run(history, slot)
 
 
@@ -147,4 +152,4 @@ def test_planned_time_from_a_wrong_clock_stops_no_job(schedule, due):
     assert slot.plan
     history = History(every=slot.every, plan=replace(slot.plan, due=due))
 
-    assert check_schedule("/job", slot, history) is None
+    assert warning_for(slot, history) is None

@@ -44,7 +44,7 @@ CALLERS = [*IN_PYTHON, "run", "cron", "cron --run"]
 def run_in(path, spawn, tmp_path):
     """``run_in(zone, caller)`` runs a job that a host in UTC has planned last. It returns the caller's stderr."""
 
-    def call(zone, caller):
+    def call(zone, caller, **variables):
         job = Job(path)
         last = planned_slot("CRON_TZ=UTC @yearly", datetime(datetime.now(UTC).year - 2, 1, 2).timestamp())
         job.announce(replace(last, plan=replace(last.plan, zone="Etc/UTC")))
@@ -55,7 +55,8 @@ def run_in(path, spawn, tmp_path):
             "cron --run": ["cron", str(crontab), "--run", path],
         }.get(caller, [path])
         program = [sys.executable, "-c", HEAD + IN_PYTHON[caller]] if caller in IN_PYTHON else cli.PROGRAM
-        process = spawn(os.environ["ZKCOORD_HOSTS"], *words, program=program, env=mounted(tmp_path, zone))
+        env = mounted(tmp_path, zone) | variables
+        process = spawn(os.environ["ZKCOORD_HOSTS"], *words, program=program, env=env)
 
         def is_done():
             return [State.DONE] == [run.state for run in job.read(Deadline(30)).runs]
@@ -74,6 +75,13 @@ def run_in(path, spawn, tmp_path):
 @pytest.mark.parametrize("caller", CALLERS)
 def test_container_warns_once_and_runs_the_job(anywhere, run_in, caller):
     assert 1 == run_in("Europe/Berlin", caller).count(WARNING)
+
+
+@pytest.mark.parametrize("caller", CALLERS)
+def test_job_also_runs_if_warnings_are_errors(hosts_of, use, run_in, caller):
+    use(hosts_of("sqlite"))
+
+    assert 1 == run_in("Europe/Berlin", caller, PYTHONWARNINGS="error::UserWarning").count(WARNING)
 
 
 @pytest.mark.parametrize("caller", CALLERS)

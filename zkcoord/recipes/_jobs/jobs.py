@@ -32,7 +32,7 @@ from zkcoord import (
 )
 from zkcoord._lock.records import JOB_LOCK, Stored, job_lock
 from zkcoord._lock.store import Store, StoreLock
-from zkcoord._runtime import clock
+from zkcoord._runtime import clock, settings
 from zkcoord._runtime.log import as_event
 from zkcoord._stores.choose import check_store, store_for
 from zkcoord.recipes._jobs import pauses
@@ -52,6 +52,7 @@ from zkcoord.recipes._jobs.slots import SLOT_PREFIX, Attempt, History, Slot, Sta
 from zkcoord.recipes._jobs.turns import next_step, reason_not_to_begin
 from zkcoord.recipes._record_after_loss import commit_late
 from zkcoord.recipes.errors import SlotFailedError as SlotFailedError
+from zkcoord.recipes.errors import SlotWarning as SlotWarning
 from zkcoord.znodes import DEFAULT_TIMEOUT_S, Deadline, Record, check_path
 
 
@@ -142,6 +143,11 @@ class Job:
             return Progress(instead=kept[0])
         if not again and (doubt := rules.check_schedule(self.path, slot, history)):
             tell(doubt)
+        if not again and (misread := rules.misread_zone(self.path, slot, history)):
+            try:
+                tell(misread)
+            except SlotWarning:  # As an error, it would stop the job for good: only a run ends it.
+                settings.warn_once("settings.doubtful", "TZ", misread)
         fields = (self._record.decode(found.data) if found else None) or {}
         is_open = slot.is_forced or rules.settled(fields, self._attempts) is None
         if is_open and (pause := self._pause(paused, slot)):

@@ -32,7 +32,7 @@ from zkcoord import (
 )
 from zkcoord._lock.records import JOB_LOCK, Stored, job_lock
 from zkcoord._lock.store_async import AsyncStore, AsyncStoreLock
-from zkcoord._runtime import clock
+from zkcoord._runtime import clock, settings
 from zkcoord._runtime.log import as_event
 from zkcoord._stores.choose_async import check_store, store_for_async
 from zkcoord.recipes._jobs import pauses
@@ -45,7 +45,7 @@ from zkcoord.recipes._jobs.slot_names import ADVICE, warn
 from zkcoord.recipes._jobs.slots import SLOT_PREFIX, Attempt, History, Slot, State
 from zkcoord.recipes._jobs.turns import next_step, reason_not_to_begin
 from zkcoord.recipes._record_after_loss_async import commit_late_async
-from zkcoord.recipes.errors import SlotFailedError
+from zkcoord.recipes.errors import SlotFailedError, SlotWarning
 from zkcoord.znodes import DEFAULT_TIMEOUT_S, Deadline, Record, check_path
 
 log: logging.Logger = logging.getLogger("zkcoord.recipes.jobs")
@@ -174,6 +174,11 @@ class AsyncJob:
             return Progress(instead=kept[0])
         if not again and (doubt := rules.check_schedule(self.path, slot, history)):
             tell(doubt)
+        if not again and (misread := rules.misread_zone(self.path, slot, history)):
+            try:
+                tell(misread)
+            except SlotWarning:  # As an error, it would stop the job for good: only a run ends it.
+                settings.warn_once("settings.doubtful", "TZ", misread)
         fields = (self._record.decode(found.data) if found else None) or {}
         is_open = slot.is_forced or rules.settled(fields, self._attempts) is None
         if is_open and (pause := self._pause(paused, slot)):

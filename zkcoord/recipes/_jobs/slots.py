@@ -392,13 +392,10 @@ def check_schedule(path: str, slot: Slot, history: History) -> str | None:
     """
     Raise `ConfigError` if a host has another schedule than its job: it would run the job a second time.
 
-    Released programs may mix "minute", "hour" and "day". For them, return the text as a warning, as for a zone that
-    the hosts read differently.
+    Released programs may mix "minute", "hour" and "day". For them, return the text as a warning.
     """
-    if slot.every is None or slot.plan is None:
+    if slot.every is None or slot.plan is None or has_schedule_of(slot, history):
         return None
-    if has_schedule_of(slot, history):
-        return _misread_zone(path, slot.plan, history)
     simple = [every in PERIODS_S for every in (slot.every, history.every)]
     wanted = f"CRON_TZ={slot.plan.zone} {slot.every}" if slot.plan.zone and not simple[0] else slot.every
     text = (
@@ -419,7 +416,7 @@ def check_schedule(path: str, slot: Slot, history: History) -> str | None:
     raise error
 
 
-def _misread_zone(path: str, own: Plan, history: History) -> str | None:
+def misread_zone(path: str, slot: Slot, history: History) -> str | None:
     """
     Return a warning if the job's last planned time is no time of its schedule here: a zone's name has two meanings.
 
@@ -427,7 +424,7 @@ def _misread_zone(path: str, own: Plan, history: History) -> str | None:
     could stop a whole fleet after a late update of tzdata.
     """
     plan = history.plan
-    if plan is None or history.every is None or plan.due == own.due:
+    if slot.plan is None or plan is None or history.every is None or plan.due == slot.due:
         return None
     with suppress(ConfigError, StopIteration):  # A wrong clock has left a time outside the schedule's years.
         if (table := parse(history.every)) and replace(table, zone=plan.zone).around(plan.due)[0] != plan.due:
