@@ -13,16 +13,17 @@ if "gevent" in sys.argv[1]:
 
 import importlib
 import json
+import os
 import types
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, nullcontext
+from contextlib import ExitStack, closing, nullcontext, suppress
 from threading import Barrier
 
 import django
 import psycopg
 import pymysql
 from django.conf import settings
-from django.db import connection, transaction
+from django.db import DatabaseError, connection, transaction
 
 from zkcoord import ConfigError, GrantLostError, SqlLock, hold_until_commit
 
@@ -72,6 +73,10 @@ def lock_of(client, name=""):
     return SqlLock(f"{PATH}/order{name}", client=client, timeout=PATIENCE_S, lease=600)
 
 
+def request_of(place):
+    return transaction.atomic() if place == "inside" else nullcontext()
+
+
 def order():
     connection.cursor().execute("INSERT INTO orders VALUES (1)")
 
@@ -102,17 +107,33 @@ def requests_fill_the_pool(client):
 
 def lock_is_lost_before_the_commit(client, place):
     """The lease ends on the server, and another holder takes the lock."""
-    request = transaction.atomic() if place == "inside" else nullcontext()
+    rival = SqlLock(f"{PATH}/order", client=URL, owner="rival", timeout=PATIENCE_S)
     try:
-        with request, hold_until_commit(lock_of(client), connection):
+        with ExitStack() as until_end, request_of(place), hold_until_commit(lock_of(client), connection):
             order()
             outside("UPDATE zkcoord_locks SET until = 0")
-            second = SqlLock(f"{PATH}/order", client=URL, owner="second", timeout=PATIENCE_S).acquire()
+            until_end.enter_context(rival)
     except GrantLostError:
         return "lost", orders()
-    finally:
-        second.release()
     return "committed", orders()
+
+
+def transaction_cannot_fence(obstacle, place):
+    if obstacle == "rights":
+        user = f"app{os.getpid()}"
+        account = f"{user}@'127.0.0.1'" if IS_MYSQL else user
+        outside(f"CREATE USER {account}")
+        outside(f"GRANT INSERT ON orders TO {account}")
+        connection.settings_dict["USER"] = user
+    with request_of(place), hold_until_commit(lock_of("url"), connection):
+        if obstacle == "read-only":
+            connection.cursor().execute("SET TRANSACTION READ ONLY")
+        else:
+            order()
+        if obstacle == "failed":
+            with suppress(DatabaseError):
+                connection.cursor().execute("SELECT 1 / 0")
+    return orders()
 
 
 def lock_is_the_first_use():

@@ -51,6 +51,20 @@ def test_transaction_does_not_commit_after_its_lock_is_lost(site, backend, clien
     assert ["lost", 0] == site(backend, "lock_is_lost_before_the_commit", client, place)
 
 
+@pytest.mark.parametrize(
+    ("backend", "obstacle", "place", "orders"),
+    [
+        *((backend, "rights", place, 1) for backend in (POSTGRES, MYSQL) for place in ("outside", "inside")),
+        (POSTGRES, "read-only", "outside", 0),
+        (POSTGRES, "failed", "outside", 0),
+    ],
+)
+def test_transaction_that_cannot_lock_the_row_still_ends_without_an_error(
+    site, backend, obstacle, place, orders
+):
+    assert orders == site(backend, "transaction_cannot_fence", obstacle, place)
+
+
 @pytest.mark.parametrize("backend", [GEVENT, f"own {GEVENT}"])
 def test_pool_keeps_its_size_if_a_lock_is_the_first_use(site, backend):
     assert 2 == site(backend, "lock_is_the_first_use")

@@ -44,7 +44,7 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Callable, Generator
-from contextlib import nullcontext
+from contextlib import closing, nullcontext
 from itertools import count, cycle, islice
 from typing import Any, NamedTuple
 
@@ -409,7 +409,24 @@ class SqlBackend(SqlClient):
     def fence(self, connection: Any, name: str, owner: str, token: int) -> bool | None:
         values = {"name": _stored(name), "owner": owner, "token": token, "prefix": self.prefix}
         with getattr(connection, "wrap_database_errors", nullcontext()):  # Django has its own error classes
-            return self._fence(open_transaction(connection), values)
+            transaction = open_transaction(connection)
+            pooled = getattr(transaction, "dbapi_connection", None)  # django-db-connection-pool wraps it
+            if kind_of(pooled) in _KINDS:
+                return self._fence_if_allowed(pooled, values)
+            return self._fence(transaction, values)
+
+    def _fence_if_allowed(self, connection: Any, values: dict[str, Any]) -> bool | None:
+        """As `_fence`, but None if the transaction cannot lock the row: released programs end such transactions."""
+        with closing(connection.cursor()) as cursor:
+            try:
+                cursor.execute("SAVEPOINT zkcoord_fence")  # else an error aborts PostgreSQL's transaction
+                return self._fence(connection, values)
+            except Exception as error:
+                if classify(error) is Verdict.NO_RIGHT or refuses_writes(error):
+                    cursor.execute("ROLLBACK TO SAVEPOINT zkcoord_fence")
+                elif code_of(error) != "25P02":  # in_failed_sql_transaction: the commit will roll back
+                    raise
+                return None
 
     def _fence(self, connection: Any, values: dict[str, Any]) -> bool | None:
         if self._has_stand_in:
