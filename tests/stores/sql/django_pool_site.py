@@ -126,6 +126,8 @@ def transaction_cannot_fence(obstacle, place):
         outside(f"GRANT INSERT ON orders TO {account}")
         connection.settings_dict["USER"] = user
     with request_of(place), hold_until_commit(lock_of("url"), connection):
+        if obstacle == "locked tables":
+            connection.cursor().execute("LOCK TABLES orders WRITE")
         if obstacle == "read-only":
             connection.cursor().execute("SET TRANSACTION READ ONLY")
         else:
@@ -133,6 +135,8 @@ def transaction_cannot_fence(obstacle, place):
         if obstacle == "failed":
             with suppress(DatabaseError):
                 connection.cursor().execute("SELECT 1 / 0")
+    if obstacle == "locked tables":
+        connection.cursor().execute("UNLOCK TABLES")
     return orders()
 
 

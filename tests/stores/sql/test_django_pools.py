@@ -57,6 +57,7 @@ def test_transaction_does_not_commit_after_its_lock_is_lost(site, backend, clien
         *((backend, "rights", place, 1) for backend in (POSTGRES, MYSQL) for place in ("outside", "inside")),
         (POSTGRES, "read-only", "outside", 0),
         (POSTGRES, "failed", "outside", 0),
+        (MYSQL, "locked tables", "outside", 1),
     ],
 )
 def test_transaction_that_cannot_lock_the_row_still_ends_without_an_error(

@@ -424,7 +424,7 @@ class SqlBackend(SqlClient):
             except Exception as error:
                 if classify(error) is Verdict.NO_RIGHT or refuses_writes(error):
                     cursor.execute("ROLLBACK TO SAVEPOINT zkcoord_fence")
-                elif code_of(error) != "25P02":  # in_failed_sql_transaction: the commit will roll back
+                elif code_of(error) not in ("25P02", "1100"):  # the transaction has failed; LOCK TABLES
                     raise
                 return None
 
