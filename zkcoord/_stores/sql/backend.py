@@ -422,6 +422,7 @@ class SqlBackend(SqlClient):
                 cursor.execute("SAVEPOINT zkcoord_fence")  # else an error aborts PostgreSQL's transaction
                 return self._fence(connection, values)
             except Exception as error:
+                signals.pass_on(error)
                 if classify(error) is Verdict.NO_RIGHT or refuses_writes(error):
                     cursor.execute("ROLLBACK TO SAVEPOINT zkcoord_fence")
                 elif code_of(error) not in ("25P02", "1100"):  # the transaction has failed; LOCK TABLES
