@@ -416,7 +416,7 @@ class SqlBackend(SqlClient):
             return self._fence(transaction, values)
 
     def _fence_if_allowed(self, connection: Any, values: dict[str, Any]) -> bool | None:
-        """As `_fence`, but None if the transaction cannot lock the row: released programs end such transactions."""
+        """As `_fence`, but None if the transaction cannot lock the row. An error would break released programs."""
         with closing(connection.cursor()) as cursor:
             try:
                 cursor.execute("SAVEPOINT zkcoord_fence")  # else an error aborts PostgreSQL's transaction
