@@ -37,7 +37,7 @@ class Page:
         #: The title and the result of each member so far, by its name and function.
         self._described: dict[tuple[str, object], tuple[str, str]] = {}
         exported = importlib.import_module(module)
-        names = [name for name in exported.__all__ if not contents.UNLISTED.fullmatch(f"{module}.{name}")]
+        names = list(exported.__all__)
         self._values = {name: getattr(exported, name) for name in names}
         for name, home in contents.UNEXPORTED.get(module, {}).items():
             self._values[name] = getattr(importlib.import_module(home), name)

@@ -28,7 +28,6 @@ JOB, LOCK, POOL = "/jobs/billing/nightly-report", "/locks/orders/customer-123456
 TABLES = {
     "locks": [""],
     "holders": [LOCK, POOL, "/locks/inventory/a"],
-    "waiters": ["/locks/inventory/a"],
     "top": ["--once"],
     "why": ["/locks/inventory/a", POOL],
     "deadlocks": [""],
@@ -83,7 +82,6 @@ def busy_store(request, monkeypatch):
         yield hosts, grant.token
 
 
-@pytest.mark.filterwarnings("ignore:zkcoord waiters")
 def test_every_table_fits_80_columns(busy_store, capsys, monkeypatch):
     hosts, token = busy_store
     monkeypatch.setenv("COLUMNS", "80")

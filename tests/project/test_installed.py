@@ -45,15 +45,16 @@ def test_older_pytest_runs_the_tests_of_a_project(python, run, tmp_path, version
     assert 0 == done.returncode, done.stdout + done.stderr
 
 
-def test_django_app_gets_the_name_recipes_as_the_manual_says(python, run, tmp_path):
-    uv("pip", "install", "--python", python, "django")
-    refused = run("django", "startapp", "recipes")
+def test_the_wheel_adds_nothing_beside_the_package(python):
+    installed = {path.name for path in python.parents[1].glob("lib/*/site-packages/*zkcoord*")}
 
-    run("django", "startapp", "recipes_app")
-    apps = (tmp_path / "recipes_app").rename(tmp_path / "recipes") / "apps.py"
-    apps.write_text(apps.read_text().replace("recipes_app", "recipes"))
-    (tmp_path / "settings.py").write_text("INSTALLED_APPS = ['recipes.apps.RecipesAppConfig']\n")
+    assert {"zkcoord"} == {name for name in installed if not name.endswith(".dist-info")}
+
+
+def test_django_app_can_have_the_name_recipes(python, run, tmp_path):
+    uv("pip", "install", "--python", python, "django")
+    started = run("django", "startapp", "recipes")
+    (tmp_path / "settings.py").write_text("INSTALLED_APPS = ['recipes.apps.RecipesConfig']\n")
     checked = run("django", "check", "recipes", "--settings=settings")
 
-    assert "conflicts with the name of an existing Python module" in refused.stderr
-    assert 0 == checked.returncode, checked.stderr
+    assert (0, 0) == (started.returncode, checked.returncode), started.stderr + checked.stderr

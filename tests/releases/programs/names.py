@@ -104,19 +104,11 @@ def _look_up(path, was):
         return "" if issubclass(*map(pkgutil.resolve_name, path.split(" < "))) else None
     if was.startswith("is "):
         return was if pkgutil.resolve_name(path) is pkgutil.resolve_name(was[3:]) else "is something else"
-    if path == "zkcoord.znodes:Mutex":
-        # The recorded signature is that of Python's own `RLock`, and on 3.14 it is a class. So try its use.
-        return was if _is_reentrant(pkgutil.resolve_name(path)()) else "is not reentrant"
     if "." not in path.partition(":")[2]:
         return describe(pkgutil.resolve_name(path))
     owner, _, name = path.rpartition(".")
     cls = pkgutil.resolve_name(owner)
     return describe_member(cls, name) if hasattr(cls, name) or name in members(cls) else None
-
-
-def _is_reentrant(mutex):
-    with mutex:
-        return mutex.acquire(blocking=False)
 
 
 @cache

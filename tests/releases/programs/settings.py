@@ -55,7 +55,7 @@ def variables():
 
 def loggers():
     """Return the names of the loggers; ``NAME hears`` for those whose handlers get something of a few usual events."""
-    for name in (*module_names(), "recipes"):
+    for name in module_names():
         if not name.endswith(".__main__"):
             with suppress(ImportError):  # for another system, or of an extra
                 importlib.import_module(name)
@@ -70,11 +70,7 @@ def loggers():
 
 
 def _logger_names():
-    return {
-        name
-        for name in [*logging.root.manager.loggerDict]
-        if name.partition(".")[0] in ("zkcoord", "recipes")
-    }
+    return {name for name in [*logging.root.manager.loggerDict] if name.partition(".")[0] == "zkcoord"}
 
 
 def _cause_events():

@@ -57,7 +57,7 @@ class Unused:
             "unused paths",
             f"about {round(count, -2):,} empty directories of locks take the servers' memory. By default, ZooKeeper"
             f" removes at most {_REMOVED_A_MINUTE / 60:.0f} a second. If their number keeps growing, raise"
-            " -Dznode.container.maxPerMinute on all servers, or let keys share paths with StripedLock. Those of"
+            " -Dznode.container.maxPerMinute on all servers, or let keys share paths with stripe(). Those of"
             " kazoo's own locks are never removed: see zkcoord gc",
             ", ".join(places) + ", …" * (len(self._counts) > _NAMED),
         )

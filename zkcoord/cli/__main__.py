@@ -1,8 +1,0 @@
-"""``python -m zkcoord.cli``: the same as the command ``zkcoord``."""
-
-import sys
-
-from zkcoord.cli import main
-
-if __name__ == "__main__":
-    sys.exit(main())
