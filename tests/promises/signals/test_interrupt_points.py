@@ -29,7 +29,7 @@ from tests.support.faults.strikes import Strike, is_entering, moment
 from tests.support.faults.unguarded import is_unguarded
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import Coordinator, ZkLock, ZkMultiLock, ZkReadWriteLock, hold_until_commit, locked
-from zkcoord._lock.lock import Lock
+from zkcoord._lock.lock import BaseLock
 from zkcoord._stores.zookeeper.kazoo.handler import Handler
 from zkcoord.server import EmbeddedServer
 
@@ -105,22 +105,22 @@ class Storm:
                 raise KeyboardInterrupt
 
 
-def enter(lock: Lock) -> None:
+def enter(lock: BaseLock) -> None:
     with lock:
         pass
 
 
-def enter_twice(lock: Lock) -> None:
+def enter_twice(lock: BaseLock) -> None:
     with lock, lock:
         pass
 
 
-def enter_grant(lock: Lock) -> None:
+def enter_grant(lock: BaseLock) -> None:
     with lock.acquire(timeout=5.0):
         pass
 
 
-def read(lock: Lock) -> None:
+def read(lock: BaseLock) -> None:
     """Use the client beside the locks, whose connection they share."""
     try:
         lock._coordinator().client.get_children(lock.path)  # type: ignore[attr-defined]
@@ -128,7 +128,7 @@ def read(lock: Lock) -> None:
         raise KeyboardInterrupt from error
 
 
-def call_locked(lock: Lock) -> None:
+def call_locked(lock: BaseLock) -> None:
     @locked(lock.path, lock=lambda path, **more: lock)
     def work() -> None:
         pass
@@ -136,7 +136,7 @@ def call_locked(lock: Lock) -> None:
     work()
 
 
-def enter_again(lock: Lock) -> None:
+def enter_again(lock: BaseLock) -> None:
     with lock:
         pass
     with lock:
@@ -145,11 +145,11 @@ def enter_again(lock: Lock) -> None:
         pass
 
 
-def lingering(coordinator: Coordinator, path: str) -> Lock:
+def lingering(coordinator: Coordinator, path: str) -> BaseLock:
     return ZkLock(path, client=coordinator, timeout=5.0, linger=0.3)
 
 
-def commit(lock: Lock) -> None:
+def commit(lock: BaseLock) -> None:
     with hold_until_commit(lock, Connection()):
         pass
 
@@ -164,15 +164,15 @@ class Connection:
         pass
 
 
-def plain(coordinator: Coordinator, path: str) -> Lock:
+def plain(coordinator: Coordinator, path: str) -> BaseLock:
     return ZkLock(path, client=coordinator, timeout=5.0)
 
 
-def downgrade(coordinator: Coordinator, path: str) -> Lock:
+def downgrade(coordinator: Coordinator, path: str) -> BaseLock:
     return ZkReadWriteLock(path, client=coordinator, timeout=5.0).read
 
 
-def multi(coordinator: Coordinator, path: str) -> Lock:
+def multi(coordinator: Coordinator, path: str) -> BaseLock:
     return ZkMultiLock([f"{path}/a", f"{path}/b"], client=coordinator, timeout=5.0)
 
 
