@@ -242,11 +242,13 @@ def test_the_command_says_so_without_a_terminal_and_runs_again(hosts, coordinato
         return cli.finish(cli.start(hosts, "run", *options, path, "--", "printenv", "ZKCOORD_ATTEMPT"))
 
     Job(path, coordinator).make()
-    for name, outcome in (("nightly", "done"), ("1", "failed")):
+    for name, outcome in (("nightly", "done"), ("payday", "done"), ("1", "failed")):
         fields = {"v": 1, "recipe": "run-once", "outcome": outcome, "attempt": 3, "at": 0}
         zk.create(f"{path}/slot-{name}", json.dumps(fields).encode())
 
     code, out, err = run("--slot", "nightly")
+    assert (64, "", True) == (code, out, "--slot-name" in err)
+    code, out, err = run("--slot", "payday")
     assert (0, "", True, True) == (code, out, "looks like a schedule" in err, "was done at 1970" in err)
     assert (0, "", "") == run("--slot-name", "nightly")
     code, out, err = run("--slot", "1")

@@ -91,6 +91,9 @@ def test_each_planned_run_of_a_year_has_one_slot_on_three_hosts(seed):
         ("Mon..Fri 07:00 Asia/Tokyo", "01-09 19:00", "2027-01-07T22:00Z"),
         ("CRON_TZ=Asia/Tokyo daily", "01-08 19:00", "2027-01-08T15:00Z"),
         ("*:*:0/20", "01-08 19:00:21", "2027-01-08T18:00:20Z"),
+        ("Mon..Fri 9..17:00", "01-08 19:00", "2027-01-08T16:00Z"),
+        ("8,20:00", "01-08 19:00", "2027-01-08T07:00Z"),
+        ("*-*~1..5/2 09:00", "01-28 19:00", "2027-01-27T08:00Z"),
         ("*-02~01", "01-08 19:00", "2026-02-27T23:00Z"),
         (["0 12 * * *", "30 17 * * *"], "01-08 17:00", "2027-01-08T11:00Z"),
         (["0 12 * * *", "*-*-* 17:30"], "01-08 17:30", "2027-01-08T16:30Z"),
@@ -122,6 +125,9 @@ def test_the_slot_of_a_start_in_berlin(text, start, name):
         ("*-*-* 25:00", "bad hour"),
         ("Mon *-*-* 03:00 Mars/Base", "time zone"),
         ("*-02-30 03:00", "does not repeat"),
+        ("*-*~1..6/2 09:00", "as systemd does"),
+        ("*-*~9,1..6/2 09:00", "as systemd does"),
+        ("Mon 5..5/2:00", "as systemd does"),
         ("0 12 * * *; 60 * * * *", "minute"),
         (["0 12 * * *", "5m"], "is a period"),
         (["0 12 * * *", "batch-1"], "is a name"),
@@ -137,12 +143,28 @@ def test_a_malformed_schedule_names_its_field(text, field):
 
 @pytest.mark.parametrize(
     "text",
-    "nightly|Day|day\r|dialy|Monday|biweekly|every 2 days|twice a day|1h30m|PT5M|03:00|Mon..Fri|9..17:00|mon"
-    "|daily backup|@reboot"
-    "|rate(5 minutes)|2026-*-* 12:00|0 */5 * * * *|'*/5 * * * *'|\"day\"|$(date +%F)|%Y-%m-%d|{{ ds }}|backup-"
-    "|0 3 a.txt b.txt a.txt b.txt".split("|"),
+    "nightly|Day|day\r|dialy|montly|Monday|biweekly|fortnightly|every 2 days|every min|twice a day|1h30m|PT5M|5 min"
+    "|03:00|03:00 America/New_York|at 3|3am|daily at 03:00|Mon..Fri|Mon-Fri|Sat,Sun|01,07-01|mon|@reboot|@every 5m"
+    "|@nightly|rate(5 minutes)|2026-*-* 12:00|0 */5 * * * *|*/5|* * *|0 3 * * * /bin/backup|'*/5 * * * *'|\"day\""
+    "|TZ=UTC nightly|$(date +%F)|`date`|$today|backup-$DATE|v${TAG}|%Y-%m-%d|backup-%F|{{ ds }}|{date}".split(
+        "|"
+    ),
 )
-def test_a_name_that_was_meant_to_repeat_is_valid_with_a_warning(text):
+def test_a_text_that_is_surely_no_name_is_refused(text):
+    with pytest.raises(ConfigError, match=r"only once.*--slot-name or SlotName"):
+        check_slot(text)
+    assert text == slot_at(check_slot(SlotName(text), pytest.fail), datetime.now(UTC)).name
+
+
+@pytest.mark.parametrize(
+    "text",
+    "daily backup|backup-|0 3 a.txt b.txt a.txt b.txt|black-friday|payday|dairy|everyone|hr|@alice|@acme/api@1.4.0"
+    '|"9b2cf535"|~$REPORT.xlsx|Outer$DTO|price-in-$|YWJjTZ==|/users/{id}|{0b2c-77}|caf%e9|Q1 * final|1.*|12d345d'
+    "|00:11:22:33:44:55|import *.csv and *.json|2026-12-25 load * eu|TZ=UTC 2026-12-25|fix `ls` again".split(
+        "|"
+    ),
+)
+def test_a_doubtful_name_that_may_come_from_data_is_valid_with_a_warning(text):
     with pytest.warns(SlotWarning, match="only once") as caught:
         assert text == check_slot(text)
     assert __file__ == caught[0].filename
@@ -152,7 +174,7 @@ def test_a_name_that_was_meant_to_repeat_is_valid_with_a_warning(text):
 @pytest.mark.parametrize(
     "text",
     "test|second|initial-import|v1.2|17|123456d|2026-W01|2026-12-01 03:00:00+01:00|nightly-2026-12-01|week 3|July"
-    "|2026 12 01 10 30|Fri Dec 25 11:09:34 UTC 2026|Zoë / 12|Tue|2026-12-01|2026-12-01 03:00|12-01|a; b".split(
+    "|2026 12 01 10 30|Fri Dec 25 11:09:34 UTC 2026|Zoë / 12|Tue|2026-12-01|2026-12-01 03:00|12-01|1-3,5|a; b".split(
         "|"
     ),
 )
