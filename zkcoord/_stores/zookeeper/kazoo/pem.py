@@ -9,40 +9,33 @@ from zkcoord.errors import ConfigError
 
 
 def load_authorities(context: ssl.SSLContext, ca: str) -> None:
-    """Trust all certificates in a file, also those that OpenSSL would skip because of the way it was saved."""
+    """Trust all certificates in a file. Refuse one of which OpenSSL would skip a part, which it does in silence."""
     data = settings.read_file("ca", ca)
-    flaw, text = _flaw(data), re.sub(r"\\[rn]", "\n", settings.decode(data))
-    text = settings.without_comments(text)  # an authority that is commented out is not trusted
-    bodies = re.findall(r"-----BEGIN\s+CERTIFICATE-----([^-]*)-----END", text) if flaw else []
+    refusal = f"ca={ca!r} is not a PEM file with certificates: it"
+    if flaw := _flaw(data):
+        raise ConfigError(f"{refusal} {flaw}")
     try:
-        if not bodies:
-            context.load_verify_locations(ca)
-        for body in bodies:
-            whole = "\n".join(["-----BEGIN CERTIFICATE-----", *body.split(), "-----END CERTIFICATE-----"])
-            context.load_verify_locations(cadata=ssl.PEM_cert_to_DER_cert(whole))
+        context.load_verify_locations(ca)
     except (OSError, ValueError) as error:
-        why = flaw or _lack(data, "CERTIFICATE") or f"is damaged ({error})"
-        raise ConfigError(f"ca={ca!r} is not a PEM file with certificates: it {why}") from error
+        raise ConfigError(f"{refusal} {_lack(data, 'CERTIFICATE') or f'is damaged ({error})'}") from error
 
 
 def load_identity(context: ssl.SSLContext, certfile: str, keyfile: str, password: str | None) -> None:
     """Load a certificate with its key. Without a `password`, OpenSSL asks for it on the terminal."""
     certificate, key = settings.read_file("certfile", certfile), settings.read_file("keyfile", keyfile)
-    passwords = [password]
-    if isinstance(password, str):  # the key shows which of them is right
-        passwords += [settings.unwrap(password), settings.clean(password)]
-    for one in passwords:
-        try:
-            context.load_cert_chain(certfile, keyfile, one)
-            return
-        except (OSError, ValueError, TypeError) as error:
-            problem = getattr(error, "strerror", None) or type(error).__name__
+    try:
+        context.load_cert_chain(certfile, keyfile, password)
+        return
+    except (OSError, ValueError, TypeError) as error:
+        problem = getattr(error, "strerror", None) or type(error).__name__
     both = f"certfile={certfile!r} and keyfile={keyfile!r} are not PEM files that belong together"
     for name, data, label in (("certfile", certificate, "CERTIFICATE"), ("keyfile", key, "PRIVATE KEY")):
         if why := _flaw(data) or _lack(data, label):
             raise ConfigError(f"{both}: {name} {why}")
     if b"ENCRYPTED" in key:
         both += ", or keyfile_password does not match"
+        if isinstance(password, str) and (stray := settings.leftover(password)):
+            both += f" (it has {stray})"
     raise ConfigError(f"{both}: {problem}")
 
 
@@ -55,6 +48,7 @@ def _lack(data: bytes, label: str) -> str:
 
 def _flaw(data: bytes) -> str:
     """Say what keeps OpenSSL from reading all of a file; empty if nothing is seen."""
+    data = re.sub(rb"(?m)^[ \t]*#[^\r\n]*", b"#", data.removeprefix(codecs.BOM_UTF8))  # comments do no harm
     for pattern, what in (
         (rb"\A\s*\Z", "is empty"),
         (rb"\A(\xff\xfe|\xfe\xff)|-\0-\0", "is saved as UTF-16: save it as UTF-8"),
@@ -68,6 +62,8 @@ def _flaw(data: bytes) -> str:
         (rb"\xc2\xa0|\xe2\x80\x8b", "has no-break or zero-width spaces"),
         (rb"-----BEGIN[^-]*-----[^-:]*\n\s*\n", "has blank lines between BEGIN and END"),
     ):
-        if re.search(pattern, data.removeprefix(codecs.BOM_UTF8)):
+        if re.search(pattern, data):
             return what
+    if len(re.findall(rb"(?m)^-----BEGIN [A-Z0-9 #]+-----\s*?$", data)) < data.count(b"-----END"):
+        return "has an -----END whose line -----BEGIN is missing or damaged"
     return ""
