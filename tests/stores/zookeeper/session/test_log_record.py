@@ -33,7 +33,7 @@ from zkcoord.server import EmbeddedServer
 #: 20 znodes with these identities fit into a record, 21 do not.
 LOGINS = [("digest", f"{letter * 50_000}:example") for letter in "ab"]
 
-STRICT = {"refuse_large_transactions": True}
+LENIENT = {"refuse_large_transactions": False}
 
 
 def batch(client, paths):
@@ -111,19 +111,19 @@ def stored(tmp_path):
 
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize(("count", "warnings"), [(20, 0), (21, 1)])
-def test_by_default_it_is_sent_with_a_warning(stored, tmp_path, caplog, way, count, warnings):
-    with Coordinator(stored, auth=LOGINS, acl=CREATOR_ALL_ACL) as client:
+def test_on_request_it_is_sent_with_a_warning(stored, tmp_path, caplog, way, count, warnings):
+    with Coordinator(stored, auth=LOGINS, acl=CREATOR_ALL_ACL, **LENIENT) as client:
         send(way, client, count)
 
     said = [one.message for one in caplog.records if one.message.startswith("transaction.too_large")]
     assert warnings == sum(size > RECORD_BYTES for size in long_records(tmp_path))
     assert bool(warnings) == bool(said)
-    assert all("split the batch" in one and "refuse_large_transactions=True" in one for one in said)
+    assert all("split the batch" in one and "refuse_large_transactions=False" in one for one in said)
 
 
 @pytest.mark.parametrize("way", WAYS)
 def test_only_a_readable_transaction_is_sent(stored, tmp_path, way):
-    with Coordinator(stored, auth=LOGINS, acl=CREATOR_ALL_ACL, **STRICT) as client:
+    with Coordinator(stored, auth=LOGINS, acl=CREATOR_ALL_ACL) as client:
         with pytest.raises(ConfigError, match="split the batch"):
             send(way, client, 21)
         assert ([], None) == (long_records(tmp_path), znodes.get("/n0", client=client))
@@ -132,24 +132,25 @@ def test_only_a_readable_transaction_is_sent(stored, tmp_path, way):
     assert 2_000_000 < max(long_records(tmp_path)) <= RECORD_BYTES
 
 
-def test_configure_refuses_also_on_a_test_server(stored):
+def test_configure_decides_also_on_a_test_server(stored, tmp_path):
     with _default.redirected(stored):
-        configure(**STRICT)
+        configure(**LENIENT)
         kazoo = Coordinator.of().connect(PATIENCE_S)
         for login in LOGINS:
             kazoo.add_auth(*login)
 
-        with pytest.raises(ConfigError, match="split the batch"):
-            znodes.transaction(
-                lambda writes: [writes.create(f"/{n}", acl=CREATOR_ALL_ACL) for n in range(21)]
-            )
+        assert znodes.transaction(
+            lambda writes: [writes.create(f"/{n}", acl=CREATOR_ALL_ACL) for n in range(21)]
+        )
+
+    assert max(long_records(tmp_path)) > RECORD_BYTES
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("way", [batch, transaction, fenced, multi_lock])
 def test_max_ephemeral_bytes_raises_the_limit(stored, way):
     with Coordinator(
-        stored, auth=LOGINS, acl=CREATOR_ALL_ACL, max_ephemeral_bytes=3_100_000, **STRICT
+        stored, auth=LOGINS, acl=CREATOR_ALL_ACL, max_ephemeral_bytes=3_100_000
     ) as client:
         with pytest.raises(ConfigError, match="more than 3100000"):
             send(way, client, 31)
@@ -159,7 +160,7 @@ def test_max_ephemeral_bytes_raises_the_limit(stored, way):
 @pytest.mark.slow
 def test_server_that_accepts_a_larger_request_still_gets_it(stored, tmp_path):
     with (
-        Coordinator(stored, auth=LOGINS, acl=CREATOR_ALL_ACL, **STRICT) as client,
+        Coordinator(stored, auth=LOGINS, acl=CREATOR_ALL_ACL) as client,
         ZkLock("/lock", client=client) as grant,
         grant.transaction() as writes,
     ):
@@ -174,7 +175,7 @@ def test_later_login_of_a_borrowed_client_counts(stored):
     kazoo = KazooClient(stored, auth_data=LOGINS[:1])
     kazoo.start()
     try:
-        with Coordinator(kazoo=kazoo, acl=CREATOR_ALL_ACL, **STRICT) as client:
+        with Coordinator(kazoo=kazoo, acl=CREATOR_ALL_ACL) as client:
             send(batch, client, 21)
             kazoo.add_auth(*LOGINS[1])
             with pytest.raises(ConfigError, match="split the batch"):
@@ -292,7 +293,7 @@ def test_size_is_that_in_zookeepers_log(secured, secure_port, files, tmp_path, c
         tls = {"tls": True, "ca": str(files / "server.pem"), "certfile": str(own), "keyfile": str(own)}
     before = long_records(secured.data)
     auth = [*auth, ("digest", f"{'u' * 1000}:example")]
-    with Coordinator(f"{hosts}/{tmp_path.name}", auth=auth, **tls, **STRICT) as client:
+    with Coordinator(f"{hosts}/{tmp_path.name}", auth=auth, acl=CREATOR_ALL_ACL, **tls) as client:
         assert znodes.create("/", client=client, timeout=PATIENCE_S)
         own.write_text(KEY + CERTIFICATE)  # the connection keeps its subject
         send_the_longest(client)
@@ -302,7 +303,7 @@ def test_size_is_that_in_zookeepers_log(secured, secure_port, files, tmp_path, c
 
 @pytest.mark.system
 def test_zookeeper_restarts_with_the_longest_record(secured):
-    with Coordinator(secured.hosts, auth=LOGINS, **STRICT) as client:
+    with Coordinator(secured.hosts, auth=LOGINS, acl=CREATOR_ALL_ACL) as client:
         send_the_longest(client)
     secured.kill()
     secured.start()
@@ -316,8 +317,8 @@ def roomy():
 
 
 @pytest.mark.system
-def test_raised_jute_maxbuffer_needs_no_argument(roomy):
-    with Coordinator(roomy.hosts, auth=LOGINS, acl=CREATOR_ALL_ACL) as client:
+def test_raised_jute_maxbuffer_reads_what_is_sent_on_request(roomy):
+    with Coordinator(roomy.hosts, auth=LOGINS, acl=CREATOR_ALL_ACL, **LENIENT) as client:
         send(transaction, client, 30)
     roomy.kill()
     roomy.start()
