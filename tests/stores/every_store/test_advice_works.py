@@ -175,7 +175,6 @@ def hints(caplog, monkeypatch):
         lambda value: z.AsyncRedisReadWriteLock("/a", lease=value),
         lambda value: z.locked("/a", lock=z.RedisLock, lease=value)(lambda: 1),
         lambda value: z.Coordinator(session_timeout=value).close(),
-        lambda value: z.Coordinator(negotiated_timeout=value).close(),
     ],
 )
 def test_milliseconds_get_one_warning(hosts_of, use, hints, take):

@@ -116,6 +116,16 @@ def test_negotiated_time_given_by_the_user_counts(
 
 
 @pytest.mark.timing
+def test_negotiated_time_given_in_milliseconds_does_not_lengthen_a_grant(
+    user: KazooClient, make_coordinator: MakeCoordinator, path: str
+) -> None:
+    coordinator = make_coordinator(kazoo=user, negotiated_timeout=4000)
+    with ZkLock(path, client=coordinator) as grant:
+        assert pytest.approx(4.0, abs=0.01) == coordinator.session_timeout
+        assert grant.remaining() <= 4.0
+
+
+@pytest.mark.timing
 @pytest.mark.fronts("threads")
 def test_client_can_be_used_while_its_listeners_are_told_that_it_is_connected(
     make_client: MakeClient, path: str, monkeypatch: pytest.MonkeyPatch
