@@ -13,6 +13,7 @@ import subprocess
 import threading
 import zlib
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -65,6 +66,7 @@ def test_nodes_of_a_session_that_a_backup_lacks_go(tmp_path: Path) -> None:
     state.tree.apply(Transaction(1, 7, 0, CreateNode("/e", b"", OPEN_ACL, 7, 1, Op.CREATE)))
     (tmp_path / "version-2").mkdir()
     write_snapshot(tmp_path / "version-2", state)
+    (tmp_path / "version-2" / "log.2").touch()
     with EmbeddedServer(data=tmp_path, tick_time=0.05) as server, RawClient(server.hosts) as client:
         wait_until(lambda: Code.NO_NODE == client.call(Op.EXISTS, path_watch("/e")).error)
 
@@ -76,6 +78,7 @@ def test_one_server_names_no_ensemble_though_its_data_come_from_one(tmp_path: Pa
     config.data = b"server.1=zk1:2888:3888:participant\nserver.2=zk2:2888:3888:participant\nversion=0"
     (tmp_path / "version-2").mkdir()
     write_snapshot(tmp_path / "version-2", state)
+    (tmp_path / "version-2" / "log.2").touch()
     with EmbeddedServer(data=tmp_path) as server, RawClient(server.hosts) as client:
         assert b"" == client.call(Op.GET_DATA, path_watch("/zookeeper/config")).record.data
 
@@ -248,8 +251,11 @@ def test_files_that_a_real_server_keeps_elsewhere_are_missed(
     with EmbeddedServer(data=tmp_path):
         assert "" == caplog.text
     next(tmp_path.glob("version-2/log.*")).unlink()
-    with EmbeddedServer(data=tmp_path):
-        assert "no logs: add those of ZooKeeper's dataLogDir" in caplog.text
+    with pytest.raises(ConfigError, match="no logs: add those of ZooKeeper's dataLogDir") as refusal:
+        EmbeddedServer(data=tmp_path).start()
+    (tmp_path / "version-2" / str(refusal.value).partition("empty file ")[2].split()[0]).touch()
+    with EmbeddedServer(data=tmp_path) as server, RawClient(server.hosts) as client:
+        assert Code.OK == client.call(Op.CREATE, create("/a")).error
     next(tmp_path.glob("version-2/snapshot.*")).unlink()
     with pytest.raises(ConfigError, match="no snapshot: add those of ZooKeeper's dataDir"):
         EmbeddedServer(data=tmp_path).start()
@@ -258,6 +264,18 @@ def test_files_that_a_real_server_keeps_elsewhere_are_missed(
 def test_a_first_start_that_was_killed_costs_nothing_later(tmp_path: Path) -> None:
     (tmp_path / "version-2").mkdir()
     (tmp_path / "version-2" / "snapshot.0.1234~").write_bytes(b"ZKSN")  # it was being written
+    with EmbeddedServer(data=tmp_path) as server, RawClient(server.hosts) as client:
+        assert Code.OK == client.call(Op.CREATE, create("/a")).error
+    with EmbeddedServer(data=tmp_path) as server, RawClient(server.hosts) as client:
+        assert Code.OK == client.call(Op.EXISTS, path_watch("/a")).error
+
+
+@pytest.mark.parametrize("step", ["write_snapshot", "purge", "_write"])
+def test_a_first_start_that_fails_costs_nothing_later(tmp_path, monkeypatch, step):
+    with monkeypatch.context() as patch:
+        patch.setattr(journal, step, Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
+        with pytest.raises(ConfigError, match="space"):
+            EmbeddedServer(data=tmp_path).start()
     with EmbeddedServer(data=tmp_path) as server, RawClient(server.hosts) as client:
         assert Code.OK == client.call(Op.CREATE, create("/a")).error
     with EmbeddedServer(data=tmp_path) as server, RawClient(server.hosts) as client:

@@ -78,6 +78,7 @@ def test_folder_holds_the_live_state(tmp_path: Path, monkeypatch: pytest.MonkeyP
         shutil.rmtree(copy)
         copy.mkdir()
         write_snapshot(copy, state)
+        (copy / f"log.{state.tree.last_zxid + 1:x}").touch()
         assert expected == plain(load(copy).state)
 
     with EmbeddedServer(

@@ -83,6 +83,9 @@ class Journal:
         loaded = load(self._folder)
         if not numbered(self._folder, "snapshot"):
             loaded.state.tree.last_zxid = zxid
+            for _, empty in numbered(self._folder, "log"):  # of a first start that was killed
+                empty.unlink()
+            (self._folder / f"log.{zxid + 1:x}").touch(0o600)  # `load` rejects a snapshot without a log
             write_snapshot(self._folder, loaded.state)  # a real server rejects logs without a snapshot
         purge(self._folder, loaded.base)
         self._zxid = loaded.state.tree.last_zxid
@@ -175,6 +178,7 @@ class Journal:
     def _open_new(self) -> bool:
         """Start a new log file with the next transaction; False if the disk is full."""
         path = self._folder / f"log.{self._zxid + 1:x}"
+        was_there = path.exists()
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600)
         header = encode_file_header(file_mark(os.fstat(fd)))
         is_ready = False
@@ -188,7 +192,10 @@ class Journal:
         finally:
             if not is_ready:  # the old log continues, so no later one may exist
                 os.close(fd)
-                path.unlink()
+                if was_there:  # it may be the only one
+                    os.truncate(path, 0)
+                else:
+                    path.unlink()
         if self._fd >= 0:
             os.close(self._fd)
         self._path, self._fd = path, fd
