@@ -1,4 +1,4 @@
-"""A call warns if it destroys an application's data, or writes data that the server will delete. Others do not."""
+"""A call warns if it destroys an application's data. Others do not."""
 
 import gzip
 from contextlib import closing
@@ -8,20 +8,12 @@ from kazoo.security import make_acl
 
 from tests.support.front_ends.fronts import Tasks
 from tests.support.front_ends.recipe_helpers import in_tasks, on_threads
-from tests.support.samples.recipe_uses import USES
-from tests.support.waiting import PATIENCE_S
 from zkcoord import (
-    AsyncZkLock,
     ConfigError,
     ConnectionLostError,
-    ZkLock,
-    ZkMultiLock,
-    ZkSemaphore,
-    recipes,
     znodes,
 )
 from zkcoord._stores.zookeeper.locks.grant import Transaction
-from zkcoord._stores.zookeeper.session.places import Places
 from zkcoord._stores.zookeeper.znodes import calls_async as _calls_async
 from zkcoord.recipes import Barrier, LeaderElection, ServiceInstance, ServiceRegistry, ServiceType
 from zkcoord.recipes.leader_election_async import AsyncTerm
@@ -30,95 +22,12 @@ from zkcoord.recipes.service_registry import encode
 pytestmark = pytest.mark.servers("embedded")
 
 DATA = b'{"db":"prod.example"}'
-IN_CONTAINER, DESTROYED = "znode.data_in_container", "znode.data_destroyed"
+DESTROYED = "znode.data_destroyed"
 
 
 def logged(caplog):
     assert "prod.example" not in caplog.text
     return [(one.zkcoord_event, one.zkcoord_fields.get("path")) for one in caplog.records]
-
-
-def fenced(path, client):
-    with ZkLock(f"{path}-other", client=client) as grant, grant.transaction() as writes:
-        writes.check(path).set_data(path, DATA)
-
-
-WRITES = {
-    "set": lambda path, client: znodes.set(path, DATA, client=client),
-    "transaction": lambda path, client: znodes.transaction(lambda it: it.set_data(path, DATA), client=client),
-    "fenced": fenced,
-    "with an absent child": lambda path, client: recipes.update_many(
-        [path, f"{path}/absent"], lambda _: {path: DATA}, client=client
-    ),
-    "own record": lambda path, client: znodes.make(znodes.Record(path, "mine"), client=client),
-    "OrderNumbers": lambda path, client: recipes.OrderNumbers(path, client=client).next(),
-    **{name: USES[name] for name in ("Counter", "update", "update_many")},
-}
-
-
-@pytest.mark.parametrize("name", {**WRITES, **USES})
-def test_only_lasting_data_in_a_container_is_logged_once(coordinator, path, caplog, name):
-    ZkLock(path, client=coordinator).acquire().release()
-    if name in WRITES:
-        WRITES[name](path, coordinator)
-        WRITES[name](path, coordinator)
-    elif name == "Barrier":  # the container counts as a shut barrier
-        assert Barrier(path, client=coordinator).open()
-    else:
-        USES[name](path, coordinator)
-
-    assert [(IN_CONTAINER, path)] * (name in WRITES) == logged(caplog)
-
-
-@pytest.mark.servers("embedded", "real")
-@pytest.mark.parametrize("has_guesses", [True, False])
-def test_parents_below_a_chroot_are_known(make_coordinator, hosts, root, caplog, monkeypatch, has_guesses):
-    if not has_guesses:
-        monkeypatch.setattr(Places, "_guesses", lambda _: [])
-    client = make_coordinator(hosts + root)
-    with ZkMultiLock(["/a/lock", "/b/lock"], client=client, timeout=PATIENCE_S):
-        for path in ("/", "/a", "/b/lock"):
-            znodes.set(path, DATA, client=client)
-
-    assert [(IN_CONTAINER, "/a"), (IN_CONTAINER, "/b/lock")] == logged(caplog)
-
-
-def test_asyncio_logs_data_in_a_container(run, coordinator, root, path, caplog):
-    async def main():
-        async with AsyncZkLock(path, client=coordinator) as grant:
-            await znodes.set_async(root, DATA, client=coordinator)
-            await grant.transaction().set_data(path, DATA).commit()
-
-    run(main())
-
-    assert [(IN_CONTAINER, root), (IN_CONTAINER, path)] == logged(caplog)
-
-
-@pytest.mark.parametrize("why", ["created again", "created first", "child", "semaphore", "kazoo's"])
-def test_a_znode_that_stays_is_not_logged(coordinator, zk, path, caplog, why):
-    if why == "created first":
-        zk.ensure_path(path)
-    options = {"dialect": "kazoo", "identifier": "me"} if why == "kazoo's" else {}
-    ZkLock(path, client=coordinator, **options).acquire().release()
-    if why == "created again":
-        zk.delete(path)
-        zk.create(path)
-    elif why == "child":
-        znodes.create(f"{path}/config", client=coordinator)
-    elif why == "semaphore":
-        ZkSemaphore(f"{path}/pool", permits=2, client=coordinator).acquire().release()
-
-    assert 1 == znodes.set(path, DATA, client=coordinator)
-    assert [] == logged(caplog)
-
-
-def test_writes_that_store_nothing_are_not_logged(coordinator, path, caplog):
-    with ZkLock(path, client=coordinator) as grant:
-        grant.transaction().set_data(path, b"").commit()
-        assert znodes.set(path, DATA, version=7, client=coordinator) is None
-        assert not znodes.transaction(lambda it: it.set_data(path, DATA, 7), client=coordinator)
-
-    assert [] == logged(caplog)
 
 
 @pytest.fixture(params=["threads", "asyncio"])

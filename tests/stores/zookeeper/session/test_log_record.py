@@ -149,9 +149,7 @@ def test_configure_decides_also_on_a_test_server(stored, tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("way", [batch, transaction, fenced, multi_lock])
 def test_max_ephemeral_bytes_raises_the_limit(stored, way):
-    with Coordinator(
-        stored, auth=LOGINS, acl=CREATOR_ALL_ACL, max_ephemeral_bytes=3_100_000
-    ) as client:
+    with Coordinator(stored, auth=LOGINS, acl=CREATOR_ALL_ACL, max_ephemeral_bytes=3_100_000) as client:
         with pytest.raises(ConfigError, match="more than 3100000"):
             send(way, client, 31)
         send(way, client, 30)
