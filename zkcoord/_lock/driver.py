@@ -1,6 +1,7 @@
 """`Driver`: a kind of store, how its clients are recognised, and what it can do."""
 
 from abc import ABC, abstractmethod
+from functools import lru_cache
 
 
 class Driver(ABC):
@@ -46,6 +47,10 @@ class Driver(ABC):
 
 def comes_from(client: object, *packages: str) -> bool:
     """Return whether the class of a client, or one of its bases, is from one of these packages. Imports nothing."""
-    # `__class__` sees through tracing proxies.
-    modules = (f"{kind.__module__}." for kind in client.__class__.__mro__)
+    return _is_from(client.__class__, packages)  # `__class__` sees through tracing proxies
+
+
+@lru_cache(maxsize=128)
+def _is_from(cls: type, packages: tuple[str, ...]) -> bool:
+    modules = (f"{kind.__module__}." for kind in cls.__mro__)
     return any(module.startswith(f"{package}.") for module in modules for package in packages)
