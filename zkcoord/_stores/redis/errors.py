@@ -15,6 +15,7 @@ COMMANDS = (
 #: code of an error in a script after a dash.
 _CODES = {
     Verdict.STARTING: "LOADING BusyLoadingError",
+    Verdict.BLOCKED: "EvictingError",  # ours; it leaves the connection sound
     Verdict.NO_RIGHT: "NOPERM NoPermissionError",
     Verdict.REFUSED: "NOAUTH WRONGPASS NOPROTO DENIED CROSSSLOT AuthenticationError InvalidResponse"
     " AuthenticationWrongNumberOfArgsError ClusterCrossSlotError",
