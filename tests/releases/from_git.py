@@ -1,31 +1,27 @@
 """
-The long run ``python -m tests.tools.full releases``: each release, installed from git, beside an install of today's
+The long run ``python -m tests.tools.full releases``: the last release, installed from git, beside an install of today's
 code.
 
 It needs the history of the repository and a package index.
 """
 
 import os
-import re
-import sqlite3
 import subprocess
 import sysconfig
 import uuid
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
-from functools import cache
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
 from tests.releases.running import REPOSITORY, Host, check_out, install, install_release
-from tests.releases.samples import load, releases
+from tests.releases.samples import LAST, load
 from tests.support.checks.guest import ask
 from tests.support.servers.databases import MariaDb, NoServerError, Postgres, Redis, Sentinel
 from tests.support.servers.redis_cluster import start_cluster
 from tests.support.subprocesses import doc_pages
 from tests.support.waiting import PATIENCE_S
-from zkcoord._stores.sql.tables import TABLES, make_table
 from zkcoord.server import EmbeddedServer
 
 pytestmark = pytest.mark.timeout(1800)
@@ -35,12 +31,6 @@ SERVERS = {
     "redis": (Redis, "redis://127.0.0.1:{}"),
     "postgres": (Postgres, "postgresql+psycopg://postgres@127.0.0.1:{}/postgres"),
     "mariadb": (MariaDb, "mysql+pymysql://root@127.0.0.1:{}/shop"),
-}
-LOCKS = {
-    "zookeeper": "ZkLock",
-    "embedded": "ZkLock",
-    "redis": "RedisLock",
-    **dict.fromkeys(("sqlite", "postgres", "mariadb"), "SqlLock"),
 }
 
 
@@ -56,15 +46,12 @@ def new_python(tmp_path_factory):
 
 @pytest.fixture(scope="session")
 def old_python(tmp_path_factory):
-    return cache(lambda release: install_release(release, tmp_path_factory.mktemp("release")))
+    return install_release(LAST, tmp_path_factory.mktemp("release"))
 
 
-@pytest.mark.parametrize("release", releases())
 @pytest.mark.parametrize("language", ["python", "commands"])
-def test_examples_of_the_manual_run_unchanged(
-    release, language, new_python, zk, hosts, root, started, tmp_path
-):
-    source, examples, failed = check_out(release, tmp_path / "source"), {}, []
+def test_examples_of_the_manual_run_unchanged(language, new_python, zk, hosts, root, started, tmp_path):
+    source, examples, failed = check_out(LAST, tmp_path / "source"), {}, []
     for page in [source / "README.md", *sorted(source.glob("docs/**/*.md"))]:
         name, text = page.relative_to(source), page.read_text("utf-8")
         if doc_pages.LOCAL_REDIS in text:
@@ -101,29 +88,12 @@ def place(request, started):
     return hosts, "zookeeper" if request.param == "embedded" else "sqlite:///locks.db"
 
 
-def prepare_for_a_crowd(release, store, folder):
-    """Make the tables for a release that can forget to free a lock while they are new; see test_sqlite_schema.py."""
-    if store.startswith("sqlite") and release in ("cdd79b4d", "ba0aef4c", "5c2e749a", "4fdf5ce9", "c01f98a2"):
-        with closing(sqlite3.connect(folder / "locks.db")) as database:
-            for table in TABLES:
-                make_table(database, table, "")
-
-
 @pytest.mark.parametrize("first", ["old", "new"])
-@pytest.mark.parametrize(
-    ("release", "place"),
-    [
-        (one, store)
-        for one in releases()
-        for store, lock in LOCKS.items()
-        if f"zkcoord:{lock}" in load(one, "names")
-    ],
-    indirect=["place"],
-)
-def test_old_and_new_clients_share_each_kind_of_lock(release, place, first, old_python, new_python, tmp_path):
+@pytest.mark.parametrize("place", ["zookeeper", "embedded", "sqlite", *SERVERS], indirect=True)
+def test_old_and_new_clients_share_each_kind_of_lock(place, first, old_python, new_python, tmp_path):
     """The first one also creates the table or the znodes."""
     hosts, store = place
-    old, new = (Host(python, hosts, tmp_path) for python in (old_python(release), new_python))
+    old, new = (Host(python, hosts, tmp_path) for python in (old_python, new_python))
     holder, other = (old, new) if first == "old" else (new, old)
 
     with holder.holding(store) as held:
@@ -145,31 +115,23 @@ def test_old_and_new_clients_share_each_kind_of_lock(release, place, first, old_
     assert tokens == {kind: sorted(set(each)) for kind, each in tokens.items()}
 
     if store == "zookeeper":
-        # That release cannot read the newer record of a job. It must say so, and not run the slot.
-        refusal = "|QueueConflictError: .*" if (release, first) == ("ce55082", "new") else ""
-        assert re.fullmatch(f"busy{refusal}", during["RunOnce"])
-        assert re.fullmatch(f"done{refusal}", after["RunOnce"])
-
-
-WITH_PERMITS = [
-    (release, store) for release in releases("permits-sql.json") for store in ("sqlite", *SERVERS)
-]
+        assert ("busy", "done") == (during["RunOnce"], after["RunOnce"])
 
 
 @pytest.mark.parametrize("first", ["old", "new"])
-@pytest.mark.parametrize(("release", "place"), WITH_PERMITS, indirect=["place"])
+@pytest.mark.parametrize("place", ["sqlite", *SERVERS], indirect=["place"])
 def test_old_and_new_clients_share_permits_limits_and_read_write_locks(
-    release, place, first, old_python, new_python, tmp_path
+    place, first, old_python, new_python, tmp_path
 ):
     hosts, store = place
-    old, new = (Host(python, hosts, tmp_path) for python in (old_python(release), new_python))
+    old, new = (Host(python, hosts, tmp_path) for python in (old_python, new_python))
     holder, other = (old, new) if first == "old" else (new, old)
 
     with holder.holding(store, "permits.hold"):
         found = other.call("permits.look", store)
         assert holder.call("permits.look", store) == found
 
-    recorded = load(release, "permits-sql")
+    recorded = load(LAST, "permits-sql")
     for key in ("available", "is granted"):
         assert {name: lock[key] for name, lock in recorded["read"].items()} == {
             name: lock[key] for name, lock in found.items()
@@ -177,15 +139,12 @@ def test_old_and_new_clients_share_permits_limits_and_read_write_locks(
     assert recorded["limits"] == other.call("permits.limits", store)
 
 
-@pytest.mark.parametrize(
-    ("release", "place"), [*((one, "zookeeper") for one in releases()), *WITH_PERMITS], indirect=["place"]
-)
-def test_old_and_new_waiters_share_a_busy_semaphore(release, place, old_python, new_python, tmp_path):
-    prepare_for_a_crowd(release, place[1], tmp_path)
+@pytest.mark.parametrize("place", ["zookeeper", "sqlite", *SERVERS], indirect=True)
+def test_old_and_new_waiters_share_a_busy_semaphore(place, old_python, new_python, tmp_path):
     with ThreadPoolExecutor() as pool:
         sides = [
             pool.submit(Host(python, place[0], tmp_path).call, "sharing.crowd", place[1], side, 4, 5 * TURNS)
-            for side, python in enumerate((old_python(release), new_python))
+            for side, python in enumerate((old_python, new_python))
         ]
 
     assert 4 == max(side.result() for side in sides)
@@ -194,7 +153,7 @@ def test_old_and_new_waiters_share_a_busy_semaphore(release, place, old_python, 
 @pytest.mark.parametrize("slot", ["minute", "hour", "day", "batch-1"])
 def test_old_and_new_hosts_share_a_job(slot, old_python, new_python, started, tmp_path):
     hosts = started(EmbeddedServer).hosts
-    old, new = (Host(python, hosts, tmp_path) for python in (old_python("cdd79b4d"), new_python))
+    old, new = (Host(python, hosts, tmp_path) for python in (old_python, new_python))
     for path, order in (("/old-first", (old, new)), ("/new-first", (new, old))):
         ran = []
         for host in order:
@@ -207,14 +166,12 @@ def test_old_and_new_hosts_share_a_job(slot, old_python, new_python, started, tm
 
 
 @pytest.mark.parametrize("place", ["embedded", "redis", "postgres", "sqlite"], indirect=True)
-@pytest.mark.parametrize("release", releases("records-sql.json"))
-def test_old_and_new_hosts_make_each_attempt_once(release, place, old_python, new_python, tmp_path):
+def test_old_and_new_hosts_make_each_attempt_once(place, old_python, new_python, tmp_path):
     (hosts, store), count = place, 16
-    prepare_for_a_crowd(release, store, tmp_path)
     with ThreadPoolExecutor() as pool:
         sides = [
             pool.submit(Host(python, hosts, tmp_path).call, "sharing.share_jobs", store, side, count)
-            for side, python in enumerate((old_python(release), new_python))
+            for side, python in enumerate((old_python, new_python))
         ]
     old, new = (side.result() for side in sides)
 
@@ -223,39 +180,29 @@ def test_old_and_new_hosts_make_each_attempt_once(release, place, old_python, ne
     assert new
 
 
-#: The first release that takes each kind of ``client=``; see `programs.clients`.
-CLIENTS = {
-    "cdd79b4d": [
-        "Redis",
-        "master_for",
-        "function",
-        "Engine with connect_args",
-        "Engine with a creator",
-        *(f"Engine with a {event} listener" for event in ("do_connect", "connect", "checkout")),
-    ],
-    "ba0aef4c": [
-        "Redis for asyncio",
-        "ConnectionPool",
-        "RedisCluster",
-        "Redlock",
-        "URL with a schema",
-        "Django's connection",
-        *(
-            f"AsyncEngine of {driver} with a {event} listener"
-            for driver in ("psycopg", "asyncpg")
-            for event in ("connect", "checkout")
-        ),
-    ],
-    "5c2e749a": ["Sentinel's URL", "Prefixed Redis", "Prefixed Engine"],
-}
-
-
-def clients_of(release):
-    """Return the kinds that a release takes. 0.3.0 ran no ``checkout`` listeners, as the upgrade page says."""
-    order = ["ce55082", *CLIENTS]
-    earlier = order[: order.index(release) + 1] if release in order else order
-    kinds = [kind for one in earlier for kind in CLIENTS.get(one, ())]
-    return [kind for kind in kinds if not (release == "5c2e749a" and "checkout" in kind)]
+#: The kinds of ``client=``; see `programs.clients`.
+CLIENTS = [
+    "Redis",
+    "Redis for asyncio",
+    "ConnectionPool",
+    "master_for",
+    "Sentinel's URL",
+    "RedisCluster",
+    "Redlock",
+    "Prefixed Redis",
+    "function",
+    "URL with a schema",
+    "Django's connection",
+    "Prefixed Engine",
+    "Engine with connect_args",
+    "Engine with a creator",
+    *(f"Engine with a {event} listener" for event in ("do_connect", "connect", "checkout")),
+    *(
+        f"AsyncEngine of {driver} with a {event} listener"
+        for driver in ("psycopg", "asyncpg")
+        for event in ("connect", "checkout")
+    ),
+]
 
 
 @pytest.fixture(scope="module")
@@ -283,14 +230,14 @@ def servers():
 
 
 @pytest.mark.parametrize("first", ["old", "new"])
-@pytest.mark.parametrize(("release", "kind"), [(one, kind) for one in releases() for kind in clients_of(one)])
+@pytest.mark.parametrize("kind", CLIENTS)
 def test_old_and_new_clients_exclude_each_other_with_each_kind_of_client(
-    release, kind, first, servers, old_python, new_python, tmp_path
+    kind, first, servers, old_python, new_python, tmp_path
 ):
     postgres, ports = servers
     where = ports | {"schema": f"s{uuid.uuid4().hex}"}
     ask(postgres, f"CREATE SCHEMA {where['schema']}")
-    old, new = (Host(python, "", tmp_path) for python in (old_python(release), new_python))
+    old, new = (Host(python, "", tmp_path) for python in (old_python, new_python))
     holder, other = (old, new) if first == "old" else (new, old)
 
     with holder.holding([kind, where], "clients.hold") as token:

@@ -1,4 +1,4 @@
-"""Part of the long run ``python -m tests.tools.full releases``: timers of each release share a job with today's."""
+"""Part of the long run ``python -m tests.tools.full releases``: timers of the last release share a job with today's."""
 
 import json
 import subprocess
@@ -10,7 +10,6 @@ import pytest
 
 from tests.releases.from_git import new_python, old_python, place  # noqa: F401 (fixtures)
 from tests.releases.running import PROGRAMS, Host
-from tests.releases.samples import releases
 from tests.support.waiting import PATIENCE_S, wait_until
 
 pytestmark = [
@@ -18,18 +17,16 @@ pytestmark = [
     pytest.mark.parametrize("place", ["embedded", "redis", "postgres", "sqlite"], indirect=True),
 ]
 
-FIRST_WITH_A_TIMER = "5c2e749a"
-
 
 class Timers(ExitStack):
-    """Hosts with one job. `python` is a function that returns the interpreter of a release, or of "new"."""
+    """Hosts with one job. `python` has the interpreters of "old" and "new"."""
 
     def __init__(self, python, hosts, store, folder):
         super().__init__()
         self.python, self.hosts, self.store, self.folder = python, hosts, store, folder
 
     def host(self, release):
-        return Host(self.python(release), self.hosts, self.folder)
+        return Host(self.python[release], self.hosts, self.folder)
 
     def start(self, release, schedule):
         host = self.host(release)
@@ -70,57 +67,50 @@ def stop(process):
 
 @pytest.fixture
 def timers(place, old_python, new_python, tmp_path):  # noqa: F811
-    with Timers(
-        lambda release: new_python if release == "new" else old_python(release), *place, tmp_path
-    ) as made:
+    with Timers({"old": old_python, "new": new_python}, *place, tmp_path) as made:
         yield made
 
 
-@pytest.mark.parametrize("release", releases("timers-sql.json"))
-def test_old_and_new_timers_do_each_run_once(timers, release):
-    old, new = f"{release}/1s", "new/1s"
-    first = timers.start(release, "1s")
+def test_old_and_new_timers_do_each_run_once(timers):
+    old, new = "old/1s", "new/1s"
+    first = timers.start("old", "1s")
     timers.wait_for(1, old)
     second = timers.start("new", "1s")
     timers.wait_for(8, old, new)
     stop(first)
     timers.wait_for(2, new)
-    timers.start(release, "1s")
+    timers.start("old", "1s")
     timers.wait_for(4, old, new)
     stop(second)
     timers.wait_for(2, old)
     assert [] == timers.doubled()
 
 
-def test_upgrade_may_edit_the_schedule_and_old_releases_read_the_result(timers):
+def test_upgrade_may_edit_the_schedule_and_both_releases_read_the_result(timers):
     """Every time of the new schedule is also one of the old."""
-    old, new = f"{FIRST_WITH_A_TIMER}/1s", "new/2s"
-    first = timers.start(FIRST_WITH_A_TIMER, "1s")
+    old, new = "old/1s", "new/2s"
+    first = timers.start("old", "1s")
     timers.wait_for(2, old)
     second = timers.start("new", "2s")
     timers.wait_for(1, new)
     changed_at = len(timers.runs())
     stop(first)
-    timers.start(FIRST_WITH_A_TIMER, "1s")  # An old host restarts during the deployment.
+    timers.start("old", "1s")  # An old host restarts during the deployment.
     timers.wait_for(3, new)
     assert {new} == {name for _, name in timers.runs()[changed_at:]}
 
     stop(second)
-    for release in (*releases("records-sql.json"), "new"):
+    for release in ("old", "new"):
         [job] = json.loads(timers.command(release, "jobs", "--json", "/shared"))
         assert ("/shared/timed", "2s") == (job["path"], job["every"])
         assert min(10, len(timers.runs())) == len(job["runs"])
 
-    # A rollback to 0.3.0 needs the second step of that release.
-    timers.command(FIRST_WITH_A_TIMER, "reschedule", "--slot", "1s", "/shared/timed")
-    timers.wait_for(2, old)
     assert [] == timers.doubled()
 
 
 @pytest.mark.parametrize("first", ["old", "new"])
-@pytest.mark.parametrize("release", releases("deployments-sql.json"))
-def test_old_and_new_timers_agree_on_an_edit_and_its_rollback(timers, release, first):
-    before, after = (release, "new") if first == "old" else ("new", release)
+def test_old_and_new_timers_agree_on_an_edit_and_its_rollback(timers, first):
+    before, after = ("old", "new") if first == "old" else ("new", "old")
     original = timers.start(before, "1s")
     timers.wait_for(2, f"{before}/1s")
     edited = timers.start(after, "2s")

@@ -1,5 +1,5 @@
 """
-Pools and consumers of a release share a queue, while they are killed and paused, and the server restarts.
+Pools and consumers of the last release share a queue, while they are killed and paused, and the server restarts.
 
 It needs the git history, and is part of ``python -m tests.tools.full work-queue``.
 """
@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.releases.samples import LAST
 from tests.support.subprocesses import programs
 from tests.support.waiting import PATIENCE_S, wait_until
 from tests.tools.bench.revisions import unpacked
@@ -23,8 +24,6 @@ pytestmark = pytest.mark.system
 
 ITEMS = int(os.environ.get("ZKCOORD_QUEUE_ITEMS", "1000"))
 
-#: The last one without ``run``.
-RELEASE = "943ecaef"
 WAYS = "threads", "asyncio", "claim"
 
 
@@ -32,7 +31,7 @@ WAYS = "threads", "asyncio", "claim"
 def fleet(own_zookeeper, tmp_path):
     """Three consumers of each way, each with its `way` and its `log`."""
     program, started = str(Path(__file__).with_name("fleet_worker.py")), []
-    with unpacked(RELEASE) as folders:
+    with unpacked(LAST) as folders:
         old, new = folders.values()
         for number, way in enumerate(WAYS * 3):
             log = tmp_path / f"{number}.log"

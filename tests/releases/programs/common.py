@@ -1,4 +1,4 @@
-"""What the programs share: the recipes under either name, and the command line."""
+"""What the programs share: the recipes, which the first release has under another name, and the command line."""
 
 import importlib
 import importlib.metadata
