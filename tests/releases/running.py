@@ -4,6 +4,7 @@ import json
 import os
 import subprocess
 import sys
+import sysconfig
 import venv
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -91,6 +92,15 @@ def install(folder, *requirements):
         check=True,
     )
     return python
+
+
+def beside_these_packages(release, folder):
+    """Return an interpreter with a release from git and the packages of this environment. It needs no index."""
+    source = check_out(release, folder / "source")
+    venv.create(folder / "venv", symlinks=True)
+    packages = sysconfig.get_path("purelib", "venv", {"base": folder / "venv"})
+    Path(packages, "release.pth").write_text(f"{source}\n{sysconfig.get_path('purelib')}\n")
+    return str(folder / "venv" / "bin" / "python")
 
 
 def install_release(release, folder):

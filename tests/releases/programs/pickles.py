@@ -6,9 +6,10 @@ import enum
 import inspect
 import pickle
 import pkgutil
+import re
 from datetime import UTC, datetime
 
-from common import PATIENCE_S, outcome, recipes
+from common import PATIENCE_S, RECIPES, outcome, recipes
 from names import HANDED_OUT, describe_member, exported, is_compat, members
 
 import zkcoord
@@ -18,10 +19,7 @@ NO_VALUES = {
     "ServerEngine",
     "EmbeddedServer",
     "ZooKeeperServer",
-    "Picklable",
     "Deadline",
-    "Mutex",
-    "AsyncMutex",
     "Scheduler",
     "AsyncScheduler",
 }
@@ -136,6 +134,13 @@ def record():
     return found
 
 
+def store_again(pickles):
+    return {
+        name: base64.b64encode(pickle.dumps(pickle.loads(base64.b64decode(text)))).decode()
+        for name, text in pickles.items()
+    }
+
+
 def load(pickles):
     return {name: outcome(_load, name, text) for name, text in pickles.items()}
 
@@ -143,7 +148,8 @@ def load(pickles):
 def _load(name, text):
     thing = pickle.loads(base64.b64decode(text))
     thing = pickle.loads(pickle.dumps(thing))  # as a worker that passes it on
-    assert isinstance(thing, pkgutil.resolve_name(name.split()[0])), f"it has become a {type(thing)}"
+    path = re.sub(r"^recipes", RECIPES, name.split()[0])  # the first release's name of the package
+    assert isinstance(thing, pkgutil.resolve_name(path)), f"it has become a {type(thing)}"
     found = {"state": _state(thing)}
     kind = name.partition(":")[2]
     if hasattr(thing, "try_acquire") and "Redis" not in kind:
@@ -212,7 +218,6 @@ USES = {
     "Record": lambda record: record.encode(),
     "RunOnce": _run,
     "ServiceRegistry": lambda registry: registry.names(),
-    "StripedLock": lambda striped: striped.lock("key"),
     "WorkQueue": lambda queue: queue.size(),
     **dict.fromkeys(("ZkReadWriteLock", "SqlReadWriteLock"), lambda lock: _enter(lock.write)),
 }

@@ -37,6 +37,8 @@ class Prefixed:
         ConfigError: `prefix` is empty or no string. Its characters are checked when a lock or a job gets this client.
     """
 
+    __module__ = "zkcoord"
+
     client: object = field(repr=False)  # a URL may have a password
     prefix: str
 

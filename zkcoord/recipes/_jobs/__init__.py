@@ -7,5 +7,5 @@ What `once`, `RunOnce` and ``zkcoord run --slot`` share. Begin with `loop`.
 - `timetable`, `zones` and `slot_names` say which slot a moment belongs to.
 - `timer` starts jobs at their planned times (`agenda`), a few at a time (`pacing`); `entries` takes part in one slot.
 - `schedule_keeper` lets timers change a job's schedule. `disputes` has its rules, without I/O.
-- `old_slots` supports the records and the hosts of earlier releases.
+- `old_slots` converts the records of earlier releases, and `old_pickles` their pickles.
 """

@@ -34,6 +34,8 @@ class SlotEnd:
         error: what the last attempt raised; None if it is done or has died.
     """
 
+    __module__ = "zkcoord.recipes"
+
     path: str
     slot: str
     outcome: Literal["done", "failed", "died"]
