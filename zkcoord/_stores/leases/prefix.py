@@ -23,7 +23,7 @@ class Prefixed:
         client = Prefixed(engine, "shop")               # tables shop_zkcoord_…
 
     A URL can have the option ``zkcoord_prefix=shop`` instead. Clients with different prefixes do not exclude each
-    other, and those before zkcoord 0.3.0 know no prefix.
+    other.
 
     zkcoord adds the ``:`` or ``_`` unless the prefix already ends with a separator, so ``shop:`` equals ``shop`` on
     Redis. A Redis user that is limited to ``~shop:* &shop:*`` needs no other keys or channels.

@@ -5,9 +5,6 @@ Tickets: each member of a double barrier creates a child, and the last one write
 The ticket to enter, ``e-ID``, is ephemeral. The write that begins a round deletes its members' tickets, so it fails if
 one of them has withdrawn. The ticket to leave, ``l-ID``, is persistent: it still counts if its member dies.
 
-Members of releases up to 1.1.0 use the roll call at any count, and are counted from the record. They see no tickets, so
-they may break a round that could have succeeded. The record alone decides, so all still learn the same outcome.
-
 A ticket can be left behind. Without DELETE, each ``enter`` leaves one until its session ends. If a member dies in
 ``leave``, or is interrupted there and cannot clean up, its ticket can stay until a later round with tickets begins or
 ends.

@@ -6,8 +6,8 @@ So with more than two, waiters pass the word on:
 
 * The first waiter watches the children.
 * Any other watches the waiter ahead, which *tells* when it is granted: it writes its own member.
-* Behind a *silent* waiter, it watches all those members after all. Silent are the members of earlier releases, and
-  those that have been written before.
+* Behind a *silent* waiter, it watches all those members after all. Silent are the members that do not promise to
+  tell, and those that have been written before.
 
 Every waiter also watches the limit, because a resize can make room too.
 
