@@ -182,12 +182,17 @@ def test_a_host_with_other_times_is_refused_and_stores_nothing(start, zk, path):
     assert not start("0 0 * * *", "08 00:00", "Europe/Paris")
 
 
-def test_hosts_that_a_release_let_differ_are_warned(start):
-    start("day", "08 01:30")
-    with pytest.warns(SlotWarning, match=r"\+0900"):
-        assert not start("day", "08 01:30", "Asia/Tokyo")
-    with pytest.warns(SlotWarning, match="hour"):
-        assert start("hour", "08 02:30")
+@pytest.mark.parametrize(("old", "new"), [("day", "hour"), ("hour", "day"), ("minute", "hour")])
+def test_minute_hour_and_day_conflict(start, old, new):
+    assert start(old, "08 01:30")
+    with pytest.raises(ConfigError, match=f"zkcoord reschedule --slot {new} "):
+        start(new, "08 01:30")
+
+
+@pytest.mark.filterwarnings("error")
+def test_day_runs_each_date_once_in_any_zone(start):
+    starts = [start("day", f"{day} 01:30", zone) for day in ("08", "09") for zone in ("Asia/Tokyo", "UTC")]
+    assert [True, None] * 2 == starts
 
 
 @pytest.mark.parametrize(

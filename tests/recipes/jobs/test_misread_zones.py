@@ -1,4 +1,4 @@
-"""The warning for a zone's name that has two meanings: hosts that are alike never get it. No server."""
+"""Hosts that read one zone differently run each time once, and those that are alike notice nothing. No server."""
 
 import json
 import zoneinfo
@@ -11,16 +11,17 @@ from random import Random
 import pytest
 
 from tests.support.samples.zone_files import mounted
+from zkcoord.recipes._jobs.readings import plan_of_run, taken_as
 from zkcoord.recipes._jobs.slots import (
     Attempt,
     History,
     State,
     check_schedule,
     history_of,
-    misread_zone,
     rescheduled,
     slot_at,
 )
+from zkcoord.recipes._jobs.timetable import parse
 
 #: Their clocks change at 02:00, at midnight, by half an hour, for Ramadan, or never.
 ZONES = (
@@ -57,8 +58,10 @@ def mount(tmp_path):
     def call(zone):
         zoneinfo.reset_tzpath([mounted(tmp_path, zone)["PYTHONTZPATH"]])
         zoneinfo.ZoneInfo.clear_cache()
+        parse.cache_clear()
 
     yield call
+    parse.cache_clear()
     zoneinfo.reset_tzpath()
     zoneinfo.ZoneInfo.clear_cache()
 
@@ -71,85 +74,156 @@ def clock_changes(zone):
     return [at for (_, before), (at, after) in pairwise(offsets) if before != after]
 
 
-def slot_of(schedule, at):
-    return slot_at(schedule, datetime.fromtimestamp(at, UTC))
+def slot_of(schedule, at, zone="Etc/UTC"):
+    return slot_at(schedule, datetime.fromtimestamp(at, UTC), zone)
 
 
-def warning_for(slot, history):
-    return check_schedule("/job", slot, history) or misread_zone("/job", slot, history)
+def is_left_alone(slot, history):
+    check_schedule("/job", slot, history)
+    return taken_as(slot, history) is None and plan_of_run(slot, history) == slot.plan
 
 
-def after_run(history, slot):
-    """Return the history that the next host reads."""
+def after_run(history, slot, *, is_old=False):
+    """Return the history that the next host reads. Releases before 2.0 store no offset."""
     run = Attempt(slot.name, slot.due, slot.asked, 1, State.DONE, "host", slot.asked)
-    return history_of(json.loads(json.dumps(history.add(run, slot.every, slot.plan).fields())))
+    fields = history.add(run, slot.every, plan_of_run(slot, history)).fields()
+    if is_old:
+        del fields["plan"]["offset_s"]
+    return history_of(json.loads(json.dumps(fields)))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("kind", KINDS)
-def test_hosts_that_are_alike_get_no_warning(mount, kind, seed):
+def test_hosts_that_are_alike_are_left_alone(mount, kind, seed):
     """Their starts come at any time and in any order, mostly around a clock change. Some are all mounted."""
     random = Random(f"{kind} {seed}")
     for zone in ZONES:
         mount(zone)
         for text in KINDS[kind]:
-            if (zone, text) == ("Africa/Casablanca", "day"):
-                continue  # "day" compares the offsets of January and July, which change there from year to year
             fields = {"m": random.choice([0, 15, 30, 59]), "h": random.choice([0, 1, 2, 3, 23])}
-            name = random.choice([zone, "Etc/UTC"])
-            schedule = f"CRON_TZ={name} {text.format(**fields, other=random.choice(ZONES))}"
+            name, schedule = (
+                random.choice([zone, "Etc/UTC"]),
+                text.format(**fields, other=random.choice(ZONES)),
+            )
             for middle in (*clock_changes(zone), NEW_YEAR + random.uniform(0, 365 * DAY_S)):
                 history = History()
                 for _ in range(6):
                     span_s = random.choice([2 * 3_600, 2 * 3_600, DAY_S, 40 * DAY_S])
-                    slot = slot_of(schedule, middle + random.uniform(-span_s, span_s))
-                    assert warning_for(slot, history) is None, (zone, schedule, slot.asked)
-                    history = after_run(history, slot)
+                    slot = slot_of(schedule, middle + random.uniform(-span_s, span_s), name)
+                    assert is_left_alone(slot, history), (zone, schedule, slot.asked)
+                    history = after_run(history, slot, is_old=random.random() < 0.3)
                     if random.random() < 0.2:
-                        history, _ = rescheduled(history, schedule, datetime.fromtimestamp(middle, UTC))
+                        now = datetime.fromtimestamp(middle, zoneinfo.ZoneInfo(name))
+                        history, _ = rescheduled(history, schedule, now)
 
 
-def test_another_spelling_gets_no_warning_after_a_night_in_which_it_differs():
+@pytest.mark.parametrize("is_old", [False, True])
+def test_another_spelling_is_left_alone_after_a_night_in_which_it_differs(is_old):
     """Only cron runs a time that DST skips."""
     skipped = slot_of("CRON_TZ=Europe/Berlin 30 2 * * *", datetime(2027, 3, 28, 1, tzinfo=UTC).timestamp())
     slots = [slot_of("*-*-* 02:30 Europe/Berlin", skipped.asked + days * DAY_S) for days in (3, 4)]
 
-    assert [None, None] == [warning_for(slot, after_run(History(), skipped)) for slot in slots]
+    assert all(is_left_alone(slot, after_run(History(), skipped, is_old=is_old)) for slot in slots)
 
 
-@pytest.mark.parametrize("zones", [("UTC", "Europe/Berlin"), ("Europe/Berlin", "UTC")], ids=str)
+@pytest.fixture
+def runs_of(mount):
+    """
+    ``runs_of(schedule, hosts)`` returns the host and the moment of each run.
+
+    `hosts` has the zone of each mounted host, with the hours since New Year in which it starts the job at its times.
+    """
+
+    def call(schedule, hosts, seed=0, *, is_old=False):
+        random, starts = Random(seed), []
+        for zone, (since_h, until_h) in hosts.items():
+            mount(zone)
+            table, at = replace(parse(schedule), zone="Etc/UTC"), NEW_YEAR + since_h * 3_600 - 1
+            while (at := table.around(at)[1]) < NEW_YEAR + until_h * 3_600:
+                starts.append((at + random.uniform(-2, 2), zone, at))
+        history, done, runs = History(), set(), []
+        for asked, zone, at in sorted(starts):
+            mount(zone)
+            check_schedule("/job", slot := slot_of(schedule, asked), history)
+            if (slot := taken_as(slot, history) or slot).name not in done:
+                done.add(slot.name)
+                history = after_run(history, slot, is_old=is_old)
+                runs.append((zone, at))
+        return runs
+
+    return call
+
+
+@pytest.mark.parametrize(
+    ("ahead", "behind"),
+    [("Europe/Berlin", "UTC"), ("Asia/Kolkata", "Europe/Berlin"), ("UTC", "America/New_York")],
+)
 @pytest.mark.parametrize(
     "schedule",
-    ["30 2 * * *", "@daily", "*-*-* 02:30", "6h", "1d", "week", "0 7 * * *; CRON_TZ=Asia/Tokyo 0 0 1 6 *"],
+    [
+        *(
+            "30 2 * * *",
+            "@daily",
+            "*-*-* 02:30",
+            "4h",
+            "1d",
+            "0 * * * *",
+            "*/30 8-18 * * *",
+            "0 9,10,17 * * *",
+        ),
+        "0 7 * * *; CRON_TZ=UTC 0 6 * * *",
+    ],
 )
-def test_each_schedule_with_clock_times_gets_the_warning(mount, schedule, zones):
-    history, told = History(), []
-    for zone in zones:
-        mount(zone)
-        slot = slot_of(f"CRON_TZ=Etc/UTC {schedule}", NEW_YEAR + 10.5 * DAY_S)
-        told.append(warning_for(slot, history))
-        history = after_run(history, slot)
+def test_two_readings_have_the_runs_of_the_one_that_is_ahead(runs_of, schedule, ahead, behind):
+    """In the first hours, the host that is behind may be the first to start."""
+    alone = runs_of(schedule, {ahead: (0, 96)})
+    both = runs_of(schedule, {ahead: (0, 96), behind: (0, 96)}, schedule)
 
-    assert told[0] is None
-    assert "/job may run twice" in told[1]
+    assert [at for _, at in alone if at > NEW_YEAR + DAY_S] == [at for _, at in both if at > NEW_YEAR + DAY_S]
 
 
-@pytest.mark.parametrize("schedule", ["5m", "hour", "0 * * * *", "CRON_TZ=Asia/Tokyo 30 2 * * *"])
-def test_schedule_with_the_same_times_in_both_zones_gets_no_warning(mount, schedule):
-    history = History()
-    for days, zone in enumerate(("UTC", "Europe/Berlin", "UTC")):
-        mount(zone)
-        slot = slot_at(schedule, datetime.fromtimestamp(NEW_YEAR + days * DAY_S, UTC), "Etc/UTC")
-        assert warning_for(slot, history) is None
-        history = after_run(history, slot)
+@pytest.mark.parametrize("is_old", [False, True])
+def test_a_daily_job_runs_once_a_day_as_hosts_come_and_go(runs_of, is_old):
+    runs = runs_of("30 1 * * *", {"Europe/Berlin": (48, 96), "UTC": (0, 144)}, is_old=is_old)
+
+    assert ["UTC"] * 2 + ["Europe/Berlin"] * 2 + ["UTC"] * 2 == [zone for zone, _ in runs]
+    assert [*range(6)] == [(at - NEW_YEAR) // DAY_S for _, at in runs]
 
 
-@pytest.mark.parametrize("due", [0, 249_999_955_200])
+def test_an_hourly_job_goes_on_without_the_host_that_is_ahead(runs_of):
+    runs = runs_of("0 * * * *", {"Asia/Kolkata": (0, 3), "UTC": (1, 7)})
+
+    assert [0.5, 1.5, 2.5, 4, 5, 6] == [(at - NEW_YEAR) / 3_600 for _, at in runs]
+
+
+def test_a_repetition_by_hand_is_of_the_newest_run(mount):
+    mount("America/New_York")
+    last = slot_of("30 1 * * *", NEW_YEAR + 7 * 3_600)
+    by_hand = slot_of("CRON_TZ=Etc/UTC 30 1 * * *", NEW_YEAR + 27 * 3_600)
+
+    assert last.name == taken_as(replace(by_hand, is_forced=True), after_run(History(), last)).name
+
+
+@pytest.mark.parametrize("schedule", ["CRON_TZ=Etc/UTC 30 1 * * *", "*-*-* 01:30 Etc/UTC"])
+@pytest.mark.parametrize("zone", ["Asia/Shanghai", "Europe/Berlin"])
+def test_etc_utc_is_utc_on_a_mounted_host_and_repeats_no_run_of_an_earlier_release(mount, zone, schedule):
+    mount(zone)
+    local = slot_of(parse(schedule).text, NEW_YEAR + 3_600)
+    history = after_run(History(), local, is_old=True)
+    today, tomorrow = (slot_of(schedule, NEW_YEAR + hours * 3_600) for hours in (1.5, 25.5))
+
+    assert ["2027-01-01T01:30Z", "2027-01-02T01:30Z"] == [today.name, tomorrow.name]
+    assert (local.name, None) == (taken_as(today, history).name, taken_as(tomorrow, history))
+    assert "Etc/UTC" == after_run(history, tomorrow).plan.zone  # which that release requires
+
+
+@pytest.mark.parametrize("offset_s", [None, 0, "1", 1e99, float("nan")])
+@pytest.mark.parametrize("due", [0, NEW_YEAR + 40 * DAY_S + 5, 249_999_955_200])
 @pytest.mark.parametrize("schedule", ["@daily", "daily", "2026..2199-*-* 00:00", "1d"])
-def test_planned_time_from_a_wrong_clock_stops_no_job(schedule, due):
+def test_planned_time_from_a_wrong_clock_stops_no_job(schedule, due, offset_s):
     slot = slot_of(f"CRON_TZ=UTC {schedule}", NEW_YEAR)
-    assert slot.plan
-    history = History(every=slot.every, plan=replace(slot.plan, due=due))
+    fields = after_run(History(), replace(slot, name="wrong")).fields()
+    fields["plan"] |= {"slot": "wrong", "due": due, "asked": due, "next_at": due + 1, "offset_s": offset_s}
 
-    assert warning_for(slot, history) is None
+    assert taken_as(slot, history_of(fields)) is None

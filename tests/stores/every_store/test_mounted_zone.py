@@ -1,9 +1,7 @@
-"""A container with ``-v /etc/localtime:/etc/localtime`` beside a host in UTC: each caller warns, on each store."""
+"""A container with ``-v /etc/localtime:/etc/localtime`` beside a host in UTC: each time runs once, on each store."""
 
 import os
 import sys
-from dataclasses import replace
-from datetime import UTC, datetime
 
 import pytest
 
@@ -12,13 +10,10 @@ from tests.support.samples.zone_files import mounted
 from tests.support.subprocesses import cli
 from tests.support.waiting import wait_until
 from zkcoord._runtime.deadline import Deadline
-from zkcoord.recipes._jobs.agenda import planned_slot
 from zkcoord.recipes._jobs.jobs import Job
 from zkcoord.recipes._jobs.slots import State
 
 pytestmark = pytest.mark.skipif(os.name != "posix", reason="TZ is a variable of POSIX")
-
-WARNING = "may run twice"
 
 HEAD = """
 import asyncio, sys
@@ -26,7 +21,8 @@ from zkcoord.recipes import *
 path = sys.argv[1]
 async def task(*_):
     pass
-plain_job, async_job = once(path, slot="@yearly")(lambda: None), once(path, slot="@yearly")(task)
+yearly = once(path, slot="@yearly", retry_delay=0)
+plain_job, async_job = yearly(lambda: None), yearly(task)
 """
 
 IN_PYTHON = {
@@ -40,55 +36,30 @@ IN_PYTHON = {
 CALLERS = [*IN_PYTHON, "run", "cron", "cron --run"]
 
 
-@pytest.fixture
-def run_in(path, spawn, tmp_path):
-    """``run_in(zone, caller)`` runs a job that a host in UTC has planned last. It returns the caller's stderr."""
-
-    def call(zone, caller, **variables):
-        job = Job(path)
-        last = planned_slot("CRON_TZ=UTC @yearly", datetime(datetime.now(UTC).year - 2, 1, 2).timestamp())
-        job.announce(replace(last, plan=replace(last.plan, zone="Etc/UTC")))
-        (crontab := tmp_path / "crontab").write_text(f"# job: {path} --quiet\n@yearly true\n")
-        words = {
-            "run": ["run", "--quiet", "--slot", "@yearly", path, "true"],
-            "cron": ["cron", str(crontab)],
-            "cron --run": ["cron", str(crontab), "--run", path],
-        }.get(caller, [path])
-        program = [sys.executable, "-c", HEAD + IN_PYTHON[caller]] if caller in IN_PYTHON else cli.PROGRAM
-        env = mounted(tmp_path, zone) | variables
-        process = spawn(os.environ["ZKCOORD_HOSTS"], *words, program=program, env=env)
-
-        def is_done():
-            return [State.DONE] == [run.state for run in job.read(Deadline(30)).runs]
-
-        if caller == "cron" or "Scheduler" in caller:
-            wait_until(lambda: process.poll() is not None or is_done(), timeout=cli.END_S)
-            process.terminate()
-        _, _, err = cli.finish(process)
-        assert is_done(), err
-        assert "Etc/UTC" == job.read(Deadline(30)).plan.zone
-        return err
-
-    return call
-
-
 @pytest.mark.parametrize("caller", CALLERS)
-def test_container_warns_once_and_runs_the_job(anywhere, run_in, caller):
-    assert 1 == run_in("Europe/Berlin", caller).count(WARNING)
+def test_host_in_utc_takes_the_run_of_a_container_for_its_own(anywhere, path, spawn, tmp_path, caller):
+    """That run has failed once, so each caller shows by its retry which slot it means."""
+    hosts, job = os.environ["ZKCOORD_HOSTS"], Job(path)
+    first = ["run", "--slot", "@yearly", "--attempts", "1", path, "false"]
+    assert 1 == cli.finish(spawn(hosts, *first, env=mounted(tmp_path / "a", "Europe/Berlin")))[0]
+    (crontab := tmp_path / "crontab").write_text(f"# job: {path} --quiet --retry-delay 0\n@yearly true\n")
+    words = {
+        "run": ["run", "--quiet", "--retry-delay", "0", "--slot", "@yearly", path, "true"],
+        "cron": ["cron", str(crontab)],
+        "cron --run": ["cron", str(crontab), "--run", path],
+    }.get(caller, [path])
+    program = [sys.executable, "-c", HEAD + IN_PYTHON[caller]] if caller in IN_PYTHON else cli.PROGRAM
+    process = spawn(hosts, *words, program=program, env=mounted(tmp_path / "b", "UTC"))
 
+    def runs():
+        return [(run.slot[5:], run.number, run.state) for run in job.read(Deadline(30)).runs]
 
-@pytest.mark.parametrize("caller", CALLERS)
-def test_job_also_runs_if_warnings_are_errors(hosts_of, use, run_in, caller):
-    use(hosts_of("sqlite"))
+    if caller == "cron" or "Scheduler" in caller:
+        wait_until(lambda: process.poll() is not None or runs()[-1][2] is State.DONE, timeout=cli.END_S)
+        process.terminate()
+    _, _, err = cli.finish(process)
 
-    assert 1 == run_in("Europe/Berlin", caller, PYTHONWARNINGS="error::UserWarning").count(WARNING)
-
-
-@pytest.mark.parametrize("caller", CALLERS)
-def test_host_that_is_alike_runs_the_job_without_that_warning(hosts_of, use, run_in, caller):
-    use(hosts_of("sqlite"))
-
-    assert WARNING not in run_in("UTC", caller)
+    assert [("12-31T23:00Z", 1, State.FAILED), ("12-31T23:00Z", 2, State.DONE)] == runs(), err
 
 
 def test_advice_of_the_manual_works(hosts_of, path, spawn, tmp_path):

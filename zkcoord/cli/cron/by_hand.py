@@ -12,7 +12,6 @@ from dataclasses import replace
 
 from zkcoord._lock.members import printable
 from zkcoord._runtime import clock
-from zkcoord.cli.common.stderr import say
 from zkcoord.cli.cron.crontab import CronJob
 from zkcoord.cli.cron.orders import Order
 from zkcoord.cli.run.command import ready_for_slot
@@ -22,15 +21,15 @@ from zkcoord.recipes._jobs.agenda import planned_slot
 from zkcoord.recipes._jobs.endings import Result
 from zkcoord.recipes._jobs.progress import Progress
 from zkcoord.recipes._jobs.reruns import how_to_rerun
-from zkcoord.recipes._jobs.slot_names import check_slot
 from zkcoord.recipes._jobs.slots import History, Slot, has_schedule_of, is_other_schedule, schedule_text
 from zkcoord.recipes._jobs.timetable import parse, timetable_of
+from zkcoord.recipes._jobs.zones import is_same_zone
 from zkcoord.znodes import Deadline
 
 
 def run_by_hand(job: CronJob, orders: dict[int, Order], *, again: bool) -> int:
     """Run the newest run of a job that was due, and return the exit code. `orders` are by the numbers of its lines."""
-    slot = replace(_last_due(check_slot(job.schedule, say)), is_forced=again)
+    slot = replace(_last_due(job.schedule), is_forced=again)
     order = orders[job.line_at(slot.due).number]
     options = replace(order.options, attempts=1) if again else order.options
     plan = replace(order.plan, quiet=False)  # --quiet would hide why nothing has run
@@ -84,7 +83,9 @@ class _RunByHand(SlotRun):
     def _use_stored_spelling(self, history: History) -> None:
         """A run stores its schedule, and would replace an equivalent one, such as Europe/Berlin by Europe/Paris."""
         if history.plan and self.slot.plan and has_schedule_of(self.slot, history):
-            plan = replace(self.slot.plan, zone=history.plan.zone)
+            plan = self.slot.plan
+            if not is_same_zone(plan.zone, history.plan.zone):
+                plan = replace(plan, zone=history.plan.zone, offset_s=None)
             self.slot = replace(self.slot, every=history.every, plan=plan)
 
     def _other_schedule(self, history: History) -> ConfigError:

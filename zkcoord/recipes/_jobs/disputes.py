@@ -23,7 +23,8 @@ from typing import Any
 from zkcoord import ConfigError
 from zkcoord.recipes._jobs.agenda import first_missed
 from zkcoord.recipes._jobs.slots import SLOT_PREFIX, Attempt, History, Slot, State
-from zkcoord.recipes._jobs.timetable import Timetable, timetable_of
+from zkcoord.recipes._jobs.timetable import Timetable, parse, timetable_of
+from zkcoord.recipes._jobs.zones import zone_named
 
 #: The last segment of the record's path. As with the pauses, no slot has this name, and each release leaves it alone.
 NAME = f"{SLOT_PREFIX}%dispute"
@@ -145,7 +146,10 @@ def stored_table(history: History) -> Timetable | None:
     if history.every and history.plan:
         zone = None if history.every == "day" else history.plan.zone
         with suppress(ConfigError):
-            return timetable_of(f"CRON_TZ={zone} {history.every}" if zone else history.every)
+            if zone is None:
+                return timetable_of(history.every)
+            zone_named(zone)
+            return (table := parse(history.every)) and replace(table, zone=zone)
     return None
 
 

@@ -1,0 +1,90 @@
+"""
+Runs each time of a schedule once on hosts that read one time zone differently. No I/O.
+
+A zone's name has several *readings* if /etc/localtime is mounted, which in most images replaces the file of Etc/UTC, or
+if the hosts' tzdata differ. To refuse such a host could stop a whole fleet. So the job's plan has the offset from UTC
+of the host that made it. The host whose clock is ahead reaches each time first, and the others find it taken.
+
+If the next run of that plan is missed, the next host to start takes over, even with a time that has run: else an hourly
+job would stand still for as many hours as the readings differ. When the host that is ahead returns, the times between
+the two clocks have no run. In both cases the job keeps its pace.
+"""
+
+from contextlib import suppress
+from dataclasses import replace
+
+from zkcoord import ConfigError
+from zkcoord.recipes._jobs.slots import History, Plan, Slot
+from zkcoord.recipes._jobs.timetable import EARLY_S, Timetable, parse
+from zkcoord.recipes._jobs.zones import is_same_zone, offset_at
+
+#: Time zones differ by at most so many seconds. A plan that is further ahead comes from a wrong clock.
+_ZONES_S = 26 * 3_600.0
+
+
+def taken_as(slot: Slot, history: History) -> Slot | None:
+    """Return the job's newest slot, if a host with another reading has begun it for the time of this one."""
+    plan, begun = history.plan, {run.slot for run in history.runs}
+    if plan is None or plan.slot not in begun or slot.name in begun:
+        return None
+    found = _other_reading(slot, history)
+    if found is None or found[0].around(slot.due)[0] == slot.due:  # a moment that both plan is one slot
+        return None
+    is_reached = slot.due <= max(plan.due + found[1], plan.asked + EARLY_S)
+    # A start that is late for its own slot may be an early one for the job's next.
+    meant_for = slot.asked + EARLY_S if slot.asked > slot.due + EARLY_S else slot.due
+    if (is_reached or slot.is_forced) and meant_for < plan.next_at and plan.due <= slot.asked + _ZONES_S:
+        return replace(slot, name=plan.slot, due=plan.due, plan=plan, is_exact=False)
+    return None
+
+
+def plan_of_run(slot: Slot, history: History) -> Plan | None:
+    """
+    Return the plan to store with a run of a slot.
+
+    A moment that both readings plan counts for the clock that is ahead, whichever host runs it. Otherwise the host that
+    is behind would add the end of its own window to a schedule such as "*/10 8-18 * * *".
+    """
+    plan = slot.plan
+    if plan is None or history.plan is None:
+        return plan
+    if (found := _other_reading(slot, history)) and found[1] > 0:
+        last, following = found[0].around(slot.due)
+        if last == slot.due:
+            shift_s = following - (slot.due + slot.gap_s)
+            next_at, overdue_at = plan.next_at + shift_s, plan.overdue_at + shift_s
+            plan = replace(plan, next_at=next_at, overdue_at=overdue_at, offset_s=found[0].offset_s)
+    if (plan.zone, history.plan.zone) == ("UTC", "Etc/UTC"):  # Mounted hosts of 1.5.4 refuse the other name.
+        plan = replace(plan, zone="Etc/UTC")
+    return plan
+
+
+def _other_reading(slot: Slot, history: History) -> tuple[Timetable, float] | None:
+    """Return the schedule as the host of the job's plan reads it, and by how many seconds its clock is ahead."""
+    own, plan = slot.plan, history.plan
+    if not (own and plan and own.offset_s is not None and is_same_zone(own.zone, plan.zone)):
+        return None
+    table = parse(slot.every or "")
+    if table is None or table.is_named_by_date or plan.slot == slot.name:
+        return None
+    table = replace(table, zone=own.zone)
+    with suppress(ConfigError):  # A wrong clock has left a time outside the schedule's years.
+        here_s, there_s = offset_at(own.zone, plan.due), plan.offset_s
+        if there_s is None and slot.every == history.every:
+            there_s = _likely_offset(table, plan, here_s)
+        if there_s is not None and there_s != here_s:
+            return replace(table, offset_s=there_s), there_s - here_s
+    return None
+
+
+def _likely_offset(table: Timetable, plan: Plan, here_s: float) -> float | None:
+    """Return the offset of a plan that a release before 2.0 has stored without one."""
+    last, following = table.around(plan.due)
+    if last == plan.due:
+        return here_s
+    # Those releases read Etc/UTC from its file, even in CRON_TZ.
+    nearest = min(last, following, key=lambda time: abs(time - plan.due))
+    for offset_s in (offset_at(plan.zone, plan.due), here_s + nearest - plan.due):
+        if abs(offset_s) < 86_400 and replace(table, offset_s=offset_s).around(plan.due)[0] == plan.due:
+            return offset_s
+    return None
