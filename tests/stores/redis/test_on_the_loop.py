@@ -214,7 +214,7 @@ def test_answers_that_come_byte_by_byte_block_nothing(run):
 
     async def main():
         loop = asyncio.get_running_loop()
-        wire = RedisWire(connection, lambda asked: asked)
+        wire = RedisWire(connection, lambda _, asked: asked)
         assert wire.open(loop, lambda: None)
         for number in range(len(answers)):
             wire.send(Echo(), number)
@@ -233,7 +233,7 @@ def test_answers_that_come_byte_by_byte_block_nothing(run):
             return b"?"
 
     class Paired(redis.Connection):
-        zkcoord_watch = None
+        zkcoord_watch = zkcoord_eviction = None
 
         def _connect(self):
             return near
