@@ -93,17 +93,32 @@ def test_holder_that_forks_with_its_own_connection_and_then_closes_it_loses_no_r
     assert ["closed", "2"] == run(OWN_CONNECTION)
 
 
+OTHER_PROCESS = """
+import subprocess
+code = "import sqlite3; own = sqlite3.connect('app.db'); own.execute('CREATE TABLE rows (n)'); input('.')"
+with subprocess.Popen([sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other:
+    other.stdout.read(1)
+    with zkcoord.SqlLock("/job", client=URL, lease=600, timeout=30):
+        print(fork(), is_open())
+    other.communicate(b"\\n")
+"""
+
+
+def test_log_of_another_process_keeps_no_shared_file_open_after_a_fork(run):
+    assert ["closed", "False"] == run(OTHER_PROCESS)
+
+
 CONNECT = """
 from zkcoord._stores.sql import backend, sqlite_file
 connection = backend.SqlBackend(URL).connect()
-connection.execute("CREATE TABLE rows (number)")
+connection.execute("CREATE TABLE zkcoord_rows (number)")
 """
 
 FAILED = """
 with contextlib.closing(sqlite3.connect(FILE)) as other:
     other.execute("BEGIN IMMEDIATE")
     try:
-        connection.execute("INSERT INTO rows VALUES (1)")
+        connection.execute("INSERT INTO zkcoord_rows VALUES (1)")
     except sqlite3.OperationalError as error:
         kept = error
 print(kept.sqlite_errorname, fork())
@@ -125,15 +140,15 @@ class Slow:
         return 1
 
 def insert():
-    connection.execute("INSERT INTO rows VALUES (?)", [Slow()])
-    connection.execute("INSERT INTO rows VALUES (2)")
+    connection.execute("INSERT INTO zkcoord_rows VALUES (?)", [Slow()])
+    connection.execute("INSERT INTO zkcoord_rows VALUES (2)")
 
 has_begun, thread, result = threading.Event(), threading.Thread(target=insert), None
 thread.start()
 has_begun.wait()
 result = fork()
 thread.join()
-print(result, *connection.execute("SELECT count(*) FROM rows").fetchone())
+print(result, *connection.execute("SELECT count(*) FROM zkcoord_rows").fetchone())
 """
 
 
