@@ -202,7 +202,7 @@ def test_first_signal_lets_the_hook_finish(cron):
 
 def test_each_message_names_its_job(cron):
     cron.write(("--quiet --on-end 'exit 3'", "sleep 60 & echo $ZKCOORD_AUTH"))
-    process = cron.start(env={"ZKCOORD_AUTH": "digest:a:b"})
+    process = cron.start(env={"ZKCOORD_AUTH": "digest:a:b", "ZKCOORD_ACL": "world:anyone:cdrwa"})
     lines = [process.stderr.readline().replace(cron.path, "") for _ in range(4)][1:]
     starts = "warning: `run` withholds", "the command has exited, but left", "--on-end failed"
     assert all(line.startswith(f"zkcoord: /0: {start}") for line, start in zip(lines, starts, strict=True)), (

@@ -28,7 +28,13 @@ def test_hook_knows_the_slot_and_no_password(start, path):
     hook = (
         "echo $ZKCOORD_JOB $ZKCOORD_SLOT $ZKCOORD_ATTEMPT $ZKCOORD_OUTCOME $ZKCOORD_EXIT_CODE $ZKCOORD_AUTH"
     )
-    process = start("echo try; exit 3", "--on-end", hook, ZKCOORD_AUTH="digest:ada:s3cret")
+    process = start(
+        "echo try; exit 3",
+        "--on-end",
+        hook,
+        ZKCOORD_AUTH="digest:ada:s3cret",
+        ZKCOORD_ACL="world:anyone:cdrwa",
+    )
     assert (3, f"try\n{path} a 3 failed 3\n") == cli.finish(process)[:2]
 
 

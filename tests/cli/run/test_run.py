@@ -113,8 +113,12 @@ def test_znodes_get_the_acl_that_was_asked_for(zkcoord, zk, path, root):
     zk.delete(root, recursive=True)
 
 
-def test_znodes_are_open_to_all_unless_told_otherwise(zkcoord, zk, path):
-    assert 0 == zkcoord("run", path, "--", "true", ZKCOORD_AUTH="digest:app:s3cret")[0]
+def test_znodes_of_a_login_are_open_to_all_only_on_request(zkcoord, zk, path):
+    words, login = ("run", path, "--", "true"), {"ZKCOORD_AUTH": "digest:app:s3cret"}
+    assert exit_codes.USAGE == zkcoord(*words, **login)[0]
+    assert zk.exists(path) is None
+
+    assert 0 == zkcoord(*words, **login, ZKCOORD_ACL="world:anyone:cdrwa")[0]
 
     assert [make_acl("world", "anyone", all=True)] == zk.get_acls(path)[0]
 
@@ -487,7 +491,7 @@ def test_errors_of_the_command_name_the_password_that_run_withholds(zkcoord, zk,
     inner = f'test -z "$ZKCOORD_AUTH" && exec "$@" run {path}/inner -- true'
     words = "run", f"{path}-outer", "--", "sh", "-c", inner, "sh", *cli.PROGRAM
 
-    code, _, err = zkcoord(*words, ZKCOORD_AUTH="digest:app:s3cret")
+    code, _, err = zkcoord(*words, ZKCOORD_AUTH="digest:app:s3cret", ZKCOORD_ACL="world:anyone:cdrwa")
     zk.add_auth("digest", "app:s3cret")
 
     assert exit_codes.USAGE == code

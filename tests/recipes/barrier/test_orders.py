@@ -8,7 +8,7 @@ from functools import partial
 from itertools import permutations
 
 import pytest
-from kazoo.security import make_acl, make_digest_acl
+from kazoo.security import OPEN_ACL_UNSAFE, make_acl, make_digest_acl
 
 from tests.support.checks.barriers import alive, children, entrants, has_begun, leavers, record
 from tests.support.faults.proxy import FaultProxy, Op
@@ -48,7 +48,9 @@ class Host:
     def __init__(self, server, make, stack):
         self.server, self.make = server, make
         self.proxy = stack.enter_context(FaultProxy("127.0.0.1", server.port))
-        self.client = stack.enter_context(Coordinator(self.proxy.hosts, session_timeout=NEVER_S))
+        self.client = stack.enter_context(
+            Coordinator(self.proxy.hosts, session_timeout=NEVER_S, acl=OPEN_ACL_UNSAFE)
+        )
         self.client.connect(PATIENCE_S)
 
     def members(self, how_many, count=3):

@@ -9,7 +9,7 @@ from datetime import timedelta
 
 import pytest
 from kazoo.client import KazooClient
-from kazoo.security import make_digest_acl
+from kazoo.security import CREATOR_ALL_ACL, make_digest_acl
 
 import zkcoord as z
 from tests.support.waiting import PATIENCE_S
@@ -53,6 +53,7 @@ def test_credentials_go_where_the_error_says(protected, path, call, taker):
         options = {
             re.search(rf"(\w+)=[^=]*{taker}", text)[1]: ast.literal_eval(re.search(r"\[.*?\]", text)[0])
         }
+        options["default_acl" if taker == "KazooClient" else "acl"] = CREATOR_ALL_ACL
         client = getattr(z, taker, KazooClient)(protected, **options)
         if client is not None:
             stack.callback(client.close)

@@ -31,7 +31,7 @@ def ask(monkeypatch, capsys):
 
     def check(hosts, words=None, code=64, doctor=None, is_final=False, **variables):
         with monkeypatch.context() as patch:
-            for name, value in {"hosts": hosts, **variables}.items():
+            for name, value in {"hosts": hosts, "acl": "world:anyone:cdrwa", **variables}.items():
                 patch.setenv(f"ZKCOORD_{name.upper()}", str(value))
             with Coordinator.from_env(session_timeout=20) as coordinator:
                 lock = ZkLock("/a", client=coordinator)

@@ -9,6 +9,7 @@ from contextlib import contextmanager, suppress
 
 import pytest
 from kazoo.client import KazooClient
+from kazoo.security import OPEN_ACL_UNSAFE
 
 from tests.support.faults.proxy import FaultProxy, Op
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
@@ -148,7 +149,7 @@ def test_wait_bounds_the_wait_for_a_server(words, monkeypatch):
 
 def test_one_server_that_refuses_does_not_end_the_wait(loop):
     with answering(-115) as hosts, EmbeddedServer() as server:
-        client = Coordinator(f"{hosts},{server.hosts}", auth=[("digest", "app:example")])
+        client = Coordinator(f"{hosts},{server.hosts}", auth=[("digest", "app:example")], acl=OPEN_ACL_UNSAFE)
         with client:
             client.client.randomize_hosts = False
             assert ZkLock("/a", client=client).acquire(timeout=PATIENCE_S).release()
@@ -201,7 +202,7 @@ FAULTS = {
 def connected(kind, hosts, timeout_s):
     auth = [("digest", "user:password")]
     if kind == "own":
-        with Coordinator(hosts, session_timeout=timeout_s, auth=auth) as coordinator:
+        with Coordinator(hosts, session_timeout=timeout_s, auth=auth, acl=OPEN_ACL_UNSAFE) as coordinator:
             yield coordinator
         return
     client = KazooClient(
@@ -209,7 +210,7 @@ def connected(kind, hosts, timeout_s):
     )
     client.start(PATIENCE_S)
     try:
-        with Coordinator(kazoo=client) as coordinator:
+        with Coordinator(kazoo=client, acl=OPEN_ACL_UNSAFE) as coordinator:
             yield coordinator
     finally:
         client.stop()

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from kazoo.client import KazooClient
 from kazoo.exceptions import NoAuthError, UnimplementedError
-from kazoo.security import make_acl, make_digest_acl
+from kazoo.security import OPEN_ACL_UNSAFE, make_acl, make_digest_acl
 
 from tests.conftest import MakeClient
 from tests.support.faults.sessions import members
@@ -116,7 +116,7 @@ def test_wrong_credentials_are_an_error_that_says_what_to_do(
 ) -> None:
     looker = make_client(auth_data=[("digest", "app:secret")])
     with ZkLock(path, client=guarded) as grant:
-        lock = ZkLock(path, client=make_coordinator(auth=auth))
+        lock = ZkLock(path, client=make_coordinator(auth=auth, acl=OPEN_ACL_UNSAFE))
         for attempt in (lock.acquire, lock.try_acquire):
             with pytest.raises(ConfigError) as caught:
                 attempt()

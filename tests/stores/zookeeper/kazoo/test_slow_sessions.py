@@ -4,6 +4,7 @@ import threading
 from types import SimpleNamespace
 
 import pytest
+from kazoo.security import OPEN_ACL_UNSAFE
 
 from tests.support.faults.sessions import end_session
 from tests.support.servers.transports import TRANSPORTS, options_for
@@ -90,7 +91,9 @@ def test_a_client_with_a_session_to_save_never_waits_longer(slow, make_coordinat
 
 
 def test_the_login_has_no_more_time(slow, make_coordinator):
-    client = make_coordinator(session_timeout=SESSION_S, auth=[("digest", "user:password")])
+    client = make_coordinator(
+        session_timeout=SESSION_S, auth=[("digest", "user:password")], acl=OPEN_ACL_UNSAFE
+    )
     slow.delay_s = lambda: 100 * (len(slow.waits) < 4 + kazoo_private.has_session(client.client))
     client.connect(PATIENCE_S)
 

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 from kazoo.client import KazooClient
+from kazoo.security import OPEN_ACL_UNSAFE
 
 from tests.support.checks.section import Section
 from tests.support.plugins.fixtures import MakeCoordinator
@@ -106,7 +107,7 @@ def take_turns(coordinators: list[Coordinator], path: str) -> None:
 
 
 def test_locks_take_turns_on_own_clients(make: Make, path: str) -> None:
-    take_turns([make(auth=[("digest", "a:b")]) for _ in range(3)], path)
+    take_turns([make(auth=[("digest", "a:b")], acl=OPEN_ACL_UNSAFE) for _ in range(3)], path)
 
 
 def test_locks_take_turns_on_a_borrowed_client(
