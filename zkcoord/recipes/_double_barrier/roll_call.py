@@ -12,14 +12,20 @@ from zkcoord import znodes
 from zkcoord.recipes._double_barrier.member import ALIVE, PATIENCE_S, Member, ids_in, ignoring_lost_answer
 from zkcoord.recipes._double_barrier.roll_call_async import AsyncRollCallMember as AsyncRollCallMember
 from zkcoord.recipes._double_barrier.rounds import Past, State
-from zkcoord.znodes import Deadline
+from zkcoord.znodes import Deadline, Follower
 
 
 class RollCallMember(Member):
     """A member that writes itself into the record."""
 
+    def _trees(self, deadline: Deadline) -> closing[Follower]:
+        """A member that an ACL hides cannot be watched, so it counts as absent, and the round fails for all."""
+        return closing(
+            znodes.follow(self._path, "tree", client=self._client, timeout=deadline, skip_unreadable=True)
+        )
+
     def _wait_to_enter(self, failed: Set[str], deadline: Deadline) -> int | None:
-        with closing(znodes.follow(self._path, "tree", client=self._client, timeout=deadline)) as trees:
+        with self._trees(deadline) as trees:
             for tree in trees:
                 found, own = (tree[""], tree.get(ALIVE + self._me)) if tree else (None, None)
                 state = self._decode(found)
@@ -42,7 +48,7 @@ class RollCallMember(Member):
                 self._write(found, new, Deadline(PATIENCE_S))
 
     def _wait_to_leave(self, number: int, deadline: Deadline) -> Past | None:
-        with closing(znodes.follow(self._path, "tree", client=self._client, timeout=deadline)) as trees:
+        with self._trees(deadline) as trees:
             for tree in trees:
                 found = tree and tree[""]
                 state = self._decode(found)

@@ -16,14 +16,22 @@ from zkcoord.recipes._double_barrier.member_async import (
     ignoring_lost_answer,
 )
 from zkcoord.recipes._double_barrier.rounds import Past, State
-from zkcoord.znodes import Deadline
+from zkcoord.znodes import AsyncFollower, Deadline
 
 
 class AsyncRollCallMember(AsyncMember):
     """A member that writes itself into the record."""
 
+    def _trees(self, deadline: Deadline) -> closing[AsyncFollower]:
+        """A member that an ACL hides cannot be watched, so it counts as absent, and the round fails for all."""
+        return closing(
+            znodes.follow_async(
+                self._path, "tree", client=self._client, timeout=deadline, skip_unreadable=True
+            )
+        )
+
     async def _wait_to_enter(self, failed: Set[str], deadline: Deadline) -> int | None:
-        with closing(znodes.follow_async(self._path, "tree", client=self._client, timeout=deadline)) as trees:
+        with self._trees(deadline) as trees:
             async for tree in trees:
                 found, own = (tree[""], tree.get(ALIVE + self._me)) if tree else (None, None)
                 state = self._decode(found)
@@ -46,7 +54,7 @@ class AsyncRollCallMember(AsyncMember):
                 await self._write(found, new, Deadline(PATIENCE_S))
 
     async def _wait_to_leave(self, number: int, deadline: Deadline) -> Past | None:
-        with closing(znodes.follow_async(self._path, "tree", client=self._client, timeout=deadline)) as trees:
+        with self._trees(deadline) as trees:
             async for tree in trees:
                 found = tree and tree[""]
                 state = self._decode(found)
