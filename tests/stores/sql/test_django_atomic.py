@@ -1,4 +1,4 @@
-"""A lock on Django's connection inside ``atomic``: refused on SQLite, and reported once on other databases."""
+"""A lock in Django's SQLite file inside ``atomic``: it is refused if it would wait for that transaction."""
 
 import gc
 import sqlite3
@@ -56,21 +56,13 @@ each_store = pytest.mark.parametrize("store", [nullcontext, fake_store], ids=["r
 
 
 @pytest.fixture(autouse=True)
-def _afresh(monkeypatch):
-    monkeypatch.setattr(atomic, "_warned", set())
+def _afresh():
     _default.reset()
     yield
     _default.reset()
     forget_servers()
     zkcoord.close_connections()
     gc.collect()  # After an error, async_to_sync leaves its thread to the collector.
-
-
-@pytest.fixture
-def other_database(monkeypatch):
-    monkeypatch.setattr(connections["default"], "vendor", "postgresql")
-    with fake_store():
-        yield
 
 
 @each_store
@@ -193,27 +185,3 @@ def test_a_test_case_on_a_sqlite_file_is_sent_to_the_fake_store(caplog):
     result = unittest.TestResult()
     unittest.TestSuite([Sales()]).run(result)
     assert (1, [], "") == (result.testsRun, result.errors + result.failures, caplog.text)
-
-
-@each_writer
-def test_elsewhere_a_release_before_the_commit_is_reported_once(use, other_database, caplog):
-    for _ in range(2):
-        with transaction.atomic():
-            use()
-    (message,) = caplog.messages
-    assert "before the commit" in message
-    assert "hold_until_commit" in message
-
-
-def test_correct_uses_are_not_reported(other_database, caplog):
-    lock = SqlLock("/a", client=connection)
-    with hold_until_commit(lock, connection), lock:
-        sell()
-    with lock, transaction.atomic():
-        sell()
-    with transaction.atomic():
-        transaction.on_commit(lock.acquire().release)
-    with transaction.atomic(), SqlReadWriteLock("/b", client=connection).read:
-        execute("SELECT * FROM stock")
-    once("/job", slot="1000d", client=connection)(transaction.atomic(sell))()
-    assert [] == caplog.messages

@@ -37,7 +37,6 @@ from zkcoord import (
     hold_until_commit,
 )
 from zkcoord._runtime import private_names
-from zkcoord._stores.leases import django_atomic as atomic
 from zkcoord.testing import fake_store
 
 pytestmark = pytest.mark.system
@@ -67,7 +66,6 @@ def site(server, monkeypatch):
     own |= {"HOST": "127.0.0.1", "PORT": server.port, "OPTIONS": {}}
     settings, before = connections.settings["default"] | own, connections["default"]
     monkeypatch.setitem(connections.settings, "default", settings)
-    monkeypatch.setattr(atomic, "_warned", set())
     del connections["default"]
     with closing(server.connect(autocommit=True)) as admin:
         admin.cursor().execute("DROP TABLE IF EXISTS tree")
@@ -370,14 +368,6 @@ def test_in_a_test_case_the_programs_outermost_block_stands_for_the_transaction(
         in_test_case(body)
 
 
-def test_a_plain_with_is_told_of_this_form_and_of_the_hang(caplog):
-    with transaction.atomic(), tree_lock():
-        add()
-    (message,) = caplog.messages
-    assert "hangs" in message
-    assert "`with hold_until_commit(lock, connection):`, which keeps the lock" in message
-
-
 def test_a_django_that_does_not_mark_the_blocks_of_tests_is_named(outside, monkeypatch, caplog):
     @contextmanager
     def unmarked():
@@ -438,6 +428,3 @@ def test_a_block_of_the_locks_database_may_outlast_that_of_another(
             Tree.objects.using("users").update(moves=1)
         del connections["users"]
         assert ((1, False), []) == (outside.state(), caplog.messages)
-        with tree_lock():
-            add()
-    assert "before the commit" in caplog.text

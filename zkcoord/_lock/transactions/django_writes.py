@@ -1,0 +1,31 @@
+"""Tells which statements on a connection of Django may write. In doubt, one does."""
+
+import re
+
+_START = re.compile(r"(?is)(?:[\s(]|/\*.*?\*/|--[^\n]*)*+(\w*)")
+_FROM = re.compile(r"(?i)\bfrom\b")
+
+#: A second statement, or a function in place of a table.
+_MORE = re.compile(r'(?i);\s*\S|\bfrom\s++[\w."]++\s*+\(')
+_CHANGES = re.compile(r"(?i)\b(?:insert|update|delete|merge)\b")
+
+#: The verbs of savepoints.
+SAVEPOINTS = "savepoint", "release", "rollback"
+
+#: The methods of a cursor that can write, and that Django's ``execute_wrappers`` do not see.
+UNSEEN = "callproc", "copy", "copy_from", "copy_expert"
+
+
+def verb_of(sql: object) -> str:
+    """Return a statement's first word in lower case; empty if it is a driver's object, and no string."""
+    found = _START.match(sql) if isinstance(sql, str) else None
+    return found[1].lower() if found else ""
+
+
+def may_write(verb: str, sql: str) -> bool:
+    """Return whether a statement may write. It misses a function that a query calls for the rows of a table."""
+    if verb not in ("select", "with", "show", "set", *SAVEPOINTS) or _MORE.search(sql):
+        return True
+    if verb == "with" and _CHANGES.search(sql):
+        return True
+    return "(" in sql and not _FROM.search(sql)  # as in ``SELECT pay(1)``
