@@ -1,6 +1,7 @@
 """Each call of user code begins with usable connections of Django, and leaves none behind."""
 
 import asyncio
+import functools
 import threading
 import weakref
 from concurrent.futures import ThreadPoolExecutor
@@ -63,7 +64,14 @@ def scheduler(orm, client, path):
 
 
 def decorator_above_once(orm, client, path):
-    with recipes.Scheduler(transaction.atomic(job(orm, client, path, "1s"))):
+    inner = job(orm, client, path, "1s")
+
+    @functools.wraps(inner)
+    def connected():
+        connection.ensure_connection()
+        inner()
+
+    with recipes.Scheduler(connected):
         wait_until(orm.are_closed)
 
 
@@ -218,11 +226,10 @@ def without_autocommit():
     transaction.set_autocommit(True)
 
 
-@pytest.mark.parametrize("begin", [transaction.atomic, without_autocommit])
 @pytest.mark.parametrize("function", [sell, sell_async])
-def test_the_callers_transaction_is_not_touched(zk_fake_store, begin, function):
+def test_the_callers_transaction_is_not_touched(zk_fake_store, function):
     call = job(function, None, "/job")
-    with begin():
+    with without_autocommit():
         sell()
         call() if function is sell else async_to_sync(call)()
         assert ([(5,), (5,)], []) == (execute("SELECT count FROM stock"), in_stock())

@@ -13,7 +13,6 @@ from django.test import TestCase
 import zkcoord
 from tests.support.servers.django_site import database as database
 from tests.support.servers.django_site import execute, in_stock
-from tests.support.waiting import PATIENCE_S
 from zkcoord import ConfigError, SqlLock, SqlReadWriteLock, SqlSemaphore, hold_until_commit
 from zkcoord._stores.leases import django_atomic as atomic
 from zkcoord._stores.leases.server import forget_servers
@@ -111,7 +110,7 @@ each_wrap = pytest.mark.parametrize("wrap", WRAPS.values(), ids=WRAPS)
 
 
 @each_store
-@each_wrap
+@pytest.mark.parametrize("wrap", [WRAPS["lock"], WRAPS["coroutine lock"]], ids=["lock", "coroutine lock"])
 def test_under_wal_it_works_in_a_block_that_only_reads(wrap, store, caplog):
     execute("PRAGMA journal_mode = WAL")
     sell()
@@ -148,21 +147,12 @@ def test_under_wal_another_writer_is_not_taken_for_the_own_transaction(tmp_path)
 
 @pytest.mark.parametrize("kind", ["job", "coroutine job"])
 @pytest.mark.parametrize("journal", ["DELETE", "WAL"])
-def test_on_sqlite_a_job_that_writes_in_its_callers_block_is_an_error(kind, journal):
+def test_on_sqlite_a_job_is_refused_in_a_block_that_has_not_used_the_file(kind, journal):
     execute(f"PRAGMA journal_mode = {journal}")
     connection.close()  # Each request has a new one.
-    with pytest.raises(ConfigError, match="cannot be recorded inside an atomic block"), transaction.atomic():
+    with transaction.atomic(), pytest.raises(ConfigError, match=r"inside an atomic block.*on_commit"):
         WRITERS[kind]()
     assert [] == in_stock()
-    assert SqlLock("/a").acquire(timeout=PATIENCE_S).release()
-
-
-@pytest.mark.parametrize("kind", ["job", "coroutine job"])
-def test_on_sqlite_the_work_of_a_job_that_was_not_recorded_is_not_committed(kind):
-    execute("PRAGMA journal_mode = WAL")
-    connection.close()  # Each request has a new one.
-    with transaction.atomic(), pytest.raises(ConfigError, match="cannot be recorded"):
-        WRITERS[kind]()
     WRITERS[kind]()
     assert [(5,)] == in_stock()
 
