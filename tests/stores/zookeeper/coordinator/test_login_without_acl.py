@@ -1,11 +1,13 @@
 """A client with a password and no ACL creates nothing, since everybody could read it. All else works."""
 
 import asyncio
+import sys
 
 import pytest
 from kazoo.security import OPEN_ACL_UNSAFE
 
 from tests.support.samples.recipe_uses import USES
+from tests.support.subprocesses import programs
 from tests.support.waiting import PATIENCE_S
 from zkcoord import AsyncZkLock, ConfigError, Coordinator, ZkLock, ZkMultiLock, ZkSemaphore, recipes, znodes
 from zkcoord.cli.app import run
@@ -113,3 +115,13 @@ def test_an_operator_breaks_a_lock_and_is_told_that_no_event_is_kept(hosts, zk, 
 
     assert "no notes and events are kept: this client logs in" in capsys.readouterr().err
     assert zk.exists("/zkcoord") is None
+
+
+@pytest.mark.system
+def test_cron_does_not_start(hosts, tmp_path):
+    (crontab := tmp_path / "crontab").write_text("# job: /job\n0 3 * * * true\n")
+    login = "--hosts", hosts, "--auth", "digest:app:example"
+
+    done = programs.run([sys.executable, "-m", "zkcoord", *login, "cron", str(crontab)])
+
+    assert (64, True) == (done.returncode, "open to everybody" in done.stderr)
