@@ -331,3 +331,26 @@ def test_a_fresh_environment_needs_only_the_extra(tmp_path: Path) -> None:
     done = subprocess.run(run, cwd=project, env=bare, capture_output=True, text=True, timeout=120)
     assert 0 == done.returncode, done.stdout + done.stderr
     assert "1 passed" in done.stdout
+
+
+def test_the_test_server_gets_no_real_credentials(pytester: pytest.Pytester, monkeypatch) -> None:
+    for name, value in {"AUTH": "digest:app:example", "ACL": "auth::cdrwa", "TLS": "1"}.items():
+        monkeypatch.setenv(f"ZKCOORD_{name}", value)
+    pytester.makepyfile(
+        """
+        import os
+
+        from zkcoord import Coordinator, ZkLock
+
+
+        def test_it(zk_default):
+            with Coordinator.from_env() as client:
+                assert not (client.client.auth_data or client.client.use_ssl)
+                ZkLock("/a", client=client, timeout=10).acquire().release()
+
+
+        def test_they_are_back():
+            assert "1" == os.environ["ZKCOORD_TLS"]
+        """
+    )
+    pytester.runpytest_subprocess().assert_outcomes(passed=2)
