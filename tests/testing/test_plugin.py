@@ -11,6 +11,7 @@ import pytest
 
 from tests.support.subprocesses.doc_pages import read_blocks
 from tests.support.waiting import PATIENCE_S
+from zkcoord import Coordinator
 from zkcoord.server import EmbeddedServer
 from zkcoord.testing import ZooKeeperServer
 
@@ -354,3 +355,47 @@ def test_the_test_server_gets_no_real_credentials(pytester: pytest.Pytester, mon
         """
     )
     pytester.runpytest_subprocess().assert_outcomes(passed=2)
+
+
+@pytest.mark.parametrize("fixture", ["zk_default", "zk_fake_store"])
+@pytest.mark.parametrize("store", ["zookeeper", "sqlite"])
+def test_a_wider_fixture_does_not_reach_the_real_store(
+    pytester, monkeypatch, tmp_path, fixture, store
+) -> None:
+    pytester.makepyfile(
+        f"""
+        import pytest
+
+        import zkcoord
+        from zkcoord.recipes import once
+
+
+        def refused(call):
+            with pytest.raises(zkcoord.ConfigError, match="scope of a function"):
+                call()
+
+
+        @pytest.fixture(scope="module")
+        def report():
+            zkcoord.configure(session_timeout=20)  # as an application factory does
+            job = once("/report", slot="day", timeout=10)(lambda: "sent")
+            refused(job)
+            if {store!r} == "zookeeper":
+                with zkcoord.Coordinator() as own:
+                    refused(zkcoord.ZkLock("/a", client=own, timeout=10).acquire)
+            else:
+                refused(zkcoord.SqlLock("/a", timeout=10).acquire)
+            yield job
+            refused(job)
+
+
+        def test_it({fixture}, report):
+            assert "sent" == report()
+        """
+    )
+    with EmbeddedServer() as real, Coordinator(real.hosts) as client:
+        database = tmp_path / "real.db"
+        monkeypatch.setenv("ZKCOORD_HOSTS", real.hosts if store == "zookeeper" else f"sqlite:///{database}")
+        pytester.runpytest_subprocess().assert_outcomes(passed=1)
+
+        assert (["zookeeper"], False) == (client.connect(PATIENCE_S).get_children("/"), database.exists())
