@@ -125,19 +125,32 @@ def transaction_cannot_fence(obstacle, place):
         outside(f"CREATE USER {account}")
         outside(f"GRANT INSERT ON orders TO {account}")
         connection.settings_dict["USER"] = user
-    with request_of(place), hold_until_commit(lock_of("url"), connection):
-        if obstacle == "locked tables":
-            connection.cursor().execute("LOCK TABLES orders WRITE")
-        if obstacle == "read-only":
-            connection.cursor().execute("SET TRANSACTION READ ONLY")
-        else:
-            order()
-        if obstacle == "failed":
-            with suppress(DatabaseError):
-                connection.cursor().execute("SELECT 1 / 0")
+    try:
+        with request_of(place), hold_until_commit(lock_of("url"), connection):
+            if obstacle == "locked tables":
+                connection.cursor().execute("LOCK TABLES orders WRITE")
+            if obstacle == "read-only":
+                connection.cursor().execute("SET TRANSACTION READ ONLY")
+            else:
+                order()
+            if obstacle == "failed":
+                with suppress(DatabaseError):
+                    connection.cursor().execute("SELECT 1 / 0")
+        outcome = "none"
+    except (ConfigError, DatabaseError) as error:
+        outcome = f"{type(error).__name__}: {error}"
     if obstacle == "locked tables":
         connection.cursor().execute("UNLOCK TABLES")
-    return orders()
+    return outcome, orders()
+
+
+def transaction_ids_after_many_fences():
+    """Each open savepoint that has written has one."""
+    with hold_until_commit(lock_of("url"), connection) as grant:
+        for _ in range(5):
+            grant.fence(connection)
+            order()
+        return outside("SELECT count(*) FROM pg_locks WHERE locktype = 'transactionid'")[0][0]
 
 
 def lock_is_the_first_use():

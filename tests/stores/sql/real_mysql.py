@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.checks import batches, guest, new_paths, session_defaults, used_paths
+from tests.support.checks import batches, guest, new_paths, safe_commits, session_defaults, used_paths
 from tests.support.checks.guest import ask, locked_table, new_user, url_of
 from tests.support.checks.section import Section
 from tests.support.checks.token_floor import check_released_rows
@@ -67,6 +67,12 @@ def test_new_paths(mysql, driver):
 
 class TestUsedPaths(used_paths.Checks):
     pass
+
+
+class TestSafeCommits(safe_commits.Checks):
+    @pytest.fixture
+    def server(self, mysql):
+        return mysql
 
 
 def test_batches(mysql, driver):

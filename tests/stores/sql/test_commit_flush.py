@@ -248,21 +248,33 @@ def test_listener_that_drops_errors_of_its_savepoint_gets_no_half_commit(lock, e
             session.add(Sale(outlasts=grant))
 
     event.listen(session, "before_commit", audit, once=True)
-    with hold_until_commit(lock, session) as grant:
+    with pytest.raises(GrantLostError), hold_until_commit(lock, session) as grant:
         session.add(Sale())
 
-    assert 2 == sales(engine)
+    assert 0 == sales(engine)
 
 
-def test_before_commit_listeners_see_pending_objects(lock, session):
+@pytest.mark.parametrize("way", ["threads", "asyncio"])
+def test_before_commit_listeners_see_pending_objects(lock, coordinator, engine, session, way):
     sale, pending = Sale(), []
+    tasks_session = AsyncSession(create_async_engine(engine.url, poolclass=NullPool))
+    session = session if way == "threads" else tasks_session.sync_session
     event.listen(session, "before_commit", lambda _: pending.extend(session.new))
 
-    with hold_until_commit(lock, session):
-        session.add(sale)
+    async def sell():
+        async with (
+            tasks_session,
+            hold_until_commit_async(AsyncZkLock(lock.path, client=coordinator), tasks_session),
+        ):
+            session.add(sale)
 
-    assert [sale] == pending
-    assert not session.dispatch.after_flush_postexec
+    if way == "threads":
+        with hold_until_commit(lock, session):
+            session.add(sale)
+    else:
+        asyncio.run(sell())
+
+    assert ([sale], 1) == (pending, len(session.dispatch.before_commit))
 
 
 def test_loss_in_a_flush_after_the_commit_is_no_error(lock, engine):

@@ -1,6 +1,7 @@
 """Django with the pools of django-db-geventpool and django-db-connection-pool, each in a process of its own."""
 
 import json
+import re
 import sys
 from functools import cache
 
@@ -52,18 +53,26 @@ def test_transaction_does_not_commit_after_its_lock_is_lost(site, backend, clien
 
 
 @pytest.mark.parametrize(
-    ("backend", "obstacle", "place", "orders"),
+    ("backend", "obstacle", "place", "error"),
     [
-        *((backend, "rights", place, 1) for backend in (POSTGRES, MYSQL) for place in ("outside", "inside")),
-        (POSTGRES, "read-only", "outside", 0),
-        (POSTGRES, "failed", "outside", 0),
-        (MYSQL, "locked tables", "outside", 1),
+        *(
+            (backend, "rights", place, "ConfigError: .*GRANT SELECT, UPDATE ON")
+            for backend in (POSTGRES, MYSQL)
+            for place in ("outside", "inside")
+        ),
+        (POSTGRES, "read-only", "outside", "none"),
+        (POSTGRES, "failed", "outside", "InternalError: current transaction is aborted"),
+        (MYSQL, "locked tables", "outside", "OperationalError: .*LOCK TABLES"),
     ],
 )
-def test_transaction_that_cannot_lock_the_row_still_ends_without_an_error(
-    site, backend, obstacle, place, orders
-):
-    assert orders == site(backend, "transaction_cannot_fence", obstacle, place)
+def test_writer_that_cannot_lock_the_row_gets_an_error(site, backend, obstacle, place, error):
+    outcome, orders = site(backend, "transaction_cannot_fence", obstacle, place)
+    assert re.match(error, outcome)
+    assert 0 == orders
+
+
+def test_fences_leave_no_savepoints(site):
+    assert 1 == site(POSTGRES, "transaction_ids_after_many_fences")
 
 
 @pytest.mark.parametrize("backend", [GEVENT, f"own {GEVENT}"])

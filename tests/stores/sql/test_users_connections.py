@@ -24,6 +24,7 @@ from tests.support.waiting import PATIENCE_S
 from zkcoord import (
     AsyncSqlLock,
     ConfigError,
+    GrantLostError,
     SqlLock,
     close_connections,
     hold_until_commit,
@@ -344,37 +345,31 @@ def test_a_job_does_not_wait_for_a_table_that_cannot_be_created(tmp_path):
 
 
 @pytest.mark.system
-@pytest.mark.parametrize(
-    "way", ["Connection", "Session", "AsyncSession", "function", "URL", "other database"]
-)
-def test_commit_without_its_fence_is_reported_if_the_client_is_the_same(postgres, way, caplog):
+@pytest.mark.parametrize("way", ["Connection", "Session", "AsyncSession", "function", "URL"])
+def test_tenant_is_fenced_with_each_kind_of_client(postgres, way):
     ask(postgres, "CREATE SCHEMA IF NOT EXISTS tenant")
     url = url_of(postgres, "psycopg", "postgres") + f"?application_name={uuid.uuid4().hex}"
-    engine = (create_async_engine if way == "AsyncSession" else sqlalchemy.create_engine)(url)
+    engine = (create_async_engine if way == "AsyncSession" else sqlalchemy.create_engine)(
+        url, poolclass=sqlalchemy.NullPool
+    )
     choose_schema = "SET LOCAL search_path = tenant"
 
     async def in_task():
         async with (
             AsyncSession(engine) as session,
-            hold_until_commit_async(AsyncSqlLock("/a", client=engine), session),
+            hold_until_commit_async(AsyncSqlLock("/a", client=engine), session) as grant,
         ):
             await session.execute(sqlalchemy.text(choose_schema))
-        await engine.dispose()
+            grant.token -= 1
 
     if way == "AsyncSession":
-        asyncio.run(in_task())
+        with pytest.raises(GrantLostError):
+            asyncio.run(in_task())
     else:
         function = partial(psycopg.connect, url.replace("+psycopg", ""))
         lock = SqlLock("/a", client={"function": function, "URL": url}.get(way, engine))
-        connect = {
-            "Session": partial(Session, engine),
-            "function": function,
-            "other database": partial(postgres.connect, dbname="template1"),
-        }.get(way, engine.connect)
-        for _ in range(2):
-            with closing(connect()) as mine, hold_until_commit(lock, mine):
-                is_raw = isinstance(mine, psycopg.Connection)
-                mine.execute(choose_schema if is_raw else sqlalchemy.text(choose_schema))
-        engine.dispose()
-
-    assert (way != "other database") == caplog.text.count("commit.unfenced")
+        connect = {"Session": partial(Session, engine), "function": function}.get(way, engine.connect)
+        with closing(connect()) as mine:  # noqa: SIM117
+            with pytest.raises(GrantLostError), hold_until_commit(lock, mine) as grant:  # noqa: PT012
+                mine.execute(choose_schema if way == "function" else sqlalchemy.text(choose_schema))
+                grant.token -= 1
