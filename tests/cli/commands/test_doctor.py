@@ -345,15 +345,32 @@ def acl_levels(zkcoord, at, path, acl, *options):
     ("also", "options", "expected"),
     [
         ([], [], []),
-        ([], ["--auth", "digest:app:secret"], ["ok"]),
+        ([], ["--auth", "digest:app:secret"], ["note", "ok"]),
         ([], ["--auth", "digest:app:wrong"], []),
-        ([make_acl("world", "anyone", read=True)], [], ["ok"]),
+        ([make_acl("world", "anyone", read=True)], [], ["note", "ok"]),
         ([make_acl("world", "anyone", admin=True)], [], []),
-        ([make_acl("ip", "127.0.0.0/8", read=True)], [], ["ok"]),
+        ([make_acl("ip", "127.0.0.0/8", read=True)], [], ["note", "ok"]),
     ],
 )
 def test_server_that_checks_acls_gives_no_warning(zkcoord, hosts, root, also, options, expected):
     assert expected == acl_levels(zkcoord, hosts, root, [APP, *also], *options)
+
+
+@pytest.mark.servers("embedded")
+def test_a_note_says_what_an_acl_or_its_lack_has_left_unchecked(zkcoord, zk, root):
+    def unchecked(path):
+        code, out, _ = zkcoord("doctor", path, "--json")
+        assert exit_codes.OK == code
+        notes = (one for one in json.loads(out) if one["level"] == "note" and "not checked" in one["text"])
+        return [one["check"] for one in notes if one["check"] in ("acl", "locks")]
+
+    zk.ensure_path(root)
+    assert ["acl"] == unchecked(root)
+    zk.create(f"{root}/closed", acl=[APP])
+    found = unchecked(root), unchecked(f"{root}/closed")
+    zk.delete(f"{root}/closed")
+
+    assert ([], ["locks"]) == found
 
 
 @pytest.mark.system

@@ -37,7 +37,8 @@ def test_doctor_finds_nothing_to_mend(capsys: Any) -> None:
         found = json.loads(capsys.readouterr().out)
 
     assert exit_codes.OK == code
-    assert {"ok"} == {one["level"] for one in found}, found
+    # Without a protected lock, doctor cannot test ACLs.
+    assert [("note", "acl")] == [(one["level"], one["check"]) for one in found if one["level"] != "ok"], found
     assert {"server", "roles", "session timeout"} <= {one["check"] for one in found}
 
 
