@@ -134,3 +134,8 @@ def test_wrong_usage_is_refused(read, line, options, problem):
     code, out, err = read(f"# job: /a\n@daily true\n{line}", *options)
     assert (64, "") == (code, out)
     assert problem in err
+
+
+@pytest.mark.system
+def test_line_with_the_flag_of_cronie_runs(by_hand):
+    assert (0, "saved\n") == by_hand("# job: JOB\n30 1 * * * -n echo saved", "08T09:00")[:2]

@@ -103,6 +103,10 @@ NAMED = "# job: /a\n"
         (NAMED + "9" * 5_000 + " * * * * true", 2, "five fields"),
         (NAMED + "0 0 30 2 * true", 2, "five fields"),
         (NAMED + "0 1 * * *", 2, "has no command"),
+        (NAMED + "0 1 * * * -n", 2, "has no command"),
+        (NAMED + "0 1 * * * -q true", 2, "flag of another cron"),
+        (NAMED + "@daily nohup work >/dev/null 2>&1 &", 2, "remove the last &"),
+        (f"CRON_TZ=Europe/Berlin\n{NAMED}30 2 * * * one\n{NAMED}0 3 * * * other", 5, "daylight saving time"),
         (NAMED + "@reboot true", 2, "before `zkcoord cron`"),
         (NAMED + "@every 5m true", 2, "is not a schedule"),
         (NAMED + "@daily date +%F", 2, "write \\%"),
@@ -197,7 +201,6 @@ def test_command_is_not_taken_for_a_field(check, command):
         ("A=1\nA=2\n" + NAMED + "@daily true", 1, "line 2 sets it again"),
         (NAMED + "@daily true\n# job: /b --attempts 1", 3, "no line uses the name /b"),
         ("# job: /b\n" + NAMED + "@daily true", 1, "no line uses the name /b"),
-        (f"CRON_TZ=Europe/Berlin\n{NAMED}30 2 * * * one\n{NAMED}0 3 * * * other", 5, "daylight saving time"),
     ],
     ids=lambda value: repr(value)[:40],
 )
@@ -294,6 +297,15 @@ def test_command_is_not_taken_for_a_user(check, command):
         ("Europe/Berlin 0 12 * * *", "Europe/London 0 12 * * *", False),
         ("Europe/Berlin 0 12 * * *", "America/New_York 0 7 * * *", True),  # while only one of them has DST
         ("Europe/Berlin 0 12 * 7 *", "America/New_York 0 7 * * *", False),
+        ("Europe/Berlin 15 2 * * *", "Europe/Berlin 45 2 * * *", True),  # when DST starts, as those below
+        ("Europe/Berlin 30 2 26 * *", "Europe/Berlin */30 3 * * *", True),  # in 2028
+        ("Europe/Berlin 30 2 * * *", "UTC 0 1 * 3 *", True),
+        ("America/Nuuk 30 23 * * sat", "America/Nuuk 0 0 * * sun", True),
+        ("Australia/Lord_Howe 15 2 * * *", "Australia/Lord_Howe 30 2 * * *", True),
+        ("Australia/Lord_Howe 15 2 * * *", "Australia/Lord_Howe 0 3 * * *", False),
+        ("Europe/Berlin */30 2 * * *", "Europe/Berlin 0 3 * * *", False),
+        ("Europe/Berlin 59 1 * * *", "Europe/Berlin 0 3 * * *", False),
+        ("Europe/Berlin 30 2 * * mon", "Europe/Berlin 0 3 * * *", False),
     ],
 )
 def test_lines_with_different_commands_are_refused_if_they_are_ever_due_together(
@@ -321,3 +333,22 @@ def test_work_of_check_grows_with_the_lines_and_not_with_their_pairs_or_variable
         0 == check(variables + "".join(f"{NAMED}{number} * * * * echo {number}\n" for number in range(50)))[0]
     )
     assert 50 <= calls.total() < 200
+
+
+@pytest.mark.parametrize(
+    ("command", "is_refused"),
+    [
+        *((one, True) for one in ("work&", "work 2>&1 & # go", "(work &)", "{ work & }", "work & disown")),
+        *((one, True) for one in ("work & echo $! > pid", "flock a sh -c 'work &'", "ssh a work &")),
+        *((one, False) for one in ("a & b & wait", "helper & work", "a && b", "work &> log", "echo '&'")),
+        *((one, False) for one in (r"echo \&", "work # &", "ssh a 'work &'", "docker exec a sh -c 'work &'")),
+    ],
+)
+def test_line_that_ends_in_the_background_is_refused(check, command, is_refused):
+    code, _, err = check(f"{NAMED}@daily {command}")
+    assert (64 * is_refused, is_refused) == (code, "remove the last &" in err)
+
+
+def test_run_refuses_such_a_line_with_a_slot(tmp_path, capsys):
+    words = ["run", "--hosts", f"sqlite:///{tmp_path}/locks.db", "--slot", "day", "--shell", "/a", "true &"]
+    assert (64, True) == (run(words), "remove the last &" in capsys.readouterr().err)

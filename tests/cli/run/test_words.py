@@ -60,7 +60,7 @@ def test_label_names_the_script_and_no_argument(line, label):
 def test_label_of_a_line_for_the_shell():
     assert "pg_dump" == label_of(["PGPASSWORD=s3cret pg_dump db | gzip > dump.gz"], is_shell=True)
     assert "make" == label_of(["(TOKEN=s3cret make)"], is_shell=True)
-    assert "cd" == label_of(["cd /a;TOKEN=s3cret make"], is_shell=True)
+    assert "make" == label_of(["cd /a;TOKEN=s3cret make"], is_shell=True)
     assert "cat" == label_of(["TOKEN=`cat s3cret` make"], is_shell=True)
     assert "sh" == label_of(["echo 'unbalanced"], is_shell=True)
     assert 60 == len(label_of(["x" * 100]))
@@ -122,3 +122,17 @@ def test_wait_limits_the_time_to_connect_too(monkeypatch, wait, longest):
         Holding(Plan("/a", wait=wait, quiet=True), access, Mailbox(), 10).held().__enter__()
 
     assert [longest] == asked
+
+
+@pytest.mark.parametrize(
+    ("line", "label"),
+    [
+        ("cd /srv/shop && ./manage.py clearsessions", "manage.py"),
+        ("cd /srv || exit 1; . ./env; export TOKEN=secret && python3 report.py", "report.py"),
+        ("set -o pipefail; pg_dump shop | gzip", "pg_dump"),
+        ("export DAY=$(date); report", "report"),
+        ("cd /srv;", "cd"),
+    ],
+)
+def test_label_of_a_line_is_not_what_prepares_the_shell(line, label):
+    assert label == label_of([line], is_shell=True)

@@ -31,6 +31,9 @@ _OPTIONS = {
 }
 _OF_SHELLS = ("abefhiklmnprtuvxBCEHPT", "oO")
 
+#: Builtins that only prepare the shell for the work of a line.
+_PREPARATION = frozenset((".", "cd", "export", "set", "source", "ulimit", "umask"))
+
 _VARIABLE = re.compile(r"[^/=]+=")
 
 #: Longest label.
@@ -52,8 +55,15 @@ def label_of(command: Sequence[str], *, is_shell: bool = False) -> str | None:
             words = [word for word in lexer if word not in "(`"]  # variables may follow, as in (TOKEN=… make)
         except ValueError:
             words = ["sh"]
+        words = _after_preparation(words)
     words = words[:500]  # `_name` calls itself for each starter.
     return os.path.basename(_name(words))[:_LENGTH] or None
+
+
+def _after_preparation(words: list[str]) -> list[str]:
+    """Return a shell line from its first command that does some work, if it has one."""
+    starts = [0, *(at + 1 for at, word in enumerate(words[:-1]) if word.strip("()`") in ("&&", ";"))]
+    return words[next((at for at in starts if words and words[at] not in _PREPARATION), 0) :]
 
 
 def _name(words: list[str]) -> str:

@@ -26,16 +26,21 @@ def around(cron: str, zone: tzinfo, moment: float) -> tuple[float, float]:
     return _nearest(cron, zone, math.floor(moment) + 1, -1), _nearest(cron, zone, math.floor(moment), 1)
 
 
+def follows_clock(cron: str) -> bool:
+    """Return whether a line has no run at a skipped time, and two at a repeated one."""
+    return any(field.startswith("*") for field in cron.split()[:2])
+
+
 def _nearest(cron: str, zone: tzinfo, moment: int, way: int) -> float:
     """Return the nearest planned time after a moment if `way` is 1, and before it if that is -1."""
     from cronsim import CronSim
 
     # At a clock change, the wall clock is out of order. So the search begins before the change, and ends after it.
     first, last = (min, max) if way > 0 else (max, min)
-    follows_clock = any(field.startswith("*") for field in cron.split()[:2])
+    is_wildcard = follows_clock(cron)
     start, best, end = first(_readings(zone, moment)), None, None
     for wall in CronSim(cron, start, reverse=way < 0):
-        for time in _times(wall, zone, follows_clock):
+        for time in _times(wall, zone, is_wildcard):
             if way * time > way * moment and (best is None or way * time < way * best):
                 best, end = time, last(_readings(zone, time))
         if (end and last(wall, end) == wall) or (best is None and abs(wall.year - start.year) > _YEARS):
@@ -51,12 +56,12 @@ def _readings(zone: tzinfo, moment: float) -> list[datetime]:
     return [_EPOCH + timedelta(seconds=moment) + (one.utcoffset() or timedelta()) for one in near]
 
 
-def _times(wall: datetime, zone: tzinfo, follows_clock: bool) -> list[float]:
+def _times(wall: datetime, zone: tzinfo, is_wildcard: bool) -> list[float]:
     """Return when a line runs for one of its times on the wall clock."""
     while True:
         earlier, later = (wall.replace(tzinfo=zone, fold=fold).timestamp() for fold in (0, 1))
         if earlier <= later:  # They are the other way round for a time that is skipped.
-            return [earlier, later] if follows_clock else [earlier]
-        if follows_clock:
+            return [earlier, later] if is_wildcard else [earlier]
+        if is_wildcard:
             return []
         wall += timedelta(minutes=1)
