@@ -139,3 +139,12 @@ def test_wrong_usage_is_refused(read, line, options, problem):
 @pytest.mark.system
 def test_line_with_the_flag_of_cronie_runs(by_hand):
     assert (0, "saved\n") == by_hand("# job: JOB\n30 1 * * * -n echo saved", "08T09:00")[:2]
+
+
+@pytest.mark.system
+def test_command_starts_in_the_directory_of_its_file_which_must_exist(by_hand, tmp_path):
+    text = f"HOME={tmp_path}\nZKCOORD_CRON_DIR=~/app\n# job: JOB\n30 1 * * * pwd -P; echo $ZKCOORD_CRON_DIR"
+    code, out, err = by_hand(text, "08T09:00")
+    assert (64, "", True) == (code, out, "line 4: the command cannot start in" in err)
+    (tmp_path / "app").mkdir()
+    assert (0, f"{tmp_path.resolve()}/app\n\n", "") == by_hand(text, "08T09:00")

@@ -12,7 +12,9 @@ import pytest
 
 from tests.support.subprocesses import cli, programs
 from tests.support.waiting import wait_until
-from zkcoord.cli.cron.crontab import MOST_BYTES
+from zkcoord.cli.common.options import Settings
+from zkcoord.cli.cron.crontab import MOST_BYTES, parse_crontab
+from zkcoord.cli.cron.orders import comment_parser, order_of
 
 ORDINARY = """\
 # m h dom mon dow command
@@ -91,6 +93,8 @@ def test_line_that_exits_with_one_when_all_is_well_gets_a_comment(convert, comma
         ("flock -w 0.5 -E 0 /run/a dump", "nice flock --timeout 5 --verbose '/run/a' -c 'load; more'", True),
         ("flock -xw 5 1.lock dump", "sh -c 'flock --wait=5 ./1.lock load'", True),
         ("cd /run && flock a dump", '(flock -n 200 && load) 200> "/run/a"', True),
+        ("flock /run/a dump", "flock -n /run/own flock /run/a load", True),
+        ("flock /run/a dump", "flock /run/own -c 'flock /run/a load'", True),
         ("flock /run/a dump", "flock /run/b load", False),
         ("flock -w 5 /run/a dump", "flock -w 5 /run/b load", False),
         ("cd /shop && flock lock dump", "cd /blog && flock lock load", False),
@@ -100,18 +104,20 @@ def test_line_that_exits_with_one_when_all_is_well_gets_a_comment(convert, comma
         ("count-flock sheep", "count-flock sheep", False),
     ],
 )
-def test_lines_that_share_a_flock_get_a_warning(convert, one, other, is_shared):
+def test_lines_that_share_a_flock_are_refused(convert, one, other, is_shared):
     code, out, err = convert(f"@daily {one}\n@hourly {other}\n", "/shop")
-    assert (0, True) == (code, one in out and other in out)
-    assert (is_shared, is_shared) == (bool(err), "line 2: warning: lines 1 and 2 share a flock" in err)
+    assert (64 * is_shared, not is_shared) == (code, one in out and other in out)
+    assert (is_shared, is_shared) == (bool(err), "line 2: lines 1 and 2 share a flock" in err)
 
 
 def test_flock_of_named_lines_counts_unless_they_are_one_job(convert):
     named = "# job: /a\n0 1 * * * flock lock dump\n# job: /a\n0 2 * * * flock lock load\n"
     assert "" == convert(named)[2]
-    (warning,) = convert(f"@daily flock lock report\n{named}")[2].splitlines()
-    assert "lines 1, 3 and 5 share a flock" in warning
-    assert "NAME must be the same in each line" in warning
+    code, _, err = convert(f"@daily flock lock report\n{named}")
+    assert (64, True) == (code, "lines 1, 3 and 5 share a flock" in err)
+    assert "NAME must be the same in each line" in err
+    code, _, err = convert(f"# job: /b\n@daily flock lock report\n{named}")  # It may be running like that.
+    assert (0, True) == (code, "warning: lines 2, 4 and 6 share a flock" in err)
 
 
 @pytest.mark.system
@@ -131,10 +137,12 @@ def test_lines_exclude_each_other_on_two_hosts_with_the_advice_for_flock(hosts, 
         "@daily flock -n file sh -c 'echo tried >> ../log'\n"
         "@daily flock file sh -c 'echo waited >> ../log'\n"
     )
-    _, out, err = cli.finish(start("--convert", path))
+    _, _, err = cli.finish(start("--convert", path))
     run, option = re.search(r"replace `flock FILE` with `(.*)`; for -n, add (.*) after run", err).groups()
     run = run.replace("HOSTS", hosts).replace("zkcoord", shlex.join(cli.PROGRAM), 1)
-    out = out.replace("flock -n file", run.replace(" run ", f" run {option} ")).replace("flock file", run)
+    text = crontab.read_text().replace("flock -n file", run.replace(" run ", f" run {option} "))
+    crontab.write_text(text.replace("flock file", run))
+    _, out, _ = cli.finish(start("--convert", path))
     crontab.write_text(out)
     holding, trying, waiting = names(out)
 
@@ -202,13 +210,15 @@ def test_windows_file_is_printed_as_utf_8_and_a_comment_keeps_its_bytes(convert)
     ("command", "name"),
     [
         ("cd /srv/APP && ./manage.py send_mail", "manage-send-mail"),
+        ("cd /srv/APP && ./backup.sh", "backup"),
+        ("/srv/APP/backup.sh", "backup"),
         ("/srv/APP/.venv/bin/python /srv/APP/src/manage.py send_mail", "manage-send-mail"),
         ("php /var/www/APP/artisan schedule:run >> /dev/null 2>&1", "artisan-schedule-run"),
         ("cd /srv; cd APP/current && bundle exec rake sweep", "bundle-exec-rake"),
         ("cd ~/APP && flock -n /tmp/lock php bin/console app:report", "console-app-report"),
     ],
 )
-def test_two_applications_with_one_framework_are_two_jobs(convert, command, name):
+def test_two_applications_with_one_command_are_two_jobs(convert, command, name):
     for app in ("shop", "blog"):
         line = f"@daily {command.replace('APP', app)}"
         _, out, err = convert(line)
@@ -216,6 +226,28 @@ def test_two_applications_with_one_framework_are_two_jobs(convert, command, name
         assert f"if hosts already run it as /cron/{name}, keep that name" in err
         _, out, err = convert(line, f"/cron/{app}")
         assert ([f"/cron/{app}/{name}"], "") == (names(out), err)
+
+
+def test_two_applications_in_their_homes_are_two_jobs(convert):
+    found = [names(convert(f"HOME=/home/{app}\n@daily ./backup.sh")[1]) for app in ("shop", "blog")]
+    assert [["/cron/shop-backup"], ["/cron/blog-backup"]] == found
+
+
+@pytest.mark.parametrize(
+    ("text", "directories"),
+    [
+        ("@daily a\nHOME=/\n@daily b\nHOME=/usr\n@daily c", [None, "/", "/usr"]),
+        ("@daily a", [None]),
+        ("HOME=/\nZKCOORD_CRON_DIR=/usr\n@daily a", ["/usr"]),
+        ("HOME=/\n@daily a\n# job: /running\n@daily b", [None, None]),
+    ],
+)
+def test_lines_start_in_the_home_of_their_file_unless_it_has_names(convert, text, directories):
+    code, out, err = convert(text, "/shop")
+    jobs = parse_crontab(out).jobs.values()
+    orders = [order_of(comment_parser(), job, job.lines[0], Settings()) for job in jobs]
+    assert (0, directories) == (code, [order.plan.directory for order in orders])
+    assert ("/running" in text) == ("HOME is only passed" in err)
 
 
 def test_name_with_a_directory_does_not_change_the_number_of_another(convert):
@@ -227,7 +259,6 @@ def test_name_with_a_directory_does_not_change_the_number_of_another(convert):
     ("command", "name", "warnings"),
     [
         ("cd /app && ./manage.py send_mail", "manage-send-mail", 1),
-        ("/srv/shop/backup.sh", "backup", 1),
         ("/usr/local/bin/backup.sh", "backup", 0),
     ],
 )

@@ -305,3 +305,10 @@ def test_as_process_one_it_reaps_orphans_and_obeys_term(cron):
     wait_until(lambda: 1 == len(children(first)))
     os.kill(int(first), signal.SIGTERM)
     assert 0 == cli.finish(outer)[0]
+
+
+def test_commands_start_in_the_directory_of_the_file(cron):
+    (cron.folder / "app").mkdir()
+    cron.write("cd - && pwd -P > ../where", top=f"ZKCOORD_CRON_DIR={cron.folder}/app")
+    cron.start()
+    assert [str(cron.folder.resolve() / "app")] == wait_until(lambda: cron.lines("where"))

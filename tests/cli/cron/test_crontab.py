@@ -194,6 +194,7 @@ def test_command_is_not_taken_for_a_field(check, command):
         (NAMED + "0 7 * * * root ~/bin/report", 2, "user field"),
         (NAMED + '0 7 * * * root "/opt/my app/report"', 2, "user field"),
         ("HOME=/srv/shop\n" + NAMED + "@daily ./report", 1, "working directory"),
+        ("ZKCOORD_CRON_DIR=/no/such\n" + NAMED + "@daily a\n# job: /b\n@daily b", 3, "cannot start in"),
         ("RANDOM_DELAY=5\n" + NAMED + "@daily true", 1, "does not change when"),
         ("ZKCOORD_CRON_CATCH_UP=0\n" + NAMED + "@daily true", 1, "no effect in the file"),
         ("A=1 0 7 * * * report\n" + NAMED + "@daily true", 1, "runs nothing"),
