@@ -13,7 +13,6 @@ import os
 import shlex
 
 from zkcoord._stores.rerun_async import Rerun, job_run_again
-from zkcoord.recipes._jobs.slot_names import SlotName
 from zkcoord.recipes._jobs.slots import Slot
 from zkcoord.recipes._jobs.zones import intended_zone
 
@@ -35,13 +34,18 @@ def meant_for_another_job(path: str, slot: Slot) -> str | None:
 
 def how_to_rerun(path: str, slot: Slot) -> str:
     """Return the advice for a slot that has failed for good. It has the zone, since a shell may have another one."""
-    before, option, text = [], "--slot", slot.text
+    if (
+        slot.every is None
+    ):  # Under `run --again`, a server that migrates at its start would keep the job's lock.
+        command = shlex.join(["zkcoord", "forget", path, "--slot-name", slot.name])
+        return (
+            f"to run it again, use `{command}` with the job's store in ZKCOORD_HOSTS, and then start the job"
+        )
+    before, text = [], slot.text
     zone = slot.plan.zone if slot.plan else None
-    if slot.every is None:
-        option, text = "--slot-name" if isinstance(slot.name, SlotName) else "--slot", slot.name
-    elif zone and slot.every != "day":
+    if zone and slot.every != "day":
         text = f"CRON_TZ={zone} {slot.every}"
     elif zone and os.environ.get("TZ"):  # The plan of a daily slot has only the offsets of its zone.
         before = [f"TZ={intended_zone() or os.environ['TZ']}"]
-    command = shlex.join([*before, "zkcoord", "run", option, text, "--again", path, "--", "COMMAND"])
+    command = shlex.join([*before, "zkcoord", "run", "--slot", text, "--again", path, "--", "COMMAND"])
     return f"to run it again, use `{command}` with the job's store in ZKCOORD_HOSTS; COMMAND is what starts the job"
