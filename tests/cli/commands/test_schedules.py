@@ -232,7 +232,8 @@ def test_a_run_that_is_owed_stays_so_after_a_change(start, at, shown, zkcoord, p
 def test_a_late_call_is_told_of_a_failure_or_a_used_name(start):
     with pytest.raises(ZeroDivisionError):
         start("day", "08 01:30", work=lambda: 1 / 0)
-    assert not start("day", "08 01:32")
+    with pytest.raises(SlotFailedError, match="ZeroDivisionError"):
+        start("day", "08 01:32")
     with pytest.raises(SlotFailedError, match="01:30"):
         start("day", "08 09:00")
     assert [True, None] == [start("backup", when) for when in ("08 10:00", "08 10:05")]
@@ -257,7 +258,7 @@ def test_the_command_says_so_without_a_terminal_and_runs_again(hosts, coordinato
     assert (0, "", True, True) == (code, out, "looks like a schedule" in err, "was done at 1970" in err)
     assert (0, "", "") == run("--slot-name", "nightly")
     code, out, err = run("--slot", "1")
-    assert (1, "", True) == (code, out, "--again" in err)
+    assert (1, "", True) == (code, out, f"zkcoord forget {path} --slot-name 1`" in err)
     assert (0, "4\n", "") == run("--slot", "1", "--again")
     job = RunOnce(path, client=coordinator)
     assert [False, True] == [job.run(repr, slot="1", again=again).ran for again in (False, True)]

@@ -79,11 +79,11 @@ def test_run_that_is_done_is_repeated_only_with_again_and_only_once(by_hand, sto
 
 
 @pytest.mark.system
-def test_run_that_failed_long_ago_exits_with_1_and_advises_again(by_hand):
+def test_run_that_failed_long_ago_exits_with_its_code_and_advises_again(by_hand):
     text = "# job: JOB --attempts 2 --retry-delay 0\n30 1 * * * echo $ZKCOORD_ATTEMPT; exit 3"
     assert (3, "2\n", "") == by_hand(text, "08T01:31")
     code, out, err = by_hand(text, "08T09:00")
-    assert (1, "") == (code, out)
+    assert (3, "") == (code, out)
     assert "has failed for good" in err
     assert err.endswith("to run it again, add --again\n")
 

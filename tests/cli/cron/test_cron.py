@@ -117,8 +117,8 @@ def test_output_is_live_and_term_is_passed_on_and_waited_for(cron):
     assert (0, "") == cron.end(waiting)[:2]
     code, out, err = cron.end(working)
     assert (0, "/0: tidied\n") == (code, out)
-    assert ["done"] == cron.states()
-    assert "has exited with 0 after the signal" in err
+    assert ["failed"] == cron.states()
+    assert "has exited with 0 after TERM" in err
 
 
 WAITS = "echo begun; until [ -e go ]; do sleep 0.05; done"
@@ -137,14 +137,15 @@ def test_reload_signal_of_other_crons_kills_nothing_and_reaches_a_handler(cron, 
 
 
 @pytest.mark.parametrize("name", ["TERM", "HUP", "QUIT"])
-def test_signal_to_end_is_announced_and_a_command_that_finishes_is_done(cron, name):
+def test_signal_to_end_is_announced_and_a_command_may_finish(cron, name):
     (cron.folder / "work").write_text(f"trap 'touch go' {name}; {WAITS}; sleep 0.5; echo finished")
     cron.write(("--quiet --grace 0.1", "sh work 2> /dev/null | cat"))
     process = cron.start()
     assert process.stdout.readline().endswith("begun\n")
     process.send_signal(signal.Signals[f"SIG{name}"])
     code, out, err = cli.finish(process)
-    assert (0, f"{cron.path}/0: finished\n", ["done"]) == (code, out, cron.states())
+    assert (0, f"{cron.path}/0: finished\n", ["failed"]) == (code, out, cron.states())
+    assert f"has exited with 0 after {name}" in err
     assert f"got {name}: passing it to the running commands, and exiting" in err
 
 

@@ -132,13 +132,36 @@ def test_host_that_retries_after_a_loss_is_not_its_own_successor(cron, zk, path,
     assert {None} == {event["taken_over_by"] for event in json.loads(capsys.readouterr().out)}
 
 
-def test_all_attempts_fail_and_one_host_tells(cron):
-    script = 'echo "trouble $ZKCOORD_ATTEMPT" >&2; exit 7'
-    found = sorted(cli.finish(process) for process in [cron.start(script) for _ in range(3)])
+@pytest.mark.parametrize("slot", ["batch-1", "0 0 1 1 *"])
+@pytest.mark.parametrize(
+    ("parent", "options", "code", "is_told"),
+    [
+        ("deploy", [], 7, True),
+        ("cron", [], 7, False),
+        ("crond", ["--fail-everywhere"], 7, True),
+        ("deploy", ["--no-fail-everywhere"], 0, False),
+    ],
+)
+def test_all_attempts_fail_and_cron_sends_one_mail(
+    cron, tmp_path, executable_tmp, slot, parent, options, code, is_told
+):
+    """A shell under another name stands for the daemon, and a second one for the shell of its line."""
+    if not os.path.exists("/proc/self/stat"):
+        pytest.skip("needs /proc")
+    (daemon := tmp_path / parent).symlink_to("/bin/sh")
+    program = [word for shell in (str(daemon), "/bin/sh") for word in (shell, "-c", '"$@"; exit $?', "sh")]
+    script, how = (
+        'echo "trouble $ZKCOORD_ATTEMPT" >&2; exit 7',
+        {"slot": slot, "program": [*program, *cli.PROGRAM]},
+    )
+    found = [
+        cli.finish(one) for one in [cron.start(script, "--late=366d", *options, **how) for _ in range(3)]
+    ]
 
-    assert [(0, "", ""), (0, "", ""), (7, "", "trouble 3\n")] == found
-    assert (0, "", "") == cli.finish(cron.start(script))
-    assert ["batch-1 1", "batch-1 2", "batch-1 3"] == cron.runs()
+    found.remove((7, "", "trouble 3\n"))
+    for one in found:
+        assert (code, "", is_told, is_told) == (*one[:2], bool(one[2]), one[2].endswith(": exit code 7\n"))
+    assert ["1", "2", "3"] == [run.split()[1] for run in cron.runs()]
 
 
 def test_host_of_the_last_attempt_has_died(cron, zk, path):
@@ -149,28 +172,36 @@ def test_host_of_the_last_attempt_has_died(cron, zk, path):
     wait_for_waiters(zk, path, 3)
     cron.kill(first)
 
-    (code, out, err), quiet = sorted((cli.finish(process) for process in others), reverse=True)
+    found = [cli.finish(process) for process in others]
 
-    assert ((exit_codes.LOST, ""), (0, "", "")) == ((code, out), quiet)
-    assert "1 attempts died" in err
+    assert [(exit_codes.LOST, "")] * 2 == [one[:2] for one in found]
+    assert 1 == sum("1 attempts died" in err for *_, err in found)
     assert ["batch-1 1"] == cron.runs()
+
+
+def at_minute(minute, look_s=60):
+    """Return the program with a local time in that minute."""
+    *python, source = cli.patched(run__slots___LOOK_S=look_s)
+    moment = f"datetime.datetime(2027, 1, 8, 0, {minute}, tzinfo=datetime.UTC)"
+    return [
+        *python,
+        f"import datetime, zkcoord._runtime.clock as clock; clock.local = lambda: {moment}\n{source}",
+    ]
 
 
 def test_of_slots_behind_a_long_run_only_the_newest_runs(cron, zk, path, tmp_path):
     go_on = tmp_path / "go on"
-    first = cron.start(f"while [ ! -e '{go_on}' ]; do sleep 0.05; done", slot="1")
+    first = cron.start(f"while [ ! -e '{go_on}' ]; do sleep 0.05; done", slot="minute", program=at_minute(1))
     wait_until(cron.runs)
     # The first that waits looks often, and leaves when it sees that a later one waits, too.
-    early = cron.start("true", slot="2", program=cli.patched(run__slots___LOOK_S=0.1))
+    early = cron.start("true", slot="minute", program=at_minute(2, look_s=0.1))
     wait_for_waiters(zk, path, 2)
-    waiting = [cron.start("true", slot="3")]
+    newest = cron.start("true", slot="minute", program=at_minute(3))
     assert (0, "", "") == cli.finish(early)
-    waiting.append(cron.start("true", slot="4"))
-    wait_for_waiters(zk, path, 3)
     go_on.touch()
 
-    assert {(0, "", "")} == {cli.finish(process) for process in (first, *waiting)}
-    assert ["1 1", "4 1"] == cron.runs()
+    assert {(0, "", "")} == {cli.finish(process) for process in (first, newest)}
+    assert ["2027-01-08T00:01Z 1", "2027-01-08T00:03Z 1"] == cron.runs()
 
 
 def test_a_signal_ends_the_command_and_the_next_host_does_the_slot(cron):

@@ -16,10 +16,10 @@ CALLS = {
 
 
 @pytest.mark.parametrize("kind", CALLS)
-def test_a_run_takes_eight_round_trips_and_a_done_slot_one(hosts, make_coordinator, zk, path, kind):
+def test_a_run_takes_at_most_eight_round_trips_and_a_done_slot_one(hosts, make_coordinator, zk, path, kind):
     """The first run creates the job, and the third of `RunOnce` deletes a slot. A stall can only add round trips."""
     zk.ensure_path(path)
-    wanted, least = [8, 8, 8, 1], [99] * 4
+    wanted, least = [8, 8, 7 if kind == "once" else 8, 1], [99] * 4
     with TripProxy(*first_address(hosts)) as proxy:
         client = make_coordinator(proxy.hosts)
         client.connect(PATIENCE_S)

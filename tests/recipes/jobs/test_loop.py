@@ -4,9 +4,10 @@ from itertools import pairwise
 
 import pytest
 
+from tests.support.virtual_time import timer_hosts
 from tests.support.virtual_time.virtual_hosts import CALLERS, LEASE_S, NAME, PATH, RETRYING, Fleet, prepare
 from zkcoord.recipes import SlotName
-from zkcoord.recipes._jobs import calls_async, slots
+from zkcoord.recipes._jobs import slots
 from zkcoord.recipes._jobs.jobs import Job
 from zkcoord.znodes import Deadline
 
@@ -203,10 +204,8 @@ def test_waiter_learns_from_the_history_that_a_lost_slot_is_done(fleet, virtual,
 
 
 @each_retrying
-@pytest.mark.parametrize(("slot", "days"), [("minute", 1), (NAME, 31)])
-def test_suspended_host_does_not_repeat_a_slot_that_was_deleted_for_its_age(
-    fleet, virtual, caller, slot, days
-):
+@pytest.mark.parametrize(("slot", "days", "kept"), [("minute", 1, 11), (NAME, 31, 12)])
+def test_suspended_host_does_not_repeat_a_slot_however_old_it_is(fleet, virtual, caller, slot, days, kept):
     first = fleet.start("once", slot)
     virtual.sleep(0.3)
     second = fleet.start(caller, slot, late := virtual.new_host())
@@ -217,7 +216,7 @@ def test_suspended_host_does_not_repeat_a_slot_that_was_deleted_for_its_age(
     for number in range(11):  # more than the history has
         fleet.start("once", SlotName(f"n{number}") if slot is NAME else slot).result()
         virtual.sleep(59)
-    assert 11 == len(fleet.records())
+    assert kept == len(fleet.records())
 
     assert ([0], 12) == (codes([second]), len(fleet.works))
 
@@ -341,46 +340,67 @@ def test_attempt_that_hangs_is_taken_over_after_max_hold(fleet, caller):
 
 
 @each_retrying
-@pytest.mark.parametrize("is_asked_for", [False, True])
-def test_failure_everywhere_is_a_choice(fleet, caller, is_asked_for):
+@pytest.mark.parametrize("slot", [NAME, "day"])
+@pytest.mark.parametrize("options", [{}, {"fail_everywhere": True}, {"fail_everywhere": False}], ids=str)
+def test_failed_slot_fails_for_each_caller_unless_one_report_is_wanted(fleet, caller, slot, options):
     fleet.script = going(code=3)
-    elsewhere = is_asked_for * (3 if caller == "command" else 1)
-    calls = [fleet.start(caller, fail_everywhere=is_asked_for) for _ in range(3)]
+    elsewhere = options.get("fail_everywhere", True) * (3 if caller == "command" else 1)
+    calls = [fleet.start(caller, slot, **options) for _ in range(3)]
 
     assert [elsewhere, elsewhere, 3] == codes(calls)
+    assert [elsewhere] == codes([fleet.start(caller, slot, **options)])
 
 
-@each_retrying
-@pytest.mark.parametrize(
-    ("slot", "code", "options", "is_told"),
-    [
-        ("v42", 3, {}, True),
-        ("v42", 0, {}, False),
-        ("v42", 3, {"fail_everywhere": True}, False),
-        ("day", 3, {}, False),
-    ],
-)
-def test_function_warns_once_of_a_name_that_has_failed_elsewhere(
-    fleet, caplog, monkeypatch, caller, slot, code, options, is_told
-):
-    """A command stays silent, or cron would send a mail from each host."""
-    monkeypatch.setattr(calls_async, "_not_done", set())
-    fleet.script = going(code=code)
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize(("options", "reports"), [({}, 1), ({"fail_everywhere": True}, 3)], ids=str)
+def test_timers_report_a_failed_slot_once(virtual, memory, monkeypatch, caplog, is_async, options, reports):
+    prepare(monkeypatch)
+    timers = timer_hosts.Fleet(virtual, memory, is_async)
+    for _ in range(3):
+        timers.start(timers.job(fails=lambda attempt: True, **options))
+    timers.until("13:10")
 
-    found = codes([fleet.start(caller, slot, attempts=1, **options) for _ in range(4)])
-
-    told = [one.getMessage() for one in caplog.records if one.zkcoord_event == "job.failed_elsewhere"]
-    assert (is_told and caller != "command") == len(told)
-    assert all(f"{PATH} is not done" in one and "fail_everywhere=True" in one for one in told)
-    assert options or [0, 0, 0, code] == found
+    assert reports == [one.zkcoord_event for one in caplog.records].count("scheduler.run_failed")
 
 
-def test_start_long_after_a_failure_has_its_code_only_with_fail_everywhere(fleet, virtual):
+def test_start_long_after_a_failure_has_its_code_unless_one_report_is_wanted(fleet, virtual):
     fleet.script = going(code=3)
     codes([fleet.start("command")])
     virtual.sleep(3_600)
 
-    assert [1, 3] == codes([fleet.start("command", fail_everywhere=one) for one in (False, True)])
+    assert [1, 3] == codes([fleet.start("command", fail_everywhere=False), fleet.start("command")])
+
+
+# --- no later run does the work of a name
+
+
+@each_retrying
+def test_each_name_behind_a_long_run_runs(fleet, virtual, caller):
+    """A waiting command looks for later slots each minute."""
+    fleet.script, calls = lambda work: vars(work).update(takes_s=100 if work.slot == "a" else 1), []
+    for name in "abc":
+        calls.append(fleet.start(caller, SlotName(name)))
+        virtual.sleep(1)
+
+    assert ([0, 0, 0], [*"abc"]) == (codes(calls), sorted(work.slot for work in fleet.works))
+
+
+@each_retrying
+def test_waiting_name_does_not_replace_a_scheduled_run(fleet, virtual, caller):
+    fleet.script, calls = lambda work: vars(work).update(takes_s=1 if fleet.works[1:] else 150), []
+    for slot in ("minute", "minute", NAME):
+        calls.append(fleet.start(caller, slot))
+        virtual.sleep(60 if len(calls) == 1 else 1)
+
+    assert ([0, 0, 0], 3) == (codes(calls), len(fleet.works))
+
+
+@each_caller
+def test_name_that_an_earlier_release_has_skipped_runs(fleet, memory, caller):
+    skipped = b'{"v":1,"recipe":"run-once","outcome":"skipped","attempt":0}'
+    Job(PATH, memory.url).store.put(f"{PATH}/slot-{NAME}", None, skipped, Deadline(None))
+
+    assert ([0], 1) == (codes([fleet.start(caller)]), len(fleet.works))
 
 
 @each_caller

@@ -18,7 +18,7 @@ from tests.support.checks.section import Section
 from tests.support.faults.sessions import end_session
 from tests.support.waiting import PATIENCE_S, ROOM_S, frame_of, in_thread, wait_until
 from zkcoord import AcquireTimeoutError, AlreadyHeldError, ConfigError, Coordinator, ZkCoordError
-from zkcoord.recipes import once
+from zkcoord.recipes import SlotFailedError, once
 from zkcoord.recipes._jobs.jobs import Job
 from zkcoord.recipes._jobs.slots import slot_at
 
@@ -72,9 +72,10 @@ def test_next_process_takes_over_and_the_last_error_is_raised_once(schedulers, c
     errors = [call.exception(PATIENCE_S) for call in calls]
 
     assert [1, 2, 3] == numbers
-    assert ["None", "None", "ZeroDivisionError(3)"] == sorted(map(repr, errors))
+    *waited, last = sorted(errors, key=repr)
+    assert ([SlotFailedError] * 2, "ZeroDivisionError(3)") == ([*map(type, waited)], repr(last))
     warned = sorted(record.zkcoord_event for record in caplog.records if record.levelno == logging.WARNING)
-    assert ["job.attempt_failed", "job.attempt_failed", "job.failed_elsewhere"] == warned
+    assert ["job.attempt_failed", "job.attempt_failed"] == warned
 
 
 def test_work_that_would_begin_later_is_refused(schedulers):
@@ -93,7 +94,8 @@ def test_errors_of_the_function_are_not_taken_for_our_own(schedulers):
     (one,) = schedulers(report, 1, attempts=1)
     with pytest.raises(AcquireTimeoutError, match="not acquired within 1"):
         one()
-    assert None is one()
+    with pytest.raises(SlotFailedError, match="AcquireTimeoutError"):
+        one()
 
 
 def test_work_whose_lock_was_lost_just_behind_it_is_not_done_again(
@@ -157,7 +159,7 @@ def test_the_process_of_the_last_attempt_has_died(schedulers, make_coordinator, 
 
     with pytest.raises(ZkCoordError, match="has died"):
         schedulers(lambda: "again", 1, attempts=1)[0]()
-    assert None is schedulers(lambda: "again", 1, attempts=1)[0]()
+    assert None is schedulers(lambda: "again", 1, attempts=1, fail_everywhere=False)[0]()
 
 
 @pytest.mark.timing

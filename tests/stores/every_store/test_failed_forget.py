@@ -1,5 +1,6 @@
-"""A `zkcoord forget` that fails says what it has deleted."""
+"""A `zkcoord forget` that is refused deletes nothing. One that fails later says what it has deleted."""
 
+import posixpath
 import re
 
 import pytest
@@ -24,8 +25,8 @@ def forgotten_in(err):
 def test_error_at_each_step_says_what_is_gone(
     anywhere, path, zkcoord, monkeypatch, steps, told, repeated, error, code
 ):
-    """The steps delete two slots, empty the job's record, and delete its lock and itself."""
-    job, left = RunOnce(path), iter(range(steps))
+    """After two checks, the steps delete two slots, empty the job's record, and delete its lock and itself."""
+    job, left = RunOnce(path), iter(range(2 + steps))
     assert all(job.run(id, slot=slot).ran for slot in "12")
 
     def failing(step):
@@ -46,19 +47,25 @@ def test_error_at_each_step_says_what_is_gone(
     assert repeated == sum(job.run(id, slot=slot).ran for slot in "12")
 
 
+@pytest.mark.servers("embedded", "real")
 @pytest.mark.parametrize(
-    ("of", "denied", "code", "told"),
-    [("job", "delete", 64, []), ("job", "write", 69, ["its slots"]), ("parent", "delete", 64, [ALL])],
+    ("of", "denied", "options"),
+    [
+        ("", "delete", []),
+        ("", "write", []),
+        ("/..", "delete", []),
+        ("/slot-1", "write", ["--slot-name", "1"]),
+    ],
 )
-def test_missing_permission_on_zookeeper(hosts_of, use, path, zkcoord, of, denied, code, told):
-    use(hosts_of("zookeeper"))
+def test_missing_permission_on_zookeeper(hosts, use, path, zkcoord, of, denied, options):
+    use(hosts)
     assert RunOnce(path).run(id, slot="1").ran
-    rights = dict.fromkeys(("read", "write", "create", "delete"), True) | {denied: False}
+    rights = dict.fromkeys(("read", "write", "create", "delete", "admin"), True) | {denied: False}
     client = Coordinator.of().client
-    client.set_acls(
-        path if of == "job" else path.removesuffix("/job"), [make_acl("world", "anyone", **rights)]
-    )
+    before = [client.get(one)[0] for one in (path, f"{path}/slot-1")]
+    client.set_acls(posixpath.normpath(path + of), [make_acl("world", "anyone", **rights)])
 
-    found, _, err = zkcoord("forget", "--yes", path)
+    code, _, err = zkcoord("forget", "--yes", path, *options)
 
-    assert (code, told, bool(told)) == (found, forgotten_in(err), client.exists(f"{path}/slot-1") is None)
+    assert (64, [], True) == (code, forgotten_in(err), "ACL" in err)
+    assert before == [client.get(one)[0] for one in (path, f"{path}/slot-1")]

@@ -5,6 +5,7 @@ import os
 import signal
 import sys
 from concurrent.futures import wait
+from contextlib import nullcontext
 from functools import partial
 
 import pytest
@@ -169,7 +170,8 @@ def test_ending_means_the_same_for_all(attempt, anywhere, path, zkcoord, ending,
 
     assert [code, state, f"{state} {code}\n"] == found
     assert error is None if errors is None else error.startswith(tuple(errors.split("|")))
-    assert None is once(path, slot=NAME, attempts=1)(lambda: "again")()
+    with pytest.raises(SlotFailedError) if code else nullcontext():
+        assert None is once(path, slot=NAME, attempts=1)(lambda: "again")()
 
 
 @pytest.mark.timing

@@ -109,7 +109,7 @@ def test_only_the_newest_slot_runs_after_a_long_run(anywhere, path):
         go.wait(PATIENCE_S)
 
     for number in range(4):
-        job, slot = Job(path, is_newest_only=True), Slot(f"n{number}", number, number)
+        job, slot = Job(path, is_newest_only=True), Slot(f"n{number}", number, number, "1s")
         calls.append(in_thread(OnceCall(job, slot, partial(work, number), Options(), set()).call))
         wait_until(lambda: runs and len(Job(path).lock().queue()) == len(calls))
     go.set()
@@ -122,7 +122,7 @@ def test_only_the_newest_slot_runs_after_a_long_run(anywhere, path):
 @pytest.mark.parametrize(("first", "state"), [("long", "skipped"), ("short", "running"), ("dead", "running")])
 def test_slot_that_was_passed_is_skipped_only_behind_a_long_run(hosts_of, path, first, state):
     job = Job(path, hosts_of("sqlite"), is_newest_only=True)
-    slots = [Slot(f"n{number}", number, number, gap_s=3600 * (first == "short")) for number in range(3)]
+    slots = [Slot(f"n{number}", number, number, "1s", gap_s=3600 * (first == "short")) for number in range(3)]
     job.ask(slots[0])
     with job.lock() as grant:
         turn = job.begin(grant, slots[0])

@@ -14,7 +14,7 @@ from tests.support.subprocesses import cli
 from tests.support.waiting import wait_until
 from zkcoord import ZkLock
 from zkcoord._runtime import clock
-from zkcoord.recipes import SlotFailedError, SlotName, once
+from zkcoord.recipes import SlotFailedError, once
 from zkcoord.recipes._jobs.reruns import how_to_rerun
 from zkcoord.recipes._jobs.slot_names import check_slot
 from zkcoord.recipes._jobs.slots import slot_at
@@ -168,7 +168,7 @@ def zone(monkeypatch):
     "slot",
     [
         *("30 1 * * *", "daily", "day", "week", "month", "hour", "5m", "CRON_TZ=Asia/Tokyo day"),
-        *("CRON_TZ=Asia/Tokyo 30 1 * * *", ["30 1 * * *", "Mon *-*-* 09:00"], "v2", SlotName("daily")),
+        *("CRON_TZ=Asia/Tokyo 30 1 * * *", ["30 1 * * *", "Mon *-*-* 09:00"]),
     ],
     ids=str,
 )
@@ -179,15 +179,8 @@ def test_the_command_means_the_same_slot_in_a_shell_with_another_zone(slot, zone
     meant = slot_at(check_slot(slot), now.astimezone())
     words = shlex.split(how_to_rerun("/job", meant).split("`")[1])
     zone(words[0].removeprefix("TZ=") if words[0] != "zkcoord" else "America/Lima")
-    option, text = words[-6:-4]
-    assert (
-        meant.plan
-        == (
-            found := slot_at(
-                check_slot(SlotName(text) if option == "--slot-name" else text), now.astimezone()
-            )
-        ).plan
-    )
+    found = slot_at(check_slot(words[-5]), now.astimezone())
+    assert meant.plan == found.plan
     assert (meant.name, meant.every) == (found.name, found.every)
 
 
