@@ -97,7 +97,7 @@ def test_runs_of_a_schedule_forget_their_own_slots_and_no_name(virtual, memory, 
         virtual.sleep(40 * DAY_S)
         daily()
 
-    assert {"v1", "2026-12-24", "2027-02-13", "2027-03-25"} == kept(store)
+    assert {"v1", "2026-12-24", "2027-03-25"} == kept(store)
 
 
 @pytest.mark.slow

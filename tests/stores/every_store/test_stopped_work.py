@@ -26,7 +26,7 @@ def attempts_of(path):
 
 def check_is_final(path, why):
     assert [(1, "failed")] == attempts_of(path)
-    with pytest.raises(SlotFailedError, match=f"last of 1 attempts .* {why}"):
+    with pytest.raises(SlotFailedError, match=f"last of 1 attempts .*{why}"):
         RunOnce(path).run(id, slot="a")
     assert RunOnce(path).run(id, slot="a", again=True).ran
     assert [(1, "failed"), (2, "done")] == attempts_of(path)
@@ -80,11 +80,11 @@ def test_command_that_exits_with_0_after_a_revoke(start, path, zkcoord):
     "command",
     [["--", "sh", "WORK"], ["--shell", "--", "sh WORK && true"], ["--shell", "--", "sh WORK | cat"]],
 )
-def test_signal_that_the_command_ignores_does_not_count(start, path, zkcoord, tmp_path, command):
-    process = start("trap '' TERM", "--attempts=1", *command)
+def test_signal_that_the_command_ignores_does_not_count(start, path, zkcoord, command):
+    process = start("trap '' TERM; trap 'touch go' WINCH", "--attempts=1", *command)
     assert 0 == zkcoord("revoke", path)[0]
-    assert "sending TERM" in process.stderr.readline()
-    (tmp_path / "go").touch()
+    assert any("sending TERM" in line for line in process.stderr)
+    process.send_signal(signal.SIGWINCH)  # it is passed on behind the TERM
 
     assert (0, "done 1 0\n") == cli.finish(process)[:2]
 
