@@ -47,7 +47,8 @@ class Driver(ABC):
 
 def comes_from(client: object, *packages: str) -> bool:
     """Return whether the class of a client, or one of its bases, is from one of these packages. Imports nothing."""
-    return _is_from(client.__class__, packages)  # `__class__` sees through tracing proxies
+    cls: type = client.__class__  # which sees through tracing proxies
+    return _is_from(cls, packages)
 
 
 @lru_cache(maxsize=128)

@@ -8,6 +8,7 @@ from zkcoord._stores.leases.backend import SHARED, Listing, Standing
 from zkcoord._stores.redis.backend import _evaluate, _head, _pack, _send_together
 from zkcoord._stores.redis.client import key_names
 from zkcoord._stores.redis.cluster import Cluster
+from zkcoord._stores.redis.search import PLACES
 
 #: The keys and the arguments of a script for one lock.
 _Request = tuple[list[str], list[str | int]]
@@ -47,6 +48,16 @@ for at = 1, #KEYS, 5 do
 end
 return found
 """
+# ARGV has a number for each lock. For 0, its next key is a hash to read. Otherwise, count which of so many keys exist.
+_PLACES = """
+local time, found, at = redis.call('time'), {}, 1
+for i, count in ipairs(ARGV) do
+  local hash = count == '0' and redis.call('hgetall', KEYS[at])
+  found[i] = {time[1] * 1000000 + time[2], hash or redis.call('exists', unpack(KEYS, at, at + count - 1))}
+  at = at + math.max(count, 1)
+end
+return found
+"""
 
 
 def records(connection: Any, wanted: Mapping[str, Sequence[str]]) -> dict[str, bytes]:
@@ -62,6 +73,26 @@ def records(connection: Any, wanted: Mapping[str, Sequence[str]]) -> dict[str, b
         for path, value in zip(wanted[name], values, strict=True)
         if value
     }
+
+
+def places(
+    connection: Any, lines: Sequence[str], others: Mapping[str, Sequence[str]]
+) -> tuple[dict[str, bytes], int, bool]:
+    """
+    Return the raw records of reservations by path, the time in ms, and whether any key of `others` exists.
+
+    `others` has kinds of key by lock.
+    """
+
+    def request(name: str, keys: list[str]) -> _Request:
+        kinds = others.get(name, ())
+        return [keys[0].replace("zkcoord:", f"zkcoord:{kind}", 1) for kind in kinds or [PLACES]], [len(kinds)]
+
+    answers = _run_for_each(connection, _PLACES, [*lines, *others], request)
+    words = [word for line in lines for word in answers[line][1]]
+    values = {path.decode(): value for path, value in zip(words[::2], words[1::2], strict=True)}
+    now_us = min((answers[line][0] for line in lines), default=0)
+    return values, now_us // 1000, any(answers[name][1] for name in others)
 
 
 def queues(connection: Any, names: Sequence[str]) -> dict[str, Listing]:

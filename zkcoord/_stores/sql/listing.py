@@ -5,6 +5,7 @@ from functools import partial
 from typing import Any
 
 from zkcoord._lock.records import Stored
+from zkcoord._lock.reserved import Survey
 from zkcoord._stores.leases.backend import SHARED, Listing, Standing, unescape
 from zkcoord._stores.leases.rosters import owners_in
 from zkcoord._stores.sql.backend import _KINDS, _POSTGRES, _stored, _waiter
@@ -14,7 +15,11 @@ from zkcoord._stores.sql.statements import Statements, all_rows, if_found, if_ma
 #: 3.32 allows 999 values.
 _SIZES = 1, 2, 20, 150, 450
 
+#: The columns that `survey_of` takes.
+WITH_TIME = "SELECT path, data, version, changed, {now} AS clock"
+
 _STATEMENTS = {
+    "surveys": WITH_TIME + " FROM zkcoord_records WHERE lock_name IN ({names})",
     "records": "SELECT lock_name, name, data, version, changed FROM zkcoord_records WHERE {pairs}",
     "queues": """SELECT name, owner, data, token, {times}, {now} AS clock FROM zkcoord_locks
  WHERE (name IN ({names}) OR token IN ({owners})) AND until > {now} ORDER BY token DESC, next_until, owner""",
@@ -32,6 +37,19 @@ def records(connection: Any, wanted: Mapping[str, Sequence[str]]) -> dict[str, S
         paths[lock, key]: Stored(unescape(data), version, changed // 1000)
         for lock, key, data, version, changed in _rows(connection, "records", [*paths])
     }
+
+
+def surveys(connection: Any, lines: Sequence[str]) -> Survey:
+    """As `Records.surveys`."""
+    return survey_of(list(_rows(connection, "surveys", [(_stored(line), None) for line in lines])))
+
+
+def survey_of(rows: Sequence[Any]) -> Survey:
+    found = {
+        unescape(path).decode(): Stored(unescape(data), version, changed // 1000)
+        for path, data, version, changed, _ in rows
+    }
+    return Survey(found, int(rows[0][-1]) // 1000 if rows else 0)
 
 
 def queues(connection: Any, names: Sequence[str]) -> dict[str, Listing]:
@@ -54,7 +72,7 @@ def queues(connection: Any, names: Sequence[str]) -> dict[str, Listing]:
 
 def _rows(connection: Any, what: str, pairs: Sequence[tuple[str, object]]) -> Iterator[Any]:
     """Yield the rows of a statement whose lists ``{names}`` and ``{owners}`` are given as pairs."""
-    table = "zkcoord_records" if what == "records" else "zkcoord_locks"
+    table = "zkcoord_records" if what in ("records", "surveys") else "zkcoord_locks"
     for start in range(0, len(pairs), _SIZES[-1]):
         some = pairs[start : start + _SIZES[-1]]
         size = next(size for size in _SIZES if size >= len(some))

@@ -1,0 +1,200 @@
+"""The promises of a reservation, on every store, with threads and with asyncio."""
+
+import pickle
+import threading
+from datetime import timedelta
+from functools import partial
+
+import pytest
+
+import zkcoord as library
+from tests.recipes.reservation.conftest import names, on, take
+from tests.support.front_ends.fronts import FRONTS, Tasks
+from tests.support.front_ends.recipe_helpers import in_tasks
+from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
+from zkcoord import AcquireTimeoutError, ConfigError, Lock, QueueConflictError, quote
+from zkcoord.recipes import AsyncReservation, LeaderElection, Reservation, RunOnce
+from zkcoord.testing import fake_store
+
+
+@pytest.fixture(params=FRONTS)
+def make(request, store, path):
+    if request.param == "threads":
+        yield partial(Reservation, path)
+        return
+    with Tasks() as tasks:
+        yield partial(in_tasks(tasks), Reservation, path)
+
+
+def test_a_place_belongs_to_its_name(make):
+    key = make()
+    token = take(key, "Zoë / 1")
+
+    assert make().try_acquire("other", ttl=600) is None
+    assert token == take(make(), "Zoë / 1", timedelta(hours=1))
+    assert key.release("other") is False
+    ((holder, its_token, places, since, remaining),) = key.holders()
+    assert ("Zoë / 1", token, 1) == (holder, its_token, places)
+    assert 600 < remaining <= 3600
+    assert since.tzinfo is not None
+    assert [True, False] == [make().release("Zoë / 1"), key.release("Zoë / 1")]
+    assert () == key.holders()
+    assert take(key, "Zoë / 1") > token
+
+
+def test_a_place_ends_by_the_clock_and_a_late_release_frees_nobody(make):
+    key = make()
+    first = take(key, "a", None)
+    ((_, _, _, since, remaining),) = key.holders()
+    assert remaining is None
+    assert first == take(key, "a")
+    assert since == key.holders()[0].since
+    assert first == take(key, "a", 0.05)
+
+    assert take(key, "b") > first
+    assert key.release("a") is False
+    assert ["b"] == names(key)
+
+
+def test_a_release_after_the_end_says_so(make):
+    key = make()
+    take(key, "a", 0.01)
+    wait_until(lambda: not key.holders())
+    assert key.release("a") is False
+
+
+def test_the_smallest_number_of_places_counts(make):
+    take(make(places=3), "a")
+    assert make().try_acquire("b", ttl=600) is None
+    take(make(places=2), "b")
+
+    with pytest.raises(AcquireTimeoutError) as raised:
+        make(places=9).acquire("c", ttl=600, timeout=ANSWER_S / 10)
+    assert "a, b" == raised.value.holder
+    make().release("b")
+    take(make(places=9), "c")
+
+
+@pytest.mark.timing
+def test_a_crowd_gets_exactly_the_places(make):
+    ready = threading.Barrier(8)
+
+    def ask(name):
+        key = make(places=3)
+        key.holders()
+        ready.wait(PATIENCE_S)
+        return key.try_acquire(name, ttl=600)
+
+    calls = {f"web-{n}": in_thread(ask, f"web-{n}") for n in range(8)}
+    tokens = {name: token for name, call in calls.items() if (token := call.result(PATIENCE_S))}
+    assert 3 == len(set(tokens.values()))
+    assert tokens == {one.holder: one.token for one in make().holders()}
+
+
+def test_waiters_go_in_order_and_block_no_renewal(make, path):
+    key, line, waiters = make(), Lock(f"{path}/%line"), {}
+    tokens = [take(key, "a")]
+    for name in "bcd":
+        waiters[name] = in_thread(take, key, name)
+        wait_until(lambda: [*waiters] == [one.label for one in line.queue()])
+
+    assert tokens[0] == key.try_acquire("a", ttl=600)
+    assert key.try_acquire("late", ttl=600) is None
+    assert make(places=5).try_acquire("late", ttl=600) is None
+    for before, name in zip("abc", "bcd", strict=True):
+        key.release(before)
+        tokens.append(waiters[name].result(PATIENCE_S))
+        assert [name] == names(key)
+    assert sorted(set(tokens)) == tokens
+
+
+@on("zookeeper", "memory")
+def test_a_waiter_that_allows_fewer_places_counts_too(store, path):
+    wide, line = Reservation(path, places=3), Lock(f"{path}/%line")
+    take(wide, "a")
+    waiter = in_thread(take, Reservation(path), "b")
+    wait_until(line.queue)
+
+    assert wide.try_acquire("c", ttl=600) is None
+    wide.release("a")
+    waiter.result(PATIENCE_S)
+
+
+def semaphore(hosts, path):
+    kind = "Redis" if "redis" in hosts else "Sql" if "://" in hosts else "Zk"
+    return getattr(library, f"{kind}Semaphore")(path, permits=2)
+
+
+@pytest.mark.parametrize("other", ["lock", "semaphore", "job", "election"])
+def test_the_path_of_something_else_is_refused(store, path, other):
+    def check(*_):
+        with pytest.raises(QueueConflictError, match="used for something else"):
+            take(Reservation(path), "a")
+        assert () == Reservation(path).holders()
+
+    if other == "job":
+        RunOnce(path).run(bool, slot="batch-1")
+        check()
+    elif other == "election":
+        with LeaderElection(path).lead(timeout=PATIENCE_S):
+            check()
+    elif other == "lock":
+        with Lock(path):
+            check()
+        take(Reservation(path), "a")
+    elif not store.startswith("memory"):
+        semaphore(store, path).resize(3)
+        check()
+
+
+@on("zookeeper")
+def test_on_zookeeper_the_others_refuse_too(store, path):
+    take(Reservation(path), "a")
+    with pytest.raises(QueueConflictError):
+        Lock(path).acquire(timeout=PATIENCE_S)
+    with pytest.raises(QueueConflictError):
+        RunOnce(path).run(bool, slot="batch-1")
+    assert ["a"] == names(Reservation(path))
+
+
+def test_paths_are_independent_also_if_nested_long_or_odd(store, path):
+    paths = [path, f"{path}/below", f"{path}/{quote('%line')}", f"{path}/東京 {{a}}", f"{path}/{'x' * 300}"]
+    for number, one in enumerate(paths):
+        take(Reservation(one), f"\"{number}\\ ' é")
+    assert [[f"\"{number}\\ ' é"] for number in range(5)] == [names(Reservation(one)) for one in paths]
+    assert all(Reservation(one).release(f"\"{number}\\ ' é") for number, one in enumerate(paths))
+
+
+@on("memory")
+def test_bad_input_is_refused_and_stores_nothing(make, path):
+    key = make()
+    for holder in ("", " ", "a\n", "x" * 201, "\ud800", 7, None, b"a"):
+        for call in (partial(key.try_acquire, ttl=1), key.release):
+            with pytest.raises(ConfigError, match="holder must be"):
+                call(holder)
+    for ttl in (0, -1, float("nan"), float("inf"), "1h", True, 4e8, timedelta(0)):
+        with pytest.raises(ConfigError, match="ttl"):
+            key.try_acquire("a", ttl=ttl)
+    with pytest.raises(ConfigError, match="timeout"):
+        key.acquire("a", ttl=1, timeout=-1)
+    for places in (0, 1001, 1.0, True):
+        with pytest.raises(ConfigError, match="places"):
+            make(places=places)
+    for wrong in ("/", f"{path}/%line", f"{path}/%place-1/a", f"{path}/%pause-1", f"{path}/%now"):
+        with pytest.raises(ConfigError, match="path"):
+            Reservation(wrong)
+    assert () == key.holders()
+
+
+def test_redlock_is_refused():
+    with pytest.raises(ConfigError, match="Redlock"):
+        Reservation("/a", client=[f"redis://127.0.0.1:{port}" for port in (1, 2, 3)])
+
+
+def test_it_follows_the_fake_store_and_can_be_pickled(path):
+    key = pickle.loads(pickle.dumps(Reservation(path, places=2)))
+    for _ in range(2):
+        with fake_store():
+            assert () == key.holders()
+            assert [True, True, False] == [bool(key.try_acquire(name, ttl=None)) for name in "abc"]
+    assert 2 == pickle.loads(pickle.dumps(AsyncReservation(path, places=2))).places
