@@ -5,6 +5,7 @@ from __future__ import annotations
 import sqlite3
 import unittest
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -18,6 +19,7 @@ from tests.support.servers.django_site import database as database
 from tests.support.servers.django_site import execute, in_stock
 from tests.support.waiting import PATIENCE_S
 from zkcoord import ConfigError, Coordinator, GrantLostError, SqlLock, ZkLock, hold_until_commit
+from zkcoord._core.status import LossReason
 
 
 @pytest.fixture
@@ -65,6 +67,18 @@ def test_a_lost_grant_is_not_committed(lock: ZkLock) -> None:
         lock.break_holder(grant.token)
         assert grant.lost.wait(PATIENCE_S)
     assert [] == in_stock()
+
+
+def test_a_callback_after_the_commit_may_take_the_lost_lock_but_the_body_may_not(lock: ZkLock) -> None:
+    taken = []
+    with hold_until_commit(lock, connection) as grant:
+        transaction.on_commit(lambda: grant._hold.lose(LossReason.REVOKED))
+        transaction.on_commit(lambda: taken.append(lock.acquire().release()))
+    with suppress(GrantLostError), hold_until_commit(lock, connection) as grant:
+        grant._hold.lose(LossReason.REVOKED)
+        taken.append(lock.acquire().release())
+
+    assert [True] == taken
 
 
 def test_a_commit_that_the_database_refuses_is_an_error_and_releases(lock: ZkLock, zk: KazooClient) -> None:

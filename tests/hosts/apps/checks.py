@@ -53,9 +53,9 @@ def unusual_lines(lines, usual):
 
 
 def shared_locks(logs):
-    """No fault excuses two callers inside one lock."""
+    """No fault excuses two callers that meet in one lock."""
     if lines := [line for log in logs for line in log.splitlines() if SHARED_LOCK in line]:
-        yield "callers shared a lock, " + some(lines)
+        yield "callers met in a lock, " + some(lines)
 
 
 def job_alarms(results):

@@ -23,8 +23,8 @@ CONSOLE_LANGUAGES = frozenset({"console", "bash", "sh", "shell", "text"})
 #: How examples name the reader's Redis. Tests put a server of their own in its place.
 LOCAL_REDIS = "redis://localhost:6379"
 
-#: The warning that two callers are inside one lock. No program of the manual may log it.
-SHARED_LOCK = "grant.shared_by_callers"
+#: In the error for a second caller on the thread of a lock's holder. No program of the manual may get it.
+SHARED_LOCK = "both would be inside"
 
 
 @dataclass(frozen=True)
