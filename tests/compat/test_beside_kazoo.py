@@ -192,6 +192,7 @@ INSIDE = {
     keeps_no_object: (HOLDER, HOLDER, BOTH),
     makes_an_object_for_each_run: (HOLDER, HOLDER, TWICE),
     checks_in_a_block_and_works_on: (HOLDER, HOLDER, BOTH),
+    serves_a_health_page: (HOLDER, HOLDER, BOTH),
     stops_when_lost: (HOLDER, HOLDER, RIVAL),
     releases_when_suspended: (RIVAL, RIVAL, RIVAL),
     gives_up_and_keeps_the_object: (NOBODY, NOBODY, RIVAL),
@@ -202,12 +203,11 @@ INSIDE = {
     checks_between_steps: (HOLDER, (HOLDER, RIVAL), (BOTH, RIVAL)),
     gives_up_and_drops_the_object: (NOBODY, (NOBODY, RIVAL), RIVAL),
     # These have two holders where kazoo has one. The manual warns of them.
-    serves_a_health_page: (HOLDER, (HOLDER, BOTH), BOTH),
     waits_for_its_own_lock: (HOLDER, (HOLDER, TWICE), (BOTH, TWICE)),
     resets_is_acquired_and_works_on: ((HOLDER, BOTH), (HOLDER, BOTH), BOTH),
 }
 
-#: We give up a session that is not served, and kazoo keeps it.
+#: We give up a session that is not served if the program can hear of that, and kazoo keeps it.
 INSIDE_WITHOUT_QUORUM = {stops_when_lost: (HOLDER, RIVAL), acquires_and_releases: (HOLDER, BOTH)}
 
 #: With kazoo's lock or ours, these hold the lock to the end of their session.
@@ -258,6 +258,39 @@ def connect(stack, hosts):
 def is_free(rival, path):
     lock = rival.WriteLock(path)
     return lock.acquire(blocking=False) and lock.release()
+
+
+@pytest.mark.timing
+def test_session_is_kept_without_a_quorum_while_an_unaware_holder_has_no_listener():
+    with ExitStack() as stack:
+        server = stack.enter_context(EmbeddedServer(tick_time=0.2))
+        proxy = stack.enter_context(FaultProxy("127.0.0.1", server.port))
+        names = "unaware", "watch", "block", "listener", "aware", "released"
+        clients = {name: compat.install(connect(stack, proxy.hosts)) for name in names}
+        sessions = {name: client.client_id for name, client in clients.items()}
+        locks = {name: client.Lock(f"/{name}") for name, client in clients.items()}
+        stack.enter_context(suppress(compat.LockLostError))
+        stack.enter_context(locks["block"])
+        for name in set(names) - {"block"}:
+            assert locks[name].acquire()
+            stack.callback(locks[name].release)
+        clients["watch"].DataWatch("/settings", lambda *_: None)
+        states_of(clients["listener"])
+
+        server.stop()  # the proxy still accepts connections
+        wait_until(lambda: "LOST" == clients["listener"].state)
+        for lock in locks.values():  # a health page
+            assert not in_thread(getattr, lock, "is_acquired").result(PATIENCE_S)
+        assert not locks["aware"].is_acquired
+        locks["released"].release()
+        wait_until(lambda: "LOST" == clients["aware"].state == clients["released"].state)
+        server.start()
+        wait_until(lambda: all(client.connected for client in clients.values()))
+
+        kept = [name for name in names if sessions[name] == clients[name].client_id]
+        assert ["unaware", "watch", "block"] == kept
+        rival = connect(stack, server.hosts)
+        assert not any(is_free(rival, f"/{name}") for name in kept)
 
 
 @pytest.mark.timing
