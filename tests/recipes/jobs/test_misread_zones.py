@@ -197,6 +197,13 @@ def test_an_hourly_job_goes_on_without_the_host_that_is_ahead(runs_of):
     assert [0.5, 1.5, 2.5, 4, 5, 6] == [(at - NEW_YEAR) / 3_600 for _, at in runs]
 
 
+def test_times_that_the_host_ahead_has_missed_run_on_the_other(runs_of):
+    """Shanghai is eight hours ahead, and comes up between its 12:00 and 17:00."""
+    runs = runs_of("0 10,12,17 * * *", {"Asia/Shanghai": (30, 48), "UTC": (0, 48)})
+
+    assert [10, 12, 17, 33, 34, 36] == [(at - NEW_YEAR) / 3_600 for _, at in runs]
+
+
 def test_a_repetition_by_hand_is_of_the_newest_run(mount):
     mount("America/New_York")
     last = slot_of("30 1 * * *", NEW_YEAR + 7 * 3_600)

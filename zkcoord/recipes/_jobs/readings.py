@@ -6,8 +6,8 @@ if the hosts' tzdata differ. To refuse such a host could stop a whole fleet. So 
 of the host that made it. The host whose clock is ahead reaches each time first, and the others find it taken.
 
 If the next run of that plan is missed, the next host to start takes over, even with a time that has run: else an hourly
-job would stand still for as many hours as the readings differ. When the host that is ahead returns, the times between
-the two clocks have no run. In both cases the job keeps its pace.
+job would stand still for as many hours as the readings differ. When the host that is ahead returns, the others still
+run the times between the two clocks, as far as the job's short history shows that they were left out.
 """
 
 from contextlib import suppress
@@ -23,17 +23,25 @@ _ZONES_S = 26 * 3_600.0
 
 
 def taken_as(slot: Slot, history: History) -> Slot | None:
-    """Return the job's newest slot, if a host with another reading has begun it for the time of this one."""
+    """Return the slot that stands for this one's time, if a host with another reading has reached that first."""
     plan, begun = history.plan, {run.slot for run in history.runs}
-    if plan is None or plan.slot not in begun or slot.name in begun:
+    if plan is None or plan.slot not in begun or slot.name in begun or plan.due > slot.asked + _ZONES_S:
         return None
-    found = _other_reading(slot, history)
-    if found is None or found[0].around(slot.due)[0] == slot.due:  # a moment that both plan is one slot
+    if (found := _other_reading(slot, history)) is None:
         return None
-    is_reached = slot.due <= max(plan.due + found[1], plan.asked + EARLY_S)
+    there, ahead_s = found
     # A start that is late for its own slot may be an early one for the job's next.
     meant_for = slot.asked + EARLY_S if slot.asked > slot.due + EARLY_S else slot.due
-    if (is_reached or slot.is_forced) and meant_for < plan.next_at and plan.due <= slot.asked + _ZONES_S:
+    if meant_for >= plan.next_at or _is_planned(there, slot.due):  # A moment that both plan is one slot.
+        return None
+    due, is_reached = slot.due - ahead_s, slot.due <= max(plan.due + ahead_s, plan.asked + EARLY_S)
+    if (
+        min(run.asked for run in history.runs) < due < plan.due
+        and not slot.is_forced
+        and _is_planned(there, due)
+    ):
+        return replace(slot, name=there.name(due), due=due, plan=plan, is_exact=False)
+    if is_reached or slot.is_forced:
         return replace(slot, name=plan.slot, due=plan.due, plan=plan, is_exact=False)
     return None
 
@@ -46,7 +54,7 @@ def plan_of_run(slot: Slot, history: History) -> Plan | None:
     is behind would add the end of its own window to a schedule such as "*/10 8-18 * * *".
     """
     plan = slot.plan
-    if plan is None or history.plan is None:
+    if plan is None or history.plan is None or plan.slot != slot.name:  # `taken_as` has kept the job's plan
         return plan
     if (found := _other_reading(slot, history)) and found[1] > 0:
         last, following = found[0].around(slot.due)
@@ -85,6 +93,10 @@ def _likely_offset(table: Timetable, plan: Plan, here_s: float) -> float | None:
     # Those releases read Etc/UTC from its file, even in CRON_TZ.
     nearest = min(last, following, key=lambda time: abs(time - plan.due))
     for offset_s in (offset_at(plan.zone, plan.due), here_s + nearest - plan.due):
-        if abs(offset_s) < 86_400 and replace(table, offset_s=offset_s).around(plan.due)[0] == plan.due:
+        if abs(offset_s) < 86_400 and _is_planned(replace(table, offset_s=offset_s), plan.due):
             return offset_s
     return None
+
+
+def _is_planned(table: Timetable, moment: float) -> bool:
+    return table.around(moment)[0] == moment
