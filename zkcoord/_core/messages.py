@@ -85,6 +85,7 @@ class Listed(Message):
 
     `limit` is a semaphore's recorded limit: None if the directory has no data, 0 if it has other data.
     `is_watched` is set if this very read has set a watch on the children.
+    `count` is the number of all children, if those behind the acquire's member are left out.
     """
 
     prefix: str
@@ -92,6 +93,7 @@ class Listed(Message):
     children: Sequence[str] | None
     limit: int | None = None
     is_watched: bool = False
+    count: int = 0
 
 
 @dataclass(eq=False, repr=False)

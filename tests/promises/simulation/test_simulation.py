@@ -22,7 +22,8 @@ from tests.promises.simulation.wasteful_rules import WASTEFUL
 from tests.promises.simulation.weaker_rules import WEAKER, FromTheCreateAlone
 from tests.support.samples.seeds import SEED
 from zkcoord._core.deadline import SessionDeadline
-from zkcoord._stores.zookeeper.session import session
+from zkcoord._stores.zookeeper.session import acquire, mirrors, session, turnstile
+from zkcoord._stores.zookeeper.session.mirrors import Mirrors
 
 #: The same ones in each ordinary run, so that a red run is the fault of the change; mutants get more.
 COUNT = int(os.environ.get("ZKCOORD_SIMULATION_SEEDS", "1000"))
@@ -109,3 +110,26 @@ def test_schedules_are_worth_playing() -> None:
     assert sum(world.grants for world in worlds) > 50
     assert sum("***" in "".join(world.log) for world in worlds) > 50
     assert sum("lost (deadline)" in "".join(world.log) for world in worlds) > 25
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1800)
+def test_no_schedule_breaks_a_promise_if_each_queue_counts_as_long(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its waiters then decide by their session's copy of the queue."""
+
+    class AlwaysCrowded(int):
+        def __lt__(self, acquires):
+            return True
+
+    asked, ask = [], Mirrors.ask
+    monkeypatch.setattr(Mirrors, "ask", lambda *arguments: asked.append(ask(*arguments)))
+    monkeypatch.setattr(acquire, "MOST_THREADS", AlwaysCrowded(acquire.MOST_THREADS))
+    monkeypatch.setattr(turnstile, "LONG_QUEUE", -1)
+    monkeypatch.setattr(turnstile.Joining, "is_long", True)
+    monkeypatch.setattr(mirrors, "_NAMES_FOR_A_WATCH", 0)
+
+    for plan in map(plan_of, range(SEED, SEED + COUNT // 2)):
+        if plan.kind in ("semaphore", "read/write") and fault_of(plan):
+            pytest.fail(explain(plan))
+
+    assert asked

@@ -6,6 +6,8 @@ from struct import Struct
 
 from kazoo.security import ACL
 
+from zkcoord._stores.zookeeper.rules.mirror import DELETED_WRAPS, Stat
+
 CREATE, DELETE, EXISTS, GET_DATA, SET_DATA, GET_CHILDREN = 1, 2, 3, 4, 5, 8
 SYNC, PING, GET_CHILDREN2, MULTI, CREATE2, REMOVE_WATCHES, CREATE_CONTAINER = 9, 11, 12, 14, 15, 18, 19
 
@@ -121,14 +123,16 @@ def stat(data: bytes, at: int) -> tuple[int, int]:
     return _STAT.unpack_from(data, at)
 
 
-#: `deleted_children` counts modulo this.
-DELETED_WRAPS = 2**31
-
-
 def deleted_children(data: bytes, at: int) -> int:
     """Return how many children of a node were ever deleted, from its stat: ``cversion`` counts creates and deletes."""
     changes, present = _INT.unpack_from(data, at + 36)[0], _INT.unpack_from(data, at + 56)[0]
     return int((changes - present) // 2 % DELETED_WRAPS)
+
+
+def directory(data: bytes, at: int) -> Stat:
+    """Return what a stat says about a node's children and data."""
+    count = _INT.unpack_from(data, at + 56)[0]
+    return Stat(count, deleted_children(data, at), _ZXIDS.unpack_from(data, at)[1])
 
 
 def version(data: bytes, at: int) -> int:
@@ -142,10 +146,10 @@ def zxids(data: bytes, at: int) -> tuple[int, int]:
     return _ZXIDS.unpack_from(data, at + 4 + len(node(data, at)[0]))
 
 
-def parent_written(data: bytes, at: int) -> int:
-    """Return the transaction that last wrote the parent's data from the reply to a GET_CHILDREN2."""
+def behind_children(data: bytes, at: int) -> int:
+    """Return where the stat begins in the reply to a GET_CHILDREN2."""
     names = children(data, at)
-    return int(_ZXIDS.unpack_from(data, at + 4 + 4 * len(names) + len("".join(names).encode()))[1])
+    return at + 4 + 4 * len(names) + len("".join(names).encode())
 
 
 def node(data: bytes, at: int) -> tuple[bytes, int]:
