@@ -246,6 +246,14 @@ class Checks:
                 bank.take_away(grant)
         assert [(1,)] == ask(bank.server, "SELECT id FROM receipt")
 
+    @each_way
+    def test_write_of_a_late_listener_is_fenced(self, bank, under):
+        session = Session(binds={Base: bank.engine})
+        with pytest.raises(GrantLostError), under(bank.lock(), session) as grant:  # noqa: PT012
+            event.listen(session, "before_commit", lambda _: session.add(Receipt(id=1)))
+            bank.take_away(grant)
+        assert [] == ask(bank.server, "SELECT id FROM receipt")
+
     def test_session_on_a_connection_that_has_read_is_fenced(self, bank):
         with bank.engine.connect() as connection, Session(connection) as session:
             purse = session.get(Purse, 1)
