@@ -253,9 +253,10 @@ def test_fence_takes_connections_of_mysqls_own_driver_and_of_mariadbs(
 
         def execute(self, statement: str, values: dict[str, Any]) -> None:
             statements.append(statement % values)
+            self.rows = [("shop", "root@%", 0) if "database()" in statement else (1,)]
 
-        def fetchone(self) -> tuple[int]:
-            return (1,)
+        def fetchone(self) -> object:
+            return self.rows.pop() if self.rows else None
 
     connection = type("Connection", (Connection,), {"__module__": module, **state})()
     assert SqlBackend(connect).fence(connection, name="/a", owner="me", token=3)

@@ -91,7 +91,7 @@ def test_pool_of_asyncpg_marks_its_connections_otherwise():
 
 
 def test_pymysql_hides_its_socket(caplog):
-    cursor = SimpleNamespace(execute=lambda *_: None, fetchone=None, fetchall=None)
+    cursor = SimpleNamespace(execute=lambda *_: None, fetchone=[None, (1, "shop")].pop, fetchall=None)
     members = {"__module__": "pymysql.connections", "cursor": lambda _: cursor, "thread_id": lambda _: 1}
     Session(type("Connection", (), {**members, "client_flag": 0})())
     assert "Connection._sock" in warnings(caplog)[0]

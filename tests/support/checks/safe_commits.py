@@ -307,6 +307,7 @@ class Checks:
             mine = driver if is_raw else connection
             with pytest.raises(GrantLostError), hold_until_commit(lock, mine) as grant:  # noqa: PT012
                 driver.cursor().execute("SET search_path = public" if bank.is_postgres else "USE shop")
+                grant.fence(mine)
                 grant.token -= 1
 
     @each_way
