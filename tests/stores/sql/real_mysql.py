@@ -14,7 +14,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.checks import batches, guest, new_paths, safe_commits, session_defaults, used_paths
+from tests.support.checks import (
+    batches,
+    guest,
+    mysql_tls,
+    new_paths,
+    safe_commits,
+    session_defaults,
+    used_paths,
+)
 from tests.support.checks.guest import ask, locked_table, new_user, url_of
 from tests.support.checks.section import Section
 from tests.support.checks.token_floor import check_released_rows
@@ -119,6 +127,26 @@ def test_certificate_of_mysqls_own_authority(mysql, monkeypatch):
     assert SqlLock("/tls", client=f"{url}VERIFY_CA").acquire(timeout=PATIENCE_S).release()
     with pytest.raises(ConfigError):  # the certificate names no host
         SqlLock("/tls", client=f"{url}VERIFY_IDENTITY").acquire(timeout=PATIENCE_S)
+
+
+#: MySQL 8.4 has no switch for TLS. It offers none without a version of it.
+NO_TLS = "--tls-version="
+
+
+@pytest.fixture(scope="module")
+def plain():
+    with mysql_tls.serving(MySql, NO_TLS)() as server:
+        yield server
+
+
+@pytest.mark.parametrize("demand", mysql_tls.DEMANDS)
+def test_server_without_tls_gets_no_login(mysql, plain, driver, demand):
+    mysql_tls.check_refused_before_the_login(plain, driver, demand, mysql.folder / "data/ca.pem")
+
+
+def test_demand_for_tls_is_met_or_refused(mysql, driver):
+    mysql_tls.check_is_encrypted(mysql, driver)
+    mysql_tls.check_server_that_loses_its_tls(mysql, driver, [NO_TLS])
 
 
 def zkcoord(mysql, *words):

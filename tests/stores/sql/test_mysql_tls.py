@@ -1,0 +1,75 @@
+"""A MySQL URL that demands TLS gets TLS or an error, with each driver that is installed."""
+
+import shutil
+import tempfile
+from pathlib import Path
+
+import pymysql
+import pytest
+
+from tests.support.checks import mysql_tls
+from tests.support.checks.guest import url_of
+from tests.support.servers.databases import MariaDb
+from zkcoord import ConfigError
+
+pytestmark = pytest.mark.system
+
+
+@pytest.fixture(scope="module")
+def folder():
+    """Not pytest's, which the server's user cannot read."""
+    folder = Path(tempfile.mkdtemp())
+    folder.chmod(0o755)
+    yield folder
+    shutil.rmtree(folder)
+
+
+@pytest.fixture(scope="module")
+def secure(started, folder):
+    return started(mysql_tls.serving(MariaDb, *mysql_tls.certify(folder)))
+
+
+@pytest.fixture(scope="module")
+def plain(started):
+    return started(mysql_tls.serving(MariaDb, "--skip-ssl"))
+
+
+@pytest.fixture(params=["pymysql", "mysqldb", "aiomysql", "pymysql 1.1"])
+def driver(request, monkeypatch):
+    name = request.param.split()[0]
+    pytest.importorskip({"mysqldb": "MySQLdb"}.get(name, name))
+    monkeypatch.setattr("zkcoord._stores.sql.url._engines", {})
+    if request.param == "pymysql 1.1":  # it takes a demand for a wish, as the other two do
+        connect = pymysql.Connection.connect
+        monkeypatch.setattr(pymysql, "VERSION", (1, 1, 1))
+        monkeypatch.setattr(
+            pymysql.Connection,
+            "connect",
+            lambda self: (
+                vars(self).update(_ssl_required=False, client_flag=self.client_flag & ~2048) or connect(self)
+            ),
+        )
+    return name
+
+
+@pytest.mark.parametrize("demand", [*mysql_tls.DEMANDS, "ssl_ca=CA"])
+def test_server_without_tls_gets_no_login(plain, secure, folder, driver, demand):
+    mysql_tls.check_refused_before_the_login(plain, driver, demand, folder / "cert")
+
+
+def test_server_with_tls_gets_it(secure, driver):
+    mysql_tls.check_is_encrypted(secure, driver)
+
+
+def test_server_that_loses_its_tls_is_refused(secure, driver):
+    mysql_tls.check_server_that_loses_its_tls(secure, driver, ["--skip-ssl"])
+
+
+@pytest.mark.parametrize("mode", ["PREFERRED", "DISABLED"])
+def test_url_without_a_demand_needs_no_tls(plain, driver, mode):
+    assert mysql_tls.take(f"{url_of(plain, driver, 'root')}?ssl-mode={mode}")
+
+
+def test_socket_without_tls_is_refused(plain, driver):
+    with pytest.raises(ConfigError):
+        mysql_tls.take(f"mysql+{driver}://root@/shop?unix_socket={plain.folder}/socket&ssl=true")

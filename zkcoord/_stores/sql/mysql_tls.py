@@ -1,0 +1,74 @@
+"""
+Gives a MySQL URL that demands TLS either that or an error.
+
+If the server offers no TLS, these go on to log in without it: aiomysql, PyMySQL before 1.2, and mysqlclient with
+MariaDB's library unless it verifies the certificate. None of them can be stopped between the server's greeting and the
+login. So zkcoord reads a greeting itself before a URL's first login, and checks each connection before it uses it.
+"""
+
+import socket
+import sys
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from zkcoord._runtime import signals
+from zkcoord.errors import ConfigError
+
+#: The flag of a server that offers TLS, which a client that wants it then uses. Source: MySQL's ``CLIENT_SSL``.
+_OFFERS_TLS = 1 << 11
+
+#: Longest wait for a greeting in seconds, unless the URL has a ``connect_timeout``.
+_GREETING_S = 5.0
+
+_NO_TLS = (
+    "the URL demands TLS, but the server offers none: enable TLS there, or drop that option from the URL"
+)
+
+
+def needs_guard(driver: str, options: Mapping[str, Any]) -> bool:
+    """Return whether a driver's keyword arguments demand TLS, and the driver may not insist on it."""
+    if driver == "pymysql" and sys.modules["pymysql"].VERSION >= (1, 2):
+        return False
+    if "ssl_mode" in options:
+        return bool(options["ssl_mode"] == "REQUIRED")
+    is_demanded = any(map(options.get, ("ssl", "ssl_verify_cert", "ssl_verify_identity")))
+    return driver in ("mysqldb", "pymysql", "aiomysql") and is_demanded and not options.get("ssl_disabled")
+
+
+class TlsGuard:
+    """For one URL. Needs no lock: a race costs one more greeting."""
+
+    def __init__(self, driver: str, options: Mapping[str, Any]) -> None:
+        self._driver, self._options = driver, options
+        self._was_offered = False
+
+    def connect(self, connect: Callable[[], Any]) -> Any:
+        """Return the result of `connect`, if that is encrypted."""
+        if not self._was_offered and not self._may_offer_tls():
+            raise ConfigError(_NO_TLS)
+        connection = connect()
+        flags = getattr(connection, "driver_connection", connection).server_capabilities
+        self._was_offered = is_offered = bool(flags & _OFFERS_TLS)
+        if not is_offered:
+            with signals.ignoring_errors():
+                connection.close()
+            raise ConfigError(_NO_TLS)
+        return connection
+
+    def _may_offer_tls(self) -> bool:
+        """Read the server's greeting. If there is none, the driver is to report why."""
+        options = self._options
+        host = options.get("host")
+        is_socket = options.get("unix_socket") or (host == "localhost" and self._driver == "mysqldb")
+        port = options.get("port", None if "read_default_file" in options else 3306)
+        if is_socket or not (host and port):
+            return True
+        with signals.ignoring_errors():
+            timeout_s = options.get("connect_timeout") or _GREETING_S
+            with socket.create_connection((host, port), timeout_s) as end, end.makefile("rb") as stream:
+                greeting = stream.read(int.from_bytes(stream.read(4)[:3], "little"))
+            # The protocol's version, the server's version up to a NUL, 13 bytes, and the first two of the flags.
+            rest = greeting.partition(b"\0")[2]
+            if greeting[0] == 10 and len(rest) >= 15:
+                return bool(int.from_bytes(rest[13:15], "little") & _OFFERS_TLS)
+        return True
