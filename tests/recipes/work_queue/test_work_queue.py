@@ -15,7 +15,7 @@ import os
 import threading
 import time
 import weakref
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 import pytest
 from kazoo.client import KazooClient
@@ -397,6 +397,43 @@ def test_closing_gives_back_and_ends_pending_claims(queue, other, path, zk):
         item.ack()
     assert [b"work"] == drain(other)
     assert 1 == len(zk.get_children(f"{path}/consumers"))
+
+
+@pytest.mark.parametrize("closer", ["another thread", "the body"])
+@pytest.mark.parametrize("ending", ["finishes", "sees the loss", "raises"])
+def test_closing_leaves_an_item_claimed_while_its_with_runs(queue, other, path, zk, ending, closer):
+    queue.put(b"work")
+    errors = {"sees the loss": GrantLostError, "raises": ZeroDivisionError}
+    outcome = pytest.raises(errors[ending]) if ending in errors else nullcontext()
+    with outcome, queue.claim(timeout=PATIENCE_S) as item:
+        queue.close() if closer == "the body" else in_thread(queue.close).result(PATIENCE_S)
+        rival = other.try_claim()
+        if ending == "sees the loss":
+            assert item.lost
+        elif ending == "raises":
+            raise ZeroDivisionError
+
+    assert rival is None
+    wait_until(lambda: [] == zk.get_children(f"{path}/claims"))
+    assert [b"work"] * (ending in errors) == drain(other)
+    other.close()
+    assert [] == zk.get_children(f"{path}/consumers")
+
+
+def test_no_body_begins_while_the_queue_closes(queue, other):
+    queue.put(b"work")
+    item = queue.claim(timeout=PATIENCE_S)
+    check = item.check
+
+    def close_after_the_check():
+        check()
+        del item.check
+        queue.close()
+
+    item.check = close_after_the_check
+    with pytest.raises(GrantLostError, match="closed"), item:
+        pytest.fail("another consumer may have it")
+    assert [b"work"] == drain(other)
 
 
 def test_no_body_runs_without_the_item(queue, zk, path):

@@ -135,6 +135,31 @@ def test_a_thousand_tasks_may_claim_at_once(coordinator, zk, path):
     assert [] == zk.get_children(f"{path}/consumers")
 
 
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_closing_leaves_an_item_claimed_while_its_with_runs(coordinator, zk, path, is_cancelled):
+    async def work(queue, began, may_end):
+        async with await queue.claim(timeout=PATIENCE_S):
+            began.set()
+            await may_end.wait()
+
+    async def main():
+        began, may_end = asyncio.Event(), asyncio.Event()
+        async with AsyncWorkQueue(path, client=coordinator) as other:
+            async with AsyncWorkQueue(path, client=coordinator) as queue:
+                await queue.put(b"work")
+                task = asyncio.create_task(work(queue, began, may_end))
+                await began.wait()
+            assert await other.try_claim() is None
+            task.cancel() if is_cancelled else may_end.set()
+            await asyncio.wait([task])
+            assert task.cancelled() if is_cancelled else task.result() is None
+            await asyncio.to_thread(wait_until, lambda: [] == zk.get_children(f"{path}/claims"))
+            assert int(is_cancelled) == await other.size()
+        assert [] == zk.get_children(f"{path}/consumers")
+
+    asyncio.run(main())
+
+
 def test_a_generator_that_is_closed_leaves_no_consumer(coordinator, zk, path):
     """As after ``break`` in an ``async for``."""
 
