@@ -1,4 +1,4 @@
-"""A call warns if it destroys an application's data. Others do not."""
+"""No recipe destroys an application's data. A `Kept` that was told to take over warns if it does."""
 
 import gzip
 from contextlib import closing
@@ -11,10 +11,10 @@ from tests.support.front_ends.recipe_helpers import in_tasks, on_threads
 from zkcoord import (
     ConfigError,
     ConnectionLostError,
+    QueueConflictError,
     znodes,
 )
-from zkcoord._stores.zookeeper.locks.grant import Transaction
-from zkcoord._stores.zookeeper.znodes import calls_async as _calls_async
+from zkcoord._stores.zookeeper.znodes import calls_async as znodes_calls
 from zkcoord.recipes import Barrier, LeaderElection, ServiceInstance, ServiceRegistry, ServiceType
 from zkcoord.recipes.leader_election_async import AsyncTerm
 from zkcoord.recipes.service_registry import encode
@@ -59,14 +59,44 @@ def register_permanently(make, path, client):
 
 
 @pytest.mark.parametrize("call", [proclaim, open_barrier, register, register_permanently])
-def test_only_destroyed_data_of_an_application_is_logged(make, coordinator, zk, path, caplog, call):
-    curators = [b"10.0.0.7", b"fe80:0:0:0:0:0:0:1%eth0", gzip.compress(b"10.0.0.7")]
-    for number, data in enumerate([DATA, b"12345678", b"", *curators]):
-        zk.create(f"{path}/{number}", data, makepath=True)
+def test_only_data_of_an_application_is_refused(make, coordinator, zk, path, call):
+    for name, data in {"json": DATA, "number": b"12345678"}.items():
+        zk.create(f"{path}/{name}", data, makepath=True)
+        with pytest.raises(QueueConflictError):
+            call(make, f"{path}/{name}", coordinator)
+        assert data == zk.get(f"{path}/{name}")[0]
+    for number, data in enumerate([b"", b"10.0.0.7", b"fe80:0:0:0:0:0:0:1%eth0", gzip.compress(b"10.0.0.7")]):
+        zk.create(f"{path}/{number}", data)
         call(make, f"{path}/{number}", coordinator)
-    call(make, f"{path}/2", coordinator)  # over the recipe's own data
+    call(make, f"{path}/0", coordinator)  # over the recipe's own data
 
-    assert [(DESTROYED, f"{path}/0"), (DESTROYED, f"{path}/1")] == logged(caplog)
+
+def test_ephemeral_znode_of_an_application_is_not_replaced(make, coordinator, zk, path):
+    zk.create(f"{path}/one", DATA, ephemeral=True, makepath=True)
+    with pytest.raises(QueueConflictError):
+        register(make, f"{path}/one", coordinator)
+    assert DATA == zk.get(f"{path}/one")[0]
+
+
+def test_leader_refuses_data_that_comes_in_its_term_until_that_is_moved(make, coordinator, zk, path):
+    election = make(LeaderElection, path, client=coordinator)
+    with election.lead() as term:
+        term.proclaim("first")
+        zk.set(path, DATA)
+        with pytest.raises(QueueConflictError):
+            term.proclaim("second")
+        assert DATA == zk.get(path)[0]
+        zk.set(path, b"")
+        term.proclaim("third")
+        assert "third" == election.leader().value
+
+
+def test_barrier_keeps_data_that_comes_just_before_its_delete(coordinator, zk, path, monkeypatch):
+    delete = znodes.delete
+    monkeypatch.setattr(znodes, "delete", lambda *a, **k: zk.set(path, DATA) and delete(*a, **k))
+    with pytest.raises(QueueConflictError):
+        open_barrier(on_threads, path, coordinator)
+    assert DATA == zk.get(path)[0]
 
 
 @pytest.mark.parametrize("how", ["instance", "host name", "only led", "refused"])
@@ -81,6 +111,7 @@ def test_no_data_of_an_application_is_destroyed(coordinator, zk, root, path, cap
         with LeaderElection(path, client=coordinator).lead():
             pass
     else:
+        zk.set(path, b"")
         zk.set_acls(root, [make_acl("world", "anyone", read=True)])
         with pytest.raises(ConfigError):
             open_barrier(on_threads, path, coordinator)
@@ -88,22 +119,22 @@ def test_no_data_of_an_application_is_destroyed(coordinator, zk, root, path, cap
     assert [] == logged(caplog)
 
 
-@pytest.mark.parametrize("call", [proclaim, open_barrier, register])
-def test_destroyed_data_is_logged_if_the_reply_is_lost(coordinator, zk, path, caplog, monkeypatch, call):
-    owner, name = {
-        proclaim: (Transaction, "commit"),
-        open_barrier: (znodes, "delete"),
-        register: (_calls_async, "note_writes"),
-    }[call]
-    write = getattr(owner, name)
+@pytest.mark.parametrize("is_answered", [True, False])
+def test_kept_that_takes_over_logs_the_data_that_it_destroys(
+    coordinator, zk, path, caplog, monkeypatch, is_answered
+):
+    commit = znodes_calls.transaction_async
 
-    def lose_reply(*arguments, **keywords):
-        monkeypatch.setattr(owner, name, write)
-        write(*arguments, **keywords)
+    async def lose_reply(*arguments, **keywords):
+        monkeypatch.setattr(znodes_calls, "transaction_async", commit)
+        await commit(*arguments, **keywords)
         raise ConnectionLostError("no reply", maybe_applied=True)
 
-    zk.create(f"{path}/one", DATA, makepath=True)
-    monkeypatch.setattr(owner, name, lose_reply)
-    call(on_threads, f"{path}/one", coordinator)
+    zk.create(path, DATA, makepath=True)
+    if not is_answered:
+        monkeypatch.setattr(znodes_calls, "transaction_async", lose_reply)
+    kept = znodes.Kept(path, client=coordinator, takes_over=True)
+    kept.set(b"ours")
+    kept.delete()
 
-    assert [(DESTROYED, f"{path}/one")] == logged(caplog)
+    assert [(DESTROYED, path)] == logged(caplog)

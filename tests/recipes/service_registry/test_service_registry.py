@@ -439,20 +439,18 @@ def test_a_registry_of_a_module_starts_anew_in_each_test(server: EmbeddedServer)
 
 
 @pytest.mark.parametrize("how", ["register", "update"])
-def test_wildcard_address_is_registered_with_a_warning(make_registry, caplog, monkeypatch, how):
-    monkeypatch.setattr("zkcoord._runtime.settings._said", set())
-    wildcards = ["0.0.0.0", "::", "[::]", "0:0:0:0:0:0:0:0"]
-    addresses, registry = (
-        [*wildcards, *wildcards, "127.0.0.1", "::1", "10.0.0.0", "web-1", "", None],
-        make_registry(),
-    )
-
-    for address in addresses:
+def test_wildcard_address_is_refused(make_registry, how):
+    def give(address):
         if how == "register":
             registry.register(ServiceInstance("orders", address, 8080))
         else:
-            registry.register(ServiceInstance("orders", "web-2", 8080)).update(address=address)
+            registry.register(ServiceInstance("orders", "web-1", 8080)).update(address=address)
+
+    addresses, registry = ["127.0.0.1", "::1", "10.0.0.0", "web-1", "", None], make_registry()
+    for address in addresses:
+        give(address)
+    for address in ["0.0.0.0", "::", "[::]", "0:0:0:0:0:0:0:0", "::ffff:0.0.0.0"]:
+        with pytest.raises(ConfigError, match="its own machine"):
+            give(address)
 
     assert set(addresses) == {one.address for one in registry.instances("orders")}
-    told = [one.zkcoord_fields["hint"] for one in caplog.records if one.zkcoord_event == "settings.doubtful"]
-    assert wildcards == [hint.split()[0] for hint in told]

@@ -1,4 +1,4 @@
-"""The timeout of a job's first call begins after its driver is imported, however long that takes."""
+"""The timeout of a recipe's first call begins after its driver is imported, however long that takes."""
 
 import sys
 
@@ -25,7 +25,7 @@ def plain(*_):
 async def task(*_):
     plain()
 
-from zkcoord.recipes import AsyncRunOnce, RunOnce, once
+from zkcoord.recipes import AsyncLeaderElection, AsyncRunOnce, LeaderElection, RunOnce, once
 sys.meta_path.insert(0, SlowImports())
 """
 
@@ -35,6 +35,10 @@ CALLS = {
     "RunOnce": "RunOnce(path, timeout=600).run(plain, slot='day')",
     "RunOnce without a slot": "RunOnce(path, timeout=600).run(plain)",
     "AsyncRunOnce": "asyncio.run(AsyncRunOnce(path, timeout=600).run(task, slot='day'))",
+    "leader": "plain(LeaderElection(path).leader(timeout=600))",
+    "async leader": "plain(asyncio.run(AsyncLeaderElection(path).leader(timeout=600)))",
+    "candidates": "plain(LeaderElection(path).candidates(timeout=600))",
+    "lead": "with LeaderElection(path).lead(timeout=600): plain()",
 }
 
 
