@@ -166,7 +166,11 @@ def test_a_lost_body_does_not_wait_for_itself(me, other, path, kind, timeout):
     }[kind]
     with losing(first):
         lapse(me)
-        assert second.acquire().release()
+        if kind in ("same", "write", "read"):  # these would nest
+            with pytest.raises(GrantLostError, match="first leave"):
+                second.acquire()
+        else:
+            assert second.acquire().release()
 
 
 def test_a_free_permit_does_not_cost_the_lost_one(me, path):
