@@ -92,7 +92,7 @@ class Simulation:
                 options = {
                     "attempts": attempts,
                     "retry_delay": 2,
-                    "fail_everywhere": is_strict,
+                    **({} if is_strict else {"fail_everywhere": False}),
                     "timeout": pick((None, None, 9)),
                 }
                 self.calls[name].append((host, self.fleet.start(caller, slot, host, **options), is_strict))
@@ -115,7 +115,7 @@ class Simulation:
         for at, name in enumerate(names):
             is_finished = any(one.is_finished for one in works if one.slot == name)
             # A newer slot that has waited, and then failed to begin, replaces it as well: that failure is heard.
-            newer = names[at + 1 :]
+            newer = [] if isinstance(name, SlotName) else names[at + 1 :]
             is_replaced = any(one.slot in newer for one in works) or any(any(codes[one]) for one in newer)
             claims = [
                 is_strict and not code
