@@ -44,6 +44,7 @@ TABLES = {
 OF_ZOOKEEPER = {"tree", "sessions", "gc", "revoke", "history"}
 OF_WORK_QUEUES = ("queues", "dead")
 WITHOUT_TABLE = "cron demo elect exporter forget lock-hold pause reschedule resize resume run serve".split()
+WITHOUT_TABLE += ["reserve", "unreserve"]
 
 
 def test_no_command_is_left_out():

@@ -267,3 +267,8 @@ def test_backlog_is_judged_by_its_trend_over_hours(fires, items, alerts):
     values = [str(items(minute)) for minute in range(240)]
     claimed = (value if value == "stale" else "8" for value in values)
     fires(backlog(" ".join(values), " ".join(claimed)), dict.fromkeys(range(120, 240, 4), alerts))
+
+
+def test_a_place_that_is_held_for_hours(fires):
+    ages = {'zkcoord_reservation_hold_age_seconds{path="/restart"}': "0+60x250 stale"}
+    fires(ages, {239: "", 242: "ReservationIsHeldLong", 253: ""})

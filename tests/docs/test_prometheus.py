@@ -42,7 +42,9 @@ class Scraper:
         notes = tuple(Note("/a", "copying", now - timedelta(seconds=ago), None) for ago in (3, 60, 5))
         jobs = (Job("/b", History((run,), failures=1, failed_at=0.0)),)
         backlogs = (Backlog("/c", 3, 1, 2),)
-        return Found(None, 0.1, 3, 0.01, 0.0, 2, 0, now, (row,), (1, 1), 0, jobs, notes, backlogs=backlogs)
+        paused = Row("/d", "reservation", 1, 1, now, now, None, (replace(holder, kind="pause"),))
+        more = {"backlogs": backlogs, "reservations": (paused,)}
+        return Found(None, 0.1, 3, 0.01, 0.0, 2, 0, now, (row,), (1, 1), 0, jobs, notes, **more)
 
 
 def samples() -> list[Sample]:

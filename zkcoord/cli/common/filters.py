@@ -11,7 +11,7 @@ from zkcoord._runtime.settings import HIDDEN
 from zkcoord.cli.common.views import View
 
 #: The options that leave out rows.
-_FILTERS = ("--held", "--holding", "--waiting", "--host", "--filter", "--older-than")
+_FILTERS = ("--held", "--holding", "--waiting", "--host", "--filter", "--older-than", "--reserved")
 
 
 def naming_filters(view: View) -> View:

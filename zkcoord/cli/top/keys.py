@@ -7,6 +7,7 @@ from typing import Literal
 
 from zkcoord._lock.members import Member
 from zkcoord._stores.zookeeper.monitoring.table import Row
+from zkcoord.cli.common.reservations import how_to_end, is_reservation
 
 #: The values of ``--sort``.
 ORDERS = ("waiters", "age", "path")
@@ -146,6 +147,8 @@ class Controls:
             self.message = "nobody holds a lock here"
         elif not holders[0].holds:
             self.message = "this is a waiter: choose a holder"
+        elif is_reservation([holders[0]]):
+            self.message = f"this is a reservation: use {how_to_end(holders[0])}"
         else:
             self.intent = Intent(verb, holders[0])
 
