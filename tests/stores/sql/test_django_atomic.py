@@ -4,6 +4,7 @@ import gc
 import sqlite3
 import unittest
 from contextlib import closing, nullcontext
+from functools import partial
 
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
@@ -13,6 +14,7 @@ from django.test import TestCase
 import zkcoord
 from tests.support.servers.django_site import database as database
 from tests.support.servers.django_site import execute, in_stock
+from tests.support.waiting import PATIENCE_S
 from zkcoord import ConfigError, SqlLock, SqlReadWriteLock, SqlSemaphore, hold_until_commit
 from zkcoord._stores.leases import django_atomic as atomic
 from zkcoord._stores.leases.server import forget_servers
@@ -154,6 +156,17 @@ def test_on_sqlite_a_job_is_refused_in_a_block_that_has_not_used_the_file(kind, 
         WRITERS[kind]()
     assert [] == in_stock()
     WRITERS[kind]()
+    assert [(5,)] == in_stock()
+
+
+@pytest.mark.parametrize("wrap", [zkcoord.locked, partial(once, slot="1000d")], ids=["lock", "job"])
+def test_a_url_of_the_same_file_is_refused_too_once_it_has_connected(tmp_path, wrap):
+    url = f"sqlite:///{tmp_path}/stock.db"
+    SqlLock("/first", client=url).acquire().release()
+    with transaction.atomic():
+        under(SqlLock("/a", client=url))
+        with pytest.raises(ConfigError, match="on SQLite"):
+            wrap("/b", client=url, timeout=PATIENCE_S)(sell)()
     assert [(5,)] == in_stock()
 
 
