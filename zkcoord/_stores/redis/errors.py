@@ -8,7 +8,7 @@ from zkcoord._stores.leases.refusals import Verdict, describe
 COMMANDS = (
     "eval evalsha time exists del get mget set getrange setrange expire pexpire pttl scan"
     " hget hgetall hmget hset hdel hkeys zadd zrem zrange zrank zscore publish subscribe pubsub|numsub"
-    " select asking cluster|slots cluster|myid"
+    " info select asking cluster|slots cluster|myid"
 ).split()
 
 #: redis-py turns the codes that it knows into classes, and leaves the others at the start of the text. Redis 6 has the
