@@ -23,6 +23,7 @@ from tests.tools.bench import (
     loops,
     permits,
     redis_threads,
+    reservations,
     stores,
     timers,
     usage,
@@ -36,7 +37,7 @@ from tests.tools.bench.revisions import beside, cases_against
 
 CASES = general.CASES | stores.CASES | permits.CASES | timers.CASES | usage.CASES | listings.CASES
 CASES |= bursts.CASES | loops.CASES | databases.CASES | giving_up.CASES | batches.CASES | claimers.CASES
-CASES |= redis_threads.CASES | {"work-queue": work_queues.RATE}
+CASES |= redis_threads.CASES | reservations.CASES | {"work-queue": work_queues.RATE}
 
 #: The cases that have a figure in docs/concepts/performance.md. By default, each takes at least five turns.
 PAGE = (

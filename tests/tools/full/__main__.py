@@ -246,6 +246,13 @@ RUNS = {
         2_000,
         "seeds of a job in virtual time, whose hosts die, pause, lose records, read stale ones and are deployed",
     ),
+    "reservations": Run(
+        "tests/recipes/reservation/test_random_faults.py",
+        "ZKCOORD_RESERVATION_FAULTS",
+        50,
+        200,
+        "kills, pauses, lost answers and restarts under a reservation, on an ensemble, Redis and PostgreSQL",
+    ),
     "children": Run(
         "tests/recipes/test_config_watch.py::test_many_children",
         "ZKCOORD_WATCHED_CHILDREN",
