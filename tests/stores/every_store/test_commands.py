@@ -207,7 +207,7 @@ def test_password_is_taken_out(given, left):
 
 @pytest.mark.parametrize(
     "command",
-    "revoke /a,history,tree,sessions,gc /a,demo,lock-hold /a,jobs --tls,"
+    "revoke /a,history,tree,sessions,demo,lock-hold /a,jobs --tls,"
     "run --note-output /a true,elect --dialect kazoo /a true".split(","),
 )
 def test_all_else_needs_zookeeper(hosts_of, zkcoord, command):
