@@ -8,8 +8,10 @@ import pytest
 
 import zkcoord
 from tests.support.servers.databases import Redis
+from tests.support.servers.redis_cluster import start_cluster
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import ConfigError, ConnectionLostError, RedisLock
+from zkcoord._stores.redis.cluster import slot_of
 from zkcoord.recipes import once
 
 pytestmark = pytest.mark.system
@@ -165,6 +167,23 @@ def test_wrong_value_of_the_variable_is_named(cache, monkeypatch):
     monkeypatch.setenv("ZKCOORD_ALLOW_EVICTION", "maybe")
     with pytest.raises(ConfigError, match="ZKCOORD_ALLOW_EVICTION must be"):
         KINDS["lock"](cache.url(), PATIENCE_S)
+
+
+def test_each_node_of_a_cluster_counts_by_itself(started):
+    def is_granted(path):
+        try:
+            return RedisLock(path, client=url).acquire(timeout=PATIENCE_S).release()
+        except ConfigError:
+            return False
+
+    nodes = start_cluster(started)
+    full, url = Cache(nodes[2]), f"redis://127.0.0.1:{nodes[0].port}"
+    paths = [f"/{number}" for number in range(10)]
+    is_there = [slot_of(f"{{{path}}}") >= 2 * 5462 for path in paths]
+    with full.admin:
+        full.admin.setrange(f"{{{paths[is_there.index(True)]}}}", 20_000_000, "x")
+        full.admin.config_set("maxmemory", int(full.admin.info("memory")["used_memory"] / 0.95))
+    assert [not one for one in is_there] == [is_granted(path) for path in paths]
 
 
 def test_redlock_needs_a_majority_with_room(caches):

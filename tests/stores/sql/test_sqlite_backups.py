@@ -2,6 +2,7 @@
 
 import shutil
 import sqlite3
+import time
 from contextlib import closing
 from functools import partial
 
@@ -9,6 +10,7 @@ import pytest
 
 from tests.support.waiting import PATIENCE_S
 from zkcoord import SqlLock, SqlReadWriteLock, SqlSemaphore
+from zkcoord._stores.sql import sqlite_file
 from zkcoord._stores.sql.backend import SqlBackend
 from zkcoord.recipes import once
 
@@ -53,6 +55,14 @@ def test_copy_after_a_lock_has_its_rows(file, use, has_table):
     if has_table:
         run(file, TABLE)
     use(f"sqlite:///{file}", lambda: run(file, TABLE, "INSERT INTO sales VALUES ('tea')"))
+    assert [("tea",)] == rows_in_a_copy(file)
+
+
+def test_table_that_comes_after_many_locks_is_found(file):
+    for _ in range(sqlite_file._EAGER_LOOKS):
+        USES["lock"](f"sqlite:///{file}", lambda: None)
+    run(file, TABLE, "INSERT INTO sales VALUES ('tea')")
+    USES["lock"](f"sqlite:///{file}", lambda: time.sleep(2 * sqlite_file._LOOK_S))
     assert [("tea",)] == rows_in_a_copy(file)
 
 
