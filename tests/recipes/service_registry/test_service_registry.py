@@ -26,6 +26,7 @@ from zkcoord import (
 )
 from zkcoord.coordinator import redirected
 from zkcoord.recipes import Counter, ServiceInstance, ServiceRegistry, ServiceType
+from zkcoord.recipes.service_registry import encode
 from zkcoord.server import EmbeddedServer
 
 pytestmark = [pytest.mark.servers("embedded", "real"), pytest.mark.usefixtures("registry_front")]
@@ -201,7 +202,7 @@ def test_who_registers_last_has_the_id_and_the_other_is_told(make_registry, zk, 
     assert ["new"] == [one.payload for one in second.instances("orders")]
     assert new.is_registered
     # One that its process left behind for good, too.
-    zk.create(f"{path}/orders/id-2", b"left", ephemeral=False)
+    zk.create(f"{path}/orders/id-2", encode(instance(2, payload="left")), ephemeral=False)
     assert second.register(instance(2)).is_registered
     assert zk.get(f"{path}/orders/id-2")[1].ephemeralOwner
 
