@@ -57,13 +57,18 @@ def _flaw(data: bytes) -> str:
         (rb"-----\\[rn]", "has \\n in place of its line breaks"),
         (rb"\r[^\r\n]", "has carriage returns (CR) as line ends"),
         (rb"[\"']-----BEGIN", "has quotes around its text"),
-        (rb"(?m)^[ \t]+-----", "is indented: remove the spaces before its lines"),
+        (rb"(?m)^[ \t]+-----(BEGIN|END)", "is indented: remove the spaces before its lines"),
         (rb"(?m)^[^#\n].*-----(BEGIN|END)", "lacks a line break before a -----BEGIN or -----END"),
-        (rb"\xc2\xa0|\xe2\x80\x8b", "has no-break or zero-width spaces"),
+        (
+            rb"-----(BEGIN[^-]*(-----[^-]*)?|END.*)(\xc2\xa0|\xe2\x80\x8b)",
+            "has no-break or zero-width spaces",
+        ),
+        (rb"-----BEGIN PKCS7", "has a part in PKCS#7: convert it with `openssl pkcs7 -print_certs`"),
         (rb"-----BEGIN[^-]*-----[^-:]*\n\s*\n", "has blank lines between BEGIN and END"),
     ):
         if re.search(pattern, data):
             return what
-    if len(re.findall(rb"(?m)^-----BEGIN [A-Z0-9 #]+-----\s*?$", data)) < data.count(b"-----END"):
+    begins = re.findall(rb"(?m)^-----BEGIN [A-Z0-9 #]+-----\s*?$", data)
+    if len(begins) < len(re.findall(rb"-----END|END CERTIFICATE", data)):
         return "has an -----END whose line -----BEGIN is missing or damaged"
     return ""
