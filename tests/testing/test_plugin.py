@@ -381,8 +381,9 @@ def test_a_wider_fixture_does_not_reach_the_real_store(
             job = once("/report", slot="day", timeout=10)(lambda: "sent")
             refused(job)
             if {store!r} == "zookeeper":
-                with zkcoord.Coordinator() as own:
-                    refused(zkcoord.ZkLock("/a", client=own, timeout=10).acquire)
+                for make in (zkcoord.Coordinator, zkcoord.Coordinator.from_env):
+                    with make() as own:
+                        refused(zkcoord.ZkLock("/a", client=own, timeout=10).acquire)
             else:
                 refused(zkcoord.SqlLock("/a", timeout=10).acquire)
             yield job
