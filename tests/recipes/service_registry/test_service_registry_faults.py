@@ -100,7 +100,7 @@ def test_a_break_at_any_request(server: EmbeddedServer, zk, coordinator, registr
 
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_break_while_one_of_an_old_session_is_replaced(server: EmbeddedServer, zk, registry, fault):
-    zk.create(NODE, b"left by a process that is gone", makepath=True)
+    zk.create(NODE, encode(it(payload="left by a process that is gone")), makepath=True)
     with getattr(server.faults, fault)(operation="multi", path=NODE) as struck:
         registration = registry.register(it(), timeout=PATIENCE_S)
         wait_until(lambda: registration.is_registered)
