@@ -47,7 +47,7 @@ class DeadLetters:
 
     def converted_entries(self, deadline: Deadline) -> list[Entry]:
         """Return `entries`, after creating the queue or converting it from version 1."""
-        self._layout.make(deadline)
+        self._layout.make_for_reading(deadline)
         entries = self.entries(deadline)
         names = (entry.name for entry in entries)
         if move_old(self._layout.path, "dead", names, self._layout.client, deadline):

@@ -47,7 +47,7 @@ class AsyncDeadLetters:
 
     async def converted_entries(self, deadline: Deadline) -> list[Entry]:
         """Return `entries`, after creating the queue or converting it from version 1."""
-        await self._layout.make(deadline)
+        await self._layout.make_for_reading(deadline)
         entries = await self.entries(deadline)
         names = (entry.name for entry in entries)
         if await move_old_async(self._layout.path, "dead", names, self._layout.client, deadline):

@@ -6,6 +6,7 @@ from functools import partial
 from typing import Any
 
 from zkcoord import (
+    ConfigError,
     ConnectionLostError,
     Coordinator,
     QueueConflictError,
@@ -51,6 +52,14 @@ class Layout:
         if fields.get("converting"):
             finish_conversion(record, self.client, deadline)
         self._made.add(directory)
+
+    def make_for_reading(self, deadline: Deadline) -> None:
+        """As `make`, but a queue that does not exist stays so if this client may not create it."""
+        try:
+            self.make(deadline)
+        except ConfigError:
+            if znodes.get(self.path, **self.by(deadline)) is not None:
+                raise
 
     def forget(self) -> None:
         """Note that a directory was deleted, so that `make` creates it again."""

@@ -5,6 +5,7 @@ from functools import partial
 from typing import Any
 
 from zkcoord import (
+    ConfigError,
     ConnectionLostError,
     Coordinator,
     QueueConflictError,
@@ -49,6 +50,14 @@ class AsyncLayout:
         if fields.get("converting"):
             await finish_conversion_async(record, self.client, deadline)
         self._made.add(directory)
+
+    async def make_for_reading(self, deadline: Deadline) -> None:
+        """As `make`, but a queue that does not exist stays so if this client may not create it."""
+        try:
+            await self.make(deadline)
+        except ConfigError:
+            if await znodes.get_async(self.path, **self.by(deadline)) is not None:
+                raise
 
     def forget(self) -> None:
         """Note that a directory was deleted, so that `make` creates it again."""

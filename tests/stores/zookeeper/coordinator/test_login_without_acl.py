@@ -78,6 +78,13 @@ def test_existing_znodes_are_read_and_changed(client, zk):
     assert znodes.transaction(lambda it: it.delete("/a", 2), client=client)
 
 
+def test_a_queue_that_nobody_has_used_is_read_as_empty(client, zk):
+    queue = recipes.WorkQueue("/mail", client=client)
+
+    assert (0, []) == (queue.size(), queue.dead())
+    assert zk.exists("/mail") is None
+
+
 def test_open_znodes_can_be_asked_for(make_coordinator, make_client, zk):
     borrowed = make_client(auth_data=LOGIN, default_acl=OPEN_ACL_UNSAFE)
     for path, one in {"/a": make_coordinator(auth=LOGIN, acl=OPEN_ACL_UNSAFE), "/b": borrowed}.items():
