@@ -10,6 +10,7 @@ Source: ZooKeeper 3.8, ``PrepRequestProcessor.pRequest2Txn``, ``PathUtils.valida
 import re
 from typing import NamedTuple
 
+from zkcoord.server import memory
 from zkcoord.server.acl import check_acl, fix_acl
 from zkcoord.server.codes import Code, Op, OperationError, Perm
 from zkcoord.server.records import (
@@ -114,6 +115,7 @@ def _prepare_multi(tree: DataTree, request: MultiRequest, client: Connection) ->
     overlay = Overlay(tree)
     changes: list[NodeChange] = []
     failed_at: int | None = None
+    acl_bytes = 0  # a short `auth` entry stands for all ids of the client
     for index, operation in enumerate(request.operations):
         if operation.op in READ_OPS:
             return Failed(Code.MARSHALLING_ERROR)
@@ -122,7 +124,12 @@ def _prepare_multi(tree: DataTree, request: MultiRequest, client: Connection) ->
             continue
         try:
             op, body = _as_in_multi(operation)
-            changes.append(_check(overlay, op, body, client))
+            change = _check(overlay, op, body, client)
+            if isinstance(change, CreateNode):
+                acl_bytes += memory.of_acl(change.acl)
+                if acl_bytes > memory.REQUEST_BYTES:
+                    raise OperationError(Code.INVALID_ACL)
+            changes.append(change)
         except OperationError as error:
             if error.code == Code.MARSHALLING_ERROR:
                 return Failed(error.code)

@@ -7,9 +7,11 @@ clients may see old data, but they still get watch events before the new data.
 Source: ZooKeeper 3.8, ``FinalRequestProcessor``.
 """
 
+from collections.abc import Iterable
 from enum import IntEnum
 from typing import TypeVar
 
+from zkcoord.server import memory
 from zkcoord.server.acl import check_acl, client_infos, masked, may
 from zkcoord.server.codes import Code, Op, OperationError, Perm, WatcherType
 from zkcoord.server.records import (
@@ -95,7 +97,7 @@ class Replica:
             case Op.PING, _:
                 return None
             case Op.MULTI_READ, MultiRequest(operations):
-                return MultiResponse(tuple([self._read_part(part, client) for part in operations]))
+                return self._read_parts(operations, client)
             case Op.SYNC, NullablePathRequest(path):
                 return PathResponse(path)
             case Op.GET_EPHEMERALS, NullablePathRequest(prefix):
@@ -127,6 +129,21 @@ class Replica:
                     raise OperationError(Code.NO_WATCHER)
                 return None
         raise OperationError(Code.UNIMPLEMENTED)
+
+    def _read_parts(self, parts: Iterable[SubRequest], client: Connection) -> MultiResponse:
+        """Handle a multiRead. A small one can name a large znode many times, so the reply is measured as it grows."""
+        results: list[SubResult] = []
+        size = 0
+        for part in parts:
+            results.append(self._read_part(part, client))
+            match results[-1].record:
+                case GetDataResponse(data):
+                    size += len(data or b"")
+                case TextsResponse(names):
+                    size += sum(4 + memory.of_text(name) for name in names)
+            if size > memory.REQUEST_BYTES:
+                raise OperationError(Code.MARSHALLING_ERROR)
+        return MultiResponse(tuple(results))
 
     def _read_part(self, part: SubRequest, client: Connection) -> SubResult:
         """Handle one part of a multiRead, which ignores its watch flag."""

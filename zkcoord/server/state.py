@@ -173,7 +173,7 @@ def _read_nodes(reader: Reader, acls: dict[int, tuple[ACL, ...]]) -> DataTree:
         ) = _STAT.unpack_from(reader.data, reader.take(_STAT.size))
         node.acl = acls.get(acl, _UNKNOWN_ACL)
         tree.count += 1
-        tree.bytes += node.memory()
+        tree.bytes += node.memory(path)
         if not path:
             parent = tree.root = node
             continue

@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import NamedTuple, assert_never
 
+from zkcoord.server import memory
 from zkcoord.server.acl import OPEN_ACL, READ_ONLY_ACL
 from zkcoord.server.codes import EventType, Op
 from zkcoord.server.records import ACL, Stat
@@ -51,11 +52,6 @@ class TreeEvent(NamedTuple):
     parent_acl: tuple[ACL, ...]
 
 
-# Measured. The first includes the node's name and its entry in the parent.
-NODE_BYTES = 500
-ACL_ENTRY_BYTES = 100
-
-
 @dataclass(slots=True, eq=False)
 class Node:
     """One znode. To save memory, ``children`` is None until the first child is created."""
@@ -73,9 +69,10 @@ class Node:
     aversion: int = 0
     children: "dict[str, Node] | None" = None
 
-    def memory(self) -> int:
-        """Return the approximate memory of this node, in bytes."""
-        return NODE_BYTES + len(self.data or b"") + ACL_ENTRY_BYTES * len(self.acl)
+    def memory(self, path: str) -> int:
+        """Return the approximate memory of this node, in bytes. The tree keeps the whole path only of one with an owner."""
+        names = memory.of_text(path.rpartition("/")[2]) + (memory.of_text(path) if self.owner else 0)
+        return memory.NODE_BYTES + names + len(self.data or b"") + memory.of_acl(self.acl)
 
     def child_count(self) -> int:
         """Return the current number of children."""
@@ -210,17 +207,17 @@ class DataTree:
                 return Result(Op.DELETE, path=path)
             case SetNodeData(path, data, version):
                 node = self._must_find(path)
-                self.bytes -= node.memory()
+                self.bytes -= node.memory(path)
                 node.data, node.version = data, version
-                self.bytes += node.memory()
+                self.bytes += node.memory(path)
                 node.mzxid, node.mtime_ms = transaction.zxid, transaction.time_ms
                 events.append(TreeEvent(EventType.DATA_CHANGED, path, node.acl, ()))
                 return Result(Op.SET_DATA, path=path, stat=node.stat())
             case SetNodeACL(path, acl, aversion):
                 node = self._must_find(path)
-                self.bytes -= node.memory()
+                self.bytes -= node.memory(path)
                 node.acl, node.aversion = acl, aversion
-                self.bytes += node.memory()
+                self.bytes += node.memory(path)
                 return Result(Op.SET_ACL, path=path, stat=node.stat())
             case CheckNode(path):
                 return Result(Op.CHECK, path=path)
@@ -241,7 +238,7 @@ class DataTree:
             parent.children = {}
         parent.children[name] = node
         self.count += 1
-        self.bytes += node.memory()
+        self.bytes += node.memory(change.path)
         self.note_owner(change.path, change.owner)
         events.append(TreeEvent(EventType.CREATED, change.path, acl, parent.acl))
         return Result(change.op, path=change.path, stat=node.stat())
@@ -261,7 +258,7 @@ class DataTree:
         assert parent.children is not None
         node = parent.children.pop(name)
         self.count -= 1
-        self.bytes -= node.memory()
+        self.bytes -= node.memory(path)
         parent.pzxid = max(parent.pzxid, zxid)
         self.containers.pop(path, None)
         self.ttl_nodes.pop(path, None)

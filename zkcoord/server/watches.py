@@ -9,10 +9,12 @@ watch, a persistent watch fires only once. And `WatchTable.contains` looks at th
 Source: ZooKeeper 3.8, ``WatchManager``, ``WatcherModeManager``, ``DataTree.setWatches``.
 """
 
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from enum import IntEnum
 from typing import NamedTuple
 
+from zkcoord.server import memory
 from zkcoord.server.codes import EventType, WatcherType
 from zkcoord.server.records import ACL, SetWatches2Request, SetWatchesRequest
 from zkcoord.server.tree import DataTree, TreeEvent
@@ -43,10 +45,16 @@ class WatchTable:
         self.by_watcher: dict[int, set[str]] = {}
         self._modes: dict[tuple[int, str], Mode] = {}
         self._recursive = 0
+        #: The approximate memory of all watches, and of those of each watcher.
+        self.bytes: int = 0
+        self.bytes_by_watcher: Counter[int] = Counter()
 
     def add(self, path: str, watcher: int, mode: Mode | None = None) -> None:
         """Add a watch, or change the mode of an existing one."""
-        self.by_path.setdefault(path, {})[watcher] = None
+        watchers = self.by_path.setdefault(path, {})
+        if watcher not in watchers:
+            self._charge(watcher, memory.of_watch(path))
+        watchers[watcher] = None
         self.by_watcher.setdefault(watcher, set()).add(path)
         self._set_mode(watcher, path, mode)
 
@@ -65,6 +73,7 @@ class WatchTable:
         for path in self.by_watcher.pop(watcher, ()):
             self._forget(path, watcher)
             self._set_mode(watcher, path, None)
+        del self.bytes_by_watcher[watcher]
 
     def contains(self, path: str) -> bool:
         """Whether any connection watches exactly this path. Always False for "", which can have watches too."""
@@ -95,6 +104,11 @@ class WatchTable:
         del watchers[watcher]
         if not watchers:
             del self.by_path[path]
+        self._charge(watcher, -memory.of_watch(path))
+
+    def _charge(self, watcher: int, size: int) -> None:
+        self.bytes += size
+        self.bytes_by_watcher[watcher] += size
 
     def _set_mode(self, watcher: int, path: str, mode: Mode | None) -> None:
         old = self._modes.pop((watcher, path), None)

@@ -1,0 +1,28 @@
+"""Estimates the memory of what clients can make the server keep, in bytes. The sizes of objects are measured."""
+
+from collections.abc import Iterable
+
+from zkcoord.server.records import ACL, Id
+
+#: A znode with its entry in the parent, a watch with its entries in the tables, and an entry of an ACL or a login.
+NODE_BYTES, WATCH_BYTES, ID_BYTES = 500, 400, 100
+
+#: The most that one request may make the server build: a reply, or the ACLs of a transaction.
+REQUEST_BYTES = 64 * 1024 * 1024
+
+
+def of_text(text: str) -> int:
+    """One character beyond ASCII can make Python use four bytes for each."""
+    return len(text) if text.isascii() else 4 * len(text)
+
+
+def of_id(id_: Id) -> int:
+    return ID_BYTES + of_text(id_.id or "")
+
+
+def of_acl(acl: Iterable[ACL]) -> int:
+    return sum(of_id(entry.id) for entry in acl)
+
+
+def of_watch(path: str) -> int:
+    return WATCH_BYTES + of_text(path)
