@@ -6,7 +6,6 @@ time zone or an outdated file, and waits for an answer.
 """
 
 import os
-import shlex
 from contextlib import suppress
 from dataclasses import replace
 
@@ -16,7 +15,7 @@ from zkcoord.cli.cron.crontab import CronJob
 from zkcoord.cli.cron.orders import Order
 from zkcoord.cli.run.command import ready_for_slot
 from zkcoord.cli.run.slots import SlotRun
-from zkcoord.errors import ConfigError
+from zkcoord.errors import ConfigError, shell_word
 from zkcoord.recipes._jobs.agenda import planned_slot
 from zkcoord.recipes._jobs.endings import Result
 from zkcoord.recipes._jobs.progress import Progress
@@ -92,7 +91,7 @@ class _RunByHand(SlotRun):
         table, zone = parse(self.slot.text), history.plan and history.plan.zone
         advice = "use the crontab and the time zone that the job's hosts have"
         if zone and table and table.is_local and table.text == history.every:
-            advice = f"its line has no CRON_TZ, so run this command with TZ={shlex.quote(printable(zone))}"
+            advice = f"its line has no CRON_TZ, so run this command with TZ={shell_word(zone)}"
         stored = printable(schedule_text(history.every, history.plan))
         own = schedule_text(self.slot.every, self.slot.plan)
         return ConfigError(

@@ -10,9 +10,9 @@ the command's function was called first.
 """
 
 import os
-import shlex
 
 from zkcoord._stores.rerun_async import Rerun, job_run_again
+from zkcoord.errors import shell_command
 from zkcoord.recipes._jobs.slots import Slot
 from zkcoord.recipes._jobs.zones import intended_zone
 
@@ -37,7 +37,7 @@ def how_to_rerun(path: str, slot: Slot) -> str:
     if (
         slot.every is None
     ):  # Under `run --again`, a server that migrates at its start would keep the job's lock.
-        command = shlex.join(["zkcoord", "forget", path, "--slot-name", slot.name])
+        command = shell_command(["zkcoord", "forget", path, "--slot-name", slot.name])
         return (
             f"to run it again, use `{command}` with the job's store in ZKCOORD_HOSTS, and then start the job"
         )
@@ -47,5 +47,5 @@ def how_to_rerun(path: str, slot: Slot) -> str:
         text = f"CRON_TZ={zone} {slot.every}"
     elif zone and os.environ.get("TZ"):  # The plan of a daily slot has only the offsets of its zone.
         before = [f"TZ={intended_zone() or os.environ['TZ']}"]
-    command = shlex.join([*before, "zkcoord", "run", "--slot", text, "--again", path, "--", "COMMAND"])
+    command = shell_command([*before, "zkcoord", "run", "--slot", text, "--again", path, "--", "COMMAND"])
     return f"to run it again, use `{command}` with the job's store in ZKCOORD_HOSTS; COMMAND is what starts the job"
