@@ -36,6 +36,13 @@ _PREPARATION = frozenset((".", "cd", "export", "set", "source", "ulimit", "umask
 
 _VARIABLE = re.compile(r"[^/=]+=")
 
+#: An expansion of the shell without quotes or others inside it, so that its end is certain.
+_PLAIN = r"""[^'"`\\(){}#]*"""
+_EXPANSION = re.compile(rf"\$\{{(?!\w+\}}){_PLAIN}\}}|\$\((?!{_PLAIN}\bcase\b){_PLAIN}\)|`{_PLAIN}`")
+
+#: The beginning of any other, or of an array. Only a shell can tell where it ends.
+_OPENING = re.compile(r"\$\{(?!\w+\})|\$['\[]|`|(?<=[^\s&|;(])\(")
+
 #: Longest label.
 _LENGTH = 60
 
@@ -47,17 +54,31 @@ def label_of(command: Sequence[str], *, is_shell: bool = False) -> str | None:
     Args:
         command: the program and its arguments; with `is_shell`, the words of a shell command line.
     """
-    words = list(command)
+    words, is_whole = list(command), True
     if is_shell:
-        lexer = shlex.shlex(" ".join(command), posix=True, punctuation_chars="();<>|&`")
-        lexer.whitespace_split = True
-        try:
-            words = [word for word in lexer if word not in "(`"]  # variables may follow, as in (TOKEN=… make)
-        except ValueError:
-            words = ["sh"]
+        words, is_whole = _shell_words(" ".join(command))
         words = _after_preparation(words)
     words = words[:500]  # `_name` calls itself for each starter.
-    return os.path.basename(_name(words))[:_LENGTH] or None
+    return os.path.basename(_name(words))[:_LENGTH] or (None if is_whole else "sh")
+
+
+def _shell_words(line: str) -> tuple[list[str], bool]:
+    """Split a shell line as far as no word can be a piece of a variable's value; also return whether that is all."""
+    before, sign, rest = line.partition("=")
+    rest = sign + _EXPANSION.sub("$_", rest)
+    opening = _OPENING.search(rest)
+    lexer = shlex.shlex(
+        before + rest[: opening.start() if opening else None], posix=True, punctuation_chars="();<>|&`"
+    )
+    lexer.whitespace_split = True
+    words: list[str] = []
+    try:
+        for word in lexer:
+            if word not in "(`":  # variables may follow, as in (TOKEN=… make)
+                words.append(word)
+    except ValueError:  # a quote is open
+        return words if opening else [], False
+    return words, opening is None
 
 
 def _after_preparation(words: list[str]) -> list[str]:
