@@ -69,7 +69,7 @@ def test_watches_that_have_ended_or_are_repeated_do_not_count(server):
 
 def test_logins_of_a_connection_are_limited(server):
     with RawClient(server.hosts) as client:
-        logins = [digest_auth(f"{number}{'u' * 40_000}:password") for number in range(3)]
+        logins = [digest_auth(f"{number}{'u' * 100_000}:password") for number in range(3)]
         errors = [client.call(Op.AUTH, login, xid=-4).error for login in logins]
         assert [Code.OK, Code.OK, Code.AUTH_FAILED] == errors
 

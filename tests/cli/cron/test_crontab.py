@@ -122,7 +122,7 @@ NAMED = "# job: /a\n"
         ("SHELL=/no/such", 1, "SHELL=/bin/sh"),
         ("# job: /a --atempts 2\n@daily true", 1, "--attempts"),
         ("# job: /a --attempts 0\n@daily true", 1, "--attempts"),
-        ("# job: /a nightly backup\n@daily true", 1, "unexpected extra"),
+        ("# job: /a nightly backup\n@daily true", 1, "belongs to no option"),
         ("# job: /a --help\n@daily true", 1, "No such option"),
         ("# job: /a --label 'x\n@daily true", 1, "close it"),
         ("# job: /a --slot day\n@daily true", 1, "leave out --slot"),

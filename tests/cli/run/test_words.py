@@ -61,7 +61,7 @@ def test_label_of_a_line_for_the_shell():
     assert "pg_dump" == label_of(["PGPASSWORD=s3cret pg_dump db | gzip > dump.gz"], is_shell=True)
     assert "make" == label_of(["(TOKEN=s3cret make)"], is_shell=True)
     assert "make" == label_of(["cd /a;TOKEN=s3cret make"], is_shell=True)
-    assert "cat" == label_of(["TOKEN=`cat s3cret` make"], is_shell=True)
+    assert "make" == label_of(["TOKEN=`cat s3cret` make"], is_shell=True)
     assert "sh" == label_of(["echo 'unbalanced"], is_shell=True)
     assert 60 == len(label_of(["x" * 100]))
 

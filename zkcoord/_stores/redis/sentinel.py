@@ -12,6 +12,7 @@ import re
 from typing import Any, NamedTuple
 from urllib.parse import parse_qsl, unquote, urlencode
 
+from zkcoord._runtime.settings import check_servers
 from zkcoord._stores.leases.urls import ESCAPE, NEXT_SENTINEL
 from zkcoord.errors import ConfigError
 
@@ -59,6 +60,7 @@ def parse(url: str) -> SentinelUrl:
             databases.add(words.pop())
         logins.add(login)
         names.update(words, [unquote(fragment)])
+    check_servers("client", len(sentinels))
     names.update(options.pop(name, "") for name in _NAMES)
     names.discard("")
     logins.discard("")

@@ -36,9 +36,10 @@ _PREPARATION = frozenset((".", "cd", "export", "set", "source", "ulimit", "umask
 
 _VARIABLE = re.compile(r"[^/=]+=")
 
-#: An expansion of the shell without quotes or others inside it, so that its end is certain.
-_PLAIN = r"""[^'"`\\(){}#]*"""
-_EXPANSION = re.compile(rf"\$\{{(?!\w+\}}){_PLAIN}\}}|\$\((?!{_PLAIN}\bcase\b){_PLAIN}\)|`{_PLAIN}`")
+#: An expansion of the shell whose end is certain: no bracket is inside it, not even in quotes or a comment.
+_QUOTED = r"""(?:[^'"`\\(){}#]|\\[%\w])"""
+_PLAIN = rf"""(?:{_QUOTED}|'{_QUOTED}*+'|"{_QUOTED}*+")*+"""
+_EXPANSION = re.compile(rf"\$\{{(?!\w+\}}){_PLAIN}\}}|\$\((?![^()]*\bcase\b){_PLAIN}\)|`{_PLAIN}`")
 
 #: The beginning of any other, or of an array. Only a shell can tell where it ends.
 _OPENING = re.compile(r"\$\{(?!\w+\})|\$['\[]|`|(?<=[^\s&|;(])\(")
@@ -62,14 +63,18 @@ def label_of(command: Sequence[str], *, is_shell: bool = False) -> str | None:
     return os.path.basename(_name(words))[:_LENGTH] or (None if is_whole else "sh")
 
 
-def _shell_words(line: str) -> tuple[list[str], bool]:
-    """Split a shell line as far as no word can be a piece of a variable's value; also return whether that is all."""
+def without_expansions(line: str) -> tuple[str, bool]:
+    """Return a shell line as far as no word can be a piece of a variable's value, and whether that is all of it."""
     before, sign, rest = line.partition("=")
-    rest = sign + _EXPANSION.sub("$_", rest)
-    opening = _OPENING.search(rest)
-    lexer = shlex.shlex(
-        before + rest[: opening.start() if opening else None], posix=True, punctuation_chars="();<>|&`"
-    )
+    rest = sign + _EXPANSION.sub("$_", _EXPANSION.sub("$_", rest))  # one may contain another
+    certain, *doubtful = _OPENING.split(rest, maxsplit=1)
+    return before + certain, not doubtful
+
+
+def _shell_words(line: str) -> tuple[list[str], bool]:
+    """Split a line `without_expansions`; also return whether these are all of its words."""
+    line, is_whole = without_expansions(line)
+    lexer = shlex.shlex(line, posix=True, punctuation_chars="();<>|&`")
     lexer.whitespace_split = True
     words: list[str] = []
     try:
@@ -77,8 +82,8 @@ def _shell_words(line: str) -> tuple[list[str], bool]:
             if word not in "(`":  # variables may follow, as in (TOKEN=… make)
                 words.append(word)
     except ValueError:  # a quote is open
-        return words if opening else [], False
-    return words, opening is None
+        return [] if is_whole else words, False
+    return words, is_whole
 
 
 def _after_preparation(words: list[str]) -> list[str]:
