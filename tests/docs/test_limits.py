@@ -4,11 +4,17 @@ import re
 from pathlib import Path
 
 from zkcoord._core.paths import MAX_PATH_BYTES
+from zkcoord._lock.outer_runs import MOST_NAMES
 from zkcoord._lock.spec import _MAX_TEXT
+from zkcoord._runtime import settings
 from zkcoord._runtime.checks import MOST_BYTES
+from zkcoord._stores.zookeeper.kazoo.client import _MOST_LOGIN_BYTES
 from zkcoord._stores.zookeeper.locks.grant import _LONGEST_NOTE
 from zkcoord._stores.zookeeper.session.budget import DEFAULT_LIMIT
-from zkcoord.recipes._jobs.slot_names import LONGEST_SLOT
+from zkcoord.cli.cron import crontab
+from zkcoord.cli.exporter.command import _SILENT_S
+from zkcoord.cli.run.output import MOST_HELD_BYTES
+from zkcoord.recipes._jobs.slot_names import LONGEST_SLOT, MOST_SCHEDULES
 
 
 def test_limits_are_those_of_the_code():
@@ -22,4 +28,13 @@ def test_limits_are_those_of_the_code():
         "path": MAX_PATH_BYTES,
         "item": MOST_BYTES,
         "session": DEFAULT_LIMIT,
+        "schedules": MOST_SCHEDULES,
+        "crontab": crontab.MOST_BYTES / 2**20,
+        "duration": settings.LONGEST_S / 86_400 / 365.25,
+        "all": MOST_NAMES,
+        "servers": settings._MOST_SERVERS,
+        "file": settings.MOST_FILE_BYTES / 2**20,
+        "ACL": _MOST_LOGIN_BYTES,
+        "output": MOST_HELD_BYTES / 2**20,
+        "silence": _SILENT_S,
     }

@@ -70,7 +70,7 @@ class Node:
     children: "dict[str, Node] | None" = None
 
     def memory(self, path: str) -> int:
-        """Return the approximate memory of this node, in bytes. The tree keeps the whole path only of one with an owner."""
+        """Return the approximate memory of this node, in bytes. With an owner, its whole path is kept too."""
         names = memory.of_text(path.rpartition("/")[2]) + (memory.of_text(path) if self.owner else 0)
         return memory.NODE_BYTES + names + len(self.data or b"") + memory.of_acl(self.acl)
 
