@@ -44,9 +44,11 @@ class Runners:
     """The waiting members of many queues, by their runners. Each comes with the key of its owner."""
 
     def __init__(self, waiters: Iterable[tuple[Member, object]]) -> None:
-        self._by_runner: dict[Runner, list[Member]] = {}
-        self._by_process: dict[Process, list[Member]] = {}
-        self._under: dict[Process, list[Member]] = {}  # by the `zkcoord run` or `cron` around them
+        self._by_runner: dict[Runner, dict[str | None, list[Member]]] = {}  # and by the owner's name
+        self._by_process: dict[Process, dict[str, None]] = {}  # the paths, in order
+        self._under: dict[
+            Process, dict[str, None]
+        ] = {}  # likewise, by the `zkcoord run` or `cron` around them
         # A runner waits for one owner at a time. Several mean that tasks share a name, as they do under anyio.
         self._shared: set[Runner] = set()
         owners: dict[Runner, object] = {}
@@ -55,10 +57,10 @@ class Runners:
                 continue
             if owners.setdefault(runner, owner) != owner:
                 self._shared.add(runner)
-            self._by_runner.setdefault(runner, []).append(waiter)
-            self._by_process.setdefault(runner.process, []).append(waiter)
+            self._by_runner.setdefault(runner, {}).setdefault(waiter.owner, []).append(waiter)
+            self._by_process.setdefault(runner.process, {})[waiter.path] = None
             for pid in runs_around(waiter.raw):
-                self._under.setdefault((*runner.process[:2], str(pid)), []).append(waiter)
+                self._under.setdefault((*runner.process[:2], str(pid)), {})[waiter.path] = None
 
     def linked(self, holder: Member) -> list[Member]:
         """
@@ -72,13 +74,13 @@ class Runners:
         """Return whether a holder's runner waits for the same lock, under another owner."""
         return any(waiter.path == holder.path for waiter in self._of_runner(holder))
 
-    def nearby(self, holder: Member) -> list[Member]:
-        """Return the waiters that may be doing a holder's work, although nothing links them to it."""
+    def nearby(self, holder: Member) -> list[str]:
+        """Return the paths of the waiters that may be doing a holder's work, although nothing links them to it."""
         runner = _runner(holder.raw)
         if runner is None or holder.lingering_since:
             return []
-        own = self._by_process.get(runner.process, []) if holder.owner else []
-        return [*own, *self._under.get(runner.process, [])]
+        own = self._by_process.get(runner.process, {}) if holder.owner else {}
+        return list(own | self._under.get(runner.process, {}))
 
     def _of_runner(self, holder: Member) -> list[Member]:
         runner = _runner(holder.raw)
@@ -87,8 +89,8 @@ class Runners:
         runners = {runner}
         if (holder.owner or "").startswith(ELECTION_OWNER):
             runners.add(runner._replace(task=leader_task(holder.path)))
-        waiters = (waiter for one in runners - self._shared for waiter in self._by_runner.get(one, []))
-        return [waiter for waiter in waiters if waiter.owner != holder.owner]
+        groups = (group for one in runners - self._shared for group in self._by_runner.get(one, {}).items())
+        return [waiter for owner, waiters in groups if owner != holder.owner for waiter in waiters]
 
 
 def serves_many(holder: Member, waiter: Member) -> bool:

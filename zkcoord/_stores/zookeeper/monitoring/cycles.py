@@ -1,0 +1,263 @@
+"""
+Finds the stuck actors and the cycles among waits. No I/O.
+
+A waiter can go on once all blockers ahead of it have gone or, with a semaphore, enough of them. So the stuck actors are
+found by elimination: remove those that wait for nothing, then those that wait only for removed ones, and so on. Cycles
+among the rest are deadlocks; the other stuck actors wait behind a deadlock.
+
+Thousands may wait for the same thousands. So the waits of a queue share a `Line`, and each pass over the waits goes
+along that line once, not once for each wait.
+"""
+
+from collections import deque
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import NamedTuple, TypeVar
+
+from zkcoord._lock.members import Member
+
+#: Identifies an actor.
+Key = tuple[str, ...]
+
+_N = TypeVar("_N", bound=Hashable)
+
+
+@dataclass(frozen=True, slots=True)
+class Actor:
+    """A thread, task, owner or session that holds locks and waits for others."""
+
+    key: Key
+    is_exact: bool  # False for a session, which several threads can share
+
+
+class Blocker(NamedTuple):
+    member: Member
+    actor: Actor
+    weight: int
+
+
+@dataclass(eq=False, slots=True)
+class Line:
+    """Members of one queue that block others. It only grows."""
+
+    blockers: list[Blocker] = field(default_factory=list)
+
+    def so_far(self) -> "Front":
+        return Front(self, len(self.blockers))
+
+
+class Front(NamedTuple):
+    """The first members of a line."""
+
+    line: Line
+    size: int
+
+
+@dataclass(eq=False, slots=True)
+class Wait:
+    """A waiting member."""
+
+    member: Member
+    actor: Actor
+    ahead: tuple[Front, ...]  # the members that it waits for, holders first
+    holders: Front  # those of them that hold the lock
+    room: int  # how many permits those may keep; 0 for any lock but a semaphore
+
+
+#: The waits of each actor.
+Waits = Mapping[Key, list[Wait]]
+
+#: For each actor of a cycle, in order: its wait, and the member of the next actor.
+Cycle = dict[Key, tuple[Wait, Blocker]]
+
+
+@dataclass(eq=False, slots=True)
+class _Scan:
+    """Passes once along a line, for all its waits with the same room. It pauses at the stuck member that fills it."""
+
+    line: Line
+    room: int  # less the weight of the stuck members that were passed
+    passed: int = 0
+    waiters: list[tuple[int, Key]] = field(default_factory=list)  # with their fronts' sizes, largest first
+
+    def blocks(self, size: int) -> bool:
+        return self.room < 0 and size >= self.passed
+
+
+class Elimination:
+    """`stuck` are the actors that are in a deadlock, or wait behind one."""
+
+    def __init__(self, waits: Waits) -> None:
+        self.stuck = set(waits)
+        self._waits = waits
+        self._left = {
+            key: sum(len(wait.ahead) for wait in own) for key, own in waits.items()
+        }  # blocked fronts
+        self._behind: dict[
+            Key, list[tuple[_Scan, int]]
+        ] = {}  # the scans that have passed an actor, with its weight
+        self._scans: dict[tuple[Line, int], _Scan] = {}
+        for key, own in waits.items():
+            for wait in own:
+                for line, size in wait.ahead:
+                    self._scans.setdefault((line, wait.room), _Scan(line, wait.room)).waiters.append(
+                        (size, key)
+                    )
+        for scan in self._scans.values():
+            scan.waiters.sort(key=lambda waiter: -waiter[0])
+        self._go_on([(scan, 0) for scan in self._scans.values()])
+
+    def free(self, keys: Iterable[Key]) -> None:
+        """Suppose that these actors could go on."""
+        self._go_on([passed for key in keys for passed in self._remove(key)])
+
+    def blocked(self, key: Key) -> Iterator[tuple[Wait, Front]]:
+        """Yield the fronts whose stuck members block an actor."""
+        for wait in self._waits[key]:
+            for front in wait.ahead:
+                if self._scans[front.line, wait.room].blocks(front.size):
+                    yield wait, front
+
+    def blocked_by_holders(self, key: Key) -> Iterator[tuple[Wait, Front]]:
+        """As `blocked`, with only the holders."""
+        return ((wait, wait.holders) for wait, _ in self.blocked(key) if wait.holders.size)
+
+    def a_blocker(self, key: Key) -> Key:
+        """Return a stuck actor that a stuck actor waits for."""
+        wait, (line, _) = next(self.blocked(key))
+        return line.blockers[self._scans[line, wait.room].passed - 1].actor.key
+
+    def _remove(self, key: Key) -> list[tuple[_Scan, int]]:
+        self.stuck.discard(key)
+        return self._behind.pop(key, [])
+
+    def _go_on(self, pending: list[tuple[_Scan, int]]) -> None:
+        while pending:
+            scan, freed_weight = pending.pop()
+            scan.room += freed_weight
+            while scan.room >= 0 and scan.waiters:
+                size, key = scan.waiters[-1]
+                if size <= scan.passed:
+                    scan.waiters.pop()
+                    self._left[key] -= 1
+                    if not self._left[key]:
+                        pending += self._remove(key)
+                    continue
+                _, actor, weight = scan.line.blockers[scan.passed]
+                scan.passed += 1
+                if actor.key in self.stuck:
+                    scan.room -= weight
+                    self._behind.setdefault(actor.key, []).append((scan, weight))
+
+
+def search(waits: Waits, freed: Iterable[Key] = ()) -> list[Cycle]:
+    """Return the cycles that remain if those in `freed` could go on."""
+    rest, found, covered = Elimination(waits), list[Cycle](), set[Key]()
+    rest.free(freed)
+    walker, starts = _Walker(), sorted(rest.stuck)
+    groups = _groups(rest)
+    for start in starts:
+        if start in groups and start not in covered:
+            found.append(walker.shortest(start, groups[start], rest.blocked_by_holders))
+            covered.update(found[-1])
+    # Some cycles need a member that only waits ahead. Only those remain if the others are resolved.
+    rest.free(covered)
+    for start in starts:
+        while start in rest.stuck:
+            met, key = set[Key](), start
+            while key not in met:  # each waits for another one, so one of them comes again: it is in a cycle
+                met.add(key)
+                key = rest.a_blocker(key)
+            found.append(walker.shortest(key, rest.stuck, rest.blocked))
+            rest.free(found[-1])
+    return found
+
+
+def _groups(rest: Elimination) -> dict[Key, set[Key]]:
+    """Return for each actor in a cycle of holders all those that it shares one with."""
+
+    def following(node: Key | Front) -> Iterator[Key | Front]:
+        if not isinstance(node, Front):
+            yield from (front for _, front in rest.blocked_by_holders(node))
+            return
+        if (last := node.line.blockers[node.size - 1].actor.key) in rest.stuck:
+            yield last
+        if node.size > 1:
+            yield Front(node.line, node.size - 1)
+
+    found: dict[Key, set[Key]] = {}
+    for nodes in _components(list[Key | Front](rest.stuck), following):
+        if len(nodes) > 1:
+            keys = {node for node in nodes if not isinstance(node, Front)}
+            found |= dict.fromkeys(keys, keys)
+    return found
+
+
+def _components(starts: Iterable[_N], following: Callable[[_N], Iterator[_N]]) -> Iterator[list[_N]]:
+    """Yield the strongly connected components of a graph, by Gabow's path-based search."""
+    places: dict[_N, int | None] = {}  # in `opened`; None once its component is complete
+    opened: list[_N] = []
+    roots: list[int] = []
+    path = [(-1, iter(starts))]
+    while path:
+        at, nodes = path[-1]
+        for node in nodes:
+            if node not in places:
+                places[node] = len(opened)
+                roots.append(len(opened))
+                path.append((len(opened), following(node)))
+                opened.append(node)
+                break
+            while (place := places[node]) is not None and roots[-1] > place:
+                roots.pop()
+        else:
+            path.pop()
+            if roots and roots[-1] == at:
+                component = opened[roots.pop() :]
+                del opened[at:]
+                places.update(dict.fromkeys(component))
+                yield component
+
+
+class _Walker:
+    """Searches breadth first. It remembers where each actor first stands in a line."""
+
+    def __init__(self) -> None:
+        self._places: dict[Line, dict[Key, int]] = {}
+
+    def shortest(
+        self, start: Key, among: Collection[Key], blocked: Callable[[Key], Iterator[tuple[Wait, Front]]]
+    ) -> Cycle:
+        """Return the shortest cycle through an actor that is in one."""
+        came: dict[Key, tuple[Key, Wait, Blocker]] = {}
+
+        def reached() -> Iterator[Key]:
+            yield start
+            pending, passed = deque([start]), dict[Line, int]()
+            while pending:
+                key = pending.popleft()
+                for wait, (line, size) in blocked(key):
+                    for place in range(passed.get(line, 0), size):
+                        passed[line] = place + 1
+                        target = line.blockers[place].actor.key
+                        if target in among and target not in came:
+                            came[target] = key, wait, line.blockers[place]
+                            pending.append(target)
+                            yield target
+
+        key, wait, blocker = next(
+            (key, wait, line.blockers[place])
+            for key in reached()
+            for wait, (line, size) in blocked(key)
+            if (place := self._places_in(line).get(start, size)) < size
+        )
+        steps = {key: (wait, blocker)}
+        while key != start:
+            key, wait, blocker = came[key]
+            steps[key] = wait, blocker
+        return dict(reversed(steps.items()))
+
+    def _places_in(self, line: Line) -> dict[Key, int]:
+        if line not in self._places:
+            self._places[line] = {one.actor.key: at for at, one in reversed(list(enumerate(line.blockers)))}
+        return self._places[line]
