@@ -10,7 +10,7 @@ import pytest
 from click.testing import CliRunner
 
 from tests.support.servers.zookeeper import find_classpath, find_java
-from tests.tools.bench import work_queues
+from tests.tools.bench import growth, work_queues
 from tests.tools.bench.__main__ import CASES as ALL_CASES
 from tests.tools.bench.__main__ import PAGE, main
 from tests.tools.bench.cases import QUICK, figure
@@ -79,6 +79,24 @@ def test_work_queues_are_measured_beside_kazoos():
 
     assert 0 == done.exit_code, done.output
     assert 5 == done.output.count("requests an item")
+
+
+@pytest.mark.system
+@pytest.mark.skipif(not (find_java() and find_classpath()), reason="it starts an installed ZooKeeper")
+def test_growth_is_measured_for_the_chosen_rows():
+    done = CliRunner().invoke(growth.main, ["--quick", "--store=zookeeper", "semaphore", "crowd-readers/why"])
+
+    assert 0 == done.exit_code, done.output
+    found = [line.split(" | ") for line in done.output.splitlines() if "| zookeeper |" in line]
+    assert ["| semaphore/batch", "| crowd-readers/why"] == [cells[0] for cells in found]
+    assert all(int(cells[5].split()[0]) > 0 for cells in found)  # requests
+
+
+def test_growth_refuses_an_unknown_row():
+    done = CliRunner().invoke(growth.main, ["semaphore", "no-such-row"])
+
+    assert 2 == done.exit_code
+    assert "no row is named no-such-row" in done.output
 
 
 @pytest.mark.system
