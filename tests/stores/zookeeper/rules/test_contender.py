@@ -4,6 +4,7 @@ from itertools import count
 
 import pytest
 
+from tests.support.counted_lines import lines_run_by
 from zkcoord._core.messages import (
     Abandon,
     Busy,
@@ -168,6 +169,21 @@ def test_a_look_at_several_places_waits_for_all_of_them():
 
     assert [] == it.handle(Listed("", 0, []))
     assert [Create(P1, "", (P1,))] == it.handle(Listed("", 1, []))
+
+
+def test_work_of_a_free_multi_lock_is_in_proportion_to_its_paths():
+    def acquire(size):
+        nodes = [node(number=at, directory=f"/{at}") for at in range(size)]
+        it = looking(*(one.directory for one in nodes))
+        for at in range(size):
+            it.handle(Listed("", at, []))
+        it.handle(Created(P1, tuple(Node(one.directory, one.name, session=7) for one in nodes)))
+        for at, one in enumerate(nodes):
+            it.handle(Listed(P1, at, [one.name]))
+            it.handle(Found(at, one.name, one))
+        assert Phase.CONFIRMING is it.phase
+
+    assert lines_run_by(lambda: acquire(300)) <= 11 * lines_run_by(lambda: acquire(30))
 
 
 def test_a_connection_lost_while_looking_goes_on_with_the_create():

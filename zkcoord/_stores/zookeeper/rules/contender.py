@@ -173,7 +173,7 @@ class Contender:
             case m.Fired():
                 return self._fired(event)
             case m.OwnGone():
-                return self._restart() if self._is_own(event.name) else []
+                return self._restart() if self._is_own(event.name, self._places) else []
             case m.Withdrawn():
                 return self._withdrawn(event)
             case m.Stop():
@@ -340,9 +340,9 @@ class Contender:
                 return self._end(m.PairedNodeGone())
             children = [name for name in children if name != paired.name]
         place.decision = (self._is_heavy and place.behind_holders(children, limit)) or Granted()
-        decisions = [other.decision for other in self._places]
-        if not all(decisions):
+        if not all(other.decision for other in reversed(self._places)):
             return []
+        decisions = [other.decision for other in self._places]
         waits = {index: wait for index, wait in enumerate(decisions) if isinstance(wait, Wait)}
         if not waits:
             return self._create()
@@ -374,10 +374,10 @@ class Contender:
             if event.node is None or event.node.session != self._session:
                 return self._restart()
             place.node = event.node
-            if any(other.node is None for other in self._places):
+            if any(other.node is None for other in reversed(self._places)):
                 return []
             return self._join() or self._list_all()
-        if not self._is_own(event.name):
+        if not self._is_own(event.name, [place]):
             return []
         if event.node is None or event.node.session != self._session:
             return self._restart()
@@ -472,7 +472,8 @@ class Contender:
 
     def _advance(self) -> list[m.Command]:
         """Act on the decisions of all places, once they are complete."""
-        for place in self._places:
+        # Answers come in the order of the places. From the front, each would pass all those before it.
+        for place in reversed(self._places):
             if place.decision is None or not place.is_known:
                 return []
         for index, place in enumerate(self._places):
@@ -515,9 +516,9 @@ class Contender:
             commands.append(m.List(self._prefix, index))
         return commands
 
-    def _is_own(self, name: str) -> bool:
+    def _is_own(self, name: str, places: Sequence[Place]) -> bool:
         return self.phase in (Phase.QUEUED, Phase.CONFIRMING) and any(
-            place.node is not None and place.node.name == name for place in self._places
+            place.node is not None and place.node.name == name for place in places
         )
 
     # --- ending
