@@ -1,5 +1,6 @@
 """The promises of a reservation, on every store, with threads and with asyncio."""
 
+import asyncio
 import pickle
 import threading
 from datetime import timedelta
@@ -106,6 +107,24 @@ def test_waiters_go_in_order_and_block_no_renewal(make, path):
         tokens.append(waiters[name].result(PATIENCE_S))
         assert [name] == names(key)
     assert sorted(set(tokens)) == tokens
+
+
+def test_a_cancelled_waiter_leaves_the_line(store, path):
+    async def main():
+        key, waiters = AsyncReservation(path), []
+        await key.acquire("a", ttl=600)
+        for name in "bcd":
+            waiters.append(asyncio.create_task(key.acquire(name, ttl=600)))
+            await asyncio.to_thread(wait_until, lambda: len(waiters) == len(Lock(f"{path}/%line").queue()))
+        for waiter in waiters[:2]:
+            waiter.cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await waiter
+        await key.release("a")
+        await asyncio.wait_for(waiters[2], PATIENCE_S)
+
+    asyncio.run(main())
+    assert ["d"] == names(Reservation(path))
 
 
 @on("zookeeper", "memory")
