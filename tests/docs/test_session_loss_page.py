@@ -2,6 +2,7 @@
 
 import re
 import sys
+import textwrap
 
 import pytest
 
@@ -56,6 +57,7 @@ def test_survived_pauses_are_those_that_the_simulation_plays():
 def example(request):
     (code,) = (block.code for block in read_blocks(PAGE) if URL in block.code)
     if request.param == "sqlite":
+        code = re.sub(r'db.execute\("SET .*\n', "", code)
         yield code.replace("psycopg", "sqlite3").replace(URL, ":memory:").replace("%s", "?")
     else:
         with Postgres() as server:
@@ -69,6 +71,32 @@ def test_fence_rejects_the_late_write(example, hosts, root):
     done = programs.run([sys.executable, "-W", "error", "-c", example], env=env)
 
     assert (0, "rejected: a newer holder has written\n") == (done.returncode, done.stdout), done.stderr
+
+
+#: Follows the page's example. A holder stops inside its transaction, and its lock moves on.
+PAUSED_HOLDER = """
+paused = db = connect()
+with lock as grant:
+    raise_fence(grant)
+db = connect()
+db.execute("SET lock_timeout = '20s'")
+db.commit()
+sell(lock)
+print(db.execute("SELECT count FROM stock").fetchone()[0])
+"""
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("example", ["postgresql"], indirect=True)
+def test_paused_holder_does_not_block_the_next_one_forever(example, hosts, root):
+    example = example.replace("'30s'", "'2s'")
+    setup = re.search(r"(?s)db = psycopg.connect.*?db.commit\(\)\n", example)[0]
+    connect = f"def connect():\n{textwrap.indent(setup, '    ')}    return db\n"
+    env = {**programs.environment(), "ZKCOORD_HOSTS": hosts + root}
+
+    done = programs.run([sys.executable, "-c", example + connect + PAUSED_HOLDER], env=env)
+
+    assert ["2"] == done.stdout.splitlines()[1:], done.stderr
 
 
 #: Follows the page's example. The first holder is paused before its write, and resumes after the second one has read.
