@@ -80,3 +80,10 @@ def test_children_without_a_number_stay_in_each_list():
     mirror = Mirror([*members, "notes"], Stat(4, 0, 1), None)
 
     assert (members[0], "notes") == mirror.children(members[0], 4)
+
+
+def test_the_number_of_a_child_that_is_no_member_hides_no_gap():
+    mirror = Mirror(["_c_a-permit-0000000001", "order-0000000003"], Stat(2, 0, 1), 2)
+
+    assert not mirror.take(["_c_b-permit-0000000004"])
+    assert mirror.take(["_c_c-permit-0000000002"])

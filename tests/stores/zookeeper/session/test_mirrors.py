@@ -122,7 +122,10 @@ def test_a_new_limit_is_obeyed(client, other, path):
     asyncio.run(main())
 
 
-def test_a_writer_that_becomes_a_reader_keeps_the_next_writer_out(client, other, path):
+@pytest.mark.parametrize("child", [None, "order-0000000000"])
+def test_a_writer_that_becomes_a_reader_keeps_the_next_writer_out(child, client, other, zk, path):
+    if child:
+        zk.create(f"{path}/{child}", makepath=True)
     theirs = ZkReadWriteLock(path, client=other)
     writing = theirs.write.acquire()
 

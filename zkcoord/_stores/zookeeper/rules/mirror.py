@@ -15,7 +15,7 @@ from collections.abc import Iterable, Sequence
 from operator import itemgetter
 from typing import NamedTuple
 
-from zkcoord._core.names import DIGITS, MAX_SEQUENCE
+from zkcoord._core.names import DIGITS, MAX_SEQUENCE, parse
 
 number_of = itemgetter(slice(-DIGITS, None))
 
@@ -47,9 +47,8 @@ class Mirror:
         self._queue: list[str] = []
         self._others: list[str] = []
         for name in children:
-            number = number_of(name)
-            is_numbered = len(number) == DIGITS and number.isdigit() and number.isascii()
-            (self._queue if is_numbered else self._others).append(name)
+            member = parse(name)  # Digits alone prove nothing: another lock's directory may end in an id.
+            (self._queue if member and member.sequence >= 0 else self._others).append(name)
         self._queue.sort(key=number_of)
         self._members = set(self._queue)
         self._last = int(number_of(self._queue[-1])) if self._queue else None
