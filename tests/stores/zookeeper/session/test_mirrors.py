@@ -7,6 +7,7 @@ from random import Random
 import pytest
 
 from tests.support.checks.leftovers import in_use
+from tests.support.faults.proxy import Op
 from tests.support.faults.trips import ListingProxy
 from tests.support.front_ends.loops import until
 from tests.support.samples.seeds import SEED
@@ -14,7 +15,9 @@ from tests.support.servers.zookeeper import first_address
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import AsyncZkReadWriteLock, AsyncZkSemaphore, GrantLostError, ZkReadWriteLock, ZkSemaphore
 from zkcoord._stores.zookeeper.rules import relay
-from zkcoord._stores.zookeeper.session.turnstile import LONG_QUEUE
+from zkcoord._stores.zookeeper.session import mirrors
+from zkcoord._stores.zookeeper.session.connection import children_key
+from zkcoord._stores.zookeeper.session.turnstile import LONG_QUEUE, MOST_THREADS
 
 pytestmark = [pytest.mark.servers("embedded", "real"), pytest.mark.slow]
 
@@ -43,8 +46,18 @@ def no_lookout(monkeypatch):
     monkeypatch.setattr(relay, "LOOK_S", 1000)
 
 
+def acquires(client):
+    return list(client.session().tables.acquires)
+
+
 def waiting(client):
-    return sum(bool(one.position) for one in list(client.session().tables.acquires))
+    return sum(bool(one.position) for one in acquires(client))
+
+
+def is_quiet(client):
+    """Whether each waiter has its list."""
+    is_decided = all(one._contender._places[0].decision for one in acquires(client))
+    return is_decided and client.session().oldest_sent() is None
 
 
 async def use(lock):
@@ -188,3 +201,39 @@ def test_permits_are_never_exceeded_under_random_faults(client, other, proxy, zk
     assert [] == errors
     assert 2 < max(sums) <= limit
     wait_until(lambda: not (zk.get_children(path) or in_use(client) or in_use(other)))
+
+
+@pytest.mark.usefixtures("no_lookout")
+def test_an_event_during_the_first_waiters_list_costs_no_wake_up(client, other, proxy, zk, path, monkeypatch):
+    monkeypatch.setattr(mirrors, "_MISSES", 10**6)  # else most waiters would send their own list
+    limit = LONG_QUEUE // 2  # too many to watch one by one
+    holders = [ZkSemaphore(path, permits=limit, client=other).acquire() for _ in range(limit)]
+    watches, key = client.session().watches, children_key(path)
+
+    async def main():
+        lock = AsyncZkSemaphore(path, permits=limit, client=client)
+        crowd = [asyncio.create_task(lock.acquire(timeout=PATIENCE_S)) for _ in range(LONG_QUEUE)]
+        await until(lambda: waiting(client) == len(crowd))
+        for _ in range(MOST_THREADS):  # they came before the crowd, and use no copy
+            crowd.pop(0).cancel()
+        await until(lambda: len(zk.get_children(path)) == limit + len(crowd))
+        await until(lambda: min(one.position for one in acquires(client)) == limit and is_quiet(client))
+        with proxy.hold(Op.GET_CHILDREN2, skip=1) as second_list:
+            holders.pop(0).release()
+            await until(second_list.is_set)
+            zk.create(f"{path}/notes")  # fires the watch that the first waiter has left
+            await until(lambda: key not in watches)
+        await until(lambda: is_quiet(client))
+
+        holders.pop(0).release()
+
+        await until(crowd[1].done)
+        for task in crowd:
+            task.cancel()
+        await asyncio.gather(*crowd, return_exceptions=True)
+        for task in crowd[:2]:
+            await task.result().release()
+
+    asyncio.run(main())
+    for grant in holders:
+        grant.release()
