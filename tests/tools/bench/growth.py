@@ -98,6 +98,7 @@ def _play(name, part, where, size, pipe):
     @contextmanager
     def step(title=part, calls=1):
         gc.collect()
+        gc.freeze()  # else only the large size pays for a pass over all that is imported
         Path("/proc/self/clear_refs").write_text("5")  # resets VmHWM, the peak of resident memory
         pipe.send(None)
         pipe.recv()
