@@ -49,6 +49,12 @@ _REFUSALS: dict[type[Exception], str] = {
     " path",
 }
 
+#: Of all locks, only a semaphore writes to its directory: its first use stores the limit there.
+_NEEDS_WRITE = (
+    "the server does not allow it: the first use of a semaphore needs WRITE on its directory; grant that to these"
+    " credentials, or have an administrator run `zkcoord resize PATH PERMITS` once"
+)
+
 #: Where to look if the server refuses a request for now.
 _HINTS: dict[type[Exception], str] = {
     SystemZookeeperError: "; its disk or memory may be full: see its log",
@@ -134,7 +140,8 @@ def refused(path: str, error: Exception, coordinator: Coordinator) -> ZkCoordErr
     where = f"{path} at {coordinator.hosts}"
     problem = ZkCoordError(_text_of(type(error)), f"{where}: {error!r}")
     if type(error) in _REFUSALS:
-        problem = rejection(_REFUSALS[type(error)], f"{where}: {error}" if error.args else where)
+        text = _NEEDS_WRITE if str(error).endswith(" denies WRITE") else _REFUSALS[type(error)]
+        problem = rejection(text, f"{where}: {error}" if error.args else where)
     problem.__cause__, problem.is_passing_refusal = error, isinstance(error, PASSING)
     if problem.is_passing_refusal:
         _last[coordinator] = clock.now(), type(error)
