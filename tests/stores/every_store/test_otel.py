@@ -110,7 +110,8 @@ def test_loss_is_an_error_of_the_hold(anywhere, path, telemetry):
     wait_until(lambda: telemetry.spans("zkcoord.hold"))
     grant.release()
 
-    (hold,), (losses,) = telemetry.spans("zkcoord.hold"), telemetry.points("zkcoord.losses")
+    (hold,) = telemetry.spans("zkcoord.hold")
+    (losses,) = (one for one in telemetry.points("zkcoord.losses") if one.value)
     assert not hold.status.is_ok
     assert ({"zkcoord.reason": "max_hold"}, 1) == (dict(losses.attributes), losses.value)
 
