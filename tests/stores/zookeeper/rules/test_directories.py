@@ -55,3 +55,15 @@ def test_memory_is_bounded():
 
     assert known.doubtful("/0", 0)
     assert not known.doubtful(f"/{MOST}", 0)
+
+
+def test_only_a_later_znode_replaces_a_container():
+    known = Directories("")
+    known.made("/a", 5)
+
+    known.replaced("/a", 4)
+    known.replaced("/b", 6)
+    assert known.was_container("/a")
+
+    known.replaced("/a", 6)
+    assert not known.was_container("/a")
