@@ -227,12 +227,13 @@ def test_an_event_during_the_first_waiters_list_costs_no_wake_up(client, other, 
 
         holders.pop(0).release()
 
-        await until(crowd[1].done)
+        await until(lambda: sum(task.done() for task in crowd) >= 2)
+        grants = [task.result() for task in crowd if task.done()]
         for task in crowd:
             task.cancel()
         await asyncio.gather(*crowd, return_exceptions=True)
-        for task in crowd[:2]:
-            await task.result().release()
+        for grant in grants:
+            await grant.release()
 
     asyncio.run(main())
     for grant in holders:
