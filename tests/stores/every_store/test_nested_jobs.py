@@ -5,7 +5,7 @@ from itertools import permutations
 
 import pytest
 
-from zkcoord import Coordinator, QueueConflictError, ZkLock
+from zkcoord import ConfigError, Coordinator, QueueConflictError, ZkLock
 from zkcoord.recipes import Counter, RunOnce
 
 on_zookeeper = pytest.mark.parametrize("anywhere", ["zookeeper"], indirect=True)
@@ -48,3 +48,33 @@ def test_job_does_not_take_the_directory_of_anything_else(anywhere, path, below,
     assert b"" == client.get(path)[0]
     if lock:
         lock.release()
+
+
+@pytest.mark.parametrize("below", ["/lock/db", "/lock-cleanup", "/slot-machine", "/slot-1/db", "/eu/lock"])
+@pytest.mark.parametrize("way", [1, -1])
+def test_job_may_resemble_a_part_of_the_one_above(anywhere, path, below, way):
+    assert [True, True, False, False] == [runs(one) for one in [path, path + below][::way] * 2]
+
+
+@on_zookeeper
+@pytest.mark.parametrize("below", ["/lock", "/slot-1"])
+@pytest.mark.parametrize("way", [1, -1])
+def test_job_is_never_the_lock_or_a_slot_of_another(anywhere, path, below, way):
+    first, second = [path, path + below][::way]
+    assert runs(first)
+
+    with pytest.raises(ConfigError):
+        runs(second)
+
+    assert not runs(first)
+    assert RunOnce(first).run(id, slot="2").ran
+
+
+@on_zookeeper
+@pytest.mark.parametrize("way", [1, -1])
+def test_job_without_slots_is_not_the_lock_of_another(anywhere, path, way):
+    first, second = [path, f"{path}/lock"][::way]
+    assert RunOnce(first).run(id).ran
+    with pytest.raises(ConfigError):
+        RunOnce(second).run(id)
+    assert RunOnce(first).run(id).ran
