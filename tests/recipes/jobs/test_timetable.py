@@ -160,7 +160,7 @@ def test_a_text_that_is_surely_no_name_is_refused(text):
     "text",
     "daily backup|backup-|0 3 a.txt b.txt a.txt b.txt|black-friday|payday|dairy|everyone|hr|@alice|@acme/api@1.4.0"
     '|"9b2cf535"|~$REPORT.xlsx|Outer$DTO|price-in-$|YWJjTZ==|/users/{id}|{0b2c-77}|caf%e9|Q1 * final|1.*|12d345d'
-    "|00:11:22:33:44:55|import *.csv and *.json|2026-12-25 load * eu|TZ=UTC 2026-12-25|fix `ls` again".split(
+    "|00:11:22:33:44:55|import *.csv and *.json|2026-12-25 load * eu|TZ=UTC 2026-12-25|fix `ls` again|logs-*-*".split(
         "|"
     ),
 )
