@@ -80,7 +80,7 @@ def test_steps_for_a_planned_window(zkcoord, url, window):
 
     assert job.run(while_it_runs, slot="first").ran
     assert job.path not in zkcoord(*locks)[1]
-    assert Outcome.PAUSED is job.run(id, slot="second").outcome
+    assert Outcome.PAUSED is job.run(id).outcome
     with window:
         assert 1 == zkcoord(*doctor)[0]
     assert (0, 0) == (zkcoord(*doctor)[0], zkcoord(*resume)[0])

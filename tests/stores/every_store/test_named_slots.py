@@ -11,7 +11,7 @@ import pytest
 from tests.support.waiting import PATIENCE_S
 from zkcoord import ConfigError
 from zkcoord._runtime import clock
-from zkcoord.recipes import RunOnce, SlotFailedError, SlotName, once
+from zkcoord.recipes import AsyncRunOnce, RunOnce, SlotFailedError, SlotName, once
 from zkcoord.recipes._jobs.jobs import Job
 from zkcoord.znodes import Deadline
 
@@ -34,6 +34,24 @@ def test_paused_name_fails_unless_it_is_done(anywhere, path, zkcoord, caplog, is
     assert (None, []) == (migrate(path, "v1", is_async=is_async), caplog.messages)
     assert None is migrate(path, "v2", is_async=is_async, fail_everywhere=False)
     assert "is paused" in caplog.text
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_paused_name_fails_under_run_once(anywhere, path, zkcoord, caplog, is_async):
+    def outcome(slot):
+        if is_async:
+            return asyncio.run(AsyncRunOnce(path).run(lambda _: asyncio.sleep(0), slot=slot)).outcome
+        return RunOnce(path).run(id, slot=slot).outcome
+
+    assert "ran" == outcome("v1")
+    assert 0 == zkcoord("pause", path, "--for", "1h", "--reason", "moving")[0]
+
+    with pytest.raises(SlotFailedError, match=r"paused until .* \(moving\)"):
+        outcome("v2")
+    assert ("done", []) == (outcome("v1"), caplog.messages)
+    assert ["paused", "paused"] == [outcome("day"), outcome(None)]
+    assert 0 == zkcoord("resume", path)[0]
+    assert "ran" == outcome("v2")
 
 
 @pytest.mark.parametrize("name", ["v2", "-Zoë's / 2"])
