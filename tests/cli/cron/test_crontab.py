@@ -341,13 +341,33 @@ def test_work_of_check_grows_with_the_lines_and_not_with_their_pairs_or_variable
     [
         *((one, True) for one in ("work&", "work 2>&1 & # go", "(work &)", "{ work & }", "work & disown")),
         *((one, True) for one in ("work & echo $! > pid", "flock a sh -c 'work &'", "ssh a work &")),
-        *((one, False) for one in ("a & b & wait", "helper & work", "a && b", "work &> log", "echo '&'")),
+        *((one, False) for one in ("a & b & wait", "helper & work", "a && b", "a & >log b", "echo '&'")),
+        *((one, True) for one in ("(work &) >/dev/null 2>&1", "{ work & } 2>> log", "work &> log &")),
         *((one, False) for one in (r"echo \&", "work # &", "ssh a 'work &'", "docker exec a sh -c 'work &'")),
     ],
 )
 def test_line_that_ends_in_the_background_is_refused(check, command, is_refused):
     code, _, err = check(f"{NAMED}@daily {command}")
     assert (64 * is_refused, is_refused) == (code, "remove the last &" in err)
+
+
+@pytest.mark.parametrize(
+    ("shell", "command", "is_refused"),
+    [
+        ("dash", "work &> /dev/null", True),
+        ("dash", "a && work &>>'my log' 2>&1 # quiet", True),
+        ("dash", "bash -c 'work &> log'", False),
+        ("dash", "work &> log; wait", False),
+        ("bash", "work &> log", False),
+    ],
+)
+def test_dash_runs_work_before_a_redirection_of_bash_in_the_background(
+    check, tmp_path, shell, command, is_refused
+):
+    (tmp_path / shell).touch(0o755)
+    (tmp_path / "sh").symlink_to(shell)
+    code, _, err = check(f"SHELL={tmp_path}/sh\n{NAMED}@daily {command}")
+    assert (64 * is_refused, is_refused) == (code, "write > FILE 2>&1" in err)
 
 
 def test_run_refuses_such_a_line_with_a_slot(tmp_path, capsys):
