@@ -231,3 +231,39 @@ def test_new_password_is_followed_although_an_alike_function_has_missed_it(tmp_p
     valid[0] = "second"
     for lock in locks:
         take(lock)
+
+
+def app_with(settings, connect):
+    """As a factory of Flask: each request makes a function, and all read the same settings."""
+
+    def view(path):
+        return SqlLock(path, client=lambda: connect(**settings))
+
+    def connector():
+        return lambda: connect(**settings)
+
+    return {"view": view, "helper": lambda path: SqlLock(path, client=connector())}
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("was_used", [True, False], ids=["used", "unused"])
+@pytest.mark.parametrize("maker", ["view", "helper"])
+def test_requests_that_share_their_settings_follow_a_failover(servers, maker, was_used):
+    settings = {"port": servers[0].port}
+    lock_of = app_with(settings, partial(servers[0].connect))[maker]
+    older = lock_of("/a")
+    if was_used:
+        take(older)
+    settings["port"] = servers[1].port
+    take(lock_of("/b"))
+    with older:
+        assert SqlLock("/a", client=partial(servers[1].connect), owner="rival").try_acquire() is None
+
+
+def test_loop_inside_a_request_is_refused(tmp_path):
+    def view():
+        files = [tmp_path / "ada", tmp_path / "bob"]
+        return [*(SqlLock("/a", client=lambda: sqlite3.connect(files[number])) for number in range(2))]  # noqa: B023
+
+    with pytest.raises(ConfigError, match="a variable of a loop"):
+        take(view()[0])

@@ -16,11 +16,12 @@ What remains in doubt is logged.
 
 import os
 import re
+import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import PurePath
-from types import CodeType, FunctionType
+from types import CodeType, FrameType, FunctionType
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary, WeakValueDictionary, ref
 
@@ -136,8 +137,16 @@ def _note(function: FunctionType, marks: Marks) -> None:
 
 def _share_a_scope(one: FunctionType, other: FunctionType) -> bool:
     """Return whether two functions of one code come from a module's top level, or from the same call."""
-    cells = zip(one.__closure__ or (), other.__closure__ or (), strict=True)
-    return "<locals>" not in one.__code__.co_qualname or any(ours is theirs for ours, theirs in cells)
+    scope = one.__code__.co_qualname.rpartition(".<locals>")[0]
+    cells = zip(one.__code__.co_freevars, one.__closure__ or (), other.__closure__ or (), strict=True)
+    shared = {name for name, ours, theirs in cells if ours is theirs}
+    if "<locals>" not in scope:
+        return not scope or bool(shared)
+    # All calls of an inner function share the variables of the outer one, as the views of an app's factory do.
+    frame: FrameType | None = sys._getframe()
+    while frame is not None and frame.f_code.co_qualname != scope:
+        frame = frame.f_back
+    return frame is not None and bool(shared.difference(frame.f_code.co_freevars))
 
 
 def _loop_variables(function: Any) -> frozenset[int]:
