@@ -7,7 +7,7 @@ from contextlib import ExitStack
 import pytest
 
 import zkcoord
-from tests.support.servers.databases import Redis
+from tests.support.servers.databases import Redis, Sentinel
 from tests.support.servers.redis_cluster import start_cluster
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import ConfigError, ConnectionLostError, RedisLock
@@ -192,3 +192,22 @@ def test_redlock_needs_a_majority_with_room(caches):
     caches[1].fill()
     with pytest.raises(ConfigError, match=REMEDY):
         KINDS["lock"]([cache.url() for cache in caches], PATIENCE_S)
+
+
+def test_client_that_was_served_also_waits_for_the_next_master(caches, started):
+    old, new = caches[:2]
+    sentinel = started(Sentinel, f"sentinel monitor main 127.0.0.1 {old.port} 1")
+    lock = RedisLock("/a", client=f"redis+sentinel://127.0.0.1:{sentinel.port}/main")
+    assert lock.acquire(timeout=PATIENCE_S).release()
+    new.fill()
+    with sentinel.client() as admin:
+        admin.sentinel_remove("main")
+        admin.sentinel_monitor("main", "127.0.0.1", new.port, 1)
+    old.admin.client_kill_filter(_type="normal", skipme=True)
+    new.admin.config_resetstat()
+    waiter = in_thread(lambda: lock.acquire(timeout=4 * PATIENCE_S).release())
+    calls = lambda: new.admin.info("commandstats").get("cmdstat_evalsha", {}).get("calls", 0)  # noqa: E731
+    wait_until(lambda: waiter.done() or calls() > 5)
+    new.empty()
+    assert waiter.result(PATIENCE_S)
+    assert calls() > 5
