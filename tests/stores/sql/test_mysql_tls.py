@@ -8,9 +8,10 @@ import pymysql
 import pytest
 
 from tests.support.checks import mysql_tls
-from tests.support.checks.guest import url_of
+from tests.support.checks.guest import ask, url_of
 from tests.support.servers.databases import MariaDb
-from zkcoord import ConfigError
+from tests.support.waiting import PATIENCE_S
+from zkcoord import ConfigError, SqlLock
 
 pytestmark = pytest.mark.system
 
@@ -73,3 +74,23 @@ def test_url_without_a_demand_needs_no_tls(plain, driver, mode):
 def test_socket_without_tls_is_refused(plain, driver):
     with pytest.raises(ConfigError):
         mysql_tls.take(f"mysql+{driver}://root@/shop?unix_socket={plain.folder}/socket&ssl=true")
+
+
+def test_option_that_only_turns_a_check_off_is_no_demand(plain, driver):
+    if driver == "aiomysql" or (driver == "pymysql" and pymysql.VERSION >= (1, 2)):
+        pytest.skip("the driver itself refuses it")
+    assert mysql_tls.take(f"{url_of(plain, driver, 'root')}?ssl_check_hostname=false")
+
+
+def test_wrong_password_does_not_break_off_a_handshake_at_each_try(secure, driver):
+    """After ``max_connect_errors`` of those in a row, the server blocks the whole host."""
+
+    def broken_off():
+        return int(ask(secure, "SHOW GLOBAL STATUS LIKE 'Aborted_connects_preauth'")[0][1])
+
+    url, before = url_of(secure, driver, "root").replace("root", "nobody:wrong", 1), broken_off()
+    lock = SqlLock("/a", client=f"{url}?ssl-mode=REQUIRED")
+    for _ in range(4):
+        with pytest.raises(ConfigError):
+            lock.acquire(timeout=PATIENCE_S)
+    assert broken_off() <= before + 1

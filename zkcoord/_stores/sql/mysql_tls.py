@@ -31,6 +31,10 @@ def needs_guard(driver: str, options: Mapping[str, Any]) -> bool:
         return False
     if "ssl_mode" in options:
         return bool(options["ssl_mode"] == "REQUIRED")
+    if options.get("ssl") == {
+        "check_hostname": False
+    }:  # what SQLAlchemy makes of ``ssl_check_hostname=false``
+        options = {**options, "ssl": None}
     is_demanded = any(map(options.get, ("ssl", "ssl_verify_cert", "ssl_verify_identity")))
     return driver in ("mysqldb", "pymysql", "aiomysql") and is_demanded and not options.get("ssl_disabled")
 
@@ -70,5 +74,7 @@ class TlsGuard:
             # The protocol's version, the server's version up to a NUL, 13 bytes, and the first two of the flags.
             rest = greeting.partition(b"\0")[2]
             if greeting[0] == 10 and len(rest) >= 15:
-                return bool(int.from_bytes(rest[13:15], "little") & _OFFERS_TLS)
+                # Also if the login fails: a server blocks a host that keeps breaking off its handshakes.
+                self._was_offered = bool(int.from_bytes(rest[13:15], "little") & _OFFERS_TLS)
+                return self._was_offered
         return True
