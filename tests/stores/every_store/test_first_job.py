@@ -8,7 +8,7 @@ from tests.support.subprocesses import cli
 
 #: Each import of a store's library takes an hour, by zkcoord's clock.
 HEAD = """
-import asyncio, sys
+import asyncio, os, sys
 from zkcoord._runtime import clock
 
 path, imported, real_now = sys.argv[1], [], clock.now
@@ -16,7 +16,7 @@ clock.now = lambda: real_now() + 3_600 * len(imported)
 
 class SlowImports:
     def find_spec(self, name, *_):
-        if name in ("redis", "sqlalchemy") or name.startswith("zkcoord._stores.zookeeper.locks.store"):
+        if name in ("redis", "sqlalchemy", "psycopg") or name.startswith("zkcoord._stores.zookeeper.locks.store"):
             imported.append(name)
 
 def plain(*_):
@@ -25,7 +25,17 @@ def plain(*_):
 async def task(*_):
     plain()
 
-from zkcoord.recipes import AsyncLeaderElection, AsyncRunOnce, LeaderElection, RunOnce, once
+def reserve():
+    import subprocess
+
+    take = f"from zkcoord.recipes import Reservation; Reservation({path!r}).acquire('other', ttl=2)"
+    subprocess.run([sys.executable, "-c", take], check=True)
+    plain(Reservation(path).acquire("own", ttl=60, timeout=600))
+
+from zkcoord import Lock, RedisLock, SqlLock
+from zkcoord.recipes import AsyncLeaderElection, AsyncRunOnce, LeaderElection, Reservation, RunOnce, once
+hosts = os.environ["ZKCOORD_HOSTS"]
+OwnLock = RedisLock if hosts.startswith("redis") else SqlLock if "://" in hosts else Lock
 sys.meta_path.insert(0, SlowImports())
 """
 
@@ -38,6 +48,9 @@ CALLS = {
     "leader": "plain(LeaderElection(path).leader(timeout=600))",
     "async leader": "plain(asyncio.run(AsyncLeaderElection(path).leader(timeout=600)))",
     "candidates": "plain(LeaderElection(path).candidates(timeout=600))",
+    "queue": "plain(Lock(path).queue(timeout=600))",
+    "queue of the store's class": "plain(OwnLock(path).queue(timeout=600))",
+    "reservation": "reserve()",
     "lead": "with LeaderElection(path).lead(timeout=600): plain()",
 }
 
