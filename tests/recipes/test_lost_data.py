@@ -1,4 +1,4 @@
-"""No recipe destroys an application's data. A `Kept` that was told to take over warns if it does."""
+"""No recipe destroys an application's data."""
 
 import gzip
 from contextlib import closing
@@ -10,11 +10,9 @@ from tests.support.front_ends.fronts import Tasks
 from tests.support.front_ends.recipe_helpers import in_tasks, on_threads
 from zkcoord import (
     ConfigError,
-    ConnectionLostError,
     QueueConflictError,
     znodes,
 )
-from zkcoord._stores.zookeeper.znodes import calls_async as znodes_calls
 from zkcoord.recipes import Barrier, LeaderElection, ServiceInstance, ServiceRegistry, ServiceType
 from zkcoord.recipes.leader_election_async import AsyncTerm
 from zkcoord.recipes.service_registry import encode
@@ -22,7 +20,6 @@ from zkcoord.recipes.service_registry import encode
 pytestmark = pytest.mark.servers("embedded")
 
 DATA = b'{"db":"prod.example"}'
-DESTROYED = "znode.data_destroyed"
 
 
 def logged(caplog):
@@ -58,7 +55,15 @@ def register_permanently(make, path, client):
     register(make, path, client, ServiceType.PERMANENT)
 
 
-@pytest.mark.parametrize("call", [proclaim, open_barrier, register, register_permanently])
+def take_over(_, path, client):
+    kept = znodes.Kept(path, client=client, takes_over=True)
+    try:
+        kept.set(b"ours")
+    finally:
+        kept.delete()
+
+
+@pytest.mark.parametrize("call", [proclaim, open_barrier, register, register_permanently, take_over])
 def test_only_data_of_an_application_is_refused(make, coordinator, zk, path, call):
     for name, data in {"json": DATA, "number": b"12345678"}.items():
         zk.create(f"{path}/{name}", data, makepath=True)
@@ -117,24 +122,3 @@ def test_no_data_of_an_application_is_destroyed(coordinator, zk, root, path, cap
             open_barrier(on_threads, path, coordinator)
 
     assert [] == logged(caplog)
-
-
-@pytest.mark.parametrize("is_answered", [True, False])
-def test_kept_that_takes_over_logs_the_data_that_it_destroys(
-    coordinator, zk, path, caplog, monkeypatch, is_answered
-):
-    commit = znodes_calls.transaction_async
-
-    async def lose_reply(*arguments, **keywords):
-        monkeypatch.setattr(znodes_calls, "transaction_async", commit)
-        await commit(*arguments, **keywords)
-        raise ConnectionLostError("no reply", maybe_applied=True)
-
-    zk.create(path, DATA, makepath=True)
-    if not is_answered:
-        monkeypatch.setattr(znodes_calls, "transaction_async", lose_reply)
-    kept = znodes.Kept(path, client=coordinator, takes_over=True)
-    kept.set(b"ours")
-    kept.delete()
-
-    assert [(DESTROYED, path)] == logged(caplog)
