@@ -2,6 +2,7 @@
 
 import shutil
 import tempfile
+import uuid
 from pathlib import Path
 
 import pymysql
@@ -89,7 +90,7 @@ def test_wrong_password_does_not_break_off_a_handshake_at_each_try(secure, drive
         return int(ask(secure, "SHOW GLOBAL STATUS LIKE 'Aborted_connects_preauth'")[0][1])
 
     url, before = url_of(secure, driver, "root").replace("root", "nobody:wrong", 1), broken_off()
-    lock = SqlLock("/a", client=f"{url}?ssl-mode=REQUIRED")
+    lock = SqlLock("/a", client=f"{url}?ssl-mode=REQUIRED&zkcoord_prefix=t{uuid.uuid4().hex[:8]}")
     for _ in range(4):
         with pytest.raises(ConfigError):
             lock.acquire(timeout=PATIENCE_S)
