@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+import time
 from collections.abc import Callable
 from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, replace
@@ -14,6 +15,9 @@ from zkcoord import recipes
 
 STORES = ("zookeeper", "redis", "postgres")
 ZOOKEEPER = STORES[:1]
+
+#: On ZooKeeper, a grant gets a watch after 50 ms. Those of both sizes must live long enough for it.
+_HOLD_S = 0.15
 
 
 @dataclass
@@ -97,6 +101,7 @@ def held(kind):
                 path = f"{on.path}/{number}"
                 locks = KINDS[kind](lambda name, path=path, **options: make(name, path, client, **options))
                 stack.enter_context(locks[number % len(locks)])
+            time.sleep(_HOLD_S)
 
     return play
 
@@ -111,6 +116,7 @@ def sharers(kind):
                 else:
                     grant = make("ReadWriteLock", on.path, client, owner=f"reader-{number}").read.acquire()
                 stack.callback(grant.release)
+            time.sleep(_HOLD_S)
 
     return play
 
@@ -163,6 +169,7 @@ def elections(on, client):
     with on.step("lead and resign"), ExitStack() as stack:
         for number in range(on.size):
             stack.enter_context(recipes.LeaderElection(f"{on.path}/{number}", client=client).lead())
+        time.sleep(_HOLD_S)
 
 
 def _scene(size, name):
