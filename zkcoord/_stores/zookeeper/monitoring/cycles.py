@@ -97,6 +97,7 @@ class Elimination:
             Key, list[tuple[_Scan, int]]
         ] = {}  # the scans that have passed an actor, with its weight
         self._scans: dict[tuple[Line, int], _Scan] = {}
+        self._pieces: dict[tuple[Line, int], list[Key]] = {}  # by their ends
         for key, own in waits.items():
             for wait in own:
                 for line, size in wait.ahead:
@@ -122,10 +123,23 @@ class Elimination:
         """As `blocked`, with only the holders."""
         return ((wait, wait.holders) for wait, _ in self.blocked(key) if wait.holders.size)
 
-    def a_blocker(self, key: Key) -> Key:
-        """Return a stuck actor that a stuck actor waits for."""
-        wait, (line, _) = next(self.blocked(key))
-        return line.blockers[self._scans[line, wait.room].passed - 1].actor.key
+    def least_blocker(self, key: Key) -> Key:
+        """Return the least of the stuck actors that a stuck actor waits for."""
+        return min(one for _, front in self.blocked(key) for one in self._least_in(front))
+
+    def _least_in(self, front: Front) -> Iterator[Key]:
+        """Yield the least stuck actor of each piece of a front. Fronts share their pieces, as in a Fenwick tree."""
+        line, end = front
+        while end:
+            start = end & (end - 1)
+            if (line, end) not in self._pieces:
+                keys = (one.actor.key for one in line.blockers[start:end])
+                self._pieces[line, end] = sorted(keys, reverse=True)
+            piece = self._pieces[line, end]
+            while piece and piece[-1] not in self.stuck:
+                piece.pop()
+            yield from piece[-1:]
+            end = start
 
     def _remove(self, key: Key) -> list[tuple[_Scan, int]]:
         self.stuck.discard(key)
@@ -167,7 +181,7 @@ def search(waits: Waits, freed: Iterable[Key] = ()) -> list[Cycle]:
             met, key = set[Key](), start
             while key not in met:  # each waits for another one, so one of them comes again: it is in a cycle
                 met.add(key)
-                key = rest.a_blocker(key)
+                key = rest.least_blocker(key)
             found.append(walker.shortest(key, rest.stuck, rest.blocked))
             rest.free(found[-1])
     return found
