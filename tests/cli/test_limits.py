@@ -7,6 +7,7 @@ from datetime import timedelta
 import pytest
 from kazoo.security import make_digest_acl
 
+from tests.support.servers.zookeeper import free_port
 from zkcoord import ConfigError, Coordinator, RedisLock, SqlLock, ZkLock
 from zkcoord.cli.common import exit_codes
 from zkcoord.cli.run import output
@@ -72,6 +73,20 @@ def test_huge_file_is_refused(zkcoord, tmp_path, option):
 def test_library_refuses(make, expected):
     with pytest.raises(ConfigError, match=expected):
         make()
+
+
+@pytest.mark.parametrize("option", ["ssl_ca_certs", "ssl_certfile", "ssl_keyfile"])
+def test_huge_file_in_a_redis_url_is_refused(tmp_path, option):
+    file = tmp_path / "huge"
+    file.touch()
+    os.truncate(file, 4 * 2**20 + 1)
+    with pytest.raises(ConfigError, match=f"{option}.*more than 4 MiB"):
+        RedisLock("/a", client=f"rediss://127.0.0.1:{free_port()}?{option}={file}").acquire(timeout=0)
+
+
+def test_too_many_independent_redis_servers_are_refused(tmp_path):
+    with pytest.raises(ConfigError, match="257 servers"):
+        RedisLock("/a", client=[f"unix://{tmp_path}/{number}" for number in range(257)]).acquire(timeout=0)
 
 
 @pytest.mark.parametrize("huge", [sys.maxsize, 1e300, timedelta.max])
