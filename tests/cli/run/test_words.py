@@ -131,6 +131,8 @@ def test_wait_limits_the_time_to_connect_too(monkeypatch, wait, longest):
         ("cd /srv || exit 1; . ./env; export TOKEN=secret && python3 report.py", "report.py"),
         ("set -o pipefail; pg_dump shop | gzip", "pg_dump"),
         ("export DAY=$(date); report", "report"),
+        ("DAY=$(date +%F) && backup $DAY", "backup"),
+        ("DAY=`date`; TO=/a; backup", "backup"),
         ("cd /srv;", "cd"),
     ],
 )

@@ -4,6 +4,7 @@ import os
 import re
 import shlex
 from collections.abc import Sequence
+from itertools import dropwhile
 
 #: Programs that run another command: their options that take a value, and the number of arguments before the command.
 _STARTERS = {
@@ -89,7 +90,13 @@ def _shell_words(line: str) -> tuple[list[str], bool]:
 def _after_preparation(words: list[str]) -> list[str]:
     """Return a shell line from its first command that does some work, if it has one."""
     starts = [0, *(at + 1 for at, word in enumerate(words[:-1]) if word.strip("()`") in ("&&", ";"))]
-    return words[next((at for at in starts if words and words[at] not in _PREPARATION), 0) :]
+    return words[next((at for at in starts if _does_work(words[at : at + 500])), 0) :]
+
+
+def _does_work(words: list[str]) -> bool:
+    """A command that only sets variables prepares the shell, too."""
+    first = next(dropwhile(_VARIABLE.match, words), ";")
+    return first not in _PREPARATION and first.strip("()`") not in ("&&", ";")
 
 
 def _name(words: list[str]) -> str:
