@@ -5,8 +5,13 @@ import json
 import pytest
 from kazoo.security import OPEN_ACL_UNSAFE, make_acl
 
+from tests.support.waiting import PATIENCE_S
 from zkcoord import ZkLock
 from zkcoord.cli.common import exit_codes
+from zkcoord.cli.common.look import Look
+from zkcoord.cli.common.options import Settings
+from zkcoord.cli.exporter.metrics import LockCollector
+from zkcoord.cli.exporter.scrape import Scraper
 from zkcoord.recipes import RunOnce, once
 
 pytestmark = pytest.mark.servers("embedded")
@@ -35,15 +40,25 @@ def test_check_reads_the_largest_record(zkcoord, coordinator, zk, root):
         lambda record: json.dumps(record | {"runs": 7}),
         lambda record: json.dumps(record | {"runs": [record["runs"][0] | {"began": "noon"}]}),
         lambda record: json.dumps(record | {"runs": [], "plan": {"due": None}}),
+        lambda record: "overwritten",
     ],
-    ids=["cut", "runs", "run", "plan"],
+    ids=["cut", "runs", "run", "plan", "all"],
 )
-def test_check_fails_for_a_damaged_record(zkcoord, coordinator, zk, root, damage):
+def test_check_and_exporter_report_a_damaged_record(zkcoord, coordinator, zk, root, damage):
     path, record = failed_job(coordinator, zk, root)
     zk.set(path, damage(record).encode())
     code, _, err = zkcoord("jobs", "--check", root)
     assert exit_codes.FAILED == code
     assert f"the record of {path} is damaged" in err
+    metrics = LockCollector(Scraper(Look(Settings(), coordinator), root, PATIENCE_S), root, None).collect()
+    (failing,) = (metric.samples for metric in metrics if metric.name == "zkcoord_job_failing")
+    assert {path: 1, f"{root}/fine": 0} == {one.labels["path"]: one.value for one in failing}
+
+
+def test_data_above_a_job_is_no_damaged_record(zkcoord, coordinator, zk, root):
+    once(f"{root}/slot-machine", slot="day", client=coordinator)(lambda: None)()
+    zk.set(root, b"an application's")
+    assert (exit_codes.OK, "", "") == tuple(zkcoord("jobs", "--check", root))
 
 
 def test_check_fails_for_a_record_behind_an_acl(zkcoord, coordinator, zk, root):
