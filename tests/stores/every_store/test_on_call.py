@@ -237,7 +237,7 @@ def test_commands_on_a_url_ask_for_no_more_than_they_did(hosts_of, use, path, zk
     """A user of plain locks may lack the permissions for records, and for tracking keys."""
     url = use(hosts_of("redis"))
     monkeypatch.setattr("zkcoord._stores.redis.records.RedisRecords.read_many", None)
-    monkeypatch.setattr("zkcoord._stores.redis.search.TrackedLocks", None)
+    monkeypatch.setattr("zkcoord._stores.redis.search.track", None)
 
     with lock_at(url, f"{path}/a"):
         assert [0, 0] == [zkcoord(command, path)[0] for command in ("elections", "top")]
