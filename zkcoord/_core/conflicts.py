@@ -6,6 +6,7 @@ from zkcoord._core.names import parse
 from zkcoord.errors import QueueConflictError
 
 PLAIN, READ_WRITE, SEMAPHORE = "a plain lock", "a read/write lock", "a semaphore"
+RESERVATION = "a reservation"
 _KAZOO, _LATCH = "a lock of the dialect kazoo", "a lock of the dialect curator-latch"
 
 #: The kind of lock by the marker in a member's name.
@@ -24,6 +25,7 @@ _INSTEAD = {
     PLAIN: "a plain lock of the default dialect",
     READ_WRITE: "the .read or .write of a read/write lock",
     SEMAPHORE: "a semaphore with permits=None",
+    RESERVATION: "a Reservation",
     _KAZOO: 'a lock with dialect="kazoo"',
     _LATCH: 'a lock with dialect="curator-latch"',
 }

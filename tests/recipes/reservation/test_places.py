@@ -7,13 +7,15 @@ from datetime import timedelta
 from functools import partial
 
 import pytest
+import redis
 
 import zkcoord as library
 from tests.recipes.reservation.conftest import names, on, take
 from tests.support.front_ends.fronts import FRONTS, Tasks
 from tests.support.front_ends.recipe_helpers import in_tasks
 from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
-from zkcoord import AcquireTimeoutError, ConfigError, Lock, QueueConflictError, quote
+from zkcoord import AcquireTimeoutError, ConfigError, Lock, QueueConflictError, RedisSemaphore, quote
+from zkcoord._stores.redis.client import KINDS
 from zkcoord.recipes import AsyncReservation, LeaderElection, Reservation, RunOnce
 from zkcoord.testing import fake_store
 
@@ -164,6 +166,37 @@ def test_the_path_of_something_else_is_refused(store, path, other):
     elif not store.startswith("memory"):
         semaphore(store, path).resize(3)
         check()
+
+
+@on("redis")
+@pytest.mark.parametrize("prefix", ["", "?zkcoord_prefix=shop"])
+def test_on_one_redis_locks_semaphores_and_elections_refuse_too(store, path, prefix):
+    url = store + prefix
+    key = Reservation(path, client=url)
+    token = take(key, "a")
+    for call in (
+        Lock(path, client=url).try_acquire,
+        partial(Lock(path, client=url).acquire, timeout=PATIENCE_S),
+        partial(RedisSemaphore(path, permits=2, client=url).acquire, timeout=PATIENCE_S),
+        partial(RedisSemaphore(path, permits=None, client=url).resize, 3),
+        lambda: LeaderElection(path, client=url).lead(timeout=PATIENCE_S).__enter__(),
+    ):
+        with pytest.raises(QueueConflictError, match="a reservation"):
+            call()
+    assert token == take(key, "a")
+    key.release("a")
+    with Lock(path, client=url, timeout=0):
+        pass
+
+
+@on("redis")
+def test_a_lock_needs_no_right_to_the_keys_of_reservations(store, path):
+    keys = [f"~zkcoord:{kind}/*" for kind in KINDS]
+    with redis.Redis.from_url(store) as admin:
+        admin.execute_command("ACL", "SETUSER", "narrow", "on", ">a", "+@all", *keys)
+    for timeout in (0, PATIENCE_S):
+        with Lock(path, client=store.replace("://", "://narrow:a@"), timeout=timeout):
+            assert Lock(path, owner="other").try_acquire() is None
 
 
 @on("zookeeper")

@@ -13,12 +13,12 @@ from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from typing import NamedTuple
 
-from zkcoord._core.conflicts import PLAIN, READ_WRITE, SEMAPHORE, other_kind
+from zkcoord._core.conflicts import PLAIN, READ_WRITE, RESERVATION, SEMAPHORE, other_kind
 from zkcoord._core.limits import bad_limit
 from zkcoord._core.names import READ, WRITE, Rule, permits
 from zkcoord._lock import identity
 from zkcoord._lock.blame import process_of
-from zkcoord._stores.leases.backend import SHARED
+from zkcoord._stores.leases.backend import RESERVED, SHARED
 from zkcoord._stores.leases.rosters import ANY_ROOM, END, Room, Snapshot
 from zkcoord.errors import QueueConflictError, ZkCoordError
 
@@ -187,6 +187,8 @@ class Roster:
     def conflict(self, rule: Rule) -> ZkCoordError | None:
         """Return the error if another kind of lock uses the path."""
         owner, text = self.snapshot.owner, self.snapshot.text
+        if owner == RESERVED:
+            return other_kind(self.path, RESERVATION)
         if owner and owner != SHARED:
             data = text.encode()
             return other_kind(self.path, PLAIN, [identity.describe(PLAIN, data)], process_of(data))
