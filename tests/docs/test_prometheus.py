@@ -44,7 +44,7 @@ class Scraper:
         backlogs = (Backlog("/c", 3, 1, 2),)
         paused = Row("/d", "reservation", 1, 1, now, now, None, (replace(holder, kind="pause"),))
         more = {"backlogs": backlogs, "reservations": (paused,)}
-        return Found(None, 0.1, 3, 0.01, 0.0, 2, 0, now, (row,), (1, 1), 0, jobs, notes, **more)
+        return Found(None, 0.1, 3, 0.01, 0.0, 2, 0, now, (row,), (1, 1), 0, jobs, notes=notes, **more)
 
 
 def samples() -> list[Sample]:
