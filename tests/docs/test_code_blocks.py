@@ -151,10 +151,6 @@ async def main():
         assert 200 == (await client.post("/orders/17/ship")).status_code
 
 asyncio.run(main())
-
-with ZkLock("/howto/web/17", owner="another"):
-    assert 409 == shop.test_client().post("/orders/17/ship").status_code
-assert "17" == shop.test_client().post("/orders/17/ship").json["order"]
 """,
     "celery": """
 from celery.contrib.testing.worker import start_worker

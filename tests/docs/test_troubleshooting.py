@@ -10,8 +10,8 @@ import pytest
 import zkcoord
 from tests.support.checks.manual import DOCS
 
-#: zkcoord passes these words of PostgreSQL, Redis and Python on.
-OF_OTHERS = {"permission denied", "NOPERM", "can't register atexit after shutdown"}
+#: zkcoord passes these words of PostgreSQL and Redis on.
+OF_OTHERS = {"permission denied", "NOPERM"}
 
 
 def quoted_messages():
