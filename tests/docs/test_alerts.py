@@ -197,6 +197,7 @@ HEALTHY = {
     "LockWasBroken": {"zkcoord_breaks_total": "3x9 0x20"},  # the exporter restarts
     "LockWaitIsLong": {'zkcoord_lock_wait_age_seconds{path="/a"}': "0+60x14 0+60x14"},
     "LockIsHeldLong": {'zkcoord_lock_hold_age_seconds{path="/a"}': "90000+60x30"},
+    "ReservationIsHeldLong": {'zkcoord_reservation_hold_age_seconds{path="/a"}': "13500+60x14 0+60x14"},
     "LockQueueIsLong": {'zkcoord_lock_waiters{path="/a"}': "0x9 500x8 0x20"},
     "LockSequencesEnd": {"zkcoord_sequences_left": "2000000000-1000000x30"},
     "QueueHasDeadLetters": {'zkcoord_queue_dead{path="/a"}': "0x9 2x3 0x20"},
@@ -237,7 +238,7 @@ def test_idle_workers_are_quiet_but_a_lock_of_the_same_name_is_not(fires, depth,
 
 def test_no_alert_is_without_a_test():
     shipped = set(re.findall(r"- alert: (\w+)", ALERTS.read_text("utf-8")))
-    assert shipped == {*OTHERS, "JobFailed", "JobDidNotRun"} == set(HEALTHY)
+    assert shipped == {*OTHERS, "JobFailed", "JobDidNotRun", "ReservationIsHeldLong"} == set(HEALTHY)
 
 
 @pytest.mark.parametrize("dialect", ["redis", "sql"])

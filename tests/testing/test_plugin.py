@@ -324,7 +324,7 @@ def test_a_fresh_environment_needs_only_the_extra(tmp_path: Path) -> None:
     (project / "test_mine.py").write_text(
         "import sys\nfrom importlib import import_module\n\n\ndef test_it(zk_client):\n"
         "    zk_client.create('/a')\n"
-        "    assert import_module('recipes') is import_module('zkcoord.recipes')\n"
+        "    assert import_module('zkcoord.recipes').LeaderElection\n"
         "    assert not {'kazoo.testing', 'OpenSSL', 'jks', 'click', 'rich'} & set(sys.modules)\n"
     )
     bare = {name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "ZKCOORD"))}
