@@ -85,8 +85,8 @@ def test_default_says_its_name():
 # --- durations
 
 
-@pytest.mark.parametrize(("value", "number"), [(0, 0.0), (5, 5.0), (0.25, 0.25), (1e300, 1e300)])
-def test_seconds_takes_any_number_from_zero(value, number):
+@pytest.mark.parametrize(("value", "number"), [(0, 0.0), (5, 5.0), (0.25, 0.25), (1e300, 36_525 * 86_400)])
+def test_seconds_takes_any_number_from_zero_and_counts_up_to_100_years(value, number):
     assert number == seconds("timeout", value)
 
 
