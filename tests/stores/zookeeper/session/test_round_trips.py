@@ -1,13 +1,15 @@
 """What a free lock costs on paths that are new, removed or in use, and on servers that lack operations."""
 
 import pytest
+from kazoo.protocol.serialization import Transaction
+from kazoo.security import OPEN_ACL_UNSAFE, make_digest_acl
 
 from tests.support.faults.proxy import Op
 from tests.support.faults.sessions import members
 from tests.support.faults.trips import TripProxy
 from tests.support.servers.zookeeper import first_address
 from tests.support.waiting import PATIENCE_S, wait_until
-from zkcoord import ZkLock, ZkMultiLock, ZkReadWriteLock, ZkSemaphore
+from zkcoord import ConfigError, ZkLock, ZkMultiLock, ZkReadWriteLock, ZkSemaphore
 from zkcoord._stores.zookeeper.rules import directories
 from zkcoord._stores.zookeeper.session.operations import CLOSINGS
 
@@ -50,6 +52,27 @@ def test_a_new_path_takes_no_more_round_trips_and_a_used_one_no_more_writes(prox
 
     assert trips in (cycle(proxy, make(f"{root}/{n}/a/b", client)).trips for n in TRIES)
     assert writes == cycle(proxy, make(f"{root}/0/a/b", client)).writes
+
+
+def test_a_multi_lock_that_nearly_fills_a_request_sends_its_transaction_once(proxy, client, root):
+    lock = ZkMultiLock([f"{root}/{n}{'x' * 9_000}" for n in range(100)], client=client)
+
+    with proxy.counting(0) as cost:
+        grant = lock.acquire(timeout=PATIENCE_S)
+    assert grant.release()
+
+    assert 1 == cost.operations.count(Transaction.type)
+
+
+@pytest.mark.parametrize(("letters", "users"), [(10_500, 0), (3_000, 50)], ids=["paths", "acl"])
+def test_a_multi_lock_that_is_too_large_leaves_no_directories(client, zk, root, letters, users):
+    acl = [*OPEN_ACL_UNSAFE, *(make_digest_acl(f"{n}{'u' * 110}", "secret", read=True) for n in range(users))]
+    lock = ZkMultiLock([f"{root}/{n}{'x' * letters}" for n in range(100)], client=client, acl=acl)
+
+    with pytest.raises(ConfigError, match="lock fewer paths"):
+        lock.acquire(timeout=PATIENCE_S)
+
+    assert zk.exists(root) is None
 
 
 @pytest.mark.parametrize(("trusted_s", "trips"), [(0, 2), (1000, 3)], ids=["after a pause", "just used"])
