@@ -9,7 +9,7 @@ from multiprocessing.pool import ThreadPool
 
 import pytest
 from fastapi import Depends, FastAPI
-from sqlalchemy import create_engine
+from sqlalchemy import NullPool, create_engine
 from sqlalchemy.orm import Session
 
 from tests.support.subprocesses.doc_pages import SHARED_LOCK
@@ -329,7 +329,8 @@ def test_abandoned_call_re_enters(lock):
 
 @pytest.mark.parametrize("kept_by", ["dependency", "release_after_commit"])
 def test_requests_of_fastapi_are_never_inside_together(lock, kept_by):
-    app, engine, inside = FastAPI(), create_engine("sqlite://"), []
+    app, inside = FastAPI(), []
+    engine = create_engine("sqlite://", poolclass=NullPool, connect_args={"check_same_thread": False})
 
     def keeping():
         if kept_by == "dependency":

@@ -147,7 +147,9 @@ LOCK_FIRST = [
 SESSIONS = {
     "default": lambda bank: Session(bank.engine),
     "only binds": lambda bank: Session(binds={Base: bank.engine}),
-    "another default": lambda bank: Session(create_engine("sqlite://"), binds={Base: bank.engine}),
+    "another default": lambda bank: Session(
+        create_engine("sqlite://", poolclass=NullPool), binds={Base: bank.engine}
+    ),
     "a default without rights": lambda bank: Session(bank.teller(), binds={Base: bank.engine}),
 }
 
