@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from zkcoord.recipes.barrier import REMEMBERED, State
+from zkcoord.recipes._double_barrier.rounds import REMEMBERED, State
 
 
 def test_the_last_one_to_come_begins_and_the_last_one_to_leave_ends():
