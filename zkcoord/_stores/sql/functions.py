@@ -11,7 +11,7 @@ password, or for the host that has taken over. It is wrong for the next tenant o
 * A first connection has none to compare with. It is refused if a loop variable has changed, or if a change has brought
   in the name of its database.
 
-What remains in doubt is logged.
+A change that may be a failover is followed, and logged.
 """
 
 import os
