@@ -359,7 +359,8 @@ def test_who_becomes_next_in_line_asks_often_again(connect: Any, monkeypatch: py
     lock = SqlLock("/a", client=connect)
     renewer = lock._renewer()
     monkeypatch.setattr(renewer, "call", answer)
-    monkeypatch.setattr("zkcoord._stores.leases.acquire.clock", SimpleNamespace(now=lambda: 60.0))
+    for module in ("zkcoord._stores.leases.acquire", "zkcoord._lock.attempt"):
+        monkeypatch.setattr(f"{module}.clock", SimpleNamespace(now=lambda: 60.0))
     call = Acquire(renewer, SimpleQueue(), lock._spec, lock._owner(), 10.0, USUAL, None)
     call._rank = Rank(since=0.0)
     steps = call.run()
