@@ -17,6 +17,8 @@ from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from zkcoord import AcquireTimeoutError, ConfigError, Lock, QueueConflictError, RedisSemaphore, quote
 from zkcoord._stores.redis.client import KINDS
 from zkcoord.recipes import AsyncReservation, LeaderElection, Reservation, RunOnce
+from zkcoord.recipes._reservation.taking import Taking
+from zkcoord.recipes._reservation.taking_async import AsyncTaking
 from zkcoord.testing import fake_store
 
 
@@ -94,12 +96,20 @@ def test_a_crowd_gets_exactly_the_places(make):
     assert tokens == {one.holder: one.token for one in make().holders()}
 
 
-def test_waiters_go_in_order_and_block_no_renewal(make, path):
+def test_waiters_go_in_order_and_block_no_renewal(make, path, monkeypatch):
     key, line, waiters = make(), Lock(f"{path}/%line"), {}
+    # A caller first tries the line, and shows there for a moment. It has its place only after it has read the records.
+    has_read = set()
+    for cls in (Taking, AsyncTaking):
+        monkeypatch.setattr(
+            cls,
+            "_settle",
+            lambda self, grant, read=cls._settle: has_read.add(self._holder) or read(self, grant),
+        )
     tokens = [take(key, "a")]
     for name in "bcd":
         waiters[name] = in_thread(take, key, name)
-        wait_until(lambda: [*waiters] == [one.label for one in line.queue()])
+        wait_until(lambda: {*waiters} <= has_read and [*waiters] == [one.label for one in line.queue()])
 
     assert tokens[0] == key.try_acquire("a", ttl=600)
     assert key.try_acquire("late", ttl=600) is None
