@@ -41,8 +41,9 @@ def test_check_reads_the_largest_record(zkcoord, coordinator, zk, root):
         lambda record: json.dumps(record | {"runs": [record["runs"][0] | {"began": "noon"}]}),
         lambda record: json.dumps(record | {"runs": [], "plan": {"due": None}}),
         lambda record: "overwritten",
+        lambda record: "",
     ],
-    ids=["cut", "runs", "run", "plan", "all"],
+    ids=["cut", "runs", "run", "plan", "all", "empty"],
 )
 def test_check_and_exporter_report_a_damaged_record(zkcoord, coordinator, zk, root, damage):
     path, record = failed_job(coordinator, zk, root)
