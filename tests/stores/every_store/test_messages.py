@@ -104,6 +104,24 @@ def test_errors_of_settings_advise_options(zkcoord, use, line):
     assert (64, None) == (code, PYTHON.search(err)), err
 
 
+def test_errors_of_a_crontab_advise_options(zkcoord, use, tmp_path):
+    use("127.0.0.1:1")
+    (crontab := tmp_path / "crontab").write_text("# job: /job\n0 3 * * * true\n")
+
+    code, _, err = zkcoord("cron", "--auth", "digest:app:example", "--check", str(crontab))
+
+    assert (64, True, None) == (code, "give --acl," in err, PYTHON.search(err)), err
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("anywhere", ["sqlite"], indirect=True)
+def test_warning_about_a_slot_advises_options(anywhere, path, spawn):
+    process = spawn(anywhere, "run", "--slot", "daily backup", path, "true")
+    err = process.communicate(timeout=PATIENCE_S)[1]
+
+    assert (0, True, None) == (process.returncode, "--slot-name" in err, PYTHON.search(err)), err
+
+
 def test_each_rewritten_phrase_still_exists():
     files = [file for file in Path(package.__file__).parent.rglob("*.py") if file.name != "advice.py"]
     source = re.sub(r'"\s*\n\s*f?"', "", "".join(file.read_text("utf-8") for file in files))
