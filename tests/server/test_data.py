@@ -293,6 +293,27 @@ def test_a_packed_snapshot_that_is_damaged_is_passed_over(
         assert "using an older snapshot" in caplog.text
 
 
+@pytest.mark.parametrize("has_logs", [True, False])
+def test_a_damaged_snapshot_is_passed_over_only_if_the_logs_have_its_data(tmp_path, has_logs):
+    folder = tmp_path / "version-2"
+    with EmbeddedServer(data=tmp_path) as server, RawClient(server.hosts) as client:
+        client.call(Op.CREATE, create("/a"))
+    zxid = load(folder).state.tree.last_zxid
+    (damaged := folder / f"snapshot.{zxid:x}").write_bytes(b"ZKSN")
+    if has_logs:
+        with EmbeddedServer(data=tmp_path) as server, RawClient(server.hosts) as client:
+            assert Code.OK == client.call(Op.EXISTS, path_watch("/a")).error
+        return
+    for log in folder.glob("log.*"):
+        log.unlink()
+    (folder / f"log.{zxid + 1:x}").touch()
+    with pytest.raises(ConfigError, match=f"{damaged.name} is damaged, and the logs lack its data"):
+        EmbeddedServer(data=tmp_path).start()
+    damaged.unlink()
+    with EmbeddedServer(data=tmp_path):
+        pass
+
+
 def test_a_folder_has_one_server(tmp_path: Path) -> None:
     with EmbeddedServer(data=tmp_path) as server:
         with pytest.raises(ConfigError, match=f"process {os.getpid()} already serves the data in {tmp_path}"):
