@@ -7,8 +7,8 @@ import pytest
 from kazoo.client import KazooClient
 
 from tests.support.subprocesses import programs
-from zkcoord import ConfigError
-from zkcoord._runtime import private_names, spawned
+from zkcoord import ConfigError, configure
+from zkcoord._runtime import configured, private_names, spawned
 
 PROGRAM = """
 import multiprocessing, os, sys
@@ -100,6 +100,22 @@ def test_only_another_place_is_refused_and_no_other_spelling(monkeypatch, parent
         assert not is_same
     else:
         assert is_same
+
+
+def test_options_without_hosts_do_not_excuse_a_worker(monkeypatch):
+    monkeypatch.setenv("ZKCOORD_HOSTS", "zk2")
+    monkeypatch.setattr(configured, "current", configured.Configuration({}))
+    monkeypatch.setattr(multiprocessing.current_process(), "_config", {})
+    monkeypatch.setattr(multiprocessing.process, "parent_process", object)
+    spawned.tell("zk1")
+
+    configure(session_timeout=20)
+    with pytest.raises(ConfigError, match="at module level"):
+        configured.current.check_thread()
+
+    for hosts in ("zk3", None):  # a worker that has named its own is free to change them
+        configure(hosts)
+        configured.current.check_thread()
 
 
 def test_a_missing_private_name_is_warned_of(monkeypatch, caplog):
