@@ -6,8 +6,10 @@ import pytest
 from kazoo.security import OPEN_ACL_UNSAFE, make_digest_acl
 
 from tests.support.subprocesses import programs
-from zkcoord import ConfigError, Coordinator, ZkLock, configure, znodes
+from zkcoord import ConfigError, Coordinator, ZkLock, configure, configure_from_env, znodes
 from zkcoord._stores.zookeeper.coordinator import default
+from zkcoord.cli.app import run
+from zkcoord.cli.common import exit_codes
 from zkcoord.server import EmbeddedServer
 
 pytestmark = pytest.mark.servers("embedded")
@@ -148,3 +150,39 @@ def test_a_child_of_run_gets_its_login_only_from_a_file(export, hosts, tmp_path)
 
     assert "ZKCOORD_AUTH_FILE" in child(ZKCOORD_AUTH="digest:app:example").stderr
     assert 0 == child(ZKCOORD_AUTH_FILE=str(file)).returncode
+
+
+def assert_refused(words, capsys):
+    for start in (Coordinator, Coordinator.from_env, configure, configure_from_env):
+        with pytest.raises(ConfigError, match=words):
+            start()
+    assert exit_codes.USAGE == run(["locks"])
+    assert words in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("text", ["", "\n", "# digest:app:example\n"])
+def test_file_without_credentials_is_refused(embedded_server, export, tmp_path, capsys, text):
+    (file := tmp_path / "auth").write_text(text)
+    file.chmod(0o600)
+    export(HOSTS=embedded_server.hosts, AUTH_FILE=str(file))
+
+    assert_refused("has no credentials", capsys)
+
+
+@pytest.mark.parametrize(
+    "name", ["zkcoord_auth", "ZKCOORD_AUTHFILE", "zkcoord_kerberos", "ZKCOORD_ACLS", "\ufeffZKCOORD_TLS"]
+)
+def test_misspelt_protection_is_refused(embedded_server, export, monkeypatch, capsys, name):
+    export(HOSTS=embedded_server.hosts)
+    monkeypatch.setenv(name, "1")
+
+    assert_refused("is not read", capsys)
+
+
+def test_misspelt_name_that_changes_nothing_is_accepted(embedded_server, export, monkeypatch):
+    export(HOSTS=embedded_server.hosts, ACLS=OF_APP, AUTHFILE="", SESSIONTIMEOUT="5")
+    monkeypatch.setenv("zkcoord_tls", "false")
+
+    kazoo_of(acl=[APP])
+    kazoo_of(embedded_server.hosts)
+    assert 0 == run(["locks", "--acl", OF_APP])
