@@ -137,10 +137,36 @@ def test_timeout_on_a_free_lease_names_the_process_and_warns_once(virtual, order
     errors = [one for one in results if one is not True]
 
     assert len(errors) > 1
-    assert {(AcquireTimeoutError, True, 1)} == {
-        (type(one), TOO_BUSY in str(one), one.position) for one in errors
-    }
+    assert {(ConnectionLostError, True)} == {(type(one), TOO_BUSY in str(one)) for one in errors}
     assert 1 == len(overload_warnings(caplog))
+    assert [True] * 12 == asyncio.run(batch(orders(kind, 12), lambda: None))
+
+
+@pytest.mark.parametrize("kind", ["plain", "permit", "write"])
+def test_crowd_at_one_lease_finds_it_busy(virtual, memory, orders, kind):
+    locks = [orders(kind, 1)[0] for _ in range(30)]
+    memory.latency_s = 0.05
+
+    assert {bool, AcquireTimeoutError} == set(map(type, asyncio.run(batch(locks, lambda: None, timeout=1.0))))
+
+
+@pytest.mark.parametrize("way", ["try_acquire", "skip"])
+def test_free_lease_is_not_skipped_in_silence(virtual, memory, orders, way):
+    @zkcoord.locked("/{number}", client=memory.url, timeout=5.0, on_busy="skip")
+    async def skip(number):
+        virtual.sleep(1.0)
+        return True
+
+    async def try_acquire(number):
+        if grant := await orders("plain", 12)[number].try_acquire(timeout=5.0):
+            virtual.sleep(1.0)
+            return await grant.release()
+
+    async def main():
+        calls = map(skip if way == "skip" else try_acquire, range(12))
+        return await asyncio.gather(*calls, return_exceptions=True)
+
+    assert {bool, ConnectionLostError} == set(map(type, asyncio.run(main())))
 
 
 @pytest.mark.parametrize(
@@ -179,7 +205,8 @@ def test_timeout_behind_requests_names_the_process_if_those_took_locks(virtual, 
     memory.latency_s = 0.05
     last = asyncio.run(batch(orders("plain", 30), lambda: None, timeout=0.35))[-1]
 
-    assert (AcquireTimeoutError, is_free) == (type(last), TOO_BUSY in str(last))
+    expected = ConnectionLostError if is_free else AcquireTimeoutError
+    assert (expected, is_free) == (type(last), TOO_BUSY in str(last))
     assert all([grant.release() for grant in grants])
 
 

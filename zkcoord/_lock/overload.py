@@ -19,7 +19,7 @@ _warns_from: WeakKeyDictionary[object, float] = WeakKeyDictionary()
 
 
 def blame_process(error: E, path: str, waited_s: float, client: object) -> E:
-    """Return `error` with a text that names the process as the cause. Warn, too: ``on_busy="skip"`` hides errors."""
+    """Return `error` with a text that names the process as the cause. Warn, too: retries hide errors."""
     cause = "the server answers, but this process was too busy"
     advice = (
         f"{path} may be free: take fewer locks at a time, do not block the event loop, or allow more time"

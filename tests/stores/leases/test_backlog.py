@@ -82,10 +82,16 @@ def test_server_that_falls_silent_is_reported_a_second_later(at_once, virtual):
 
 @each_kind
 def test_timeout_that_ends_in_the_queue_does_not_blame_the_server(at_once, kind):
-    outcomes = at_once(kind, 300, lambda lock: lock.acquire(timeout=0.5))
+    async def take(lock):
+        try:
+            return await lock.acquire(timeout=0.5)
+        except ConnectionLostError as error:
+            return str(error).partition(": ")[2]
 
-    errors = Counter(result for result, _ in outcomes if isinstance(result, type))
-    assert [AcquireTimeoutError] == list(errors)
+    outcomes = at_once(kind, 300, take)
+
+    errors = {result for result, _ in outcomes if isinstance(result, type | str)}
+    assert {"the server answers, but this process was too busy"} == errors
     assert max(took_s for _, took_s in outcomes) < 0.7
 
 
