@@ -1,17 +1,12 @@
-"""A MySQL client that demands TLS gets TLS or an error, with each driver that is installed."""
+"""A MySQL URL that demands TLS gets TLS or an error, with each driver that is installed."""
 
 import shutil
-import ssl
-import subprocess
-import sys
 import tempfile
 import uuid
 from pathlib import Path
 
 import pymysql
 import pytest
-import sqlalchemy
-from sqlalchemy.ext.asyncio import create_async_engine
 
 from tests.support.checks import mysql_tls
 from tests.support.checks.guest import ask, url_of
@@ -62,59 +57,6 @@ def driver(request, monkeypatch):
 @pytest.mark.parametrize("demand", [*mysql_tls.DEMANDS, "ssl_ca=CA"])
 def test_server_without_tls_gets_no_login(plain, secure, folder, driver, demand):
     mysql_tls.check_refused_before_the_login(plain, driver, demand, folder / "cert")
-
-
-def demand_of(driver):
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-    return {"ssl_mode": "REQUIRED"} if driver == "mysqldb" else {"ssl": context}
-
-
-def engine_for(server, driver):
-    create = create_async_engine if driver == "aiomysql" else sqlalchemy.create_engine
-    return create(url_of(server, driver, "root"), connect_args=demand_of(driver))
-
-
-def test_own_engine_gets_tls_or_an_error(plain, secure, driver):
-    assert SqlLock("/a", client=engine_for(secure, driver)).acquire(timeout=PATIENCE_S).release()
-    with pytest.raises(ConfigError):
-        SqlLock("/a", client=engine_for(plain, driver)).acquire(timeout=PATIENCE_S).release()
-
-
-def test_listener_may_withdraw_the_demand(plain, driver):
-    def withdraw(dialect, record, arguments, options):
-        del options["ssl_mode" if driver == "mysqldb" else "ssl"]
-
-    engine = engine_for(plain, driver)
-    sqlalchemy.event.listen(getattr(engine, "sync_engine", engine), "do_connect", withdraw)
-    assert SqlLock("/a", client=engine).acquire(timeout=PATIENCE_S).release()
-
-
-DJANGO = """
-import sys
-import django.conf, django.db, pymysql, zkcoord
-
-pymysql.install_as_MySQLdb()
-pymysql.VERSION, connect = (1, 1, 1), pymysql.Connection.connect  # see `driver`
-pymysql.Connection.connect = lambda self: (
-    vars(self).update(_ssl_required=False, client_flag=self.client_flag & ~2048) or connect(self)
-)
-login = {"ENGINE": "django.db.backends.mysql", "HOST": "127.0.0.1", "USER": "root", "NAME": "shop"}
-login["OPTIONS"] = {"ssl": {"verify_mode": False}}
-ports = {"default": sys.argv[1], "plain": sys.argv[2]}
-django.conf.settings.configure(DATABASES={alias: {**login, "PORT": port} for alias, port in ports.items()})
-for alias in ports:
-    try:
-        print(zkcoord.SqlLock("/a", client=django.db.connections[alias]).acquire(timeout=30).release())
-    except zkcoord.ConfigError as error:
-        print("demands TLS" in str(error) and "refused")
-"""
-
-
-def test_django_gets_tls_or_an_error(plain, secure):
-    command = [sys.executable, "-c", DJANGO, str(secure.port), str(plain.port)]
-    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=4 * PATIENCE_S)
-    assert ["True", "refused"] == done.stdout.split(), done.stderr
 
 
 def test_server_with_tls_gets_it(secure, driver):

@@ -1,9 +1,9 @@
 """
-Gives a MySQL URL, an engine or Django's connection that demands TLS either that or an error.
+Gives a MySQL URL that demands TLS either that or an error.
 
 If the server offers no TLS, these go on to log in without it: aiomysql, PyMySQL before 1.2, and mysqlclient with
 MariaDB's library unless it verifies the certificate. None of them can be stopped between the server's greeting and the
-login. So zkcoord reads a greeting itself before a client's first login, and checks each connection before it uses it.
+login. So zkcoord reads a greeting itself before a URL's first login, and checks each connection before it uses it.
 """
 
 import socket
@@ -20,7 +20,9 @@ _OFFERS_TLS = 1 << 11
 #: Longest wait for a greeting in seconds, unless the URL has a ``connect_timeout``.
 _GREETING_S = 5.0
 
-_NO_TLS = "the client demands TLS, but the server offers none: enable TLS there, or drop that option from its settings"
+_NO_TLS = (
+    "the URL demands TLS, but the server offers none: enable TLS there, or drop that option from the URL"
+)
 
 
 def needs_guard(driver: str, options: Mapping[str, Any]) -> bool:
@@ -38,7 +40,7 @@ def needs_guard(driver: str, options: Mapping[str, Any]) -> bool:
 
 
 class TlsGuard:
-    """For one client. Needs no lock: a race costs one more greeting."""
+    """For one URL. Needs no lock: a race costs one more greeting."""
 
     def __init__(self, driver: str, options: Mapping[str, Any]) -> None:
         self._driver, self._options = driver, options
