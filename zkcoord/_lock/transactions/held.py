@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
-from zkcoord._lock.transactions.connections import check_begun, is_on_sqlite
+from zkcoord._lock.transactions.connections import check_begun, check_not_aborted, is_on_sqlite
 from zkcoord._lock.transactions.fence import fence
 from zkcoord._lock.transactions.sessions import (
     blocks_file_of,
@@ -43,6 +43,7 @@ def fence_default(grant: Any, connection: object, session: Any) -> object:
     """
     grant.check()
     if session is None:
+        check_not_aborted(connection)
         fence(grant, connection)
     elif hasattr(grant, "fence") and default_bind(session) is not None:
         default = session.connection()
@@ -72,6 +73,8 @@ def checking_commit(grant: Any, session: Any, fenced: object) -> Iterator[None]:
             return
         flush_all(session)
         connections = own_connections(session)
+        for connection in connections:
+            check_not_aborted(connection)
         if not grant.is_released:
             if fenced is None and grant._hold.loss() and not blocks_file_of(grant, session):
                 grant.check()
