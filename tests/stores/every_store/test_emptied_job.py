@@ -33,3 +33,19 @@ def test_directory_above_a_forgotten_job_is_none(anywhere, path, zkcoord):
     assert 0 == zkcoord("forget", "--yes", f"{path}/slot-machine")[0]
 
     assert 0 == zkcoord("jobs", "--check", path)[0]
+
+
+def test_forget_ends_the_alert(anywhere, path, zkcoord):
+    for name in ("fine", "retired"):
+        RunOnce(f"{path}/{name}").run(id, slot="1")
+    empty(f"{path}/retired")
+
+    assert 0 == zkcoord("forget", "--yes", f"{path}/retired")[0]
+    assert 0 == zkcoord("jobs", "--check", path)[0]
+
+
+def test_forget_refuses_a_plain_directory(anywhere, path, zkcoord):
+    RunOnce(f"{path}/slot-machine").run(id, slot="1")
+
+    code, _, err = zkcoord("forget", "--yes", path)
+    assert (64, True) == (code, "there is no job" in err)
