@@ -166,7 +166,7 @@ def test_file_without_credentials_is_refused(embedded_server, export, tmp_path, 
     file.chmod(0o600)
     export(HOSTS=embedded_server.hosts, AUTH_FILE=str(file))
 
-    assert_refused("has no credentials", capsys)
+    assert_refused("has no credentials: write one into it, or name no file", capsys)
 
 
 @pytest.mark.parametrize(

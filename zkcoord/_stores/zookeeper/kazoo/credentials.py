@@ -71,7 +71,7 @@ def read_credentials(name: str, path: str) -> tuple[tuple[str, str], ...]:
                 raise ConfigError(f"{where} has another encoding than UTF-8: save the file as UTF-8")
             found.append(credential(where, line))
     if not found:
-        raise ConfigError(f"{path} has no credentials: write one into it, or leave out {name}")
+        raise ConfigError(f"{path} has no credentials: write one into it, or name no file")
     return tuple(found)
 
 
