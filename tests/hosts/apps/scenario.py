@@ -57,6 +57,7 @@ class Application(ExitStack):
     # After a change of the schedule, a missed time is caught up at any moment, so the next one may have to wait for it.
     planned = "the schedule has changed|the job (keeps|has) the schedule .* of other hosts|Z has to wait: the run of"
     zkcoord = ("zkcoord",)
+    examples = EXAMPLES
 
     def __init__(self, directory, round_trip_s, scale):
         super().__init__()
@@ -66,7 +67,7 @@ class Application(ExitStack):
         self.hosts = []
         self.all_hosts = []
         self._proxies = []
-        self.first = shutil.copytree(EXAMPLES / self.name, directory / "first")
+        self.first = shutil.copytree(self.examples / self.name, directory / "first")
         self.second = directory / "second"
 
     # --- the steps. Those of traffic and faults may yield problems.
@@ -160,12 +161,12 @@ def edit(file, old, new):
 class Monitor:
     """The operator's monitoring: the exporter, and ``zkcoord jobs --check``."""
 
-    def __init__(self, app):
+    def __init__(self, app, name="exporter"):
         self._app = app
         port = free_port()
         self._url = f"http://127.0.0.1:{port}/metrics"
         command = [*app.zkcoord, "exporter", f"/{app.name}", "--port", str(port)]
-        self.exporter = Host("exporter", command, app.first, app.operator_variables)
+        self.exporter = Host(name, command, app.first, app.operator_variables)
         app.callback(self.exporter.kill)
         wait_until(self.scrape)
 
@@ -204,11 +205,12 @@ class Monitor:
         return [*checks.job_alarms([self.check_jobs()]), *checks.firing_alerts([self.scrape()] * 30)]
 
 
-def play(app, *, is_busy=False):
+def play(app, take_steps=None, *, is_busy=False):
     """
     Return all problems, each with the name of its step. The scenario ends early if a step cannot be completed.
 
-    `is_busy` says that the machine has other work, too. Runs that are late are no problem then.
+    `is_busy` says that the machine has other work, too. Runs that are late are no problem then. `take_steps`
+    replaces the steps.
     """
     problems = []
 
@@ -225,7 +227,7 @@ def play(app, *, is_busy=False):
             print(f"{app.name}: {name}, {time.monotonic() - began:.1f} s", *found, sep="\n    ", flush=True)
 
     try:
-        _take_steps(app, step, is_busy)
+        (take_steps or _take_steps)(app, step, is_busy)
     except AssertionError:
         if not problems:
             raise

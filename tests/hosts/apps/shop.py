@@ -33,8 +33,8 @@ def variables_for(port):
     return environment(PGHOST="127.0.0.1", PGPORT=str(port), PGUSER="postgres", PGDATABASE="postgres")
 
 
-def manage(release, variables, *arguments):
-    return programs.run([sys.executable, "manage.py", *arguments], cwd=release, env=variables)
+def manage(release, variables, *arguments, python=sys.executable):
+    return programs.run([python, "manage.py", *arguments], cwd=release, env=variables)
 
 
 class Shop(WebApplication):
@@ -101,9 +101,12 @@ class Shop(WebApplication):
     def probe(self, host=None):
         return self._add_item(DOOMED, host)
 
+    def send_invoices(self, host):
+        return manage(self.first, self._command_variables, "send_invoices")
+
     def burst(self):
         """Many users add to the same few orders. Meanwhile, each host's cron starts the nightly command."""
-        invoices = [partial(manage, self.first, self._command_variables, "send_invoices") for _ in self.hosts]
+        invoices = [partial(self.send_invoices, host) for host in self.hosts]
         items = [partial(self._add_item, self.random.choice(POPULAR)) for _ in range(30 * self.scale)]
         for done in self.at_once(invoices + items)[: len(invoices)]:
             if done.returncode or done.stderr:

@@ -433,6 +433,13 @@ RUNS = {
         1,
         "rounds of the scenario with shop, gateway and backups, at 2 and 20 ms and also with ten times the traffic",
     ),
+    "upgrade": Run(
+        "tests/hosts/apps/upgrade.py",
+        "ZKCOORD_UPGRADE",
+        1,
+        1,
+        "upgrades of the last release's shop, gateway and backups, host by host and under traffic",
+    ),
     "lowest": Run(
         "tests/project/lowest.py",
         "ZKCOORD_LOWEST",
