@@ -2,7 +2,7 @@
 
 import gc
 import unittest
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
@@ -113,3 +113,49 @@ def test_a_test_case_may_finish_items(producer, client, way):
     result = unittest.TestResult()
     unittest.TestSuite([Sales()]).run(result)
     assert (1, [], 0) == (result.testsRun, result.errors + result.failures, producer.size())
+
+
+@pytest.mark.parametrize("way", ["with", "run"])
+@pytest.mark.parametrize("trouble", ["none", "rollback", "error after the commit"])
+def test_a_block_inside_the_item_acknowledges_it_at_its_commit(producer, client, way, trouble):
+    def work(item):
+        with transaction.atomic():
+            sell()
+            item.ack()
+            sizes.append(producer.size())
+            if trouble == "rollback":
+                raise LookupError
+        sizes.append(producer.size())
+        if trouble != "none":
+            raise LookupError
+
+    producer.put(b"work")
+    sizes = []
+    with WorkQueue("/q", client=client) as queue, suppress(LookupError):
+        if way == "run":
+            queue.run(lambda item: (queue.stop(), work(item)))
+        else:
+            with queue.claim(timeout=PATIENCE_S) as item:
+                work(item)
+    expected = ([1], [], 1) if trouble == "rollback" else ([1, 0], [(5,)], 0)
+    assert expected == (sizes, in_stock(), producer.size())
+
+
+def test_an_item_waits_for_the_commits_of_all_databases(producer):
+    producer.put(b"work")
+    with producer.claim(timeout=PATIENCE_S) as item, transaction.atomic("manual"):
+        with transaction.atomic():
+            item.ack()
+        assert 1 == producer.size()
+    assert 0 == producer.size()
+
+
+def test_a_block_that_outlasts_the_with_is_refused(producer):
+    producer.put(b"work")
+    with (
+        pytest.raises(ConfigError, match="inside an atomic block"),
+        ExitStack() as later,
+        producer.claim(timeout=PATIENCE_S),
+    ):
+        later.enter_context(transaction.atomic())
+    assert 1 == producer.size()
