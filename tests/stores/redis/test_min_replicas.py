@@ -33,6 +33,11 @@ def scripts(admin):
     return admin.info("commandstats").get("cmdstat_evalsha")
 
 
+def refused(admin):
+    """Return the commands that the server has refused. An old one would have allowed those of a script."""
+    return {name for name, stat in admin.info("commandstats").items() if stat.get("rejected_calls")}
+
+
 def lock_of(kind, url, **options):
     if kind == "semaphore":
         return zkcoord.RedisSemaphore("/permits", permits=2, client=url, **options)
@@ -57,6 +62,7 @@ def test_nothing_is_granted_or_even_asked_but_reads_go_on(master, admin, kind):
         take(1)
     if kind != "semaphore":  # its clean-up may read the roster
         assert before == scripts(admin)
+    assert set() == refused(admin) - {"cmdstat_del"}
     assert not lock_of(kind, url).queue()
     admin.config_set("min-replicas-to-write", 1)
     assert take(PATIENCE_S)
@@ -67,5 +73,6 @@ def test_nothing_is_renewed(master, admin, kind):
     grant = lock_of(kind, f"redis://127.0.0.1:{master.port}", lease=3).acquire(timeout=PATIENCE_S)
     admin.config_set("min-replicas-to-write", 2)
     wait_until(grant.lost.is_set)
+    assert set() == refused(admin) - {"cmdstat_del"}
     admin.config_set("min-replicas-to-write", 1)
     grant.release()
