@@ -44,8 +44,12 @@ def deadlock(hosts, root, *, permits=None):
                 locks[other].acquire()
             both.wait(PATIENCE_S)
 
-    workers = [in_thread(work, *names) for names in ("ab", "ba")]
+    workers = [in_thread(work, "a", "b")]
     try:
+        # Tokens must differ, also within one tick of the server's clock: a lock's second token exceeds its first.
+        wait_until(lambda: tokens)
+        locks["b"].acquire().release()
+        workers.append(in_thread(work, "b", "a"))
         wait_until(lambda: len(tokens) == 2 and all(len(members(hosts, one)) == 2 for one in locks.values()))
         yield tokens
     finally:
