@@ -21,6 +21,7 @@ pytestmark = [pytest.mark.system, pytest.mark.timeout(900)]  # mypy is much work
 SOURCE = """
 from zkcoord import AsyncGrant, AsyncZkReadWriteLock, Grant, ZkReadWriteLock, locked
 from zkcoord import AsyncSqlGrant, AsyncSqlLock, SqlGrant, SqlLock
+from zkcoord import AsyncReadWriteLock, AsyncSemaphore, ReadWriteLock, Semaphore
 from zkcoord.recipes import AsyncScheduler, Scheduler, once
 
 @locked("/a/{order_id}")
@@ -109,6 +110,16 @@ async def main() -> None:
     reveal_type(await waiting_skipped(1))  # -> str | None
     reveal_type(await reading_too())  # -> int
     await waiting("1")  # error
+    reveal_type(await AsyncSemaphore("/a", permits=2).acquire(permits=2))  # -> zkcoord._lock.grant_async.AsyncGrant
+    reveal_type(await AsyncReadWriteLock("/a").try_upgrade())  # -> zkcoord._lock.grant_async.AsyncGrant | None
+
+reveal_type(Semaphore("/a", permits=None).try_acquire(permits=2))  # -> zkcoord._lock.grant.Grant | None
+reveal_type(Semaphore("/a", permits=2).available())  # -> int
+reveal_type(ReadWriteLock("/a").read.acquire())  # -> zkcoord._lock.grant.Grant
+reveal_type(ZkReadWriteLock("/a").try_upgrade())  # -> zkcoord._stores.zookeeper.locks.grant.ZkGrant | None
+Semaphore("/a", permits=2, lease=5)  # error
+ReadWriteLock("/a").acquire()  # error
+ReadWriteLock("/a").write.revoke()  # error
 
 reveal_type(report(1))  # -> str | None
 reveal_type(plain(1, region="us"))  # -> str

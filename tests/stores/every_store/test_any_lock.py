@@ -1,4 +1,4 @@
-"""`Lock` and `AsyncLock` are the lock of whichever store is configured."""
+"""`Lock` and `AsyncLock` are the lock of whichever store is configured. `test_any_kind.py` has the other kinds."""
 
 import asyncio
 import copy

@@ -1,10 +1,11 @@
-"""The cases for reservations, and for `zkcoord.Lock` beside each store's own class. All run in this process."""
+"""The cases for reservations, and for the locks of any store beside each store's own. All run in this process."""
 
 import time
 from contextlib import ExitStack, closing
 from datetime import timedelta
 from functools import partial
 from itertools import count
+from operator import call
 
 from kazoo.client import KazooClient
 
@@ -101,21 +102,25 @@ def crowded(store, lab, subjects, size):
         return found | _in_turns({f"beside {others:,}": partial(_ours, client, paths)}, size)
 
 
-def any_lock(store, lab, subjects, size):
+def any_lock(ending, lock_of, store, lab, subjects, size):
     """A free lock of the default store, through one object and through a new one each time."""
 
     def hold(make):
         with make():
             pass
 
-    own = {"zookeeper": zkcoord.ZkLock, "redis": zkcoord.RedisLock, "postgres": zkcoord.SqlLock}[store]
+    own = {"zookeeper": "Zk", "redis": "Redis", "postgres": "Sql"}[store] + ending
     zkcoord.configure(_hosts(lab, store))
     try:
-        makers = {kind.__name__: partial(kind, lab.path()) for kind in (own, zkcoord.Lock)}
+        makers = {name: partial(lock_of, getattr(zkcoord, name), lab.path()) for name in (own, ending)}
         kept = {name: partial(hold, lambda lock=make(): lock) for name, make in makers.items()}  # noqa: B008
         return _in_turns(kept | {f"{name}, new": partial(hold, make) for name, make in makers.items()}, size)
     finally:
         default.reset()
+
+
+def _read_side(kind, path):
+    return kind(path).read
 
 
 CASES = {
@@ -124,6 +129,8 @@ CASES = {
     for name, about, run in (
         ("reserve", "take a one-off key and give it back", one_off),
         ("reserve-crowded", "the same beside many living keys", crowded),
-        ("any-lock", "a free Lock, beside the store's own class", any_lock),
+        ("any-lock", "a free Lock, beside the store's own class", partial(any_lock, "Lock", call)),
+        ("any-permit", "the same for a permit", partial(any_lock, "Semaphore", partial(call, permits=3))),
+        ("any-read", "the same for a read lock", partial(any_lock, "ReadWriteLock", _read_side)),
     )
 }

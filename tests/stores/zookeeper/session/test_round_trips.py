@@ -9,7 +9,7 @@ from tests.support.faults.sessions import members
 from tests.support.faults.trips import TripProxy
 from tests.support.servers.zookeeper import first_address
 from tests.support.waiting import PATIENCE_S, wait_until
-from zkcoord import ConfigError, ZkLock, ZkMultiLock, ZkReadWriteLock, ZkSemaphore
+from zkcoord import ConfigError, ReadWriteLock, Semaphore, ZkLock, ZkMultiLock, ZkReadWriteLock, ZkSemaphore
 from zkcoord._stores.zookeeper.rules import directories
 from zkcoord._stores.zookeeper.session.operations import CLOSINGS
 
@@ -20,6 +20,8 @@ KINDS = {
     "lock": (lambda path, client: ZkLock(path, client=client), 2, 2),
     "read": (lambda path, client: ZkReadWriteLock(path, client=client).read, 2, 2),
     "semaphore": (lambda path, client: ZkSemaphore(path, permits=3, client=client), 2, 2),
+    "read on any store": (lambda path, client: ReadWriteLock(path, client=client).read, 2, 2),
+    "semaphore on any store": (lambda path, client: Semaphore(path, permits=3, client=client), 2, 2),
     "multi": (lambda path, client: ZkMultiLock([f"{path}/{n}" for n in range(5)], client=client), 3, 6),
 }
 
