@@ -16,7 +16,7 @@ from zkcoord import (
     UpgradeError,
 )
 
-pytestmark = pytest.mark.fronts("threads", "asyncio")
+pytestmark = [pytest.mark.fronts("threads", "asyncio"), pytest.mark.usefixtures("classes")]
 
 
 @pytest.fixture

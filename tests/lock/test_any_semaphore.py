@@ -15,7 +15,7 @@ from zkcoord import (
     Status,
 )
 
-pytestmark = pytest.mark.fronts("threads", "asyncio")
+pytestmark = [pytest.mark.fronts("threads", "asyncio"), pytest.mark.usefixtures("classes")]
 
 
 # --- the limit

@@ -240,3 +240,9 @@ def place(request: pytest.FixtureRequest, front: Front, tmp_path: Path) -> Itera
             pytest.fail(f"ZKCOORD_REQUIRE_REAL is set, but: {error}", pytrace=False)
         pytest.skip(str(error))
     yield Place(kind, "RedisLock" if kind.startswith("red") else "SqlLock", path, make_client, front.locks)
+
+
+@pytest.fixture(params=["any"] if stores.IS_FULL else ["own", "any"])
+def classes(request: pytest.FixtureRequest, place: Place) -> None:
+    """Repeat a test with `Semaphore` and `ReadWriteLock` in place of the store's own classes."""
+    place.classes = request.param

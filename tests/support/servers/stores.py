@@ -50,6 +50,7 @@ class Place:
         clients: returns a new client, as another process would have.
         client: the one that locks take by default.
         lock_kind: what `lock` makes: a "plain" lock, a semaphore with one "permit", or a "write" lock.
+        classes: whether semaphores and read/write locks are the store's "own", or those for "any" store.
     """
 
     kind: str
@@ -59,6 +60,7 @@ class Place:
     locks: dict[str, Any]
     client: Any = field(init=False)
     lock_kind: str = "plain"
+    classes: str = "own"
 
     def __post_init__(self) -> None:
         self.client = self.clients()
@@ -69,20 +71,21 @@ class Place:
             return self.semaphore(1, path=path, **options)
         if self.lock_kind == "write":
             return self.read_write(path=path, **options).write
-        return self._make(self.cls, path, options)
+        return self._make("Lock", path, options)
 
     def semaphore(self, permits: int | None, *, path: str | None = None, **options: Any) -> Any:
-        return self._make(self.cls.replace("Lock", "Semaphore"), path, {"permits": permits, **options})
+        return self._make("Semaphore", path, {"permits": permits, **options})
 
     def read_write(self, *, path: str | None = None, **options: Any) -> Any:
-        return self._make(self.cls.replace("Lock", "ReadWriteLock"), path, options)
+        return self._make("ReadWriteLock", path, options)
 
-    def _make(self, cls: str, path: str | None, options: dict[str, Any]) -> Any:
-        if self.kind == "redlock" and cls != self.cls:
+    def _make(self, ending: str, path: str | None, options: dict[str, Any]) -> Any:
+        if self.kind == "redlock" and ending != "Lock":
             pytest.skip("Redlock has only the plain lock")
+        store = "" if self.classes == "any" and ending != "Lock" else self.cls.removesuffix("Lock")
         # Nothing may be lost because a busy machine has stopped the test for a while.
-        patience = {} if self.cls == "ZkLock" else {"lease": PATIENCE_S}
-        return self.locks[cls](path or self.path, **{"client": self.client, **patience, **options})
+        patience = {} if store in ("", "Zk") else {"lease": PATIENCE_S}
+        return self.locks[store + ending](path or self.path, **{"client": self.client, **patience, **options})
 
     def is_free(self) -> bool:
         """Whether nobody holds the path."""
