@@ -14,12 +14,12 @@ from contextlib import asynccontextmanager
 import httpx
 from fastapi import FastAPI, HTTPException
 from fastapi.responses import JSONResponse, StreamingResponse
-from zkcoord import AsyncRedisSemaphore, ConnectionLostError, GrantLostError, locked, quote
+from zkcoord import AsyncSemaphore, ConnectionLostError, GrantLostError, locked, quote
 from zkcoord.recipes import AsyncLeaderElection, AsyncScheduler, once
 
 logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s %(message)s")
 upstream = httpx.AsyncClient(base_url=os.environ["UPSTREAM"], timeout=30.0)
-downloads = AsyncRedisSemaphore("/gateway/downloads", permits=20)
+downloads = AsyncSemaphore("/gateway/downloads", permits=20)
 
 
 async def call(method, path, **params):
@@ -62,7 +62,7 @@ async def unavailable(request, error):
 @app.get("/tenants/{tenant}/search")
 async def search(tenant: str):
     """Each tenant may have five searches under way, on all hosts together."""
-    permit = await AsyncRedisSemaphore(f"/gateway/searches/{quote(tenant)}", permits=5).try_acquire()
+    permit = await AsyncSemaphore(f"/gateway/searches/{quote(tenant)}", permits=5).try_acquire()
     if permit is None:
         raise HTTPException(429, "too many searches at once")
     async with permit:
