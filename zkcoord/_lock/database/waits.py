@@ -1,0 +1,88 @@
+"""
+Ends a wait that a hidden lock (see `kept`) may block forever after `WAIT_S`, unless the program has set a limit.
+
+Such waits are the transaction's own, for locks and rows, and those of this process for that lock, since the transaction
+may be waiting for another thread.
+"""
+
+from collections.abc import Sequence
+from typing import Any
+
+from zkcoord._lock.database.kept import Keeper, Kept, callers_keepers, keepers, kept_on
+from zkcoord._runtime import clock
+
+#: The longest wait beside a hidden lock, in seconds.
+WAIT_S = 30.0
+
+#: By default, PostgreSQL waits for a row forever.
+_LIMIT_WAITS = "SELECT set_config('lock_timeout', '{}ms', true) WHERE current_setting('lock_timeout') = '0'"
+
+#: MySQL's default is 50 s. Its setting outlasts the transaction, and is put back unless the program has changed it.
+_MYSQLS_WAIT_S = 50
+_IS_MYSQLS_WAIT = "SELECT 1 FROM DUAL WHERE @@innodb_lock_wait_timeout = {}"
+_SET_MYSQLS_WAIT = "SET innodb_lock_wait_timeout = {}"
+
+#: How PostgreSQL and MySQL report the end of such a wait.
+_WAITED_IN_VAIN = "55P03", 1205
+
+
+def _may_be_deadlock(kept: Kept) -> str:
+    return f"{kept.cause}, so this may be a deadlock: {kept.keeper.against_deadlock}"
+
+
+# --- for a lock
+
+
+def _suspect(paths: Sequence[str]) -> Kept | None:
+    """Return the oldest hidden lock that may block the caller's wait for these paths forever."""
+    if not keepers:
+        return None
+    own = filter(None, map(Keeper.hidden, callers_keepers()))
+    suspects = [*own, *(kept for kept in kept_on(paths) if kept.is_hidden)]
+    return min(suspects, key=lambda kept: kept.since, default=None)
+
+
+def patience_s(paths: Sequence[str]) -> float:
+    """For a wait that has lasted `WAIT_S`: return the seconds until it has to ask again; 0 or less ends it."""
+    kept = _suspect(paths)
+    return WAIT_S if kept is None else kept.since + WAIT_S - clock.now()
+
+
+def cause_of_timeout(paths: Sequence[str]) -> str:
+    """Return a sentence on the hidden lock that may have blocked a wait; empty if there is none."""
+    kept = _suspect(paths)
+    return "" if kept is None else _may_be_deadlock(kept)
+
+
+# --- for a row. The cursors are the driver's, since programs count their queries.
+
+
+def limit_on_postgres(cursor: Any) -> None:
+    """Limit the waits until the end of the transaction, or the rollback of an earlier savepoint."""
+    cursor.execute(_LIMIT_WAITS.format(round(WAIT_S * 1000)))
+
+
+def limit_on_mysql(cursor: Any) -> bool:
+    """Limit the connection's waits. Return whether `restore_on_mysql` has to undo that."""
+    return _replace_mysqls_wait(cursor, _MYSQLS_WAIT_S, round(WAIT_S))
+
+
+def restore_on_mysql(cursor: Any) -> None:
+    """Undo `limit_on_mysql`."""
+    _replace_mysqls_wait(cursor, round(WAIT_S), _MYSQLS_WAIT_S)
+
+
+def _replace_mysqls_wait(cursor: Any, old_s: int, new_s: int) -> bool:
+    """Set the connection's longest wait for a row, if it is `old_s`. Return whether it was."""
+    cursor.execute(_IS_MYSQLS_WAIT.format(old_s))
+    if is_old := bool(cursor.fetchall()):
+        cursor.execute(_SET_MYSQLS_WAIT.format(new_s))
+    return is_old
+
+
+def explain_wait(error: BaseException, keeper: Keeper) -> None:
+    """Say why a statement may have waited in vain for a row."""
+    cause = error.__cause__
+    codes = getattr(cause, "sqlstate", None), getattr(cause, "pgcode", None), *error.args[:1]
+    if any(code in _WAITED_IN_VAIN for code in codes) and (kept := keeper.hidden()):
+        error.add_note(_may_be_deadlock(kept))
