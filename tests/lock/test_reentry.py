@@ -242,17 +242,14 @@ def test_task_that_is_told_by_another_acquires_again_but_its_helpers_do_not(stor
 
 
 @pytest.mark.parametrize("max_hold", [None, PATIENCE_S])
-def test_function_that_forgets_its_release_is_refused_once_with_max_hold(store, max_hold):
-    kept = []
+def test_retry_through_the_function_that_got_the_lost_grant_stays_refused(store, max_hold):
+    def take():
+        return lock(max_hold=max_hold).acquire()
 
-    def handle():
-        kept.append(lock(max_hold=max_hold).acquire())
-        return kept[-1]
-
-    lose(handle())
-    assert is_refused(handle)
-    assert is_refused(lock(max_hold=max_hold).acquire)  # another function may be its helper
-    assert (max_hold is None) == is_refused(handle)
+    lose(outer := take())
+    assert [True] * 3 == [is_refused(take) for _ in range(3)]
+    outer.release()
+    assert not is_refused(take)
 
 
 @pytest.mark.parametrize("refusals", [0, 1])

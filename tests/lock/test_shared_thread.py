@@ -2,6 +2,8 @@
 
 import asyncio
 import gc
+import multiprocessing.pool
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from contextvars import Context, copy_context
@@ -291,6 +293,39 @@ def test_tasks_of_one_group_are_separate_even_if_their_parent_has_used_the_lock(
 
     with_one_thread(parent)
     assert (True, True) == (results[0].release(), results[1])
+
+
+@pytest.mark.parametrize("name", ["AnyIO worker thread", "renamed"])
+def test_host_of_a_task_group_re_enters_and_its_tasks_do_not(lock, name):
+    anyio = pytest.importorskip("anyio")
+    run, results = anyio.to_thread.run_sync, []
+
+    async def child(is_done):
+        results.append(await run(is_refused(lock.acquire)))
+        is_done.set()
+
+    async def host():
+        anyio.to_thread.current_default_thread_limiter().total_tokens = 1
+        await run(lambda: setattr(threading.current_thread(), "name", name))
+        async with anyio.create_task_group() as group:
+            group.start_soon(anyio.sleep_forever)
+            grant = await run(lock.acquire)
+            results.append(await run(is_refused(lock.acquire)))
+            group.start_soon(child, is_done := asyncio.Event())
+            await is_done.wait()
+            group.cancel_scope.cancel()
+        return grant
+
+    assert (True, [False, True]) == (with_one_thread(host).release(), results)
+
+
+def test_a_thread_pool_with_other_variables_is_reported(lock, monkeypatch, caplog):
+    code = multiprocessing.pool.worker.__code__
+    names = tuple("number" if name == "job" else name for name in code.co_varnames)
+    monkeypatch.setattr(multiprocessing.pool.worker, "__code__", code.replace(co_varnames=names))
+    monkeypatch.setattr(private_names, "_warned", set())
+    thread_pool(lambda: use(lock))
+    assert "job and i in pool.worker" in caplog.text
 
 
 def test_other_calls_on_a_thread_that_asgiref_has_used_are_separate(lock):
