@@ -11,6 +11,7 @@ from tests.support.servers.databases import Redis, Sentinel
 from tests.support.servers.redis_cluster import start_cluster
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import ConfigError, ConnectionLostError, RedisLock
+from zkcoord._stores.redis import eviction
 from zkcoord._stores.redis.cluster import slot_of
 from zkcoord.recipes import once
 
@@ -211,3 +212,18 @@ def test_client_that_was_served_also_waits_for_the_next_master(caches, started):
     new.empty()
     assert waiter.result(PATIENCE_S)
     assert calls() > 5
+
+
+def test_a_policy_that_evicts_is_reported_once_for_each_server_long_before_a_refusal(caches, caplog):
+    eviction._warn_once.cache_clear()
+    caches[2].admin.config_set("maxmemory-policy", "noeviction")
+
+    def reported():
+        return [text for text in caplog.messages if "lease.may_be_evicted" in text]
+
+    for cache in caches[2], caches[0], caches[0], caches[1]:
+        for take in KINDS.values():
+            assert take(cache.url(), PATIENCE_S)
+    wait_until(lambda: any(str(caches[1].port) in text for text in reported()))
+    first, second = reported()
+    assert (True, True) == (str(caches[0].port) in first, "noeviction" in second)

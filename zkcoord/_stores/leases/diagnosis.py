@@ -32,10 +32,12 @@ class Diagnosis(Generic[C]):
 
     Attributes:
         wakes_until: until when a server that has slept may be slow.
+        where: the ``hosts`` and their ``source``, for the log.
     """
 
     def __init__(self, store: Pooled[C]) -> None:
         self.wakes_until: float = float("-inf")
+        self.where: dict[str, str] = {}
         self._store = store
         self._probation = Probation()
         self._blocked = "", float("-inf")  # the cause, and when it was seen
@@ -119,4 +121,4 @@ class Diagnosis(Generic[C]):
         """Log a problem, unless its event was logged lately."""
         if clock.now() >= self._logs_from.get(event, float("-inf")):
             self._logs_from[event] = clock.now() + _LOG_EVERY_S
-            log_later(log, event, problem=problem)
+            log_later(log, event, **self.where, problem=problem)

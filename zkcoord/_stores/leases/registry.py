@@ -16,6 +16,7 @@ from functools import partial
 from typing import Any, Generic, Protocol, TypeVar
 
 from zkcoord._runtime import clock, process
+from zkcoord._runtime.configured import source_of
 from zkcoord._runtime.mutex import Mutex
 from zkcoord._stores.leases.backend import Backend
 from zkcoord._stores.leases.driver import LeaseDriver
@@ -62,8 +63,9 @@ class Registry(Generic[R]):
             renewer = self._by_key.get(store.key)
             if renewer is None:
                 renewer = self._make(driver, store)
-                connections = renewer.pool.connections
-                connections.on_connect = partial(kept.add, weakref.ref(renewer), driver.address(client))
+                connections, address = renewer.pool.connections, driver.address(client)
+                renewer.pool.diagnosis.where = {"hosts": address, "source": source_of(client)}
+                connections.on_connect = partial(kept.add, weakref.ref(renewer), address)
                 connections.on_unused = partial(kept.discard, weakref.ref(renewer))
                 self._by_key[store.key] = renewer
             if cache_key is not None:
