@@ -102,17 +102,46 @@ def test_a_block_may_put_claim_give_back_and_acknowledge_after_its_commit(produc
     assert 0 == producer.size()
 
 
-@each_way
-def test_a_test_case_may_finish_items(producer, client, way):
+def in_a_test_case(work):
     class Sales(TestCase):
         def runTest(self):
-            with transaction.atomic():
-                WAYS[way](client, sell)
+            work()
 
-    producer.put(b"work")
     result = unittest.TestResult()
     unittest.TestSuite([Sales()]).run(result)
-    assert (1, [], 0) == (result.testsRun, result.errors + result.failures, producer.size())
+    assert (1, []) == (result.testsRun, result.errors + result.failures)
+
+
+@each_way
+def test_a_test_case_may_finish_items_outside_the_programs_blocks(producer, client, way):
+    producer.put(b"work")
+    in_a_test_case(lambda: WAYS[way](client, sell))
+    assert 0 == producer.size()
+
+
+@each_way
+def test_a_test_case_refuses_items_inside_the_programs_block(producer, client, way):
+    def view():
+        with pytest.raises(ConfigError, match="atomic"), transaction.atomic():
+            WAYS[way](client, sell)
+
+    producer.put(b"work")
+    in_a_test_case(view)
+    assert 1 == producer.size()
+
+
+def test_in_a_test_case_a_block_inside_the_item_acknowledges_it_at_once(producer, client):
+    def worker():
+        with (
+            WorkQueue("/q", client=client) as queue,
+            queue.claim(timeout=PATIENCE_S) as item,
+            transaction.atomic(),
+        ):
+            item.ack()
+            assert 0 == producer.size()
+
+    producer.put(b"work")
+    in_a_test_case(worker)
 
 
 @pytest.mark.parametrize("way", ["with", "run"])

@@ -20,9 +20,9 @@ from django.urls import path as route
 from httpx import ASGITransport, AsyncClient
 from psycopg import IsolationLevel
 
-import tests.support.servers.django_site  # noqa: F401 - makes the settings
 import zkcoord
 from tests.support.servers.databases import MariaDb, Postgres
+from tests.support.servers.django_site import forget_clients
 from tests.support.servers.stores import Apart
 from tests.support.waiting import PATIENCE_S, in_thread
 from zkcoord import (
@@ -75,6 +75,7 @@ def site(server, monkeypatch):
     connection.close()
     connections["default"] = before
     zkcoord.close_connections()
+    forget_clients()
     gc.collect()
 
 

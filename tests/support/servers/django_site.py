@@ -10,6 +10,7 @@ from django.conf import settings
 from django.db import connection, connections
 
 from tests.support.waiting import PATIENCE_S, in_thread
+from zkcoord._stores.leases import lease
 
 if not settings.configured:
     sqlite = {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:", "OPTIONS": {"timeout": PATIENCE_S}}
@@ -29,6 +30,15 @@ def database(tmp_path: Path) -> Iterator[None]:
     ).result(PATIENCE_S)
     yield
     connections.close_all()
+
+
+def forget_clients() -> None:
+    """
+    Call after ``default`` has stood for another database.
+
+    zkcoord has one client for each alias, with its dialect. A failed test's variables would keep that for later tests.
+    """
+    lease._registry._by_key.clear()
 
 
 def execute(statement: str) -> list[Any]:

@@ -13,14 +13,14 @@ from threading import current_thread
 from typing import Any, cast
 
 from zkcoord._lock.database import waits
-from zkcoord._lock.database.connections import has_snapshot
-from zkcoord._lock.database.django_blocks import Ending, has_file, open_blocks
-from zkcoord._lock.database.django_threads import may_be_in_block
+from zkcoord._lock.database.connections import has_snapshot, is_begun
+from zkcoord._lock.database.django_blocks import Ending, blocks_with_an_end, has_file
+from zkcoord._lock.database.django_tests import count_of_test
 from zkcoord._lock.database.django_writes import SAVEPOINTS, UNSEEN, may_write, verb_of
 from zkcoord._lock.database.kept import Keeper
 from zkcoord._lock.database.tied import Tied
 from zkcoord._lock.identity import running_task
-from zkcoord._runtime import clock, process, signals
+from zkcoord._runtime import process, signals
 from zkcoord._runtime.private_names import warn_missing
 from zkcoord._runtime.user_code import is_under_async_to_sync
 from zkcoord.errors import ConfigError
@@ -32,12 +32,7 @@ _STALE = (
 
 
 class Block(Keeper):
-    """
-    An outermost ``atomic`` block, from the first lock that is used in it. Other threads may call `keep`.
-
-    Attributes:
-        writes: how many of its statements may have written since then.
-    """
+    """An outermost ``atomic`` block, from the first lock that is used in it. Other threads may call `keep`."""
 
     stays = "{} stays held until the end of the atomic block that has written under it"
     against_deadlock = (
@@ -45,18 +40,25 @@ class Block(Keeper):
         " or open the transaction inside the lock"
     )
     needs = "an atomic block has written under this lock and needs it until its commit, so it was rolled back"
+    fills = (
+        "{} locks stay held until the end of the atomic block that has written under them, and Django opens one in"
+        " calls such as QuerySet.delete(): use smaller transactions, or one lock for the whole batch"
+    )
 
     def __init__(self, connection: Any, ending: Ending) -> None:
         super().__init__()
         self.connection = connection
         self.thread = current_thread()
-        self.writes = 0
+        self._writes = 0
         self._stale: list[Tied] = []  # the grants that are younger than its snapshot
+        self._running = 0  # statements
+        self._is_idle = connection.vendor == "postgresql" and not is_begun(connection.connection)
         self._is_limited = connection.vendor not in ("postgresql", "mysql")
         self._has_set_mysqls_wait = False
         ending.block = self
         connection.execute_wrappers.insert(0, self._execute)  # Django removes the program's from the end
-        if connection.vendor != "sqlite":
+        ending.wrap({"validate_no_broken_transaction": self._validate})
+        if connection.vendor == "postgresql":
             ending.wrap({"make_cursor": self._make_cursor, "make_debug_cursor": self._make_cursor})
 
     @classmethod
@@ -67,16 +69,19 @@ class Block(Keeper):
     # --- the program's statements
 
     def _execute(self, execute: Callable[..., Any], sql: Any, *more: Any) -> Any:
-        verb = verb_of(sql)
+        verb, self._is_idle = verb_of(sql), False
         if may_write(verb, sql):
             self._note_write()
         try:
+            self._running += 1
             if verb not in SAVEPOINTS:
                 self._limit_waits()
             result = execute(sql, *more)
         except Exception as error:
             self.explain(error)
             raise
+        finally:
+            self._running -= 1
         if verb == "rollback":
             if self.connection.vendor == "postgresql":
                 self._is_limited = False  # it undoes settings, too
@@ -84,10 +89,17 @@ class Block(Keeper):
                 self.lost.remove(lost)
         return result
 
+    def _validate(self, validate: Callable[[], None]) -> None:
+        """Each cursor of Django calls this, however old it is: within `_execute`, and before ``callproc``."""
+        validate()
+        if not self._running:
+            self._note_write()
+            self._limit_waits()
+
     def _make_cursor(self, make: Callable[[Any], Any], of_driver: Any) -> Any:
         cursor = make(of_driver)
         for name in UNSEEN:
-            if hasattr(of_driver, name):
+            if hasattr(of_driver, name) and getattr(cursor, "db", None) is self.connection:  # and no mock
                 setattr(cursor, name, partial(self._write, getattr(cursor, name)))
         return cursor
 
@@ -98,18 +110,24 @@ class Block(Keeper):
 
     def _note_write(self) -> None:
         if self._stale:
-            self._stale = [grant for grant in self._stale if grant._claim and grant._blocks is not None]
+            self._stale = [grant for grant in self._stale if grant._claim and grant._may_be_kept]
         if self._stale:
             raise ConfigError(_STALE.format(self._stale[0].path))
-        self.writes += 1
+        self._writes += 1
+
+    def count_writes(self) -> int:
+        """Return how many statements may have written. One has if PostgreSQL's transaction has begun unseen."""
+        if self._is_idle and is_begun(self.connection.connection):
+            self._is_idle = False
+            self._writes += 1
+        return self._writes
 
     def note_snapshot(self, grant: Tied) -> None:
         """Refuse writes under a new lock if MySQL would let them overwrite newer rows. PostgreSQL would not."""
         connection = self.connection
         if connection.vendor == "mysql" and getattr(connection, "isolation_level", None) != "read committed":
-            rule = grant._spec.rule
-            if rule.limit is not None and 2 * rule.weight <= rule.limit:
-                return  # a semaphore that admits a second such holder guards no rows
+            if count_of_test(connection):
+                return
             with connection.wrap_database_errors:
                 if has_snapshot(connection.connection, "mysql", trusts_serializable=True):
                     self._stale.append(grant)
@@ -136,23 +154,22 @@ class Block(Keeper):
 
     # --- its locks
 
-    def is_callers(self) -> bool:
+    def _has_caller(self) -> bool:
         if (executor := _executor_of_task()) is None:
-            return self.connection in open_blocks()
+            return self.connection in blocks_with_an_end()
         if (thread := getattr(executor, "_work_thread", None)) is None:
             warn_missing("asgiref", "_work_thread", "give a coroutine the lock that its atomic block keeps")
         return self.thread is thread
 
     def keep(self, grant: Tied, writes_before: int | None) -> None:
         """Keep a grant's lock if this block has written under it. `writes_before` is None if it is the younger one."""
-        if kept := self.find(grant._hold):
-            kept.since = clock.now()
+        if self.is_over or self.find(grant._hold):
             return
-        if self.is_over or self.writes == writes_before or self._excludes_holders(grant):
+        if self.count_writes() == writes_before or self._excludes_holders(grant):
             return
         if grant._hold.loss() is None:
             self.share(grant)
-        elif self.writes:
+        elif self._writes:
             # The program may catch the error, or ignore the result of `release`. It may also roll back and try again.
             savepoints = filter(None, list(self.connection.savepoint_ids))
             self.lost.append((grant, set(map(self.connection.ops.savepoint_rollback_sql, savepoints))))
@@ -188,23 +205,23 @@ class Block(Keeper):
 
 
 def watch(grant: Tied) -> None:
-    """At an acquire: note how much each of the caller's blocks has written so far. A read lock is never kept."""
-    if grant._spec.is_shared and all(rule.marker not in rule.blockers for _, rule in grant._spec.places):
+    """At an acquire: note how much each of the caller's blocks has written so far."""
+    if not grant._spec.guards_rows:
         return
     blocks = grant._blocks = {}
-    if (executor := _executor_of_task()) is not None:
-        with suppress(RuntimeError):  # the ``async_to_sync`` that has started this task is over
-            executor.submit(
-                _note_blocks, grant, blocks, grant._hold.grants
-            )  # it runs before the task's next query
-    elif may_be_in_block():
+    if (executor := _executor_of_task()) is None:
         _note_blocks(grant, blocks, grant._hold.grants)
+        return
+    with suppress(RuntimeError):  # the ``async_to_sync`` that has started this task is over
+        executor.submit(
+            _note_blocks, grant, blocks, grant._hold.grants
+        )  # it runs before the task's next query
 
 
 def _note_blocks(grant: Tied, into: dict[Block, int], grants: int) -> None:
-    for connection in open_blocks():
+    for connection in blocks_with_an_end():
         block = Block.of(connection)
-        into[block] = block.writes
+        into[block] = block.count_writes()
         if grants == 1:  # else it has re-entered its lock
             block.note_snapshot(grant)
 
@@ -212,8 +229,8 @@ def _note_blocks(grant: Tied, into: dict[Block, int], grants: int) -> None:
 def keep(grant: Tied) -> None:
     """Before a release: let each block that has written under the grant keep its lock."""
     known, grant._blocks = grant._blocks, None
-    if known or may_be_in_block():
-        for block, writes in (dict.fromkeys(map(Block.of, open_blocks())) | (known or {})).items():
+    if grant._spec.guards_rows and ((connections := blocks_with_an_end()) or known):
+        for block, writes in (dict.fromkeys(map(Block.of, connections)) | (known or {})).items():
             block.keep(grant, writes)
 
 

@@ -11,9 +11,15 @@ next acquire takes the hold over (`Attempt._take_over`), and a wait that it may 
 
 from collections.abc import Callable, Iterator, Sequence
 
+from zkcoord._core.status import LossReason
 from zkcoord._lock.database.tied import Tied
-from zkcoord._lock.hold import Hold
+from zkcoord._lock.hold import Guard, Hold
 from zkcoord._runtime import clock, process
+from zkcoord._runtime.mail import remove
+
+_CLOSED = (
+    "its client was closed inside the transaction: close it later, or open the transaction inside the lock"
+)
 
 #: The transactions that keep locks. A forked child sees those of its parent, which may be waiting for it.
 keepers: dict["Keeper", None] = {}
@@ -50,7 +56,7 @@ class Kept:
     def release(self) -> None:
         if self.claim:
             own = self.grant._for_thread(self.claim)
-            own._blocks = None
+            own._may_be_kept = False
             own.release()
 
     def drop(self) -> None:
@@ -70,25 +76,43 @@ class Keeper:
             rollback undoes those writes.
     """
 
-    #: For messages: why the lock at ``{}`` stays held, what to do against a deadlock, and why a loss fails the commit.
+    #: For messages: why the lock at ``{}`` stays held, what to do against a deadlock, why a loss fails the commit,
+    #: and why ``{}`` locks fill a session.
     stays: str
     against_deadlock: str
     needs: str
+    fills: str
 
     def __init__(self) -> None:
         self.pid = process.pid
         self.kept: dict[str, list[Kept]] = {}
         self.lost: list[tuple[Tied, set[str]]] = []
         self.is_over = False
-        self._all: list[Kept] = []
+        self._all: dict[Kept, None] = {}
+        self._leaving: dict[
+            Kept, list[Hold]
+        ] = {}  # those that may be hidden, with the claim of their latest grant
+        self._last_hidden: Kept | None = None
 
     def is_callers(self) -> bool:
-        """Return whether the calling code works in this transaction."""
+        """Return whether the calling code works in this transaction, and so is in its process."""
+        return self.pid == process.pid and self._has_caller()
+
+    def _has_caller(self) -> bool:
         raise NotImplementedError
 
     def hidden(self) -> Kept | None:
-        """Return its first lock that is hidden."""
-        return next((kept for kept in self._all if kept.is_hidden), None)
+        """Return one of its hidden locks. Only a release hides one, so any other is not looked at again until then."""
+        if (last := self._last_hidden) is not None and last.is_hidden:
+            return last
+        for kept, claim in reversed(list(self._leaving.items())):
+            has_left = not claim  # first, since another thread may be releasing it
+            if kept.is_hidden:
+                self._last_hidden = kept
+                return kept
+            if has_left:
+                remove(self._leaving, kept, claim)
+        return None
 
     def find(self, hold: Hold) -> Kept | None:
         """Return its share of a hold."""
@@ -97,7 +121,7 @@ class Keeper:
     def share(self, grant: Tied) -> None:
         """Keep the lock of a grant that is about to be released."""
         kept = Kept(self, grant)
-        self._all.append(kept)
+        self._all[kept] = None
         for path, _, _ in kept.hold.keys:
             self.kept.setdefault(path, []).append(kept)
         keepers[self] = None
@@ -108,10 +132,10 @@ class Keeper:
 
     def check(self) -> None:
         """Raise `GrantLostError` if the transaction must not commit."""
-        for grant in [*(grant for grant, _ in self.lost), *(kept.grant for kept in self._all)]:
+        for grant in [*(grant for grant, _ in self.lost), *(kept.grant for kept in list(self._all))]:
             if reason := grant._hold.loss():
                 error = grant._lost_error(reason)
-                error.add_note(self.needs)
+                error.add_note(self.needs + (f"; {_CLOSED}" if reason is LossReason.CLOSED else ""))
                 raise error
 
     def end(self) -> None:
@@ -124,10 +148,10 @@ class Keeper:
             self._each(Kept.release)
         finally:
             self._each(Kept.drop)  # if Ctrl-C has interrupted a release
-            self.kept, self.lost, self._all = {}, [], []
+            self.kept, self.lost, self._all, self._leaving, self._last_hidden = {}, [], {}, {}, None
 
     def _each(self, end: Callable[[Kept], None]) -> None:
-        for kept in self._all:
+        for kept in list(self._all):
             end(kept)
 
 
@@ -138,6 +162,29 @@ def kept_on(paths: Sequence[str]) -> Iterator[Kept]:
             yield from keeper.kept.get(path, ())
 
 
-def callers_keepers() -> list[Keeper]:
-    """Return the caller's transactions that keep locks."""
-    return [keeper for keeper in list(keepers) if keeper.pid == process.pid and keeper.is_callers()]
+def note_release(grant: Tied) -> None:
+    """Before the release of any grant: note that its lock may become hidden."""
+    for kept in kept_on([grant._spec.path]):
+        if kept.hold is grant._hold:
+            kept.since = clock.now()
+            kept.keeper._leaving[kept] = grant._claim
+
+
+def cause_of_crowd(guard: Guard) -> str:
+    """Return a sentence on the transaction that keeps the most locks in a session; empty if none keeps any."""
+    counts = {keeper: len(_kept_by(keeper, guard)) for keeper in list(keepers)}
+    most = max(counts, key=counts.__getitem__, default=None)
+    return most.fills.format(counts[most]) if most and counts[most] else ""
+
+
+def let_go(guard: Guard) -> None:
+    """Release the hidden locks in a fake store that ends. No rival is left, so their transactions may commit."""
+    for keeper in list(keepers):
+        for kept in _kept_by(keeper, guard):
+            if kept.is_hidden:
+                keeper._all.pop(kept, None)
+                kept.release()
+
+
+def _kept_by(keeper: Keeper, guard: Guard) -> list[Kept]:
+    return [kept for kept in list(keeper._all) if kept.grant._guard is guard]

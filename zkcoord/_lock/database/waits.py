@@ -8,7 +8,7 @@ may be waiting for another thread.
 from collections.abc import Sequence
 from typing import Any
 
-from zkcoord._lock.database.kept import Keeper, Kept, callers_keepers, keepers, kept_on
+from zkcoord._lock.database.kept import Keeper, Kept, keepers, kept_on
 from zkcoord._runtime import clock
 
 #: The longest wait beside a hidden lock, in seconds.
@@ -37,7 +37,7 @@ def _suspect(paths: Sequence[str]) -> Kept | None:
     """Return the oldest hidden lock that may block the caller's wait for these paths forever."""
     if not keepers:
         return None
-    own = filter(None, map(Keeper.hidden, callers_keepers()))
+    own = filter(None, [keeper.hidden() for keeper in list(keepers) if keeper.is_callers()])
     suspects = [*own, *(kept for kept in kept_on(paths) if kept.is_hidden)]
     return min(suspects, key=lambda kept: kept.since, default=None)
 
