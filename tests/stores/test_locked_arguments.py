@@ -326,7 +326,7 @@ def test_call_of_a_function_decorated_without_a_path_says_so(arguments: tuple[ob
         ({"max_hold": 0}, "max_hold must be positive"),
         ({"nonsense": 1}, "cannot make its lock: .*'nonsense'"),
         ({"lock": "mutex"}, "lock must be a lock class or a function"),
-        ({"lock": ZkReadWriteLock}, r"lock=lambda path, \*\*options: ZkReadWriteLock\(path, \*\*options\).write"),
+        ({"lock": ZkReadWriteLock}, r"lock=lambda path, \*\*options: ReadWriteLock\(path, \*\*options\).write"),
         ({"lock": ZkSemaphore}, "cannot make its lock: .*'permits'"),
         ({"key": 17}, "key must be a template or a function, not 17"),
         ({"key": "/locks/{order}"}, r"plain\(\) has no parameters"),
@@ -338,7 +338,7 @@ def test_wrong_option_is_found_when_decorating(options: dict[str, Any], says: st
 
 
 def test_wrong_kind_of_lock_is_found_when_decorating() -> None:
-    with pytest.raises(ConfigError, match=r"a lock for asyncio, not ZkLock; .*: AsyncZkReadWriteLock"):
+    with pytest.raises(ConfigError, match=r"a lock for asyncio, not ZkLock; .*: AsyncReadWriteLock"):
         locked("/locks/a", lock=ZkLock)(coroutine)
     with pytest.raises(ConfigError, match="a lock for threads, not AsyncZkLock"):
         locked("/locks/a", lock=AsyncZkLock)(plain)
