@@ -8,6 +8,22 @@ of the host that made it. The host whose clock is ahead reaches each time first,
 If the next run of that plan is missed, the next host to start takes over, even with a time that has run: else an hourly
 job would stand still for as many hours as the readings differ. When the host that is ahead returns, the others still
 run the times between the two clocks, as far as the job's short history shows that they were left out.
+
+A slot is named by its moment, and a name runs once. So the readings give one time on the wall clock two names, and
+`taken_as` must give a start the name under which the plan's host runs that time. That host's clock is `ahead_s` ahead
+of ours, which may be negative, so our time fell there on the moment ``slot.due - ahead_s``. The first case that applies
+decides:
+
+1. The plan's run has not begun, ours has, or the readings agree: there is nothing to translate.
+2. The plan's next run is due, and nobody has begun it, or the plan would be newer. We take over under our own name.
+3. Both readings plan our moment. They give it the same name.
+4. That moment lies between the oldest run of the history and the plan. We take its name, so its record decides: the
+   time is done, or it was left out and runs now, once for all hosts. The plan stays, since this run is older.
+5. The plan's host has reached our time, or the start is forced. The plan's slot stands for it. That slot has begun, so
+   no run is added, and a forced start repeats the newest one.
+6. We are the first to reach this time. It runs under our name, and the plan gets our offset.
+
+So a time can run twice only by case 2, and be left out by case 5 only if it is older than the history.
 """
 
 from contextlib import suppress
