@@ -10,10 +10,10 @@ import click
 import pytest
 
 from tests.support.servers.databases import Redis
+from tests.support.servers.kept import forget_servers
 from tests.support.servers.sites import deadlock, lock_at
 from zkcoord import RedisReadWriteLock, ZkLock, ZkReadWriteLock, close_connections
 from zkcoord._lock import identity
-from zkcoord._stores.leases.server import forget_servers
 from zkcoord._stores.zookeeper.coordinator import default as _default
 from zkcoord.cli.app import cli, run
 from zkcoord.recipes import LeaderElection, RunOnce, WorkQueue

@@ -11,10 +11,10 @@ from sqlalchemy import NullPool, create_engine, event
 from sqlalchemy.ext.asyncio import create_async_engine
 
 import zkcoord
+from tests.support.servers.kept import forget_servers
 from zkcoord import ConfigError, Prefixed, SqlLock
 from zkcoord._runtime import configured
 from zkcoord._stores.default import server_of
-from zkcoord._stores.leases.server import forget_servers
 from zkcoord._stores.zookeeper.coordinator import default as _default
 
 # Nothing connects to these.

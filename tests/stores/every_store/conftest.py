@@ -8,12 +8,12 @@ import pytest
 
 from tests.support.plugins.runs import shared_server
 from tests.support.servers.databases import MariaDb, NoServerError, PgBouncer, Postgres, Redis
+from tests.support.servers.kept import forget_servers
 from tests.support.servers.redis_cluster import start_cluster
 from tests.support.servers.stores import IS_FULL
 from tests.support.servers.zookeeper import is_real_required
 from tests.support.subprocesses import cli
 from zkcoord import close_connections
-from zkcoord._stores.leases.server import forget_servers
 from zkcoord._stores.memory.store import MemoryStore
 from zkcoord._stores.zookeeper.coordinator import default as _default
 from zkcoord.cli.app import run

@@ -14,10 +14,10 @@ from django.test import TestCase
 import zkcoord
 from tests.support.servers.django_site import database as database
 from tests.support.servers.django_site import execute, in_stock
+from tests.support.servers.kept import forget_servers
 from tests.support.waiting import PATIENCE_S
 from zkcoord import ConfigError, SqlLock, SqlReadWriteLock, SqlSemaphore, hold_until_commit
 from zkcoord._stores.leases import django_atomic as atomic
-from zkcoord._stores.leases.server import forget_servers
 from zkcoord._stores.zookeeper.coordinator import default as _default
 from zkcoord.recipes import once
 from zkcoord.testing import fake_store
