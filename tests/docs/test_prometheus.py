@@ -66,7 +66,7 @@ def test_each_series_has_one_value() -> None:
 
 
 def test_page_has_every_metric_and_no_other() -> None:
-    page = (HOWTO / "prometheus.md").read_text("utf-8").partition("## JSON logs")[0]
+    page = (HOWTO / "prometheus.md").read_text("utf-8")
     assert metrics() == set(METRIC.findall(page))
 
 

@@ -115,6 +115,32 @@ def test_the_next_test_has_a_server(zk_client):
 """
 
 
+COROUTINES = """
+import asyncio
+
+import pytest
+
+from zkcoord import AsyncZkLock, GrantLostError
+
+
+async def export(coordinator, started):
+    async with AsyncZkLock("/export", client=coordinator):
+        started.set()
+        await asyncio.sleep(60)
+
+
+def test_a_lost_lock_stops_the_export(zk_coordinator, zk_run, expire_session):
+    async def main():
+        started = asyncio.Event()
+        exporting = asyncio.create_task(export(zk_coordinator, started))
+        await started.wait()
+        await asyncio.to_thread(expire_session, zk_coordinator)
+        with pytest.raises(GrantLostError, match="expired"):
+            await exporting
+
+    zk_run(main())
+"""
+
 AFTERWARDS = """
 import os
 import threading
@@ -208,11 +234,11 @@ def test_program_of_the_docs_passes_its_tests(pytester: pytest.Pytester) -> None
     """And what it had before the test is back afterwards, its environment and the options it was configured with."""
     blocks = list(read_blocks(ROOT / "docs" / "howto" / "test-your-program.md"))
     codes = [block.code for block in blocks if block.language == "python"]
-    names = "shop test_shop export test_export test_report test_leader test_coroutines test_faults"
+    names = "shop test_shop export test_export test_report test_leader test_faults"
     files = dict(zip(names.split(), codes, strict=True))
     on_leases = files["test_leader"].replace("zk_default, expire_session", "zk_fake_store")
     files["test_lease_leader"] = on_leases.replace("expire_session(", 'zk_fake_store.lose("/shop/reminders"')
-    pytester.makepyfile(**files, test_zz_afterwards=AFTERWARDS)
+    pytester.makepyfile(**files, test_coroutines=COROUTINES, test_zz_afterwards=AFTERWARDS)
     result = pytester.runpytest_subprocess("-W", "error")
     result.assert_outcomes(passed=13)
 
