@@ -120,10 +120,6 @@ class UpgradingWeb(Upgrading):
 class UpgradingShop(UpgradingWeb, Shop):
     work = "shop/jobs.py", "    revenue = Order"
 
-    def take_the_changelogs_steps(self):
-        command = self.prepared / "shop/management/commands/send_invoices.py"
-        edit(command, "on_end=alert", "on_end=alert, fail_everywhere=False")
-
     def check_before_upgrade(self):
         """The tests need the nightly schedule."""
         shop, variables = self.examples / "shop", self.on("new", self._command_variables)
