@@ -204,6 +204,14 @@ def test_times_that_the_host_ahead_has_missed_run_on_the_other(runs_of):
     assert [10, 12, 17, 33, 34, 36] == [(at - NEW_YEAR) / 3_600 for _, at in runs]
 
 
+def test_a_moment_that_both_readings_plan_keeps_its_name_behind_a_newer_run(mount):
+    mount("Europe/Berlin")
+    history = after_run(History(), slot_of("0 * * * *", NEW_YEAR + 12 * 3_600))
+    mount("UTC")
+
+    assert taken_as(slot_of("0 * * * *", NEW_YEAR + 11 * 3_600), history) is None
+
+
 def test_a_repetition_by_hand_is_of_the_newest_run(mount):
     mount("America/New_York")
     last = slot_of("30 1 * * *", NEW_YEAR + 7 * 3_600)

@@ -133,6 +133,8 @@ def likely(mutant: Mutant) -> list[str]:
         return [file, "-k", words]
     if mutant.name.startswith("job: "):
         return [_JOB_LOOP]
+    if mutant.name.startswith("readings: "):
+        return ["tests/recipes/jobs/test_misread_zones.py", "-k", "not alike"]
     if mutant.name.startswith("timer: "):
         return [_EDITS]
     if mutant.edits[0][0].startswith("zkcoord/_stores/leases/shared/"):

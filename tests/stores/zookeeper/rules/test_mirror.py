@@ -87,3 +87,12 @@ def test_the_number_of_a_child_that_is_no_member_hides_no_gap():
 
     assert not mirror.take(["_c_b-permit-0000000004"])
     assert mirror.take(["_c_c-permit-0000000002"])
+
+
+def test_the_count_of_deleted_children_wraps_as_on_the_server():
+    first, second = "_c_a-permit-0000000001", "_c_b-permit-0000000002"
+    mirror = Mirror([first, second], Stat(2, 2**31 - 1, 1), 1)
+
+    mirror.remove(first)
+
+    assert mirror.is_current(Stat(1, 0, 1), [second])
