@@ -1,6 +1,8 @@
 """What one-off keys leave behind, what a call costs, and which rights it needs."""
 
 import re
+import signal
+from contextlib import ExitStack
 
 import psycopg
 import pytest
@@ -9,6 +11,8 @@ from kazoo.security import make_acl, make_digest_acl
 
 from tests.recipes.reservation.conftest import names, on, take
 from tests.support.faults.distant import Distant
+from tests.support.servers.databases import Redis
+from tests.support.servers.redis_cluster import start_cluster
 from tests.support.waiting import wait_until
 from zkcoord import ConfigError, Coordinator, znodes
 from zkcoord._core.paths import parent
@@ -30,7 +34,10 @@ def sweeping(monkeypatch):
     monkeypatch.setattr(taking, "_SWEEP_EVERY", 1)
 
 
-@on("zookeeper", "postgres", "sqlite", pytest.param("mariadb", marks=pytest.mark.system))
+@on(
+    *("zookeeper", "redis", "postgres", "sqlite"),
+    *(pytest.param(kind, marks=pytest.mark.system) for kind in ("mariadb", "cluster")),
+)
 def test_other_calls_sweep_abandoned_keys(store, path, sweeping):
     lost = [f"{path}-{number}" for number in range(12)]
     take(Reservation(f"{path}-kept"), "a", None)
@@ -77,7 +84,7 @@ def test_a_sweep_reads_few_rows_of_many(store, path):
 
 
 @on("redis")
-def test_redis_expires_the_key_with_its_last_place_and_needs_no_new_command(store, path):
+def test_on_redis_the_key_has_no_expiry_and_needs_no_new_command(store, path, sweeping):
     name = f"zkcoord:places:{path}/%line"
     with redis.Redis.from_url(store) as admin:
         admin.execute_command(
@@ -92,21 +99,58 @@ def test_redis_expires_the_key_with_its_last_place_and_needs_no_new_command(stor
         )
         key = Reservation(path, places=3, client=store.replace("://", "://least:a@"))
         take(key, "a", 100)
+        assert -1 == admin.ttl(name)
+        admin.expire(name, 1000)  # as a write of 2.0.0 does
         take(key, "b", 1000)
-        assert 900 < admin.ttl(name) <= 1001
-        take(key, "c", None)
-        assert (-1, ["a", "b", "c"]) == (admin.ttl(name), names(key))
-        key.release("c")
-        take(key, "b", 10)
-        assert 10 < admin.ttl(name) <= 101
-        key.release("a")
-        key.release("b")
+        assert (-1, ["a", "b"]) == (admin.ttl(name), names(key))
+        assert key.renew("a", ttl=10)
+        assert [True, True, False] == [key.release(one) for one in "abc"]
         assert not admin.exists(name)
 
 
 @on("redis")
+def test_a_user_with_a_part_of_the_keys_sweeps_its_own(store, path, sweeping):
+    take(Reservation(f"/other{path}"), "a")
+    keys = f"~zkcoord:*:{parent(path)}/*", f"~zkcoord:{parent(path)}/*"
+    with redis.Redis.from_url(store) as admin:
+        admin.execute_command("ACL", "SETUSER", "part", "reset", "on", ">a", "+@all", "&*", *keys)
+    url = store.replace("://", "://part:a@")
+    take(Reservation(f"{path}-lost", client=url), "a", 0.05)
+
+    wait_until(lambda: take(Reservation(path, client=url), "a") and not records(f"{path}-lost"))
+
+
+@pytest.mark.system
+def test_a_sweep_does_not_wait_for_a_node_that_is_down(hosts_of, path, sweeping):
+    hosts_of("redis")  # skips without the program
+    with ExitStack() as stack:
+        nodes = start_cluster(lambda kind, *words: stack.enter_context(kind(*words)))
+        key = Reservation(path, client=f"redis://127.0.0.1:{nodes[0].port}")
+        token = take(key, "a")
+        stalled = next(one for one in nodes[::-1] if not one.client().keys(f"*{path}*"))
+        stalled.signal(signal.SIGSTOP)
+        stack.callback(stalled.signal, signal.SIGCONT)
+        assert {token} == {take(key, "a") for _ in range(5)}
+
+
+@pytest.mark.system
+def test_a_full_redis_evicts_no_place_and_renews_it(hosts_of):
+    hosts_of("redis")  # skips without the program
+    with Redis("--maxmemory-policy", "volatile-lru") as server, server.client() as admin:
+        key = Reservation("/deploy", client=f"redis://127.0.0.1:{server.port}")
+        take(key, "a")
+        admin.set("page", "cached", ex=600)
+        admin.config_set("maxmemory", 1)
+        wait_until(lambda: not admin.exists("page"))
+
+        assert key.renew("a", ttl=7200) is True
+        assert [True] == [one.remaining > 7000 for one in key.holders()]
+
+
+@on("redis")
 @pytest.mark.timing
-def test_taking_and_giving_back_are_six_requests_on_redis(store, path):
+def test_taking_and_giving_back_are_six_requests_on_redis(store, path, monkeypatch):
+    monkeypatch.setattr(taking, "_SWEEP_EVERY", 2**60)
     with Distant(int(re.search(r":(\d+)$", store)[1]), 0.001) as proxy:
         counts = []
         for number in range(5):

@@ -3,6 +3,7 @@
 import asyncio
 import pickle
 import threading
+from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 
@@ -14,9 +15,22 @@ from tests.recipes.reservation.conftest import names, on, take
 from tests.support.front_ends.fronts import FRONTS, Tasks
 from tests.support.front_ends.recipe_helpers import in_tasks
 from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
-from zkcoord import AcquireTimeoutError, ConfigError, Lock, QueueConflictError, RedisSemaphore, quote
+from zkcoord import (
+    AcquireTimeoutError,
+    ConfigError,
+    GrantLostError,
+    Lock,
+    NotHeldError,
+    QueueConflictError,
+    RedisSemaphore,
+    quote,
+)
+from zkcoord._lock.reserved import name_lock
+from zkcoord._runtime.deadline import Deadline
+from zkcoord._stores.choose import places_for
 from zkcoord._stores.redis.client import KINDS
 from zkcoord.recipes import AsyncReservation, LeaderElection, Reservation, RunOnce
+from zkcoord.recipes._reservation.places import encode
 from zkcoord.recipes._reservation.taking import Taking
 from zkcoord.recipes._reservation.taking_async import AsyncTaking
 from zkcoord.testing import fake_store
@@ -68,6 +82,56 @@ def test_a_release_after_the_end_says_so(make):
     assert key.release("a") is False
 
 
+def test_renew_extends_a_place_and_takes_none(make):
+    key = make()
+    token = take(make(places=5), "a")
+    take(make(places=5), "ended", 0.01)
+    wait_until(lambda: ["a"] == names(key))
+    since = key.holders()[0].since
+
+    assert [False, False] == [key.renew(name, ttl=600) for name in ("ended", "stranger")]
+    assert key.renew("a", ttl=timedelta(hours=2)) is True
+    (place,) = key.holders()
+    assert (("a", token, 5, since), True) == (place[:4], place.remaining > 7000)
+    assert key.renew("a", ttl=None) is True
+    assert key.holders()[0].remaining is None
+
+
+def test_calls_of_one_name_share_one_wait(make, path):
+    key, line = make(), Lock(f"{path}/%line")
+    take(key, "a")
+    calls = [in_thread(take, key, "b")]
+    wait_until(Lock(name_lock(path, "b")).queue)
+    other = in_thread(take, key, "c")
+    wait_until(
+        lambda: Lock(name_lock(path, "c")).queue() and ["b", "c"] == [one.label for one in line.queue()]
+    )
+    calls.append(in_thread(take, key, "b"))
+    wait_until(lambda: 2 == len(Lock(name_lock(path, "b")).queue()))
+
+    key.release("a")
+    assert 1 == len({one.result(PATIENCE_S) for one in calls})
+    assert ["b"] == names(key)
+    key.release("b")
+    other.result(PATIENCE_S)
+    assert [(), ()] == [Lock(name_lock(path, name)).queue() for name in "bc"]
+
+
+def test_a_write_that_is_on_its_way_does_not_land_after_a_release(store, path):
+    places, name = places_for(None, path), "x" * 150  # a member's label is cut short
+    data = encode(path, 0, f"{name}a", 1, 1)
+    grant = places.lock(label=f"{name}a").acquire(timeout=PATIENCE_S)
+
+    assert Reservation(path).release(f"{name}b") is False
+    assert grant.token == places.holder(Deadline(PATIENCE_S)).token
+    assert Reservation(path).release(f"{name}a") is False
+    with pytest.raises(GrantLostError):
+        places.add(grant, f"{path}/%place-1", data, Deadline(PATIENCE_S))
+    assert [] == names(Reservation(path))
+    with suppress(GrantLostError):
+        grant.release()
+
+
 def test_the_smallest_number_of_places_counts(make):
     take(make(places=3), "a")
     assert make().try_acquire("b", ttl=600) is None
@@ -76,6 +140,7 @@ def test_the_smallest_number_of_places_counts(make):
     with pytest.raises(AcquireTimeoutError) as raised:
         make(places=9).acquire("c", ttl=600, timeout=ANSWER_S / 10)
     assert "a, b" == raised.value.holder
+    assert "a holder allows only 2 at a time" in raised.value.__notes__[0]
     make().release("b")
     take(make(places=9), "c")
 
@@ -112,6 +177,7 @@ def test_waiters_go_in_order_and_block_no_renewal(make, path, monkeypatch):
         wait_until(lambda: {*waiters} <= has_read and [*waiters] == [one.label for one in line.queue()])
 
     assert tokens[0] == key.try_acquire("a", ttl=600)
+    assert [True, False] == [key.renew(name, ttl=600) for name in "ab"]
     assert key.try_acquire("late", ttl=600) is None
     assert make(places=5).try_acquire("late", ttl=600) is None
     for before, name in zip("abc", "bcd", strict=True):
@@ -147,6 +213,8 @@ def test_a_waiter_that_allows_fewer_places_counts_too(store, path):
     wait_until(line.queue)
 
     assert wide.try_acquire("c", ttl=600) is None
+    with pytest.raises(AcquireTimeoutError, match="the first waiter allows fewer places"):
+        wide.acquire("c", ttl=600, timeout=0)
     wide.release("a")
     waiter.result(PATIENCE_S)
 
@@ -200,23 +268,40 @@ def test_on_one_redis_locks_semaphores_and_elections_refuse_too(store, path, pre
 
 
 @on("redis")
-def test_a_lock_needs_no_right_to_the_keys_of_reservations(store, path):
-    keys = [f"~zkcoord:{kind}/*" for kind in KINDS]
+def test_locks_and_jobs_need_no_right_to_the_keys_of_reservations(store, path):
+    keys = [f"~zkcoord:{kind}/*" for kind in (*KINDS, "records:")]
     with redis.Redis.from_url(store) as admin:
         admin.execute_command("ACL", "SETUSER", "narrow", "on", ">a", "+@all", *keys)
     for timeout in (0, PATIENCE_S):
         with Lock(path, client=store.replace("://", "://narrow:a@"), timeout=timeout):
             assert Lock(path, owner="other").try_acquire() is None
+    RunOnce(f"{path}-job", client=store.replace("://", "://narrow:a@")).run(bool, slot="batch-1")
 
 
 @on("zookeeper")
-def test_on_zookeeper_the_others_refuse_too(store, path):
+def test_on_zookeeper_a_lock_refuses_too(store, path):
     take(Reservation(path), "a")
     with pytest.raises(QueueConflictError):
         Lock(path).acquire(timeout=PATIENCE_S)
-    with pytest.raises(QueueConflictError):
-        RunOnce(path).run(bool, slot="batch-1")
     assert ["a"] == names(Reservation(path))
+
+
+def test_a_new_job_refuses_a_reserved_path(store, path):
+    key, ran = Reservation(path), []
+    token = take(key, "a")
+    with pytest.raises(QueueConflictError):
+        RunOnce(path).run(ran.append, slot="batch-1")
+    assert ([], token) == (ran, take(key, "a"))
+
+
+@on("redis")
+def test_on_redis_a_place_that_has_ended_keeps_nothing_out(store, path):
+    for name in ("lock", "semaphore", "job"):
+        take(key := Reservation(f"{path}-{name}"), "a", 0.01)
+        wait_until(lambda: not key.holders())
+
+    with Lock(f"{path}-lock", timeout=0), RedisSemaphore(f"{path}-semaphore", permits=2, timeout=0):
+        RunOnce(f"{path}-job").run(bool, slot="batch-1")
 
 
 def test_paths_are_independent_also_if_nested_long_or_odd(store, path):
@@ -231,18 +316,19 @@ def test_paths_are_independent_also_if_nested_long_or_odd(store, path):
 def test_bad_input_is_refused_and_stores_nothing(make, path):
     key = make()
     for holder in ("", " ", "a\n", "x" * 201, "\ud800", 7, None, b"a"):
-        for call in (partial(key.try_acquire, ttl=1), key.release):
+        for call in (partial(key.try_acquire, ttl=1), partial(key.renew, ttl=1), key.release):
             with pytest.raises(ConfigError, match="holder must be"):
                 call(holder)
     for ttl in (0, -1, float("nan"), float("inf"), "1h", True, 4e8, timedelta(0)):
-        with pytest.raises(ConfigError, match="ttl"):
-            key.try_acquire("a", ttl=ttl)
+        for call in (key.try_acquire, key.renew):
+            with pytest.raises(ConfigError, match="ttl"):
+                call("a", ttl=ttl)
     with pytest.raises(ConfigError, match="timeout"):
         key.acquire("a", ttl=1, timeout=-1)
     for places in (0, 1001, 1.0, True):
         with pytest.raises(ConfigError, match="places"):
             make(places=places)
-    for wrong in ("/", f"{path}/%line", f"{path}/%place-1/a", f"{path}/%pause-1", f"{path}/%now"):
+    for wrong in ("/", *(f"{path}/%{one}" for one in ("line", "place-1/a", "pause-1", "now", "names/a"))):
         with pytest.raises(ConfigError, match="path"):
             Reservation(wrong)
     assert () == key.holders()
@@ -251,6 +337,18 @@ def test_bad_input_is_refused_and_stores_nothing(make, path):
 def test_redlock_is_refused():
     with pytest.raises(ConfigError, match="Redlock"):
         Reservation("/a", client=[f"redis://127.0.0.1:{port}" for port in (1, 2, 3)])
+
+
+def test_the_fake_store_ends_places(path):
+    with fake_store() as fake:
+        key = Reservation(path, places=3)
+        tokens = [take(key, name, ttl) for name, ttl in (("a", 600), ("b", None), ("c", 600))]
+        fake.lose(path, token=tokens[0])
+        assert (["b", "c"], False) == (names(key), key.renew("a", ttl=600))
+        fake.lose(path)
+        assert [] == names(key)
+        with pytest.raises(NotHeldError):
+            fake.lose(path)
 
 
 def test_it_follows_the_fake_store_and_can_be_pickled(path):

@@ -29,8 +29,11 @@ PLACES, WORKERS, SESSION_S, TTL_S = 2, 4, 2.0, 0.5
 
 #: Writes "ask" before a name's first call, "in" once it has a place, "out" before its release, and then "done". One
 #: name in eight has a `ttl`, and never gives its place back. A new process goes on with the name of the killed one.
+#: Some names call from several threads at once. "gone" says that `renew` has found no place before the
+#: release, and "kept" that it has found one afterwards.
 WORKER = f"""
 import logging, os, random, sys, time
+from concurrent.futures import ThreadPoolExecutor
 hosts, worker, log, ahead_s = *sys.argv[1:4], int(sys.argv[4])
 time.time = lambda real=time.time: real() + ahead_s
 time.time_ns = lambda real=time.time_ns: real() + ahead_s * 10**9
@@ -53,23 +56,30 @@ def repeated(call):
 
 def take():
     began = time.monotonic()
-    ttl = {TTL_S} if number % 8 == 7 else None
     token = key.acquire(name, ttl=ttl, timeout=random.choice([0, 1, None]))
     note("in", token, began + ttl - 0.005 if ttl else "inf")
+
+def renew():
+    if not key.renew(name, ttl=ttl, timeout=random.choice([0, 10])):
+        note("gone")
 
 own = [line.split() for line in open(log) if line.split()[1].startswith(worker + "-")]
 last, number = (own[-1][0], int(own[-1][1].partition("-")[2])) if own else ("done", -1)
 while True:
     number += last == "done"
-    name = f"{{worker}}-{{number}}"
+    name, ttl = f"{{worker}}-{{number}}", {TTL_S} if number % 8 == 7 else None
     if last != "out":
         note("ask")
         for _ in range(random.choice([1, 2])):
-            repeated(take)
+            with ThreadPoolExecutor() as pool:
+                list(pool.map(repeated, [take] * random.choice([1, 1, 2, 3])))
             time.sleep(random.uniform(0, 0.05))
+        repeated(renew)
     if number % 8 != 7:
         note("out")
         repeated(lambda: key.release(name, timeout=random.choice([0, 10])))
+        if repeated(lambda: key.renew(name, ttl=None)):
+            note("kept")
     note(last := "done")
 """
 
@@ -93,18 +103,24 @@ def start_store(kind, stack):
 
 def problems_of(lines):
     """Return what breaks a promise. All processes share the monotonic clock."""
-    asked, ends, held = {}, {}, defaultdict(list)
+    asked, ends, held, found = {}, {}, defaultdict(list), set()
     for event, name, token, at, until in map(str.split, lines):
         if event == "in":
             held[name, int(token)].append((float(at), float(until)))
         elif event in ("ask", "out"):
             (asked if event == "ask" else ends).setdefault(name, float(at))
+        elif event == "kept":
+            found.add(f"{name} has a place after its release")
+        elif event == "gone" and any(
+            float(at) < until for (one, _), times in held.items() if one == name for _, until in times
+        ):
+            found.add(f"{name} has lost its place")
     places = [
         (name, token, times[0][0], min(ends.get(name, float("inf")), max(until for _, until in times)))
         for (name, token), times in held.items()
     ]
     steps = sorted(step for *_, since, until in places if since < until for step in ((since, 1), (until, -1)))
-    found = {"too many holders"} if max(accumulate(step for _, step in steps)) > PLACES else set()
+    found |= {"too many holders"} if max(accumulate(step for _, step in steps)) > PLACES else set()
     for (name, token, since, until), (other, its_token, its_since, _) in product(places, repeat=2):
         if name != other and (token == its_token or (since < asked[other] and token > its_token)):
             found.add(f"{other} has the token {its_token} after {token}")
@@ -121,6 +137,9 @@ def test_the_check_finds_each_broken_promise():
     assert {"too many holders"} == problems_of(lines(("a", 1, 1), ("b", 2, 2), ("c", 3, 3)))
     assert {"b has the token 1 after 2"} == problems_of(lines(("a", 2, 1), ("b", 1, 2)))
     assert {"a has lost its place"} == problems_of(lines(("a", 1, 1), ("a", 2, 2)))
+    assert {"a has lost its place"} == problems_of([*lines(("a", 1, 1)), "gone a 0 2 inf"])
+    assert set() == problems_of(["ask a 0 1 inf", "in a 1 1 1.5", "gone a 0 2 inf"])
+    assert {"a has a place after its release"} == problems_of([*lines(("a", 1, 1)), "kept a 0 2 inf"])
 
 
 @pytest.mark.parametrize("kind", ["ensemble", "redis", "postgres"])
