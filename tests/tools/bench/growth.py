@@ -22,7 +22,7 @@ from tests.support.servers.databases import Postgres, Redis
 from tests.support.servers.zookeeper import ZooKeeperServer
 from tests.tools.bench import growth_commands, growth_library
 from tests.tools.bench.giving_up_worker import resident_kb
-from tests.tools.bench.growth_library import STORES, Trial
+from tests.tools.bench.growth_library import QUADRATIC, STORES, Trial
 from tests.tools.bench.processes import JAVA_OPTIONS
 
 ROWS = growth_library.ROWS | growth_commands.ROWS
@@ -206,6 +206,7 @@ def ratios(usual, large):
 def main(names, stores, rounds, quick):
     """
     Print each figure at both sizes, and their ratio. The exit code is 1 if the worst is above 13, or a row fails.
+    Filling and emptying a reservation do not count: one call does.
 
     NAMES select rows or commands, as in: semaphore 'held-*' '*/why'
     """
@@ -223,7 +224,9 @@ def main(names, stores, rounds, quick):
             times = ratios(*figures)
             cells = (f"{figures[0][unit]:.0f} / {figures[1][unit]:.0f} ×{times[unit]:.1f}" for unit in FLOORS)
             click.echo(f"| {title} | {store} | {sizes[0]} / {sizes[1]} | {' | '.join(cells)} |")
-            found += [(times[unit], f"{unit} of {title} on {store}") for unit in _RANKED]
+            found += [
+                (times[unit], f"{unit} of {title} on {store}") for unit in _RANKED if title not in QUADRATIC
+            ]
     found.sort(reverse=True)
     click.echo("\nThe worst ratios:")
     for ratio, what in [one for one in found if one[0] > MOST] or found[:3]:

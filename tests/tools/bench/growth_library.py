@@ -19,6 +19,12 @@ ZOOKEEPER = STORES[:1]
 #: On ZooKeeper, a grant gets a watch after 50 ms. Those of both sizes must live long enough for it.
 _HOLD_S = 0.15
 
+#: One call is measured so often at both sizes, to rise above the noise.
+_CALLS = 20
+
+#: These steps have ten times the calls, and each call reads ten times the places. Their ratios are only printed.
+QUADRATIC = ("reservation/fill", "reservation/empty")
+
 
 @dataclass
 class Trial:
@@ -154,12 +160,17 @@ def scheduler(on, client):
 def reservation(on, client):
     """places"""
     places = recipes.Reservation(on.path, places=on.size, client=client)
-    with on.step("acquire"):
+    with on.step("fill"):
         for number in range(on.size):
             assert places.try_acquire(f"order-{number}", ttl=600)
+    with on.step("release, acquire and renew one"):
+        for _ in range(_CALLS):
+            assert places.release("order-0")
+            assert places.try_acquire("order-0", ttl=600)
+            assert places.renew("order-0", ttl=600)
     with on.step("holders"):
         assert on.size == len(places.holders())
-    with on.step("release"):
+    with on.step("empty"):
         for number in range(on.size):
             places.release(f"order-{number}")
 

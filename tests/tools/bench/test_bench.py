@@ -92,6 +92,19 @@ def test_growth_is_measured_for_the_chosen_rows():
     assert all(int(cells[5].split()[0]) > 0 for cells in found)  # requests
 
 
+@pytest.mark.parametrize(
+    ("title", "code"), [("reservation/fill", 0), ("reservation/release, acquire and renew one", 1)]
+)
+def test_growth_demands_that_one_call_of_a_reservation_is_linear(monkeypatch, title, code):
+    def row(title, times):
+        return title, (20, 200), [dict.fromkeys(growth.FLOORS, size) for size in (100, 100 * times)]
+
+    monkeypatch.setattr(growth, "sweep", lambda *_: [row(title, 21), row("reservation/holders", 10)])
+    done = CliRunner().invoke(growth.main, ["--store=redis", "reservation"])
+
+    assert (code, True) == (done.exit_code, "×21.0" in done.output)
+
+
 def test_growth_refuses_an_unknown_row():
     done = CliRunner().invoke(growth.main, ["semaphore", "no-such-row"])
 
