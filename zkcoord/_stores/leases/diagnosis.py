@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 from zkcoord._runtime import clock
 from zkcoord._runtime.callbacks import log_later
@@ -37,7 +37,7 @@ class Diagnosis(Generic[C]):
 
     def __init__(self, store: Pooled[C]) -> None:
         self.wakes_until: float = float("-inf")
-        self.where: dict[str, str] = {}
+        self.where: dict[str, Any] = {}
         self._store = store
         self._probation = Probation()
         self._blocked = "", float("-inf")  # the cause, and when it was seen
