@@ -16,9 +16,9 @@ from tests.support.servers.stores import IS_FULL
 from tests.support.subprocesses import cli
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import ConfigError, GrantLostError, configure
+from zkcoord._runtime.urls import without_password
 from zkcoord._stores import sql
 from zkcoord._stores.leases.server import LeaseServer
-from zkcoord._stores.leases.urls import without_password
 from zkcoord.recipes import LeaderElection, RunOnce, SlotName
 from zkcoord.recipes._jobs.jobs import Job
 

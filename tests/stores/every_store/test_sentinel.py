@@ -13,7 +13,7 @@ from tests.support.servers.databases import Redis, Sentinel
 from tests.support.servers.zookeeper import free_port
 from tests.support.waiting import PATIENCE_S, ROOM_S, in_thread, wait_until
 from zkcoord import ConfigError, ConnectionLostError, RedisLock, RedisReadWriteLock, RedisSemaphore, Status
-from zkcoord._stores.leases.urls import without_password
+from zkcoord._runtime.urls import without_password
 from zkcoord._stores.redis.settings import settings_of
 from zkcoord.recipes import once
 

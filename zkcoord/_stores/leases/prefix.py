@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from typing import Any
 from urllib.parse import unquote
 
-from zkcoord._stores.leases.urls import clean
+from zkcoord._runtime.urls import clean
 from zkcoord.errors import ConfigError
 
 #: Its name in a URL. No URL from before it existed has this option, so an upgrade moves no lock.

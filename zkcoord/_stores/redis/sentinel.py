@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from urllib.parse import parse_qsl, unquote, urlencode
 
 from zkcoord._runtime.settings import check_servers
-from zkcoord._stores.leases.urls import ESCAPE, NEXT_SENTINEL
+from zkcoord._runtime.urls import ESCAPE, NEXT_SENTINEL
 from zkcoord.errors import ConfigError
 
 _PORT = 26379

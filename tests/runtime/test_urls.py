@@ -6,8 +6,8 @@ import traceback
 import pytest
 
 from zkcoord import ConfigError, RedisLock, SqlLock
+from zkcoord._runtime.urls import clean, store_of
 from zkcoord._stores.leases import unknown_options
-from zkcoord._stores.leases.urls import clean, store_of
 from zkcoord._stores.redis.settings import settings_of
 from zkcoord._stores.sql.url import engine_of
 
