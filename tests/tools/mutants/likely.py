@@ -122,6 +122,7 @@ ELSEWHERE = {
         "tests/stores/sql/test_users_connections.py",
         "another_error",
     ),
+    "shared thread: Twisted's coroutines are inside together": ("tests/lock/test_twisted.py", "test"),
     "semaphore: a limit is removed under its holders": ("tests/stores/every_store/test_limits.py", "in_use"),
 }
 
