@@ -1,6 +1,7 @@
 import pytest
 
 from zkcoord.cli.app import run
+from zkcoord.cli.cron.crontab import read_crontab
 
 
 @pytest.fixture
@@ -13,6 +14,15 @@ def read(virtual, tmp_path, capsysbinary):
         code = run(["cron", *options, str(tmp_path / "crontab")])
         texts = (output.decode(errors="surrogateescape") for output in capsysbinary.readouterr())
         return code, *(text.replace(f"{tmp_path}/", "") for text in texts)
+
+    return call
+
+
+@pytest.fixture
+def parse(tmp_path):
+    def call(text):
+        (tmp_path / "parsed").write_bytes(text.encode())
+        return read_crontab(str(tmp_path / "parsed"))
 
     return call
 

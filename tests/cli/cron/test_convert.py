@@ -13,7 +13,7 @@ import pytest
 from tests.support.subprocesses import cli, programs
 from tests.support.waiting import wait_until
 from zkcoord.cli.common.options import Settings
-from zkcoord.cli.cron.crontab import MOST_BYTES, parse_crontab
+from zkcoord.cli.cron.crontab import MOST_BYTES
 from zkcoord.cli.cron.orders import comment_parser, order_of
 
 ORDINARY = """\
@@ -242,9 +242,9 @@ def test_two_applications_in_their_homes_are_two_jobs(convert):
         ("HOME=/\n@daily a\n# job: /running\n@daily b", [None, None]),
     ],
 )
-def test_lines_start_in_the_home_of_their_file_unless_it_has_names(convert, text, directories):
+def test_lines_start_in_the_home_of_their_file_unless_it_has_names(convert, parse, text, directories):
     code, out, err = convert(text, "/shop")
-    jobs = parse_crontab(out).jobs.values()
+    jobs = parse(out).jobs.values()
     orders = [order_of(comment_parser(), job, job.lines[0], Settings()) for job in jobs]
     assert (0, directories) == (code, [order.plan.directory for order in orders])
     assert ("/running" in text) == ("HOME is only passed" in err)

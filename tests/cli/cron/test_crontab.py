@@ -8,7 +8,7 @@ import pytest
 
 from zkcoord.cli.app import run
 from zkcoord.cli.common.options import Settings
-from zkcoord.cli.cron.crontab import LONGEST_LINE, MOST_BYTES, MOST_COMMANDS, parse_crontab, read_crontab
+from zkcoord.cli.cron.crontab import LONGEST_LINE, MOST_BYTES, MOST_COMMANDS, read_crontab
 from zkcoord.cli.cron.orders import comment_parser, order_of
 from zkcoord.recipes._jobs.timetable import Timetable
 
@@ -41,8 +41,8 @@ def test_check_prints_the_next_runs_of_each_job(check):
     ] == out.splitlines()
 
 
-def test_each_line_has_its_command_and_the_variables_above_it(virtual):
-    job = parse_crontab(CRONTAB).jobs["/cron/backup"]
+def test_each_line_has_its_command_and_the_variables_above_it(virtual, parse):
+    job = parse(CRONTAB).jobs["/cron/backup"]
     tuesday, saturday = (job.line_at(line.timetable.around(virtual.wall())[1]) for line in job.lines)
     assert ("backup --since $(date +%F)", "backup --full") == (tuesday.command, saturday.command)
     assert {"MAILTO": "", "CRON_TZ": "Europe/Berlin", "WORD": " a b "} == tuesday.variables
@@ -52,9 +52,9 @@ def test_each_line_has_its_command_and_the_variables_above_it(virtual):
     assert ("/cron/backup/lock", "backup") == (order.plan.path, order.plan.label)
 
 
-def test_variables_of_zkcoord_count_but_their_secrets_reach_no_command():
+def test_variables_of_zkcoord_count_but_their_secrets_reach_no_command(parse):
     text = "ZKCOORD_HOSTS=redis://:secret@db\nZKCOORD_RUN_ATTEMPTS=7\n# job: /a --catch-up 5m\n@daily true"
-    job = parse_crontab(text).jobs["/a"]
+    job = parse(text).jobs["/a"]
     order = order_of(comment_parser(), job, job.lines[0], Settings(), 60.0)
     assert ("redis://:secret@db", 7, 300) == (order.settings.hosts, order.options.attempts, order.catch_up)
     assert {"ZKCOORD_HOSTS": "redis://db"} == order.variables
@@ -74,9 +74,9 @@ def test_variables_of_zkcoord_count_but_their_secrets_reach_no_command():
     ],
     ids=["crlf", "cr", "bom", "utf-16", "big-endian", "ansi comment", "blanks", "no-break spaces"],
 )
-def test_file_from_any_editor_reads_as_a_clean_one(data, tmp_path):
+def test_file_from_any_editor_reads_as_a_clean_one(data, tmp_path, parse):
     (tmp_path / "crontab").write_bytes(data)
-    assert parse_crontab(CRONTAB) == read_crontab(str(tmp_path / "crontab"))
+    assert parse(CRONTAB) == read_crontab(str(tmp_path / "crontab"))
 
 
 NAMED = "# job: /a\n"
