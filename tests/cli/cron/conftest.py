@@ -34,4 +34,4 @@ def check(read):
 
 @pytest.fixture
 def convert(read):
-    return lambda content, prefix="/cron": read(content, "--convert", prefix)
+    return lambda content, prefix="/shop": read(content, "--convert", prefix)

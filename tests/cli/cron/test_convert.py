@@ -69,7 +69,7 @@ def test_each_line_gets_a_name_and_one_attempt_and_all_lines_stay(convert, check
     ids=lambda value: value[:20],
 )
 def test_name_says_what_the_line_runs_and_has_no_option(convert, command, name):
-    assert [f"/cron/{name}"] == names(convert(f"@daily {command}")[1])
+    assert [f"/shop/{name}"] == names(convert(f"@daily {command}")[1])
 
 
 @pytest.mark.parametrize(
@@ -157,25 +157,25 @@ def test_lines_exclude_each_other_on_two_hosts_with_the_advice_for_flock(hosts, 
 
 
 def test_names_are_unique_and_named_lines_keep_their_options(convert):
-    named = "# job: /cron/a --attempts 5\n@daily b\n# job: /cron/a-3/part\n@daily c\n"
+    named = "# job: /shop/a --attempts 5\n@daily b\n# job: /shop/a-3/part\n@daily c\n"
     code, out, _ = convert("@daily a\n@hourly a\n@daily ./a-2\n" + named)
-    assert (0, ["/cron/a-2", "/cron/a-4", "/cron/a-2-2", "/cron/a", "/cron/a-3/part"]) == (code, names(out))
+    assert (0, ["/shop/a-2", "/shop/a-4", "/shop/a-2-2", "/shop/a", "/shop/a-3/part"]) == (code, names(out))
     assert out.endswith(named)
 
 
 def test_only_the_new_jobs_get_let_finish(convert):
-    out = convert("@daily a\n# job: /cron/b\n@daily b\n@daily c\n@daily d\n")[1]
+    out = convert("@daily a\n# job: /shop/b\n@daily b\n@daily c\n@daily d\n")[1]
     assert [
-        "# job: /cron/a --attempts 1 --let-finish",
-        "# job: /cron/b",
+        "# job: /shop/a --attempts 1 --let-finish",
+        "# job: /shop/b",
         "ZKCOORD_RUN_LET_FINISH=1",
-        "# job: /cron/c --attempts 1",
-        "# job: /cron/d --attempts 1",
+        "# job: /shop/c --attempts 1",
+        "# job: /shop/d --attempts 1",
     ] == [line for line in out.splitlines() if line.startswith(("# job:", "ZKCOORD"))]
     assert 1 == convert("ZKCOORD_RUN_LET_FINISH=0\n@daily a\n")[1].upper().count("FINISH")
 
 
-@pytest.mark.parametrize(("prefix", "path"), [("cron/", "/cron/a"), ("/it's # a/b", "/it's # a/b/a")])
+@pytest.mark.parametrize(("prefix", "path"), [("shop/", "/shop/a"), ("/it's # a/b", "/it's # a/b/a")])
 def test_prefix_is_any_path(convert, check, prefix, path):
     assert path == check(convert("@daily a", prefix)[1])[1].split("\t")[0]
 
@@ -206,31 +206,18 @@ def test_windows_file_is_printed_as_utf_8_and_a_comment_keeps_its_bytes(convert)
     assert convert(b"# Gr\xf6\xdfe\n@daily a")[1].startswith("# Gr\udcf6\udcdfe\n")
 
 
-@pytest.mark.parametrize(
-    ("command", "name"),
-    [
-        ("cd /srv/APP && ./manage.py send_mail", "manage-send-mail"),
-        ("cd /srv/APP && ./backup.sh", "backup"),
-        ("/srv/APP/backup.sh", "backup"),
-        ("/srv/APP/.venv/bin/python /srv/APP/src/manage.py send_mail", "manage-send-mail"),
-        ("php /var/www/APP/artisan schedule:run >> /dev/null 2>&1", "artisan-schedule-run"),
-        ("cd /srv; cd APP/current && bundle exec rake sweep", "bundle-exec-rake"),
-        ("cd ~/APP && flock -n /tmp/lock php bin/console app:report", "console-app-report"),
-    ],
-)
-def test_two_applications_with_one_command_are_two_jobs(convert, command, name):
-    for app in ("shop", "blog"):
-        line = f"@daily {command.replace('APP', app)}"
-        _, out, err = convert(line)
-        assert [f"/cron/{app}-{name}"] == names(out)
-        assert f"if hosts already run it as /cron/{name}, keep that name" in err
-        _, out, err = convert(line, f"/cron/{app}")
-        assert ([f"/cron/{app}/{name}"], "") == (names(out), err)
+@pytest.mark.parametrize("prefix", ["/cron", "jobs/", "/app/jobs", "/prod/cron-jobs", "/Tasks"])
+def test_no_line_is_named_under_a_prefix_that_names_no_application(convert, prefix):
+    named = "# job: /cron/backup\n@daily backup\n"
+    code, out, err = convert(f"{named}@daily cd /srv/shop && ./manage.py send_mail", prefix)
+    assert (64, "", True) == (code, out, "--convert /cron/shop" in err)
+    assert (0, named, "") == convert(named, prefix)
 
 
-def test_two_applications_in_their_homes_are_two_jobs(convert):
-    found = [names(convert(f"HOME=/home/{app}\n@daily ./backup.sh")[1]) for app in ("shop", "blog")]
-    assert [["/cron/shop-backup"], ["/cron/blog-backup"]] == found
+@pytest.mark.parametrize("prefix", ["/cron/shop", "/shop/cron", "/jobs/jobboard", "/backups", "/www"])
+def test_name_has_no_directory(convert, prefix):
+    _, out, err = convert("HOME=/\n@daily cd /srv/blog && ./manage.py send_mail", prefix)
+    assert ([f"{prefix}/manage-send-mail"], "") == (names(out), err)
 
 
 @pytest.mark.parametrize(
@@ -248,23 +235,6 @@ def test_lines_start_in_the_home_of_their_file_unless_it_has_names(convert, pars
     orders = [order_of(comment_parser(), job, job.lines[0], Settings()) for job in jobs]
     assert (0, directories) == (code, [order.plan.directory for order in orders])
     assert ("/running" in text) == ("HOME is only passed" in err)
-
-
-def test_name_with_a_directory_does_not_change_the_number_of_another(convert):
-    out = convert("@daily /srv/shop/manage.py sync\n@daily /app/manage.py sync\n")[1]
-    assert ["/cron/shop-manage-sync", "/cron/manage-sync-2"] == names(out)
-
-
-@pytest.mark.parametrize(
-    ("command", "name", "warnings"),
-    [
-        ("cd /app && ./manage.py send_mail", "manage-send-mail", 1),
-        ("/usr/local/bin/backup.sh", "backup", 0),
-    ],
-)
-def test_other_names_stay_and_one_that_may_be_shared_is_reported(convert, command, name, warnings):
-    _, out, err = convert(f"@daily {command}\n" * 2)
-    assert ([f"/cron/{name}", f"/cron/{name}-2"], warnings) == (names(out), err.count("its own prefix"))
 
 
 @pytest.mark.parametrize(("text", "is_reported"), [(r"id\\d+", True), (r"a\\%b", True), (r"id\d+ \%", False)])

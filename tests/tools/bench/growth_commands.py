@@ -266,7 +266,7 @@ ROWS = {
         {
             "check": crontab("{1} {2} * * *", "--check"),
             "check-leap-day": crontab("{1} {2} 29 2 *", "--check"),
-            "convert": crontab("{1} {2} * * 1-5", "--convert /cron"),
+            "convert": crontab("{1} {2} * * 1-5", "--convert /cron/shop"),
         },
     ),
 }
