@@ -42,3 +42,21 @@ def test_the_first_start_of_a_job_can_be_late(slots_of):
 
 def test_a_start_after_the_delay_is_early_although_a_run_was_missed(slots_of):
     assert ["05T00:00Z", "07T00:00Z"] == slots_of("once", "daily", 3_600, "05 00:12", "06 23:59:30")
+
+
+@pytest.mark.parametrize("caller", CALLERS)
+@pytest.mark.parametrize("slot", ["*/5 * * * *", "5m"])
+def test_a_missed_run_shifts_no_slot_under_a_clock_that_is_ahead(slots_of, caller, slot):
+    minutes = 5, 10, 20, 25, 40, 45
+    ran = slots_of(caller, slot, 600, *(f"05 10:{minute - 1:02}:58" for minute in minutes))
+    assert [f"05T10:{minute:02}Z" for minute in minutes] == ran
+
+
+def test_a_job_whose_slots_are_shifted_returns_to_its_own(slots_of):
+    ran = slots_of("once", "*/5 * * * *", 600, "05 10:04:30", "05 10:09:30", "05 10:14:30")
+    assert ["05T10:00Z", "05T10:10Z", "05T10:15Z"] == ran
+
+
+def test_a_late_start_after_a_punctual_one_keeps_its_run(slots_of):
+    ran = slots_of("once", "*/5 * * * *", 600, "05 10:00:01", "05 10:09:56", "05 10:10:01")
+    assert ["05T10:00Z", "05T10:05Z", "05T10:10Z"] == ran
