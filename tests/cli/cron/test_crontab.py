@@ -106,6 +106,7 @@ NAMED = "# job: /a\n"
         (NAMED + "0 1 * * * -n", 2, "has no command"),
         (NAMED + "0 1 * * * -q true", 2, "flag of another cron"),
         (NAMED + "@daily nohup work >/dev/null 2>&1 &", 2, "remove the last &"),
+        (NAMED + "@daily test -e pid || setsid daemon &", 2, "`setsid -f`"),
         (f"CRON_TZ=Europe/Berlin\n{NAMED}30 2 * * * one\n{NAMED}0 3 * * * other", 5, "daylight saving time"),
         (NAMED + "@reboot true", 2, "before `zkcoord cron`"),
         (NAMED + "@every 5m true", 2, "is not a schedule"),

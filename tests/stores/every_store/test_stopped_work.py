@@ -67,11 +67,13 @@ def test_command_that_exits_with_0_after_a_signal(start, path, name, command):
 
 @with_processes
 @on_zookeeper
-def test_command_that_exits_with_0_after_a_revoke(start, path, zkcoord):
-    process = start("trap 'exit 0' TERM", "--", "sh", "WORK")
+@pytest.mark.parametrize("options", [[], ["--let-finish"]])
+def test_command_that_exits_with_0_after_a_revoke(start, path, zkcoord, options):
+    process = start("trap 'exit 0' TERM", *options, "--", "sh", "WORK")
     assert 0 == zkcoord("revoke", path)[0]
 
-    assert (143, "failed 1 143\n") == cli.finish(process)[:2]
+    code, out, err = cli.finish(process)
+    assert (143, "failed 1 143\n", False) == (code, out, "--let-finish" in err)
     check_is_final(path, "exited with 0 after TERM")
 
 
