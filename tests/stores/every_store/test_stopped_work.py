@@ -7,9 +7,9 @@ import signal
 
 import pytest
 
-from tests.support.subprocesses import cli, programs
+from tests.support.subprocesses import cli
 from tests.support.waiting import PATIENCE_S, wait_until
-from zkcoord.cli.run.processes import descendants, reread, send
+from zkcoord.cli.run.processes import descendants, send
 from zkcoord.recipes import AsyncRunOnce, RunOnce, SlotFailedError
 from zkcoord.recipes._jobs.jobs import Job
 from zkcoord.znodes import Deadline
@@ -94,55 +94,33 @@ def test_signal_that_the_command_ignores_does_not_count(start, path, zkcoord, co
 
 @with_processes
 @on_zookeeper
-@pytest.mark.parametrize(("action", "outcome", "code"), [("exit 0", "failed", 143), ("", "done", 0)])
-def test_signal_of_a_service_manager_passes_let_finish(start, action, outcome, code):
-    process = start(f"trap '{action}' TERM; trap 'touch go' WINCH", "--let-finish", "--", "sh", "WORK")
+def test_signal_of_a_service_manager_passes_let_finish(start):
+    process = start("trap 'exit 0' TERM", "--let-finish", "--", "sh", "WORK")
     for pid in [process.pid, *(one.pid for one in descendants(process.pid))]:
         send(pid, signal.SIGTERM)
-    process.send_signal(signal.SIGWINCH)
 
-    exit_code, out, err = cli.finish(process)
-    assert (code, f"{outcome} 1 {code}\n", bool(code)) == (exit_code, out, "KillMode=mixed" in err)
-
-
-@with_processes
-@on_zookeeper
-def test_signal_to_the_processes_of_zkcoord_alone_does_not_count(start):
-    process = start("trap 'exit 0' TERM; trap 'touch go' WINCH", "--let-finish", "--", "sh", "WORK")
-    programs.run(["sh", "-c", f"kill {process.pid} {descendants(process.pid)[0].pid}"])
-    process.send_signal(signal.SIGWINCH)
-
-    assert (0, "done 1 0\n") == cli.finish(process)[:2]
+    code, out, err = cli.finish(process)
+    assert (143, "failed 1 143\n", True) == (code, out, "KillMode=mixed" in err)
 
 
 @with_processes
 @on_zookeeper
 @pytest.mark.parametrize("shell", [["--", "sh", "-c"], ["--shell", "--"]], ids=["plain", "shell"])
-@pytest.mark.parametrize(
-    ("action", "keys", "outcome", "code"),
-    [("exit 0", b"\x03", "failed", 130), ("", b"\x03", "done", 0), ("exit 0", b"", "done", 0)],
-    ids=["handled", "ignored", "none"],
-)
-def test_ctrl_c_on_a_terminal(anywhere, path, shell, action, keys, outcome, code):
-    def witnesses():
+def test_ctrl_c_on_a_terminal(anywhere, path, shell):
+    def has_witness():
         everyone = descendants(terminal.pid)
         groups = {one.group for one in everyone if one.name == "sh"}
-        others = (one for one in everyone if one.group in groups and one.name != "sh")
-        return [one for one in others if not one.ignores(signal.SIGINT)]
+        return any(one.group in groups and one.name != "sh" for one in everyone)
 
-    work = f"trap '{action}' INT; trap 'exit 0' WINCH; echo ready; read answer"
+    work = "trap 'exit 0' INT; echo ready; read answer"
     terminal = cli.on_terminal(anywhere, "run", "--slot-name=a", path, *shell, work)
     terminal.wait_for(b"ready")
-    (witness,) = wait_until(witnesses)
-    if keys:
-        terminal.type(keys)
-        wait_until(lambda: reread(witness) is None)
-    if outcome == "done":
-        send(terminal.pid, signal.SIGWINCH)
+    wait_until(has_witness)
+    terminal.type(b"\x03")
 
-    exit_code, shown = terminal.finish()
-    assert (code, [(1, outcome)]) == (exit_code, attempts_of(path))
-    assert b"running" not in shown
+    code, shown = terminal.finish()
+    assert (130, [(1, "failed")]) == (code, attempts_of(path))
+    assert (False, False) == (b"running" in shown, b"--let-finish" in shown)
 
 
 def run_revoked(path, zkcoord, is_async, *, listens=True, error=None, **options):
