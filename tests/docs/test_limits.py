@@ -13,7 +13,7 @@ from zkcoord._stores.zookeeper.locks.grant import _LONGEST_NOTE
 from zkcoord._stores.zookeeper.session.budget import DEFAULT_LIMIT
 from zkcoord.cli.cron import crontab
 from zkcoord.cli.exporter.command import _SILENT_S
-from zkcoord.cli.run.output import MOST_HELD_BYTES
+from zkcoord.cli.run.output import MOST_BYTES_IN_MEMORY, MOST_HELD_BYTES
 from zkcoord.recipes._jobs.slot_names import LONGEST_SLOT, MOST_SCHEDULES
 
 
@@ -36,5 +36,6 @@ def test_limits_are_those_of_the_code():
         "file": settings.MOST_FILE_BYTES / 2**20,
         "ACL": _MOST_LOGIN_BYTES,
         "output": MOST_HELD_BYTES / 2**20,
+        "memory": MOST_BYTES_IN_MEMORY / 2**20,
         "silence": _SILENT_S,
     }

@@ -361,7 +361,7 @@ def test_host_says_nothing_when_another_one_did_it_whatever_is_logged_until_the_
 
 
 def test_no_place_for_temporary_files_is_no_reason_not_to_run(monkeypatch):
-    def refuse():
+    def refuse(**_):
         raise FileNotFoundError
 
     monkeypatch.setattr(tempfile, "TemporaryFile", refuse)
@@ -369,18 +369,19 @@ def test_no_place_for_temporary_files_is_no_reason_not_to_run(monkeypatch):
         assert output.last_lines() is None
 
 
-#: Regular files have room for five bytes.
+#: Each temporary file has room for five bytes.
 FULL_DISK = """
-import os, stat, sys, zkcoord.cli
-write, room = os.write, [5]
-def write_little(descriptor, data):
-    if not stat.S_ISREG(os.fstat(descriptor).st_mode):
-        return write(descriptor, data)
-    if not room[0]:
-        raise OSError(28, "full")
-    room[0] -= len(data[: room[0]])
-    return write(descriptor, data[:5])
-os.write = write_little
+import io, os, sys, tempfile, zkcoord.cli
+class Small(io.FileIO):
+    def write(self, data):
+        if self.tell() >= 5:
+            raise OSError(28, "full")
+        return super().write(data[: 5 - self.tell()])
+make = tempfile.TemporaryFile
+def make_small(**options):
+    with make(**options) as file:
+        return Small(os.dup(file.fileno()), "r+")
+tempfile.TemporaryFile = make_small
 sys.exit(zkcoord.cli.main())
 """
 
@@ -396,26 +397,32 @@ NO_DIRECTORY = (
 )
 
 
-@pytest.mark.parametrize("start", [NO_DIRECTORY, FULL_DISK], ids=["no directory", "full disk"])
-def test_last_lines_of_each_attempt_are_kept_without_a_temporary_file(cron, zk, path, start):
+@pytest.mark.parametrize(
+    ("start", "is_held"), [(NO_DIRECTORY, True), (FULL_DISK, False)], ids=["no directory", "full disk"]
+)
+def test_last_lines_of_each_attempt_are_kept_without_a_temporary_file(cron, zk, path, start, is_held):
     script = "if [ $ZKCOORD_ATTEMPT = 1 ]; then seq 2000 >&2; else echo second >&2; echo out; fi; exit 3"
     program = [*cli.PROGRAM[:1], "-c", start]
 
     code, out, err = cli.finish(cron.start(script, "--attempts", "2", "--keep-output", program=program))
 
     numbers = [str(number) for number in range(1, 2001)]
-    assert (3, "out\n", [*numbers, "second"]) == (code, out, err.splitlines())
+    assert (3, "out\n", ["second"] if is_held else [*numbers, "second"]) == (code, out, err.splitlines())
     errors = [run["error"].splitlines() for run in json.loads(zk.get(path)[0])["runs"]]
     assert [["exit code 3", *numbers[-10:]], ["exit code 3", "second"]] == errors
 
 
-@pytest.mark.parametrize("to", [1, 2])
-def test_a_stalled_reader_delays_no_attempt_without_a_temporary_file(cron, zk, path, to):
-    program = [*cli.PROGRAM[:1], "-c", NO_DIRECTORY]
+@pytest.mark.parametrize(
+    ("start", "to", "attempts"),
+    [(NO_DIRECTORY, 1, 2), (NO_DIRECTORY, 2, 2), (FULL_DISK, 1, 1), (FULL_DISK, 2, 2)],
+    ids=["no directory-1", "no directory-2", "full disk-1", "full disk-2"],
+)
+def test_a_stalled_reader_delays_no_attempt_without_a_temporary_file(cron, zk, path, start, to, attempts):
+    program = [*cli.PROGRAM[:1], "-c", start]
     script = f"[ $ZKCOORD_ATTEMPT = 2 ] || head -c 100000 /dev/zero >&{to}; exit 3"  # one pipe is not enough
     process = cron.start(script, "--attempts", "2", "--keep-output", program=program)
 
-    wait_until(lambda: zk.exists(path) and 2 == zk.get(path)[0].count(b"exit code 3"))
+    wait_until(lambda: zk.exists(path) and attempts == zk.get(path)[0].count(b"exit code 3"))
 
     assert 3 == cli.finish(process)[0]
 
