@@ -14,7 +14,7 @@ from zkcoord.cli.run.processes import descendants, reread, send
 
 pytestmark = [pytest.mark.system, pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")]
 
-#: WINCH ends the work, and USR1 makes it send the signal itself.
+#: The signal or WINCH ends the work, and USR1 makes it send the signal itself.
 WORK = """\
 import os, signal, sys, time
 folder, kind, number, leaves_helper = sys.argv[1], sys.argv[2], int(sys.argv[3]), sys.argv[4] == "True"
@@ -59,8 +59,10 @@ if kind == "has a worker" and os.fork():
 signal.signal(number, {"ignores": signal.SIG_IGN, "ignores a second": tidy_up}.get(kind, end))
 signal.signal(signal.SIGWINCH, end)
 signal.signal(signal.SIGUSR1, send_itself)
+if kind == "ignores":  # Linux keeps it pending, which shows that it has come
+    signal.pthread_sigmask(signal.SIG_BLOCK, [number])
 touch("begun")
-wait_for(lambda: is_over)
+wait_for(lambda: is_over or signal.sigpending())
 os._exit(0)
 """
 
@@ -186,18 +188,19 @@ def table():
         for column, kind in enumerate(KINDS):
             number = numbers[(row + column) % len(numbers)]
             name = "-".join([sender.__name__, *(one[2:] for one in options), kind, number.name])
-            yield pytest.param(sender, options, kind, number, stops and kind != "ignores", id=name)
+            yield pytest.param(sender, options, kind, number, stops, id=name)
 
 
-@pytest.mark.parametrize(("sender", "options", "kind", "number", "is_stop"), list(table()))
-def test_signal_stops_a_job_or_not(tmp_path, sender, options, kind, number, is_stop):
+@pytest.mark.parametrize(("sender", "options", "kind", "number", "stops"), list(table()))
+def test_signal_stops_a_job_or_not(tmp_path, sender, options, kind, number, stops):
+    is_stop = stops and kind != "ignores"
     job = Job(tmp_path, kind, number, options, leaves_helper=sender is after_the_end)
     try:
         job.wait_begun()
         if kind in ("ignores", "has a worker"):
             job.wait_polled()
         sender(job)
-        if not is_stop:
+        if not stops:
             send(job.run, signal.SIGWINCH)
 
         assert (f"failed {128 + number}" if is_stop else "done 0") == job.outcome()
