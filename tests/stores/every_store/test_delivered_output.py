@@ -100,13 +100,16 @@ def test_pipe_gets_one_attempt(start, program, first, code, size):
     ("mode", "is_stderr", "first", "code", "written"),
     [
         ("w", False, "echo part", 3, "part\n"),
+        ("w", False, "echo part > /dev/stdout", 3, "part\n"),
+        ("r+", False, "echo part", 3, "part\nrun\n"),
         ("w", False, "echo trouble >&2", 0, "whole\n"),
-        ("a", False, "echo part", 0, "part\nwhole\n"),
+        ("a", False, "echo part", 0, "last run\npart\nwhole\n"),
         ("w", True, "echo part", 0, "part\nwhole\n"),
     ],
-    ids=["data", "untouched", "appended", "with stderr"],
+    ids=["data", "by name", "in place", "untouched", "appended", "with stderr"],
 )
 def test_file_gets_two_attempts_only_as_a_log(start, tmp_path, mode, is_stderr, first, code, written):
+    (tmp_path / "out").write_text("last run\n")
     with open(tmp_path / "out", mode) as out:
         process = start(FAILS_ONCE.format(first), out, out if is_stderr else subprocess.PIPE)
     assert (code, written) == (cli.finish(process)[0], (tmp_path / "out").read_text())
