@@ -6,7 +6,7 @@ import pytest
 
 pytestmark = pytest.mark.system
 
-PROGRAM = """
+START = """
 import contextlib, contextvars, json, zkcoord
 from twisted.internet import defer, reactor, task
 from zkcoord.testing import fake_store
@@ -28,7 +28,9 @@ async def coroutine(name, start):
 def generator(name, start):
     yield start
     enter(name)
+"""
 
+PROGRAM = """
 @contextlib.contextmanager
 def block():
     with zkcoord.Lock("/a", timeout=60):
@@ -69,9 +71,27 @@ with fake_store():
 print(json.dumps(seen))
 """
 
+EARLY = """
+async def holder(until):
+    with zkcoord.Lock("/a", timeout=60):
+        await until
+        enter("first")
+
+async def main(reactor):
+    held = defer.ensureDeferred(holder(until := defer.Deferred()))
+    await coroutine("at once", defer.succeed(None))
+    await coroutine("later", task.deferLater(reactor, 0))
+    until.callback(None)
+    await held
+    print(json.dumps(seen))
+
+with fake_store():
+    task.react(main)  # it calls `main` first
+"""
+
 
 def test_only_the_holders_own_work_enters_its_lock(run_script):
-    seen = json.loads(run_script(PROGRAM))
+    seen = json.loads(run_script(START + PROGRAM))
 
     refused = {
         "block: callback",
@@ -82,3 +102,9 @@ def test_only_the_holders_own_work_enters_its_lock(run_script):
     }
     assert {name: "refused" if name in refused else "inside" for name in seen} == seen
     assert 13 == len(seen)
+
+
+def test_coroutines_that_begin_before_the_reactor_runs_are_not_inside_together(run_script):
+    seen = json.loads(run_script(START + EARLY))
+
+    assert {"first": "inside", "at once": "refused", "later": "refused"} == seen
