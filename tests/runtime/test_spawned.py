@@ -80,6 +80,8 @@ def test_a_worker_gets_no_lock_that_its_parent_holds(
         ("redis://:pass@r1", "rediss://r1:6379/0?socket_timeout=3", True),
         ("redis://r1", "valkey://r1:6379/0", True),
         ("pgsql://app:p/ss@db/shop", "jdbc:postgresql://db:5432/shop", True),
+        ("redis://r1", "redis://r1:6379?client_name=app@web", True),
+        ("redis://r1:6379?client_name=app@web", "redis://r2:6379?client_name=app@web", False),
         ("redis://r1", "redis://r1/1", False),
         ("redis://r1?zkcoord_prefix=shop", "redis://r1", False),
         ("postgresql+psycopg://app:pass@db/shop", "postgres://other@db:5432/shop", True),
