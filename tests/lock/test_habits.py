@@ -45,7 +45,7 @@ def test_names_of_other_locks_are_missing_with_an_explanation(lock: Any, name: s
     assert not hasattr(lock, name)
     with pytest.raises(AttributeError) as caught:
         getattr(lock, name)
-    assert f"'{type(lock).__name__}' object has no attribute '{name}': " in str(caught.value)
+    assert f"'{repr(lock)[1:].split()[0]}' object has no attribute '{name}': " in str(caught.value)
     assert instead in str(caught.value)
 
 

@@ -9,6 +9,7 @@ from contextlib import closing
 from functools import partial
 from itertools import takewhile
 
+import psycopg
 import pytest
 import redis
 
@@ -134,6 +135,44 @@ def test_a_free_one_sends_the_same_requests_as_the_stores_class(hosts_of, use, p
         assert (
             [] != commands_for(make(f"Redis{kind}", path), server) == commands_for(make(kind, path), server)
         )
+
+
+@pytest.mark.timing  # a pause would add a renewal
+@each_kind
+def test_a_free_one_sends_the_same_statements_as_the_stores_class(hosts_of, path, kind):
+    url, statements = hosts_of("postgres"), []
+
+    class Counting(psycopg.Cursor):
+        def execute(self, query, *given, **named):
+            statements.append(query)
+            return super().execute(query, *given, **named)
+
+    def connect():
+        return psycopg.connect(url, cursor_factory=Counting)
+
+    def statements_for(name):
+        make(name, path, client=connect).acquire().release()  # connects, and makes the table
+        statements.clear()
+        make(name, path, client=connect).acquire().release()
+        return list(statements)
+
+    assert [] != statements_for(f"Sql{kind}") == statements_for(kind)
+
+
+@pytest.mark.parametrize("side", ["read", "write"])
+@pytest.mark.parametrize("store", ["", "Zk", "Redis", "Sql"])
+def test_messages_name_a_side_as_programs_do(store, side):
+    name = f"Async{store}ReadWriteLock"
+    lock = getattr(getattr(library, name)("/a"), side)
+    assert f"<{name}.{side} /a>" == repr(lock)
+
+    def call_locked():
+        decorated = locked("/a", lock=lambda path, **options: lock)(lambda: None)
+        decorated()
+
+    for mistake in (lambda: lock.release, lambda: hold_until_commit(lock, None), call_locked):
+        with pytest.raises((AttributeError, ConfigError), match=rf"\b{name}\.{side}\b"):
+            mistake()
 
 
 @each_kind
