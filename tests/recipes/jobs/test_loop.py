@@ -405,10 +405,10 @@ def test_name_that_an_earlier_release_has_skipped_runs(fleet, memory, caller):
 
 @each_caller
 def test_run_takes_at_most_eight_requests_and_a_done_slot_one(fleet, memory, caller):
-    """A command also checks its connection, with one more."""
+    """A command also checks its connection, with one more. A new job reads once whether its path is reserved."""
     counts, fleet.script = [], going(takes_s=0)
     for name in "abb":
         memory.steps.clear()
         codes([fleet.start(caller, SlotName(name))])
         counts.append(memory.steps.total() - memory.steps["connect"] - (caller == "command"))
-    assert (True, 1) == (max(counts) <= 8, counts[-1])
+    assert (True, True, 1) == (counts[0] <= 9, counts[1] <= 8, counts[2])

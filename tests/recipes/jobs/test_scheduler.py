@@ -321,7 +321,9 @@ def test_partials_methods_and_outer_decorators_are_notified_as_they_are(virtual,
     with Scheduler(shop.tidy, functools.partial(bill, tenant="a"), functools.partial(traced, "b")):
         virtual.sleep(3601)
     assert {shop, "a", "b", "traced"} == set(calls)
-    assert {"/shop/lock", "/bill/a/lock", "/bill/b/lock"} == set(memory.entries)
+    assert {"/shop/lock", "/bill/a/lock", "/bill/b/lock"} == {
+        name for name, entry in memory.entries.items() if entry.records
+    }
 
 
 def test_scheduler_can_be_stopped_by_its_job_and_started_again(virtual, memory):
