@@ -206,7 +206,9 @@ def test_windows_file_is_printed_as_utf_8_and_a_comment_keeps_its_bytes(convert)
     assert convert(b"# Gr\xf6\xdfe\n@daily a")[1].startswith("# Gr\udcf6\udcdfe\n")
 
 
-@pytest.mark.parametrize("prefix", ["/cron", "jobs/", "/app/jobs", "/prod/cron-jobs", "/Tasks"])
+@pytest.mark.parametrize(
+    "prefix", ["/cron", "jobs/", "/app/jobs", "/prod/cron-jobs", "/Tasks", "/srv", "/var/www", "/cron/$APP"]
+)
 def test_no_line_is_named_under_a_prefix_that_names_no_application(convert, prefix):
     named = "# job: /cron/backup\n@daily backup\n"
     code, out, err = convert(f"{named}@daily cd /srv/shop && ./manage.py send_mail", prefix)
@@ -214,7 +216,7 @@ def test_no_line_is_named_under_a_prefix_that_names_no_application(convert, pref
     assert (0, named, "") == convert(named, prefix)
 
 
-@pytest.mark.parametrize("prefix", ["/cron/shop", "/shop/cron", "/jobs/jobboard", "/backups", "/www"])
+@pytest.mark.parametrize("prefix", ["/cron/shop", "/shop/cron", "/jobs/jobboard", "/backups", "/srv/shop"])
 def test_name_has_no_directory(convert, prefix):
     _, out, err = convert("HOME=/\n@daily cd /srv/blog && ./manage.py send_mail", prefix)
     assert ([f"{prefix}/manage-send-mail"], "") == (names(out), err)
