@@ -48,14 +48,17 @@ def send_itself(*_):
     wait_for(is_judged)  # the supervisor knows a sender only while that lives
 
 signal.signal(signal.SIGUSR1, signal.SIG_IGN)
-signal.signal(number, signal.SIG_IGN)
-if leaves_helper and not os.fork():
+if leaves_helper:
+    signal.signal(number, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, lambda *_: touch("ending"))
-    wait_for(is_judged)
-    os._exit(0)
-if kind == "has a worker" and os.fork():
-    os.wait()
-    os._exit(0)
+    if not os.fork():
+        wait_for(is_judged)
+        os._exit(0)
+if kind == "has a worker":
+    signal.signal(number, signal.SIG_IGN)
+    if os.fork():
+        os.wait()
+        os._exit(0)
 signal.signal(number, {"ignores": signal.SIG_IGN, "ignores a second": tidy_up}.get(kind, end))
 signal.signal(signal.SIGWINCH, end)
 signal.signal(signal.SIGUSR1, send_itself)
@@ -84,13 +87,13 @@ class Job:
 
     def wait_begun(self):
         self.wait_for("begun")
-        wait_until(lambda: 2 == len(self._of_zkcoord()))
+        wait_until(lambda: 2 == len({one.group for one in self._of_zkcoord()}))  # the witness has moved
         self.processes = descendants(self.terminal.pid)
         self.run, self.supervisor, *self.below = (one.pid for one in self.processes)
 
     def _of_zkcoord(self):
         """Return the supervisor and the witness."""
-        return [one.pid for one in descendants(self.terminal.pid) if one.name == "lock-keeper"]
+        return [one for one in descendants(self.terminal.pid) if one.name == "lock-keeper"]
 
     def wait_polled(self):
         """Wait until the supervisor and the witness have polled again. They sleep between polls."""
@@ -100,7 +103,7 @@ class Job:
                 re.search(r"\nvoluntary_ctxt_switches:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())[1]
             )
 
-        before = {pid: sleeps(pid) for pid in self._of_zkcoord()}
+        before = {one.pid: sleeps(one.pid) for one in self._of_zkcoord()}
         wait_until(lambda: all(sleeps(pid) >= count + 2 for pid, count in before.items()))
 
     def wait_judged(self):
