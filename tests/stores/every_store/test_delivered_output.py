@@ -1,5 +1,6 @@
 """No reader of a job's stdout gets two attempts as one success. A log keeps its retries."""
 
+import signal
 import socket
 import subprocess
 import sys
@@ -76,6 +77,22 @@ def test_slot_fails_unless_another_host_waits_for_it(start, path, tmp_path, othe
     assert parts == [(tmp_path / str(at)).read_text().count("part") for at in range(len(hosts))]
     assert f"{ended}\n" == (tmp_path / "ended-a").read_text()
     assert f"{'only another' if other_slot == 'a' else 'no'} host retries it: stdout already has" in err
+
+
+@pytest.mark.parametrize("anywhere", ["zookeeper"], indirect=True)
+def test_host_that_has_lost_the_slot_does_not_call_it_failed(start, path, tmp_path, zkcoord):
+    with open(tmp_path / "out", "w") as out:
+        first = start(WAITS, out)
+    wait_until((tmp_path / "begun").exists)
+    first.send_signal(signal.SIGSTOP)
+    (holder,) = Job(path).lock().queue()
+    assert 0 == zkcoord("break", f"{path}/lock", "--token", str(holder.token), "--yes")[0]
+    assert 0 == cli.finish(start("true", subprocess.PIPE))[0]
+    first.send_signal(signal.SIGCONT)
+
+    code, _, err = cli.finish(first)
+    assert (75, "done 2\n") == (code, (tmp_path / "ended-a").read_text())
+    assert "only another host retries it" in err
 
 
 @on_sqlite
