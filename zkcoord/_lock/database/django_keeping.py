@@ -16,9 +16,9 @@ from zkcoord._lock.database import waits
 from zkcoord._lock.database.connections import has_snapshot, is_begun
 from zkcoord._lock.database.django_blocks import Ending, blocks_with_an_end, has_file
 from zkcoord._lock.database.django_tests import count_of_test
-from zkcoord._lock.database.django_writes import SAVEPOINTS, UNSEEN, may_write, verb_of
 from zkcoord._lock.database.kept import Keeper
 from zkcoord._lock.database.tied import Tied
+from zkcoord._lock.database.writes import SAVEPOINTS, UNSEEN, may_write, verb_of
 from zkcoord._lock.identity import running_task
 from zkcoord._runtime import process, signals
 from zkcoord._runtime.private_names import warn_missing
