@@ -14,6 +14,8 @@ REPOSITORY = Path(__file__).parents[2]
 #: Tools for development, and what must be compiled against a system library.
 LEFT_OUT = {"dev", "docs", "kerberos"}
 
+KEPT_BY_SESSIONS = "tests/support/checks/kept_by_sessions.py"
+
 
 def test_lowest_versions_work(tmp_path):
     project = tomllib.loads((REPOSITORY / "pyproject.toml").read_text("utf-8"))["project"]
@@ -23,6 +25,7 @@ def test_lowest_versions_work(tmp_path):
     install = "pip install --resolution lowest-direct --requirement pyproject.toml .".split()
     subprocess.run([*uv, *install, "--python", python, *extras], cwd=REPOSITORY, check=True)
     (tmp_path / "test_use.py").write_bytes(Path(__file__).with_name("lowest_use.py").read_bytes())
+    (tmp_path / "kept_by_sessions.py").write_bytes((REPOSITORY / KEPT_BY_SESSIONS).read_bytes())
 
     with Redis() as redis:
         env = {**os.environ, "REDIS": f"redis://127.0.0.1:{redis.port}", "PORT": str(free_port())}

@@ -7,6 +7,8 @@ from contextlib import closing
 from http.client import HTTPConnection
 
 import pytest
+from kept_by_sessions import *  # noqa: F403 - its tests run here
+from sqlalchemy import create_engine
 
 from zkcoord import Coordinator, RedisLock, SqlLock, ZkLock
 from zkcoord.otel import instrument
@@ -15,6 +17,18 @@ from zkcoord.testing import expire
 pytestmark = pytest.mark.usefixtures("zk_default")
 
 ZKCOORD = sys.executable, "-m", "zkcoord"
+
+
+@pytest.fixture
+def engine(tmp_path):
+    engine = create_engine(f"sqlite:///{tmp_path}/shop.db")
+    yield engine
+    engine.dispose()
+
+
+@pytest.fixture
+def lock(tmp_path):
+    return lambda name="a", **options: ZkLock(f"/{tmp_path.name}/{name}", **options)
 
 
 def test_locks_on_each_store(tmp_path):

@@ -53,8 +53,7 @@ class Block(Keeper):
         self._stale: list[Tied] = []  # the grants that are younger than its snapshot
         self._running = 0  # statements
         self._is_idle = connection.vendor == "postgresql" and not is_begun(connection.connection)
-        self._is_limited = connection.vendor not in ("postgresql", "mysql")
-        self._has_set_mysqls_wait = False
+        self._limit = waits.RowLimit(connection.vendor)
         ending.block = self
         connection.execute_wrappers.insert(0, self._execute)  # Django removes the program's from the end
         ending.wrap({"validate_no_broken_transaction": self._validate})
@@ -83,8 +82,7 @@ class Block(Keeper):
         finally:
             self._running -= 1
         if verb == "rollback":
-            if self.connection.vendor == "postgresql":
-                self._is_limited = False  # it undoes settings, too
+            self._limit.note_rollback()
             for lost in [lost for lost in self.lost if sql in lost[1]]:
                 self.lost.remove(lost)
         return result
@@ -134,20 +132,15 @@ class Block(Keeper):
 
     def _limit_waits(self) -> None:
         connection = self.connection
-        if not (self._is_limited or self.is_over or connection.needs_rollback) and self.hidden():
+        if self._limit.is_due and not (self.is_over or connection.needs_rollback) and self.hidden():
             with connection.wrap_database_errors, closing(connection.connection.cursor()) as cursor:
-                if connection.vendor == "postgresql":
-                    waits.limit_on_postgres(cursor)
-                else:
-                    self._has_set_mysqls_wait = waits.limit_on_mysql(cursor)
-            self._is_limited = True
+                self._limit.set(cursor)
 
     def _restore_waits(self) -> None:
-        has_set, self._has_set_mysqls_wait = self._has_set_mysqls_wait, False
-        if has_set and not self.connection.closed_in_transaction:
+        if self._limit.outlasts and not self.connection.closed_in_transaction:
             # An error must not hide how the transaction has ended.
             with signals.ignoring_errors(), closing(self.connection.connection.cursor()) as cursor:
-                waits.restore_on_mysql(cursor)
+                self._limit.restore(cursor)
 
     def explain(self, error: BaseException) -> None:
         waits.explain_wait(error, self)

@@ -83,6 +83,9 @@ class Keeper:
     needs: str
     fills: str
 
+    #: Whether the transaction may stay open while the thread that has acquired its locks serves another request.
+    leaves_thread = False
+
     def __init__(self) -> None:
         self.pid = process.pid
         self.kept: dict[str, list[Kept]] = {}
@@ -133,25 +136,35 @@ class Keeper:
     def check(self) -> None:
         """Raise `GrantLostError` if the transaction must not commit."""
         for grant in [*(grant for grant, _ in self.lost), *(kept.grant for kept in list(self._all))]:
-            if reason := grant._hold.loss():
+            if (reason := grant._hold.loss()) and self._needs(grant):
                 error = grant._lost_error(reason)
                 error.add_note(self.needs + (f"; {_CLOSED}" if reason is LossReason.CLOSED else ""))
                 raise error
 
+    def _needs(self, grant: Tied) -> bool:
+        """Return whether the loss of this lock may have let another holder in."""
+        return True
+
     def end(self) -> None:
         """Release its locks. Safe to call twice."""
         self.is_over = True
-        if self.pid != process.pid:
-            return
         try:
-            keepers.pop(self, None)
             self._each(Kept.release)
         finally:
-            self._each(Kept.drop)  # if Ctrl-C has interrupted a release
+            self.drop()  # if Ctrl-C has interrupted a release
+
+    def drop(self) -> None:
+        """As `end`, without waiting. The garbage collector may call it."""
+        self.is_over = True
+        self._each(Kept.drop)
+        if self.pid == process.pid:
+            keepers.pop(
+                self, None
+            )  # last: until then, another request on its thread must not re-enter a hold
             self.kept, self.lost, self._all, self._leaving, self._last_hidden = {}, [], {}, {}, None
 
     def _each(self, end: Callable[[Kept], None]) -> None:
-        for kept in list(self._all):
+        for kept in list(self._all) if self.pid == process.pid else ():
             end(kept)
 
 

@@ -6,6 +6,7 @@ With ``binds=``, a session has several, and the flush of its commit may open ano
 
 import sys
 from collections.abc import Collection
+from contextlib import suppress
 from typing import Any
 
 from zkcoord._lock.database.connections import commits_alone, has_written_file, is_on_sqlite
@@ -33,11 +34,22 @@ def default_bind(session: Any) -> Any:
 
 def check_will_commit(session: Any) -> None:
     """As `own_connections`, before a session begins: its rollback would then also end the outer transaction."""
-    session = getattr(session, "sync_session", session)
-    if getattr(session, "join_transaction_mode", None) in ("conditional_savepoint", "rollback_only"):
-        bind = session.bind
-        if hasattr(bind, "in_transaction") and bind.in_transaction():
-            raise ConfigError(_JOINED)
+    if _would_join(getattr(session, "sync_session", session)):
+        raise ConfigError(_JOINED)
+
+
+def _would_join(session: Any) -> bool:
+    if getattr(session, "join_transaction_mode", None) not in ("conditional_savepoint", "rollback_only"):
+        return False
+    return hasattr(session.bind, "in_transaction") and bool(session.bind.in_transaction())
+
+
+def will_commit(session: Any) -> bool:
+    """Return whether a session's changes wait for its own commit. In a migration, the ``Connection`` commits."""
+    with suppress(ConfigError):  # a release must not fail
+        if parts := _parts(session):
+            return any(commits and begun.is_active for _, begun, commits in parts)
+    return not _would_join(session)
 
 
 def own_connections(session: Any) -> list[Any]:
@@ -46,21 +58,26 @@ def own_connections(session: Any) -> list[Any]:
 
     Raises `ConfigError` if it has joined an outer transaction, unless it follows SQLAlchemy's recipe for tests.
     """
+    is_own = {
+        connection: commits and begun is connection.get_transaction()
+        for connection, begun, commits in _parts(session)
+        if connection.in_transaction()
+    }
+    if not all(is_own.values()) and session.join_transaction_mode != "create_savepoint":
+        raise ConfigError(_JOINED)
+    return [connection for connection in is_own if is_own[connection]]
+
+
+def _parts(session: Any) -> list[tuple[Any, Any, bool]]:
+    """Return each connection of a session, its transaction or savepoint, and whether the session commits that."""
     if (transaction := session.get_transaction()) is None:
         return []
     try:
-        is_own = {
-            connection: commits and begun is connection.get_transaction()
-            for connection, begun, commits, _ in transaction._connections.values()
-            if connection.in_transaction()
-        }
+        return [(one, begun, commits) for one, begun, commits, _ in list(transaction._connections.values())]
     except (AttributeError, TypeError, ValueError) as error:
         raise missing_error(
             "sqlalchemy", "SessionTransaction._connections", "find a session's connections"
         ) from error
-    if not all(is_own.values()) and session.join_transaction_mode != "create_savepoint":
-        raise ConfigError(_JOINED)
-    return [connection for connection in is_own if is_own[connection]]
 
 
 def flush_all(session: Any) -> None:

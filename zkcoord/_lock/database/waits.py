@@ -57,19 +57,34 @@ def cause_of_timeout(paths: Sequence[str]) -> str:
 # --- for a row. The cursors are the driver's, since programs count their queries.
 
 
-def limit_on_postgres(cursor: Any) -> None:
-    """Limit the waits until the end of the transaction, or the rollback of an earlier savepoint."""
-    cursor.execute(_LIMIT_WAITS.format(round(WAIT_S * 1000)))
+class RowLimit:
+    """
+    The limit on the waits of one transaction, on one connection.
 
+    Attributes:
+        is_due: whether `set` has anything to do.
+        outlasts: whether `restore` has, at the transaction's end.
+    """
 
-def limit_on_mysql(cursor: Any) -> bool:
-    """Limit the connection's waits. Return whether `restore_on_mysql` has to undo that."""
-    return _replace_mysqls_wait(cursor, _MYSQLS_WAIT_S, round(WAIT_S))
+    def __init__(self, vendor: str) -> None:
+        self._is_postgres = vendor == "postgresql"
+        self.is_due = vendor in ("postgresql", "mysql", "mariadb")
+        self.outlasts = False
 
+    def set(self, cursor: Any) -> None:
+        if self._is_postgres:
+            cursor.execute(_LIMIT_WAITS.format(round(WAIT_S * 1000)))
+        else:
+            self.outlasts = _replace_mysqls_wait(cursor, _MYSQLS_WAIT_S, round(WAIT_S))
+        self.is_due = False
 
-def restore_on_mysql(cursor: Any) -> None:
-    """Undo `limit_on_mysql`."""
-    _replace_mysqls_wait(cursor, round(WAIT_S), _MYSQLS_WAIT_S)
+    def note_rollback(self) -> None:
+        """On PostgreSQL, the rollback of a savepoint undoes settings, too."""
+        self.is_due |= self._is_postgres
+
+    def restore(self, cursor: Any) -> None:
+        self.outlasts = False
+        _replace_mysqls_wait(cursor, round(WAIT_S), _MYSQLS_WAIT_S)
 
 
 def _replace_mysqls_wait(cursor: Any, old_s: int, new_s: int) -> bool:
@@ -83,6 +98,6 @@ def _replace_mysqls_wait(cursor: Any, old_s: int, new_s: int) -> bool:
 def explain_wait(error: BaseException, keeper: Keeper) -> None:
     """Say why a statement may have waited in vain for a row."""
     cause = error.__cause__
-    codes = getattr(cause, "sqlstate", None), getattr(cause, "pgcode", None), *error.args[:1]
+    codes = getattr(cause, "sqlstate", None), getattr(cause, "pgcode", None), *(cause or error).args[:1]
     if any(code in _WAITED_IN_VAIN for code in codes) and (kept := keeper.hidden()):
         error.add_note(_may_be_deadlock(kept))

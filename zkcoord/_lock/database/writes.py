@@ -1,4 +1,4 @@
-"""Tells which statements on a connection of Django may write. In doubt, one does."""
+"""Tells from its text whether a statement writes."""
 
 import re
 
@@ -12,6 +12,9 @@ _CHANGES = re.compile(r"(?i)\b(?:insert|update|delete|merge)\b")
 #: The verbs of savepoints.
 SAVEPOINTS = "savepoint", "release", "rollback"
 
+#: The verbs that need no commit.
+_READS = "select with values table show set pragma explain describe desc begin start use".split()
+
 #: The methods of a cursor that can write, and of which Django's connection sees nothing.
 UNSEEN = "copy", "copy_from", "copy_expert"
 
@@ -23,9 +26,15 @@ def verb_of(sql: object) -> str:
 
 
 def may_write(verb: str, sql: str) -> bool:
-    """Return whether a statement may write. It misses a function that a query calls for the rows of a table."""
+    """For Django's blocks: in doubt, a statement writes. This misses a function that is called for a table's rows."""
     if verb not in ("select", "with", "show", "set", *SAVEPOINTS) or _MORE.search(sql):
         return True
     if verb == "with" and _CHANGES.search(sql):
         return True
     return "(" in sql and not _FROM.search(sql)  # as in ``SELECT pay(1)``
+
+
+def is_change(verb: str, sql: str) -> bool:
+    """For sessions: no function in a query counts, since a session that only reads may never end its transaction."""
+    has_more = verb == "with" or ";" in sql.rstrip("; \n")
+    return verb not in _READS or (has_more and bool(_CHANGES.search(sql)))

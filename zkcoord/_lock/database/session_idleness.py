@@ -1,0 +1,64 @@
+"""After an error under a lock, nobody may end the session. This notices that it is no longer used."""
+
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from queue import Empty, SimpleQueue
+
+from zkcoord._lock.database import waits
+from zkcoord._runtime import clock, process
+from zkcoord._runtime.mutex import BriefMutex
+
+
+class Idleness:
+    """
+    The use of one transaction. Thread-safe.
+
+    Attributes:
+        is_abandoned: whether `watch` has given it up. That never happens during a `use`.
+    """
+
+    def __init__(self) -> None:
+        self.is_abandoned = False
+        self._used_at = 0.0
+        self._uses = 0
+        self._deciding = BriefMutex()
+        self._is_watched = False
+        self._ends: SimpleQueue[None] = SimpleQueue()
+
+    def touch(self) -> None:
+        self._used_at = clock.now()
+
+    @contextmanager
+    def use(self) -> Iterator[None]:
+        """Surround a statement or a commit, which may take long."""
+        with self._deciding:
+            self._uses += 1
+        try:
+            yield
+        finally:
+            self.touch()
+            self._uses -= 1
+
+    def watch(self, is_in_the_way: Callable[[], object], give_up: Callable[[], object]) -> None:
+        """Call `give_up` on another thread, as soon as it is in the way and has not been used for `waits.WAIT_S`."""
+        self.touch()
+        if not self._is_watched:
+            wait = partial(self._wait, is_in_the_way, give_up)
+            self._is_watched = process.start(
+                threading.Thread(target=wait, name="zkcoord-idle-session", daemon=True)
+            )
+
+    def end(self) -> None:
+        """Undo `watch`. The garbage collector may call this."""
+        self._ends.put(None)
+
+    def _wait(self, is_in_the_way: Callable[[], object], give_up: Callable[[], object]) -> None:
+        while not self.is_abandoned:
+            with suppress(Empty):
+                return clock.get(self._ends, clock.now() + waits.WAIT_S / 30)
+            if is_in_the_way():
+                with self._deciding:
+                    self.is_abandoned = not self._uses and clock.now() >= self._used_at + waits.WAIT_S
+        give_up()

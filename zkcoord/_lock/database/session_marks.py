@@ -1,0 +1,94 @@
+"""
+Tells which locks some code runs under, and remembers the sessions of SQLAlchemy that it has used there.
+
+Code is under a lock if it has the acquirer's context: it is the same thread or task, or was started with a copy. Each
+acquire leaves a `Mark` there. A use is noted once for each request, not for each lock, so its cost does not grow with
+the number of locks.
+"""
+
+import sys
+from collections.abc import Iterator
+from contextvars import ContextVar
+from itertools import count
+from typing import Any
+from weakref import ref
+
+from zkcoord._lock.shared_thread import Request, current_request
+
+_numbers = count(1)
+
+#: The latest acquire of this context. Its lock may be released.
+latest: ContextVar["Mark | None"] = ContextVar("zkcoord.mark", default=None)
+
+
+class Trail:
+    """
+    What one request leaves from its first acquire until it has no grant.
+
+    Attributes:
+        outer: the mark of the code that has started this request under a lock.
+        used: for each session, the largest `Mark.number` under which it was used.
+    """
+
+    def __init__(self, request: Request, outer: "Mark | None") -> None:
+        self.request = request
+        self.outer = outer
+        self.grants: set[ref[object]] = set()
+        self.used: dict[ref[Any], int] = {}
+
+
+class Mark:
+    """The acquire of a grant. Later ones have larger numbers."""
+
+    def __init__(self, grant: object) -> None:
+        request, outer = current_request(), current_mark()
+        self.trail: Trail = outer.trail if outer and outer.trail.request == request else Trail(request, outer)
+        self.number = next(_numbers)
+        self._handled = id(sys.exception())  # not the error, whose frames may have a session
+        self._grant = ref(grant, self.trail.grants.discard)
+        self.trail.grants.add(self._grant)
+        latest.set(self)
+
+    def chain(self) -> Iterator["Mark"]:
+        """Yield this mark and the outer ones, whose locks its code is under, too."""
+        mark: Mark | None = self
+        while mark is not None:
+            yield mark
+            trail = mark.trail
+            trail.outer = mark = _open(
+                trail.outer
+            )  # else tasks that start each other make the chain ever longer
+
+    def note_use(self, session: object) -> None:
+        for mark in self.chain():
+            used = mark.trail.used
+            key = ref(session, used.pop)
+            used[key] = max(mark.number, used.get(key, 0))
+
+    def sessions(self) -> list[Any]:
+        """Return those that were used under it."""
+        used = [weak() for weak, number in list(self.trail.used.items()) if number >= self.number]
+        return [session for session in used if session is not None]
+
+    def has_raised(self) -> bool:
+        """At the release: return whether an error from under the lock is on its way."""
+        error = sys.exception()
+        return error is not None and id(error) != self._handled
+
+    def close(self) -> None:
+        """Note that no later code is under this grant."""
+        self.trail.grants.discard(self._grant)
+        latest.set(_open(latest.get()))
+
+
+def current_mark() -> Mark | None:
+    """Return the latest acquire that the calling code is under."""
+    mark = _open(latest.get())
+    return None if mark is None or current_request().follows(mark.trail.request) else mark
+
+
+def _open(mark: Mark | None) -> Mark | None:
+    """Return this mark or the next outer one whose request still has a grant."""
+    while mark is not None and not mark.trail.grants:
+        mark = mark.trail.outer
+    return mark

@@ -1,0 +1,129 @@
+"""
+Follows the statements of a session's transaction on one ``Connection``: notes its writes, and limits its waits.
+
+That one object gets wrappers around its public methods. A listener would see no errors, would cost more, and is refused
+by SQLAlchemy 2.0.36 for an engine from ``execution_options``.
+"""
+
+import sys
+from collections.abc import Callable
+from contextlib import closing
+from functools import partial
+from math import inf
+from typing import Any
+from weakref import proxy
+
+from zkcoord._lock.database import waits
+from zkcoord._lock.database.connections import commits_alone, is_begun
+from zkcoord._lock.database.kept import Keeper
+from zkcoord._lock.database.session_idleness import Idleness
+from zkcoord._lock.database.session_marks import Mark, Trail
+from zkcoord._lock.database.writes import is_change, verb_of
+from zkcoord._runtime import clock, signals
+
+#: Where a connection has the `Statements` of the session that has used it last. In tests, sessions share one.
+_KEY = "_zkcoord_statements"
+
+_MAY_COMMIT_DDL = "sqlite", "mysql", "mariadb"
+
+
+class Statements:
+    """
+    Those of one transaction on one connection, from its first use under a lock.
+
+    Attributes:
+        first_write_at: when the first write ended; infinite until then.
+    """
+
+    def __init__(self, connection: Any, keeper: Keeper, idleness: Idleness) -> None:
+        self.first_write_at = inf
+        self._connection = proxy(connection)
+        self._keeper = keeper
+        self._idleness = idleness
+        self._mark: Mark | None = None
+        self._wrote: dict[Trail, int] = {}  # as `Trail.used`. Savepoints share it, so it is never changed.
+        self._savepoints: dict[str, tuple[dict[Trail, int], int]] = {}  # with the length of `Keeper.lost`
+        self._limit = waits.RowLimit(connection.dialect.name)
+        if _KEY not in vars(connection):
+            connection.execute = partial(_execute, connection, connection.execute)
+            connection.exec_driver_sql = partial(_execute, connection, connection.exec_driver_sql)
+            connection.scalar = partial(_scalar, connection, connection.scalar)
+
+    def expect(self, mark: Mark | None) -> None:
+        """Note that the connection's next statements are the session's, under this mark."""
+        self._mark = mark
+        vars(self._connection)[_KEY] = self
+
+    def has_written(self, mark: Mark) -> bool:
+        """Return whether a write under a mark waits for the commit."""
+        return self._wrote.get(mark.trail, 0) >= mark.number
+
+    def run(self, execute: Callable[[], Any]) -> Any:
+        if self._keeper.is_over:
+            return execute()
+        with self._idleness.use():
+            self.limit_waits()
+            try:
+                result = execute()
+            except Exception as error:
+                waits.explain_wait(error, self._keeper)
+                raise
+        if isinstance(sql := getattr(getattr(result, "context", None), "statement", None), str):
+            self._note(verb_of(sql), sql, result)
+        return result
+
+    def _note(self, verb: str, sql: str, result: Any) -> None:
+        lost, name = self._keeper.lost, sql.rpartition(" ")[2]
+        if verb in ("savepoint", "save"):
+            self._savepoints[name] = self._wrote, len(lost)
+        elif verb == "release":
+            self._savepoints.pop(name, None)
+        elif verb in ("rollback", "commit"):  # an unknown savepoint is older than all that was seen here
+            self._wrote, count = self._savepoints.get(name, ({}, 0))
+            if verb == "rollback":
+                del lost[count:]
+            self._limit.note_rollback()
+        elif self._mark is not None and is_change(verb, sql) and self._has_effect(verb, result):
+            self.first_write_at = min(self.first_write_at, clock.now())
+            self._wrote = {trail: number for trail, number in self._wrote.items() if trail.grants}
+            for mark in self._mark.chain():
+                self._wrote[mark.trail] = max(mark.number, self._wrote.get(mark.trail, 0))
+
+    def _has_effect(self, verb: str, result: Any) -> bool:
+        """Whether a write needs a commit. A program may leave that out if it has found no row."""
+        vendor, pooled = self._connection.dialect.name, self._connection.connection
+        if verb in ("create", "alter", "drop") and vendor in _MAY_COMMIT_DDL:
+            return is_begun(pooled.driver_connection)
+        # SQLite counts the rows of RETURNING only as they are read.
+        if verb in ("insert", "update", "delete") and not (result.returns_rows and vendor == "sqlite"):
+            with signals.ignoring_errors():  # its cursor may be closed
+                if result.context.rowcount == 0:
+                    return False
+        return not commits_alone(pooled.dbapi_connection)
+
+    def limit_waits(self) -> None:
+        if self._limit.is_due and self._keeper.hidden():
+            self._on_cursor(self._limit.set)
+
+    def restore_waits(self) -> None:
+        if self._limit.outlasts:
+            self._on_cursor(self._limit.restore)
+
+    def _on_cursor(self, use: Callable[[Any], None]) -> None:
+        """In a broken transaction, it is the program's own statement that reports the error."""
+        if not self._connection.invalidated:
+            with signals.ignoring_errors(), closing(self._connection.connection.cursor()) as cursor:
+                use(cursor)
+
+
+def _execute(connection: Any, method: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
+    return vars(connection)[_KEY].run(partial(method, *arguments, **keywords))
+
+
+def _scalar(
+    connection: Any, method: Callable[..., Any], /, statement: Any, *more: Any, **keywords: Any
+) -> Any:
+    """Only a result tells what has run. A sequence has none."""
+    if isinstance(statement, sys.modules["sqlalchemy"].ClauseElement):
+        return connection.execute(statement, *more, **keywords).scalar()
+    return method(statement, *more, **keywords)
