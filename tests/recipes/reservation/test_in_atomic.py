@@ -14,7 +14,7 @@ from django.test import TestCase
 from tests.recipes.reservation.conftest import names, on, take
 from tests.support.servers.django_site import database, execute, in_stock  # noqa: F401
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
-from zkcoord import ConfigError, ConnectionLostError
+from zkcoord import AcquireCancelledError, ConfigError, ConnectionLostError, Coordinator
 from zkcoord._stores.choose import places_for
 from zkcoord.recipes import AsyncReservation, Reservation
 
@@ -123,7 +123,10 @@ def test_a_testcase_releases_as_production_does(store, path):
 
 
 @on("memory")
-def test_a_release_that_fails_at_the_end_is_raised_and_stops_no_other(store, path, monkeypatch):
+@pytest.mark.parametrize("fails", [False, True])
+def test_an_outage_at_the_end_is_logged_and_leaves_the_blocks_outcome(
+    store, path, monkeypatch, caplog, fails
+):
     key, kind = Reservation(path, places=3), type(places_for(None, path))
     tokens, remove = [take(key, name) for name in "abc"], kind.remove
 
@@ -132,16 +135,28 @@ def test_a_release_that_fails_at_the_end_is_raised_and_stops_no_other(store, pat
             raise ConnectionLostError("no answer in time")
         return remove(self, record, *more)
 
-    @transaction.atomic
-    def view():
+    monkeypatch.setattr(kind, "remove", remove_but_b)
+    with suppress(KeyError), transaction.atomic():
         execute("INSERT INTO stock VALUES (1, 7)")
         for name in "abc":
             key.release(name, timeout=0.2)
+        if fails:
+            raise KeyError
+    assert (["b"], [] if fails else [(7,)]) == (names(key), in_stock())
+    (logged,) = (one for one in caplog.records if one.name == "zkcoord.recipes.reservation")
+    assert ("ERROR", "b") == (logged.levelname, logged.zkcoord_fields["holder"])
 
-    monkeypatch.setattr(kind, "remove", remove_but_b)
-    with pytest.raises(ConnectionLostError, match="b may still have its place"):
+
+@on("zookeeper")
+def test_a_client_that_is_closed_before_the_end_is_raised(store, path):
+    @transaction.atomic
+    def view():
+        with Coordinator(store) as client:
+            take(key := Reservation(path, client=client), "a")
+            key.release("a")
+
+    with pytest.raises(AcquireCancelledError, match="a may still have its place"):
         view()
-    assert (["b"], [(7,)]) == (names(key), in_stock())
 
 
 @on("memory")
