@@ -121,15 +121,15 @@ def test_a_user_with_a_part_of_the_keys_sweeps_its_own(store, path, sweeping):
 
 
 @pytest.mark.system
-def test_a_sweep_does_not_wait_for_a_node_that_is_down(hosts_of, path, sweeping):
+def test_a_sweep_does_not_wait_for_a_node_that_is_down(hosts_of, sweeping):
+    path = "/deploy"  # the last node has neither its line nor the keys of a lock or job there, which each call reads
     hosts_of("redis")  # skips without the program
     with ExitStack() as stack:
         nodes = start_cluster(lambda kind, *words: stack.enter_context(kind(*words)))
         key = Reservation(path, client=f"redis://127.0.0.1:{nodes[0].port}")
         token = take(key, "a")
-        stalled = next(one for one in nodes[::-1] if not one.client().keys(f"*{path}*"))
-        stalled.signal(signal.SIGSTOP)
-        stack.callback(stalled.signal, signal.SIGCONT)
+        nodes[-1].signal(signal.SIGSTOP)
+        stack.callback(nodes[-1].signal, signal.SIGCONT)
         assert {token} == {take(key, "a") for _ in range(5)}
 
 
