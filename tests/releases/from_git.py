@@ -150,6 +150,19 @@ def test_old_and_new_waiters_share_a_busy_semaphore(place, old_python, new_pytho
     assert 4 == max(side.result() for side in sides)
 
 
+@pytest.mark.parametrize("place", ["zookeeper", *SERVERS], indirect=True)
+def test_old_and_new_waiters_share_a_busy_reservation(place, old_python, new_python, tmp_path):
+    with ThreadPoolExecutor() as pool:
+        sides = [
+            pool.submit(
+                Host(python, place[0], tmp_path).call, "sharing.crowd", place[1], side, 4, 5 * TURNS, True
+            )
+            for side, python in enumerate((old_python, new_python))
+        ]
+
+    assert 4 == max(side.result() for side in sides)
+
+
 @pytest.mark.parametrize("slot", ["minute", "hour", "day", "batch-1"])
 def test_old_and_new_hosts_share_a_job(slot, old_python, new_python, started, tmp_path):
     hosts = started(EmbeddedServer).hosts
