@@ -132,6 +132,18 @@ def to_run(job):
     send(job.run, job.number)
 
 
+def to_slow_run(job):
+    """As ``kill RUN COMMAND`` does, if the command exits before `run` has passed its signal on."""
+    send(job.run, signal.SIGSTOP)
+    wait_until(lambda: "(stopped)" in Path(f"/proc/{job.run}/status").read_text())
+    send(job.run, job.number)
+    commands = [one for one in job.processes[2:] if one.name != "lock-keeper"]
+    for one in commands:
+        send(one.pid, signal.SIGWINCH)
+    wait_until(lambda: not any(map(reread, commands)))
+    send(job.run, signal.SIGCONT)
+
+
 def ancestor(job):
     """As systemd does."""
     for pid in job.supervisor, *job.below:
@@ -174,6 +186,7 @@ def after_the_end(job):
 SENDERS = [
     (to_run, [], True),
     (to_run, ["--let-finish"], False),
+    (to_slow_run, [], True),
     (ancestor, ["--let-finish"], True),
     (stranger, [], True),
     (stranger_to_zkcoord, ["--let-finish"], False),

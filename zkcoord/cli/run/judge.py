@@ -4,7 +4,8 @@ Decides whether a signal has stopped a job. A command that exits with 0 after th
 INT, TERM, HUP or QUIT stops a job if it comes from the terminal or from outside the job, while the command runs, and
 was not ignored before it came. There are three ways to learn of one:
 
-- The supervisor passes it on for ``run``.
+- The supervisor passes it on for ``run``. A command that gets it directly, too, may exit first. So it counts until
+  ``run`` knows of the exit.
 - The supervisor gets it too, since systemd and ``pkill -f`` signal each process. With ``--let-finish``, only an
   ancestor counts as its sender: another may have meant zkcoord alone.
 - The *witness* gets it, a process in the command's group, since a terminal signals only that group. So do ``timeout``
@@ -59,6 +60,11 @@ class Judge:
         """Judge a signal that is passed on. `recipients` were read before that; there are none without ``/proc``."""
         ignores = [one.ignores(number) for one in recipients if one.pid != self.witness]
         if not (ignores and all(ignores)):
+            self.stopped_by = number
+
+    def note_late(self, number: int) -> None:
+        """Judge a signal that ``run`` has got before it knew of the command's exit."""
+        if number in ENDING - self._ignored:
             self.stopped_by = number
 
     def poll(self) -> None:
