@@ -209,7 +209,7 @@ def table():
 
 @pytest.mark.parametrize(("sender", "options", "kind", "number", "stops"), list(table()))
 def test_signal_stops_a_job_or_not(tmp_path, sender, options, kind, number, stops):
-    is_stop = stops and kind != "ignores"
+    is_stop = stops and (kind != "ignores" or sender is to_slow_run)
     job = Job(tmp_path, kind, number, options, leaves_helper=sender is after_the_end)
     try:
         job.wait_begun()

@@ -63,8 +63,8 @@ class Judge:
             self.stopped_by = number
 
     def note_late(self, number: int) -> None:
-        """Judge a signal that ``run`` has got before it knew of the command's exit."""
-        if number in ENDING - self._ignored:
+        """Judge a signal that ``run`` has got before it knew of the exit. Nothing shows what was ignored then."""
+        if number in ENDING:
             self.stopped_by = number
 
     def poll(self) -> None:
