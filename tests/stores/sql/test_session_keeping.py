@@ -2,6 +2,7 @@
 
 import asyncio
 import cProfile
+import gc
 import pstats
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -21,6 +22,7 @@ from tests.support.servers.databases import MariaDb, Postgres, Redis
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import AcquireTimeoutError, ConfigError, GrantLostError, compat, hold_until_commit
 from zkcoord._lock.database import session_hooks
+from zkcoord._lock.shared_thread import Request
 from zkcoord._runtime import clock, private_names
 from zkcoord.recipes import LeaderElection, RunOnce
 
@@ -145,6 +147,20 @@ def test_ddl_keeps_the_lock_only_if_it_needs_a_commit(engine, session, lock):
     under(lock(), session, lambda session: session.execute(text("CREATE INDEX by_coins ON wallet (coins)")))
 
     assert (engine.name == "postgresql") == is_held(lock())
+
+
+def test_a_pending_delete_keeps_the_lock(session, lock):
+    under(lock(), session, lambda session: session.delete(session.get(Wallet, 1)))
+
+    assert is_held(lock())
+
+
+def test_a_cursor_and_a_reset_keep_nothing(session, lock):
+    with lock():
+        for sql in "DECLARE c CURSOR FOR SELECT 1", "MOVE 0 IN c", "FETCH c", "CLOSE c", "RESET work_mem":
+            session.execute(text(sql))
+
+    assert not is_held(lock())
 
 
 def test_another_task_keeps_nothing(session, lock):
@@ -474,3 +490,36 @@ def test_a_lock_for_each_row_costs_the_same(session, lock, is_flushed):
     batch(range(2, 4))
 
     assert calls_of(lambda: batch(range(100, 300))) < 11 * calls_of(lambda: batch(range(10, 30)))
+
+
+@on_sqlite
+def test_values_that_are_assigned_again_cost_the_same(session, lock):
+    session.add_all(Wallet(id=key) for key in range(2, 601))
+
+    def batch(count):
+        session.commit()
+        wallets = session.scalars(select(Wallet).limit(count)).all()
+        for wallet in wallets:
+            with lock(str(wallet.id)):
+                session.add(wallet)
+                wallet.coins = 0
+        session.rollback()
+
+    batch(1)
+
+    assert calls_of(lambda: batch(300)) < 11 * calls_of(lambda: batch(30))
+
+
+@on_sqlite
+def test_a_reader_that_never_ends_forgets_its_tasks(session, lock):
+    async def read():
+        session.connection()
+
+    async def main():
+        for _ in range(500):
+            await asyncio.create_task(read())
+
+    with lock():
+        asyncio.run(main())
+
+    assert sum(type(one) is Request for one in gc.get_objects()) < 200

@@ -105,6 +105,7 @@ CHANGES = {
     "pending": deposit,
     "flush": flush,
     "add": lambda session: session.add(Wallet(id=2, coins=1)),
+    "expression": lambda session: setattr(session.get(Wallet, 1), "coins", Wallet.coins + 1),
     "update": lambda session: session.execute(update(Wallet).values(coins=1)),
     "insert": lambda session: session.execute(insert(Wallet), [{"id": 2, "coins": 1}, {"id": 3, "coins": 0}]),
     "text": lambda session: session.execute(text("/* sale */ UPDATE wallet SET coins = 1")),
@@ -120,6 +121,8 @@ CHANGES = {
 NO_CHANGES = {
     "read": lambda session: (session.get(Wallet, 1), session.scalar(select(func.now()))),
     "with": lambda session: session.execute(text("WITH one AS (SELECT abs(1)) SELECT * FROM one")).all(),
+    "same value": lambda session: setattr(session.get(Wallet, 1), "coins", 0),
+    "same object": lambda session: session.merge(Wallet(id=1, coins=0)),
     "no row": lambda session: session.execute(update(Wallet).where(Wallet.id == 9).values(coins=1)),
     "committed": lambda session: (deposit(session), session.commit(), session.get(Wallet, 1)),
     "committed by hand": lambda session: (flush(session), session.execute(text("COMMIT"))),

@@ -20,7 +20,7 @@ from zkcoord._lock.database.session_hooks import hook_sessions
 from zkcoord._lock.database.session_idleness import Idleness
 from zkcoord._lock.database.session_marks import Mark, current_mark
 from zkcoord._lock.database.session_statements import Statements
-from zkcoord._lock.database.sessions import blocks_file_of, flush_all, will_commit
+from zkcoord._lock.database.sessions import blocks_file_of, flush_all, will_commit, would_flush
 from zkcoord._lock.database.tied import Tied
 from zkcoord._lock.identity import running_task
 from zkcoord._lock.shared_thread import Request, current_request
@@ -29,6 +29,9 @@ from zkcoord.errors import GrantLostError
 
 #: Where a session has the `Transaction` that was last used under a lock.
 _KEY = "_zkcoord_transaction"
+
+#: How many a transaction remembers while it keeps no lock. One that only reads may never end.
+_MOST_REQUESTS = 100
 
 _STAYS = "{{}} stays held until the commit, rollback or close of the session that has changed something under it ({})"
 
@@ -68,6 +71,8 @@ class Transaction(Keeper):
         return found
 
     def note_use(self, mark: Mark | None, connection: Any) -> None:
+        if len(self._requests) > _MOST_REQUESTS and not self.kept:
+            self._requests.clear()
         self._requests.add(current_request())
         self._idleness.touch()
         if connection is not None:
@@ -85,6 +90,8 @@ class Transaction(Keeper):
         if not self.find(grant._hold):
             has_written = any(one.has_written(mark) for one in list(self._statements.values()))
             if self.is_over or (not has_written and session._is_clean()) or not will_commit(session):
+                return
+            if not (has_written or self.kept or self.lost or would_flush(session)):
                 return
             if grant._hold.loss():  # the program may catch the error, or ignore the result of `release`
                 self.lost.append((grant, set()))

@@ -12,11 +12,15 @@ from typing import Any
 from zkcoord._lock.database.connections import commits_alone, has_written_file, is_on_sqlite
 from zkcoord._lock.database.fence import fence
 from zkcoord._lock.database.tied import Tied
+from zkcoord._runtime import signals
 from zkcoord._runtime.private_names import missing_error
 from zkcoord.errors import ConfigError
 
 #: SQLAlchemy gives up after as many flushes in one commit.
 _MOST_FLUSHES = 100
+
+#: More are not compared with their rows, or a lock for each would cost their number squared.
+_MOST_COMPARED = 20
 
 _JOINED = (
     "the session's Connection has a transaction of its own, so the lock would be released before the commit: bind the"
@@ -50,6 +54,15 @@ def will_commit(session: Any) -> bool:
         if parts := _parts(session):
             return any(commits and begun.is_active for _, begun, commits in parts)
     return not _would_join(session)
+
+
+def would_flush(session: Any) -> bool:
+    """Return whether a flush may write. An object is also dirty if it has only got the values that it had."""
+    with signals.ignoring_errors():  # a release must not fail
+        dirty = session.dirty
+        if not (session.new or session.deleted) and len(dirty) <= _MOST_COMPARED:
+            return any(map(session.is_modified, dirty))
+    return True
 
 
 def own_connections(session: Any) -> list[Any]:

@@ -13,7 +13,9 @@ _CHANGES = re.compile(r"(?i)\b(?:insert|update|delete|merge)\b")
 SAVEPOINTS = "savepoint", "release", "rollback"
 
 #: The verbs that need no commit.
-_READS = "select with values table show set pragma explain describe desc begin start use".split()
+_READS = (
+    "select with values table show set reset pragma explain describe desc begin start use declare fetch move close"
+).split()
 
 #: The methods of a cursor that can write, and of which Django's connection sees nothing.
 UNSEEN = "copy", "copy_from", "copy_expert"
@@ -37,4 +39,6 @@ def may_write(verb: str, sql: str) -> bool:
 def is_change(verb: str, sql: str) -> bool:
     """For sessions: no function in a query counts, since a session that only reads may never end its transaction."""
     has_more = verb == "with" or ";" in sql.rstrip("; \n")
+    if has_more and verb == "declare":  # not a cursor, but a script
+        return True
     return verb not in _READS or (has_more and bool(_CHANGES.search(sql)))
