@@ -159,7 +159,7 @@ def test_time_that_is_lost_to_overload_is_logged_and_no_job_starves(fleet, memor
         *(fleet.job(f"/{number}", slot="CRON_TZ=UTC *-*-* 13:00:00,05,10,15,20") for number in range(MANY))
     )
     fleet.until("12:59")
-    memory.latency_s = 0.025
+    memory.latency_s = 0.028
     fleet.until("13:01")
     assert "is skipped: more jobs are due than this host can start" in caplog.text
     assert MANY == len({path for path, *_ in fleet.runs})
