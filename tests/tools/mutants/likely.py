@@ -16,6 +16,9 @@ _UNDER_RUN = "tests/stores/every_store/test_under_run.py"
 _LOCAL_QUEUE = "tests/stores/leases/test_local_queue.py"
 _LATE = "tests/stores/leases/test_late_requests.py"
 _EDITS = "tests/recipes/jobs/test_schedule_edits.py"
+_DJANGO = "tests/stores/sql/test_django_keeping.py"
+_PLACES = "tests/recipes/reservation/test_places.py"
+_PLACES_IN_TIME = "tests/recipes/reservation/test_in_virtual_time.py"
 
 #: For mutants whose killer is not in the test file that is named like the changed one: a file, and pytest's ``-k``.
 ELSEWHERE = {
@@ -124,6 +127,25 @@ ELSEWHERE = {
     ),
     "shared thread: Twisted's coroutines are inside together": ("tests/lock/test_twisted.py", "test"),
     "semaphore: a limit is removed under its holders": ("tests/stores/every_store/test_limits.py", "in_use"),
+    "shared thread: Twisted's coroutines before the reactor are inside together": (
+        "tests/lock/test_twisted.py",
+        "before_the_reactor",
+    ),
+    "django: a lock is released before the commit": (_DJANGO, "lose_no_update and postgres-Zk"),
+    "django: a write from before the lock keeps it": (_DJANGO, "unseen_start"),
+    "django: a procedure is no write": (_DJANGO, "cursor_from_before and postgres"),
+    "django: a block commits after a loss": (_DJANGO, "loss_before_the_commit and sqlite"),
+    "django: a loss outlasts the rollback of its savepoint": (_DJANGO, "tried_again and sqlite"),
+    "django: half of a semaphore is kept": (_DJANGO, "no_room and Zk"),
+    "reservation: only the caller's limit counts": (_PLACES, "smallest_number and threads-memory"),
+    "reservation: an expired place is free while it is renewed": (_PLACES_IN_TIME, "without_the_line"),
+    "reservation: a call queues behind one of its name": (_PLACES_IN_TIME, "about_to_write"),
+    "reservation: a late write lands after the release": (_PLACES, "on_its_way and redis"),
+    "reservation: a renewal changes the limit": (_PLACES, "renew_extends and threads-memory"),
+    "reservation: the first database's block ends the place": (
+        "tests/recipes/reservation/test_in_atomic.py",
+        "all_databases",
+    ),
 }
 
 
