@@ -1,5 +1,6 @@
 """Which signals stop a job: one table of signals, senders and kinds of command. Each command exits with 0."""
 
+import math
 import os
 import re
 import signal
@@ -42,8 +43,15 @@ def tidy_up(*_):
     end()
 
 def send_itself(*_):
-    os.kill(supervisor, number)
-    os.killpg(0, number)
+    if not os.path.exists(f"{folder}/by child"):
+        os.kill(supervisor, number)
+        os.killpg(0, number)
+    elif os.fork():
+        os.wait()
+    else:
+        signal.signal(number, signal.SIG_IGN)
+        os.killpg(0, number)
+        os._exit(0)
     touch("sent")
     wait_for(is_judged)  # the supervisor knows a sender only while that lives
 
@@ -99,9 +107,11 @@ class Job:
         """Wait until the supervisor and the witness have polled again. They sleep between polls."""
 
         def sleeps(pid):
-            return int(
-                re.search(r"\nvoluntary_ctxt_switches:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())[1]
-            )
+            try:
+                status = Path(f"/proc/{pid}/status").read_text()
+            except (FileNotFoundError, ProcessLookupError):  # the witness exits once it counts a signal
+                return math.inf
+            return int(re.search(r"\nvoluntary_ctxt_switches:\s*(\d+)", status)[1])
 
         before = {one.pid: sleeps(one.pid) for one in self._of_zkcoord()}
         wait_until(lambda: all(sleeps(pid) >= count + 2 for pid, count in before.items()))
@@ -174,6 +184,12 @@ def itself(job):
     job.wait_judged()
 
 
+def its_child(job):
+    """As ``sh -c 'kill 0'`` does, which is gone before the witness polls."""
+    (job.folder / "by child").touch()
+    itself(job)
+
+
 def after_the_end(job):
     send(job.run, signal.SIGWINCH)
     job.wait_for("ending")
@@ -194,6 +210,7 @@ SENDERS = [
     (terminal, ["--let-finish"], True),
     (itself, [], False),
     (after_the_end, [], False),
+    (its_child, [], False),
 ]
 
 

@@ -19,6 +19,8 @@ _EDITS = "tests/recipes/jobs/test_schedule_edits.py"
 _DJANGO = "tests/stores/sql/test_django_keeping.py"
 _PLACES = "tests/recipes/reservation/test_places.py"
 _PLACES_IN_TIME = "tests/recipes/reservation/test_in_virtual_time.py"
+_SQLALCHEMY = "tests/stores/sql/test_session_keeping.py"
+_SIGNALS = "tests/cli/run/test_judge.py"
 
 #: For mutants whose killer is not in the test file that is named like the changed one: a file, and pytest's ``-k``.
 ELSEWHERE = {
@@ -146,6 +148,18 @@ ELSEWHERE = {
         "tests/recipes/reservation/test_in_atomic.py",
         "all_databases",
     ),
+    "sqlalchemy: unflushed changes keep no lock": (_SQLALCHEMY, "a_change_keeps"),
+    "sqlalchemy: a write from before the lock keeps it": (_SQLALCHEMY, "around_a_write"),
+    "sqlalchemy: a loss during the last flush is committed": (_SQLALCHEMY, "during_the_flush"),
+    "sqlalchemy: the thread's next request does not wait": (_SQLALCHEMY, "next_request and Zk"),
+    "sqlalchemy: a migration's session keeps a lock": (_SQLALCHEMY, "of_a_migration"),
+    "sqlalchemy: a session is abandoned during a statement": (_SQLALCHEMY, "in_use_after_an_error"),
+    "signals: one that its handler then ignores stops no job": (_SIGNALS, "ancestor and second"),
+    "signals: one that the command ignores stops its job": (_SIGNALS, "to_run-ignores-"),
+    "signals: the terminal is a stranger": (_SIGNALS, "terminal and handles"),
+    "signals: a job stops itself": (_SIGNALS, "itself-handles"),
+    "signals: a stranger stops a job that may finish": (_SIGNALS, "stranger_to_zkcoord and handles"),
+    "signals: the witness counts a sender that has exited": (_SIGNALS, "its_child-handles"),
 }
 
 
