@@ -158,9 +158,8 @@ class Keeper:
         self.is_over = True
         self._each(Kept.drop)
         if self.pid == process.pid:
-            keepers.pop(
-                self, None
-            )  # last: until then, another request on its thread must not re-enter a hold
+            # Only now: until here, another request on its thread must not re-enter a hold.
+            keepers.pop(self, None)
             self.kept, self.lost, self._all, self._leaving, self._last_hidden = {}, [], {}, {}, None
 
     def _each(self, end: Callable[[Kept], None]) -> None:

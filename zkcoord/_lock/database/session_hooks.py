@@ -38,9 +38,8 @@ def hook_sessions(on_use: _OnUse) -> None:
     """From now on, date the transactions of all sessions, and report each use that may concern a lock."""
     global _is_settled
     with _hooking:
-        if _is_settled or not hasattr(
-            sys.modules["sqlalchemy.orm"], "Session"
-        ):  # another thread may be importing it
+        # Another thread may be importing it.
+        if _is_settled or not hasattr(sys.modules["sqlalchemy.orm"], "Session"):
             return
         orm = sys.modules["sqlalchemy.orm.session"]
         missing = [f"{kind}.{name}" for kind, name in _NEEDED if not hasattr(getattr(orm, kind, None), name)]

@@ -55,9 +55,8 @@ class Mark:
         while mark is not None:
             yield mark
             trail = mark.trail
-            trail.outer = mark = _open(
-                trail.outer
-            )  # else tasks that start each other make the chain ever longer
+            # Skip closed marks for good, or tasks that start each other make the chain ever longer.
+            trail.outer = mark = _open(trail.outer)
 
     def note_use(self, session: object) -> None:
         for mark in self.chain():
