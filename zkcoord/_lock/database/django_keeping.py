@@ -206,9 +206,8 @@ def watch(grant: Tied) -> None:
         _note_blocks(grant, blocks, grant._hold.grants)
         return
     with suppress(RuntimeError):  # the ``async_to_sync`` that has started this task is over
-        executor.submit(
-            _note_blocks, grant, blocks, grant._hold.grants
-        )  # it runs before the task's next query
+        # It runs before the task's next query.
+        executor.submit(_note_blocks, grant, blocks, grant._hold.grants)
 
 
 def _note_blocks(grant: Tied, into: dict[Block, int], grants: int) -> None:
