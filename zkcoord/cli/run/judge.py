@@ -47,8 +47,8 @@ class Judge:
 
     def __init__(self, command: int, *, lets_finish: bool) -> None:
         self.stopped_by: int | None = None
-        self.witness = 0
-        self.is_listening = True
+        self.witness: int = 0
+        self.is_listening: bool = True
         self._command, self._supervisor = command, os.getpid()
         self._above = {0, *ancestors(self._supervisor)}  # 0 is the kernel, which signals for the terminal
         self._counts_strangers = not lets_finish
