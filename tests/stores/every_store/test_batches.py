@@ -67,6 +67,7 @@ def test_batches_are_complete_without_a_single_server(hosts_of, store, kind, pat
     monkeypatch.setattr(lease_locks, "_BATCH", 8)
 
     with filled(hosts_of(store), path, kind, 20):
+        single.clear()  # each new job has read whether its path is reserved
         for command in COMMANDS[kind]:
             out = zkcoord(command, path, "--hosts", hosts_of(store), "--json", "--timeout", "60")[1]
             check_listed(kind, command, json.loads(out), 20)

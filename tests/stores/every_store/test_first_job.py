@@ -59,4 +59,5 @@ CALLS = {
 def test_slow_import_of_the_driver_does_not_use_up_the_timeout(anywhere, path, spawn, caller):
     process = spawn(anywhere, path, program=[sys.executable, "-c", HEAD + CALLS[caller]])
 
-    assert (0, "ran True\n", "") == cli.finish(process)
+    imports = "://" in anywhere or not caller.startswith("queue")  # a lock on ZooKeeper is loaded already
+    assert (0, f"ran {imports}\n", "") == cli.finish(process)
