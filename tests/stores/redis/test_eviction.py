@@ -149,16 +149,19 @@ def test_harmless_or_unknown_state_costs_no_request(cache, state):
         cache.admin.config_set("maxmemory-policy", "noeviction")
         cache.fill()
     cache.admin.execute_command("ACL SETUSER app on nopass ~* +@all -@dangerous")
-    lock = RedisLock("/a", client=cache.url("app:x@" * ("INFO" in state)), timeout=PATIENCE_S, lease=600)
+    url = cache.url("app:x@" * ("INFO" in state))
+    lock = RedisLock("/a", client=url, timeout=PATIENCE_S, lease=600)
     assert lock.acquire().release()
     cache.admin.acl_log_reset()
     with cache.admin.monitor() as monitor:
         assert lock.acquire().release()
         cache.admin.echo("end")
         seen = iter(monitor.next_command, None)
+        # The clients of earlier tests may still be cleaning up.
+        own = [one["addr"] for one in cache.admin.client_list() if one["name"] == url.rpartition("=")[2]]
         sent = []
-        while "ECHO" not in sent:
-            if (one := next(seen))["client_type"] != "lua":
+        while (one := next(seen))["command"] != "ECHO end":
+            if f"{one['client_address']}:{one['client_port']}" in own:
                 sent.append(one["command"].split()[0])
     assert (["EVALSHA"] * 2, []) == (sent[:2], cache.admin.acl_log())
     assert 2 == sent.count("EVALSHA")

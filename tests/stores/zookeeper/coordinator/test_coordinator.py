@@ -432,7 +432,7 @@ def test_callback_that_blocks_or_fails_does_not_hold_up_the_others(
 
     wait_until(lambda: told)
 
-    assert "ZeroDivisionError" in caplog.text
+    wait_until(lambda: "ZeroDivisionError" in caplog.text)
     go_on.set()
 
 
