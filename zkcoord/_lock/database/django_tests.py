@@ -1,5 +1,5 @@
 """
-What differs in a ``TestCase`` of Django, whose own ``atomic`` blocks never commit.
+The rules for a ``TestCase`` of Django, whose own ``atomic`` blocks never commit.
 
 Those blocks do not count, and the program's outermost savepoint stands for the transaction. So a test shows what
 production does, with these exceptions, which correct suites need:

@@ -23,7 +23,7 @@ latest: ContextVar["Mark | None"] = ContextVar("zkcoord.mark", default=None)
 
 class Trail:
     """
-    What one request leaves from its first acquire until it has no grant.
+    The record of one request, from its first acquire until it has no grant.
 
     Attributes:
         outer: the mark of the code that has started this request under a lock.
