@@ -21,7 +21,7 @@ from tests.support.checks.kept_by_sessions import Wallet, coins, deposit, flush,
 from tests.support.servers.databases import MariaDb, Postgres, Redis
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import AcquireTimeoutError, ConfigError, GrantLostError, compat, hold_until_commit
-from zkcoord._lock.database import session_hooks
+from zkcoord._lock.database.sqlalchemy import hooks
 from zkcoord._lock.shared_thread import Request
 from zkcoord._runtime import clock, private_names
 from zkcoord.recipes import LeaderElection, RunOnce
@@ -439,7 +439,7 @@ def test_a_missing_method_is_reported_and_snapshots_fail_safe(
     session.close()
     for kind, method in (orm.SessionTransaction, "_connection_for_bind"), (Session, "_before_attach"):
         monkeypatch.setattr(kind, method, getattr(kind, method).__wrapped__)
-    monkeypatch.setattr(session_hooks, "_is_settled", False)
+    monkeypatch.setattr(hooks, "_is_settled", False)
     monkeypatch.setattr(private_names, "_warned", set())
     with monkeypatch.context() as patch:
         patch.delattr(f"sqlalchemy.orm.{name}")

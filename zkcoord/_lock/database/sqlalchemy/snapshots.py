@@ -1,7 +1,7 @@
 """
 Tells whether a transaction of SQLAlchemy, which is never imported here, reads the rows from before a lock.
 
-A database tells that a transaction has a snapshot, but not since when. `session_hooks` says when each begins. Without
+A database tells that a transaction has a snapshot, but not since when. `hooks` says when each begins. Without
 that date, any snapshot counts as too old.
 """
 

@@ -12,8 +12,8 @@ from typing import Any
 
 from zkcoord import _platform
 from zkcoord._lock.database.kept import keepers
-from zkcoord._lock.database.session_marks import latest
-from zkcoord._lock.database.snapshots import note_begin
+from zkcoord._lock.database.sqlalchemy.marks import latest
+from zkcoord._lock.database.sqlalchemy.snapshots import note_begin
 from zkcoord._runtime import clock, process
 from zkcoord._runtime.mutex import BriefMutex
 from zkcoord._runtime.private_names import warn_missing

@@ -14,8 +14,8 @@ from typing import Any, cast
 
 from zkcoord._lock.database import waits
 from zkcoord._lock.database.connections import has_snapshot, is_begun
-from zkcoord._lock.database.django_blocks import Ending, blocks_with_an_end, has_file
-from zkcoord._lock.database.django_tests import count_of_test
+from zkcoord._lock.database.django.blocks import Ending, blocks_with_an_end, has_file
+from zkcoord._lock.database.django.testcase import count_of_test
 from zkcoord._lock.database.kept import Keeper
 from zkcoord._lock.database.tied import Tied
 from zkcoord._lock.database.writes import SAVEPOINTS, UNSEEN, may_write, verb_of

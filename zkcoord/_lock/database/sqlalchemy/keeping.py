@@ -16,11 +16,11 @@ from weakref import ref
 from zkcoord._core.status import LossReason
 from zkcoord._lock.database import waits
 from zkcoord._lock.database.kept import Keeper
-from zkcoord._lock.database.session_hooks import hook_sessions
-from zkcoord._lock.database.session_idleness import Idleness
-from zkcoord._lock.database.session_marks import Mark, current_mark
-from zkcoord._lock.database.session_statements import Statements
-from zkcoord._lock.database.sessions import blocks_file_of, flush_all, will_commit, would_flush
+from zkcoord._lock.database.sqlalchemy.hooks import hook_sessions
+from zkcoord._lock.database.sqlalchemy.idleness import Idleness
+from zkcoord._lock.database.sqlalchemy.marks import Mark, current_mark
+from zkcoord._lock.database.sqlalchemy.sessions import blocks_file_of, flush_all, will_commit, would_flush
+from zkcoord._lock.database.sqlalchemy.statements import Statements
 from zkcoord._lock.database.tied import Tied
 from zkcoord._lock.identity import running_task
 from zkcoord._lock.shared_thread import Request, current_request

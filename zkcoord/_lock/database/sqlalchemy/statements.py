@@ -16,8 +16,8 @@ from weakref import proxy
 from zkcoord._lock.database import waits
 from zkcoord._lock.database.connections import commits_alone, is_begun
 from zkcoord._lock.database.kept import Keeper
-from zkcoord._lock.database.session_idleness import Idleness
-from zkcoord._lock.database.session_marks import Mark, Trail
+from zkcoord._lock.database.sqlalchemy.idleness import Idleness
+from zkcoord._lock.database.sqlalchemy.marks import Mark, Trail
 from zkcoord._lock.database.writes import is_change, verb_of
 from zkcoord._runtime import clock, signals
 

@@ -12,7 +12,7 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any, Protocol
 
-from zkcoord._lock.database.django_tests import count_of_test, is_eager_task, savepoint_of_program
+from zkcoord._lock.database.django.testcase import count_of_test, is_eager_task, savepoint_of_program
 from zkcoord._lock.database.fence import fence_all
 from zkcoord._lock.database.tied import Tied
 from zkcoord._runtime import signals
@@ -26,7 +26,7 @@ Releases = dict[tuple[str, str], Callable[[], None]]
 
 
 class Keeping(Protocol):
-    """Keeps the plain locks of a transaction; see `django_keeping`."""
+    """Keeps the plain locks of a transaction; see `keeping`."""
 
     def before_commit(self) -> None: ...
     def explain(self, error: BaseException) -> None: ...
