@@ -27,6 +27,22 @@ for app in app, create_app():
 assert 404 == app.test_client().post("/accounts/1/transfers/9/1").status_code
 """
 
+LOGIN = """
+import os
+from flask import g
+from sqlalchemy import create_engine
+from bank.models import Account, db
+from wsgi import app
+
+@app.before_request
+def log_in():
+    g.user = db.session.get(Account, 1)
+    with create_engine(os.environ["DATABASE_URL"]).begin() as last_holder:
+        last_holder.exec_driver_sql("UPDATE account SET balance = balance + 100")
+
+print(app.test_client().post("/accounts/1/deposits/10").json["balance"])
+"""
+
 BUSY = """
 import os
 from unittest.mock import patch
@@ -34,10 +50,11 @@ from sqlalchemy import create_engine
 from zkcoord import SqlLock
 from wsgi import app
 
-acquire = SqlLock.acquire
 with SqlLock("/bank/accounts/1", owner="another"):
-    with patch.object(SqlLock, "acquire", lambda lock, timeout: acquire(lock, timeout=0.5)):
+    with patch("bank.views.SqlLock", lambda path, timeout: SqlLock(path, timeout=0.5)):
         print(app.test_client().post("/accounts/1/deposits/10").status_code)
+
+acquire = SqlLock.acquire
 
 def broken(lock, timeout):
     grant = acquire(lock, timeout=timeout)
@@ -46,7 +63,7 @@ def broken(lock, timeout):
     return grant
 
 with patch.object(SqlLock, "acquire", broken):
-    print(app.test_client().post("/accounts/2/deposits/10").status_code)
+    print(app.test_client().post("/accounts/1/transfers/2/10").status_code)
 """
 
 
@@ -92,3 +109,16 @@ def test_the_application_works(bank):
     assert [159, 39] == balances()
 
     assert "No new upgrade operations" in bank.python("-m", "alembic", "check")
+
+
+def test_a_deposit_after_a_login_loses_no_update_thanks_to_the_refresh(bank, tmp_path):
+    bank.python("wsgi.py")
+    bank.execute("INSERT INTO account VALUES (1, 0)")
+
+    assert "110\n" == bank.python("-c", LOGIN)
+
+    views = tmp_path / "bank/views.py"
+    views.write_text(
+        views.read_text().replace("db.session.refresh(account)", "db.session.get(Account, number)")
+    )
+    assert "120\n" == bank.python("-c", LOGIN)  # the last holder's 100 are lost
