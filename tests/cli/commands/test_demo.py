@@ -116,7 +116,7 @@ def test_unreachable_hosts_are_reported(demo):
 @pytest.mark.skipif(os.name != "posix", reason="sends a POSIX signal")
 @pytest.mark.parametrize(
     ("how", "code"),
-    [(signal.SIGINT, -signal.SIGINT), (signal.SIGTERM, exit_codes.TERMINATED)],
+    [(signal.SIGINT, -signal.SIGINT), (signal.SIGTERM, 143)],
     ids=["ctrl-c", "sigterm"],
 )
 def test_signal_ends_the_workers_and_cleans_up(hosts, zk, how, code):

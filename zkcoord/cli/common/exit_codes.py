@@ -13,4 +13,3 @@ NOT_FOUND = 127  # There is no such command.
 SIGNAL = 128  # Added to the number of the signal that ended the command, or the wait for the lock.
 INTERRUPTED = 130  # Ended by Ctrl-C (128 + SIGINT).
 PIPE_CLOSED = 141  # The reader of the output closed the pipe (128 + SIGPIPE), as in ``zkcoord locks | head``.
-TERMINATED = 143  # Ended by SIGTERM (128 + SIGTERM).

@@ -8,7 +8,8 @@ from kazoo.handlers.threading import KazooTimeoutError
 from kazoo.protocol.serialization import GetChildren
 
 from zkcoord._runtime.deadline import Deadline
-from zkcoord._stores.zookeeper.monitoring.reading import iter_locks, read_queue
+from zkcoord._stores.zookeeper.monitoring.foreign import iter_any
+from zkcoord._stores.zookeeper.monitoring.reading import read_queue
 from zkcoord.errors import ConfigError, ConnectionLostError
 
 UUID = "_c_01234567-89ab-4cde-8f01-23456789abcd"
@@ -92,7 +93,7 @@ class Tree:
 
 
 def find_locks(client, root="/", unreadable=None):
-    return tuple(iter_locks(client, root, Deadline(60.0), unreadable))
+    return tuple(iter_any(client, root, Deadline(60.0), unreadable, with_waiters=False))
 
 
 def lock_tree(path, count, data=b""):

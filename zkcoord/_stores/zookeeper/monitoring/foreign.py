@@ -58,9 +58,18 @@ def iter_any(
     idle_limits: Callable[[list[str]], Mapping[str, int]] = lambda _: {},
 ) -> Iterator[LockView]:
     """
-    As `iter_locks`, but also yield kazoo's semaphores, keys, and semaphores without members.
+    Yield every lock under a path, in order of path, while the tree is still being read.
 
-    `idle_limits` returns the limits that are stored in some znodes without children.
+    A lock is any directory that contains a member of a known lock library. If several dialects use it, there is a view
+    for each. kazoo's semaphores, keys, and semaphores without members count, too.
+
+    Args:
+        unreadable: gets the paths that these credentials may not list.
+        with_waiters: also read the waiters. Without this, long queues cost no extra time.
+        idle_limits: returns the limits that are stored in some znodes without children.
+
+    Raises:
+        ConnectionLostError: no answer in time, or the session ended.
     """
 
     def may_be_listed(path: str, children: list[str]) -> bool:
