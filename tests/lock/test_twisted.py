@@ -89,6 +89,22 @@ with fake_store():
     task.react(main)  # it calls `main` first
 """
 
+HOOKS = """
+async def call(hook):
+    return hook()
+
+async def main(reactor):
+    for name, options in ("plain", {}), ("named", {"owner": "crawl"}):
+        grant = await defer.ensureDeferred(call(zkcoord.Lock("/a", **options).acquire))
+        later = zkcoord.locked("/a", timeout=60, **options)(lambda: "inside")
+        seen[name] = await defer.ensureDeferred(call(later)).addErrback(lambda failure: str(failure.value))
+        grant.release()
+    print(json.dumps(seen))
+
+with fake_store():
+    task.react(lambda reactor: task.deferLater(reactor, 0, lambda: defer.ensureDeferred(main(reactor))))
+"""
+
 
 def test_only_the_holders_own_work_enters_its_lock(run_script):
     seen = json.loads(run_script(START + PROGRAM))
@@ -108,3 +124,10 @@ def test_coroutines_that_begin_before_the_reactor_runs_are_not_inside_together(r
     seen = json.loads(run_script(START + EARLY))
 
     assert {"first": "inside", "at once": "refused", "later": "refused"} == seen
+
+
+def test_the_refusal_names_the_step_for_hooks_that_belong_together(run_script):
+    seen = json.loads(run_script(START + HOOKS))
+
+    assert "give both one owner=" in seen["plain"]
+    assert "inside" == seen["named"]
