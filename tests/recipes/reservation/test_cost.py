@@ -1,14 +1,20 @@
 """What a call costs beside many other places."""
 
+import asyncio
 from unittest.mock import patch
 
-from tests.recipes.reservation.conftest import take
+import pytest
+
+from tests.recipes.reservation.conftest import on, take
 from tests.support.faults.trips import TripProxy
 from tests.support.servers.zookeeper import first_address
 from tests.support.waiting import PATIENCE_S
 from zkcoord import Coordinator
+from zkcoord._runtime.deadline import Deadline
+from zkcoord._stores.choose import places_for
+from zkcoord._stores.choose_async import places_for_async
 from zkcoord._stores.zookeeper.monitoring import requests
-from zkcoord.recipes import Reservation
+from zkcoord.recipes import AsyncReservation, Reservation
 from zkcoord.znodes import Record
 
 
@@ -42,3 +48,37 @@ def test_a_record_is_decoded_once_until_it_changes(store, path):
     take(Reservation(path, places=10), "order-0")
 
     assert places.try_acquire("late", ttl=600) is None
+
+
+@on("zookeeper", "redis", "postgres")
+@pytest.mark.parametrize(("before", "ttl"), [(60, 600), (None, 600), (60, None), (None, None)])
+def test_a_crowd_of_renewals_makes_a_few_writes_each(store, path, before, ttl):
+    async def crowd():
+        key, kind = AsyncReservation(path), type(places_for_async(None, path))
+        with patch.object(kind, "put", autospec=True, side_effect=kind.put) as put:
+            answers = await asyncio.gather(*(key.renew("a", ttl=ttl, timeout=PATIENCE_S) for _ in range(40)))
+        return answers, put.call_count
+
+    take(Reservation(path), "a", before)
+    answers, writes = asyncio.run(crowd())
+
+    assert [True] * 40 == answers
+    assert writes <= 4 * 40
+    (place,) = Reservation(path).holders()
+    assert place.remaining is None if ttl is None else place.remaining > 500
+
+
+@on("memory")
+@pytest.mark.parametrize("now_ms", [0, 2**60], ids=["unknown", "later"])
+def test_a_renewal_accepts_no_write_that_may_be_older_than_the_call(store, path, now_ms):
+    key, kind = Reservation(path), type(places_for(None, path))
+    take(key, "a")
+    key.renew("a", ttl=600)
+    found = places_for(None, path).survey("renew", Deadline(None))
+    stale = found._replace(now_ms=min(now_ms, found.now_ms + 5000))
+    with (
+        patch.object(kind, "survey", return_value=stale),
+        patch.object(kind, "put", side_effect=[False, True]) as put,
+    ):
+        assert key.renew("a", ttl=600)
+    assert 2 == put.call_count

@@ -83,6 +83,27 @@ def test_the_end_spares_a_later_place_of_the_name(store, path):
     assert ["a"] == names(key)
 
 
+@on("zookeeper", "redis", "postgres")
+@pytest.mark.parametrize("call", ["acquire", "renew"])
+def test_the_end_spares_a_place_that_another_thread_has_taken_again(key, path, call):
+    take(key, "a")
+    with transaction.atomic():
+        assert key.release("a")
+        assert in_thread(lambda: getattr(Reservation(path), call)("a", ttl=600)).result(PATIENCE_S)
+        assert key.try_acquire("b", ttl=600) is None
+    assert ["a"] == names(key)
+
+
+@on("memory")
+def test_a_second_release_ends_what_another_thread_has_taken_again(key, path):
+    take(key, "a")
+    with transaction.atomic():
+        key.release("a")
+        in_thread(take, Reservation(path), "a").result(PATIENCE_S)
+        assert key.release("a") is True
+    assert [] == names(key)
+
+
 @on("zookeeper")
 def test_an_acquire_on_another_store_cancels_no_release(store, path, hosts_of):
     key, other = Reservation(path), Reservation(path, client=hosts_of("memory"))
@@ -142,9 +163,37 @@ def test_an_outage_at_the_end_is_logged_and_leaves_the_blocks_outcome(
             key.release(name, timeout=0.2)
         if fails:
             raise KeyError
-    assert (["b"], [] if fails else [(7,)]) == (names(key), in_stock())
-    (logged,) = (one for one in caplog.records if one.name == "zkcoord.recipes.reservation")
-    assert ("ERROR", "b") == (logged.levelname, logged.zkcoord_fields["holder"])
+    assert (["b", "c"], [] if fails else [(7,)]) == (names(key), in_stock())
+    logged = (one for one in caplog.records if one.name == "zkcoord.recipes.reservation")
+    assert [("ERROR", "b"), ("ERROR", "c")] == [
+        (one.levelname, one.zkcoord_fields["holder"]) for one in logged
+    ]
+
+
+@on("memory")
+@pytest.mark.parametrize("kind", [Reservation, AsyncReservation])
+def test_the_end_waits_once_for_each_client_and_timeout(store, path, hosts_of, monkeypatch, kind):
+    asked, release = [], kind._release
+
+    def silent(self, store, holder, limit, blocks, seen):
+        if not blocks:
+            asked.append(holder)
+            raise ConnectionLostError("no answer in time")
+        return release(self, store, holder, limit, blocks, seen)
+
+    def give_back(name, client, timeout):
+        take(Reservation(f"{path}-{name}", client=client), name)
+        call = kind(f"{path}-{name}", client=client).release
+        assert (call if kind is Reservation else async_to_sync(call))(name, timeout=timeout)
+
+    monkeypatch.setattr(kind, "_release", silent)
+    other = hosts_of("sqlite")
+    with transaction.atomic():
+        for step in ("a", store, 20), ("b", store, 20), ("c", other, 20), ("d", store, 30), ("e", other, 20):
+            give_back(*step)
+    with transaction.atomic():
+        give_back("f", store, 20)
+    assert [*"acdf"] == asked
 
 
 @on("zookeeper")

@@ -18,6 +18,7 @@ _LATE = "tests/stores/leases/test_late_requests.py"
 _EDITS = "tests/recipes/jobs/test_schedule_edits.py"
 _DJANGO = "tests/stores/sql/test_django_keeping.py"
 _PLACES = "tests/recipes/reservation/test_places.py"
+_PLACES_IN_ATOMIC = "tests/recipes/reservation/test_in_atomic.py"
 _PLACES_IN_TIME = "tests/recipes/reservation/test_in_virtual_time.py"
 _SQLALCHEMY = "tests/stores/sql/test_session_keeping.py"
 _SIGNALS = "tests/cli/run/test_judge.py"
@@ -144,10 +145,15 @@ ELSEWHERE = {
     "reservation: a call queues behind one of its name": (_PLACES_IN_TIME, "about_to_write"),
     "reservation: a late write lands after the release": (_PLACES, "on_its_way and redis"),
     "reservation: a renewal changes the limit": (_PLACES, "renew_extends and threads-memory"),
-    "reservation: the first database's block ends the place": (
-        "tests/recipes/reservation/test_in_atomic.py",
-        "all_databases",
-    ),
+    "reservation: the first database's block ends the place": (_PLACES_IN_ATOMIC, "all_databases"),
+    "reservation: a block's end deletes a later version": (_PLACES_IN_ATOMIC, "taken_again and redis"),
+    "reservation: each release waits out the outage": (_PLACES_IN_ATOMIC, "waits_once"),
+    "reservation: one outage drops all releases": (_PLACES_IN_ATOMIC, "waits_once"),
+    "reservation: a sweep has no count": (_PLACES_IN_TIME, "at_most_64"),
+    "reservation: a sweep ignores the timeout": (_PLACES_IN_TIME, "callers_timeout"),
+    "reservation: each renewal must write": (_PLACES_IN_TIME, "overtaken"),
+    "reservation: any write counts as the renewal": (_PLACES_IN_TIME, "overtaken"),
+    "reservation: an unknown time proves a renewal": ("tests/recipes/reservation/test_cost.py", "older_than"),
     "sqlalchemy: unflushed changes keep no lock": (_SQLALCHEMY, "a_change_keeps"),
     "sqlalchemy: a write from before the lock keeps it": (_SQLALCHEMY, "around_a_write"),
     "sqlalchemy: a loss during the last flush is committed": (_SQLALCHEMY, "during_the_flush"),

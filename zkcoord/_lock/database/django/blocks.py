@@ -21,8 +21,8 @@ from zkcoord._runtime.user_code import open_connections
 #: Where a connection keeps the `Ending` of its transaction.
 ENDING = "zkcoord_ending"
 
-#: What gives back places of reservations, by the path of the place's record and its holder.
-Releases = dict[tuple[str, str], Callable[[], None]]
+#: What gives back places of reservations, by `Place.key`. Those of one end share a list, in which they note outages.
+Releases = dict[tuple[str, str, int], Callable[[list[object]], None]]
 
 
 class Keeping(Protocol):
@@ -188,5 +188,6 @@ class Ending:
             for grant in self._grants:
                 grant._drop()
             with ExitStack() as stack:  # each runs, even if another raises
+                outages: list[object] = []
                 while self.releases:
-                    stack.callback(self.releases.popitem()[1])
+                    stack.callback(self.releases.popitem()[1], outages)
