@@ -31,6 +31,13 @@ def test_release_skips_unsupported_platforms(job):
     assert "github.ref_type != 'tag'" in job_setting(job, "if").split(" && ")
 
 
+@pytest.mark.parametrize("job", ["debian", "oldest-dependencies"])
+def test_long_job_runs_at_night_and_for_a_release_but_for_no_pull_request(job):
+    events = ["github.event_name == 'schedule'", "github.event_name == 'workflow_dispatch'"]
+
+    assert [*events, "github.ref_type == 'tag'"] == job_setting(job, "if").split(" || ")
+
+
 def test_workflow_turns_on_no_test_that_local_runs_leave_out():
     variables = re.compile(r"ZKCOORD_\w+").findall
 
