@@ -46,15 +46,22 @@ def test_a_start_after_the_delay_is_early_although_a_run_was_missed(slots_of):
 
 @pytest.mark.parametrize("caller", CALLERS)
 @pytest.mark.parametrize("slot", ["*/5 * * * *", "5m"])
-def test_a_missed_run_shifts_no_slot_under_a_clock_that_is_ahead(slots_of, caller, slot):
-    minutes = 5, 10, 20, 25, 40, 45
-    ran = slots_of(caller, slot, 600, *(f"05 10:{minute - 1:02}:58" for minute in minutes))
+def test_successive_late_starts_lose_no_run(slots_of, caller, slot):
+    ran = slots_of(caller, slot, 300, "05 10:01:00", "05 10:09:20", "05 10:14:40", "05 10:16:00")
+    assert [f"05T10:{minute:02}Z" for minute in (0, 5, 10, 15)] == ran
+
+
+def test_a_job_of_each_minute_that_starts_at_its_end_loses_no_run(slots_of):
+    delays = [45 + 5 * minute % 14 for minute in range(30)]
+    ran = slots_of("once", "* * * * *", 60, *(f"05 10:{at:02}:{delay}" for at, delay in enumerate(delays)))
+    assert [f"05T10:{minute:02}Z" for minute in range(30)] == ran
+
+
+@pytest.mark.parametrize(("late", "minutes"), [(600, (5, 10, 15, 20, 30)), (240, (5, 10, 20, 25, 30))])
+def test_a_missed_start_shifts_early_ones_only_within_the_delay(slots_of, late, minutes):
+    starts = "10:04:58", "10:09:58", "10:19:58", "10:24:58", "10:30:01"
+    ran = slots_of("once", "*/5 * * * *", late, *(f"05 {start}" for start in starts))
     assert [f"05T10:{minute:02}Z" for minute in minutes] == ran
-
-
-def test_a_job_whose_slots_are_shifted_returns_to_its_own(slots_of):
-    ran = slots_of("once", "*/5 * * * *", 600, "05 10:04:30", "05 10:09:30", "05 10:14:30")
-    assert ["05T10:00Z", "05T10:10Z", "05T10:15Z"] == ran
 
 
 def test_a_late_start_after_a_punctual_one_keeps_its_run(slots_of):
