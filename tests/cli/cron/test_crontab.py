@@ -213,6 +213,25 @@ def test_line_that_may_mean_something_else_under_cron_gets_a_warning(check, text
     assert warning in err
 
 
+@pytest.mark.parametrize("space", ["\u00a0", "\u202f", "\u2007", "\u3000"])
+@pytest.mark.parametrize(
+    ("command", "warns"),
+    [
+        ("tar~-cf~a.tar data", True),
+        ("work~# at night", True),
+        ("sh~-c 'work now'", True),
+        ("sh -c 'work~now'", True),
+        ("work $(date~-u)", True),
+        ("work `date~-u`", True),
+        ("touch '9~AM' \"10~AM\" 11\\~AM", False),
+        ("work\t# at~night", False),
+    ],
+)
+def test_space_that_the_shell_does_not_know_gets_a_warning_outside_quotes(check, space, command, warns):
+    code, _, err = check(f"{NAMED}@daily {command.replace('~', space)}")
+    assert (0, warns) == (code, "line 2: warning: the shell splits no words at a no-break" in err)
+
+
 @pytest.mark.parametrize(
     ("command", "culprit"),
     [
