@@ -162,6 +162,13 @@ ELSEWHERE = {
     "sqlalchemy: a session is abandoned during a statement": (_SQLALCHEMY, "in_use_after_an_error"),
     "signals: one that its handler then ignores stops no job": (_SIGNALS, "ancestor and second"),
     "signals: one that the command ignores stops its job": (_SIGNALS, "to_run-ignores-"),
+    "signals: each poll lists all threads": ("tests/cli/run/test_processes.py", "test"),
+    "signals: many threads are listed first": ("tests/cli/run/test_processes.py", "test"),
+    "late: a start just before a planned time is always early": (
+        "tests/recipes/jobs/test_late_starts.py",
+        "successive",
+    ),
+    "cron: a quoted no-break space gets a warning": ("tests/cli/cron/test_crontab.py", "outside_quotes"),
     "signals: the terminal is a stranger": (_SIGNALS, "terminal and handles"),
     "signals: a job stops itself": (_SIGNALS, "itself-handles"),
     "signals: a stranger stops a job that may finish": (_SIGNALS, "stranger_to_zkcoord and handles"),
