@@ -9,7 +9,7 @@ The program's text does not show such a lock, which is *hidden* while no grant o
 next acquire takes the hold over (`Attempt._take_over`), and a wait that it may block forever has a limit (`waits`).
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from zkcoord._core.status import LossReason
 from zkcoord._lock.database.tied import Tied
@@ -72,8 +72,8 @@ class Keeper:
 
     Attributes:
         kept: its locks, by path.
-        lost: the grants that it has written under and that were lost at their release, each with the savepoints whose
-            rollback undoes those writes.
+        lost: the grants that it has written under and that were lost at their release, each with the savepoints that
+            were open then. Only `note_loss` and `note_rollback` change it.
     """
 
     #: For messages: why the lock at ``{}`` stays held, what to do against a deadlock, why a loss fails the commit,
@@ -89,7 +89,7 @@ class Keeper:
     def __init__(self) -> None:
         self.pid = process.pid
         self.kept: dict[str, list[Kept]] = {}
-        self.lost: list[tuple[Tied, set[str]]] = []
+        self.lost: list[tuple[Tied, set[object]]] = []
         self.is_over = False
         self._all: dict[Kept, None] = {}
         self._leaving: dict[
@@ -132,6 +132,19 @@ class Keeper:
         if self.is_over:  # it has just ended on its own thread
             keepers.pop(self, None)
             kept.drop()
+
+    def note_loss(self, grant: Tied, savepoints: Iterable[object]) -> None:
+        """
+        Let the commit fail: the program may catch the error of a lost grant, or ignore the result of `release`.
+
+        It may also roll back one of these open savepoints, which undoes the writes, and try again.
+        """
+        self.lost.append((grant, set(savepoints)))
+
+    def note_rollback(self, savepoint: object) -> None:
+        """Forget the losses inside a savepoint."""
+        for lost in [lost for lost in self.lost if savepoint in lost[1]]:
+            self.lost.remove(lost)
 
     def check(self) -> None:
         """Raise `GrantLostError` if the transaction must not commit."""

@@ -83,8 +83,7 @@ class Block(Keeper):
             self._running -= 1
         if verb == "rollback":
             self._limit.note_rollback()
-            for lost in [lost for lost in self.lost if sql in lost[1]]:
-                self.lost.remove(lost)
+            self.note_rollback(sql)
         return result
 
     def _validate(self, validate: Callable[[], None]) -> None:
@@ -163,9 +162,8 @@ class Block(Keeper):
         if grant._hold.loss() is None:
             self.share(grant)
         elif self._writes:
-            # The program may catch the error, or ignore the result of `release`. It may also roll back and try again.
             savepoints = filter(None, list(self.connection.savepoint_ids))
-            self.lost.append((grant, set(map(self.connection.ops.savepoint_rollback_sql, savepoints))))
+            self.note_loss(grant, map(self.connection.ops.savepoint_rollback_sql, savepoints))
 
     def _excludes_holders(self, grant: Tied) -> bool:
         """Whether the lock is in this SQLite file. A write then keeps the next holder out, and the renewals too."""

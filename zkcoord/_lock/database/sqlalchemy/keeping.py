@@ -20,7 +20,7 @@ from zkcoord._lock.database.sqlalchemy.hooks import hook_sessions
 from zkcoord._lock.database.sqlalchemy.idleness import Idleness
 from zkcoord._lock.database.sqlalchemy.marks import Mark, current_mark
 from zkcoord._lock.database.sqlalchemy.sessions import blocks_file_of, flush_all, will_commit, would_flush
-from zkcoord._lock.database.sqlalchemy.statements import Statements
+from zkcoord._lock.database.sqlalchemy.statements import UNSEEN, Statements
 from zkcoord._lock.database.tied import Tied
 from zkcoord._lock.identity import running_task
 from zkcoord._lock.shared_thread import Request, current_request
@@ -93,8 +93,11 @@ class Transaction(Keeper):
                 return
             if not (has_written or self.kept or self.lost or would_flush(session)):
                 return
-            if grant._hold.loss():  # the program may catch the error, or ignore the result of `release`
-                self.lost.append((grant, set()))
+            if grant._hold.loss():
+                seen = [
+                    savepoint for one in list(self._statements.values()) for savepoint in one.savepoints()
+                ]
+                self.note_loss(grant, [UNSEEN, *seen])
                 return
             self.stays = self.stays or _STAYS.format(_describe(session).replace("{", "{{").replace("}", "}}"))
             self.share(grant)

@@ -8,6 +8,7 @@ by SQLAlchemy 2.0.36 for an engine from ``execution_options``.
 import sys
 from collections.abc import Callable
 from contextlib import closing
+from dataclasses import dataclass
 from functools import partial
 from math import inf
 from typing import Any
@@ -27,6 +28,15 @@ _KEY = "_zkcoord_statements"
 _MAY_COMMIT_DDL = "sqlite", "mysql", "mariadb"
 
 
+@dataclass(eq=False)
+class _Savepoint:
+    wrote: dict[Trail, int]  # before it
+
+
+#: Stands for each savepoint that is older than all statements that were seen.
+UNSEEN = _Savepoint({})
+
+
 class Statements:
     """
     Those of one transaction on one connection, from its first use under a lock.
@@ -42,7 +52,7 @@ class Statements:
         self._idleness = idleness
         self._mark: Mark | None = None
         self._wrote: dict[Trail, int] = {}  # as `Trail.used`. Savepoints share it, so it is never changed.
-        self._savepoints: dict[str, tuple[dict[Trail, int], int]] = {}  # with the length of `Keeper.lost`
+        self._savepoints: dict[str, _Savepoint] = {}
         self._limit = waits.RowLimit(connection.dialect.name)
         if _KEY not in vars(connection):
             connection.execute = partial(_execute, connection, connection.execute)
@@ -57,6 +67,10 @@ class Statements:
     def has_written(self, mark: Mark) -> bool:
         """Return whether a write under a mark waits for the commit."""
         return self._wrote.get(mark.trail, 0) >= mark.number
+
+    def savepoints(self) -> list[object]:
+        """Return those that it has seen begin, and not end."""
+        return list(self._savepoints.values())
 
     def run(self, execute: Callable[[], Any]) -> Any:
         if self._keeper.is_over:
@@ -73,15 +87,16 @@ class Statements:
         return result
 
     def _note(self, verb: str, sql: str, result: Any) -> None:
-        lost, name = self._keeper.lost, sql.rpartition(" ")[2]
+        name = sql.rpartition(" ")[2]
         if verb in ("savepoint", "save"):
-            self._savepoints[name] = self._wrote, len(lost)
+            self._savepoints[name] = _Savepoint(self._wrote)
         elif verb == "release":
             self._savepoints.pop(name, None)
-        elif verb in ("rollback", "commit"):  # an unknown savepoint is older than all that was seen here
-            self._wrote, count = self._savepoints.get(name, ({}, 0))
+        elif verb in ("rollback", "commit"):
+            savepoint = self._savepoints.get(name, UNSEEN)
+            self._wrote = savepoint.wrote
             if verb == "rollback":
-                del lost[count:]
+                self._keeper.note_rollback(savepoint)
             self._limit.note_rollback()
         elif self._mark is not None and is_change(verb, sql) and self._has_effect(verb, result):
             self.first_write_at = min(self.first_write_at, clock.now())
