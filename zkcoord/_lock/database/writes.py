@@ -12,9 +12,10 @@ _CHANGES = re.compile(r"(?i)\b(?:insert|update|delete|merge)\b")
 #: The verbs of savepoints.
 SAVEPOINTS = "savepoint", "release", "rollback"
 
-#: The verbs that need no commit.
+#: The verbs that need no commit. MySQL answers the last five with rows, so its driver cannot tell.
 _READS = (
     "select with values table show set reset pragma explain describe desc begin start use declare fetch move close"
+    " xa analyze check checksum optimize repair"
 ).split()
 
 #: The methods of a cursor that can write, and of which Django's connection sees nothing.
@@ -25,6 +26,11 @@ def verb_of(sql: object) -> str:
     """Return a statement's first word in lower case; empty if it is a driver's object, and no string."""
     found = _START.match(sql) if isinstance(sql, str) else None
     return found[1].lower() if found else ""
+
+
+def has_several(sql: str) -> bool:
+    """Return whether a text may have a second statement."""
+    return ";" in sql.rstrip("; \n")
 
 
 def may_write(verb: str, sql: str) -> bool:
@@ -38,7 +44,7 @@ def may_write(verb: str, sql: str) -> bool:
 
 def is_change(verb: str, sql: str) -> bool:
     """For sessions: no function in a query counts, since a session that only reads may never end its transaction."""
-    has_more = verb == "with" or ";" in sql.rstrip("; \n")
+    has_more = verb == "with" or has_several(sql)
     if has_more and verb == "declare":  # not a cursor, but a script
         return True
     return verb not in _READS or (has_more and bool(_CHANGES.search(sql)))

@@ -7,7 +7,7 @@ unflushed changes at the release. Any thread may end it. SQLAlchemy is never imp
 
 import sys
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, closing, suppress
 from functools import partial
 from threading import current_thread
 from typing import Any
@@ -15,6 +15,7 @@ from weakref import ref
 
 from zkcoord._core.status import LossReason
 from zkcoord._lock.database import waits
+from zkcoord._lock.database.connections import await_in_greenlet
 from zkcoord._lock.database.kept import Keeper
 from zkcoord._lock.database.sqlalchemy.hooks import hook_sessions
 from zkcoord._lock.database.sqlalchemy.idleness import Idleness
@@ -163,11 +164,11 @@ class Transaction(Keeper):
 
     def end(self) -> None:
         """Release its locks. An ``AsyncSession`` awaits that."""
-        util = sys.modules["sqlalchemy.util"]
-        if self.kept and running_task() and "greenlet" in sys.modules and util.concurrency.in_greenlet():
-            util.await_only(off_loop(super().end))
-        else:
-            super().end()
+        if self.kept and running_task() and "greenlet" in sys.modules:
+            is_blocking = sys.modules["sqlalchemy.exc"].MissingGreenlet  # a plain session in a coroutine
+            with suppress(is_blocking), closing(off_loop(super().end)) as ending:
+                return await_in_greenlet(ending)
+        super().end()
 
 
 def _describe(session: Any) -> str:

@@ -15,17 +15,15 @@ from typing import Any
 from weakref import proxy
 
 from zkcoord._lock.database import waits
-from zkcoord._lock.database.connections import commits_alone, is_begun
 from zkcoord._lock.database.kept import Keeper
 from zkcoord._lock.database.sqlalchemy.idleness import Idleness
 from zkcoord._lock.database.sqlalchemy.marks import Mark, Trail
+from zkcoord._lock.database.sqlalchemy.results import is_committed, is_idle, sql_of
 from zkcoord._lock.database.writes import is_change, verb_of
 from zkcoord._runtime import clock, signals
 
 #: Where a connection has the `Statements` of the session that has used it last. In tests, sessions share one.
 _KEY = "_zkcoord_statements"
-
-_MAY_COMMIT_DDL = "sqlite", "mysql", "mariadb"
 
 
 @dataclass(eq=False)
@@ -82,7 +80,7 @@ class Statements:
             except Exception as error:
                 waits.explain_wait(error, self._keeper)
                 raise
-        if isinstance(sql := getattr(getattr(result, "context", None), "statement", None), str):
+        if sql := sql_of(result):
             self._note(verb_of(sql), sql, result)
         return result
 
@@ -98,23 +96,18 @@ class Statements:
             if verb == "rollback":
                 self._keeper.note_rollback(savepoint)
             self._limit.note_rollback()
-        elif self._mark is not None and is_change(verb, sql) and self._has_effect(verb, result):
-            self.first_write_at = min(self.first_write_at, clock.now())
-            self._wrote = {trail: number for trail, number in self._wrote.items() if trail.grants}
-            for mark in self._mark.chain():
-                self._wrote[mark.trail] = max(mark.number, self._wrote.get(mark.trail, 0))
+        elif self._mark is None or not is_change(verb, sql):
+            return
+        elif is_committed(self._connection, verb, sql, result):  # with all before it
+            self._wrote = {}
+        elif not is_idle(self._connection, verb, sql, result):
+            self.note_write(self._mark)
 
-    def _has_effect(self, verb: str, result: Any) -> bool:
-        """Whether a write needs a commit. A program may leave that out if it has found no row."""
-        vendor, pooled = self._connection.dialect.name, self._connection.connection
-        if verb in ("create", "alter", "drop") and vendor in _MAY_COMMIT_DDL:
-            return is_begun(pooled.driver_connection)
-        # SQLite counts the rows of RETURNING only as they are read.
-        if verb in ("insert", "update", "delete") and not (result.returns_rows and vendor == "sqlite"):
-            with signals.ignoring_errors():  # its cursor may be closed
-                if result.context.rowcount == 0:
-                    return False
-        return not commits_alone(pooled.dbapi_connection)
+    def note_write(self, under: Mark) -> None:
+        self.first_write_at = min(self.first_write_at, clock.now())
+        self._wrote = {trail: number for trail, number in self._wrote.items() if trail.grants}
+        for mark in under.chain():
+            self._wrote[mark.trail] = max(mark.number, self._wrote.get(mark.trail, 0))
 
     def limit_waits(self) -> None:
         if self._limit.is_due and self._keeper.hidden():

@@ -1,0 +1,39 @@
+"""Tells from its result whether a statement has left something for the commit. SQLAlchemy is never imported here."""
+
+from typing import Any
+
+from zkcoord._lock.database.connections import commits_alone, has_ended
+from zkcoord._lock.database.writes import has_several
+from zkcoord._runtime import signals
+
+#: The verbs that have a count of rows, and never commit.
+COUNTED = "insert", "update", "delete", "replace"
+
+#: The databases on which a statement may be committed although the program has not asked for it.
+_MAY_COMMIT = "sqlite", "mysql", "mariadb"
+
+
+def sql_of(result: Any) -> str:
+    """Return the text that was sent; empty if there is none, as for a sequence."""
+    sql = getattr(getattr(result, "context", None), "statement", None)
+    return sql if isinstance(sql, str) else ""
+
+
+def is_committed(connection: Any, verb: str, sql: str, result: Any) -> bool:
+    """Return whether a write has left no transaction open."""
+    pooled = connection.connection
+    # A driver's status is stale until it has read the whole answer. The semicolons in DDL are those of a body.
+    is_answered = not result.returns_rows and (verb in ("create", "alter", "drop") or not has_several(sql))
+    if is_answered and verb not in COUNTED and connection.dialect.name in _MAY_COMMIT:
+        return has_ended(pooled.driver_connection)
+    return commits_alone(pooled.dbapi_connection)
+
+
+def is_idle(connection: Any, verb: str, sql: str, result: Any) -> bool:
+    """Return whether a write has surely found no row. A program may then leave out the commit."""
+    # A driver may count only the last statement. SQLite counts the rows of RETURNING only as they are read.
+    is_partial = result.context.executemany or has_several(sql)
+    if verb in COUNTED and not (is_partial or (result.returns_rows and connection.dialect.name == "sqlite")):
+        with signals.ignoring_errors():  # its cursor may be closed
+            return bool(result.context.rowcount == 0)
+    return False
