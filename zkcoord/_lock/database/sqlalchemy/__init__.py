@@ -1,8 +1,9 @@
 """
 Locks that SQLAlchemy's transactions keep.
 
-- `keeping` decides which transaction keeps a lock, and ends it. Begin there.
-- `hooks` reports each use of a session, `marks` under which locks that is, `statements` what it writes, and `idleness`
-  that it was left alone.
+- `keeping` decides which session or connection keeps a lock. Begin there. `transaction` keeps it, and `owners` has
+  what differs between the two.
+- `hooks` reports each use of one, `marks` under which locks that is, and `idleness` that it was left alone.
+- `statements` follows what it sends, and `results` tells whether that waits for the commit.
 - `sessions` finds the connections of a session, and `snapshots` whether one reads old rows.
 """

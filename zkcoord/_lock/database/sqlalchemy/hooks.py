@@ -1,5 +1,6 @@
 """
-Wraps the two private methods that each use of a session passes. SQLAlchemy is never imported here.
+Wraps the two private methods that each use of a session passes, and the public ones that run a connection's statements.
+SQLAlchemy is never imported here.
 
 None of its classes gets a listener. Adding one makes each thread fail that is inside the program's listener for the
 same event, and slows all sessions. Besides, ``do_orm_execute`` breaks ``yield_per`` in 2.0.
@@ -7,12 +8,15 @@ same event, and slows all sessions. Besides, ``do_orm_execute`` breaks ``yield_p
 
 import sys
 from collections.abc import Callable
-from functools import wraps
+from functools import partial, wraps
+from types import FunctionType
 from typing import Any
+from weakref import ref
 
 from zkcoord import _platform
 from zkcoord._lock.database.kept import keepers
 from zkcoord._lock.database.sqlalchemy.marks import latest
+from zkcoord._lock.database.sqlalchemy.sessions import joined_connections
 from zkcoord._lock.database.sqlalchemy.snapshots import note_begin
 from zkcoord._runtime import clock, process
 from zkcoord._runtime.mutex import BriefMutex
@@ -20,6 +24,15 @@ from zkcoord._runtime.private_names import warn_missing
 
 #: Gets a session, and the ``Connection`` that it is about to use; None if it only takes an object.
 _OnUse = Callable[[Any, Any], None]
+
+#: Gets a ``Connection``, a statement, and the call that runs it. Returns the result.
+_OnStatement = Callable[[Any, object, Callable[[], Any]], Any]
+
+#: Where a connection has the `Statements` of the transaction that has used it last. In tests, sessions share one.
+FOLLOWED = "_zkcoord_statements"
+
+#: Where a connection has the last of its transactions that a session has joined, weakly.
+_JOINED = "_zkcoord_joined"
 
 #: The last stands for 2.0: the sessions of 1.4 do not pass ``Connection.execute``.
 _NEEDED = (
@@ -34,12 +47,15 @@ _hooking = BriefMutex()
 process.in_child(_platform.unlocker(_hooking))
 
 
+# --- sessions
+
+
 def hook_sessions(on_use: _OnUse) -> None:
     """From now on, date the transactions of all sessions, and report each use that may concern a lock."""
     global _is_settled
     with _hooking:
         # Another thread may be importing it.
-        if _is_settled or not hasattr(sys.modules["sqlalchemy.orm"], "Session"):
+        if _is_settled or not hasattr(sys.modules.get("sqlalchemy.orm"), "Session"):
             return
         orm = sys.modules["sqlalchemy.orm.session"]
         missing = [f"{kind}.{name}" for kind, name in _NEEDED if not hasattr(getattr(orm, kind, None), name)]
@@ -48,6 +64,8 @@ def hook_sessions(on_use: _OnUse) -> None:
             transaction._connection_for_bind = _connecting(transaction._connection_for_bind, on_use)
             session._before_attach = _attaching(session._before_attach, on_use)
         _is_settled = True
+    for connection in () if missing else joined_connections():
+        _note_join(connection)
     for name in missing:
         warn_missing("sqlalchemy", name, "keep a lock until a session's commit")
 
@@ -61,6 +79,8 @@ def _connecting(method: Callable[..., Any], on_use: _OnUse) -> Callable[..., Any
         connection = method(transaction, bind, *arguments, **keywords)
         if begins:
             note_begin(connection, before)
+        elif is_new:
+            _note_join(connection)
         if keepers or latest.get():
             on_use(transaction.session, connection)
         return connection
@@ -77,3 +97,53 @@ def _attaching(method: Callable[..., Any], on_use: _OnUse) -> Callable[..., Any]
         return result
 
     return wrapper
+
+
+def _note_join(connection: Any) -> None:
+    if (root := connection.get_transaction()) is not None:
+        vars(connection)[_JOINED] = ref(root)
+
+
+def is_joined(connection: Any) -> bool:
+    """Return whether a session has joined a connection's transaction, as in tests. Nobody may ever commit that one."""
+    joined = vars(connection).get(_JOINED)
+    return joined is not None and (root := joined()) is not None and root is connection.get_transaction()
+
+
+# --- connections
+
+
+def hook_connections(on_statement: _OnStatement) -> None:
+    """From now on, pass on each statement that may concern a lock."""
+    kind: Any = getattr(sys.modules["sqlalchemy"], "Connection", None)  # not in 1.4, or during the import
+    with _hooking:
+        if kind is None or hasattr(kind, FOLLOWED):
+            return
+        setattr(kind, FOLLOWED, None)
+        kind.execute = _following(kind.execute, partial(_execute, on_statement))
+        kind.exec_driver_sql = _following(kind.exec_driver_sql, partial(_execute, on_statement))
+        kind.scalar = _following(kind.scalar, _scalar)
+
+
+def _following(method: Callable[..., Any], follow: Callable[..., Any]) -> Callable[..., Any]:
+    def wrapper(connection: Any, /, *more: Any, **keywords: Any) -> Any:
+        if latest.get() or connection._zkcoord_statements:  # `FOLLOWED`, without another call
+            return follow(method, connection, *more, **keywords)
+        return method(connection, *more, **keywords)
+
+    # SQLAlchemy's warnings name the first frame of another package. Outside a lock, that must stay the program's.
+    names = {"__name__": method.__module__, "latest": latest}
+    return wraps(method)(FunctionType(wrapper.__code__, names, closure=wrapper.__closure__))
+
+
+def _execute(
+    run: _OnStatement, method: Any, connection: Any, /, statement: Any, *more: Any, **named: Any
+) -> Any:
+    return run(connection, statement, partial(method, connection, statement, *more, **named))
+
+
+def _scalar(method: Any, connection: Any, /, statement: Any, *more: Any, **named: Any) -> Any:
+    """Only a result tells what has run. A sequence has none."""
+    if isinstance(statement, sys.modules["sqlalchemy"].ClauseElement):
+        return connection.execute(statement, *more, **named).scalar()
+    return method(connection, statement, *more, **named)

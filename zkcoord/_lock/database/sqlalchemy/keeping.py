@@ -1,15 +1,21 @@
 """
-Lets a session of SQLAlchemy keep the locks under which it has changed something; see `kept`.
+Lets a transaction of SQLAlchemy keep the locks under which it has changed something; see `kept`.
 
-A session counts only if the code under the lock has used it. It keeps the lock if it has written there, or has
-unflushed changes at the release. Any thread may end it. SQLAlchemy is never imported here.
+Its *owner* is a session or a Core connection, and counts only if the code under the lock has used it. It keeps the lock
+if it has written there, or has unflushed changes at the release. While a session follows a connection, the statements
+are that session's. A connection whose transaction a session has joined, as in tests, keeps nothing itself.
+
+SQLAlchemy is never imported here.
 """
 
+from collections.abc import Callable
 from typing import Any
 
-from zkcoord._lock.database.sqlalchemy.hooks import hook_sessions
+from zkcoord._lock.database.sqlalchemy.hooks import FOLLOWED, hook_connections, hook_sessions, is_joined
 from zkcoord._lock.database.sqlalchemy.marks import Mark, current_mark
-from zkcoord._lock.database.sqlalchemy.transaction import KEY, Transaction
+from zkcoord._lock.database.sqlalchemy.owners import OfConnection, OfSession
+from zkcoord._lock.database.sqlalchemy.results import needs_commit
+from zkcoord._lock.database.sqlalchemy.transaction import KEY
 from zkcoord._lock.database.tied import Tied
 
 
@@ -19,22 +25,48 @@ def _note_use(session: Any, connection: Any) -> None:
     elif (found := vars(session).get(KEY)) is None or found.is_over:
         return
     if (root := session.get_transaction()) is not None:
-        Transaction.of(root).note_use(mark, connection)
+        OfSession.of(root).note_use(mark, connection)
+
+
+def _run(connection: Any, statement: object, execute: Callable[[], Any]) -> Any:
+    """Run a statement for the transaction that follows its connection. Without one, a write makes that the owner."""
+    known, mark = vars(connection), current_mark()
+    statements = known.get(FOLLOWED)
+    if statements and not statements.keeper.is_over and (owner := statements.keeper.owner) is not None:
+        if not is_joined(connection):  # else only the sessions know whose statement it is
+            if mark:
+                mark.note_use(owner)
+            statements.keeper.note_use(mark, connection)
+        return statements.run(execute)
+    known.pop(FOLLOWED, None)
+    result = execute()
+    if mark is None or (root := connection.get_transaction()) is None or is_joined(connection):
+        return result
+    if needs_commit(connection, result) and any(mark.plain_grants()):
+        OfConnection.of(root).note_use(mark, connection)
+        known[FOLLOWED].note_write(mark)
+        mark.note_use(connection)
+    return result
 
 
 # --- for a grant
 
 
 def watch(grant: Tied) -> None:
-    """At an acquire: note from now on which sessions its context uses."""
+    """At an acquire: note from now on which sessions and connections its context uses."""
+    hook_connections(_run)
     hook_sessions(_note_use)
     if grant._spec.guards_rows:
         grant._mark = Mark(grant)
 
 
 def keep(grant: Tied, mark: Mark) -> None:
-    """Before a release: let each session that has changed something under the grant keep its lock."""
+    """Before a release: let each transaction that has changed something under the grant keep its lock."""
     mark.close()
-    for session in mark.sessions() if grant._may_be_kept else ():
-        if (root := session.get_transaction()) is not None and root.is_active:  # else a flush has failed
-            Transaction.of(root).keep(grant, mark, session)
+    for owner in mark.owners() if grant._may_be_kept else ():
+        if (root := owner.get_transaction()) is None or not root.is_active:  # as after a failed flush
+            continue
+        if hasattr(root, "session"):
+            OfSession.of(root).keep(grant, mark, owner)
+        elif (found := vars(owner)[KEY]).owner is owner:  # else it has begun another one, and not written
+            found.keep(grant, mark, owner)

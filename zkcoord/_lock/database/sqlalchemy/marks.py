@@ -1,5 +1,5 @@
 """
-Tells which locks some code runs under, and remembers the sessions of SQLAlchemy that it has used there.
+Tells which locks some code runs under, and remembers the sessions and connections that it has used there.
 
 Code is under a lock if it has the acquirer's context: it is the same thread or task, or was started with a copy. Each
 acquire leaves a `Mark` there. A use is noted once for each request, not for each lock, so its cost does not grow with
@@ -27,13 +27,13 @@ class Trail:
 
     Attributes:
         outer: the mark of the code that has started this request under a lock.
-        used: for each session, the largest `Mark.number` under which it was used.
+        used: for each session or connection, the largest `Mark.number` under which it was used.
     """
 
     def __init__(self, request: Request, outer: "Mark | None") -> None:
         self.request = request
         self.outer = outer
-        self.grants: set[ref[object]] = set()
+        self.grants: set[ref[Any]] = set()
         self.used: dict[ref[Any], int] = {}
 
 
@@ -58,16 +58,21 @@ class Mark:
             # Skip closed marks for good, or tasks that start each other make the chain ever longer.
             trail.outer = mark = _open(trail.outer)
 
-    def note_use(self, session: object) -> None:
+    def plain_grants(self) -> Iterator[Any]:
+        """Yield the grants of the plain locks that its code is still under: not those of jobs and leaders."""
+        grants = (weak() for mark in self.chain() for weak in list(mark.trail.grants))
+        return (grant for grant in grants if grant is not None and grant._may_be_kept)
+
+    def note_use(self, owner: object) -> None:
         for mark in self.chain():
             used = mark.trail.used
-            key = ref(session, used.pop)
+            key = ref(owner, used.pop)
             used[key] = max(mark.number, used.get(key, 0))
 
-    def sessions(self) -> list[Any]:
-        """Return those that were used under it."""
+    def owners(self) -> list[Any]:
+        """Return the sessions and connections that were used under it."""
         used = [weak() for weak, number in list(self.trail.used.items()) if number >= self.number]
-        return [session for session in used if session is not None]
+        return [owner for owner in used if owner is not None]
 
     def has_raised(self) -> bool:
         """At the release: return whether an error from under the lock is on its way."""

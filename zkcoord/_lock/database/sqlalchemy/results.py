@@ -3,7 +3,7 @@
 from typing import Any
 
 from zkcoord._lock.database.connections import commits_alone, has_ended
-from zkcoord._lock.database.writes import has_several
+from zkcoord._lock.database.writes import SAVEPOINTS, has_several, is_change, verb_of
 from zkcoord._runtime import signals
 
 #: The verbs that have a count of rows, and never commit.
@@ -17,6 +17,14 @@ def sql_of(result: Any) -> str:
     """Return the text that was sent; empty if there is none, as for a sequence."""
     sql = getattr(getattr(result, "context", None), "statement", None)
     return sql if isinstance(sql, str) else ""
+
+
+def needs_commit(connection: Any, result: Any) -> bool:
+    """Return whether a statement has written, and that waits for the commit."""
+    verb = verb_of(sql := sql_of(result))
+    if not sql or verb in (*SAVEPOINTS, "save", "commit") or not is_change(verb, sql):
+        return False
+    return not (is_committed(connection, verb, sql, result) or is_idle(connection, verb, sql, result))
 
 
 def is_committed(connection: Any, verb: str, sql: str, result: Any) -> bool:

@@ -5,7 +5,7 @@ With ``binds=``, a session has several, and the flush of its commit may open ano
 """
 
 import sys
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from typing import Any
 
@@ -13,7 +13,7 @@ from zkcoord._lock.database.connections import commits_alone, has_written_file, 
 from zkcoord._lock.database.fence import fence
 from zkcoord._lock.database.tied import Tied
 from zkcoord._runtime import signals
-from zkcoord._runtime.private_names import missing_error
+from zkcoord._runtime.private_names import missing_error, warn_missing
 from zkcoord.errors import ConfigError
 
 #: SQLAlchemy gives up after as many flushes in one commit.
@@ -72,13 +72,31 @@ def own_connections(session: Any) -> list[Any]:
     Raises `ConfigError` if it has joined an outer transaction, unless it follows SQLAlchemy's recipe for tests.
     """
     is_own = {
-        connection: commits and begun is connection.get_transaction()
+        connection: _is_own(connection, begun, commits)
         for connection, begun, commits in _parts(session)
         if connection.in_transaction()
     }
     if not all(is_own.values()) and session.join_transaction_mode != "create_savepoint":
         raise ConfigError(_JOINED)
     return [connection for connection in is_own if is_own[connection]]
+
+
+def joined_connections() -> Iterator[Any]:
+    """Yield the connections whose transaction an open session has joined, and did not begin."""
+    try:
+        everyone = sys.modules["sqlalchemy.orm.session"]._sessions.valuerefs()
+    except AttributeError:
+        warn_missing(
+            "sqlalchemy", "orm.session._sessions", "notice a test's transaction from before the first lock"
+        )
+        return
+    for session in [session for weak in everyone if (session := weak()) is not None]:
+        with suppress(ConfigError):
+            yield from (one for one, begun, commits in _parts(session) if not _is_own(one, begun, commits))
+
+
+def _is_own(connection: Any, begun: Any, commits: bool) -> bool:
+    return commits and begun is connection.get_transaction()
 
 
 def _parts(session: Any) -> list[tuple[Any, Any, bool]]:
@@ -110,17 +128,17 @@ def fence_writer(grants: Collection[Tied], connection: Any) -> None:
             fence(grant, connection)
 
 
-def blocks_file_of(grant: Tied, session: Any) -> bool:
+def blocks_file_of(grant: Tied, owner: Any) -> bool:
     """
-    Whether a session has written to the SQLite file of a grant's lock.
+    Whether a session or a connection has written to the SQLite file of a grant's lock.
 
     That blocks the renewals, but also every other client's acquire. So it serves in place of a fence, except against a
     loss before the first write, and for the session's other databases, which may commit later.
     """
-    file = grant._sqlite_file
-    return bool(file) and any(
-        file in _written_files(connection) for connection in filter(is_on_sqlite, own_connections(session))
-    )
+    if not (file := grant._sqlite_file):
+        return False
+    connections = [owner] if hasattr(owner, "exec_driver_sql") else own_connections(owner)
+    return any(file in _written_files(connection) for connection in filter(is_on_sqlite, connections))
 
 
 def _written_files(connection: Any) -> list[str]:

@@ -1,29 +1,25 @@
 """
-Follows the statements of a session's transaction on one ``Connection``: notes its writes, and limits its waits.
+Follows the statements of a transaction on one ``Connection``: notes its writes, and limits its waits.
 
-That one object gets wrappers around its public methods. A listener would see no errors, would cost more, and is refused
-by SQLAlchemy 2.0.36 for an engine from ``execution_options``.
+They come from `hooks`. A listener would see no errors, would cost more, and is refused by SQLAlchemy 2.0.36 for an
+engine from ``execution_options``.
 """
 
-import sys
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import dataclass
-from functools import partial
 from math import inf
 from typing import Any
 from weakref import proxy
 
 from zkcoord._lock.database import waits
 from zkcoord._lock.database.kept import Keeper
+from zkcoord._lock.database.sqlalchemy.hooks import FOLLOWED
 from zkcoord._lock.database.sqlalchemy.idleness import Idleness
 from zkcoord._lock.database.sqlalchemy.marks import Mark, Trail
 from zkcoord._lock.database.sqlalchemy.results import is_committed, is_idle, sql_of
 from zkcoord._lock.database.writes import is_change, verb_of
 from zkcoord._runtime import clock, signals
-
-#: Where a connection has the `Statements` of the session that has used it last. In tests, sessions share one.
-_KEY = "_zkcoord_statements"
 
 
 @dataclass(eq=False)
@@ -37,7 +33,7 @@ UNSEEN = _Savepoint({})
 
 class Statements:
     """
-    Those of one transaction on one connection, from its first use under a lock.
+    Those of one transaction on one connection, as long as that is followed.
 
     Attributes:
         first_write_at: when the first write ended; infinite until then.
@@ -46,21 +42,17 @@ class Statements:
     def __init__(self, connection: Any, keeper: Keeper, idleness: Idleness) -> None:
         self.first_write_at = inf
         self._connection = proxy(connection)
-        self._keeper = keeper
+        self.keeper = keeper
         self._idleness = idleness
         self._mark: Mark | None = None
         self._wrote: dict[Trail, int] = {}  # as `Trail.used`. Savepoints share it, so it is never changed.
         self._savepoints: dict[str, _Savepoint] = {}
         self._limit = waits.RowLimit(connection.dialect.name)
-        if _KEY not in vars(connection):
-            connection.execute = partial(_execute, connection, connection.execute)
-            connection.exec_driver_sql = partial(_execute, connection, connection.exec_driver_sql)
-            connection.scalar = partial(_scalar, connection, connection.scalar)
 
     def expect(self, mark: Mark | None) -> None:
-        """Note that the connection's next statements are the session's, under this mark."""
+        """Note that the connection's next statements are the transaction's, under this mark."""
         self._mark = mark
-        vars(self._connection)[_KEY] = self
+        vars(self._connection)[FOLLOWED] = self
 
     def has_written(self, mark: Mark) -> bool:
         """Return whether a write under a mark waits for the commit."""
@@ -71,14 +63,12 @@ class Statements:
         return list(self._savepoints.values())
 
     def run(self, execute: Callable[[], Any]) -> Any:
-        if self._keeper.is_over:
-            return execute()
         with self._idleness.use():
             self.limit_waits()
             try:
                 result = execute()
             except Exception as error:
-                waits.explain_wait(error, self._keeper)
+                waits.explain_wait(error, self.keeper)
                 raise
         if sql := sql_of(result):
             self._note(verb_of(sql), sql, result)
@@ -94,7 +84,7 @@ class Statements:
             savepoint = self._savepoints.get(name, UNSEEN)
             self._wrote = savepoint.wrote
             if verb == "rollback":
-                self._keeper.note_rollback(savepoint)
+                self.keeper.note_rollback(savepoint)
             self._limit.note_rollback()
         elif self._mark is None or not is_change(verb, sql):
             return
@@ -110,7 +100,7 @@ class Statements:
             self._wrote[mark.trail] = max(mark.number, self._wrote.get(mark.trail, 0))
 
     def limit_waits(self) -> None:
-        if self._limit.is_due and self._keeper.hidden():
+        if self._limit.is_due and self.keeper.hidden():
             self._on_cursor(self._limit.set)
 
     def restore_waits(self) -> None:
@@ -122,16 +112,3 @@ class Statements:
         if not self._connection.invalidated:
             with signals.ignoring_errors(), closing(self._connection.connection.cursor()) as cursor:
                 use(cursor)
-
-
-def _execute(connection: Any, method: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
-    return vars(connection)[_KEY].run(partial(method, *arguments, **keywords))
-
-
-def _scalar(
-    connection: Any, method: Callable[..., Any], /, statement: Any, *more: Any, **keywords: Any
-) -> Any:
-    """Only a result tells what has run. A sequence has none."""
-    if isinstance(statement, sys.modules["sqlalchemy"].ClauseElement):
-        return connection.execute(statement, *more, **keywords).scalar()
-    return method(statement, *more, **keywords)

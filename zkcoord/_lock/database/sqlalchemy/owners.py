@@ -1,0 +1,94 @@
+"""What differs between the `Transaction` of a session and that of a Core connection. SQLAlchemy is never imported."""
+
+import sys
+from collections.abc import Callable
+from functools import cache, partial, partialmethod
+from typing import Any
+
+from zkcoord._lock.database.sqlalchemy.sessions import flush_all, will_commit, would_flush
+from zkcoord._lock.database.sqlalchemy.transaction import KEY, Transaction
+from zkcoord._runtime.private_names import warn_missing
+
+
+class OfSession(Transaction):
+    """It is followed from its first use under a lock."""
+
+    noun = "session"
+
+    def __init__(self, root: Any) -> None:
+        super().__init__(root)
+        root.commit = partial(self._commit, root.commit)
+        root.prepare = partial(self._commit, root.prepare)
+        root.close = partial(self._close, root.close)
+
+    def _has_changes(self, owner: Any, has_written: bool) -> bool:
+        if (not has_written and owner._is_clean()) or not will_commit(owner):
+            return False
+        return bool(has_written or self.kept or self.lost or would_flush(owner))
+
+    def _check_and(self, commit: Callable[[], None]) -> None:
+        self.check()  # first too, or the flush would block the rows of the next holder
+        event, session = sys.modules["sqlalchemy"].event, self.owner
+        # As the last listener, so that the others see the pending objects.
+        event.listen(session, "before_commit", self._check_commit)
+        try:
+            commit()
+        finally:
+            event.remove(session, "before_commit", self._check_commit)
+
+    def _check_commit(self, session: Any) -> None:
+        if not self.is_over:  # else a listener has begun the next transaction
+            flush_all(session)  # may take long
+            self._limit_waits()
+            self.check()
+
+    def _close(self, close: Callable[..., None], /, *arguments: Any, **keywords: Any) -> None:
+        for name in ("commit", "prepare", "close"):
+            vars(self._root()).pop(name, None)
+        super()._close(close, *arguments, **keywords)
+
+
+class OfConnection(Transaction):
+    """It is followed from its first write under a lock. One that only reads is never followed."""
+
+    noun = "connection"
+
+    def __init__(self, root: Any) -> None:
+        super().__init__(root)
+        try:
+            root.__class__ = _with_ends(root.__class__)
+        except TypeError:
+            self.is_over = True
+            warn_missing("sqlalchemy", "RootTransaction.__class__", "keep a lock until a connection's commit")
+
+    def _has_changes(self, owner: Any, has_written: bool) -> bool:
+        return has_written and not owner.invalidated
+
+    def _check_and(self, commit: Callable[[], None]) -> None:
+        self._limit_waits()
+        self.check()
+        commit()
+
+    @staticmethod
+    def _on_end(root: Any, kind: type, name: str) -> None:
+        self, end = vars(root.connection)[KEY], partial(getattr(kind, name), root)
+        if root.connection.get_transaction() is not root:
+            # It has ended. If the release after its commit is cancelled, a block rolls back, and that would warn.
+            if name != "rollback":
+                end()
+        elif name in ("rollback", "close"):
+            self._close(end)
+        else:
+            try:
+                self._commit(end)
+            finally:
+                if not root.is_active:
+                    self._close(lambda: None)
+
+
+@cache
+def _with_ends(kind: Any) -> type:
+    """Return a subclass of a ``RootTransaction`` that reports its end. The slots of that class take no wrapper."""
+    names = (name for name in ("prepare", "commit", "rollback", "close") if hasattr(kind, name))
+    ends = {name: partialmethod(OfConnection._on_end, kind, name) for name in names}
+    return type(kind.__name__, (kind,), {"__slots__": (), **ends})
