@@ -146,17 +146,20 @@ class Keeper:
         for lost in [lost for lost in self.lost if savepoint in lost[1]]:
             self.lost.remove(lost)
 
+    def grants(self) -> list[Tied]:
+        """Return those whose locks its commit needs."""
+        return [*(grant for grant, _ in self.lost), *(kept.grant for kept in list(self._all))]
+
     def check(self) -> None:
         """Raise `GrantLostError` if the transaction must not commit."""
-        for grant in [*(grant for grant, _ in self.lost), *(kept.grant for kept in list(self._all))]:
-            if (reason := grant._hold.loss()) and self._needs(grant):
-                error = grant._lost_error(reason)
-                error.add_note(self.needs + (f"; {_CLOSED}" if reason is LossReason.CLOSED else ""))
-                raise error
+        for grant in self.grants():
+            self.check_grant(grant)
 
-    def _needs(self, grant: Tied) -> bool:
-        """Return whether the loss of this lock may have let another holder in."""
-        return True
+    def check_grant(self, grant: Tied) -> None:
+        if reason := grant._hold.loss():
+            error = grant._lost_error(reason)
+            error.add_note(self.needs + (f"; {_CLOSED}" if reason is LossReason.CLOSED else ""))
+            raise error
 
     def end(self) -> None:
         """Release its locks. Safe to call twice."""

@@ -1,11 +1,11 @@
 """What differs between the `Transaction` of a session and that of a Core connection. SQLAlchemy is never imported."""
 
-import sys
 from collections.abc import Callable
 from functools import cache, partial, partialmethod
 from typing import Any
 
-from zkcoord._lock.database.sqlalchemy.sessions import flush_all, will_commit, would_flush
+from zkcoord._lock.database.sqlalchemy.commits import check_commit, listening_last
+from zkcoord._lock.database.sqlalchemy.sessions import will_commit, would_flush
 from zkcoord._lock.database.sqlalchemy.transaction import KEY, Transaction
 from zkcoord._runtime.private_names import warn_missing
 
@@ -27,20 +27,13 @@ class OfSession(Transaction):
         return bool(has_written or self.kept or self.lost or would_flush(owner))
 
     def _check_and(self, commit: Callable[[], None]) -> None:
-        self.check()  # first too, or the flush would block the rows of the next holder
-        event, session = sys.modules["sqlalchemy"].event, self.owner
-        # As the last listener, so that the others see the pending objects.
-        event.listen(session, "before_commit", self._check_commit)
-        try:
+        self.check()
+        with listening_last(self.owner, self._check_commit):
             commit()
-        finally:
-            event.remove(session, "before_commit", self._check_commit)
 
     def _check_commit(self, session: Any) -> None:
         if not self.is_over:  # else a listener has begun the next transaction
-            flush_all(session)  # may take long
-            self._limit_waits()
-            self.check()
+            check_commit(session, self.grants, self.check_grant, after_flush=self._limit_waits)
 
     def _close(self, close: Callable[..., None], /, *arguments: Any, **keywords: Any) -> None:
         for name in ("commit", "prepare", "close"):

@@ -128,17 +128,9 @@ def fence_writer(grants: Collection[Tied], connection: Any) -> None:
             fence(grant, connection)
 
 
-def blocks_file_of(grant: Tied, owner: Any) -> bool:
-    """
-    Whether a session or a connection has written to the SQLite file of a grant's lock.
-
-    That blocks the renewals, but also every other client's acquire. So it serves in place of a fence, except against a
-    loss before the first write, and for the session's other databases, which may commit later.
-    """
-    if not (file := grant._sqlite_file):
-        return False
-    connections = [owner] if hasattr(owner, "exec_driver_sql") else own_connections(owner)
-    return any(file in _written_files(connection) for connection in filter(is_on_sqlite, connections))
+def has_written_to(file: str, connection: Any) -> bool:
+    """Return whether a connection's transaction has written to a SQLite file."""
+    return is_on_sqlite(connection) and file in _written_files(connection)
 
 
 def _written_files(connection: Any) -> list[str]:

@@ -12,13 +12,12 @@ from threading import current_thread
 from typing import Any, Self
 from weakref import ref
 
-from zkcoord._core.status import LossReason
 from zkcoord._lock.database import waits
 from zkcoord._lock.database.connections import await_in_greenlet
 from zkcoord._lock.database.kept import Keeper
+from zkcoord._lock.database.sqlalchemy.commits import check_held
 from zkcoord._lock.database.sqlalchemy.idleness import Idleness
 from zkcoord._lock.database.sqlalchemy.marks import Mark
-from zkcoord._lock.database.sqlalchemy.sessions import blocks_file_of
 from zkcoord._lock.database.sqlalchemy.statements import UNSEEN, Statements
 from zkcoord._lock.database.tied import Tied
 from zkcoord._lock.identity import running_task
@@ -118,15 +117,10 @@ class Transaction(Keeper):
         """Return whether something from under a lock waits for the commit."""
         raise NotImplementedError
 
-    def _needs(self, grant: Tied) -> bool:
-        """A write to the lock's SQLite file stops the renewals, but also keeps the next holder out."""
-        hold, owner = grant._hold, self.owner
-        is_in_time = any(one.first_write_at < hold.deadline for one in self._statements.values())
-        return not (
-            owner and is_in_time and hold.loss() is LossReason.DEADLINE and blocks_file_of(grant, owner)
-        )
-
     # --- its end
+
+    def check(self) -> None:
+        check_held(self.grants(), self.owner, self.check_grant)
 
     def _commit(self, commit: Callable[..., None], /, *arguments: Any, **keywords: Any) -> None:
         root: Any = self._root()
