@@ -21,6 +21,12 @@ _CLOSED = (
     "its client was closed inside the transaction: close it later, or open the transaction inside the lock"
 )
 
+#: The refusal of a write on MySQL, for a kind of transaction and a path.
+STALE = (
+    "this {} cannot write under {}: at REPEATABLE READ, it keeps reading the rows from before the lock, and"
+    " would overwrite the last holder's update; use READ COMMITTED, or take the lock before the first statement"
+)
+
 #: The transactions that keep locks. A forked child sees those of its parent, which may be waiting for it.
 keepers: dict["Keeper", None] = {}
 
@@ -177,6 +183,10 @@ class Keeper:
             # Only now: until here, another request on its thread must not re-enter a hold.
             keepers.pop(self, None)
             self.kept, self.lost, self._all, self._leaving, self._last_hidden = {}, [], {}, {}, None
+
+    def give_up(self) -> None:
+        """Release its locks without waiting, since it will never commit."""
+        self._each(Kept.drop)
 
     def _each(self, end: Callable[[Kept], None]) -> None:
         for kept in list(self._all) if self.pid == process.pid else ():

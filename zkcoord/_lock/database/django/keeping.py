@@ -16,7 +16,7 @@ from zkcoord._lock.database import waits
 from zkcoord._lock.database.connections import has_snapshot, is_begun
 from zkcoord._lock.database.django.blocks import Ending, blocks_with_an_end, has_file
 from zkcoord._lock.database.django.testcase import count_of_test
-from zkcoord._lock.database.kept import Keeper
+from zkcoord._lock.database.kept import STALE, Keeper
 from zkcoord._lock.database.tied import Tied
 from zkcoord._lock.database.writes import SAVEPOINTS, UNSEEN, may_write, verb_of
 from zkcoord._lock.identity import running_task
@@ -24,11 +24,6 @@ from zkcoord._runtime import process, signals
 from zkcoord._runtime.private_names import warn_missing
 from zkcoord._runtime.user_code import is_under_async_to_sync
 from zkcoord.errors import ConfigError
-
-_STALE = (
-    "this atomic block cannot write under {}: at REPEATABLE READ, it keeps reading the rows from before the lock, and"
-    " would overwrite the last holder's update; use READ COMMITTED, or take the lock before the first statement"
-)
 
 
 class Block(Keeper):
@@ -109,7 +104,7 @@ class Block(Keeper):
         if self._stale:
             self._stale = [grant for grant in self._stale if grant._claim and grant._may_be_kept]
         if self._stale:
-            raise ConfigError(_STALE.format(self._stale[0].path))
+            raise ConfigError(STALE.format("atomic block", self._stale[0].path))
         self._writes += 1
 
     def count_writes(self) -> int:

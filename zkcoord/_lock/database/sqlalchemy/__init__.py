@@ -5,6 +5,7 @@ Locks that SQLAlchemy's transactions keep.
   what differs between the two.
 - `hooks` reports each use of one, `marks` under which locks that is, and `idleness` that it was left alone.
 - `statements` follows what it sends, and `results` tells whether that waits for the commit.
+- `old_rows` refuses a write that rests on MySQL's snapshot from before the lock.
 - `commits` checks the locks before a commit, also for `hold_until_commit` and `release_after_commit`.
 - `sessions` finds the connections of a session, and `snapshots` whether one reads old rows.
 """

@@ -17,6 +17,7 @@ from zkcoord._lock.database.sqlalchemy.owners import OfConnection, OfSession
 from zkcoord._lock.database.sqlalchemy.results import needs_commit
 from zkcoord._lock.database.sqlalchemy.transaction import KEY
 from zkcoord._lock.database.tied import Tied
+from zkcoord.errors import ConfigError
 
 
 def _note_use(session: Any, connection: Any) -> None:
@@ -37,7 +38,7 @@ def _run(connection: Any, statement: object, execute: Callable[[], Any]) -> Any:
             if mark:
                 mark.note_use(owner)
             statements.keeper.note_use(mark, connection)
-        return statements.run(execute)
+        return statements.run(statement, execute)
     known.pop(FOLLOWED, None)
     result = execute()
     if mark is None or (root := connection.get_transaction()) is None or is_joined(connection):
@@ -60,13 +61,21 @@ def watch(grant: Tied) -> None:
         grant._mark = Mark(grant)
 
 
-def keep(grant: Tied, mark: Mark) -> None:
-    """Before a release: let each transaction that has changed something under the grant keep its lock."""
+def keep(grant: Tied, mark: Mark) -> ConfigError | None:
+    """
+    Before a release: let each transaction that has changed something under the grant keep its lock.
+
+    Returns the error to raise after the release, if a write is refused and no other error is on its way.
+    """
     mark.close()
+    refusal = None
     for owner in mark.owners() if grant._may_be_kept else ():
         if (root := owner.get_transaction()) is None or not root.is_active:  # as after a failed flush
             continue
         if hasattr(root, "session"):
-            OfSession.of(root).keep(grant, mark, owner)
+            transaction = OfSession.of(root)
+            refusal = transaction.refuse_unflushed(grant, owner) or refusal
+            transaction.keep(grant, mark, owner)
         elif (found := vars(owner)[KEY]).owner is owner:  # else it has begun another one, and not written
             found.keep(grant, mark, owner)
+    return None if refusal is None or mark.has_raised() else refusal

@@ -10,6 +10,7 @@ import sys
 from collections.abc import Iterator
 from contextvars import ContextVar
 from itertools import count
+from math import inf
 from typing import Any
 from weakref import ref
 
@@ -40,7 +41,7 @@ class Trail:
 class Mark:
     """The acquire of a grant. Later ones have larger numbers."""
 
-    def __init__(self, grant: object) -> None:
+    def __init__(self, grant: Any) -> None:
         request, outer = current_request(), current_mark()
         self.trail: Trail = outer.trail if outer and outer.trail.request == request else Trail(request, outer)
         self.number = next(_numbers)
@@ -62,6 +63,13 @@ class Mark:
         """Yield the grants of the plain locks that its code is still under: not those of jobs and leaders."""
         grants = (weak() for mark in self.chain() for weak in list(mark.trail.grants))
         return (grant for grant in grants if grant is not None and grant._may_be_kept)
+
+    def held_since(self) -> float:
+        """Return when the youngest of those locks was granted. A re-entry is no younger than its lock."""
+        own = self._grant() if self._grant in self.trail.grants else None
+        if own is not None and own._may_be_kept and own._hold.grants == 1:  # spares a look at all others
+            return float(own._hold.granted_at)
+        return max((grant._hold.granted_at for grant in self.plain_grants()), default=-inf)
 
     def note_use(self, owner: object) -> None:
         for mark in self.chain():

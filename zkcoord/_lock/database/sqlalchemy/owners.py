@@ -7,19 +7,29 @@ from typing import Any
 from zkcoord._lock.database.sqlalchemy.commits import check_commit, listening_last
 from zkcoord._lock.database.sqlalchemy.sessions import will_commit, would_flush
 from zkcoord._lock.database.sqlalchemy.transaction import KEY, Transaction
+from zkcoord._lock.database.tied import Tied
 from zkcoord._runtime.private_names import warn_missing
+from zkcoord.errors import ConfigError
 
 
 class OfSession(Transaction):
     """It is followed from its first use under a lock."""
 
     noun = "session"
+    sees_reads = True
 
     def __init__(self, root: Any) -> None:
         super().__init__(root)
         root.commit = partial(self._commit, root.commit)
         root.prepare = partial(self._commit, root.prepare)
         root.close = partial(self._close, root.close)
+
+    def refuse_unflushed(self, grant: Tied, session: Any) -> ConfigError | None:
+        """At a release: refuse a write that has not been sent yet, as if it were. Return the error."""
+        for rows in self._old_rows():
+            if rows.were_read_under(grant) and not session._is_clean() and would_flush(session):
+                return rows.refuse(grant)
+        return None
 
     def _has_changes(self, owner: Any, has_written: bool) -> bool:
         if (not has_written and owner._is_clean()) or not will_commit(owner):

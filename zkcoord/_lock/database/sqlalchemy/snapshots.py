@@ -27,7 +27,7 @@ def note_begin(connection: object, before: float) -> None:
 def await_first_statement(connection: Any) -> None:
     """Let a transaction that zkcoord has just begun count from its first statement: another lock may come first."""
     sqlalchemy = sys.modules["sqlalchemy"]
-    if not _has_snapshot(connection):  # a listener may have read
+    if not ask_for_snapshot(connection):  # a listener may have read
         with suppress(sqlalchemy.exc.InvalidRequestError):  # 2.0.36, for an engine from ``execution_options``
             # A repeat is ignored.
             sqlalchemy.event.listen(connection, "before_cursor_execute", _note_statement)
@@ -44,9 +44,14 @@ def is_unused(connection: object) -> bool:
     return vars(connection).get(_FRESH_AT) == inf
 
 
+def may_be_older(connection: object, granted_at: float) -> bool:
+    """Whether a transaction's snapshot, if it has one, may be from before a lock."""
+    return bool(vars(connection).get(_FRESH_AT, -inf) <= granted_at)
+
+
 def check_snapshot(connection: Any, granted_at: float) -> None:
     """Reject a transaction that might not see what a lock's last holder has committed."""
-    if vars(connection).get(_FRESH_AT, -inf) <= granted_at and _has_snapshot(connection):
+    if may_be_older(connection, granted_at) and ask_for_snapshot(connection):
         raise ConfigError(
             f"the transaction on {connection.engine.url.set(query={})!r} began before the lock was acquired, and at its"
             ' isolation level, it keeps reading the rows from then: give that engine isolation_level="READ COMMITTED",'
@@ -54,6 +59,7 @@ def check_snapshot(connection: Any, granted_at: float) -> None:
         )
 
 
-def _has_snapshot(connection: Any) -> bool:
+def ask_for_snapshot(connection: Any) -> bool:
+    """Return whether the database says that a transaction may not see later commits."""
     driver = connection.connection.dbapi_connection
     return has_snapshot(driver, connection.dialect.name, trusts_serializable=True)

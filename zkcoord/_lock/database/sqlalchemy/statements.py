@@ -17,6 +17,7 @@ from zkcoord._lock.database.kept import Keeper
 from zkcoord._lock.database.sqlalchemy.hooks import FOLLOWED
 from zkcoord._lock.database.sqlalchemy.idleness import Idleness
 from zkcoord._lock.database.sqlalchemy.marks import Mark, Trail
+from zkcoord._lock.database.sqlalchemy.old_rows import OldRows, may_read_old_rows
 from zkcoord._lock.database.sqlalchemy.results import is_committed, is_idle, sql_of
 from zkcoord._lock.database.writes import is_change, verb_of
 from zkcoord._runtime import clock, signals
@@ -37,12 +38,16 @@ class Statements:
 
     Attributes:
         first_write_at: when the first write ended; infinite until then.
+        old_rows: what it has read from MySQL's snapshot; None if that is not followed.
     """
 
-    def __init__(self, connection: Any, keeper: Keeper, idleness: Idleness) -> None:
+    def __init__(self, connection: Any, keeper: Keeper, idleness: Idleness, sees_reads: bool) -> None:
         self.first_write_at = inf
         self._connection = proxy(connection)
         self.keeper = keeper
+        self.old_rows = (
+            OldRows(self._connection, keeper) if sees_reads and may_read_old_rows(connection) else None
+        )
         self._idleness = idleness
         self._mark: Mark | None = None
         self._wrote: dict[Trail, int] = {}  # as `Trail.used`. Savepoints share it, so it is never changed.
@@ -62,12 +67,16 @@ class Statements:
         """Return those that it has seen begin, and not end."""
         return list(self._savepoints.values())
 
-    def run(self, execute: Callable[[], Any]) -> Any:
+    def run(self, statement: object, execute: Callable[[], Any]) -> Any:
         with self._idleness.use():
+            if self.old_rows and self._mark:
+                self.old_rows.before(statement, self._mark)
             self.limit_waits()
             try:
                 result = execute()
             except Exception as error:
+                if self.old_rows:
+                    self.old_rows.raise_first_error(error)
                 waits.explain_wait(error, self.keeper)
                 raise
         if sql := sql_of(result):
@@ -75,7 +84,7 @@ class Statements:
         return result
 
     def _note(self, verb: str, sql: str, result: Any) -> None:
-        name = sql.rpartition(" ")[2]
+        old_rows, name = self.old_rows, sql.rpartition(" ")[2]
         if verb in ("savepoint", "save"):
             self._savepoints[name] = _Savepoint(self._wrote)
         elif verb == "release":
@@ -86,12 +95,19 @@ class Statements:
             if verb == "rollback":
                 self.keeper.note_rollback(savepoint)
             self._limit.note_rollback()
-        elif self._mark is None or not is_change(verb, sql):
-            return
+            if old_rows and sql.strip("; \n").lower() == verb:  # of no savepoint
+                old_rows.note_end()
+        elif not is_change(verb, sql):
+            if old_rows and (self._mark or self.keeper.kept):  # it may take a kept lock again
+                old_rows.note_read(verb, sql)
         elif is_committed(self._connection, verb, sql, result):  # with all before it
             self._wrote = {}
-        elif not is_idle(self._connection, verb, sql, result):
+            if old_rows:
+                old_rows.note_end()
+        elif self._mark and not is_idle(self._connection, verb, sql, result):
             self.note_write(self._mark)
+            if old_rows:
+                old_rows.check_write(self._mark)  # some writes are known only now
 
     def note_write(self, under: Mark) -> None:
         self.first_write_at = min(self.first_write_at, clock.now())

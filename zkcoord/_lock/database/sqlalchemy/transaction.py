@@ -18,12 +18,13 @@ from zkcoord._lock.database.kept import Keeper
 from zkcoord._lock.database.sqlalchemy.commits import check_held
 from zkcoord._lock.database.sqlalchemy.idleness import Idleness
 from zkcoord._lock.database.sqlalchemy.marks import Mark
+from zkcoord._lock.database.sqlalchemy.old_rows import OldRows
 from zkcoord._lock.database.sqlalchemy.statements import UNSEEN, Statements
 from zkcoord._lock.database.tied import Tied
 from zkcoord._lock.identity import running_task
 from zkcoord._lock.shared_thread import Request, current_request
 from zkcoord._runtime.loops import off_loop
-from zkcoord.errors import GrantLostError
+from zkcoord.errors import ConfigError, GrantLostError
 
 #: Where an owner has the `Transaction` that was last used under a lock.
 KEY = "_zkcoord_transaction"
@@ -49,6 +50,9 @@ class Transaction(Keeper):
 
     #: The kind of its owner, for messages. A root has its owner in the attribute of this name.
     noun: str
+
+    #: Whether it is followed before its first write, as `OldRows` needs.
+    sees_reads = False
 
     stays = ""  # the first lock sets it
     leaves_thread = True
@@ -77,6 +81,9 @@ class Transaction(Keeper):
         owner = getattr(root := self._root(), self.noun, None)
         return owner if owner is not None and owner.get_transaction() is root else None
 
+    def _old_rows(self) -> list[OldRows]:
+        return [one.old_rows for one in list(self._statements.values()) if one.old_rows]
+
     def note_use(self, mark: Mark | None, connection: Any) -> None:
         if len(self._requests) > _MOST_REQUESTS and not self.kept:
             self._requests.clear()
@@ -84,7 +91,9 @@ class Transaction(Keeper):
         self._idleness.touch()
         if connection is not None:
             if id(connection) not in self._statements:
-                self._statements[id(connection)] = Statements(connection, self, self._idleness)
+                self._statements[id(connection)] = Statements(
+                    connection, self, self._idleness, self.sees_reads
+                )
             self._statements[id(connection)].expect(mark)
 
     # --- its locks
@@ -94,6 +103,8 @@ class Transaction(Keeper):
 
     def keep(self, grant: Tied, mark: Mark, owner: Any) -> None:
         """Keep the lock of a grant under which the owner was used, if that has changed something."""
+        if any(rows.refusal for rows in self._old_rows()):
+            return
         if not self.find(grant._hold):
             has_written = any(one.has_written(mark) for one in list(self._statements.values()))
             if self.is_over or not self._has_changes(owner, has_written):
@@ -128,6 +139,9 @@ class Transaction(Keeper):
             if self._idleness.is_abandoned and self._failed:
                 detail = f"it was not used for {waits.WAIT_S:.0f} s: roll it back"
                 raise GrantLostError(self._failed.path, self._failed._hold.token, "abandoned", detail)
+            for rows in self._old_rows():
+                if rows.refusal:  # the program has caught it
+                    raise ConfigError(rows.refusal)
             if not (self.kept or self.lost):
                 return commit(*arguments, **keywords)
             try:

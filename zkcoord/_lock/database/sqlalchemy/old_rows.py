@@ -1,0 +1,117 @@
+"""
+On MySQL and MariaDB, refuses a session's write that may rest on rows from before its lock.
+
+At REPEATABLE READ, their default, a transaction reads one snapshot, and overwrites newer rows without an error.
+
+1. Before the first statement under a plain lock, ask whether the transaction has touched a table.
+2. If so, note each plain read.
+3. Refuse a write under that lock after such a read. That comes before it is sent, so that it blocks no row. Unflushed
+   changes are refused at the release, since a framework may commit only after its response.
+
+SQLAlchemy is never imported here.
+"""
+
+import sys
+from math import inf
+from typing import Any
+
+from zkcoord._lock.database.kept import STALE, Keeper
+from zkcoord._lock.database.sqlalchemy.hooks import is_joined
+from zkcoord._lock.database.sqlalchemy.marks import Mark
+from zkcoord._lock.database.sqlalchemy.results import COUNTED
+from zkcoord._lock.database.sqlalchemy.snapshots import ask_for_snapshot, may_be_older, note_begin
+from zkcoord._lock.database.tied import Tied
+from zkcoord._lock.database.writes import is_change, reads_snapshot, verb_of
+from zkcoord._runtime import clock
+from zkcoord.errors import ConfigError
+
+
+def may_read_old_rows(connection: Any) -> bool:
+    """Return whether this is MySQL, and at REPEATABLE READ as far as SQLAlchemy knows. No I/O."""
+    if connection.dialect.name not in ("mysql", "mariadb"):
+        return False
+    level = connection.get_execution_options().get("isolation_level") or connection.default_isolation_level
+    return level is None or "REPEATABLE" in level.upper()
+
+
+class OldRows:
+    """
+    The snapshot of one transaction on one connection.
+
+    Attributes:
+        refusal: why the transaction must never commit; empty if it may.
+    """
+
+    def __init__(self, connection: Any, keeper: Keeper) -> None:
+        self.refusal = ""
+        self._connection = connection
+        self._keeper = keeper
+        self._has_snapshot = False
+        self._read_at = -inf  # when it last read from that
+        self._failure: Exception | None = None  # of the question before this statement
+
+    def before(self, statement: object, mark: Mark) -> None:
+        """Ask, or refuse a write."""
+        connection, self._failure = self._connection, None
+        if self._has_snapshot:
+            if _is_write(statement):
+                self.check_write(mark)
+        elif not (is_joined(connection) or connection.invalidated):  # a test's transaction is not refused
+            if (since := mark.held_since()) > -inf and may_be_older(connection, since):
+                self._ask()
+
+    def _ask(self) -> None:
+        try:
+            self._has_snapshot = ask_for_snapshot(self._connection)
+        except self._connection.dialect.loaded_dbapi.Error as error:
+            self._has_snapshot, self._failure = True, error
+        if not self._has_snapshot:
+            self.note_end()
+
+    def raise_first_error(self, error: Any) -> None:
+        """After a statement's error: if the question met the dead connection, the driver now says only "closed"."""
+        first, self._failure = self._failure, None
+        if first is not None and getattr(error, "connection_invalidated", False):
+            dialect = self._connection.dialect
+            known = {
+                "hide_parameters": error.hide_parameters,
+                "connection_invalidated": True,
+                "dialect": dialect,
+            }
+            wrap = sys.modules["sqlalchemy.exc"].DBAPIError.instance
+            raise wrap(error.statement, error.params, first, dialect.loaded_dbapi.Error, **known) from first
+
+    def note_read(self, verb: str, sql: str) -> None:
+        if self._has_snapshot and reads_snapshot(verb, sql):
+            self._read_at = clock.now()
+
+    def note_end(self) -> None:
+        """Note that it has no snapshot now, as after a statement that commits."""
+        self._has_snapshot = False
+        note_begin(self._connection, clock.now())
+
+    def check_write(self, mark: Mark) -> None:
+        """Raise `ConfigError` if it must not write under a mark."""
+        for grant in mark.plain_grants() if self._read_at > -inf else ():
+            if self.were_read_under(grant):
+                raise self.refuse(grant)
+
+    def were_read_under(self, grant: Tied) -> bool:
+        """Return whether it has read under a lock from a snapshot that is older."""
+        since = grant._hold.granted_at
+        return since <= self._read_at and may_be_older(self._connection, since)
+
+    def refuse(self, grant: Tied) -> ConfigError:
+        """Let its commit fail, so that it needs no lock any more. Return the error."""
+        url = self._connection.engine.url.set(query={})
+        self.refusal = STALE.format(f"transaction on {url!r}", grant.path)
+        self._keeper.give_up()
+        return ConfigError(self.refusal)
+
+
+def _is_write(statement: object) -> bool:
+    """Whether that is known beforehand. Not of DDL, which commits, and has no row that could be old."""
+    sql: Any = getattr(statement, "text", statement)
+    verb = verb_of(sql)
+    is_text = verb in (*COUNTED, "call", "load") or (verb == "with" and is_change(verb, sql))
+    return is_text or bool(getattr(statement, "is_dml", False))
