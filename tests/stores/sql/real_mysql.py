@@ -19,6 +19,7 @@ from tests.support.checks import (
     guest,
     mysql_tls,
     new_paths,
+    roster_messages,
     safe_commits,
     session_defaults,
     used_paths,
@@ -74,6 +75,10 @@ def test_new_paths(mysql, driver):
 
 
 class TestUsedPaths(used_paths.Checks):
+    pass
+
+
+class TestRosterMessages(roster_messages.Checks):
     pass
 
 

@@ -114,9 +114,7 @@ def check_locks_share_round_trips(site, kind):
         asyncio.run(cycle(["connects", "and loads"]))
         before = proxy.counts().packets
         asyncio.run(cycle(range(30)))
-        # Alone, they need at least 60. On MySQL, a roster takes more statements: at least 180.
-        is_roster_on_mysql = kind != "plain" and site.url().startswith("mysql")
-        assert proxy.counts().packets - before <= (90 if is_roster_on_mysql else 30)
+        assert proxy.counts().packets - before <= 30  # alone, they need at least 60
         assert proxy.counts().open <= MOST_CONNECTIONS
 
 

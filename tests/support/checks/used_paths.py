@@ -516,27 +516,34 @@ class Checks:
         assert ("", 5) == table.row()
 
     def test_binary_log_of_statements_gives_a_replica_the_same_row(self, mysql):
-        class Logging(type(mysql)):
-            def command(self):
-                return [*super().command(), "--log-bin=changes", "--binlog-format=STATEMENT", "--server-id=1"]
-
-        folder = Path(mysql.program).parent
-        reader, client = (
-            find_program(str(folder / name)) or find_program(name) for name in ("mysqlbinlog", "mysql")
-        )
-        if not (mysql.program and reader and client):
-            pytest.skip("it needs the server's own programs")
-        with Logging() as server, ExitStack() as stack:
-            table = Table(server, "pymysql", stack)
+        with replayed(mysql) as table:
             assert table.ours.send_message("me")
             assert [] == table.ours.session.rows("SHOW WARNINGS")
             assert not table.ours.send_message("another")
-            logs = sorted(server.folder.glob("data/changes.0*"))
-            changes = subprocess.check_output([reader, "--no-defaults", *logs])
-            rows = table.run("SELECT * FROM {}")
-        address = "-h127.0.0.1", f"-P{mysql.port}", "-uroot"
-        subprocess.run([client, "--no-defaults", *address], input=changes, check=True)
-        assert rows == ask(mysql, f"SELECT * FROM {table.name}")
+
+
+@contextmanager
+def replayed(mysql):
+    """Give a `Table` on a server that logs statements. Then check that the log makes the same rows on `mysql`."""
+
+    class Logging(type(mysql)):
+        def command(self):
+            return [*super().command(), "--log-bin=changes", "--binlog-format=STATEMENT", "--server-id=1"]
+
+    folder = Path(mysql.program).parent
+    reader, client = (
+        find_program(str(folder / name)) or find_program(name) for name in ("mysqlbinlog", "mysql")
+    )
+    if not (mysql.program and reader and client):
+        pytest.skip("it needs the server's own programs")
+    with Logging() as server, ExitStack() as stack:
+        yield (table := Table(server, "pymysql", stack))
+        logs = sorted(server.folder.glob("data/changes.0*"))
+        changes = subprocess.check_output([reader, "--no-defaults", *logs])
+        rows = table.run("SELECT * FROM {}")
+    address = "-h127.0.0.1", f"-P{mysql.port}", "-uroot"
+    subprocess.run([client, "--no-defaults", *address], input=changes, check=True)
+    assert rows == ask(mysql, f"SELECT * FROM {table.name}")
 
 
 def _survey_of(client):

@@ -19,7 +19,7 @@ from zkcoord._stores.leases.rosters import ANY_ROOM, END, EXPIRY, NEW_TOKEN, NOB
 from zkcoord._stores.sql import backend as plain
 from zkcoord._stores.sql.client import kind_of, next_row, prefix_of
 from zkcoord._stores.sql.errors import is_locked
-from zkcoord._stores.sql.session import obstacle_of
+from zkcoord._stores.sql.session import obstacle_of, rows_before
 from zkcoord._stores.sql.statements import NO_TABLE, Statements, all_rows, if_made
 from zkcoord._stores.sql.tables import make_table
 
@@ -86,7 +86,25 @@ _OF_MYSQL = {
     "or_ignore": "IGNORE",
     "or_replace": "ON DUPLICATE KEY UPDATE until = VALUES(until), data = VALUES(data)",
     "fits_column": "AND length(data) < 60000",  # TEXT has 64 KB, and a lenient server would cut it
+    # The same statements, several in one message. Each commits by itself, and a message that collides is repeated.
+    "join": """{append};SET @zkcoord = ROW_COUNT() + :written;{make} FROM DUAL WHERE @zkcoord = 0 AND :head <> '';
+ SELECT ROW_COUNT() + @zkcoord, {note};{answer};INSERT INTO zkcoord_locks {member} {or_replace}""",
+    "swap_and_tell": """{swap};SELECT ROW_COUNT() + :written, {note};{answer};
+ INSERT INTO zkcoord_locks {members} {or_replace}""",
+    # A removal is the last write. Its repeat would change nothing, and the release would report a loss.
+    "swap_and_untell": "{untell};{swap};{after} WHERE ROW_COUNT() > 0",
+    "close_and_untell": "{untell};{close}",  # if it fails, a ``swap`` removes the same members
+    # Writes depend on variables: a replica would compute another ROW_COUNT(), and a subquery would lock the roster.
+    "note": "max(data) INTO @zkcoord, @roster FROM zkcoord_locks WHERE name = :name",
+    "answer": "{after} WHERE @zkcoord > 0",
+    # Has a row even if another client has deleted the roster meanwhile.
+    "after": """SELECT owner, data, coalesce(until, 0) AS until, {now} AS clock
+ FROM (SELECT 1) AS one LEFT JOIN zkcoord_locks ON name = :name""",
 }
+#: A description in such a message. None is written by a late request, or for a member that has just left.
+_MEMBER = (
+    "SELECT :n#, 0, '', {expiry}, :d#, '', 0 FROM DUAL WHERE @zkcoord > 0 AND instr(@roster, substr(:n#, 2))"
+)
 _OF_SQLITE = {"greatest": "max"}
 
 
@@ -114,7 +132,7 @@ class SqlRosters:
         values |= {"end": END, "n0": f"~{entry.owner}", "d0": entry.data, "most": room.most}
         for at, (part, cost) in enumerate(room.costs.items()):
             values |= {f"part{at}": part, f"longer{at}": f"{part}.", f"cost{at}": cost}
-        ways = ["join"] if _is_postgres(connection) else ["append", "make"] if head else ["append"]
+        ways = ["join"] if self._backend.can_batch(connection) else ["append", "make"] if head else ["append"]
         for what in [*ways, "reuse"] if head else ways:
             if what == "reuse" and room.costs and (found := self.read(connection, name)).owner:
                 return found  # the usual answer to a try, which then needs one statement less
@@ -122,7 +140,7 @@ class SqlRosters:
             if cursor is NO_TABLE and head:
                 make_table(connection, "zkcoord_locks", prefix_of(connection))
                 break
-            if snapshot := self._written(connection, name, cursor):
+            if snapshot := self._written(connection, name, cursor, is_one=what == "join"):
                 if what != "join" and entry.data:
                     _run(connection, "tell", name, values, 1)
                 self._backend.sweep(connection)
@@ -147,9 +165,9 @@ class SqlRosters:
             }
         # The edits of one request are alike.
         also = "tell" if edits[0].data else "" if edits[0].new else "untell"
-        is_one = also and _is_postgres(connection)
+        is_one = bool(also) and self._backend.can_batch(connection)
         cursor = _run(connection, f"swap_and_{also}" if is_one else "swap", name, values, len(edits))
-        snapshot = self._written(connection, name, cursor)
+        snapshot = self._written(connection, name, cursor, is_one=is_one)
         if also and not is_one and (snapshot or also == "untell"):
             _run(connection, also, name, values, len(edits))
         if snapshot and notified:
@@ -168,7 +186,7 @@ class SqlRosters:
         if len(owners) > _ROWS:
             return False  # they are removed in several steps
         values = {"text": text, **_names(owners)}
-        is_one = owners and _is_postgres(connection)
+        is_one = owners and self._backend.can_batch(connection)
         is_closed = _has_changed(
             _run(connection, "close_and_untell" if is_one else "close", name, values, len(owners))
         )
@@ -191,9 +209,9 @@ class SqlRosters:
         if _is_postgres(connection):
             _run(connection, "call", name, {"calls": ",".join(f"{one} {tokens[one]}" for one in tokens)})
 
-    def _written(self, connection: Any, name: str, cursor: Any) -> Snapshot | None:
+    def _written(self, connection: Any, name: str, cursor: Any, *, is_one: bool) -> Snapshot | None:
         """Return the path after a statement that has changed it. Any later state will do as well."""
-        if _is_postgres(connection):
+        if is_one or _is_postgres(connection):
             row = next_row(cursor)
             return _snapshot(row, True) if row else None
         return self.read(connection, name)._replace(is_changed=True) if _has_changed(cursor) else None
@@ -219,7 +237,7 @@ def _has_changed(cursor: Any) -> bool:
 
 def _run(connection: Any, what: str, name: str, values: dict[str, Any], size: int = 0) -> Any:
     """As `if_made`, for a statement about a lock and `size` members. Repeats it after a collision."""
-    values, until = {**values, "name": plain._stored(name)}, clock.now() + _COLLIDE_S
+    values, until = {**values, "name": plain._stored(name), "written": 0}, clock.now() + _COLLIDE_S
     while True:
         try:
             result = if_made(_ROSTERS.run, connection, what, values, size)
@@ -230,6 +248,8 @@ def _run(connection: Any, what: str, name: str, values: dict[str, Any], size: in
                 raise
             if clock.now() >= until:
                 raise BlockedError(obstacle_of(error, connection)) from error
+            # If a message has got as far as its answer, the repeat has only the descriptions left to write.
+            values["written"] |= rows_before(error).rowcount
 
 
 def _parts(kind: str, size: int) -> dict[str, str]:
@@ -261,6 +281,8 @@ def _parts(kind: str, size: int) -> dict[str, str]:
             f"substr(data, 1, {{characters}}(data) - {len(END)})", filled(":entry"), ":end"
         ),
         "edited": edited,
+        "member": _MEMBER.replace("#", "0"),
+        "members": " UNION ALL ".join(_MEMBER.replace("#", str(at)) for at in range(size)),
         "rows": "VALUES " + ", ".join(f"(:n{at}, 0, '', {{expiry}}, :d{at}, '', 0)" for at in range(size)),
     }
     return {**dialect, **_STATEMENTS, **own, **made}
