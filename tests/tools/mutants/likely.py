@@ -185,6 +185,10 @@ def likely(mutant: Mutant) -> list[str]:
         return [_JOB_LOOP]
     if mutant.name.startswith("readings: "):
         return ["tests/recipes/jobs/test_misread_zones.py", "-k", "not alike"]
+    if mutant.name.startswith("messages: "):
+        return ["tests/stores/sql/test_mysql_rosters.py"]
+    if mutant.name.startswith("collections: "):
+        return ["tests/cli/test_collections.py"]
     if mutant.name.startswith("timer: "):
         return [_EDITS]
     if mutant.edits[0][0].startswith("zkcoord/_stores/leases/shared/"):
