@@ -6,11 +6,13 @@ import math
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any
 
 from zkcoord import AcquireTimeoutError, ZkCoordError
 from zkcoord._runtime import clock, signals
 from zkcoord._runtime.threads import OneShotEvent
+from zkcoord._stores.work import SessionChanges
 from zkcoord.errors import explain
 from zkcoord.recipes._jobs.agenda import Due, latest_start, time_before
 from zkcoord.recipes._jobs.entries_async import _NOTICE_S
@@ -142,7 +144,8 @@ class Run:
         entry, slot = self.entry, self.due.slot
         while True:
             try:
-                return entry.take_part(slot, self._admit)
+                with SessionChanges() as of_decorators:
+                    return entry.take_part(slot, partial(self._admit, of_decorators))
             except CalledOff:
                 return
             except TooLate:
@@ -170,7 +173,9 @@ class Run:
             if self._stopped.wait_until(clock.now() + AGAIN_S):
                 return
 
-    def _admit(self, loop: Loop) -> None:
+    def _admit(self, of_decorators: SessionChanges, loop: Loop) -> None:
+        loop.is_in_transaction = bool(of_decorators.left(has_caller=False))
+        of_decorators.close()
         loop.latest_start = latest_start(self.due, self.entry.catch_up_s)
         loop.has_caller = False
         loop.on_answer = self._on_answer

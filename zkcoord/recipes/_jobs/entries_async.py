@@ -5,11 +5,13 @@ import math
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any
 
 from zkcoord import AcquireTimeoutError, ConnectionLostError, ZkCoordError
 from zkcoord._runtime import clock, signals
 from zkcoord._runtime.tasks import OneShotEvent
+from zkcoord._stores.work_async import SessionChanges
 from zkcoord.errors import explain
 from zkcoord.recipes._jobs.agenda import Due, latest_start, time_before
 from zkcoord.recipes._jobs.jobs_async import MOMENT_S, AsyncJob
@@ -145,7 +147,8 @@ class AsyncRun:
         entry, slot = self.entry, self.due.slot
         while True:
             try:
-                return await entry.take_part(slot, self._admit)
+                with SessionChanges() as of_decorators:
+                    return await entry.take_part(slot, partial(self._admit, of_decorators))
             except CalledOff:
                 return
             except TooLate:
@@ -173,7 +176,9 @@ class AsyncRun:
             if await self._stopped.wait_until(clock.now() + AGAIN_S):
                 return
 
-    def _admit(self, loop: AsyncLoop) -> None:
+    def _admit(self, of_decorators: SessionChanges, loop: AsyncLoop) -> None:
+        loop.is_in_transaction = bool(of_decorators.left(has_caller=False))
+        of_decorators.close()
         loop.latest_start = latest_start(self.due, self.entry.catch_up_s)
         loop.has_caller = False
         loop.on_answer = self._on_answer

@@ -50,13 +50,18 @@ def _run(connection: Any, statement: object, execute: Callable[[], Any]) -> Any:
     return result
 
 
+def hook() -> None:
+    """From now on, note which sessions and connections are used under a `Mark`."""
+    hook_connections(_run)
+    hook_sessions(_note_use)
+
+
 # --- for a grant
 
 
 def watch(grant: Tied) -> None:
     """At an acquire: note from now on which sessions and connections its context uses."""
-    hook_connections(_run)
-    hook_sessions(_note_use)
+    hook()
     if grant._spec.guards_rows:
         grant._mark = Mark(grant)
 

@@ -59,9 +59,9 @@ class Statements:
         self._mark = mark
         vars(self._connection)[FOLLOWED] = self
 
-    def has_written(self, mark: Mark) -> bool:
+    def has_written(self, mark: Mark | None) -> bool:
         """Return whether a write under a mark waits for the commit."""
-        return self._wrote.get(mark.trail, 0) >= mark.number
+        return self._wrote.get(mark.trail, 0) >= mark.number if mark else bool(self._wrote)
 
     def savepoints(self) -> list[object]:
         """Return those that it has seen begin, and not end."""

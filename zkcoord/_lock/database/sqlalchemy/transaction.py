@@ -46,7 +46,12 @@ _FILLS = (
 
 
 class Transaction(Keeper):
-    """An owner's outermost transaction, its *root*. It keeps no object of SQLAlchemy alive."""
+    """
+    An owner's outermost transaction, its *root*. It keeps no object of SQLAlchemy alive.
+
+    Attributes:
+        users: the requests that have used it, each with the mark under which it last did.
+    """
 
     #: The kind of its owner, for messages. A root has its owner in the attribute of this name.
     noun: str
@@ -62,7 +67,7 @@ class Transaction(Keeper):
         self.against_deadlock = _AGAINST_DEADLOCK.format(self.noun)
         self.needs, self.fills = _NEEDS.format(self.noun), _FILLS.format(self.noun)
         self._root = ref(root, lambda _: self.drop())
-        self._requests: set[Request] = set()
+        self.users: dict[Request, Mark | None] = {}
         self._statements: dict[int, Statements] = {}  # by the id of their connection
         self._idleness = Idleness()
         self._failed: Tied | None = None  # a grant under which an error was raised
@@ -85,9 +90,9 @@ class Transaction(Keeper):
         return [one.old_rows for one in list(self._statements.values()) if one.old_rows]
 
     def note_use(self, mark: Mark | None, connection: Any) -> None:
-        if len(self._requests) > _MOST_REQUESTS and not self.kept:
-            self._requests.clear()
-        self._requests.add(current_request())
+        if len(self.users) > _MOST_REQUESTS and not self.kept:
+            self.users.clear()
+        self.users[current_request()] = mark
         self._idleness.touch()
         if connection is not None:
             if id(connection) not in self._statements:
@@ -96,18 +101,21 @@ class Transaction(Keeper):
                 )
             self._statements[id(connection)].expect(mark)
 
+    def has_written(self, mark: Mark | None) -> bool:
+        """Return whether a write under a mark waits for the commit; None = under any."""
+        return any(one.has_written(mark) for one in list(self._statements.values()))
+
     # --- its locks
 
     def _has_caller(self) -> bool:
-        return current_request() in self._requests
+        return current_request() in self.users
 
     def keep(self, grant: Tied, mark: Mark, owner: Any) -> None:
         """Keep the lock of a grant under which the owner was used, if that has changed something."""
         if any(rows.refusal for rows in self._old_rows()):
             return
         if not self.find(grant._hold):
-            has_written = any(one.has_written(mark) for one in list(self._statements.values()))
-            if self.is_over or not self._has_changes(owner, has_written):
+            if self.is_over or not self._has_changes(owner, self.has_written(mark)):
                 return
             if grant._hold.loss():
                 seen = [
@@ -117,7 +125,7 @@ class Transaction(Keeper):
                 return
             self.stays = self.stays or _STAYS.format(self.noun, _describe(owner))
             self.share(grant)
-        self._requests.add(mark.trail.request)
+        self.users[mark.trail.request] = mark
         if self.owner is None:  # another thread has just ended it
             self.drop()
         elif mark.has_raised():

@@ -1,0 +1,861 @@
+"""What becomes of the changes that a failed job, work item, leader or shard has left in a session of SQLAlchemy."""
+
+import asyncio
+import contextvars
+import itertools
+import logging
+import os
+import signal
+import subprocess
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, asynccontextmanager
+from functools import partial, wraps
+
+import pytest
+from sqlalchemy import ForeignKey, create_engine, insert, orm, select, text, update
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.orm import Mapped, Session, mapped_column
+
+import zkcoord
+from tests.support.servers.databases import Postgres
+from tests.support.waiting import PATIENCE_S, in_thread
+from zkcoord import recipes
+from zkcoord._lock.database.sqlalchemy import rollbacks
+from zkcoord.recipes import Partitioner, RunOnce, Scheduler, WorkQueue, once
+from zkcoord.recipes._jobs.jobs import Job
+from zkcoord.recipes._work_queue.claims import Claims
+
+pytestmark = [pytest.mark.system, pytest.mark.servers("embedded")]
+
+LOOPS = "job", "scheduler", "queue", "nack", "leader", "shard"
+ROLLED_BACK, STAYS, DROPPED = "sqlalchemy.rolled_back", "sqlalchemy.not_rolled_back", "job.retries_dropped"
+
+each_loop = pytest.mark.parametrize("loop", LOOPS)
+each_kind = pytest.mark.parametrize("kind", ["Session", "scoped_session", "AsyncSession"])
+
+
+class Base(orm.DeclarativeBase):
+    pass
+
+
+class Entry(Base):
+    __tablename__ = "entry"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    name: Mapped[str]
+    parent_id: Mapped[int | None] = mapped_column(ForeignKey("entry.id"))
+    children: Mapped[list["Entry"]] = orm.relationship(lazy="raise")
+
+
+class OutageError(Exception):
+    pass
+
+
+def write(session, name):
+    session.execute(insert(Entry).values(name=name))
+
+
+def read(session):
+    session.scalars(select(Entry)).all()
+
+
+def failing_once(change=write):
+    def work(session, number):
+        change(session, f"attempt {number}")
+        if number == 1:
+            raise OutageError
+        session.commit()
+
+    return work
+
+
+@pytest.fixture(scope="module")
+def postgres(started):
+    server = started(Postgres)
+    engine = create_engine(f"postgresql+psycopg://postgres:hush@127.0.0.1:{server.port}/postgres")
+    Base.metadata.create_all(engine)
+    yield engine
+    engine.dispose()
+
+
+@pytest.fixture
+def engine(postgres):
+    yield postgres
+    orm.close_all_sessions()
+    with postgres.begin() as connection:
+        connection.execute(text("DELETE FROM entry"))
+
+
+@pytest.fixture
+def session(engine):
+    return Session(engine)
+
+
+@pytest.fixture
+def rows(engine):
+    def stored():
+        with engine.connect() as connection:
+            return sorted(connection.scalars(select(Entry.name)))
+
+    return stored
+
+
+@pytest.fixture
+def events(caplog):
+    def logged():
+        names = (getattr(one, "zkcoord_event", None) for one in caplog.records)
+        return [name for name in names if name in (ROLLED_BACK, STAYS, DROPPED)]
+
+    return logged
+
+
+@asynccontextmanager
+async def async_session(engine, driver="asyncpg"):
+    own = create_async_engine(engine.url.set(drivername=f"postgresql+{driver}"))
+    try:
+        async with AsyncSession(own, expire_on_commit=False) as session:
+            yield session
+    finally:
+        await own.dispose()
+
+
+class Loops:
+    """Calls a function in one of zkcoord's loops, with the number of the call, until it returns."""
+
+    def __init__(self, client, root):
+        self.client, self.root = client, root
+
+    def job(self, name="job", **options):
+        options = {"slot": "day", "retry_delay": 0, "client": self.client} | options
+        return once(f"{self.root}/{name}", **options)
+
+    def queue(self, *items, kind=WorkQueue):
+        with WorkQueue(f"{self.root}/queue", client=self.client) as producer:
+            producer.put_many(items)
+        return kind(f"{self.root}/queue", client=self.client)
+
+    def owner(self, loop, front=""):
+        if loop == "leader":
+            return getattr(recipes, f"{front}LeaderElection")(f"{self.root}/leader", client=self.client)
+        if loop == "shard":
+            return getattr(recipes, f"{front}Partitioner")(f"{self.root}/shards", 1, client=self.client)
+        return self.queue(b"work", kind=getattr(recipes, f"{front}WorkQueue"))
+
+    def run(self, loop, function, decorator=lambda job: job):
+        numbers, is_over = itertools.count(1), threading.Event()
+
+        def call(given=None):
+            try:
+                if not is_over.is_set():
+                    function(next(numbers))
+                    is_over.set()
+            except OutageError:
+                if loop != "nack":
+                    raise
+                given.nack(delay=0)
+
+        if loop == "job":
+            self.job()(call)()
+        elif loop == "scheduler":
+            with Scheduler(decorator(self.job(slot="1s")(call))):
+                assert is_over.wait(PATIENCE_S)
+        else:
+            owner = self.owner(loop)
+            running = in_thread(owner.run, call)
+            is_over.wait(PATIENCE_S)
+            owner.stop()
+            running.result(PATIENCE_S)
+            getattr(owner, "close", int)()
+
+    async def run_async(self, loop, function):
+        numbers, is_over = itertools.count(1), asyncio.Event()
+
+        async def call(given=None):
+            try:
+                if not is_over.is_set():
+                    await function(next(numbers))
+                    is_over.set()
+            except OutageError:
+                if loop != "nack":
+                    raise
+                await given.nack(delay=0)
+
+        if loop == "job":
+            await self.job()(call)()
+        elif loop == "scheduler":
+            async with recipes.AsyncScheduler(self.job(slot="1s")(call)):
+                await asyncio.wait_for(is_over.wait(), PATIENCE_S)
+        else:
+            owner = self.owner(loop, "Async")
+            running = asyncio.create_task(owner.run(call))
+            await asyncio.wait_for(is_over.wait(), PATIENCE_S)
+            await owner.stop()
+            await running
+            if loop in ("queue", "nack"):
+                await owner.close()
+
+
+@pytest.fixture
+def loops(coordinator, root):
+    return Loops(coordinator, root)
+
+
+@pytest.fixture
+def play(loops, engine):
+    """Runs `before`, `work` in a loop, and `after` with one session. Returns the error of a direct call."""
+
+    def run(loop, kind, work, before=lambda session: None, after=lambda session: None):
+        async def main():
+            async with async_session(engine) as session:
+                await session.run_sync(before)
+                try:
+                    await loops.run_async(loop, lambda number: session.run_sync(work, number))
+                finally:
+                    await session.run_sync(after)
+
+        try:
+            if kind == "AsyncSession":
+                return asyncio.run(main())
+            session = Session(engine) if kind == "Session" else orm.scoped_session(orm.sessionmaker(engine))
+            before(session)
+            try:
+                return loops.run(loop, lambda number: work(session, number))
+            finally:
+                after(session)
+        except OutageError as error:
+            return error
+
+    return run
+
+
+# --- the table
+
+
+@each_kind
+@each_loop
+def test_a_transaction_that_began_in_the_failed_call_is_rolled_back(play, rows, events, loop, kind):
+    assert play(loop, kind, failing_once()) is None
+    assert (["attempt 2"], [ROLLED_BACK]) == (rows(), events())
+
+
+@each_kind
+@each_loop
+def test_an_older_transaction_is_rolled_back_only_without_a_caller(play, rows, events, loop, kind):
+    error = play(loop, kind, failing_once(), before=read, after=lambda session: session.commit())
+
+    if loop == "job":
+        assert (["attempt 1"], [DROPPED]) == (rows(), events())
+        assert "is its caller's" in error.__notes__[0]
+    else:
+        assert (["attempt 2"], [ROLLED_BACK]) == (rows(), events())
+
+
+@each_kind
+@each_loop
+def test_a_shared_transaction_is_never_rolled_back(play, rows, events, loop, kind):
+    def begin_and_write(session, name):
+        if name == "attempt 1":
+            session.begin()
+        write(session, name)
+
+    error = play(loop, kind, failing_once(begin_and_write), after=lambda session: session.commit())
+
+    if loop == "job":
+        assert (["attempt 1"], [DROPPED]) == (rows(), events())
+        assert "comes from session.begin()" in error.__notes__[0]
+    else:
+        assert (["attempt 1", "attempt 2"], [STAYS]) == (rows(), events())
+
+
+@each_kind
+@pytest.mark.parametrize("loop", ["job", "queue", "leader"])
+def test_a_call_that_has_only_read_touches_nothing(play, rows, events, loop, kind):
+    work = failing_once(lambda session, _: read(session))
+
+    assert (
+        play(loop, kind, work, lambda session: write(session, "caller"), lambda session: session.commit())
+        is None
+    )
+    assert (["caller"], []) == (rows(), events())
+
+
+# --- what counts as a change
+
+
+def test_an_unflushed_object_is_a_change(play, rows):
+    play("job", "Session", failing_once(lambda session, name: session.add(Entry(name=name))))
+    assert ["attempt 2"] == rows()
+
+
+def test_a_failed_flush_is_a_change(play, rows):
+    def work(session, number):
+        session.add(Entry(name=None if number == 1 else "named"))
+        session.flush()
+        session.commit()
+
+    play("job", "Session", work)
+    assert ["named"] == rows()
+
+
+def test_a_core_connection_does_not_count(loops, engine, rows, events):
+    with engine.connect() as connection:
+        loops.run("job", lambda number: failing_once()(connection, number))
+    assert (["attempt 1", "attempt 2"], []) == (rows(), events())
+
+
+def test_a_core_connection_beside_a_session_is_left_alone(loops, engine, session, rows):
+    def work(number):
+        write(connection, "core")
+        loops.job(f"step-{number}")(lambda: None)()
+        failing_once()(session, number)
+
+    with engine.begin() as connection:
+        loops.run("job", work)
+    assert ["attempt 2", "core", "core"] == rows()
+
+
+def test_a_session_of_a_finished_call_in_a_pool_is_rolled_back(loops, engine, rows):
+    session = orm.scoped_session(orm.sessionmaker(engine))
+
+    async def main():
+        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
+        await loops.run_async("job", lambda number: asyncio.to_thread(failing_once(), session, number))
+
+    asyncio.run(main())
+    assert ["attempt 2"] == rows()
+
+
+def test_an_attempt_keeps_no_lock_and_its_rollback_frees_a_helpers(loops, coordinator, root, session):
+    lock, members = zkcoord.ZkLock(f"{root}/helper", client=coordinator), []
+
+    def work(number):
+        members.append(len(lock.queue()))
+        with lock:
+            write(session, "booked")
+        members.append(len(lock.queue()))
+        if number == 1:
+            raise OutageError
+        session.commit()
+
+    loops.run("job", work)
+    assert [0, 1, 0, 1] == members
+
+
+# --- when it happens
+
+
+def test_the_rollback_comes_before_the_record_of_a_failure(loops, session, monkeypatch):
+    def spy(real, *arguments, **keywords):
+        seen.append(session.in_transaction())
+        return real(*arguments, **keywords)
+
+    seen = []
+    monkeypatch.setattr(Job, "fail", lambda *more, real=Job.fail, **named: spy(real, *more, **named))
+    monkeypatch.setattr(Claims, "nack", lambda *more, real=Claims.nack: spy(real, *more))
+
+    for loop in "job", "queue":
+        loops.run(loop, lambda number: failing_once()(session, number))
+    assert [False, False] == seen
+
+
+def test_each_of_several_failures_is_rolled_back(play, rows, events):
+    def work(session, number):
+        entry = session.scalar(select(Entry))
+        entry.name += "!"
+        session.flush()
+        if number < 3:
+            raise OutageError
+        session.commit()
+
+    def before(session):
+        session.info["kept"] = kept = Entry(name="paid")
+        session.add(kept)
+        session.commit()
+
+    assert play("job", "AsyncSession", work, before) is None
+    assert (["paid!"], [ROLLED_BACK] * 2) == (rows(), events())
+
+
+def test_an_attempt_that_max_hold_has_cancelled_is_rolled_back(loops, engine, rows):
+    async def main():
+        async with async_session(engine) as session:
+            await session.run_sync(read)  # connects
+            await session.commit()
+
+            @loops.job(max_hold=1.0, attempt="number", attempts=10)
+            async def job(number):
+                await session.run_sync(write, "once")
+                if number == 1:
+                    await asyncio.Event().wait()
+                await session.commit()
+
+            await job()
+
+    asyncio.run(main())
+    assert ["once"] == rows()
+
+
+def test_an_item_whose_claim_was_lost_is_rolled_back(loops, session, zk, root, rows):
+    def handle(item):
+        write(session, f"attempt {item.attempt}")
+        if item.attempt == 1:
+            zk.delete(queue._claims._claim_path(item._claimed))
+        else:
+            session.commit()
+            queue.stop()
+
+    with loops.queue(b"work") as queue:
+        in_thread(queue.run, handle).result(PATIENCE_S)
+    assert ["attempt 2"] == rows()
+
+
+def test_a_shard_that_fails_as_it_moves_is_rolled_back(loops, coordinator, root, engine, events):
+    session, began, moved = (
+        orm.scoped_session(orm.sessionmaker(engine)),
+        threading.Barrier(3),
+        threading.Event(),
+    )
+
+    def work(shard):
+        write(session, "half")
+        began.wait(PATIENCE_S)
+        shard.lost.wait()
+        raise OutageError
+
+    first, second = (Partitioner(f"{root}/shards", 2, client=coordinator) for _ in range(2))
+    calls = [in_thread(first.run, work)]
+    began.wait(PATIENCE_S)
+    calls.append(in_thread(second.run, lambda shard: (moved.set(), shard.lost.wait())))
+    assert moved.wait(PATIENCE_S)
+    for one, call in zip((first, second), calls, strict=True):
+        one.stop()
+        call.result(PATIENCE_S)
+    assert [ROLLED_BACK] == events()  # not the other, which fails at the stop
+
+
+# --- where the program gets the error
+
+
+@pytest.mark.parametrize("how", ["last attempt", "timeout", "RunOnce", "Ctrl-C", "item"])
+def test_an_error_that_reaches_the_program_touches_nothing(
+    loops, coordinator, root, session, rows, events, how
+):
+    def work(*_):
+        write(session, "failure")
+        if how == "timeout":
+            threading.Event().wait(1.0)
+        raise KeyboardInterrupt if how == "Ctrl-C" else OutageError
+
+    def claim():
+        with loops.queue(b"work") as queue, queue.claim(timeout=PATIENCE_S):
+            work()
+
+    call = {
+        "last attempt": loops.job(attempts=1)(work),
+        "timeout": loops.job(timeout=1.0)(work),
+        "RunOnce": lambda: RunOnce(f"{root}/once", client=coordinator).run(work, slot="a"),
+        "Ctrl-C": loops.job()(work),
+        "item": claim,
+    }[how]
+    with pytest.raises((OutageError, KeyboardInterrupt)) as caught:
+        call()
+    session.commit()
+    assert (["failure"], [], None) == (rows(), events(), getattr(caught.value, "__notes__", None))
+
+
+def test_a_job_that_drops_its_retries_says_why_and_leaves_them_to_others(loops, session, caplog):
+    numbers = []
+
+    @loops.job(attempt="number")
+    def job(number):
+        numbers.append(number)
+        failing_once()(session, number)
+
+    read(session)
+    with pytest.raises(OutageError) as caught:
+        job()
+    session.rollback()
+    assert [1] == numbers
+    job()
+
+    (note,) = caught.value.__notes__
+    (record,) = [one for one in caplog.records if one.levelno == logging.ERROR]
+    assert ([1, 2], note) == (numbers, record.getMessage())
+    for words in (
+        "retries on this host are dropped",
+        "with Session(engine) as session:",
+        "with app.app_context():",
+    ):
+        assert words in note
+
+
+def test_a_direct_call_rolls_back_all_of_its_sessions_or_none(loops, engine, session, rows):
+    own = Session(engine)
+    read(session)
+    with pytest.raises(OutageError):
+        loops.run("job", lambda number: (write(own, "own"), failing_once()(session, number)))
+    own.commit()
+    assert ["own"] == rows()
+
+
+# --- correct programs, which a rollback would harm
+
+
+def test_a_finished_step_keeps_its_rows(loops, session, rows, events):
+    def work(number):
+        loops.job("step")(lambda: write(session, "step"))()
+        raise OutageError
+
+    with pytest.raises(OutageError, match="holds finished work"):
+        loops.run("job", work)
+    session.commit()
+    assert (["step"], [DROPPED]) == (rows(), events())
+
+
+def test_a_finished_step_in_another_task_keeps_an_attribute_that_it_has_set(loops, engine, rows):
+    async def main():
+        async with async_session(engine) as session:
+            session.add(Entry(name="open"))
+            await session.commit()
+
+            async def work(number):
+                entry = await session.scalar(select(Entry))
+
+                @loops.job("step")
+                async def step():
+                    entry.name = "paid"
+
+                await asyncio.gather(step())
+                raise OutageError
+
+            with pytest.raises(OutageError):
+                await loops.run_async("job", work)
+            await session.commit()
+
+    asyncio.run(main())
+    assert ["paid"] == rows()
+
+
+def test_an_item_that_a_job_has_acknowledged_keeps_its_rows(loops, session, rows):
+    def work(number):
+        with loops.queue(b"work") as queue, queue.claim(timeout=PATIENCE_S):
+            session.add(Entry(name="item"))
+        raise OutageError
+
+    with pytest.raises(OutageError):
+        loops.run("job", work)
+    session.commit()
+    assert ["item"] == rows()
+
+
+@pytest.mark.parametrize("acks_first", [False, True])
+def test_a_batch_of_items_keeps_its_rows(loops, session, rows, events, acks_first):
+    def handle(item):
+        if item.data == b"add":
+            if acks_first:
+                item.ack()
+            session.add(Entry(name="added"))
+            if acks_first:
+                raise OutageError
+        elif item.attempt == 1:
+            session.execute(update(Entry).values(name=Entry.name))
+            raise OutageError
+        else:
+            queue.stop()
+
+    with loops.queue(b"add", b"fail") as queue:
+        in_thread(queue.run, handle).result(PATIENCE_S)
+    session.commit()
+    assert (["added"], [STAYS]) == (rows(), events())
+
+
+def test_an_acknowledgement_does_not_protect_another_workers_failure(loops, engine, rows):
+    async def main():
+        has_written, has_acked = asyncio.Event(), asyncio.Event()
+
+        async def handle(item):
+            if item.data == b"other":
+                await has_written.wait()
+                await item.ack()
+                return has_acked.set()
+            await session.run_sync(write, f"attempt {item.attempt}")
+            has_written.set()
+            await has_acked.wait()
+            if item.attempt == 1:
+                raise OutageError
+            await session.commit()
+            return await queue.stop()
+
+        async with (
+            async_session(engine) as session,
+            loops.queue(b"a", b"other", kind=recipes.AsyncWorkQueue) as queue,
+        ):
+            await loops.run_async("job", lambda _: queue.run(handle, workers=2))
+
+    asyncio.run(main())
+    assert ["attempt 2"] == rows()
+
+
+def test_a_term_that_has_returned_keeps_its_rows(loops, session, rows):
+    def lead(term):
+        number = next(numbers)
+        if number == 3:
+            election.stop()
+        else:
+            write(session, f"term {number}")
+        if number == 2:
+            raise OutageError
+
+    numbers, election = itertools.count(1), loops.owner("leader")
+    election.run(lead)
+    session.commit()
+    assert "term 1" in rows()
+
+
+def test_a_leader_that_raises_at_its_stop_keeps_its_batch(loops, session, rows):
+    def lead(term):
+        write(session, "reading")
+        election.stop()
+        raise OutageError
+
+    election = loops.owner("leader")
+    election.run(lead)
+    session.commit()
+    assert ["reading"] == rows()
+
+
+@pytest.mark.parametrize("loop", ["leader", "queue"])
+def test_a_loop_inside_a_job_spares_the_jobs_rows(loops, session, rows, events, loop):
+    def inner(_):
+        if next(numbers) == 1:
+            write(session, "inner")
+            raise OutageError
+        owner.stop()
+
+    def work(number):
+        write(session, "job")
+        owner.run(inner)
+        session.commit()
+
+    numbers, owner = itertools.count(1), loops.owner(loop)
+    loops.run("job", work)
+    getattr(owner, "close", int)()
+    assert (["inner", "job"], [STAYS]) == (rows(), events())
+
+
+def test_a_decorator_of_a_scheduled_job_is_its_caller(loops, session, rows, events):
+    errors = []
+
+    def audited(job):
+        @wraps(job)
+        def call():
+            if not errors:
+                write(session, "audit")
+            try:
+                job()
+            except OutageError as error:
+                errors.append(error)
+                session.commit()
+
+        return call
+
+    loops.run("scheduler", lambda number: failing_once()(session, number), audited)
+    assert (["attempt 1", "attempt 2", "audit"], [DROPPED]) == (rows(), events())
+
+
+def test_the_transaction_of_a_test_keeps_its_fixture(loops, engine, rows, events):
+    with engine.connect() as connection, Session(connection) as session:
+        write(connection, "fixture")
+        with pytest.raises(OutageError, match="as in a test"):
+            loops.run("job", lambda number: failing_once()(session, number))
+        assert "fixture" in connection.scalars(select(Entry.name)).all()
+    assert [] == rows()
+
+
+def test_a_worker_inside_its_programs_savepoint_goes_on(loops, session, rows):
+    def work(number):
+        write(session, "set")
+        if number == 1:
+            raise OutageError
+
+    write(session, "program")
+    with session.begin_nested():
+        loops.run("queue", work)
+    session.commit()
+    assert {"program", "set"} == set(rows())
+
+
+@pytest.mark.parametrize("beside", ["task", "task after a lock", "thread"])
+def test_what_still_runs_after_gather_ends_its_own_session(
+    loops, coordinator, root, engine, rows, events, beside
+):
+    is_halfway, is_retried = threading.Event(), threading.Event()
+
+    def on_thread():
+        with Session(engine) as session:
+            write(session, "debit")
+            is_halfway.set()
+            is_retried.wait(PATIENCE_S)
+            write(session, "credit")
+            session.commit()
+
+    async def as_task():
+        async with async_session(engine) as session:
+            async with (
+                zkcoord.AsyncZkLock(f"{root}/a", client=coordinator) if "lock" in beside else asyncio.Lock()
+            ):
+                await session.run_sync(write, "debit")
+            is_halfway.set()
+            await asyncio.to_thread(is_retried.wait, PATIENCE_S)
+            await session.run_sync(write, "credit")
+            await session.commit()
+
+    async def work(number):
+        if number == 1:
+            tasks.append(
+                asyncio.create_task(asyncio.to_thread(on_thread) if beside == "thread" else as_task())
+            )
+            await asyncio.to_thread(is_halfway.wait, PATIENCE_S)
+            raise OutageError
+        is_retried.set()
+        await tasks[0]
+
+    tasks = []
+    asyncio.run(loops.run_async("job", work))
+    assert (["credit", "debit"], []) == (rows(), events())
+
+
+def test_a_session_that_another_job_is_using_is_not_rolled_back(loops, session, rows):
+    has_written, has_failed = threading.Event(), threading.Event()
+
+    @loops.job("other")
+    def other():
+        write(session, "other")
+        has_written.set()
+        has_failed.wait(PATIENCE_S)
+        session.commit()
+
+    def work(number):
+        if number == 1:
+            write(session, "item")
+            raise OutageError
+        has_failed.set()
+
+    running = in_thread(other)
+    assert has_written.wait(PATIENCE_S)
+    loops.run("queue", work)
+    running.result(PATIENCE_S)
+    assert "other" in rows()
+
+
+def test_a_transaction_that_another_task_begins_during_the_attempt_is_not_its_own(loops, session, rows):
+    def work(number):
+        contextvars.Context().run(write, session, "request")
+        failing_once()(session, number)
+
+    with pytest.raises(OutageError):
+        loops.run("job", work)
+    session.commit()
+    assert "request" in rows()
+
+
+# --- asyncio
+
+
+def test_the_objects_of_an_async_session_stay_loaded(loops, engine, rows):
+    async def main():
+        async with async_session(engine) as session:
+            session.add(Entry(name="shop", children=[Entry(name="till")]))
+            await session.commit()
+            session.expunge_all()
+            query = select(Entry).filter_by(name="shop").options(orm.selectinload(Entry.children))
+            shop = await session.scalar(query)
+            await session.commit()
+
+            async def work(number):
+                seen.append((session.in_transaction(), shop.name, [one.name for one in shop.children]))
+                shop.name += "!"
+                await session.run_sync(failing_once(), number)
+
+            await loops.run_async("job", work)
+
+    seen = []
+    asyncio.run(main())
+    assert [(False, "shop", ["till"])] * 2 == seen
+    assert ["attempt 2", "shop!", "till"] == rows()
+
+
+@pytest.mark.parametrize("driver", ["asyncpg", "psycopg"])
+def test_a_rollback_without_an_answer_drops_its_connection(loops, engine, rows, monkeypatch, driver):
+    monkeypatch.setattr(rollbacks, "LIMIT_S", 0.3)
+
+    async def work(session, number):
+        await session.run_sync(write, f"attempt {number}")
+        if number == 1:
+            backend = await session.scalar(text("SELECT pg_backend_pid()"))
+            pauses.callback(os.kill, backend, signal.SIGCONT)
+            os.kill(backend, signal.SIGSTOP)
+            raise OutageError
+        await session.commit()
+
+    async def main():
+        async with async_session(engine, driver) as session:
+            await asyncio.wait_for(loops.run_async("job", partial(work, session)), PATIENCE_S)
+
+    with ExitStack() as pauses:
+        asyncio.run(main())
+    assert ["attempt 2"] == rows()
+
+
+def test_a_broken_connection_does_not_hide_the_failure(loops, engine, session, rows):
+    def work(number):
+        write(session, f"attempt {number}")
+        if number == 1:
+            pid = session.scalar(text("SELECT pg_backend_pid()"))
+            with engine.connect() as other:
+                other.execute(text(f"SELECT pg_terminate_backend({pid}, 10000)"))
+            raise OutageError
+        session.commit()
+
+    loops.run("job", work)
+    assert ["attempt 2"] == rows()
+
+
+def test_a_plain_job_cannot_roll_back_an_async_session(loops, engine, events):
+    with asyncio.Runner() as runner:
+        manager = async_session(engine)
+        session = runner.run(manager.__aenter__())
+
+        def work(number):
+            runner.run(session.run_sync(failing_once(), number), context=contextvars.copy_context())
+
+        with pytest.raises(OutageError, match="could not be ended"):
+            loops.run("job", work)
+        runner.run(manager.__aexit__(None, None, None))
+    assert [DROPPED] == events()
+
+
+# --- costs
+
+WITHOUT_SQLALCHEMY = """
+import sys
+from zkcoord._lock.database.sqlalchemy.marks import latest
+from zkcoord.recipes import once
+from zkcoord.testing import fake_store
+
+@once("/job", slot="day", retry_delay=0, attempt="number")
+def job(number):
+    assert number == 2
+    return latest.get(), "sqlalchemy" in sys.modules
+
+with fake_store():
+    print(job())
+"""
+
+
+def test_a_program_without_sqlalchemy_follows_nothing():
+    done = subprocess.run(
+        [sys.executable, "-c", WITHOUT_SQLALCHEMY], capture_output=True, text=True, check=True
+    )
+    assert "(None, False)" == done.stdout.strip()
