@@ -56,9 +56,11 @@ class OldRows:
         if self._has_snapshot:
             if _is_write(statement):
                 self.check_write(mark)
-        elif not (is_joined(connection) or connection.invalidated):  # a test's transaction is not refused
-            if (since := mark.held_since()) > -inf and may_be_older(connection, since):
-                self._ask()
+            return
+        if is_joined(connection) or connection.invalidated:  # a test's transaction is not refused
+            return
+        if (since := mark.held_since()) > -inf and may_be_older(connection, since):
+            self._ask()
 
     def _ask(self) -> None:
         try:
