@@ -130,6 +130,7 @@ def test_revoke_that_is_ignored(zkcoord, lock, path):
         assert exit_codes.WAIT_ENDED == code
         assert "\n\nStill held after 0.01 s by nightly report on" in out
         assert out.endswith(f" zkcoord break {path} --token {grant.token}\n")
+        assert "if the holder has no open transaction" in " ".join(out.split())
         grant.verify()
     assert (exit_codes.FAILED, "") == zkcoord("revoke", path)[:2]
 

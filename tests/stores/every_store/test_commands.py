@@ -98,12 +98,13 @@ def test_break_that_why_advises_spares_a_successor_and_is_advised_once(url, path
     configure(session_timeout=600)
     election = LeaderElection(path)
     with election.lead():
-        _, outdated = why()
+        advice, outdated = why()
     with suppress(GrantLostError), election.lead():
         codes = [zkcoord(*hint, "--yes")[0] for hint in (outdated, why()[1])]
         text, hint = why()
 
     assert [1, 0] == codes
+    assert "break its lock if the holder has no open transaction" in advice
     assert f"It has lost {path}, and its lease ends in " in text
     assert ["holders", path] == hint
 
