@@ -11,7 +11,7 @@ exceptions = pytest.importorskip("celery.exceptions")
 
 @pytest.mark.parametrize(("hangs", "state"), [(2, "SUCCESS"), (3, "FAILURE")])
 def test_each_attempt_after_a_time_limit_is_a_new_task(virtual, memory, monkeypatch, request, hangs, state):
-    def send_invoices():
+    def send_invoices(session):
         retries.append(task.request.retries)
         if len(retries) <= hangs:
             virtual.sleep(task.soft_time_limit)
