@@ -6,8 +6,9 @@ import sys
 from contextlib import closing
 from http.client import HTTPConnection
 
+import kept_by_sessions
 import pytest
-from kept_by_sessions import *  # noqa: F403 - its tests run here
+from kept_by_sessions import session as session
 from sqlalchemy import create_engine
 
 from zkcoord import Coordinator, RedisLock, SqlLock, ZkLock
@@ -29,6 +30,10 @@ def engine(tmp_path):
 @pytest.fixture
 def lock(tmp_path):
     return lambda name="a", **options: ZkLock(f"/{tmp_path.name}/{name}", **options)
+
+
+class TestSessions(kept_by_sessions.Checks):
+    pass
 
 
 def test_locks_on_each_store(tmp_path):

@@ -1,9 +1,7 @@
 """A plain lock under which a session of SQLAlchemy has changed something lasts until that transaction ends."""
 
 import asyncio
-import cProfile
 import gc
-import pstats
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
@@ -11,14 +9,19 @@ from uuid import uuid4
 
 import pytest
 from kazoo.client import KazooClient
-from sqlalchemy import create_engine, event, exc, func, orm, select, text
+from sqlalchemy import event, exc, func, orm, select, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 import zkcoord
-from tests.support.checks.kept_by_sessions import *  # noqa: F403 - its tests run here
+from tests.stores.sql.keeping import calls_of, each_server, each_store, lose, on_sqlite
+from tests.stores.sql.keeping import engine as engine
+from tests.stores.sql.keeping import impatient as impatient
+from tests.stores.sql.keeping import lock as lock
+from tests.stores.sql.keeping import servers as servers
+from tests.support.checks import kept_by_sessions
 from tests.support.checks.kept_by_sessions import Wallet, coins, deposit, flush, is_held, on_thread
-from tests.support.servers.databases import MariaDb, Postgres, Redis
+from tests.support.checks.kept_by_sessions import session as session
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import AcquireTimeoutError, ConfigError, GrantLostError, compat, hold_until_commit
 from zkcoord._lock.database.sqlalchemy import hooks
@@ -28,57 +31,8 @@ from zkcoord.recipes import LeaderElection, RunOnce
 
 pytestmark = [pytest.mark.system, pytest.mark.servers("embedded")]
 
-each_store = pytest.mark.parametrize("lock", ["Zk", "Redis", "Sql"], indirect=True)
-each_server = pytest.mark.parametrize("engine", ["postgres", "mariadb"], indirect=True)
-on_sqlite = pytest.mark.parametrize("engine", ["sqlite"], indirect=True)
-
 #: The note of each error that a kept lock may have caused.
 CAUSE = "stays held until the commit, rollback or close of the session"
-
-
-@pytest.fixture(scope="module")
-def servers(started):
-    class Servers(dict):
-        def __missing__(self, kind):
-            return self.setdefault(kind, started(kind))
-
-    return Servers()
-
-
-@pytest.fixture
-def engine(request, servers, tmp_path):
-    """On PostgreSQL, unless the test says otherwise."""
-    kind = getattr(request, "param", "postgres")
-    if kind == "sqlite":
-        engine = create_engine(f"sqlite:///{tmp_path}/shop.db")
-    elif kind == "mariadb":
-        url = f"mysql+pymysql://root@127.0.0.1:{servers[MariaDb].port}/shop"
-        engine = create_engine(url, isolation_level="READ COMMITTED")
-    else:
-        engine = create_engine(
-            f"postgresql+psycopg://postgres:hush@127.0.0.1:{servers[Postgres].port}/postgres"
-        )
-    yield engine
-    zkcoord.close_connections()
-    engine.dispose()
-
-
-@pytest.fixture
-def lock(request, engine, servers, root, coordinator):
-    """Makes locks, on ZooKeeper unless the test says otherwise."""
-    kind = getattr(request, "param", "Zk")
-    client = {"Zk": coordinator, "Sql": engine}.get(kind) or f"redis://127.0.0.1:{servers[Redis].port}"
-
-    def make(name="a", form="{}Lock", **options):
-        patience = {} if kind == "Zk" else {"lease": PATIENCE_S}
-        return getattr(zkcoord, form.format(kind))(f"{root}/{name}", client=client, **patience | options)
-
-    return make
-
-
-@pytest.fixture
-def impatient(monkeypatch):
-    monkeypatch.setattr("zkcoord._lock.database.waits.WAIT_S", 0.5)
 
 
 def under(lock, session, work=deposit):
@@ -87,17 +41,11 @@ def under(lock, session, work=deposit):
     return grant
 
 
-def lose(grant):
-    grant._hold.until = 0.0  # as at the end of `max_hold`
-
-
-def calls_of(work):
-    with cProfile.Profile() as profile:
-        work()
-    return pstats.Stats(profile).total_calls
-
-
 # --- who keeps what
+
+
+class TestChanges(kept_by_sessions.Checks):
+    pass
 
 
 @each_store

@@ -135,75 +135,71 @@ NO_CHANGES = {
 }
 
 
-@pytest.mark.parametrize("change", CHANGES)
-def test_a_change_keeps_the_lock_until_the_commit(engine, session, lock, change):
-    with lock() as grant:
-        CHANGES[change](session)
-    assert grant.is_released
-    assert is_held(lock())
+class Checks:
+    @pytest.mark.parametrize("change", CHANGES)
+    def test_a_change_keeps_the_lock_until_the_commit(self, engine, session, lock, change):
+        with lock() as grant:
+            CHANGES[change](session)
+        assert grant.is_released
+        assert is_held(lock())
 
-    on_thread(session.commit)
+        on_thread(session.commit)
 
-    assert (1, False) == (coins(engine), is_held(lock()))
+        assert (1, False) == (coins(engine), is_held(lock()))
 
+    @pytest.mark.parametrize("use", NO_CHANGES)
+    def test_a_session_with_nothing_to_commit_keeps_nothing(self, session, lock, use):
+        with lock():
+            NO_CHANGES[use](session)
 
-@pytest.mark.parametrize("use", NO_CHANGES)
-def test_a_session_with_nothing_to_commit_keeps_nothing(session, lock, use):
-    with lock():
-        NO_CHANGES[use](session)
+        assert not is_held(lock())
 
-    assert not is_held(lock())
+    @pytest.mark.parametrize("end", ["rollback", "close", "invalidate"])
+    def test_any_end_frees_the_lock(self, engine, session, lock, end):
+        with lock():
+            flush(session)
+        assert is_held(lock())
 
+        getattr(session, end)()
 
-@pytest.mark.parametrize("end", ["rollback", "close", "invalidate"])
-def test_any_end_frees_the_lock(engine, session, lock, end):
-    with lock():
-        flush(session)
-    assert is_held(lock())
+        assert (0, False) == (coins(engine), is_held(lock()))
 
-    getattr(session, end)()
+    def test_a_dropped_session_frees_its_lock_and_its_connection(self, engine, session, lock):
+        other = Session(engine)
+        with lock():
+            flush(other)
+        assert is_held(lock())
 
-    assert (0, False) == (coins(engine), is_held(lock()))
+        del other
+        gc.collect()
 
+        assert 0 == engine.pool.checkedout()
+        assert lock(owner="next").acquire(timeout=30).release()
 
-def test_a_dropped_session_frees_its_lock_and_its_connection(engine, session, lock):
-    other = Session(engine)
-    with lock():
-        flush(other)
-    assert is_held(lock())
+    def test_a_loss_fails_each_commit_until_the_rollback(self, engine, session, lock):
+        with lock(max_hold=3600) as grant:
+            deposit(session)
+        grant._hold.until = 0.0
 
-    del other
-    gc.collect()
+        for _ in range(2):
+            with pytest.raises(GrantLostError, match="roll the session back"):
+                session.commit()
+        session.rollback()
+        with lock():
+            deposit(session)
+        session.commit()
 
-    assert 0 == engine.pool.checkedout()
-    assert lock(owner="next").acquire(timeout=30).release()
+        assert 1 == coins(engine)
 
+    def test_no_class_of_sqlalchemy_gets_a_listener(self, engine, session, lock, monkeypatch):
+        targets, listen = [], event.listen
+        monkeypatch.setattr(event, "listen", lambda on, *more: (targets.append(on), listen(on, *more)))
+        session.bind = engine.execution_options(logging_token="shop")
+        release_after_commit(lock("b").acquire(), session, refresh=())
+        with lock():
+            deposit(session)
+        session.commit()
 
-def test_a_loss_fails_each_commit_until_the_rollback(engine, session, lock):
-    with lock(max_hold=3600) as grant:
-        deposit(session)
-    grant._hold.until = 0.0
-
-    for _ in range(2):
-        with pytest.raises(GrantLostError, match="roll the session back"):
-            session.commit()
-    session.rollback()
-    with lock():
-        deposit(session)
-    session.commit()
-
-    assert 1 == coins(engine)
-
-
-def test_no_class_of_sqlalchemy_gets_a_listener(engine, session, lock, monkeypatch):
-    targets, listen = [], event.listen
-    monkeypatch.setattr(event, "listen", lambda on, *more: (targets.append(on), listen(on, *more)))
-    session.bind = engine.execution_options(logging_token="shop")
-    release_after_commit(lock("b").acquire(), session, refresh=())
-    with lock():
-        deposit(session)
-    session.commit()
-
-    assert 1 == coins(engine)
-    assert not [one for one in targets if isinstance(one, type)]
-    assert not engine.dispatch.begin
+        assert 1 == coins(engine)
+        assert not [one for one in targets if isinstance(one, type)]
+        assert not engine.dispatch.begin
