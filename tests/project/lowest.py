@@ -14,7 +14,7 @@ REPOSITORY = Path(__file__).parents[2]
 #: Tools for development, and what must be compiled against a system library.
 LEFT_OUT = {"dev", "docs", "kerberos"}
 
-KEPT_BY_SESSIONS = "tests/support/checks/kept_by_sessions.py"
+KEPT = "kept_by_sessions.py", "kept_by_connections.py"
 
 
 def test_lowest_versions_work(tmp_path):
@@ -25,7 +25,8 @@ def test_lowest_versions_work(tmp_path):
     install = "pip install --resolution lowest-direct --requirement pyproject.toml .".split()
     subprocess.run([*uv, *install, "--python", python, *extras], cwd=REPOSITORY, check=True)
     (tmp_path / "test_use.py").write_bytes(Path(__file__).with_name("lowest_use.py").read_bytes())
-    (tmp_path / "kept_by_sessions.py").write_bytes((REPOSITORY / KEPT_BY_SESSIONS).read_bytes())
+    for name in KEPT:
+        (tmp_path / name).write_bytes((REPOSITORY / "tests/support/checks" / name).read_bytes())
 
     with Redis() as redis:
         env = {**os.environ, "REDIS": f"redis://127.0.0.1:{redis.port}", "PORT": str(free_port())}

@@ -6,8 +6,10 @@ import sys
 from contextlib import closing
 from http.client import HTTPConnection
 
+import kept_by_connections
 import kept_by_sessions
 import pytest
+from kept_by_connections import connection as connection
 from kept_by_sessions import session as session
 from sqlalchemy import create_engine
 
@@ -33,6 +35,10 @@ def lock(tmp_path):
 
 
 class TestSessions(kept_by_sessions.Checks):
+    pass
+
+
+class TestConnections(kept_by_connections.Checks):
     pass
 
 

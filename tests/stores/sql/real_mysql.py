@@ -13,18 +13,21 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+from sqlalchemy import create_engine
 
 from tests.support.checks import (
     batches,
     guest,
     mysql_tls,
     new_paths,
+    old_rows,
     roster_messages,
     safe_commits,
     session_defaults,
     used_paths,
 )
 from tests.support.checks.guest import ask, locked_table, new_user, url_of
+from tests.support.checks.kept_by_sessions import session as session
 from tests.support.checks.section import Section
 from tests.support.checks.token_floor import check_released_rows
 from tests.support.plugins.fixtures import ROOT
@@ -80,6 +83,18 @@ class TestUsedPaths(used_paths.Checks):
 
 class TestRosterMessages(roster_messages.Checks):
     pass
+
+
+class TestOldRows(old_rows.Checks):
+    @pytest.fixture
+    def engine(self, mysql):
+        engine = create_engine(f"mysql+pymysql://root@127.0.0.1:{mysql.port}/shop")
+        yield engine
+        engine.dispose()
+
+    @pytest.fixture
+    def lock(self, tmp_path):
+        return lambda name="a": SqlLock(f"/{name}", client=f"sqlite:///{tmp_path}/locks.db", lease=PATIENCE_S)
 
 
 class TestSafeCommits(safe_commits.Checks):

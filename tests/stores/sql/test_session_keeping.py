@@ -9,7 +9,8 @@ from uuid import uuid4
 
 import pytest
 from kazoo.client import KazooClient
-from sqlalchemy import event, exc, func, orm, select, text
+from sqlalchemy import event, exc, func, orm, select, text, util
+from sqlalchemy.dialects import postgresql
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
@@ -95,6 +96,43 @@ def test_ddl_keeps_the_lock_only_if_it_needs_a_commit(engine, session, lock):
     under(lock(), session, lambda session: session.execute(text("CREATE INDEX by_coins ON wallet (coins)")))
 
     assert (engine.name == "postgresql") == is_held(lock())
+
+
+@pytest.mark.parametrize("form", ["pages", "two statements"])
+def test_a_batch_whose_last_statement_finds_no_row_keeps_the_lock(session, lock, form):
+    with lock():
+        if form == "pages":
+            add = postgresql.insert(Wallet).on_conflict_do_nothing().returning(Wallet.id)
+            session.execute(
+                add.execution_options(insertmanyvalues_page_size=2), [{"id": 3}, {"id": 2}, {"id": 1}]
+            )
+        else:
+            session.execute(
+                text(
+                    "DELETE FROM wallet WHERE id = 9; UPDATE wallet SET coins = 1; DELETE FROM wallet WHERE id = 9"
+                )
+            )
+
+    assert is_held(lock())
+
+
+@pytest.mark.parametrize("missing", ["util.await_only", "util.concurrency.in_greenlet"])
+def test_an_async_commit_needs_no_name_that_some_releases_lack(engine, session, lock, monkeypatch, missing):
+    async def main():
+        own = create_async_engine(engine.url.set(drivername="postgresql+asyncpg"))
+        async with AsyncSession(own) as session:
+            async with lock(form="Async{}Lock"):
+                await session.run_sync(flush)
+            with monkeypatch.context() as patch:
+                patch.setattr("sqlalchemy.util.await_", util.concurrency.await_only, raising=False)
+                patch.delattr(f"sqlalchemy.{missing}", raising=False)
+                await session.commit()
+        assert not await lock(form="Async{}Lock").queue()
+        await own.dispose()
+
+    asyncio.run(main())
+
+    assert 1 == coins(engine)
 
 
 def test_a_pending_delete_keeps_the_lock(session, lock):
@@ -259,14 +297,36 @@ def test_a_failed_commit_frees_the_lock(session, lock):
 
 @on_sqlite
 @pytest.mark.parametrize("lock", ["Sql"], indirect=True)
-@pytest.mark.parametrize("is_in_time", [True, False])
-def test_a_write_to_the_locks_own_file_stands_in_for_its_renewals(session, lock, is_in_time, monkeypatch):
-    grant = under(lock(), session, flush if is_in_time else deposit)
-    monkeypatch.setattr(type(grant._hold.lease), "deadline", clock.now())
-    session.flush()
+@pytest.mark.parametrize(
+    ("form", "is_in_time"),
+    [
+        *((form, is_in_time) for form in ("plain", "release_after_commit") for is_in_time in (True, False)),
+        ("hold_until_commit", True),  # its first write is the fence, before the block
+    ],
+)
+def test_a_write_to_the_locks_own_file_stands_in_for_its_renewals(
+    engine, session, lock, form, is_in_time, monkeypatch
+):
+    def outlast(grant):
+        (flush if is_in_time else deposit)(session)
+        if form == "plain":
+            grant.release()
+        monkeypatch.setattr(type(grant._hold.lease), "deadline", clock.now())
+        session.flush()
 
     with nullcontext() if is_in_time else pytest.raises(GrantLostError):
-        session.commit()
+        if form == "hold_until_commit":
+            with hold_until_commit(lock(), session) as grant:
+                outlast(grant)
+        else:
+            grant = lock().acquire()
+            if form == "release_after_commit":
+                zkcoord.release_after_commit(grant, session, refresh=())
+            outlast(grant)
+            session.commit()
+    session.rollback()
+
+    assert is_in_time == coins(engine)
 
 
 # --- waits and errors
