@@ -42,7 +42,8 @@ def test_references_are_what_the_script_writes():
 
 
 @pytest.mark.parametrize(
-    "module", ["zkcoord", "zkcoord.compat", "zkcoord.recipes", "zkcoord.testing", "zkcoord.znodes"]
+    "module",
+    ["zkcoord", "zkcoord.celery", "zkcoord.compat", "zkcoord.recipes", "zkcoord.testing", "zkcoord.znodes"],
 )
 def test_reference_has_every_public_name(module):
     names = {name.lower() for name in importlib.import_module(module).__all__}

@@ -9,12 +9,16 @@ from http.client import HTTPConnection
 import kept_by_connections
 import kept_by_sessions
 import pytest
+from celery import Celery
+from celery.contrib.testing.worker import start_worker
 from kept_by_connections import connection as connection
 from kept_by_sessions import session as session
 from sqlalchemy import create_engine
 
 from zkcoord import Coordinator, RedisLock, SqlLock, ZkLock
+from zkcoord.celery import UniqueTask
 from zkcoord.otel import instrument
+from zkcoord.recipes import Reservation
 from zkcoord.testing import expire
 
 pytestmark = pytest.mark.usefixtures("zk_default")
@@ -40,6 +44,23 @@ class TestSessions(kept_by_sessions.Checks):
 
 class TestConnections(kept_by_connections.Checks):
     pass
+
+
+def test_a_unique_task_is_queued_once_and_frees_its_place():
+    app = Celery(broker=os.environ["REDIS"], backend=os.environ["REDIS"])
+    options = {"unique": "/reports/{n}", "unique_ttl": 600, "unique_until": "end"}
+    build = app.task(base=UniqueTask, name="build", **options)(report)
+    first, second = build.delay(7), build.delay(7)
+    assert (False, True, first.id) == (first.is_duplicate, second.is_duplicate, second.id)
+
+    with start_worker(app, perform_ping_check=False, shutdown_timeout=30):
+        assert 7 == second.get(30)
+
+    assert () == Reservation("/reports/7/build").holders()
+
+
+def report(n):
+    return n
 
 
 def test_locks_on_each_store(tmp_path):

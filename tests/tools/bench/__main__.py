@@ -26,6 +26,7 @@ from tests.tools.bench import (
     reservations,
     stores,
     timers,
+    unique_tasks,
     usage,
     work_queues,
 )
@@ -37,7 +38,7 @@ from tests.tools.bench.revisions import beside, cases_against
 
 CASES = general.CASES | stores.CASES | permits.CASES | timers.CASES | usage.CASES | listings.CASES
 CASES |= bursts.CASES | loops.CASES | databases.CASES | giving_up.CASES | batches.CASES | claimers.CASES
-CASES |= redis_threads.CASES | reservations.CASES | {"work-queue": work_queues.RATE}
+CASES |= redis_threads.CASES | reservations.CASES | unique_tasks.CASES | {"work-queue": work_queues.RATE}
 
 #: The cases that have a figure in docs/concepts/performance.md. By default, each takes at least five turns.
 PAGE = (
@@ -45,7 +46,7 @@ PAGE = (
     *("asyncio", "read-mostly", "semaphore", "contended-2", "contended-8", "tls-cycle", "tls-2"),
     *("usage-new-redis", "loop-50", "redis-waiters-32", "redis-waiters-64"),
     *("usage-new-postgres", "sql-fsync", "usage-threads", "stores-8", "sql-mariadb", "stores-pooler"),
-    *("imports", "commands", "timer-crowd"),
+    *("imports", "commands", "timer-crowd", "unique", "unique-2ms"),
     "work-queue",  # last, because its backlogs stay on the server
 )
 

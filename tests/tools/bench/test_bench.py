@@ -21,6 +21,12 @@ from tests.tools.bench.subjects import REDIS_LOCKS
 CASES = ("cycle", "waiters-10", "held")
 SUBJECTS = ("kazoo", "zkcoord", "zkcoord on kazoo")
 
+UNIQUE = {"Celery, new"} | {
+    f"{name}, {kind}"
+    for name in ("celery-once", "celery-singleton", "UniqueTask")
+    for kind in ("new", "duplicate")
+}
+
 
 @pytest.mark.system
 @pytest.mark.slow
@@ -57,6 +63,7 @@ def test_a_moment_of_it_gives_figures_for_everybody(tmp_path: Path) -> None:
         ("reserve-zookeeper", {"NonBlockingLease", "Reservation"}, {"us", "client CPU us", "packets sent"}),
         ("reserve-crowded-zookeeper", {"alone", "beside 50"}, {"us", "client CPU us"}),
         ("any-lock-zookeeper", {"ZkLock", "Lock", "ZkLock, new", "Lock, new"}, {"us", "client CPU us"}),
+        ("unique", UNIQUE, {"us", "client CPU us"}),
         ("work-queue", {"kazoo", "run"}, {"items a second"}),
     ],
 )

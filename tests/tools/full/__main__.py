@@ -253,6 +253,13 @@ RUNS = {
         200,
         "kills, pauses, lost answers and restarts under a reservation, on an ensemble, Redis and PostgreSQL",
     ),
+    "unique": Run(
+        "tests/celery/test_random_faults.py",
+        "ZKCOORD_UNIQUE_REQUESTS",
+        3_000,
+        6_000,
+        "requests for unique Celery tasks, while the pool's processes are killed, on Redis, ZooKeeper and PostgreSQL",
+    ),
     "children": Run(
         "tests/recipes/test_config_watch.py::test_many_children",
         "ZKCOORD_WATCHED_CHILDREN",

@@ -1,0 +1,248 @@
+"""A unique task in virtual time, without a broker: outages, and slow and dead senders."""
+
+from datetime import timedelta
+from itertools import count
+from unittest.mock import Mock
+
+import pytest
+from celery import Celery, signals
+from kombu.exceptions import OperationalError
+
+from zkcoord import AcquireTimeoutError, ConnectionLostError
+from zkcoord._celery import place
+from zkcoord._runtime import clock
+from zkcoord._runtime.deadline import Deadline
+from zkcoord._stores.choose import places_for
+from zkcoord.celery import UniqueTask
+from zkcoord.recipes import Reservation
+from zkcoord.recipes._reservation.places import encode
+
+PLACE = Reservation("/reports/7/build")
+
+
+def report(n): ...
+
+
+@pytest.fixture
+def broker():
+    """It is called with the id of each message."""
+    return Mock()
+
+
+@pytest.fixture
+def build(virtual, memory, use, broker):
+    def send_task(name, *_, task_id, **__):
+        broker(task_id)
+        return app.AsyncResult(task_id)
+
+    use(memory.url)
+    app = Celery(broker="memory://", backend="cache+memory://", set_as_current=False)
+    app.send_task = send_task
+    options = {"unique": "/reports/{n}", "unique_ttl": timedelta(minutes=1), "unique_until": "end"}
+    yield app.task(base=UniqueTask, name="build", shared=False, lazy=False, **options)(report)
+    place._late_releases.cache_clear()  # its thread ends with the virtual time
+
+
+def holders():
+    return [one.holder for one in PLACE.holders()]
+
+
+def events(caplog):
+    return [one.zkcoord_event for one in caplog.records if one.name == "zkcoord.celery"]
+
+
+def test_an_outage_of_the_store_raises_and_sends_nothing(build, memory, broker):
+    memory.go_down(60)
+
+    with pytest.raises(ConnectionLostError):
+        build.delay(7)
+    broker.assert_not_called()
+
+
+@pytest.mark.parametrize("option", ["task_id", "link", "link_error", "parent_id"])
+def test_an_outage_does_not_stop_a_call_that_something_depends_on(build, memory, broker, caplog, option):
+    memory.go_down(60)
+
+    assert build.apply_async([7], **{option: "other"}).is_duplicate is False
+    broker.assert_called_once()
+    assert "unique.not_taken" in events(caplog)
+
+
+def test_a_callback_is_left_out_like_any_other_call(build):
+    assert build.delay(7).id == build.apply_async([7], parent_id="other").id
+
+
+@pytest.mark.parametrize("step", range(1, 9))
+def test_an_outage_from_any_step_on_loses_no_later_request(build, virtual, memory, broker, step):
+    steps = count(1)
+    memory.before = lambda _: next(steps) == step and memory.go_down(30)
+    try:
+        build.delay(7)
+    except ConnectionLostError:
+        broker.assert_not_called()
+    else:
+        broker.assert_called_once()
+    virtual.sleep(30)
+
+    assert (build.delay(7).id,) == broker.call_args.args
+
+
+@pytest.mark.parametrize("error", [OperationalError, KeyboardInterrupt])
+def test_a_failed_send_frees_the_place(build, broker, error):
+    broker.side_effect = error
+
+    with pytest.raises(error):
+        build.delay(7)
+    assert [] == holders()
+
+
+@pytest.mark.parametrize(
+    ("send_s", "fails", "is_duplicate"), [(1.5, False, True), (1.5, True, False), (30, False, False)]
+)
+def test_a_request_waits_two_seconds_for_another_sender(build, virtual, broker, send_s, fails, is_duplicate):
+    def send_slowly(_):
+        broker.side_effect = None
+        virtual.sleep(send_s)
+        if fails:
+            raise OperationalError
+
+    broker.side_effect = send_slowly
+    first = virtual.host.run(build.delay, 7)
+    virtual.sleep(0.1)
+    began = virtual.now
+
+    second = build.delay(7)
+
+    assert is_duplicate == second.is_duplicate
+    assert virtual.now - began < 3
+    assert fails == bool(first.exception())
+    assert [second.id] == holders()
+
+
+def test_one_of_a_crowd_takes_over_from_a_dead_sender(build, virtual, broker):
+    broker.side_effect = lambda _: virtual.sleep(10_000)
+    virtual.host.run(build.delay, 7)
+    virtual.sleep(1)
+    broker.side_effect = lambda _: virtual.sleep(1)
+
+    results = [one.result() for one in [virtual.host.run(build.delay, 7) for _ in range(5)]]
+
+    assert (1, 2) == (len({one.id for one in results}), broker.call_count)
+
+
+def test_a_slow_broker_makes_no_request_of_a_crowd_fail(build, virtual, broker):
+    broker.side_effect = lambda _: virtual.sleep(5)
+    began = virtual.now
+
+    results = [one.result() for one in [virtual.host.run(build.delay, 7) for _ in range(10)]]
+
+    assert {one.id for one in results} == {one.args[0] for one in broker.call_args_list}
+    assert virtual.now - began < 17
+
+
+def test_the_place_of_a_dead_sender_ends(build, virtual, broker):
+    broker.side_effect = lambda _: virtual.sleep(10_000)
+    virtual.host.run(build.delay, 7)
+    virtual.sleep(1)
+    assert holders()
+
+    virtual.sleep(600)
+
+    assert [] == holders()
+
+
+def test_the_sender_does_not_overwrite_a_renewal_between_its_read_and_its_write(build, memory, broker):
+    def start_the_task(kind):
+        if kind == "put":
+            memory.before = lambda _: None
+            assert PLACE.renew(*broker.call_args.args, ttl=60)
+
+    broker.side_effect = lambda _: setattr(memory, "before", start_the_task)
+
+    build.apply_async([7], expires=5)
+
+    assert 59 < PLACE.holders()[0].remaining
+
+
+@pytest.mark.parametrize(
+    ("options", "lasts_s"),
+    [
+        ({}, 60),
+        ({"countdown": 100}, 160),
+        ({"eta": timedelta(seconds=100)}, 160),
+        ({"eta": timedelta(seconds=-100)}, 60),
+        ({"expires": 100}, 60),
+        ({"expires": 20}, 20),
+        ({"expires": timedelta(seconds=20)}, 20),
+        ({"expires": 0}, 0),
+        ({"countdown": 30, "expires": 20}, 0),
+    ],
+)
+@pytest.mark.parametrize(
+    "form", [lambda at: at, lambda at: at.isoformat(), lambda at: at.replace(tzinfo=None)]
+)
+def test_a_queued_task_has_its_place_while_it_can_start(build, virtual, options, lasts_s, form):
+    given = {
+        name: form(clock.utc() + one) if isinstance(one, timedelta) else one for name, one in options.items()
+    }
+    build.apply_async([7], **given)
+    virtual.sleep(0.01)
+
+    assert lasts_s == round(sum(one.remaining for one in PLACE.holders()))
+
+
+def test_the_expires_of_the_task_counts_too(build):
+    build.expires = 20
+    build.delay(7)
+
+    assert 20 == round(PLACE.holders()[0].remaining)
+
+
+@pytest.mark.parametrize(
+    ("state", "is_duplicate"),
+    [("SUCCESS", False), ("REVOKED", False), ("STARTED", True), ("RETRY", True), (OSError, True)],
+)
+def test_a_holder_with_a_result_has_ended(build, monkeypatch, state, is_duplicate):
+    build.delay(7)
+    monkeypatch.setattr(build.backend, "get_state", Mock(side_effect=[state]))
+
+    assert is_duplicate == build.delay(7).is_duplicate
+
+
+def test_the_backend_is_not_asked_about_an_ignored_result(build, monkeypatch):
+    build.ignore_result = True
+    monkeypatch.setattr(build.backend, "get_state", Mock(return_value="SUCCESS"))
+
+    second = [build.delay(7), build.delay(7)][1]
+
+    assert (True, None) == (second.is_duplicate, second.get())
+
+
+def test_a_paused_path_raises(build, broker):
+    pause = f"{PLACE.path}/%pause-1"
+    places_for(None, PLACE.path).put(pause, None, encode(pause, 60_000, "anna", 0, 0), Deadline(10))
+
+    with pytest.raises(AcquireTimeoutError) as raised:
+        build.delay(7)
+    assert "a pause by anna" == raised.value.holder
+    broker.assert_not_called()
+
+
+@pytest.mark.parametrize("until", ["start", "end"])
+@pytest.mark.parametrize("limits", [[4, None], [None, 4]])
+def test_an_outage_takes_at_most_half_of_a_time_limit_and_the_place_ends_after_it(
+    build, virtual, memory, until, limits
+):
+    build.unique_until = until
+    queued = build.delay(7)
+    memory.go_down(30)
+    began = virtual.now
+
+    build.push_request(id=queued.id, args=[7], kwargs={}, timelimit=limits)
+    signals.task_prerun.send(build)
+    signals.task_postrun.send(build, retval=7)
+    build.pop_request()
+
+    assert 0.9 < virtual.now - began < 2.1
+    virtual.sleep(35)
+    assert [] == holders()
