@@ -21,6 +21,7 @@ _PLACES = "tests/recipes/reservation/test_places.py"
 _PLACES_IN_ATOMIC = "tests/recipes/reservation/test_in_atomic.py"
 _PLACES_IN_TIME = "tests/recipes/reservation/test_in_virtual_time.py"
 _SQLALCHEMY = "tests/stores/sql/test_session_keeping.py"
+_WORKERS = "tests/celery/test_workers.py"
 _SIGNALS = "tests/cli/run/test_judge.py"
 
 #: For mutants whose killer is not in the test file that is named like the changed one: a file, and pytest's ``-k``.
@@ -160,6 +161,14 @@ ELSEWHERE = {
     "sqlalchemy: the thread's next request does not wait": (_SQLALCHEMY, "next_request and Zk"),
     "sqlalchemy: a migration's session keeps a lock": (_SQLALCHEMY, "of_a_migration"),
     "sqlalchemy: a session is abandoned during a statement": (_SQLALCHEMY, "in_use_after_an_error"),
+    "sqlalchemy: a batch's last row count frees the lock": (_SQLALCHEMY, "batch_whose"),
+    "sqlalchemy: a text's last row count frees the lock": (_SQLALCHEMY, "batch_whose"),
+    "sqlalchemy: a late write to the lock's file commits": (_SQLALCHEMY, "stands_in"),
+    "sqlalchemy: a timely write to the lock's file fails": (_SQLALCHEMY, "stands_in"),
+    "unique: a retry loses its place": (_WORKERS, "id_again"),
+    "unique: a requeued task loses its place": (_WORKERS, "late and requeue"),
+    "unique: a killed task keeps its place": (_WORKERS, "redis-end-die"),
+    "unreserve: a pause is freed": ("tests/recipes/reservation/test_commands.py", "no_pause"),
     "signals: one that its handler then ignores stops no job": (_SIGNALS, "ancestor and second"),
     "signals: one that the command ignores stops its job": (_SIGNALS, "to_run-ignores-"),
     "signals: each poll lists all threads": ("tests/cli/run/test_processes.py", "test"),
@@ -189,6 +198,14 @@ def likely(mutant: Mutant) -> list[str]:
         return ["tests/stores/sql/test_mysql_rosters.py"]
     if mutant.name.startswith("collections: "):
         return ["tests/cli/test_collections.py"]
+    if mutant.name.startswith("core: "):
+        return ["tests/lock/test_kept.py", "-k", "Connections"]
+    if mutant.name.startswith("old rows: "):
+        return ["tests/stores/sql/test_old_rows.py"]
+    if mutant.name.startswith("attempts: "):
+        return ["tests/stores/sql/test_failed_attempts.py"]
+    if mutant.name.startswith("unique: "):
+        return ["tests/celery/test_sending.py"]
     if mutant.name.startswith("timer: "):
         return [_EDITS]
     if mutant.edits[0][0].startswith("zkcoord/_stores/leases/shared/"):
