@@ -4,6 +4,7 @@ MySQL itself: ``python -m tests.tools.full mysql``.
 Unlike MariaDB, it does not notice a closed socket while a statement waits for a table.
 """
 
+import asyncio
 import os
 import re
 import ssl
@@ -13,7 +14,8 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from sqlalchemy import create_engine
+from sqlalchemy import create_engine, text
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from tests.support.checks import (
     batches,
@@ -33,7 +35,7 @@ from tests.support.checks.token_floor import check_released_rows
 from tests.support.plugins.fixtures import ROOT
 from tests.support.servers.databases import MySql, find_program
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
-from zkcoord import ConfigError, SqlLock
+from zkcoord import AsyncSqlLock, ConfigError, SqlLock
 
 pytestmark = [pytest.mark.timing, pytest.mark.timeout(900)]
 
@@ -95,6 +97,24 @@ class TestOldRows(old_rows.Checks):
     @pytest.fixture
     def lock(self, tmp_path):
         return lambda name="a": SqlLock(f"/{name}", client=f"sqlite:///{tmp_path}/locks.db", lease=PATIENCE_S)
+
+
+def test_an_async_driver_may_autocommit_and_be_cancelled_under_a_lock(mysql, tmp_path):
+    async def main():
+        engine = create_async_engine(f"mysql+aiomysql://root@127.0.0.1:{mysql.port}/shop")
+        lock = AsyncSqlLock("/a", client=f"sqlite:///{tmp_path}/locks.db", lease=PATIENCE_S)
+        async with engine.execution_options(isolation_level="AUTOCOMMIT").connect() as connection, lock:
+            await connection.execute(text("CREATE TABLE visit (id INTEGER)"))
+            await connection.execute(text("INSERT INTO visit VALUES (1)"))
+        async with AsyncSession(engine) as session:
+            assert 1 == await session.scalar(text("SELECT id FROM visit"))
+            with pytest.raises(TimeoutError):
+                async with lock, asyncio.timeout(0):
+                    await session.execute(text("SELECT id FROM visit"))
+        await engine.dispose()
+
+    pytest.importorskip("aiomysql")
+    asyncio.run(main())
 
 
 class TestSafeCommits(safe_commits.Checks):

@@ -1,14 +1,15 @@
 """A plain lock under which a Core connection of SQLAlchemy has written lasts until that transaction ends."""
 
 import asyncio
+import inspect
 import sys
-from unittest.mock import create_autospec
+from unittest.mock import Mock, create_autospec, patch
 
 import pytest
 from sqlalchemy import Connection, exc, select, text, update
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from tests.stores.sql.keeping import each_server, each_store, on_sqlite
+from tests.stores.sql.keeping import each_server, each_store, lose, on_sqlite
 from tests.stores.sql.keeping import engine as engine
 from tests.stores.sql.keeping import impatient as impatient
 from tests.stores.sql.keeping import lock as lock
@@ -16,8 +17,9 @@ from tests.stores.sql.keeping import servers as servers
 from tests.support.checks import kept_by_connections
 from tests.support.checks.kept_by_connections import DEPOSIT, purse, state
 from tests.support.checks.kept_by_connections import connection as connection
-from tests.support.waiting import PATIENCE_S, in_thread
+from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import AcquireTimeoutError
+from zkcoord._lock.database import waits
 
 pytestmark = [pytest.mark.system, pytest.mark.servers("embedded")]
 
@@ -62,6 +64,48 @@ def test_an_async_connection_keeps_the_lock(engine, connection, lock, driver):
     asyncio.run(main())
 
     assert (1, False) == state(engine, lock)
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_a_prepared_transaction_commits_and_frees_its_lock(engine, connection, lock, is_lost):
+    begun = connection.begin_twophase()
+    with lock(max_hold=3600) as grant:
+        connection.execute(DEPOSIT)
+        begun.prepare()
+    assert lock().queue()
+    if is_lost:
+        lose(grant)
+
+    begun.commit()
+
+    wait_until(lambda: (1, False) == state(engine, lock))
+
+
+def test_a_cancelled_request_of_zkcoord_drops_the_connection(connection, lock, monkeypatch):
+    with lock():
+        connection.execute(DEPOSIT)
+    monkeypatch.setattr(waits.RowLimit, "set", Mock(side_effect=asyncio.CancelledError))
+
+    with pytest.raises(asyncio.CancelledError):
+        connection.execute(DEPOSIT)
+
+    assert connection.invalidated
+    connection.rollback()
+    assert not lock().queue()
+
+
+@on_sqlite
+@pytest.mark.parametrize("autospec", [None, True])
+def test_a_first_lock_under_a_mock_does_not_switch_keeping_off(connection, lock, monkeypatch, autospec):
+    monkeypatch.setattr(Connection, "execute", inspect.unwrap(Connection.execute))
+    with patch.object(Connection, "execute", autospec=autospec) as execute, lock():
+        connection.execute(DEPOSIT)
+    execute.assert_called_once_with(*[connection] * bool(autospec), DEPOSIT)
+
+    with lock():
+        connection.execute(DEPOSIT)
+
+    assert lock().queue()
 
 
 def test_a_waiter_is_told_which_connection_keeps_the_lock(connection, lock, impatient):

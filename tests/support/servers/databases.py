@@ -217,6 +217,7 @@ class Postgres(Database):
             "fsync": "off",
             "shared_buffers": "8MB",
             "max_connections": "200",
+            "max_prepared_transactions": "2",
         }
         more = [text for name, value in settings.items() for text in ("-c", f"{name}={value}")]
         return [str(Path(self.program).resolve()), "-D", "data", "-p", str(self.port), *more]

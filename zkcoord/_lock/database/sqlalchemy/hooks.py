@@ -34,6 +34,9 @@ FOLLOWED = "_zkcoord_statements"
 #: Where a connection has the last of its transactions that a session has joined, weakly.
 _JOINED = "_zkcoord_joined"
 
+#: Marks the wrappers of a connection's methods, and so those that others put around them.
+_IS_HOOK = "_zkcoord_is_hook"
+
 #: The last stands for 2.0: the sessions of 1.4 do not pass ``Connection.execute``.
 _NEEDED = (
     ("SessionTransaction", "_connection_for_bind"),
@@ -74,7 +77,7 @@ def _connecting(method: Callable[..., Any], on_use: _OnUse) -> Callable[..., Any
     @wraps(method)
     def wrapper(transaction: Any, bind: Any, *arguments: Any, **keywords: Any) -> Any:
         is_new = bind not in getattr(transaction, "_connections", (bind,)) and transaction.parent is None
-        begins = is_new and not (hasattr(bind, "in_transaction") and bind.in_transaction())
+        begins = is_new and not (hasattr(type(bind), "in_transaction") and bind.in_transaction())
         before = clock.now()  # a listener may read, and then lock
         connection = method(transaction, bind, *arguments, **keywords)
         if begins:
@@ -114,15 +117,15 @@ def is_joined(connection: Any) -> bool:
 
 
 def hook_connections(on_statement: _OnStatement) -> None:
-    """From now on, pass on each statement that may concern a lock."""
+    """From now on, pass on each statement that may concern a lock. The end of a test's patch can remove a hook."""
     kind: Any = getattr(sys.modules["sqlalchemy"], "Connection", None)  # not in 1.4, or during the import
     with _hooking:
-        if kind is None or hasattr(kind, FOLLOWED):
-            return
-        setattr(kind, FOLLOWED, None)
-        kind.execute = _following(kind.execute, partial(_execute, on_statement))
-        kind.exec_driver_sql = _following(kind.exec_driver_sql, partial(_execute, on_statement))
-        kind.scalar = _following(kind.scalar, _scalar)
+        for name in ("execute", "exec_driver_sql", "scalar") if kind else ():
+            method = getattr(kind, name)
+            if not hasattr(method, _IS_HOOK):  # a mock has each attribute, and so stays as it is
+                follow = _scalar if name == "scalar" else partial(_execute, on_statement)
+                setattr(kind, FOLLOWED, None)
+                setattr(kind, name, _following(method, follow))
 
 
 def _following(method: Callable[..., Any], follow: Callable[..., Any]) -> Callable[..., Any]:
@@ -133,7 +136,9 @@ def _following(method: Callable[..., Any], follow: Callable[..., Any]) -> Callab
 
     # SQLAlchemy's warnings name the first frame of another package. Outside a lock, that must stay the program's.
     names = {"__name__": method.__module__, "latest": latest}
-    return wraps(method)(FunctionType(wrapper.__code__, names, closure=wrapper.__closure__))
+    hook = wraps(method)(FunctionType(wrapper.__code__, names, closure=wrapper.__closure__))
+    setattr(hook, _IS_HOOK, True)
+    return hook
 
 
 def _execute(

@@ -56,6 +56,9 @@ class OfConnection(Transaction):
 
     noun = "connection"
 
+    #: Then its commit is not checked: other databases may have made theirs, and PostgreSQL allows no query.
+    _is_prepared = False
+
     def __init__(self, root: Any) -> None:
         super().__init__(root)
         try:
@@ -79,11 +82,12 @@ class OfConnection(Transaction):
             # It has ended. If the release after its commit is cancelled, a block rolls back, and that would warn.
             if name != "rollback":
                 end()
-        elif name in ("rollback", "close"):
+        elif name in ("rollback", "close") or self._is_prepared:
             self._close(end)
         else:
             try:
                 self._commit(end)
+                self._is_prepared = name == "prepare"
             finally:
                 if not root.is_active:
                     self._close(lambda: None)

@@ -10,7 +10,7 @@ from contextlib import suppress
 from math import inf
 from typing import Any
 
-from zkcoord._lock.database.connections import has_snapshot
+from zkcoord._lock.database.connections import bypassing, has_snapshot
 from zkcoord._runtime import clock
 from zkcoord.errors import ConfigError
 
@@ -62,4 +62,5 @@ def check_snapshot(connection: Any, granted_at: float) -> None:
 def ask_for_snapshot(connection: Any) -> bool:
     """Return whether the database says that a transaction may not see later commits."""
     driver = connection.connection.dbapi_connection
-    return has_snapshot(driver, connection.dialect.name, trusts_serializable=True)
+    with bypassing(connection):
+        return has_snapshot(driver, connection.dialect.name, trusts_serializable=True)

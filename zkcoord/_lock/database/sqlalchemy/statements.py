@@ -13,6 +13,7 @@ from typing import Any
 from weakref import proxy
 
 from zkcoord._lock.database import waits
+from zkcoord._lock.database.connections import bypassing
 from zkcoord._lock.database.kept import Keeper
 from zkcoord._lock.database.sqlalchemy.hooks import FOLLOWED
 from zkcoord._lock.database.sqlalchemy.idleness import Idleness
@@ -125,6 +126,10 @@ class Statements:
 
     def _on_cursor(self, use: Callable[[Any], None]) -> None:
         """In a broken transaction, it is the program's own statement that reports the error."""
-        if not self._connection.invalidated:
-            with signals.ignoring_errors(), closing(self._connection.connection.cursor()) as cursor:
+        if not (connection := self._connection).invalidated:
+            with (
+                signals.ignoring_errors(),
+                bypassing(connection),
+                closing(connection.connection.cursor()) as cursor,
+            ):
                 use(cursor)
