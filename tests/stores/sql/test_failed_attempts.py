@@ -10,11 +10,11 @@ import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager, nullcontext, suppress
 from functools import partial, wraps
 
 import pytest
-from sqlalchemy import ForeignKey, create_engine, insert, orm, select, text, update
+from sqlalchemy import ForeignKey, create_engine, event, insert, orm, select, text, update
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Mapped, Session, mapped_column
 
@@ -296,6 +296,43 @@ def test_a_failed_flush_is_a_change(play, rows):
 
     play("job", "Session", work)
     assert ["named"] == rows()
+
+
+@pytest.mark.parametrize("loop", ["job", "scheduler"])
+def test_a_savepoint_as_the_first_use_is_no_block_of_begin(play, rows, loop):
+    def write_in_a_savepoint(session, name):
+        with session.begin_nested():
+            write(session, name)
+
+    assert play(loop, "Session", failing_once(write_in_a_savepoint)) is None
+    assert ["attempt 2"] == rows()
+
+
+def test_what_an_earlier_attempt_has_begun_is_not_the_callers(play, rows):
+    def work(session, number):
+        read(session)
+        if number > 1:
+            write(session, f"attempt {number}")
+        if number < 3:
+            raise OutageError
+        session.commit()
+
+    assert play("job", "Session", work) is None
+    assert ["attempt 3"] == rows()
+
+
+@pytest.mark.parametrize("has_caller", [False, True])
+@pytest.mark.parametrize("sql", ["SELECT * FROM entry FOR UPDATE", "INSERT INTO entry (name) VALUES (NULL)"])
+def test_locked_rows_and_a_broken_transaction_are_ended_if_they_are_the_calls(play, events, sql, has_caller):
+    def work(session, number):
+        are_open.append(session.in_transaction())
+        if number == 1:
+            session.execute(text(sql))
+            raise OutageError
+
+    are_open = []
+    assert play("job", "Session", work, before=read if has_caller else bool) is None
+    assert ([has_caller] * 2, [ROLLED_BACK] * (not has_caller)) == (are_open, events())
 
 
 def test_a_core_connection_does_not_count(loops, engine, rows, events):
@@ -760,7 +797,106 @@ def test_a_transaction_that_another_task_begins_during_the_attempt_is_not_its_ow
     assert "request" in rows()
 
 
+@pytest.mark.parametrize("loop", ["job", "queue"])
+@pytest.mark.parametrize("closes", [False, True])
+def test_the_next_request_of_a_pools_thread_keeps_its_rows(loops, engine, rows, loop, closes):
+    session, is_halfway, is_retried = (
+        orm.scoped_session(orm.sessionmaker(engine)),
+        threading.Event(),
+        threading.Event(),
+    )
+
+    def request():
+        session.add(Entry(name="debit"))
+        is_halfway.set()
+        is_retried.wait(PATIENCE_S)
+        session.add(Entry(name="credit"))
+        session.commit()
+
+    async def work(number):
+        if number == 1:
+            await asyncio.to_thread(lambda: (read(session), closes and session.close()))
+            requests.append(asyncio.create_task(asyncio.to_thread(request), context=contextvars.Context()))
+            while not is_halfway.is_set():
+                await asyncio.sleep(0.001)
+            raise OutageError
+
+    async def main():
+        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
+        try:
+            with nullcontext() if closes else suppress(OutageError):  # no direct retry beside another user
+                await loops.run_async(loop, work)
+        finally:
+            is_retried.set()
+        await requests[0]
+
+    requests = []
+    asyncio.run(main())
+    assert ["credit", "debit"] == rows()
+
+
+LATE_IMPORT = """
+import sys
+from functools import cache
+from zkcoord.recipes import WorkQueue, once
+from zkcoord.testing import EmbeddedServer
+import zkcoord
+
+@cache
+def session():
+    from sqlalchemy import create_engine, orm
+    return orm.Session(create_engine(sys.argv[1]))
+
+def work(name):
+    session().connection().exec_driver_sql(f"INSERT INTO entry (name) VALUES ('{name}')")
+    if name == "fails":
+        raise OSError
+
+def handle(item):
+    if item.attempt == 2:
+        return queue.stop()
+    work(item.data.decode())
+
+with EmbeddedServer() as server, zkcoord.Coordinator(server.hosts) as client:
+    if sys.argv[2] == "queue":
+        with WorkQueue("/queue", client=client) as queue:
+            queue.put_many([b"acknowledged", b"fails"])
+            queue.run(handle)
+    else:
+        try:
+            once("/job", slot="day", retry_delay=0, client=client)(work)("fails")
+        except OSError as error:
+            print(*error.__notes__)
+    session().commit()
+"""
+
+
+@pytest.mark.parametrize(("loop", "stored"), [("queue", ["acknowledged", "fails"]), ("job", ["fails"])])
+def test_a_call_that_imports_the_orm_loses_no_row_and_is_not_repeated_here(engine, rows, loop, stored):
+    command = [sys.executable, "-c", LATE_IMPORT, engine.url.render_as_string(False), loop]
+    done = subprocess.run(command, capture_output=True, text=True, check=True)
+
+    assert stored == rows()
+    assert (loop == "job") == ("the call has imported the ORM" in done.stdout)
+
+
 # --- asyncio
+
+
+def test_a_large_async_session_is_reloaded_in_a_few_queries(loops, engine):
+    async def main():
+        async with async_session(engine) as session:
+            await session.execute(insert(Entry), [{"name": "article"}] * 1200)
+            articles = (await session.scalars(select(Entry))).all()
+            await session.commit()
+            event.listen(
+                session.sync_session, "do_orm_execute", lambda state: queries.append(state.is_select)
+            )
+            await loops.run_async("job", lambda number: session.run_sync(failing_once(), number))
+            return {one.name for one in articles}
+
+    queries = []
+    assert ({"article"}, 3) == (asyncio.run(main()), sum(queries))
 
 
 def test_the_objects_of_an_async_session_stay_loaded(loops, engine, rows):

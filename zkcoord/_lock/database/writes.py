@@ -8,7 +8,7 @@ _FROM = re.compile(r"(?i)\bfrom\b")
 #: A second statement, or a function in place of a table.
 _MORE = re.compile(r'(?i);\s*\S|\bfrom\s++[\w."]++\s*+\(')
 _CHANGES = re.compile(r"(?i)\b(?:insert|update|delete|merge)\b")
-_LOCKS_ROWS = re.compile(r"(?i)\bfor\s+(?:update|share)\b|\bin\s+share\s+mode\b")
+_LOCKS_ROWS = re.compile(r"(?i)\bfor\s+(?:no\s+key\s+|key\s+)?(?:update|share)\b|\bin\s+share\s+mode\b")
 
 #: The verbs of savepoints.
 SAVEPOINTS = "savepoint", "release", "rollback"
@@ -51,6 +51,14 @@ def is_change(verb: str, sql: str) -> bool:
     return verb not in _READS or (has_more and bool(_CHANGES.search(sql)))
 
 
+def locks_rows(sql: str) -> bool:
+    """Return whether a query locks its rows."""
+    text = sql.lower()
+    return ("update" in text or "share" in text) and bool(
+        _LOCKS_ROWS.search(sql)
+    )  # the search takes far longer
+
+
 def reads_snapshot(verb: str, sql: str) -> bool:
     """For MySQL, where a query that locks its rows gets the newest ones."""
-    return verb in ("select", "with") and bool(_FROM.search(sql)) and not _LOCKS_ROWS.search(sql)
+    return verb in ("select", "with") and bool(_FROM.search(sql)) and not locks_rows(sql)

@@ -11,6 +11,8 @@ zkcoord acts only on such a session, and only where it swallows the error:
 | began before it               | raise                                   | roll back, go on    |
 | is shared; see `_why_shared`  | raise                                   | log an error, go on |
 
+A transaction without changes is rolled back where the table allows it, if it has locked rows or an error has broken it.
+
 Whole transactions are judged, never single changes. Core connections do not count. SQLAlchemy is never imported here.
 """
 
@@ -18,12 +20,12 @@ import sys
 from collections.abc import Callable, Iterable
 from functools import cache, wraps
 from typing import Any, NamedTuple, Self
-from weakref import WeakSet
+from weakref import WeakSet, ref
 
 from zkcoord._lock.database.sqlalchemy.keeping import hook
 from zkcoord._lock.database.sqlalchemy.marks import Mark, Trail, current_mark
 from zkcoord._lock.database.sqlalchemy.owners import OfSession
-from zkcoord._lock.database.sqlalchemy.sessions import will_commit, would_flush
+from zkcoord._lock.database.sqlalchemy.sessions import all_sessions, will_commit, would_flush
 from zkcoord._lock.shared_thread import Request, current_request
 
 #: Where a session's outermost transaction has the mark under which it began.
@@ -31,6 +33,9 @@ _BEGAN = "_zkcoord_began"
 
 #: Set on one that had changes when some work ended that will not come again.
 _FINISHED = "_zkcoord_has_finished_work"
+
+#: Set on one with a savepoint. If that came first, SQLAlchemy gives it the origin of ``session.begin()``.
+_NESTS = "_zkcoord_has_had_a_savepoint"
 
 
 class Left(NamedTuple):
@@ -41,13 +46,20 @@ class Left(NamedTuple):
 
 
 class SessionChanges:
-    """Follows the sessions that one call uses, until `close`. It has a `Mark`, but is no lock, and keeps nothing."""
+    """
+    Follows the sessions that a call uses, from each entry until `close`. The attempts of a direct call share one.
+
+    It has a `Mark`, but is no lock, and keeps nothing.
+    """
 
     _may_be_kept = False  # as a `Mark` asks of a grant
     _mark: Mark | None = None
+    _is_blind = False  # the call has begun before the ORM was imported
+    _own: frozenset[ref[Any]] = frozenset()  # the transactions that its attempts have begun
 
     def __enter__(self) -> Self:
-        if hasattr(sys.modules.get("sqlalchemy.orm"), "Session"):  # another thread may be importing it
+        self._is_blind = not _has_orm()
+        if not self._is_blind:
             hook()
             _note_beginnings(sys.modules["sqlalchemy.orm"].SessionTransaction)
             self._mark = Mark(self)
@@ -59,20 +71,37 @@ class SessionChanges:
 
     def close(self) -> None:
         """From now on, nothing is `left`."""
-        if (mark := self._mark) is not None:
-            self._mark = None
+        for root in self._unseen():
+            vars(root)[_FINISHED] = True
+        mark, self._mark, self._is_blind = self._mark, None, False
+        if mark is not None:
             mark.close()
+
+    def _unseen(self) -> list[Any]:
+        """Return the transactions that the call may have used, if it has imported the ORM itself."""
+        return _roots(all_sessions()) if self._is_blind and _has_orm() else []
 
     def left(self, *, has_caller: bool) -> list[Left]:
         """Apply the table. `has_caller`: its middle column."""
         if (mark := self._mark) is None:
-            return []
+            return [
+                Left(root.session, "is unknown, since the call has imported the ORM")
+                for root in self._unseen()
+            ]
         found = []
         for root in _roots(mark.owners()):
-            if _has_changes(root, mark) and not _ends_elsewhere(root):
-                is_callers = root in self._of_callers or (has_caller and not _began_under(root, mark))
-                why = _why_shared(root, mark) or ("is its caller's" if is_callers else "")
-                found.append(Left(root.session, why))
+            if _is_under(vars(root).get(_BEGAN), mark):
+                self._own |= {ref(root)}
+            is_own, transaction = ref(root) in self._own, OfSession.of(root)
+            # The call may have ended its own, and another request have begun this one.
+            is_used = transaction.has_written(mark) or any(
+                _is_under(one, mark) for one in list(transaction.users.values())
+            )
+            if (is_own or is_used) and not _ends_elsewhere(root):
+                is_callers = root in self._of_callers or (has_caller and not is_own)
+                why = _why_shared(root, is_own) or ("is its caller's" if is_callers else "")
+                if _has_changes(root, mark) or (transaction.is_in_the_way and not why):
+                    found.append(Left(root.session, why))
         return found
 
 
@@ -84,7 +113,7 @@ def note_finished() -> None:
     for trail in around:
         for root in _roots_of(trail):
             # The calls around it also see the sessions of the workers beside it.
-            is_beside = any(one.trail not in around for one in _other_users(root).values())
+            is_beside = any(one and one.trail not in around for one in _other_users(root).values())
             if (trail is mark.trail or not is_beside) and _has_changes(root):
                 vars(root)[_FINISHED] = True
 
@@ -100,13 +129,12 @@ def _has_changes(root: Any, mark: Mark | None = None) -> bool:
     return not session._is_clean() and would_flush(session)
 
 
-def _began_under(root: Any, mark: Mark) -> bool:
-    began: Mark | None = vars(root).get(_BEGAN)
-    chain = () if began is None else began.chain()
+def _is_under(inner: Mark | None, mark: Mark) -> bool:
+    chain = () if inner is None else inner.chain()
     return any(one.trail is mark.trail and one.number >= mark.number for one in chain)
 
 
-def _why_shared(root: Any, mark: Mark) -> str:
+def _why_shared(root: Any, is_own: bool) -> str:
     """Return what a rollback would destroy besides the call's changes; empty if nothing is known."""
     session = root.session
     if _FINISHED in vars(root):
@@ -116,7 +144,9 @@ def _why_shared(root: Any, mark: Mark) -> str:
     if session.is_active and not will_commit(session):
         return "has joined that of a Connection, as in a test"
     # After a rollback inside such a block, each later use of the session would fail.
-    if root.origin.name == "BEGIN" or (session.in_nested_transaction() and not _began_under(root, mark)):
+    if (root.origin.name == "BEGIN" or session.in_nested_transaction()) and not (
+        is_own and _NESTS in vars(root)
+    ):
         return "comes from session.begin() or begin_nested()"
     return ""
 
@@ -128,18 +158,22 @@ def _ends_elsewhere(root: Any) -> bool:
     return bool(others) and len(others) == len(users) and is_sure
 
 
-def _other_users(root: Any) -> dict[Request, Mark]:
-    """Return the other requests that have used it, and may still run under the lock or call in which they did."""
+def _other_users(root: Any) -> dict[Request, Mark | None]:
+    """Return the other requests that have used it, and may still run: under the same lock or call, if they had one."""
     own = current_request()
     return {
         request: mark
         for request, mark in list(OfSession.of(root).users.items())
         if request != own and request.is_running is not False
-        if mark and any(one.trail.grants for one in mark.chain())
+        if (any(one.trail.grants for one in mark.chain()) if mark else request.is_running)
     }
 
 
 # --- finding transactions
+
+
+def _has_orm() -> bool:
+    return hasattr(sys.modules.get("sqlalchemy.orm"), "Session")  # another thread may be importing it
 
 
 def _roots(owners: Iterable[Any]) -> list[Any]:
@@ -162,5 +196,7 @@ def _note_beginnings(kind: Any) -> None:
         begin(transaction, *arguments, **keywords)
         if transaction.parent is None and (mark := current_mark()):
             vars(transaction)[_BEGAN] = mark
+        elif transaction.nested:
+            vars(transaction.parent)[_NESTS] = True
 
     kind.__init__ = wrapper

@@ -28,6 +28,9 @@ _OnUse = Callable[[Any, Any], None]
 #: Gets a ``Connection``, a statement, and the call that runs it. Returns the result.
 _OnStatement = Callable[[Any, object, Callable[[], Any]], Any]
 
+#: Where an owner has the `Transaction` that was last used under a lock.
+KEY = "_zkcoord_transaction"
+
 #: Where a connection has the `Statements` of the transaction that has used it last. In tests, sessions share one.
 FOLLOWED = "_zkcoord_statements"
 
@@ -95,7 +98,7 @@ def _attaching(method: Callable[..., Any], on_use: _OnUse) -> Callable[..., Any]
     @wraps(method)
     def wrapper(session: Any, *arguments: Any, **keywords: Any) -> Any:
         result = method(session, *arguments, **keywords)
-        if keepers or latest.get():
+        if latest.get() or KEY in session.__dict__:
             on_use(session, None)
         return result
 

@@ -11,11 +11,10 @@ SQLAlchemy is never imported here.
 from collections.abc import Callable
 from typing import Any
 
-from zkcoord._lock.database.sqlalchemy.hooks import FOLLOWED, hook_connections, hook_sessions, is_joined
+from zkcoord._lock.database.sqlalchemy.hooks import FOLLOWED, KEY, hook_connections, hook_sessions, is_joined
 from zkcoord._lock.database.sqlalchemy.marks import Mark, current_mark
 from zkcoord._lock.database.sqlalchemy.owners import OfConnection, OfSession
 from zkcoord._lock.database.sqlalchemy.results import needs_commit
-from zkcoord._lock.database.sqlalchemy.transaction import KEY
 from zkcoord._lock.database.tied import Tied
 from zkcoord.errors import ConfigError
 

@@ -5,8 +5,9 @@ from functools import cache, partial, partialmethod
 from typing import Any
 
 from zkcoord._lock.database.sqlalchemy.commits import check_commit, listening_last
+from zkcoord._lock.database.sqlalchemy.hooks import KEY
 from zkcoord._lock.database.sqlalchemy.sessions import will_commit, would_flush
-from zkcoord._lock.database.sqlalchemy.transaction import KEY, Transaction
+from zkcoord._lock.database.sqlalchemy.transaction import Transaction
 from zkcoord._lock.database.tied import Tied
 from zkcoord._runtime.private_names import warn_missing
 from zkcoord.errors import ConfigError

@@ -6,13 +6,19 @@ the time limits of its own statements.
 """
 
 import sys
+from collections import defaultdict
+from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
-from zkcoord._runtime import clock, signals
+from zkcoord._runtime import signals
 
-#: Seconds for the rollback of an ``AsyncSession``. No further object is reloaded after half of them.
+#: Seconds for each request of an ``AsyncSession``: its rollback, and each query that reloads objects.
 LIMIT_S = 10.0
+
+#: How many objects one query reloads.
+_BATCH = 500
 
 
 def roll_back_session(session: Any) -> bool:
@@ -28,11 +34,19 @@ async def roll_back_session_async(session: Any) -> bool:
     """As `roll_back_session`, also for the session within an ``AsyncSession``."""
     if not _is_awaited(session):
         return roll_back_session(session)
-    root, timeout = session.get_transaction(), sys.modules["asyncio"].timeout
+    root = session.get_transaction()
+    loaded = [(one, set(vars(one))) for one in session.identity_map.values()]
     with signals.ignoring_errors():
-        # After one cancellation, a driver may wait for the server to confirm it.
-        async with timeout(LIMIT_S * 1.1), timeout(LIMIT_S):
-            await sys.modules["sqlalchemy.util"].greenlet_spawn(_roll_back_and_reload, session)
+        await _awaited(session.rollback)
+        try:
+            for query in _reloads(session, loaded):
+                with suppress(sys.modules["sqlalchemy.exc"].InvalidRequestError):  # its row is gone
+                    await _awaited(query)
+        finally:
+            if (reads := session.get_transaction()) is not None:
+                await _awaited(
+                    reads.close
+                )  # unlike the session's methods, this neither expires nor detaches objects
     return root is None or session.get_transaction() is not root
 
 
@@ -41,19 +55,28 @@ def _is_awaited(session: Any) -> bool:
     return find is not None and find(session) is not None
 
 
-def _roll_back_and_reload(session: Any) -> None:
-    """A rollback expires all objects, and under asyncio they cannot load themselves. The oldest come first."""
-    until, sqlalchemy = clock.now() + LIMIT_S / 2, sys.modules["sqlalchemy"]
-    loaded = [
-        (one, [name for name in sqlalchemy.inspect(one).mapper.attrs.keys() if name in vars(one)])  # noqa: SIM118
-        for one in session.identity_map.values()
-    ]
-    session.rollback()
-    try:
-        for one, names in loaded:
-            if names and one in session and clock.now() < until:
-                with suppress(sqlalchemy.exc.InvalidRequestError):  # its row is gone
-                    session.refresh(one, names)
-    finally:
-        if (reads := session.get_transaction()) is not None:
-            reads.close()  # unlike the session's methods, this neither expires nor detaches them
+async def _awaited(request: Callable[[], object]) -> None:
+    timeout = sys.modules["asyncio"].timeout
+    # After one cancellation, a driver may wait for the server to confirm it.
+    async with timeout(LIMIT_S * 1.1), timeout(LIMIT_S):
+        await sys.modules["sqlalchemy.util"].greenlet_spawn(request)
+
+
+def _reloads(session: Any, loaded: list[tuple[Any, set[str]]]) -> Iterator[Callable[[], object]]:
+    """
+    Yield the queries that give objects the attributes back that they had.
+
+    A rollback expires all of them, and under asyncio they cannot load themselves.
+    """
+    sqlalchemy, keys = sys.modules["sqlalchemy"], defaultdict(list)
+    states = [(sqlalchemy.inspect(one), names) for one, names in loaded if one in session]
+    for state, _ in states:
+        if len(state.identity) == 1:
+            keys[state.mapper].append(state.identity[0])
+    for mapper, values in keys.items():
+        for at in range(0, len(values), _BATCH):
+            query = sqlalchemy.select(mapper).where(mapper.primary_key[0].in_(values[at : at + _BATCH]))
+            yield partial(lambda query: session.scalars(query).unique().all(), query)
+    for state, names in states:
+        if missing := list(names & state.unloaded):
+            yield partial(session.refresh, state.object, missing)

@@ -81,16 +81,19 @@ def own_connections(session: Any) -> list[Any]:
     return [connection for connection in is_own if is_own[connection]]
 
 
-def joined_connections() -> Iterator[Any]:
-    """Yield the connections whose transaction an open session has joined, and did not begin."""
+def all_sessions() -> list[Any]:
+    """Return those of the process, for what has happened before they were followed."""
     try:
         everyone = sys.modules["sqlalchemy.orm.session"]._sessions.valuerefs()
     except AttributeError:
-        warn_missing(
-            "sqlalchemy", "orm.session._sessions", "notice a test's transaction from before the first lock"
-        )
-        return
-    for session in [session for weak in everyone if (session := weak()) is not None]:
+        warn_missing("sqlalchemy", "orm.session._sessions", "notice a transaction from before the first lock")
+        return []
+    return [session for weak in everyone if (session := weak()) is not None]
+
+
+def joined_connections() -> Iterator[Any]:
+    """Yield the connections whose transaction an open session has joined, and did not begin."""
+    for session in all_sessions():
         with suppress(ConfigError):
             yield from (one for one, begun, commits in _parts(session) if not _is_own(one, begun, commits))
 

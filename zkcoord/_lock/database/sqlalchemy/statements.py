@@ -20,7 +20,7 @@ from zkcoord._lock.database.sqlalchemy.idleness import Idleness
 from zkcoord._lock.database.sqlalchemy.marks import Mark, Trail
 from zkcoord._lock.database.sqlalchemy.old_rows import OldRows, may_read_old_rows
 from zkcoord._lock.database.sqlalchemy.results import is_committed, is_idle, sql_of
-from zkcoord._lock.database.writes import is_change, verb_of
+from zkcoord._lock.database.writes import is_change, locks_rows, verb_of
 from zkcoord._runtime import clock, signals
 
 
@@ -39,11 +39,13 @@ class Statements:
 
     Attributes:
         first_write_at: when the first write ended; infinite until then.
+        is_in_the_way: whether it has locked rows by a query, or an error has left it unusable.
         old_rows: what it has read from MySQL's snapshot; None if that is not followed.
     """
 
     def __init__(self, connection: Any, keeper: Keeper, idleness: Idleness, sees_reads: bool) -> None:
         self.first_write_at = inf
+        self.is_in_the_way = False
         self._connection = proxy(connection)
         self.keeper = keeper
         self.old_rows = (
@@ -76,6 +78,9 @@ class Statements:
             try:
                 result = execute()
             except Exception as error:
+                self.is_in_the_way |= (
+                    self._connection.invalidated or self._connection.dialect.name == "postgresql"
+                )
                 if self.old_rows:
                     self.old_rows.raise_first_error(error)
                 waits.explain_wait(error, self.keeper)
@@ -99,6 +104,7 @@ class Statements:
             if old_rows and sql.strip("; \n").lower() == verb:  # of no savepoint
                 old_rows.note_end()
         elif not is_change(verb, sql):
+            self.is_in_the_way |= locks_rows(sql)
             if old_rows and (self._mark or self.keeper.kept):  # it may take a kept lock again
                 old_rows.note_read(verb, sql)
         elif is_committed(self._connection, verb, sql, result):  # with all before it

@@ -16,6 +16,7 @@ from zkcoord._lock.database import waits
 from zkcoord._lock.database.connections import await_in_greenlet
 from zkcoord._lock.database.kept import Keeper
 from zkcoord._lock.database.sqlalchemy.commits import check_held
+from zkcoord._lock.database.sqlalchemy.hooks import KEY
 from zkcoord._lock.database.sqlalchemy.idleness import Idleness
 from zkcoord._lock.database.sqlalchemy.marks import Mark
 from zkcoord._lock.database.sqlalchemy.old_rows import OldRows
@@ -25,9 +26,6 @@ from zkcoord._lock.identity import running_task
 from zkcoord._lock.shared_thread import Request, current_request
 from zkcoord._runtime.loops import off_loop
 from zkcoord.errors import ConfigError, GrantLostError
-
-#: Where an owner has the `Transaction` that was last used under a lock.
-KEY = "_zkcoord_transaction"
 
 #: How many a transaction remembers while it keeps no lock. One that only reads may never end.
 _MOST_REQUESTS = 100
@@ -104,6 +102,11 @@ class Transaction(Keeper):
     def has_written(self, mark: Mark | None) -> bool:
         """Return whether a write under a mark waits for the commit; None = under any."""
         return any(one.has_written(mark) for one in list(self._statements.values()))
+
+    @property
+    def is_in_the_way(self) -> bool:
+        """See `Statements`."""
+        return any(one.is_in_the_way for one in list(self._statements.values()))
 
     # --- its locks
 
