@@ -8,7 +8,8 @@ import pytest
 from celery import Celery, signals
 from kombu.exceptions import OperationalError
 
-from zkcoord import AcquireTimeoutError, ConnectionLostError
+import zkcoord.celery
+from zkcoord import AcquireTimeoutError, ConfigError, ConnectionLostError
 from zkcoord._celery import place
 from zkcoord._runtime import clock
 from zkcoord._runtime.deadline import Deadline
@@ -31,7 +32,8 @@ def broker():
 
 @pytest.fixture
 def build(virtual, memory, use, broker):
-    def send_task(name, *_, task_id, **__):
+    def send_task(name, *_, task_id, **options):
+        broker.options = options
         broker(task_id)
         return app.AsyncResult(task_id)
 
@@ -40,7 +42,7 @@ def build(virtual, memory, use, broker):
     app.send_task = send_task
     options = {"unique": "/reports/{n}", "unique_ttl": timedelta(minutes=1), "unique_until": "end"}
     yield app.task(base=UniqueTask, name="build", shared=False, lazy=False, **options)(report)
-    place._late_releases.cache_clear()  # its thread ends with the virtual time
+    place._late_calls.clear()  # its thread ends with the virtual time
 
 
 def holders():
@@ -216,6 +218,55 @@ def test_the_backend_is_not_asked_about_an_ignored_result(build, monkeypatch):
     second = [build.delay(7), build.delay(7)][1]
 
     assert (True, None) == (second.is_duplicate, second.get())
+
+
+@pytest.mark.parametrize("task_ignores", [False, True])
+def test_no_caller_waits_for_a_result_that_the_holder_does_not_store(build, broker, task_ignores):
+    build.ignore_result = task_ignores
+    build.apply_async([7], ignore_result=True)
+
+    second = build.apply_async([7], ignore_result=False)
+
+    assert (not task_ignores, False) == (second.is_duplicate, broker.options["ignore_result"])
+
+
+def test_a_callback_without_a_key_is_sent_and_does_not_fail_its_parent(build, broker, caplog):
+    with pytest.raises(ConfigError):
+        build.delay({})
+
+    assert build.apply_async([{}], task_id="part", parent_id="other").is_duplicate is False
+    assert (1, ["unique.not_taken"]) == (broker.call_count, events(caplog))
+
+
+@pytest.mark.parametrize("option", ["task_id", "parent_id"])
+def test_in_an_outage_a_send_keeps_to_the_time_limit_of_its_worker(
+    build, virtual, memory, broker, monkeypatch, option
+):
+    monkeypatch.setattr("zkcoord.celery._worker_limits", [])
+    monkeypatch.setattr(Celery, "current_worker_task", build)
+    zkcoord.celery._on_worker(Mock(time_limit=4, soft_time_limit=None))
+    memory.go_down(60)
+    began = virtual.now
+
+    build.apply_async([7], **{option: "other"})
+
+    assert 0.9 < virtual.now - began < 2.1
+    broker.assert_called_once()
+
+
+@pytest.mark.parametrize(("outage_s", "least_s"), [(20, 15), (600, 30)])
+def test_the_end_of_a_process_waits_a_while_for_its_late_releases(build, virtual, memory, outage_s, least_s):
+    build.unique_until = "start"
+    build.push_request(id=build.delay(7).id, args=[7], kwargs={})
+    memory.go_down(outage_s)
+    signals.task_prerun.send(build)
+    build.pop_request()
+    began = virtual.now
+
+    signals.worker_process_shutdown.send(None)
+
+    assert least_s - 0.1 < virtual.now - began < 30.1
+    assert outage_s > 30 or not holders()
 
 
 def test_a_paused_path_raises(build, broker):
