@@ -6,6 +6,7 @@ import sys
 
 import pytest
 
+from tests.support.servers.zookeeper import free_port
 from tests.support.subprocesses import cli
 
 pytestmark = pytest.mark.system
@@ -51,3 +52,22 @@ def test_collector_that_is_turned_off_stays_off(tmp_path):
     assert {"at the start": 0, "first": None, "is as usual": True, "next": None} == after_a_command(
         tmp_path, 0
     )
+
+
+EXPORTER = """
+import gc, os
+from zkcoord.cli import main
+
+usual = gc.get_threshold()
+gc.freeze = lambda: os._exit(0 if usual == gc.get_threshold() else 3)
+main()
+os._exit(4)
+"""
+
+
+def test_the_exporter_collects_as_usual_once_it_serves(tmp_path):
+    (tmp_path / "locks.db").touch()
+    command = [sys.executable, "-c", EXPORTER, "exporter", "--port", str(free_port())]
+    environment = cli.environment(f"sqlite:///{tmp_path}/locks.db")
+
+    assert 0 == subprocess.call(command, env=environment, timeout=cli.END_S)

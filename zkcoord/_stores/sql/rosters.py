@@ -101,7 +101,7 @@ _OF_MYSQL = {
     "after": """SELECT owner, data, coalesce(until, 0) AS until, {now} AS clock
  FROM (SELECT 1) AS one LEFT JOIN zkcoord_locks ON name = :name""",
 }
-#: A description in such a message. None is written by a late request, or for a member that has just left.
+#: A description in such a message. It is written only if that has changed the roster, and its member is still there.
 _MEMBER = (
     "SELECT :n#, 0, '', {expiry}, :d#, '', 0 FROM DUAL WHERE @zkcoord > 0 AND instr(@roster, substr(:n#, 2))"
 )
