@@ -786,6 +786,23 @@ def test_a_session_that_another_job_is_using_is_not_rolled_back(loops, session, 
     assert "other" in rows()
 
 
+def test_a_row_from_between_two_attempts_is_not_the_jobs(loops, session, rows, monkeypatch):
+    def fail(*arguments, real=Job.fail, **keywords):
+        if not session.info.setdefault("failures", []):
+            session.info["failures"].append(in_thread(write, session, "request").result(PATIENCE_S))
+        return real(*arguments, **keywords)
+
+    def work(number):
+        read(session) if number == 1 else write(session, "job")
+        raise OutageError
+
+    monkeypatch.setattr(Job, "fail", fail)
+    with pytest.raises(OutageError):
+        loops.run("job", work)
+    session.commit()
+    assert "request" in rows()
+
+
 def test_a_transaction_that_another_task_begins_during_the_attempt_is_not_its_own(loops, session, rows):
     def work(number):
         contextvars.Context().run(write, session, "request")
@@ -877,7 +894,7 @@ def test_a_call_that_imports_the_orm_loses_no_row_and_is_not_repeated_here(engin
     done = subprocess.run(command, capture_output=True, text=True, check=True)
 
     assert stored == rows()
-    assert (loop == "job") == ("the call has imported the ORM" in done.stdout)
+    assert (loop == "job") == ("first imported during the call" in done.stdout)
 
 
 # --- asyncio
@@ -887,16 +904,16 @@ def test_a_large_async_session_is_reloaded_in_a_few_queries(loops, engine):
     async def main():
         async with async_session(engine) as session:
             await session.execute(insert(Entry), [{"name": "article"}] * 1200)
-            articles = (await session.scalars(select(Entry))).all()
+            articles = (await session.scalars(select(Entry).options(orm.selectinload(Entry.children)))).all()
             await session.commit()
             event.listen(
                 session.sync_session, "do_orm_execute", lambda state: queries.append(state.is_select)
             )
             await loops.run_async("job", lambda number: session.run_sync(failing_once(), number))
-            return {one.name for one in articles}
+            return {(one.name, *one.children) for one in articles}
 
     queries = []
-    assert ({"article"}, 3) == (asyncio.run(main()), sum(queries))
+    assert ({("article",)}, 6) == (asyncio.run(main()), sum(queries))
 
 
 def test_the_objects_of_an_async_session_stay_loaded(loops, engine, rows):

@@ -11,7 +11,7 @@ zkcoord acts only on such a session, and only where it swallows the error:
 | began before it               | raise                                   | roll back, go on    |
 | is shared; see `_why_shared`  | raise                                   | log an error, go on |
 
-A transaction without changes is rolled back where the table allows it, if it has locked rows or an error has broken it.
+In the first row, it is enough that the transaction has locked rows, or that an error has broken it.
 
 Whole transactions are judged, never single changes. Core connections do not count. SQLAlchemy is never imported here.
 """
@@ -62,6 +62,11 @@ class SessionChanges:
         if not self._is_blind:
             hook()
             _note_beginnings(sys.modules["sqlalchemy.orm"].SessionTransaction)
+            # Between two attempts, another task may have used the session.
+            roots = [root for weak in self._own if (root := weak()) and root.is_active]
+            self._own = frozenset(
+                ref(root) for root in roots if None not in OfSession.of(root).users.values()
+            )
             self._mark = Mark(self)
             self._of_callers = WeakSet(filter(_has_changes, _roots_of(self._mark.trail)))
         return self
@@ -85,7 +90,7 @@ class SessionChanges:
         """Apply the table. `has_caller`: its middle column."""
         if (mark := self._mark) is None:
             return [
-                Left(root.session, "is unknown, since the call has imported the ORM")
+                Left(root.session, "is unknown, since the ORM was first imported during the call")
                 for root in self._unseen()
             ]
         found = []
@@ -100,7 +105,7 @@ class SessionChanges:
             if (is_own or is_used) and not _ends_elsewhere(root):
                 is_callers = root in self._of_callers or (has_caller and not is_own)
                 why = _why_shared(root, is_own) or ("is its caller's" if is_callers else "")
-                if _has_changes(root, mark) or (transaction.is_in_the_way and not why):
+                if _has_changes(root, mark) or (is_own and transaction.is_in_the_way and not why):
                     found.append(Left(root.session, why))
         return found
 

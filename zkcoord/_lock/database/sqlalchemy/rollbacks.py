@@ -70,12 +70,16 @@ def _reloads(session: Any, loaded: list[tuple[Any, set[str]]]) -> Iterator[Calla
     """
     sqlalchemy, keys = sys.modules["sqlalchemy"], defaultdict(list)
     states = [(sqlalchemy.inspect(one), names) for one, names in loaded if one in session]
-    for state, _ in states:
+    for state, names in states:
         if len(state.identity) == 1:
-            keys[state.mapper].append(state.identity[0])
-    for mapper, values in keys.items():
+            related = tuple(one for one in state.mapper.relationships if one.key in names)
+            keys[state.mapper, related].append(state.identity[0])
+    for (mapper, related), values in keys.items():
+        of_all = sqlalchemy.select(mapper).options(
+            *(sqlalchemy.orm.selectinload(one.class_attribute) for one in related)
+        )
         for at in range(0, len(values), _BATCH):
-            query = sqlalchemy.select(mapper).where(mapper.primary_key[0].in_(values[at : at + _BATCH]))
+            query = of_all.where(mapper.primary_key[0].in_(values[at : at + _BATCH]))
             yield partial(lambda query: session.scalars(query).unique().all(), query)
     for state, names in states:
         if missing := list(names & state.unloaded):
