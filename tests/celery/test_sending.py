@@ -6,6 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 from celery import Celery, signals
+from celery.exceptions import Reject
 from kombu.exceptions import OperationalError
 
 import zkcoord.celery
@@ -267,6 +268,19 @@ def test_the_end_of_a_process_waits_a_while_for_its_late_releases(build, virtual
 
     assert least_s - 0.1 < virtual.now - began < 30.1
     assert outage_s > 30 or not holders()
+
+
+@pytest.mark.parametrize("acks_late", [False, True])
+@pytest.mark.parametrize("requeue", [False, True])
+def test_a_rejected_task_keeps_its_place_only_if_it_comes_again(build, acks_late, requeue):
+    build.acks_late = acks_late
+    build.push_request(id=build.delay(7).id, args=[7], kwargs={})
+
+    signals.task_prerun.send(build)
+    signals.task_postrun.send(build, retval=Reject(requeue=requeue))
+    build.pop_request()
+
+    assert (acks_late and requeue) == bool(holders())
 
 
 def test_a_paused_path_raises(build, broker):

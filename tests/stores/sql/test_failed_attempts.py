@@ -288,13 +288,14 @@ def test_an_unflushed_object_is_a_change(play, rows):
     assert ["attempt 2"] == rows()
 
 
-def test_a_failed_flush_is_a_change(play, rows):
+@pytest.mark.parametrize("loop", ["job", "queue"])
+def test_a_failed_flush_is_a_change(play, rows, loop):
     def work(session, number):
         session.add(Entry(name=None if number == 1 else "named"))
         session.flush()
         session.commit()
 
-    play("job", "Session", work)
+    play(loop, "Session", work, before=read if loop == "queue" else bool)
     assert ["named"] == rows()
 
 

@@ -166,7 +166,7 @@ ELSEWHERE = {
     "sqlalchemy: a late write to the lock's file commits": (_SQLALCHEMY, "stands_in"),
     "sqlalchemy: a timely write to the lock's file fails": (_SQLALCHEMY, "stands_in"),
     "unique: a retry loses its place": (_WORKERS, "id_again"),
-    "unique: a requeued task loses its place": (_WORKERS, "late and requeue"),
+    "attempts: a failed flush stays": ("tests/stores/sql/test_failed_attempts.py", "failed_flush"),
     "unique: a killed task keeps its place": (_WORKERS, "redis-end-die"),
     "unreserve: a pause is freed": ("tests/recipes/reservation/test_commands.py", "no_pause"),
     "signals: one that its handler then ignores stops no job": (_SIGNALS, "ancestor and second"),
