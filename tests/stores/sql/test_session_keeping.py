@@ -11,6 +11,7 @@ import pytest
 from kazoo.client import KazooClient
 from sqlalchemy import event, exc, func, orm, select, text, util
 from sqlalchemy.dialects import postgresql
+from sqlalchemy.engine.default import DefaultExecutionContext
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
@@ -99,9 +100,10 @@ def test_ddl_keeps_the_lock_only_if_it_needs_a_commit(engine, session, lock):
 
 
 @pytest.mark.parametrize("form", ["pages", "two statements"])
-def test_a_batch_whose_last_statement_finds_no_row_keeps_the_lock(session, lock, form):
+def test_a_batch_whose_last_statement_finds_no_row_keeps_the_lock(session, lock, form, monkeypatch):
     with lock():
         if form == "pages":
+            monkeypatch.setattr(DefaultExecutionContext, "rowcount", 0)  # as with psycopg2
             add = postgresql.insert(Wallet).on_conflict_do_nothing().returning(Wallet.id)
             session.execute(
                 add.execution_options(insertmanyvalues_page_size=2), [{"id": 3}, {"id": 2}, {"id": 1}]
