@@ -47,7 +47,7 @@ class TestConnections(kept_by_connections.Checks):
 
 
 def test_a_unique_task_is_queued_once_and_frees_its_place():
-    app = Celery(broker=os.environ["REDIS"], backend=os.environ["REDIS"])
+    app = Celery(broker="memory://", backend="cache+memory://")
     options = {"unique": "/reports/{n}", "unique_ttl": 600, "unique_until": "end"}
     build = app.task(base=UniqueTask, name="build", **options)(report)
     first, second = build.delay(7), build.delay(7)
