@@ -25,6 +25,10 @@ def examples(tmp_path):
         lines = []
         for block in python_blocks(page):
             lines += [""] * (block.line - 1 - len(lines)) + block.code.splitlines()
+        if any(
+            "@app.task" in line for line in lines
+        ):  # Celery ships no types, so a task counts as a function
+            lines[0] = "# pyright: reportFunctionMemberAccess=false"
         name = re.sub(r"\W", "_", str(page.relative_to(REPOSITORY)))
         (tmp_path / f"{name}.py").write_text("\n".join(lines), "utf-8")
     shutil.copytree(REPOSITORY / "docs/examples/shop/shop", tmp_path / "shop")

@@ -46,23 +46,6 @@ class TestConnections(kept_by_connections.Checks):
     pass
 
 
-def test_a_unique_task_is_queued_once_and_frees_its_place():
-    app = Celery(broker="memory://", backend="cache+memory://")
-    options = {"unique": "/reports/{n}", "unique_ttl": 600, "unique_until": "end"}
-    build = app.task(base=UniqueTask, name="build", **options)(report)
-    first, second = build.delay(7), build.delay(7)
-    assert (False, True, first.id) == (first.is_duplicate, second.is_duplicate, second.id)
-
-    with start_worker(app, perform_ping_check=False, shutdown_timeout=30):
-        assert 7 == second.get(30)
-
-    assert () == Reservation("/reports/7/build").holders()
-
-
-def report(n):
-    return n
-
-
 def test_locks_on_each_store(tmp_path):
     instrument(Coordinator.of())
     for kind, client in (
@@ -103,3 +86,21 @@ def test_exporter():
                 assert b"zkcoord_up 1" in connection.getresponse().read()
         finally:
             exporter.terminate()
+
+
+def test_a_unique_task_is_queued_once_and_frees_its_place():
+    """It comes last, since a worker sets up the logging."""
+    app = Celery(broker="memory://", backend="cache+memory://")
+    options = {"unique": "/reports/{n}", "unique_ttl": 600, "unique_until": "end"}
+    build = app.task(base=UniqueTask, name="build", **options)(report)
+    first, second = build.delay(7), build.delay(7)
+    assert (False, True, first.id) == (first.is_duplicate, second.is_duplicate, second.id)
+
+    with start_worker(app, perform_ping_check=False, shutdown_timeout=30):
+        assert 7 == second.get(30)
+
+    assert () == Reservation("/reports/7/build").holders()
+
+
+def report(n):
+    return n

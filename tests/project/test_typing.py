@@ -265,6 +265,8 @@ def test_pyright_knows_the_type_of_every_public_name(tmp_path: Path, pyright: li
     installed |= {"zkcoord": root / "zkcoord", "kazoo-stubs": root / "stubs" / "kazoo"}
     for name, path in installed.items():
         (tmp_path / name).symlink_to(path)
+    (tmp_path / "celery-stubs").mkdir()  # Celery ships none either
+    (tmp_path / "celery-stubs" / "__init__.pyi").write_text("class Task: ...\n")
 
     done = subprocess.run(
         [*pyright, "--verifytypes", "zkcoord", "--ignoreexternal"],

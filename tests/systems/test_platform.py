@@ -19,7 +19,7 @@ QUESTION = re.compile(
 LIKE_WINDOWS = """
 import _signal, _socket, asyncio, concurrent.futures.thread, multiprocessing.synchronize, os, pkgutil
 import select, signal, socket, sys, threading, time
-import click, rich.console
+import celery.app.task, celery.backends.rpc, click, rich.console
 
 for name in "ALRM CHLD CONT HUP KILL PIPE QUIT STOP TSTP TTIN TTOU USR1 USR2 WINCH _BLOCK _SETMASK".split():
     delattr(signal, "SIG" + name)

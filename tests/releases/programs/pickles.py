@@ -22,6 +22,7 @@ NO_VALUES = {
     "Deadline",
     "Scheduler",
     "AsyncScheduler",
+    "UniqueTask",
 }
 
 KINDS = ("Lock", "Semaphore", "ReadWriteLock")

@@ -63,7 +63,12 @@ def test_a_moment_of_it_gives_figures_for_everybody(tmp_path: Path) -> None:
         ("reserve-zookeeper", {"NonBlockingLease", "Reservation"}, {"us", "client CPU us", "packets sent"}),
         ("reserve-crowded-zookeeper", {"alone", "beside 50"}, {"us", "client CPU us"}),
         ("any-lock-zookeeper", {"ZkLock", "Lock", "ZkLock, new", "Lock, new"}, {"us", "client CPU us"}),
-        ("unique", UNIQUE, {"us", "client CPU us"}),
+        pytest.param(  # a docstring of celery-once warns when it is compiled
+            "unique",
+            UNIQUE,
+            {"us", "client CPU us"},
+            marks=pytest.mark.filterwarnings("ignore:.*invalid escape"),
+        ),
         ("work-queue", {"kazoo", "run"}, {"items a second"}),
     ],
 )
