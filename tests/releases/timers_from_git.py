@@ -95,10 +95,11 @@ def test_upgrade_may_edit_the_schedule_and_both_releases_read_the_result(timers)
     timers.wait_for(1, new)
     changed_at = len(timers.runs())
     stop(first)
-    timers.start("old", "1s")  # An old host restarts during the deployment.
+    restarted = timers.start("old", "1s")  # An old host restarts during the deployment.
     timers.wait_for(3, new)
     assert {new} == {name for _, name in timers.runs()[changed_at:]}
 
+    stop(restarted)  # left alone, it would roll the schedule back
     stop(second)
     for release in ("old", "new"):
         [job] = json.loads(timers.command(release, "jobs", "--json", "/shared"))
