@@ -1,5 +1,6 @@
 """A signal handler that waits for another thread, as a graceful shutdown does, keeps nobody from the connection."""
 
+import importlib
 import signal
 import sys
 import threading
@@ -70,6 +71,7 @@ def test_other_threads_go_on_wherever_a_handler_waits(client, door, reconnects, 
 def test_no_part_of_a_lock_keeps_other_threads_out_while_a_handler_waits(
     client, door, make_client, is_borrowed
 ):
+    importlib.import_module("sqlalchemy.orm")  # an acquire then checks its hooks
     client = make_client(hosts=door.hosts) if is_borrowed else client
     use(client, "/main")
     seen = set()

@@ -59,10 +59,11 @@ process.in_child(_platform.unlocker(_hooking))
 def hook_sessions(on_use: _OnUse) -> None:
     """From now on, date the transactions of all sessions, and report each use that may concern a lock."""
     global _is_settled
+    if _is_settled or not hasattr(sys.modules.get("sqlalchemy.orm"), "Session"):  # it may be half imported
+        return
     with _hooking:
-        # Another thread may be importing it.
-        if _is_settled or not hasattr(sys.modules.get("sqlalchemy.orm"), "Session"):
-            return
+        if _is_settled:
+            return  # type: ignore[unreachable]  # another thread has come first
         orm = sys.modules["sqlalchemy.orm.session"]
         missing = [f"{kind}.{name}" for kind, name in _NEEDED if not hasattr(getattr(orm, kind, None), name)]
         if not missing:
@@ -122,13 +123,16 @@ def is_joined(connection: Any) -> bool:
 def hook_connections(on_statement: _OnStatement) -> None:
     """From now on, pass on each statement that may concern a lock. The end of a test's patch can remove a hook."""
     kind: Any = getattr(sys.modules["sqlalchemy"], "Connection", None)  # not in 1.4, or during the import
-    with _hooking:
-        for name in ("execute", "exec_driver_sql", "scalar") if kind else ():
-            method = getattr(kind, name)
-            if not hasattr(method, _IS_HOOK):  # a mock has each attribute, and so stays as it is
-                follow = _scalar if name == "scalar" else partial(_execute, on_statement)
-                setattr(kind, FOLLOWED, None)
-                setattr(kind, name, _following(method, follow))
+    for name in ("execute", "exec_driver_sql", "scalar") if kind else ():
+        if not hasattr(getattr(kind, name), _IS_HOOK):  # a mock has each attribute, and so stays as it is
+            _hook(kind, name, _scalar if name == "scalar" else partial(_execute, on_statement))
+
+
+def _hook(kind: type, name: str, follow: Callable[..., Any]) -> None:
+    with _hooking:  # not at each acquire: a signal handler that waits in here keeps other threads out
+        if not hasattr(method := getattr(kind, name), _IS_HOOK):
+            setattr(kind, FOLLOWED, None)
+            setattr(kind, name, _following(method, follow))
 
 
 def _following(method: Callable[..., Any], follow: Callable[..., Any]) -> Callable[..., Any]:
