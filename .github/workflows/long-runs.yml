@@ -23,7 +23,7 @@ jobs:
       - uses: actions/checkout@v6
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version: "3.15"
       - run: python -m pip install --editable '.[dev]'
       - id: list
         run: |
@@ -41,7 +41,6 @@ jobs:
       matrix:
         name: ${{ fromJSON(needs.names.outputs.names) }}
         exclude:
-          - name: pythons # the workflow `tests` has a job for each; together they would outlast this one
           - name: zookeepers
     steps:
       - uses: actions/checkout@v6
@@ -49,7 +48,7 @@ jobs:
           fetch-depth: 0 # the run `releases` installs earlier commits
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version: "3.15"
       - run: python -m venv .venv && echo "$PWD/.venv/bin" >>"$GITHUB_PATH"
       - run: scripts/test --version # sets everything up
       - run: sudo apt-get update && sudo apt-get install -y --no-install-recommends mariadb-server pgbouncer
@@ -85,7 +84,7 @@ jobs:
   # It takes a newer ZooKeeper from Debian's mirror, which Ubuntu does not know.
   zookeepers:
     runs-on: ubuntu-24.04
-    container: python:3.13-bookworm
+    container: python:3.15-bookworm
     timeout-minutes: 180
     steps:
       - uses: actions/checkout@v6
@@ -105,7 +104,7 @@ jobs:
       - uses: actions/checkout@v6
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version: "3.15"
       - run: python -m venv .venv
       - run: scripts/test shuffled
 
@@ -116,7 +115,7 @@ jobs:
       - uses: actions/checkout@v6
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version: "3.15"
       - run: python -m venv .venv
       - run: scripts/test --version # sets everything up
       - run: .venv/bin/python -m tests.tools.mutants

@@ -18,7 +18,7 @@ jobs:
       - uses: actions/checkout@v6
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version: "3.15"
       - run: scripts/package
       - name: The tag names the version
         run: test -e "dist/zkcoord-${GITHUB_REF_NAME#v}.tar.gz"

@@ -97,7 +97,7 @@ def windows():
 
     def make(folder):
         where = ["-p", folder / "python", "--platform", "win-64", "-c", "conda-forge"]
-        run("micromamba", "create", "-q", "-y", *where, "python=3.12")
+        run("micromamba", "create", "-q", "-y", *where, "python=3.15")
         # Python's query for the version of Windows aborts Wine 8.
         (folder / "python/Lib/sitecustomize.py").write_text("import sys\nsys.modules['_wmi'] = None\n")
         run("wine", "winecfg", "-v", "win10", env=wine_variables(folder))
@@ -106,7 +106,7 @@ def windows():
     run(
         *("uv", "pip", "install", "-q", "--python", sys.executable, "--reinstall-package", "zkcoord"),
         *(
-            "--python-version=3.12",
+            "--python-version=3.15",
             "--python-platform=windows",
             "--target",
             folder / "python/Lib/site-packages",

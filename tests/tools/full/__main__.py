@@ -378,13 +378,6 @@ RUNS = {
         10,
         "turns of old and new clients at each kind of lock on each store; the examples of the old manuals",
     ),
-    "pythons": Run(
-        "tests/tools/full/pythons.py -ra",
-        "ZKCOORD_PYTHONS",
-        1,
-        1,
-        "rounds of the four runs on each declared version of Python, from conda-forge if need be",
-    ),
     "kazoo": Run(
         "-p tests.tools.full.kazoo_suite -W ignore --pyargs kazoo.tests",
         "ZKCOORD_KAZOO_SUITE",

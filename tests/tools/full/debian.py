@@ -8,6 +8,7 @@ import os
 import shlex
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -19,6 +20,7 @@ from tests.tools.full.__main__ import debian_option
 pytestmark = pytest.mark.timeout(4 * 3600)
 
 CLONE = "root/zkcoord"
+PYTHON = Path(sys.base_prefix).resolve()  # Debian's own is too old, so the system gets a copy of this one
 CERTIFICATES = "etc/ssl/trusted.crt"
 
 #: Mounts are private to this command and end with it, so deleting the system cannot reach through them.
@@ -38,8 +40,9 @@ def install(system: Path) -> None:
     """Install only what the README asks for, and the clone."""
     release, mirror = debian_option("release"), debian_option("mirror")
     print(f"\ninstalling Debian {release} from {mirror} into {system}", flush=True)
-    contents = ("--variant=minbase", "--include=ca-certificates,git,python3")
+    contents = ("--variant=minbase", "--include=ca-certificates,git")
     run(*PRIVATELY, "debootstrap", *contents, release, system, mirror)
+    shutil.copytree(PYTHON, system / PYTHON.relative_to("/"), symlinks=True, ignore_dangling_symlinks=True)
     shutil.copy("/etc/hosts", system / "etc")
     for option, target in (("certificates", CERTIFICATES), ("apt_config", "etc/apt/apt.conf")):
         if file := debian_option(option):
@@ -49,7 +52,7 @@ def install(system: Path) -> None:
 
 def passes(system: Path, command: str) -> bool:
     print(f"\n$ {command}", flush=True)
-    variables = ["HOME=/root", "PATH=/usr/sbin:/usr/bin"]
+    variables = ["HOME=/root", f"PATH=/usr/sbin:/usr/bin:{PYTHON}/bin"]
     if debian_option("certificates"):
         variables += [f"PIP_CERT=/{CERTIFICATES}", f"SSL_CERT_FILE=/{CERTIFICATES}"]
     inside = ["/usr/bin/env", "-i", f"--chdir=/{CLONE}", *variables, *shlex.split(command)]
@@ -59,6 +62,8 @@ def passes(system: Path, command: str) -> bool:
 def test_commands_of_the_readme() -> None:
     if os.geteuid() != 0 or not shutil.which("debootstrap"):
         pytest.fail("this long run needs root, and debootstrap (apt-get install debootstrap)", pytrace=False)
+    if PYTHON.is_relative_to("/usr"):
+        pytest.fail("this long run needs a Python with a folder of its own, as from conda-forge", pytrace=False)
     commands = ["scripts/demo", f"ZKCOORD_REQUIRE_REAL=1 scripts/test {debian_option('tests')}"]
     CACHE.mkdir(parents=True, exist_ok=True)
     with TemporaryDirectory(prefix="debian-", dir=CACHE) as directory:  # /tmp may allow no devices
