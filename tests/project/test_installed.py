@@ -32,19 +32,6 @@ def uv(*arguments):
     assert 0 == done.returncode, done.stderr
 
 
-@pytest.mark.skipif(sys.version_info >= (3, 14), reason="these releases of pytest need ast.Str")
-@pytest.mark.parametrize("version", ["6.2.5", "7.0.0"])
-def test_older_pytest_runs_the_tests_of_a_project(python, run, tmp_path, version):
-    uv("pip", "install", "--python", python, f"pytest=={version}")
-    (tmp_path / "test_own.py").write_text(
-        "def test_own(pytestconfig):\n    assert pytestconfig.pluginmanager.has_plugin('zkcoord')\n"
-    )
-
-    done = run("pytest")
-
-    assert 0 == done.returncode, done.stdout + done.stderr
-
-
 def test_the_wheel_adds_nothing_beside_the_package(python):
     installed = {path.name for path in python.parents[1].glob("lib/*/site-packages/*zkcoord*")}
 

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import signal
-import subprocess
 import sys
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import suppress
 from queue import Empty, SimpleQueue
 
 import pytest
@@ -89,48 +87,6 @@ def test_main_thread_whose_handler_takes_longer(queue: SimpleQueue[str]) -> None
     assert set() == signal.pthread_sigmask(signal.SIG_BLOCK, ())
 
 
-@NEEDS_SIGNALS
-def test_handler_that_raises_at_any_moment_leaves_no_signal_blocked(queue):
-    """Programs that are started later would inherit the mask, and only SIGKILL would end them."""
-
-    def wait_again_and_again():  # inline, Python 3.13.5 would let the signal skip the `with` around this loop
-        while not signal.pthread_sigmask(signal.SIG_BLOCK, ()):
-            with suppress(Empty):
-                clock.get(queue, clock.now() + 1e-5)
-
-    before = signal.signal(signal.SIGALRM, signal.default_int_handler)
-    try:
-        for number in range(2_000):
-            with suppress(KeyboardInterrupt):
-                signal.setitimer(signal.ITIMER_REAL, 1e-6 * (1 + number % 40))
-                wait_again_and_again()
-            assert set() == signal.pthread_sigmask(signal.SIG_SETMASK, ())
-    finally:
-        signal.signal(signal.SIGALRM, before)
-
-
-@NEEDS_SIGNALS
-def test_handler_of_a_signal_just_before_the_message_runs_with_no_signal_blocked(queue):
-    """It may start a program, or replace this one."""
-    masks = []
-
-    def strike():
-        time.sleep(SOON_S / 5)
-        signal.raise_signal(signal.SIGALRM)
-        queue.put("mail")
-
-    before = signal.signal(
-        signal.SIGALRM, lambda *_: masks.append(signal.pthread_sigmask(signal.SIG_BLOCK, ()))
-    )
-    try:
-        striking = in_thread(strike)
-        assert "mail" == clock.get(queue, None)
-        striking.result(PATIENCE_S)
-    finally:
-        signal.signal(signal.SIGALRM, before)
-    assert [set()] == masks
-
-
 @pytest.mark.slow
 @NEEDS_SIGNALS
 def test_other_thread_that_goes_on_late(queue: SimpleQueue[str]) -> None:
@@ -157,26 +113,3 @@ def test_other_thread_that_goes_on_late(queue: SimpleQueue[str]) -> None:
     finally:
         sys.setswitchinterval(interval_s)
         signal.signal(signal.SIGALRM, before)
-
-
-@pytest.mark.system
-@NEEDS_SIGNALS
-def test_another_queue_than_pythons_blocks_no_signals() -> None:
-    """As with gevent, whose threads share one signal mask: it stayed blocked for ever."""
-    script = """
-import queue, signal
-
-class Queue(queue._PySimpleQueue):
-    def get(self, block=True, timeout=None):
-        assert not signal.pthread_sigmask(signal.SIG_BLOCK, ())
-        return super().get(block, timeout)
-
-queue.SimpleQueue = Queue
-from zkcoord._runtime import clock
-try:
-    clock.get(Queue(), clock.now() + 0.01)
-except queue.Empty:
-    print("in time")
-"""
-    ended = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=False)
-    assert ("in time\n", "") == (ended.stdout, ended.stderr)

@@ -50,7 +50,7 @@ with Group("/group", "me") as group:
 
 import sys
 originals = {id(one) for names in gevent.monkey.saved.values() for one in names.values() if callable(one)}
-# Nobody waits while holding this one. It is `BriefMutex`, or on Python 3.14 its base class.
+# Nobody waits while holding this one. It is `BriefMutex`.
 originals -= {id(zkcoord._runtime.mutex.RLock)}
 ours = [module for name, module in list(sys.modules.items()) if name.startswith("zkcoord.")]
 print([(module.__name__, key) for module in ours for key, one in vars(module).items() if id(one) in originals])

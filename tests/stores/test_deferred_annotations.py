@@ -9,7 +9,6 @@ import asyncio
 import functools
 import inspect
 import sqlite3
-import sys
 import threading
 from contextlib import suppress
 from dataclasses import dataclass
@@ -31,7 +30,6 @@ if TYPE_CHECKING:
     from zkcoord import Grant
 
 pytestmark = [
-    pytest.mark.skipif(sys.version_info < (3, 14), reason="Python evaluates annotations at once"),
     pytest.mark.servers("embedded"),
 ]
 

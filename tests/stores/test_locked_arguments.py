@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import inspect
-import sys
 from contextlib import asynccontextmanager, contextmanager
 from typing import Any, get_type_hints
 
@@ -248,7 +247,6 @@ def test_body_gets_the_grant_and_callers_do_not_see_it(lock: type[RecordedLock])
         ship(1, grant="mine")
 
 
-@pytest.mark.skipif(sys.version_info < (3, 14), reason="Python evaluates annotations at once")
 @pytest.mark.parametrize("grant", [None, "grant"])
 def test_types_that_only_checkers_know_do_no_harm(lock: type[RecordedLock], grant: Any) -> None:
     source = "def ship(order_id: int, order: Order, *, grant: Grant = None) -> Invoice: return order"

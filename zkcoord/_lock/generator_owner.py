@@ -95,9 +95,7 @@ def current_work_item() -> object:
     frame: FrameType | None = sys._getframe()
     while frame is not None:
         if frame.f_code is run:
-            names = frame.f_locals
-            # Before Python 3.13 this is a copy. The job in it would form a cycle with the job's exception.
-            return weakref.ref(names.pop("self") if sys.version_info < (3, 13) else names["self"])
+            return weakref.ref(frame.f_locals["self"])
         frame = frame.f_back
     return None
 

@@ -8,8 +8,6 @@ suspended. On Linux, ``time.monotonic()`` stops during suspend, so after waking 
 locks held. `wall` can be stepped: it is for schedules, and for what people or other machines read.
 """
 
-import signal
-import sys
 import threading
 import time
 from collections.abc import Callable
@@ -19,7 +17,7 @@ from queue import Empty, SimpleQueue
 from types import BuiltinFunctionType
 from typing import TypeVar
 
-from zkcoord._platform import IS_WINDOWS, SIG_BLOCK, SIG_SETMASK, mask_signals, steady_clock
+from zkcoord._platform import IS_WINDOWS, steady_clock
 from zkcoord._runtime import green, greenlets
 
 T = TypeVar("T")
@@ -28,28 +26,11 @@ T = TypeVar("T")
 #: before it falls asleep would go unnoticed until it wakes up.
 HEED_S = 1.0
 
-#: Before Python 3.13, `SimpleQueue.get` can wait forever: after it has acquired the queue's internal lock, or after a
-#: signal, it computes the remaining time again, and treats a negative result as no limit. There, a thread that waits
-#: blocks signals, so that the system delivers them to other threads, and the main thread wakes up often to handle them.
-#: gevent replaces `SimpleQueue` by its own. There, all "threads" share one signal mask, so nothing may be blocked.
-_IS_TIMELY = sys.version_info >= (3, 13) or SimpleQueue.__module__ != "_queue"
-_LONGEST_S = HEED_S if _IS_TIMELY else 0.05
-
-_SIGNALS = [int(number) for number in signal.valid_signals()]
-
 now: Callable[[], float] = steady_clock()
 
 
 #: Whether the system looks up the variable ``TZ`` in its database of time zones.
 FOLLOWS_TZ = not IS_WINDOWS
-
-
-def _follow_gevent() -> None:
-    global _IS_TIMELY, _LONGEST_S
-    _IS_TIMELY, _LONGEST_S = True, HEED_S
-
-
-green.hooks.append(_follow_gevent)
 
 
 # These look up the functions of `time` at each call, since gevent and freezegun replace them after the import.
@@ -112,39 +93,18 @@ def get(queue: SimpleQueue[T], until: float | None) -> T:
     if green.is_followed and not greenlets.is_in_call():
         return greenlets.call(lambda: get(queue, until))
     is_main = threading.get_ident() == threading.main_thread().ident
-    longest_s = _LONGEST_S if is_main else threading.TIMEOUT_MAX
+    longest_s = HEED_S if is_main else threading.TIMEOUT_MAX
     while True:
         try:
-            # This acquires the internal lock, so that the next call need not wait for it.
             return queue.get_nowait()
         except Empty:
             left_s = longest_s if until is None else min(longest_s, until - now())
             if left_s <= 0:
                 raise
         try:
-            return queue.get(timeout=left_s) if _IS_TIMELY else _get_without_signals(queue, left_s)
+            return queue.get(timeout=left_s)
         except Empty:
             continue
         finally:
             if greenlets.inherited:  # no call otherwise, in which Ctrl-C could drop the item
                 greenlets.stop_if_inherited()
-
-
-def _get_without_signals(queue: SimpleQueue[T], timeout_s: float) -> T:
-    """
-    Wait with all signals blocked, in one step (see `mail`): a program that a handler starts would inherit the mask.
-
-    `mask_signals` runs pending handlers after it has changed the mask, and returns nothing if one raises. So a first
-    call, which blocks nothing, runs them and tells the mask.
-    """
-    masks: list[set[int]] = []
-    got: list[T] = []
-    blocking = map(mask_signals, (SIG_BLOCK, SIG_BLOCK), ((), _SIGNALS))
-    getting = map(queue.get, (True,), (timeout_s,))
-    try:
-        masks += blocking  # |
-        got += getting  # |
-    finally:
-        if masks:
-            mask_signals(SIG_SETMASK, masks[0])
-    return got[0]

@@ -1,12 +1,12 @@
 """
 Reads and sets the signatures of the user's functions.
 
-From Python 3.14 on, annotations are code that runs when they are first read. It may fail or import a module, and
+Annotations are code that runs when they are first read. It may fail or import a module, and
 `inspect.signature` runs it in each of its formats.
 """
 
 import inspect
-import sys
+from annotationlib import Format, annotations_to_string
 from collections.abc import Callable
 from functools import partial, wraps
 from types import FunctionType, MethodType
@@ -15,18 +15,12 @@ from typing import Any, get_type_hints
 from zkcoord._runtime import signals
 
 #: Evaluates the annotations. Only for a signature that frameworks will read.
-annotated_signature_of = inspect.signature
-if sys.version_info >= (3, 14):
-    from annotationlib import Format, annotations_to_string
-
-    annotated_signature_of = partial(inspect.signature, annotation_format=Format.FORWARDREF)
+annotated_signature_of = partial(inspect.signature, annotation_format=Format.FORWARDREF)
 
 
 def signature_of(function: Callable[..., object], *, follow_wrapped: bool = True) -> inspect.Signature:
     """Return a signature to bind arguments to. It may lack the annotations."""
-    if sys.version_info >= (3, 14):
-        function = _bare(function, follow_wrapped)
-    return annotated_signature_of(function, follow_wrapped=follow_wrapped)
+    return annotated_signature_of(_bare(function, follow_wrapped), follow_wrapped=follow_wrapped)
 
 
 def _bare(given: Any, follow: bool) -> Any:
@@ -54,12 +48,12 @@ def set_signature(wrapper: Any, signature: inspect.Signature) -> None:
     """Give a wrapper a signature and its annotations, so that the decorators above it see them, too."""
     wrapper.__signature__, wrapper.__annotations__ = signature, {}
     hints: dict[str, object] = {}
-    if sys.version_info >= (3, 14):  # `functools.wraps` copies only ``__annotate__``
-        wrapper.__annotate__ = lambda form: (
-            annotations_to_string(hints)
-            if form == Format.STRING
-            else {name: hint for name, hint in hints.items() if _resolves(hint, wrapper)}
-        )
+    # `functools.wraps` copies only ``__annotate__``.
+    wrapper.__annotate__ = lambda form: (
+        annotations_to_string(hints)
+        if form == Format.STRING
+        else {name: hint for name, hint in hints.items() if _resolves(hint, wrapper)}
+    )
     # Python keeps this result, which is still empty. So the wrapper itself gets all hints, and none is resolved now.
     own = wrapper.__annotations__
     found = [(name, one.annotation) for name, one in signature.parameters.items()]

@@ -39,7 +39,7 @@ pytestmark = pytest.mark.timing
 MANY = 5_000
 
 
-NEEDS_MONITORING = pytest.mark.skipif(sys.version_info < (3, 12), reason="needs sys.monitoring")
+
 
 
 @pytest.fixture(scope="module")
@@ -228,7 +228,7 @@ def strikes(often: str) -> Iterator[Strike | Storm]:
 # A grant that is thrown away while the guard has yet to give it back says so.
 @pytest.mark.filterwarnings("ignore:.* was dropped without release:ResourceWarning")
 @pytest.mark.filterwarnings("ignore:.* was never entered:ResourceWarning")
-@pytest.mark.parametrize("often", ["once", "twice", pytest.param("storm", marks=NEEDS_MONITORING)])
+@pytest.mark.parametrize("often", ["once", "twice", "storm"])
 @pytest.mark.parametrize("name", CASES)
 def test_ctrl_c_at_each_moment_leaves_nothing(
     coordinator: Coordinator, zk: KazooClient, name: str, often: str, monkeypatch: pytest.MonkeyPatch

@@ -455,7 +455,6 @@ def test_label_needs_no_character_set_of_the_database(connect: Any) -> None:
         assert ["Größe → 5"] == [member.label for member in lock.queue()]
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="new in Python 3.12")
 def test_sqlite_connections_may_be_made_without_autocommit(connect: Any) -> None:
     with SqlLock("/a", client=lambda: connect(autocommit=False), timeout=PATIENCE_S):
         with contextlib.closing(connect(timeout=0.0)) as connection:

@@ -71,7 +71,7 @@ class Strike:
 
 def is_entering(frame: FrameType) -> bool:
     """Whether a ``with`` calls ``__enter__``. Python 3.15 reports its return, but looks for no signals there."""
-    return sys.version_info >= (3, 15) and opname[frame.f_code.co_code[frame.f_lasti - 2]] == "LOAD_SPECIAL"
+    return opname[frame.f_code.co_code[frame.f_lasti - 2]] == "LOAD_SPECIAL"
 
 
 def moment(frame: FrameType, event: str, arg: Any = None) -> str:

@@ -4,7 +4,6 @@
 #: crashes if an exception passes through such a frame. While any event is monitored, Python prepares all that it runs.
 ALLOW_PROFILING = """
 import sys
-if sys.version_info >= (3, 15):
-    sys.monitoring.use_tool_id(sys.monitoring.PROFILER_ID, "tests")
-    sys.monitoring.set_events(sys.monitoring.PROFILER_ID, sys.monitoring.events.PY_UNWIND)
+sys.monitoring.use_tool_id(sys.monitoring.PROFILER_ID, "tests")
+sys.monitoring.set_events(sys.monitoring.PROFILER_ID, sys.monitoring.events.PY_UNWIND)
 """
