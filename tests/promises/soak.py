@@ -250,7 +250,7 @@ class Soak:
             path = chance.choice(["/soak-lock", "/soak-rw", "/soak-a"])
             for name in chance.sample(self._admin.get_children(path), 1):
                 self._admin.delete(f"{path}/{name}")
-        except (NoNodeError, ValueError):
+        except NoNodeError, ValueError:
             return  # nobody is there
 
     # --- what is in use

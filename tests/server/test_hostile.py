@@ -171,7 +171,7 @@ def _attack(server: EmbeddedServer, witness: RawClient, dice: random.Random, fra
                 for _ in range(50):
                     client.sock.sendall(_broken(dice))
                     sent += 1
-        except (ClosedError, OSError):
+        except ClosedError, OSError:
             sent += 1
 
 

@@ -375,7 +375,7 @@ def test_decorators_above_see_the_annotations_without_the_grant(with_grant, betw
 
     @between
     @with_grant
-    def ship(order: int, to: Address = None, *, grant: Grant) -> "int":  # noqa: F821
+    def ship(order: int, to: Address = None, *, grant: Grant) -> "int":
         return order
 
     @dataclass

@@ -10,9 +10,7 @@ import traceback
 from collections.abc import Callable
 from concurrent.futures import Future
 from types import FrameType
-from typing import Any, TypeVar
-
-_T = TypeVar("_T")
+from typing import Any
 
 #: Most seconds that anything in a test may take before it counts as hung. Long: the machine may have much else to do.
 PATIENCE_S = 45.0
@@ -31,7 +29,7 @@ _LONGEST_POLL_S = 0.05
 _looking = threading.Lock()
 
 
-def wait_until(condition: Callable[[], _T], timeout: float = PATIENCE_S) -> _T:
+def wait_until[T](condition: Callable[[], T], timeout: float = PATIENCE_S) -> T:
     """
     Look again and again until ``condition()`` is true, and return what it returned.
 
@@ -58,12 +56,12 @@ def frame_of(thread: threading.Thread) -> FrameType | None:
                 gc.enable()
 
 
-class Call(Future[_T]):
+class Call[T](Future[T]):
     """What a thread of its own is doing. If `result` waits in vain, its error shows where that thread is."""
 
     thread: threading.Thread
 
-    def result(self, timeout: float | None = None) -> _T:
+    def result(self, timeout: float | None = None) -> T:
         try:
             return super().result(timeout)
         except TimeoutError as error:
@@ -72,9 +70,9 @@ class Call(Future[_T]):
             raise
 
 
-def in_thread(function: Callable[..., _T], *arguments: Any, name: str | None = None) -> Call[_T]:
+def in_thread[T](function: Callable[..., T], *arguments: Any, name: str | None = None) -> Call[T]:
     """Run ``function`` on a new thread of its own; ``.result(timeout)`` gives what it returned or raised."""
-    call: Call[_T] = Call()
+    call: Call[T] = Call()
 
     def run() -> None:
         try:

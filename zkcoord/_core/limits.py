@@ -54,7 +54,7 @@ def decode_limit(data: bytes) -> int | None:
         return 0
     try:
         value = json.loads(data)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return 0
     limit = value.get("permits") if isinstance(value, dict) and value.get("v", 1) == 1 else None
     is_limit = isinstance(limit, int) and not isinstance(limit, bool) and 0 < limit <= MAX_PERMITS

@@ -22,12 +22,10 @@ from contextlib import AsyncExitStack, ExitStack, suppress
 from inspect import CO_ASYNC_GENERATOR, CO_COROUTINE, CO_GENERATOR
 from itertools import product
 from types import CodeType, FrameType
-from typing import Any, TypeVar
+from typing import Any
 from weakref import ref
 
 from zkcoord._lock.identity import running_greenlet, running_task
-
-T = TypeVar("T")
 
 #: A frame's address and code. Once the frame has ended, the next call of its function may get the same address.
 Place = tuple[int, CodeType]
@@ -83,7 +81,7 @@ class Entry:
         return self.watch is not None and self.place is not None and bool(self.place[1].co_flags & _GENERATOR)
 
 
-def find_entered(entered: dict[T, Entry], by: object, is_anybodys: bool) -> list[T]:
+def find_entered[T](entered: dict[T, Entry], by: object, is_anybodys: bool) -> list[T]:
     """
     Return what an exit must release, in a list; empty if it cannot tell. Call it directly in the exit method.
 

@@ -1,14 +1,11 @@
 """What an acquire says on every store if it fails because its own process is too busy."""
 
-from typing import TypeVar
 from weakref import WeakKeyDictionary
 
 from zkcoord._runtime import clock
 from zkcoord._runtime.callbacks import log_later
 from zkcoord._runtime.log import EventLog, get_logger
 from zkcoord.errors import ZkCoordError
-
-E = TypeVar("E", bound=ZkCoordError)
 
 log: EventLog = get_logger("acquire")
 
@@ -18,7 +15,7 @@ _WARN_EVERY_S = 60.0
 _warns_from: WeakKeyDictionary[object, float] = WeakKeyDictionary()
 
 
-def blame_process(error: E, path: str, waited_s: float, client: object) -> E:
+def blame_process[E: ZkCoordError](error: E, path: str, waited_s: float, client: object) -> E:
     """Return `error` with a text that names the process as the cause. Warn, too: retries hide errors."""
     cause = "the server answers, but this process was too busy"
     advice = (

@@ -3,18 +3,15 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from zkcoord._lock.grant import Grant
 from zkcoord._lock.lock import BaseLock, missing
 from zkcoord._lock.pickling import ByPublicName
 from zkcoord.errors import AcquireTimeoutError, NotHeldError
 
-L = TypeVar("L", bound=BaseLock[Any])
-G = TypeVar("G", bound=Grant)
 
-
-class Pair(ByPublicName, Generic[L, G]):
+class Pair[L: BaseLock[Any], G: Grant](ByPublicName):
     """
     The base class of all read/write locks. Not for direct use.
 

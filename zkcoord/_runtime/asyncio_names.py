@@ -75,5 +75,5 @@ async def _clean_up_after(error: Exception) -> None:
 
 
 @types.coroutine
-def _pause() -> Generator[None, None, None]:
+def _pause() -> Generator[None]:
     yield

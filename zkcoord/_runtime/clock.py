@@ -15,12 +15,9 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from queue import Empty, SimpleQueue
 from types import BuiltinFunctionType
-from typing import TypeVar
 
 from zkcoord._platform import IS_WINDOWS, steady_clock
 from zkcoord._runtime import green, greenlets
-
-T = TypeVar("T")
 
 #: Longest sleep of the main thread, in seconds. Python handles signals only when that thread runs, so a Ctrl-C just
 #: before it falls asleep would go unnoticed until it wakes up.
@@ -83,7 +80,7 @@ def deadline_in(limit_s: float | None) -> float:
     return float("inf") if limit_s is None else now() + limit_s
 
 
-def get(queue: SimpleQueue[T], until: float | None) -> T:
+def get[T](queue: SimpleQueue[T], until: float | None) -> T:
     """
     Return the next item of the queue. If several threads wait for one queue, some may wait longer than `until`.
 

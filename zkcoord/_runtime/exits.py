@@ -21,14 +21,12 @@ import threading
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, _GeneratorContextManager, suppress
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, TypeVar
 
 from zkcoord._runtime import process
 from zkcoord._runtime.private_names import warn_missing
 from zkcoord.errors import ZkCoordError
 
-F = TypeVar("F", bound=Callable[..., Any])
-P = ParamSpec("P")
 T = TypeVar("T")
 
 #: Keeps a callback registered; dropping it cancels the callback.
@@ -117,12 +115,12 @@ class IfDropped(_Cancelled):
         self()
 
 
-def safe_exit(function: F) -> F:
+def safe_exit[F: Callable[..., Any]](function: F) -> F:
     """Decorate an ``__exit__``, so that `if_skipped` and `at_end` work."""
     return _SafeExit(function)  # type: ignore[return-value]  # it takes the same arguments
 
 
-def safe_contextmanager(
+def safe_contextmanager[**P, T](
     function: Callable[P, Iterator[T]],
 ) -> Callable[P, AbstractContextManager[T, bool | None]]:
     """Like `contextlib.contextmanager`, but if ``__exit__`` is skipped, a thread runs the code after the ``yield``."""

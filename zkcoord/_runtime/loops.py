@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, TypeVar, TypeVarTuple, Unpack
+from typing import TYPE_CHECKING, TypeVarTuple, Unpack
 
 from zkcoord._runtime import process, signals
 from zkcoord._runtime.busy_loops import give_way
@@ -14,7 +14,6 @@ from zkcoord._runtime.checks import NO_TASK
 if TYPE_CHECKING:
     import asyncio
 
-T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
 #: Has an entry for each `from_outside` that is open.
@@ -35,7 +34,9 @@ def from_outside() -> Iterator[None]:
         del outsiders[-1:]
 
 
-def tell(loop: asyncio.AbstractEventLoop, callback: Callable[[Unpack[Ts]], object], *arguments: *Ts) -> bool:
+def tell[*Ts](
+    loop: asyncio.AbstractEventLoop, callback: Callable[[Unpack[Ts]], object], *arguments: *Ts
+) -> bool:
     """Call `callback` on the loop soon; return False if the loop is closed. Thread-safe."""
     try:
         loop.call_soon_threadsafe(callback, *arguments)
@@ -79,7 +80,7 @@ def _call_all(callbacks: list[Callable[[], object]]) -> None:
         callback()
 
 
-async def off_loop(function: Callable[[], T]) -> T:
+async def off_loop[T](function: Callable[[], T]) -> T:
     """
     Run a blocking function on a new daemon thread and return its result.
 

@@ -51,5 +51,5 @@ def _installed_version(library: str) -> str:
     """Ask the package's metadata, if the module for that is loaded."""
     try:
         return str(sys.modules["importlib.metadata"].version(library))
-    except (KeyError, AttributeError, ImportError):
+    except KeyError, AttributeError, ImportError:
         return "(unknown version)"

@@ -9,7 +9,6 @@ Source: ZooKeeper 3.8, ``FinalRequestProcessor``.
 
 from collections.abc import Iterable
 from enum import IntEnum
-from typing import TypeVar
 
 from zkcoord.server import memory
 from zkcoord.server.acl import check_acl, client_infos, masked, may
@@ -43,8 +42,6 @@ from zkcoord.server.sessions import Connection
 from zkcoord.server.transactions import Result, Transaction
 from zkcoord.server.tree import DataTree, Node
 from zkcoord.server.watches import Mode, Watches, WatchEvent
-
-E = TypeVar("E", bound=IntEnum)
 
 
 class Replica:
@@ -166,7 +163,7 @@ class Replica:
         return node
 
 
-def _member(kind: type[E], number: int) -> E:
+def _member[E: IntEnum](kind: type[E], number: int) -> E:
     """Convert a number from the wire; raises OperationError if it is unknown."""
     try:
         return kind(number)

@@ -14,7 +14,7 @@ import re
 from collections.abc import Callable
 from functools import cache
 from struct import Struct
-from typing import Annotated, Any, NamedTuple, TypeVar, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, NamedTuple, get_args, get_origin, get_type_hints
 
 _INT = Struct(">i")
 _SURROGATE = re.compile(rb"\xed[\xa0-\xbf](?:[\x80-\xbf]|\Z)")
@@ -56,9 +56,6 @@ class Field(NamedTuple):
     number: str = ""  # the format character of a number of fixed size
 
 
-R = TypeVar("R", bound=tuple[Any, ...])
-
-
 @cache
 def _layout(kind: type[Any]) -> Struct | tuple[Field, ...]:
     """Return a record's fields; a Struct if all are numbers, since each reply has such records (headers, Stat)."""
@@ -77,7 +74,7 @@ def _field(hint: Any) -> Field:
     return nested(hint)
 
 
-def decode(kind: type[R], reader: Reader) -> R:
+def decode[R: tuple[Any, ...]](kind: type[R], reader: Reader) -> R:
     """Read a record; raises MalformedError if the bytes are not a valid one."""
     layout = _layout(kind)
     if isinstance(layout, Struct):

@@ -13,7 +13,6 @@ Checks of a recorded history of an exclusive lock. Each takes events and returns
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import TypeVar
 
 from zkcoord.testing.history import Event, Kind
 
@@ -58,9 +57,6 @@ class Claim:
 
     def __str__(self) -> str:
         return f"{self.client} (token {self.token}) from {self.began:.4f} to {self.end:.4f}"
-
-
-_Item = TypeVar("_Item", Claim, Event)
 
 
 def claims(events: Iterable[Event]) -> list[Claim]:
@@ -199,8 +195,8 @@ def _looks(events: Iterable[Event]) -> list[Event]:
     ]
 
 
-def _by_path(items: Iterable[_Item]) -> dict[str, list[_Item]]:
-    groups: dict[str, list[_Item]] = defaultdict(list)
+def _by_path[Item: (Claim, Event)](items: Iterable[Item]) -> dict[str, list[Item]]:
+    groups: dict[str, list[Item]] = defaultdict(list)
     for item in items:
         groups[item.path].append(item)
     return groups

@@ -3,16 +3,14 @@
 import asyncio
 import gc
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 class LeftBehindError(AssertionError):
     """A coroutine left tasks running, or its event loop reported an unhandled error."""
 
 
-def run(
+def run[T](
     main: Coroutine[Any, Any, T],
     *,
     timeout: float = 60.0,

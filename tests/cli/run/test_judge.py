@@ -109,7 +109,7 @@ class Job:
         def sleeps(pid):
             try:
                 status = Path(f"/proc/{pid}/status").read_text()
-            except (FileNotFoundError, ProcessLookupError):  # the witness exits once it counts a signal
+            except FileNotFoundError, ProcessLookupError:  # the witness exits once it counts a signal
                 return math.inf
             return int(re.search(r"\nvoluntary_ctxt_switches:\s*(\d+)", status)[1])
 

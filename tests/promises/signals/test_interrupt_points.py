@@ -39,9 +39,6 @@ pytestmark = pytest.mark.timing
 MANY = 5_000
 
 
-
-
-
 @pytest.fixture(scope="module")
 def server() -> Iterator[EmbeddedServer]:
     with EmbeddedServer(tick_time=0.25, max_session_timeout=60.0, container_check_interval=3600.0) as server:

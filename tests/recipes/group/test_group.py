@@ -82,7 +82,7 @@ def make_group(request: pytest.FixtureRequest) -> Iterator[MakeGroup]:
         for group in made:
             try:
                 group.leave(timeout=1.0)
-            except (ConnectionLostError, ConfigError):
+            except ConnectionLostError, ConfigError:
                 pass
 
     if request.param == "threads":

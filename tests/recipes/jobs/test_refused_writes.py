@@ -48,7 +48,7 @@ def test_a_job_that_catches_the_loss_runs_again(make_coordinator, proxy, zk, tmp
     async def work_async(grant):
         try:
             await refused(grant)
-        except (GrantLostError, asyncio.CancelledError):  # ZooKeeper's watch may be faster than its reply
+        except GrantLostError, asyncio.CancelledError:  # ZooKeeper's watch may be faster than its reply
             caught.append(call)
 
     job = (AsyncRunOnce if is_async else RunOnce)(path, client=client)

@@ -92,7 +92,7 @@ def look_up(recorded):
     for path, was in recorded.items():
         try:
             found[path] = _look_up(path, was)
-        except (ImportError, AttributeError):
+        except ImportError, AttributeError:
             found[path] = None
     return found
 

@@ -129,7 +129,7 @@ def record():
         try:
             data = pickle.dumps(sample, 4)
             pickle.loads(data)
-        except (TypeError, AttributeError, pickle.PicklingError):
+        except TypeError, AttributeError, pickle.PicklingError:
             continue
         found[name] = base64.b64encode(data).decode()
     return found

@@ -59,7 +59,7 @@ def connect(server: Any) -> Iterator[Connect]:
     for client in clients:
         try:
             client.close_session()
-        except (ClosedError, OSError):
+        except ClosedError, OSError:
             client.close()
 
 

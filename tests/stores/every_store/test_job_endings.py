@@ -106,9 +106,9 @@ class Attempt:
             asyncio.run(result) if "sync" in caller else None
         except SystemExit as end:
             return end.code
-        except (KeyboardInterrupt, asyncio.CancelledError):
+        except KeyboardInterrupt, asyncio.CancelledError:
             return 130
-        except (GrantLostError, SlotFailedError):
+        except GrantLostError, SlotFailedError:
             return 75
         return 0
 

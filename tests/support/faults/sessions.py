@@ -6,7 +6,6 @@ import os
 import threading
 import time
 from collections.abc import Callable
-from typing import Generic, TypeVar
 
 from kazoo.client import KazooClient
 from kazoo.exceptions import NoNodeError, NotEmptyError
@@ -15,13 +14,11 @@ from tests.support.waiting import PATIENCE_S, ROOM_S
 from zkcoord import ConnectionLostError, Grant
 from zkcoord.testing.sessions import end
 
-T = TypeVar("T")
-
 #: By how much a call may exceed its deadline, in seconds. The full runs check the promised 0.25 s, on a quiet machine.
 OVERRUN_S = 0.25 if "ZKCOORD_FULL_DONE" in os.environ else ROOM_S
 
 
-class Background(Generic[T]):
+class Background[T]:
     """A call on a thread of its own. `at` is when it ended; `result` waits for it, and raises what it raised."""
 
     def __init__(self, function: Callable[[], T], name: str = "test-background") -> None:
@@ -59,7 +56,7 @@ class Background(Generic[T]):
             self.at = time.monotonic()
 
 
-def timed(function: Callable[[], T]) -> tuple[float, T]:
+def timed[T](function: Callable[[], T]) -> tuple[float, T]:
     """Return how many seconds a call took, and its result."""
     began = time.monotonic()
     value = function()
@@ -107,5 +104,5 @@ def delete_all(zk: KazooClient, path: str) -> None:
         delete_all(zk, f"{path}/{child}")
     try:
         zk.delete(path)
-    except (NoNodeError, NotEmptyError):
+    except NoNodeError, NotEmptyError:
         return

@@ -101,7 +101,7 @@ class RawClient:
         try:
             self.send_frame(bytes(encode(request)) + self.tail)
             self.connect_frame = self.receive_frame()
-        except (ClosedError, OSError):
+        except ClosedError, OSError:
             self.sock.close()
             raise
         self.response = decode(r.ConnectResponse, Reader(self.connect_frame))

@@ -137,7 +137,7 @@ def ready(server: Server) -> float:
             with RawClient(server.hosts, timeout_ms=SESSION_MS) as client:
                 assert 0 == client.call(Op.GET_DATA, path_watch(f"/p0/n{999}")).error
             return time.perf_counter() - began
-        except (ClosedError, OSError):
+        except ClosedError, OSError:
             time.sleep(0.005)
 
 

@@ -63,7 +63,9 @@ def test_commands_of_the_readme() -> None:
     if os.geteuid() != 0 or not shutil.which("debootstrap"):
         pytest.fail("this long run needs root, and debootstrap (apt-get install debootstrap)", pytrace=False)
     if PYTHON.is_relative_to("/usr"):
-        pytest.fail("this long run needs a Python with a folder of its own, as from conda-forge", pytrace=False)
+        pytest.fail(
+            "this long run needs a Python with a folder of its own, as from conda-forge", pytrace=False
+        )
     commands = ["scripts/demo", f"ZKCOORD_REQUIRE_REAL=1 scripts/test {debian_option('tests')}"]
     CACHE.mkdir(parents=True, exist_ok=True)
     with TemporaryDirectory(prefix="debian-", dir=CACHE) as directory:  # /tmp may allow no devices

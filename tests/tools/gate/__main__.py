@@ -53,7 +53,7 @@ def one_zookeeper() -> Iterator[None]:
                 os.environ["ZKCOORD_TEST_CLASSES"] = classes
                 installed.JVM_FLAGS += (f"-XX:SharedArchiveFile={classes}", *THRIFTY)
             server.start()
-        except (NoZooKeeperError, ServerStartError):
+        except NoZooKeeperError, ServerStartError:
             yield  # the tests say so, or are skipped
             return
         os.environ["ZKCOORD_TEST_HOSTS"] = server.hosts

@@ -21,7 +21,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from zkcoord._runtime import clock, connects, signals
 from zkcoord._runtime.callbacks import Callbacks
@@ -55,10 +55,8 @@ _READ_ONLY_S = 1.0
 #: Seconds between two checks of a step that waits for a connection.
 _ROOM_S = 0.01
 
-C = TypeVar("C")
 
-
-class Use(Generic[C]):
+class Use[C]:
     """
     One use of a connection: one try of a step, or a batch.
 
@@ -114,7 +112,7 @@ class Use(Generic[C]):
         return self.connection is not None or not self.is_new or now < since + _UNHEARD_S
 
 
-class Connections(Generic[C]):
+class Connections[C]:
     """
     Thread-safe.
 
@@ -387,7 +385,7 @@ def _close_when_idle(reference: Callable[[], Connections[Any] | None], alarm: Si
             clock.get(alarm, again_at)
 
 
-def _end(
+def _end[C](
     close: Callable[[C], None], free: list[tuple[C, float]], timer: Callbacks, alarm: SimpleQueue[None]
 ) -> None:
     """End the timer and close the connections of a pool that is gone."""
@@ -396,7 +394,7 @@ def _end(
     _close(close, free)
 
 
-def _close(close: Callable[[C], None], connections: list[tuple[C, float]]) -> None:
+def _close[C](close: Callable[[C], None], connections: list[tuple[C, float]]) -> None:
     while connections:
         with signals.ignoring_errors():  # it is already broken, or another thread has taken the last one
             close(connections.pop()[0])

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from zkcoord._runtime import clock
 from zkcoord._runtime.callbacks import log_later
@@ -23,10 +23,8 @@ _BLOCKS_S = 5.0
 #: A connect that takes so many seconds has woken the server. Its first steps then get as much again, twice.
 SLOW_S = 0.5
 
-C = TypeVar("C")
 
-
-class Diagnosis(Generic[C]):
+class Diagnosis[C]:
     """
     Thread-safe.
 

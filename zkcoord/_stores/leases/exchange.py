@@ -7,7 +7,7 @@ So one piece of code serves a thread, which waits for each answer, and an event 
 from __future__ import annotations
 
 from collections.abc import Callable, Generator
-from typing import Any, Generic, TypeVar
+from typing import Any, TypeVar
 
 from zkcoord._stores.leases.backend import Holding, Question
 
@@ -18,7 +18,7 @@ T = TypeVar("T")
 Questions = Generator[Question, Any, T]
 
 
-class Exchange(Generic[T]):
+class Exchange[T]:
     """
     A step. `begin` is called anew for each try.
 

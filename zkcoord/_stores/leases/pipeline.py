@@ -20,7 +20,7 @@ import sys
 from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 from zkcoord._runtime import clock, process
 from zkcoord._runtime.mutex import Mutex
@@ -46,8 +46,6 @@ _DOUBT_S = 0.25
 #: After so many seconds without an answer, the clock's thread looks whether the loop has left one unread.
 _UNREAD_S = 0.02
 
-C = TypeVar("C")
-
 
 @dataclass(slots=True, eq=False)
 class Sent:
@@ -68,7 +66,7 @@ class Lender(Protocol):
         """Run requests on threads. `is_silent` says that their connection was aborted for lack of an answer."""
 
 
-class _Loan(Generic[C]):
+class _Loan[C]:
     """
     One connection, from the first request to the last answer.
 
@@ -92,7 +90,7 @@ class _Loan(Generic[C]):
         self.heard_at = clock.now()
 
 
-class Pipeline(Generic[C]):
+class Pipeline[C]:
     """Thread-safe. One loop at a time has a connection, so that the others stay free for renewals."""
 
     def __init__(self, store: Pooled[C], connections: Connections[C]) -> None:

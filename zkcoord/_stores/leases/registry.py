@@ -13,7 +13,7 @@ import os
 import weakref
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from zkcoord._runtime import clock, process
 from zkcoord._runtime.configured import source_of
@@ -37,10 +37,7 @@ class HasPool(Protocol):
     def is_in_use(self) -> bool: ...
 
 
-R = TypeVar("R", bound=HasPool)
-
-
-class Registry(Generic[R]):
+class Registry[R: HasPool]:
     """The renewers of this process. Thread-safe."""
 
     def __init__(self, make: Callable[[LeaseDriver, Backend[Any]], R]) -> None:

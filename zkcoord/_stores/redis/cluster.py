@@ -181,7 +181,7 @@ class Cluster:
                 is_moving = redirect["kind"].lower() == "ask"
                 if not is_moving:
                     self._note_moved(slot, address)
-            except (self._errors.ConnectionError, self._errors.TimeoutError):
+            except self._errors.ConnectionError, self._errors.TimeoutError:
                 nodes.failed(address)
                 self._open.pop(address, None)  # redis-py has closed it
                 raise
@@ -204,7 +204,7 @@ class Cluster:
                 self.current = node
                 node.send_packed_command([b"".join(parts)], check_health=False)
             return [self._read_answer(node) for node, _ in commands]
-        except (self._errors.ConnectionError, self._errors.TimeoutError):
+        except self._errors.ConnectionError, self._errors.TimeoutError:
             for address, node in self._open.items():
                 if node is self.current:
                     self._nodes.failed(address)

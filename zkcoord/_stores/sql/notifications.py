@@ -11,7 +11,7 @@ from zkcoord._stores.sql.connect_timeouts import limit_restored
 from zkcoord._stores.sql.session import Session, kind_of
 
 
-def notifications(session: Session, channel: str) -> Generator[str, None, None]:
+def notifications(session: Session, channel: str) -> Generator[str]:
     """As `Announcer.listen`."""
     if session.is_pooled:  # LISTEN would stay on a session that the pooler lends to others
         return

@@ -80,7 +80,7 @@ class Terminal:
         """Return the current number of columns and lines."""
         try:
             width, height = os.get_terminal_size(self._console.file.fileno())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             width = height = 0
         # rich prefers COLUMNS and LINES, which do not change with the window.
         return (width, height) if width and height else (self._console.size.width, self._console.size.height)

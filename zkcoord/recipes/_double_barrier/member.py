@@ -9,7 +9,6 @@ from kazoo.client import TransactionRequest
 
 from zkcoord import ConnectionLostError, Coordinator, LoginRefusedError, znodes
 from zkcoord._stores.zookeeper.znodes.clean_up import discard, discarded
-from zkcoord.recipes._double_barrier.member_async import _T
 from zkcoord.recipes._double_barrier.member_async import ALIVE as ALIVE
 from zkcoord.recipes._double_barrier.member_async import PATIENCE_S as PATIENCE_S
 from zkcoord.recipes._double_barrier.member_async import AsyncMember as AsyncMember
@@ -106,7 +105,7 @@ class Member(ABC):
         znodes.replace(self._path, found, data, client=self._client, timeout=deadline)
 
 
-def _retry(wait: Callable[[Deadline], _T], deadline: Deadline) -> _T | None:
+def _retry[T](wait: Callable[[Deadline], T], deadline: Deadline) -> T | None:
     """Return the result of `wait`, which starts over after a lost connection; None at the deadline."""
     while not deadline.is_over:
         try:

@@ -4,7 +4,6 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Set
 from contextlib import contextmanager
 from functools import partial
-from typing import TypeVar
 
 from kazoo.client import TransactionRequest
 
@@ -19,8 +18,6 @@ PATIENCE_S = 1.0
 
 #: Before a member's id, the name of the ephemeral child that exists while it is alive.
 ALIVE = "m-"
-
-_T = TypeVar("_T")
 
 
 class AsyncMember(ABC):
@@ -108,7 +105,7 @@ class AsyncMember(ABC):
         await znodes.replace_async(self._path, found, data, client=self._client, timeout=deadline)
 
 
-async def _retry_async(wait: Callable[[Deadline], Awaitable[_T]], deadline: Deadline) -> _T | None:
+async def _retry_async[T](wait: Callable[[Deadline], Awaitable[T]], deadline: Deadline) -> T | None:
     """Return the result of `wait`, which starts over after a lost connection; None at the deadline."""
     while not deadline.is_over:
         try:

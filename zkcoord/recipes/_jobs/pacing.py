@@ -8,9 +8,6 @@ and of this process. A job that works, or waits for another host, has had its fi
 
 import math
 from collections import deque
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 #: At most this many starting jobs wait for their store's first answer at a time.
 MOST_STARTING = 16
@@ -19,7 +16,7 @@ MOST_STARTING = 16
 STALLED_S = 1.0
 
 
-class Pace(Generic[T]):
+class Pace[T]:
     """Runs and polls wait in two queues that take turns, so neither kind starves the other."""
 
     def __init__(self) -> None:

@@ -131,7 +131,7 @@ class AsyncScheduleKeeper:
                     earlier = planned_slot(self._schedule, time_before(self._table, last.asked))
                 after, done = disputes.changed(before, last, upcoming, earlier)
                 await self._job.set_schedule(grant, after, done, deadline)
-        except (AcquireTimeoutError, GrantLostError):
+        except AcquireTimeoutError, GrantLostError:
             return None
         run = disputes.unfinished(before, clock.wall())
         slot = None if run is None else replace(last, name=run.slot, due=run.due, asked=run.asked, former=())

@@ -147,7 +147,7 @@ class AsyncFinder:
                 self._layout.forget()  # the queue was deleted
             except LoginRefusedError:
                 raise
-            except (AcquireTimeoutError, ConnectionLostError):  # an operator may hold the write lock
+            except AcquireTimeoutError, ConnectionLostError:  # an operator may hold the write lock
                 if deadline.is_over:
                     raise
             except ZkCoordError as error:

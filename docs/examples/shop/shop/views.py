@@ -17,6 +17,6 @@ def add_item(request, number, price):
             order.save()
     except AcquireTimeoutError:
         return JsonResponse({"error": "another request is working on this order"}, status=409)
-    except (ConnectionLostError, GrantLostError):
+    except ConnectionLostError, GrantLostError:
         return JsonResponse({"error": "look at the order before you try again"}, status=503)
     return JsonResponse({"total": order.total})

@@ -360,7 +360,7 @@ def test_generators_leave_their_own_blocks_in_any_order(
     async def main() -> None:
         lock = AsyncZkLock(path, client=coordinator)
 
-        async def hold() -> AsyncGenerator[AsyncGrant, None]:
+        async def hold() -> AsyncGenerator[AsyncGrant]:
             async with lock as grant:
                 yield grant
 
@@ -381,11 +381,11 @@ def test_fixtures_leave_their_blocks_in_other_tasks(run: Run, coordinator: Coord
     async def main() -> None:
         pool = AsyncZkSemaphore(path, permits=2, client=coordinator)
 
-        async def fixture() -> AsyncGenerator[AsyncGrant, None]:
+        async def fixture() -> AsyncGenerator[AsyncGrant]:
             async with pool as grant:
                 yield grant
 
-        async def step(fixture: AsyncGenerator[AsyncGrant, None]) -> AsyncGrant | None:
+        async def step(fixture: AsyncGenerator[AsyncGrant]) -> AsyncGrant | None:
             return await anext(fixture, None)
 
         first, second = fixture(), fixture()

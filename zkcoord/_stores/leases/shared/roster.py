@@ -130,7 +130,7 @@ class Roster:
             try:
                 limit, is_kept = _read_head(head)
                 self.members = [*map(_read_entry, entries.split(";")[:-1])]
-            except (ValueError, KeyError):
+            except ValueError, KeyError:
                 return
             self.is_ours, self.limit, self.is_kept = True, limit, is_kept
 

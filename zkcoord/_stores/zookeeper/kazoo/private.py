@@ -200,5 +200,5 @@ def drop_connection(client: KazooClient) -> None:
     if connection is not None:
         try:
             socket.socket.shutdown(connection, socket.SHUT_RDWR)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return

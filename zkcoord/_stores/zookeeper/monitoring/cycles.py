@@ -12,14 +12,12 @@ along that line once, not once for each wait.
 from collections import deque
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from zkcoord._lock.members import Member
 
 #: Identifies an actor.
 Key = tuple[str, ...]
-
-_N = TypeVar("_N", bound=Hashable)
 
 
 @dataclass(frozen=True, slots=True)
@@ -207,10 +205,10 @@ def _groups(rest: Elimination) -> dict[Key, set[Key]]:
     return found
 
 
-def _components(starts: Iterable[_N], following: Callable[[_N], Iterator[_N]]) -> Iterator[list[_N]]:
+def _components[N: Hashable](starts: Iterable[N], following: Callable[[N], Iterator[N]]) -> Iterator[list[N]]:
     """Yield the strongly connected components of a graph, by Gabow's path-based search."""
-    places: dict[_N, int | None] = {}  # in `opened`; None once its component is complete
-    opened: list[_N] = []
+    places: dict[N, int | None] = {}  # in `opened`; None once its component is complete
+    opened: list[N] = []
     roots: list[int] = []
     path = [(-1, iter(starts))]
     while path:
