@@ -1,7 +1,11 @@
 """`Lock` stands in front of the lock of a store, which must see its state."""
 
+import typing
 from unittest.mock import Mock
 
+import pytest
+
+import zkcoord
 from zkcoord import Lock
 from zkcoord._lock.lock import BaseLock
 
@@ -20,3 +24,10 @@ def test_the_inner_lock_gets_each_field_of_the_base_class(monkeypatch):
 
     assert {"_waiting", "_answer_by"} < shared.keys()
     assert shared == {name: getattr(inner, name) for name in shared}
+
+
+@pytest.mark.parametrize(
+    "method", [zkcoord.Lock.acquire, zkcoord.AsyncLock.try_acquire, zkcoord.ZkLock.__enter__]
+)
+def test_frameworks_can_read_the_hints_of_a_generic_method(method):
+    assert "return" in typing.get_type_hints(method)

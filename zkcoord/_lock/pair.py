@@ -3,15 +3,18 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from zkcoord._lock.grant import Grant
 from zkcoord._lock.lock import BaseLock, missing
 from zkcoord._lock.pickling import ByPublicName
 from zkcoord.errors import AcquireTimeoutError, NotHeldError
 
+L = TypeVar("L", bound=BaseLock[Any])
+G = TypeVar("G", bound=Grant)
 
-class Pair[L: BaseLock[Any], G: Grant](ByPublicName):
+
+class Pair(ByPublicName, Generic[L, G]):
     """
     The base class of all read/write locks. Not for direct use.
 
