@@ -917,6 +917,24 @@ def test_a_large_async_session_is_reloaded_in_a_few_queries(loops, engine):
     assert ({("article",)}, 6) == (asyncio.run(main()), sum(queries))
 
 
+def test_a_reloaded_collection_keeps_its_loader_criteria(loops, engine):
+    async def main():
+        async with async_session(engine) as session:
+            session.add(Entry(name="shop", children=[Entry(name="open"), Entry(name="closed")]))
+            await session.commit()
+            session.expunge_all()
+            options = (
+                orm.selectinload(Entry.children),
+                orm.with_loader_criteria(Entry, Entry.name != "closed"),
+            )
+            shop = await session.scalar(select(Entry).filter_by(name="shop").options(*options))
+            await session.commit()
+            await loops.run_async("job", lambda number: session.run_sync(failing_once(), number))
+            return [one.name for one in shop.children]
+
+    assert ["open"] == asyncio.run(main())
+
+
 def test_the_objects_of_an_async_session_stay_loaded(loops, engine, rows):
     async def main():
         async with async_session(engine) as session:

@@ -73,13 +73,17 @@ def _reloads(session: Any, loaded: list[tuple[Any, set[str]]]) -> Iterator[Calla
     for state, names in states:
         if len(state.identity) == 1:
             related = tuple(one for one in state.mapper.relationships if one.key in names)
-            keys[state.mapper, related].append(state.identity[0])
-    for (mapper, related), values in keys.items():
+            # As for a lazy load, these still apply. One may hide the rows of other tenants.
+            criteria = tuple(
+                one for one in state.load_options if isinstance(one, sqlalchemy.orm.LoaderCriteriaOption)
+            )
+            keys[state.mapper, related, criteria].append(state.identity[0])
+    for (mapper, related, criteria), values in keys.items():
         of_all = sqlalchemy.select(mapper).options(
             *(sqlalchemy.orm.selectinload(one.class_attribute) for one in related)
         )
         for at in range(0, len(values), _BATCH):
-            query = of_all.where(mapper.primary_key[0].in_(values[at : at + _BATCH]))
+            query = of_all.options(*criteria).where(mapper.primary_key[0].in_(values[at : at + _BATCH]))
             yield partial(lambda query: session.scalars(query).unique().all(), query)
     for state, names in states:
         if missing := list(names & state.unloaded):
