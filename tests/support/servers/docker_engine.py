@@ -1,18 +1,19 @@
 """
 A stand-in for Docker's engine: as much of its HTTP API as testcontainers needs to run ZooKeeper and its reaper.
 
-ZooKeeper's "container" is the embedded server. The reaper's only takes connections, and removes nothing.
+ZooKeeper's "container" is the embedded server. The reaper's answers one client, and then removes only itself.
 """
 
 import json
 import socket
 import threading
 import uuid
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import parse_qs, urlsplit
 
 from tests.support.servers.zookeeper import first_address, free_port
+from tests.support.waiting import PATIENCE_S, in_thread
 from zkcoord.server import EmbeddedServer
 
 NO_PULL = "toomanyrequests: the limit of pulls\nis reached"
@@ -71,7 +72,7 @@ class Engine(ThreadingHTTPServer):
             case "POST", "containers", key, "start":
                 return self._start(self.containers[key])
             case "DELETE", "containers", key:
-                del self.containers[key]
+                self.containers.pop(key, None)
                 return 204, b""
         return 501, {"message": f"the stand-in does not know {method} {path}"}
 
@@ -90,7 +91,9 @@ class Engine(ThreadingHTTPServer):
 
     def _start(self, container):
         if "ryuk" in container["Config"]["Image"]:
-            port = self._running.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1]
+            listener = self._running.enter_context(socket.create_server(("127.0.0.1", 0)))
+            port = listener.getsockname()[1]
+            self._running.callback(in_thread(self._reap, listener, container["Id"]).result, PATIENCE_S)
         elif self.fault == "start":
             return 500, {"message": "no space left on device"}
         elif self.fault == "silent":
@@ -100,6 +103,12 @@ class Engine(ThreadingHTTPServer):
         published = {inner: [{"HostPort": str(port)}] for inner in container["Config"]["ExposedPorts"]}
         container.update(State={"Status": "running"}, NetworkSettings={"Ports": published})
         return 204, b""
+
+    def _reap(self, listener, key):
+        with listener.accept()[0] as client, client.makefile("rb") as filters, suppress(ConnectionError):
+            for _ in filters:
+                client.sendall(b"ACK\n")
+        self.containers.pop(key, None)
 
 
 def _no_image():

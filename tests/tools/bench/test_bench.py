@@ -60,7 +60,12 @@ def test_a_moment_of_it_gives_figures_for_everybody(tmp_path: Path) -> None:
         ("batch", {"zkcoord, 5", "zkcoord, 50"}, {"CPU ms each", "KB each", "skipped", "failed"}),
         ("claimers", {"zkcoord, 4 claimers", "zkcoord, 64 claimers"}, {"CPU ms an item"}),
         ("commands", {"zkcoord"}, {"--help, ms", "run, ms"}),
-        ("reserve-zookeeper", {"NonBlockingLease", "Reservation"}, {"us", "client CPU us", "packets sent"}),
+        pytest.param(
+            "reserve-zookeeper",
+            {"NonBlockingLease", "Reservation"},
+            {"us", "client CPU us", "packets sent"},
+            marks=pytest.mark.filterwarnings("ignore:.*utcnow:DeprecationWarning:kazoo"),
+        ),
         ("reserve-crowded-zookeeper", {"alone", "beside 50"}, {"us", "client CPU us"}),
         ("any-lock-zookeeper", {"ZkLock", "Lock", "ZkLock, new", "Lock, new"}, {"us", "client CPU us"}),
         pytest.param(  # a docstring of celery-once warns when it is compiled
