@@ -1,7 +1,6 @@
 """Fixtures for the tests of locks that SQLAlchemy keeps."""
 
-import cProfile
-import pstats
+import sys
 
 import pytest
 from sqlalchemy import create_engine
@@ -65,6 +64,11 @@ def lose(grant):
 
 
 def calls_of(work):
-    with cProfile.Profile() as profile:
+    """Only this thread's. cProfile would also count those of the embedded server."""
+    events = []
+    sys.setprofile(lambda _, kind, __: events.append(kind))
+    try:
         work()
-    return pstats.Stats(profile).total_calls
+    finally:
+        sys.setprofile(None)
+    return events.count("call") + events.count("c_call")
