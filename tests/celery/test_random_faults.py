@@ -5,6 +5,7 @@ The long run ``unique`` has more requests and other seeds.
 """
 
 import json
+import math
 import os
 import sys
 from collections import Counter
@@ -49,11 +50,16 @@ def test_a_request_is_left_out_only_for_a_task_that_will_serve_it(request, hosts
         wait_until(lambda: all(app.backend.get_state(one) != "PENDING" for one in sent))
         wait_until(lambda: not app.notes.llen("celery") and not app.notes.hlen("unacked"))
         wait_until(lambda: not any(one.holders() for one in places))
-        log, states = events(), Counter(map(app.backend.get_state, sent))
+        log, states = events(), {one: app.backend.get_state(one) for one in sent}
 
-    last = {(one[0], one[1]): one[-1] for one in log}
+    last = {
+        ("result", one): math.inf for one in sent if states[one] == "SUCCESS"
+    }  # a kill may precede its note
+    last |= {(one[0], one[1]): one[-1] for one in log}
     duplicates = [one[1:4] for one in log if one[0] == "duplicate"]
-    print(f"{len(duplicates)} duplicates; {dict(states)}; {Counter(one[0] for one in log)['run']} runs")
+    print(
+        f"{len(duplicates)} duplicates; {Counter(states.values())}; {Counter(one[0] for one in log)['run']} runs"
+    )
     assert {holder for holder, _, _ in duplicates} <= sent
     proof = {"start": "run", "end": "result"}  # the other tasks may be lost
     assert [] == [
