@@ -5,8 +5,6 @@ Run this after you have changed a public signature, a docstring or an option, an
 repository so that they can be read in a clone. A test fails when they are out of date.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterator
 from pathlib import Path

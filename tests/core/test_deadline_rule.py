@@ -1,7 +1,5 @@
 """The deadline is what the rule of `tests.promises.model.rules` says, for any order of answers."""
 
-from __future__ import annotations
-
 from itertools import combinations
 
 import pytest

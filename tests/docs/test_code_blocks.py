@@ -1,7 +1,5 @@
 """Every Python block and every ``$ zkcoord`` command of README.md and docs/ runs against a real ZooKeeper."""
 
-from __future__ import annotations
-
 import builtins
 import importlib.util
 import re

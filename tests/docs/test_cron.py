@@ -1,7 +1,5 @@
 """Crontabs and manifests on the pages: one as cron starts it on two hosts; the others parse."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

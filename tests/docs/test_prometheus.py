@@ -1,7 +1,5 @@
 """The page, the alerts and the dashboard for Prometheus speak of metrics that there are."""
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import replace

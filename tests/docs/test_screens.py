@@ -1,7 +1,5 @@
 """The screens in the pages show what the commands show."""
 
-from __future__ import annotations
-
 from tests.tools.screens import COMMANDS, FRONT_PAGE, FRONT_WIDTH, IMAGES, picture, plain, shown, stage, words
 
 

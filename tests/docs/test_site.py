@@ -1,7 +1,5 @@
 """The documentation site builds without a network, all its links lead somewhere, and its search knows the words."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from html.parser import HTMLParser

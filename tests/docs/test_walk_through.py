@@ -5,8 +5,6 @@ What a block prints, on stdout and stderr together, is what the ``text`` block b
 in a line. Without one it prints nothing.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """A Java process with Curator's recipes, driven from Python; compiled and started once."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """`recipes.ServiceRegistry` and Curator's x-discovery register, find and follow the same instances on one path."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

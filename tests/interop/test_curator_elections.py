@@ -1,7 +1,5 @@
 """`recipes.LeaderElection` and Curator's LeaderLatch and LeaderSelector take turns at leading on one path."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

@@ -5,8 +5,6 @@ By default against the system's Curator. ``ZKCOORD_CURATOR_JARS`` names other ja
 of 5.5 and later keep a downgraded writer's place, which 5.4 does not (CURATOR-621; only Java's side is concerned).
 """
 
-from __future__ import annotations
-
 import ipaddress
 import json
 import re

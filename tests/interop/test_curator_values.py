@@ -1,7 +1,5 @@
 """`recipes.Counter` and `Barrier` share their znodes with Curator's atomics, `SharedCount` and `DistributedBarrier`."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.interop.conftest import Peer

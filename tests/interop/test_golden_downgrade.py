@@ -5,8 +5,6 @@ The downgrade of Debian 12's Curator is broken (CURATOR-621), so what newer ones
 fast here as a transcript: both sides' names, in both directions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """zkcoord and kazoo's own recipes on one path, in the dialect ``kazoo``: exclusion, hand-over, names, both ways."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Java's clients against the embedded server: ZooKeeper's own command line, and Curator's recipes."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """`hold_until_commit` with Django's connections, which are in autocommit mode outside of ``atomic``."""
 
-from __future__ import annotations
-
 import sqlite3
 import unittest
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Which open grant an exit gives back: one's own, else one of one's owner's, else the only one; each once."""
 
-from __future__ import annotations
-
 import threading
 from typing import Any
 

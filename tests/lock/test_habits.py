@@ -1,7 +1,5 @@
 """Code written for other libraries' locks fails with an error that says what to write here."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from typing import Any

@@ -1,7 +1,5 @@
 """A hold: lost or released once, told once, and never believed past its deadline."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from queue import SimpleQueue

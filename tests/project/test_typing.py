@@ -1,7 +1,5 @@
 """What type checkers make of a user's code."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

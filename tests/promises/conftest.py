@@ -1,7 +1,5 @@
 """Fixtures for faults: coordinators that are closed afterwards, directly or through the proxy."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

@@ -9,8 +9,6 @@ Python's cyclic garbage collector is off: a full collection stops everything whi
 and with ten thousand tasks, whatever they wait for, that takes some tenths of a second. The result says how long.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

@@ -6,8 +6,6 @@ usual, so that a minute holds what else takes ten; a nemesis cuts, stalls, expir
 all of it come to an end and tells what is in use then.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import random

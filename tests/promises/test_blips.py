@@ -4,8 +4,6 @@ A break of the connection that is shorter than T/4 never costs a grant, as long 
 Each kind of break has holders of its own, each behind a proxy of its own, and all go on side by side.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import threading

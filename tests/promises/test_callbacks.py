@@ -1,7 +1,5 @@
 """Users' callbacks can block, raise and acquire; they delay nothing and break nothing."""
 
-from __future__ import annotations
-
 import sys
 import threading
 

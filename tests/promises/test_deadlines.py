@@ -1,7 +1,5 @@
 """Every public call keeps its one deadline, whatever the network and the queue do meanwhile."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 

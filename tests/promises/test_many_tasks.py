@@ -1,7 +1,5 @@
 """Thousands of tasks that wait in one process, over one session: what they cost."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

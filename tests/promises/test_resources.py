@@ -1,7 +1,5 @@
 """What is used is given back: watches, file descriptors, threads, listeners, kazoo's tables, registry, guard."""
 
-from __future__ import annotations
-
 import os
 import threading
 from concurrent.futures import ThreadPoolExecutor

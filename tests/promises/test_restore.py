@@ -1,7 +1,5 @@
 """What a restore from a backup does to locks, as docs/howto/run-an-ensemble.md says."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

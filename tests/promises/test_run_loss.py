@@ -1,7 +1,5 @@
 """A command under ``zkcoord run`` is dead, with all its processes, before anybody else can hold the lost lock."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -5,8 +5,6 @@ The black-hole scenarios record both moments on one clock in one process: when t
 and when the second client's acquire returned; and what the holder's status was at that second moment.
 """
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Nothing grows: threads, descriptors, watches, sessions and memory, whatever happens for however long."""
 
-from __future__ import annotations
-
 import logging
 import os
 

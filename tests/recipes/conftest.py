@@ -1,7 +1,5 @@
 """Fixtures for the recipes: their front ends, and an embedded server of a test's own for faults."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -4,8 +4,6 @@ Every recipe with one session, on threads and in tasks, and at each of its reque
 The connection, before or after the request is applied, or the session. Elections under faults have tests of their own.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor

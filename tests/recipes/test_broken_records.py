@@ -1,7 +1,5 @@
 """Data that says whose it is, and is not of that recipe's form: refused with the path, never half understood."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

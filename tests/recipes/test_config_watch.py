@@ -1,7 +1,5 @@
 """`ConfigWatch`: the newest value, over reconnects, deletions, broken data and many children."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

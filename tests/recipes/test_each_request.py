@@ -5,8 +5,6 @@ Each time all comes out as without it, and nothing stays. What is struck here is
 ``python -m tests.tools.full requests`` strikes each.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack

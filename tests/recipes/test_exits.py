@@ -1,7 +1,5 @@
 """A recipe's `with` gives its znodes back even if a signal keeps its ``__exit__`` from running."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import Any

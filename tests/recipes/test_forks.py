@@ -1,7 +1,5 @@
 """A forked child takes nothing away from its parent, and has nothing of it."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.plugins.fixtures import RunScript

@@ -1,7 +1,5 @@
 """`update` and `update_many`: no change is lost, and none is written on other data than it was decided on."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from contextlib import suppress

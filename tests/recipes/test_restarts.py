@@ -4,8 +4,6 @@ What a restart of the servers, and the end of their directory, do to recipes tha
 Nothing is missing afterwards and nothing is there twice. Elections, registries and work queues have tests of their own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from itertools import pairwise
 from typing import Any

@@ -1,7 +1,5 @@
 """A server that has too much to do refuses some requests for a while: recipes send them again, and nobody notices."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """`WorkerId`: a number of one's own, lowest free first, known when it is lost."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -1,7 +1,5 @@
 """A wait for a queue ends in time, however little is left of it, and whatever signals arrive."""
 
-from __future__ import annotations
-
 import signal
 import sys
 import threading

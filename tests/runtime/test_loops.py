@@ -1,7 +1,5 @@
 """What threads and loops say to each other, and what is done for a loop that was closed."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import threading

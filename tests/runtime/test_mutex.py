@@ -1,7 +1,5 @@
 """Ctrl-C leaves no lock taken."""
 
-from __future__ import annotations
-
 import re
 import signal
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """`OneShotEvent`: sleeps until set or until the deadline."""
 
-from __future__ import annotations
-
 import asyncio
 
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until

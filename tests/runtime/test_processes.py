@@ -1,7 +1,5 @@
 """Forks, multiprocessing and exits: each process has its own session, and gives its locks back when it ends."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

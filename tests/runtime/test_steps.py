@@ -5,8 +5,6 @@ Consecutive lines that end in ``# |`` are one step. Its first line may call some
 its last line may end with one call; nothing else in it may be a place where CPython looks for signals.
 """
 
-from __future__ import annotations
-
 import dis
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """`EmbeddedServer(data=…)`: what a restart finds, and that no client hears of anything before it is on disk."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import gzip

@@ -4,8 +4,6 @@ The embedded server against a real one: random operations of several clients, pl
 Differences that this found stand below as tests of their own, with the smallest sequence that showed them.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """`EmbeddedServer` from outside: start, stop, restart, expiry, addresses, the async form, limits."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

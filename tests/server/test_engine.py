@@ -1,7 +1,5 @@
 """The engine without sockets: what cannot be seen from outside, or only after 2**31 requests."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

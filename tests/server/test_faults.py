@@ -1,7 +1,5 @@
 """The embedded server's faults: the rules by themselves, and what they do to kazoo and to bare connections."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ Hypothesis looks for the sequences that break something; the loop behind it send
 the memory. ``python -m tests.tools.full hostile`` sends 100,000.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import random

@@ -1,7 +1,5 @@
 """The journal on a disk that fails: power cuts, torn tails, damage, a full disk, a sync that fails."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

@@ -1,7 +1,5 @@
 """`zkcoord serve --data` killed at random moments under load, now and then with its disk full."""
 
-from __future__ import annotations
-
 import os
 import resource
 import subprocess

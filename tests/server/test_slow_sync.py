@@ -1,7 +1,5 @@
 """`zkcoord serve --data` where every sync takes 200 ms: `kill -9` alone cannot show that anything was synced."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

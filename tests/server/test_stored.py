@@ -3,8 +3,6 @@ What is on disk after random operations: exactly what the server has in memory, 
 started on a copy. And the reverse, with a folder that a real server wrote under load.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The codec: both directions, and lengths that lie."""
 
-from __future__ import annotations
-
 import inspect
 import struct
 from typing import Any, get_type_hints

@@ -1,7 +1,5 @@
 """`locked` on a real server: who excludes whom, busy calls, sub-second timeouts, the grant."""
 
-from __future__ import annotations
-
 import threading
 import time
 

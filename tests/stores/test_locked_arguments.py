@@ -1,7 +1,5 @@
 """`locked` without a server: what it checks when decorating, the signature it keeps, which lock a call makes."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 from contextlib import asynccontextmanager, contextmanager

@@ -1,7 +1,5 @@
 """Waiting for things in tests: bounded, by condition, never by a guess of how long something takes."""
 
-from __future__ import annotations
-
 import gc
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Each check of a history, on a sound one and on one that breaks just this promise."""
 
-from __future__ import annotations
-
 import pytest
 
 from zkcoord.testing.checks import (

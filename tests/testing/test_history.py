@@ -1,7 +1,5 @@
 """The history recorder: what is written down, when, and that it survives the process."""
 
-from __future__ import annotations
-
 import io
 from typing import Any
 

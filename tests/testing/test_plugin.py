@@ -1,7 +1,5 @@
 """The pytest plugin, as a user's project would use it: found by pytest itself, embedded by default."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

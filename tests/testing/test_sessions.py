@@ -1,7 +1,5 @@
 """Ending sessions for a test, while their client fights for them."""
 
-from __future__ import annotations
-
 import pytest
 from kazoo.client import KazooClient
 

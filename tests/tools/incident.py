@@ -4,8 +4,6 @@ An ensemble in trouble, for exercises: thousands of locks of all libraries, and 
 ``python -m tests.tools.incident [LOCKS]`` starts a server with all of it, and serves until Ctrl-C.
 """
 
-from __future__ import annotations
-
 import json
 import signal
 import sys

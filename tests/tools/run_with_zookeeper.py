@@ -5,8 +5,6 @@ Says in one line which ZooKeeper is used, sets ``ZKCOORD_HOSTS``, runs the comma
 the command's exit code.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

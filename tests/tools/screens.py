@@ -4,8 +4,6 @@ The screens that the pages show, made by the commands themselves: ``python -m te
 The locks are made up, of fixed members on a fresh server, so that the same screens come out each time.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import re

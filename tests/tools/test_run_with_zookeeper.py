@@ -1,7 +1,5 @@
 """The demo's wrapper: one line, ZKCOORD_HOSTS, the command's exit code, and nothing left behind."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

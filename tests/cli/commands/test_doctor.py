@@ -1,7 +1,5 @@
 """``zkcoord doctor`` on servers: what it asks them, and that it changes nothing."""
 
-from __future__ import annotations
-
 import json
 import socket
 import sys

@@ -1,7 +1,5 @@
 """What doctor makes of what it has seen, without any server."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

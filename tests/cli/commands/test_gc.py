@@ -5,8 +5,6 @@
 does.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

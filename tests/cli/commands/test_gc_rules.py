@@ -1,7 +1,5 @@
 """Which directories are deserted, without any server."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import UTC, datetime
 

@@ -5,8 +5,6 @@ The questions of an incident, each answered by one command, among many locks of 
 too.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import time

@@ -1,7 +1,5 @@
 """``zkcoord jobs`` on a server: what jobs leave behind, and how fast a thousand are read."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

@@ -1,7 +1,5 @@
 """What `zkcoord jobs` shows, by what a job's znode says."""
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, datetime, timedelta
 

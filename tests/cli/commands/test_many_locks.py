@@ -4,8 +4,6 @@
 ``ZKCOORD_LISTED_LOCKS`` sets how many locks of three members each; ``python -m tests.tools.full listing`` takes 10,000.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """``zkcoord serve`` as a user runs it: its first line, its end, what it refuses."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -1,7 +1,5 @@
 """``zkcoord break`` and ``revoke``: only the holder that was named, only when agreed, and it says what it did."""
 
-from __future__ import annotations
-
 import json
 import time
 import uuid

@@ -1,7 +1,5 @@
 """Trees, sessions and elections as they are shown, without any server."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta

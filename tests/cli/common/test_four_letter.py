@@ -1,7 +1,5 @@
 """Asking a server with a four-letter word: long answers, refusals, TLS."""
 
-from __future__ import annotations
-
 import json
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """What all commands share: output formats, environment, pipes, terminals; and listing big and hostile trees."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

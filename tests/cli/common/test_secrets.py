@@ -1,7 +1,5 @@
 """Where the command line takes credentials from, and where they do not go."""
 
-from __future__ import annotations
-
 import os
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """``zkcoord run``, ``elect`` and ``lock-hold`` as real processes, with pipes and on a terminal."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

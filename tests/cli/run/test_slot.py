@@ -1,7 +1,5 @@
 """``zkcoord run --slot``: once for all hosts, however they fail, and a word only where a person is needed."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """The process that keeps a command: what it must not do to others."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

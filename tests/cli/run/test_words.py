@@ -1,7 +1,5 @@
 """What `zkcoord run` says: the names of commands, and whom it waits for. Which signals it passes on."""
 
-from __future__ import annotations
-
 import errno
 import os
 import signal

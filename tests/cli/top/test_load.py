@@ -5,8 +5,6 @@
 a second and an exporter beside it. In CI there are 200 locks and no exporter, and more refreshes in less time.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import re

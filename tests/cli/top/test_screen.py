@@ -1,7 +1,5 @@
 """What `zkcoord top` shows, and what keys do, without any server or terminal."""
 
-from __future__ import annotations
-
 import io
 import re
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Three real servers. They are ours to kill and to stop, so only an installed ZooKeeper will do."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path

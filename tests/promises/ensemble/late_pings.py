@@ -13,8 +13,6 @@ A rule that trusts "an answer, and a write K later" now counts from step 2. That
 report, and the leader ends a session at most a tick late. So two hold the lock for about half a tick or more.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """The settings of docs/howto/run-an-ensemble.md start three servers that `zkcoord doctor` finds well."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -6,8 +6,6 @@ The candidates in threads stay with one server each, which is cut off together w
 count.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import ExitStack
 

@@ -4,8 +4,6 @@ A follower is cut off from the leader, and the holder stays connected to it: rea
 The holder's grant must be LOST before the leader can expire its session and let somebody else in. Margins are printed.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import threading

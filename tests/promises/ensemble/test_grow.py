@@ -1,7 +1,5 @@
 """One folder moves as docs/howto/one-server.md says: from our server to three real ones, and back."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -5,8 +5,6 @@ A weaker rule goes through the same attack, and has to fail: so one sees that th
 is zkcoord's first deadline rule. The paused leader has no such control.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import threading

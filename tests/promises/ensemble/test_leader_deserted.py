@@ -5,8 +5,6 @@ For as long as the old leader believes that it leads, it answers reads and pings
 after each reconnect. None of that may make the holder's grant last.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from contextlib import ExitStack

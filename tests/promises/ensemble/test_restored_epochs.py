@@ -1,7 +1,5 @@
 """Tokens rise over a restore of three servers whose epochs are kept, as docs/howto/run-an-ensemble.md says."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """``zkcoord run`` on a follower that is cut off: its whole command is dead before anybody else can hold the lock."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -5,8 +5,6 @@ Whatever happens, no two hold at a time by their own deadlines, tokens grow, eve
 granted again once a quorum is back, and no member is left behind.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterator

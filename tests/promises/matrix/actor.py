@@ -5,8 +5,6 @@ The process takes lines of JSON, ``[number, method, arguments]``, and answers ``
 on its main thread, where Ctrl-C strikes; all others at once, on the thread that reads.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import faulthandler
 import json

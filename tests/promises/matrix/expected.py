@@ -8,8 +8,6 @@ Ctrl-C; the process forks; it is stopped until its session has expired, and goes
 for all of its kinds of lock.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from tests.promises.matrix.points import POINTS, Point

@@ -4,8 +4,6 @@ The victim's line to its server, and how it is broken: on the embedded server by
 A request that is *held* has not been applied, and everything behind it on its connection waits as well.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol
 

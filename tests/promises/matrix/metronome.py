@@ -4,8 +4,6 @@ How late the machine itself is: what a thread that only sleeps oversleeps counts
 All of it together, since a call may have to wait for its turn at each of its steps.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import deque

@@ -1,7 +1,5 @@
 """Plays one cell: brings the victim to its point, lets the fault strike, and looks at everything afterwards."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import Future
 

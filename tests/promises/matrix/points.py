@@ -1,7 +1,5 @@
 """The rows of the matrix: every request that a lock sends, how it is got to, and for which kinds of lock it differs."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import Enum
 

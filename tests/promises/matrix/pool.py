@@ -1,7 +1,5 @@
 """Plays many cells at a time, each on a thread; most of a cell's time is spent waiting."""
 
-from __future__ import annotations
-
 import os
 import queue
 import threading

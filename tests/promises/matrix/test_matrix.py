@@ -1,7 +1,5 @@
 """The fault matrix on the embedded server, all of it; see `tests.promises.matrix`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """The fault matrix on asyncio, on the embedded server."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

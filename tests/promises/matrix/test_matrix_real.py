@@ -2,8 +2,6 @@
 The fault matrix through a proxy on the real server: every eleventh cell; ``python -m tests.tools.full matrix``: all.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Where a cell is played: a server with a path of its own, a line to it for the victim, and a client to look at it."""
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

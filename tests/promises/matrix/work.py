@@ -1,7 +1,5 @@
 """What a victim does: the public calls under test, each timed against its bound; and what it still has in use."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

@@ -4,8 +4,6 @@ The deadline rule and the simpler ones that somebody might think good enough, as
 Change the rule here first, and run ``python -m tests.tools.full lease-model``.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 #: How a proof looks in `zkcoord._core.deadline`.

@@ -1,7 +1,5 @@
 """The deadline rule survives every order of events, and the simpler ones do not (`search.cpp`, `rules.py`)."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

@@ -5,8 +5,6 @@ It does one thing that is interrupted by SIGINT, says what came of it, and then 
 works. One line of output for each step; it goes on with each line of input.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import signal
 import sqlite3

@@ -6,8 +6,6 @@ often many in a row; other threads and a task use the same session, and some of 
 all the time. In the end it says as JSON what is not as it should be, and how long a lock took the others at most.
 """
 
-from __future__ import annotations
-
 import asyncio
 import faulthandler
 import json

@@ -7,8 +7,6 @@ function is called at the first two of these, so one that raises strikes exactly
 moments that Python gives no way to guard, in `unguarded` (``with lock:`` has none).
 """
 
-from __future__ import annotations
-
 import gc
 import sys
 import threading

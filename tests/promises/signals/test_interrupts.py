@@ -1,7 +1,5 @@
 """Ctrl-C and cancel at every point where an acquire or a release can be waiting, once and twice quickly."""
 
-from __future__ import annotations
-
 import random
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Signals that raise in the main thread at random moments leave nothing behind and disturb no other thread."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """What the deadline rule assumes, each turned past that: schedules in which two holders must then be found."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from random import Random

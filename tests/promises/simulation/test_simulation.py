@@ -5,8 +5,6 @@ A failing seed is shrunk and printed as a schedule. ``python -m tests.tools.full
 of them.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Callable, Iterator

@@ -5,8 +5,6 @@ They stand in for `SessionDeadline` in a simulation, which must find every one o
 chains that failed in the search of ``tests/promises/model``; ``docs/concepts/deadline.md`` compares them.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """`Barrier`, for threads and for tasks."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

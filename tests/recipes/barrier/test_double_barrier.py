@@ -1,7 +1,5 @@
 """`DoubleBarrier`: together in, together out, and one outcome for all."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import threading

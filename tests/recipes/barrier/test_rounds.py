@@ -1,7 +1,5 @@
 """The rounds of a double barrier, without any server: whatever happens, all members learn the same outcome."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

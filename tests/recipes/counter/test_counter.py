@@ -1,7 +1,5 @@
 """`Counter`, `OrderNumbers` and `stripe`, for threads and for tasks, on servers and under faults."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import struct

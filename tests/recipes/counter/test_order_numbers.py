@@ -1,7 +1,5 @@
 """`OrderNumbers` that are raised, or that Ctrl-C interrupts."""
 
-from __future__ import annotations
-
 import signal
 
 from tests.support.waiting import PATIENCE_S, in_thread

@@ -1,7 +1,5 @@
 """`Group`: members that are there exactly once, come back by themselves, and see each other."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """`HashRing`: the same owners everywhere, even shares, and few moves."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections import Counter

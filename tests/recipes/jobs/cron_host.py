@@ -8,8 +8,6 @@ own, whatever became of those before. The job takes 10 ms and writes to `LOG`; n
 which is a process group.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

@@ -4,8 +4,6 @@ Jobs over many slots, on hosts that die and whose clocks differ, while servers r
 ``ZKCOORD_JOB_SLOTS`` sets how many slots there are; ``python -m tests.tools.full jobs`` does 500, and a whole year.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

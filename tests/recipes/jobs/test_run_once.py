@@ -1,7 +1,5 @@
 """`RunOnce`: one run at a time, each slot done once, and the truth when the lock is lost."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import threading

@@ -1,7 +1,5 @@
 """`once`: a function that every process calls, and one does; for threads and tasks."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import json

@@ -1,7 +1,5 @@
 """The rules of slots: their names over a year, and who may run when. No server."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from zoneinfo import ZoneInfo

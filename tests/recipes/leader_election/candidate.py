@@ -9,8 +9,6 @@ begins, ``end TOKEN TIME`` when it is over, with the last moment at which it was
 it was lost before the first look, because the thread was late.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

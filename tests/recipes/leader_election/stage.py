@@ -5,8 +5,6 @@ After each there is a new leader in time, tokens grow, and nobody believes in a 
 after a pause, a cut or a kill; when somebody else ended the session or deleted the member, a round trip later.
 """
 
-from __future__ import annotations
-
 import random
 import signal
 import subprocess

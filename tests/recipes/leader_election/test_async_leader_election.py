@@ -1,7 +1,5 @@
 """`AsyncLeaderElection` where it differs: a term's end cancels what leads. The rest is in `test_leader_election`."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

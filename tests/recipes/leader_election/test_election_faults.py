@@ -1,7 +1,5 @@
 """A candidate whose connection breaks at any request, or whose session ends, leads again and leaves nothing."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import suppress

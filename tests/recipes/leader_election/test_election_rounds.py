@@ -4,8 +4,6 @@ Ten candidates and what happens to their leader, on the embedded server: see `st
 ``ZKCOORD_ELECTION_ROUNDS`` sets how many rounds; ``python -m tests.tools.full election`` plays the full count.
 """
 
-from __future__ import annotations
-
 import os
 
 import pytest

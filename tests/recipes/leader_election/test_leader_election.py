@@ -1,7 +1,5 @@
 """`LeaderElection`: terms, hand-overs, what observers see, and wrong use."""
 
-from __future__ import annotations
-
 import logging
 import signal
 import threading

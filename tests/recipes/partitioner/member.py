@@ -8,8 +8,6 @@ It works on threads or, as ``asyncio``, in tasks.
 moment at which it was still believed in; times are of ``time.monotonic``, which all processes of a machine share.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

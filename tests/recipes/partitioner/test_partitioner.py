@@ -1,7 +1,5 @@
 """`Partitioner`: every shard in one pair of hands, shared out anew when members come, go, die or hang."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

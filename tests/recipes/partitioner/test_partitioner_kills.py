@@ -1,7 +1,5 @@
 """`Partitioner` while its members, processes of their own, are killed and paused."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -1,7 +1,5 @@
 """`assign`: everybody says the same, shares are even, and few shards move."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """What a service registry stores, and how it picks: golden bytes of Curator's, and properties."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 

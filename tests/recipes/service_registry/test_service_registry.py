@@ -1,7 +1,5 @@
 """`ServiceRegistry`, for threads and for tasks: who is there, who sees it, and what is refused."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

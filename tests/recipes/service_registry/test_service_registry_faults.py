@@ -1,7 +1,5 @@
 """A registration outlives broken connections, lost sessions and deleted parents: one node, made again once, or none."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 

@@ -1,7 +1,5 @@
 """A service registry in forked children, and in tasks that are cancelled."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 

@@ -10,8 +10,6 @@ its item number `HANG_AT` it does nothing any more, and waits to be killed. It e
 It works on a thread or, with ``asyncio`` as its `FRONT`, in a task.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

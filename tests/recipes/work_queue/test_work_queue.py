@@ -6,8 +6,6 @@ It is generated from `AsyncWorkQueue`, so these tests check the rules of both. T
 ``test_work_queue_tasks.py`` has what only tasks do.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import gc

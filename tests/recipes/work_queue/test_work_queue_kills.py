@@ -4,8 +4,6 @@ Eight consumers in processes of their own, of which three are killed with an ite
 ``ZKCOORD_QUEUE_ITEMS`` sets how many items there are; ``python -m tests.tools.full work-queue`` does the full count.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

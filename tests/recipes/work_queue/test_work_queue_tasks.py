@@ -1,7 +1,5 @@
 """`AsyncWorkQueue` on servers: what tasks do with items, and what a cancelled one leaves behind."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 

@@ -1,7 +1,5 @@
 """Fixtures for the suite that runs on the embedded server and on a real one, with the same expectations."""
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """What a server refuses, malformed bytes, and four-letter words. Both servers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

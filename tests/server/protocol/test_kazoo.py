@@ -1,7 +1,5 @@
 """kazoo, unmodified, and zkcoord's own lock, on both servers."""
 
-from __future__ import annotations
-
 import threading
 import uuid
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Several operations in one, and who may do what. Both servers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Nodes: creating, deleting, reading and writing them, and what each answer says. Both servers."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

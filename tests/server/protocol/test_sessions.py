@@ -1,7 +1,5 @@
 """Sessions: timeouts, moves, ends, and watches after a reconnect. Both servers."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """Who is told what, and when. Both servers."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.servers import versions

@@ -1,7 +1,5 @@
 """What `RedisLock` and `SqlLock` refuse: by its name, and before anything is locked."""
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import logging

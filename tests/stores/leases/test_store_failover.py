@@ -1,7 +1,5 @@
 """Locks on Redis and SQL when the server's clock steps, or a replica takes its place; each has servers of its own."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

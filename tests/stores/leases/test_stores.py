@@ -7,8 +7,6 @@ names that are hashed to a few bits, and a lock without a lease. `RunOnce` is fo
 Timeouts are not checked to 50 ms: no test has tight time limits.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

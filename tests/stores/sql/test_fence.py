@@ -1,7 +1,5 @@
 """`SqlGrant.fence`: what commits in the lock's database was committed while the lock was held."""
 
-from __future__ import annotations
-
 import re
 import sqlite3
 import time

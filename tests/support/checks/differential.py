@@ -5,8 +5,6 @@ zxids are counted from the sequence's own root node, sessions are numbered as th
 are left out, and what ZooKeeper gives in no particular order is sorted.
 """
 
-from __future__ import annotations
-
 import itertools
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """What a coordinator's session has in use: the one place where tests look into it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from zkcoord import Coordinator

@@ -1,7 +1,5 @@
 """The margins of many rounds: kept over the batches of a full run, and shown as a table."""
 
-from __future__ import annotations
-
 import json
 import os
 import statistics

@@ -1,7 +1,5 @@
 """Notes of which member of a partitioner has which shard."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import pairwise
 

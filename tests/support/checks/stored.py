@@ -1,7 +1,5 @@
 """What a server's data folder holds, in a form to compare: every field of every znode, and the sessions."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """OpenTelemetry's spans and metrics, kept in memory."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Two sides that take turns with one lock, and the history of who was inside when."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 from concurrent.futures import Future

@@ -1,7 +1,5 @@
 """A real signal whose handler raises after a given time."""
 
-from __future__ import annotations
-
 import signal
 from _thread import interrupt_main
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ One cut serves all scenarios and session times at once: each aims at the moment 
 The rival, on the leader, asks for the lock right after the cut, and gets it when the leader has expired the session.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

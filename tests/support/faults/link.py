@@ -5,8 +5,6 @@ A plain TCP proxy between two servers, to cut one from the other without either 
 and neither side learns that the other has closed its end. That is what a network that loses all packets looks like.
 """
 
-from __future__ import annotations
-
 import re
 import selectors
 import socket

@@ -4,8 +4,6 @@ A disk whose power can be cut: each file keeps what was synced, and any part of 
 It stands in for the module ``os`` where the journal writes. Parts are sectors of 512 bytes, kept or lost by chance.
 """
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass, field
 from pathlib import Path

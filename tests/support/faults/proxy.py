@@ -12,8 +12,6 @@ at in the last stage, in order, hence a held frame holds all frames behind it, a
 A client may speak TLS, which ends here; see `transports`.
 """
 
-from __future__ import annotations
-
 import selectors
 import socket
 import struct

@@ -1,7 +1,5 @@
 """Calls in the background with the moment of their end, and what tests of faults do to queues and sessions."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

@@ -1,7 +1,5 @@
 """An exception at a chosen point at which Python could run a signal handler."""
 
-from __future__ import annotations
-
 import gc
 import sys
 from collections.abc import Callable

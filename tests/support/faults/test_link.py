@@ -1,7 +1,5 @@
 """The proxy between two servers: it passes, it swallows without a word, and it is healed."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The fault proxy against a fake server that speaks the framing and nothing else."""
 
-from __future__ import annotations
-
 import os
 import socket
 import struct

@@ -5,8 +5,6 @@ A request belongs to the round trip after the latest one whose reply the client 
 that requests which are sent together arrive before the first reply. Heartbeats do not count.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field

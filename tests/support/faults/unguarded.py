@@ -1,7 +1,5 @@
 """The moment at which Python gives no way to guard against Ctrl-C, and which the tests of it leave out."""
 
-from __future__ import annotations
-
 from types import FrameType
 
 from zkcoord._lock.grant import Grant

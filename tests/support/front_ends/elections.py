@@ -1,7 +1,5 @@
 """`AsyncLeaderElection` with the face of `LeaderElection`, so that one suite runs on both."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Helpers for coroutines in tests: every kind of loop there is, waiting without blocking it, and what is left over."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Recipes with threads or with tasks, and small steps that their tests share."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

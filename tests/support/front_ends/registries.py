@@ -1,7 +1,5 @@
 """`AsyncServiceRegistry` with the face of `ServiceRegistry`, so that one suite runs on both."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

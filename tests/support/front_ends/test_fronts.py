@@ -1,7 +1,5 @@
 """The stand-ins that let tests for threads run on asyncio: a task for each thread, cancellation, what is left over."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

@@ -7,8 +7,6 @@ on a real one, or on the embedded one where there is none.
 What takes processes of its own, or counts what crosses the wire, needs only one of them.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

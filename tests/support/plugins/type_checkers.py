@@ -1,7 +1,5 @@
 """The fixture that runs pyright."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 

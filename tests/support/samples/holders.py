@@ -1,7 +1,5 @@
 """Threads that hold and wait for locks, for the commands to look at."""
 
-from __future__ import annotations
-
 import threading
 
 from tests.support.faults.sessions import Background, members

@@ -1,7 +1,5 @@
 """Each kind of lock on ZooKeeper, behind the same fixtures."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Members of locks that no client stands behind, and the znodes of a server."""
 
-from __future__ import annotations
-
 import json
 import uuid
 from datetime import UTC, datetime, timedelta

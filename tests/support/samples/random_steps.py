@@ -1,7 +1,5 @@
 """Random operations on a ZooKeeper server, as strategies of Hypothesis."""
 
-from __future__ import annotations
-
 from hypothesis import strategies as st
 
 from tests.support.checks.differential import CLIENTS, OPEN, Step

@@ -1,7 +1,5 @@
 """One ordinary use of each recipe."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from tests.support.waiting import PATIENCE_S, wait_until

@@ -5,8 +5,6 @@ Each on a free port of the loopback interface, with its data in a folder of its 
 that their package has made, since PostgreSQL refuses root.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

@@ -6,8 +6,6 @@ sends to another can be made to vanish while clients reach both. (Not all of an 
 address that another one announces.)
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Iterable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Java and Curator, as far as they are installed."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Servers of Redis and SQL, with each kind of lock on them."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Where a lock can live, behind one face, so that ``tests/lock/test_any_store.py`` runs on all."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import uuid

@@ -1,7 +1,5 @@
 """What happens where no ensemble can be had, and how margins are shown."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The test support itself, against a real ZooKeeper: server life, proxy faults as kazoo sees them."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterator

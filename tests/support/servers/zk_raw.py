@@ -4,8 +4,6 @@ A ZooKeeper client of bare frames, for operations that kazoo lacks and for bytes
 Blocking, no thread: one request, one reply; watch events that come in between are kept in order.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 from collections.abc import Callable

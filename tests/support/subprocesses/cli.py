@@ -1,7 +1,5 @@
 """Runs the command line: here, as a process, and as a process on a terminal of its own."""
 
-from __future__ import annotations
-
 import os
 import pty
 import select

@@ -5,8 +5,6 @@ Processes that contend for one lock without end, and write down what they do.
 uncertain. The process stops when its stdin ends, and then gives back what it holds.
 """
 
-from __future__ import annotations
-
 import random
 import subprocess
 import sys

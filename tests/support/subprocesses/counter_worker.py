@@ -5,8 +5,6 @@ The znode's write is unconditional, so two holders at once would lose an increme
 ``[value written, token]`` for each increment. ``python counter_worker.py HOSTS ROOT THREADS INCREMENTS``.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 

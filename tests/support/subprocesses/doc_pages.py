@@ -6,8 +6,6 @@ with ``$ zkcoord`` is a command (a trailing backslash continues it). ``<!-- not 
 above a block excludes that block; nothing else does.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Iterator

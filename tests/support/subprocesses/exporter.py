@@ -1,7 +1,5 @@
 """A running `zkcoord exporter`, and its samples."""
 
-from __future__ import annotations
-
 import signal
 import urllib.request
 

@@ -5,8 +5,6 @@ Its history goes to stdout. It confirms its grant all the time, until it finds t
 which heartbeats are all that is sent. It ends when it is killed.
 """
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

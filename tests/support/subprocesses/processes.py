@@ -1,7 +1,5 @@
 """Processes that `subprocess` does not give: looking at others, ending with one, and forking as uWSGI does."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import signal

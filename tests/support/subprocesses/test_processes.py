@@ -1,7 +1,5 @@
 """A test's processes do not outlive it."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A store in memory with the faults of real ones, for tests in virtual time."""
 
-from __future__ import annotations
-
 import weakref
 from collections import Counter
 from contextlib import contextmanager

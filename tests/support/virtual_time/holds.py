@@ -1,7 +1,5 @@
 """A session and a clock for holds that have no server."""
 
-from __future__ import annotations
-
 from queue import SimpleQueue
 from types import SimpleNamespace
 from typing import Any

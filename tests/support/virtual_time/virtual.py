@@ -9,8 +9,6 @@ This covers the test's thread and all that it starts, when they wait through `zk
 socket, and no thread may wait while it has a mutex that another one needs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

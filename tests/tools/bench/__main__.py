@@ -1,7 +1,5 @@
 """``python -m tests.tools.bench``: measure zkcoord beside its peers, on a ZooKeeper of its own, in one run."""
 
-from __future__ import annotations
-
 import json
 import os
 import platform

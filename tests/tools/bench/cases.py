@@ -4,8 +4,6 @@ What is measured. Each case gives figures for each subject; all subjects of a ca
 The machine has other things to do, so absolute times say little: the medians of one run, and their ratios, do.
 """
 
-from __future__ import annotations
-
 import os
 import resource
 import statistics

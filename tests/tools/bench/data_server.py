@@ -7,8 +7,6 @@ Prints medians, and the ratio to the real server: of a lock's cycle, of writes a
 100,000 znodes, and of the time from a start after ``kill -9`` to the first read.
 """
 
-from __future__ import annotations
-
 import argparse
 import select
 import statistics

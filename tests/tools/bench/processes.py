@@ -1,7 +1,5 @@
 """The processes of a run: a real ZooKeeper as one has it in production, and workers that are commanded line by line."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """What a run's figures look like: a table in Markdown, and plots."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from pathlib import Path
 from typing import Any

@@ -5,8 +5,6 @@ The cases of `cases_against` run on any release. Those in `COMPARABLE` are the u
 a revision that has the names which the benchmark imports from it.
 """
 
-from __future__ import annotations
-
 import compileall
 import subprocess
 import sys

@@ -4,8 +4,6 @@ The usual calls of each lock and recipe, and those of its peer in kazoo, for `tr
 A scene gets a `Stage`, and wraps what is to be measured in its `step`. Its docstring says what the size counts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack

@@ -5,8 +5,6 @@ Each figure is the best of a few runs, because the machine has other things to d
 one. Hence ``python -m tests.tools.full server-speed``, and no part of the ordinary run.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -5,8 +5,6 @@ A subject lives in a worker process of its own. `cycle` takes and gives back its
 each time took; `hold` is one time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import importlib.util

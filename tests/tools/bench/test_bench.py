@@ -1,7 +1,5 @@
 """The benchmark itself: that it measures, not what. Its figures are for people, on a machine that does nothing else."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from pathlib import Path

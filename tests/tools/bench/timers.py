@@ -1,7 +1,5 @@
 """The cost of idle jobs and the delay of a start: `Scheduler` and ``zkcoord cron``, beside APScheduler with `once`."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

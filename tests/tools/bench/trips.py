@@ -1,7 +1,5 @@
 """``python -m tests.tools.bench.trips``: round trips, requests and memory of each lock and recipe, beside kazoo's."""
 
-from __future__ import annotations
-
 import tracemalloc
 import uuid
 from collections.abc import Callable, Iterator

@@ -25,8 +25,6 @@ answer and the CPU seconds that it took.
     renew N S          hold N leases for S seconds; answers the share of a core, and how many were lost
 """
 
-from __future__ import annotations
-
 import ctypes
 import json
 import os

@@ -5,8 +5,6 @@ Whichever of Redis, PostgreSQL, pgbouncer, MariaDB and ZooKeeper are installed a
 interface. Takes about three minutes; progress goes to stderr.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """One fault each: a holder process, the next one that wants the lock, and what both learn. Times in seconds."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """What happens on ordinary days, and should cost no lock: the holder works inside its lock, and another one waits."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

@@ -7,8 +7,6 @@ says when it got it, and when it was told of its loss. Told to write, it writes 
 With ``LEASE [HOSTS]`` behind that, it works inside the lock for two leases when it is told how: ``busy`` or ``idle``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

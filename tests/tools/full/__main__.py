@@ -6,8 +6,6 @@ fixed case of the ordinary run, which draws the same each time. What is done is 
 goes on behind its last whole batch, unless ``--again``.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

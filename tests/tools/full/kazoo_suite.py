@@ -5,8 +5,6 @@ They start real servers through `kazoo.testing.common`, which needs packages tha
 objects with objgraph. Both are replaced.
 """
 
-from __future__ import annotations
-
 import gc
 import sys
 from types import ModuleType

@@ -7,8 +7,6 @@ each is good for. Only mutants whose name has TEXT in it, if given. The exit cod
 A test that fails without any fault would kill every mutant, so the killers run once more without one.
 """
 
-from __future__ import annotations
-
 import argparse
 from concurrent.futures import ThreadPoolExecutor, as_completed
 

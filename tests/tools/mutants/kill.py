@@ -1,7 +1,5 @@
 """Applies one mutant after the other to a copy of the project, and sees which tests notice."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

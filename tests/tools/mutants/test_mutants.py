@@ -1,7 +1,5 @@
 """The deliberate faults still apply to the code as it is; `tests.tools.mutants` sees whether the tests find them."""
 
-from __future__ import annotations
-
 import ast
 from pathlib import Path
 

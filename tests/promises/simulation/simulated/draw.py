@@ -1,7 +1,5 @@
 """Plans drawn from seeds: who acquires what, and what goes wrong when."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 

@@ -8,8 +8,6 @@ which may stall or break by itself; then the server goes on answering reads for 
 Source: ZooKeeper 3.8, ``Learner``, ``Follower``, ``FollowerZooKeeperServer``, ``CommitProcessor``.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import lru_cache, partial

@@ -8,8 +8,6 @@ rule assumes, and can be turned past it.
 Source: ZooKeeper 3.8, ``Leader``, ``LearnerHandler``, ``SessionTrackerImpl``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 

@@ -1,7 +1,5 @@
 """A holder is cut off from all servers while another client waits: what happens when."""
 
-from __future__ import annotations
-
 from random import Random
 
 from tests.promises.simulation.simulated.client import virtual_time

@@ -1,7 +1,5 @@
 """What a schedule is, as data: who acquires what when, and what goes wrong; and how to make a failing one smaller."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 

@@ -1,7 +1,5 @@
 """Many seeds, on each core that we may use: which break a promise, and the smallest schedule that still does."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import multiprocessing

@@ -1,7 +1,5 @@
 """Plans whose faults stay within what ``docs/concepts/session-loss.md`` tolerates: no grant may be lost."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 

@@ -1,7 +1,5 @@
 """A user's own KazooClient: what zkcoord needs of it, and that it gets it back as it was."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import re

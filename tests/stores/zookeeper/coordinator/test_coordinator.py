@@ -1,7 +1,5 @@
 """`Coordinator`: closing from anywhere in bounded time, and a fixed number of threads."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import select

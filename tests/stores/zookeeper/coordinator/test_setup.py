@@ -1,7 +1,5 @@
 """Setting up: chroot, ACLs, directories that come and go, servers that are not there, options."""
 
-from __future__ import annotations
-
 import socket
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """kazoo's own recipes, watches and large answers on a client with our handler and its shortcut."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

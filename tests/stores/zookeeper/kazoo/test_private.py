@@ -4,8 +4,6 @@ Each private name of kazoo that zkcoord uses, on a real client.
 At least one test for each function of ``kazoo_private``: a release that changes the name or its meaning fails here.
 """
 
-from __future__ import annotations
-
 import threading
 from queue import SimpleQueue
 from typing import Any

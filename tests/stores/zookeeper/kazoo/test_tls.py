@@ -1,7 +1,5 @@
 """Locks, other requests and the command line over TLS with client certificates, on our server and a real one."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Callable, Iterator

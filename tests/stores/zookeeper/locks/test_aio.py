@@ -1,7 +1,5 @@
 """What only asyncio has: tasks as owners, callbacks on the loop, `locked`, loops that are closed."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import threading

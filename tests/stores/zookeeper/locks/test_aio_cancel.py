@@ -1,7 +1,5 @@
 """Cancellation: whatever a task is cancelled at, nothing stays behind, and the lock works again."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -1,7 +1,5 @@
 """A grant that is lost inside ``async with``: the task is cancelled, and `GrantLostError` comes out, once."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -1,7 +1,5 @@
 """What holds for every kind of lock alike, on both servers."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Every kind of lock beside a member of every other library and kind: an error before anything is granted."""
 
-from __future__ import annotations
-
 import pytest
 from kazoo.client import KazooClient
 

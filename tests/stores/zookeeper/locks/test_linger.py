@@ -1,7 +1,5 @@
 """``linger=``: the member stays for its owner, and for nobody else's harm."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import Counter

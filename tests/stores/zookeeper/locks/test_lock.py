@@ -1,7 +1,5 @@
 """`ZkLock` and `Grant` on both servers: exclusion, order, re-entry, and what stays behind (nothing)."""
 
-from __future__ import annotations
-
 import json
 import os
 import pickle

@@ -1,7 +1,5 @@
 """`ZkMultiLock` on both servers: all or nothing, one order on every path, no deadlock."""
 
-from __future__ import annotations
-
 import time
 from random import Random
 

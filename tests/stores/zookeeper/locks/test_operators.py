@@ -1,7 +1,5 @@
 """Holds with a longest time, asking holders to give up, and breaking them; for every kind."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

@@ -1,7 +1,5 @@
 """`ZkReadWriteLock` on both servers: sharing, order, downgrade and upgrade, beside kazoo's own locks too."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import threading

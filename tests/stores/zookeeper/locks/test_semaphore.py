@@ -1,7 +1,5 @@
 """`ZkSemaphore` on both servers: its znodes and faults. ``tests/lock/test_any_semaphore.py`` has the contract."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

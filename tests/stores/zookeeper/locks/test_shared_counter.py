@@ -1,7 +1,5 @@
 """The lock's purpose in one test: many processes and threads share a counter that is not atomic by itself."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

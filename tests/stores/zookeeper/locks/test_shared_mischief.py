@@ -1,7 +1,5 @@
 """Read/write locks, semaphores and multi-locks while operators delete, resize and connections break in the middle."""
 
-from __future__ import annotations
-
 import threading
 import time
 

@@ -1,7 +1,5 @@
 """Wrong use gives a typed error that names the argument; names from data give the lock asked for, or an error."""
 
-from __future__ import annotations
-
 import copy
 import errno
 import gc

@@ -1,7 +1,5 @@
 """How locks are followed, against a client made of a dictionary: what no server does at the right moment."""
 
-from __future__ import annotations
-
 import math
 import random
 from typing import Any

@@ -1,7 +1,5 @@
 """What `zkcoord exporter` remembers between scrapes, whom it reads next, and how locks are told of together."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta

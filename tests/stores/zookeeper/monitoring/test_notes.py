@@ -1,7 +1,5 @@
 """What is kept for people: notes of holders, and what has happened to locks."""
 
-from __future__ import annotations
-
 import json
 import time
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Many nodes read with one request, on a real server and on ours."""
 
-from __future__ import annotations
-
 import struct
 
 import pytest

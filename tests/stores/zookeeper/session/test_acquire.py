@@ -1,7 +1,5 @@
 """What `zookeeper.session.acquire.Acquire` asks the server, against a session that only notes it."""
 
-from __future__ import annotations
-
 from queue import SimpleQueue
 from types import SimpleNamespace
 from typing import Any

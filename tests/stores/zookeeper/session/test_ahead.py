@@ -1,7 +1,5 @@
 """What takes the events of a waiter's watches."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

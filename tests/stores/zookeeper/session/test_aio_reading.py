@@ -1,7 +1,5 @@
 """The event loop reads what its tasks wait for; while it is blocked, somebody else does."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

@@ -1,7 +1,5 @@
 """Grants that keep a lock between uses: given back in time, whatever comes between."""
 
-from __future__ import annotations
-
 from queue import SimpleQueue
 from types import SimpleNamespace
 from typing import Any

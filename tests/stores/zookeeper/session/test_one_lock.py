@@ -1,7 +1,5 @@
 """One uncontended `with ZkLock(path)` does no needless work."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from typing import Any

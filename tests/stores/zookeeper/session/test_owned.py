@@ -4,8 +4,6 @@ A kazoo client whose connection the engine serves is a whole one still; and each
 The client is made as `Coordinator` makes it.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 import threading

@@ -1,7 +1,5 @@
 """How other threads wake the thread of a connection."""
 
-from __future__ import annotations
-
 import asyncio
 import dis
 import errno

@@ -1,7 +1,5 @@
 """What the service thread sends: heartbeats, deletes and the time of a grant."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from queue import SimpleQueue

@@ -1,7 +1,5 @@
 """A session never owns more ephemeral znodes than the servers can log at its end, and is refused none without need."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import uuid

@@ -1,7 +1,5 @@
 """`zkcoord.znodes.Kept`: a znode that comes back by itself, and is deleted for certain."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """`zkcoord.znodes`, for threads and for tasks: reads, writes, and states that always arrive."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import random

@@ -1,7 +1,5 @@
 """Lost replies: whatever the server did without our hearing of it is found again, and nothing stays behind."""
 
-from __future__ import annotations
-
 from itertools import cycle, product
 
 import pytest

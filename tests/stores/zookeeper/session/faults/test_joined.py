@@ -1,7 +1,5 @@
 """Threads of one process that join one queue together, and floods of tasks."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 

@@ -1,7 +1,5 @@
 """Somebody else touches our node: the holder is told at once, a waiter queues again."""
 
-from __future__ import annotations
-
 import threading
 import time
 

@@ -1,7 +1,5 @@
 """The lock's directory vanishes between any two steps: an acquire makes it again and goes on."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

@@ -1,7 +1,5 @@
 """Nothing stays behind and nothing fails for good, whatever a server answers: too busy, not allowed, or nonsense."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack

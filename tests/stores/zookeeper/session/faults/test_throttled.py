@@ -1,7 +1,5 @@
 """A real server that has no time for all requests, and refuses some: afterwards no member is left without an owner."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections import Counter
