@@ -15,8 +15,9 @@ from typing import Any
 
 from kazoo.exceptions import NoNodeError
 
-from zkcoord import Coordinator, znodes
+from zkcoord import Coordinator
 from zkcoord._runtime import clock
+from zkcoord._stores.zookeeper.znodes.clean_up import unwatch
 from zkcoord._stores.zookeeper.znodes.stats import children_and_stat, stats
 from zkcoord.recipes._work_queue.items_async import LISTING_SHARE as LISTING_SHARE
 from zkcoord.recipes._work_queue.items_async import LONGEST_PAUSE_S as LONGEST_PAUSE_S
@@ -63,7 +64,7 @@ class Listing:
         """Remove the watch."""
         if client := vars(self).get("_watching"):
             self._watching = None
-            znodes.unwatch(self.path, self._changed, client=client)
+            unwatch(self.path, self._changed, client=client)
 
     def change(self) -> None:
         """Note a change, and wake pending claims. From any thread."""

@@ -16,9 +16,10 @@ from typing import Any, NamedTuple
 from kazoo.exceptions import NoNodeError
 from kazoo.protocol.states import ZnodeStat
 
-from zkcoord import ConfigError, Coordinator, znodes
+from zkcoord import ConfigError, Coordinator
 from zkcoord._runtime import clock
 from zkcoord._runtime.checks import seconds as check_seconds
+from zkcoord._stores.zookeeper.znodes.clean_up import unwatch
 from zkcoord._stores.zookeeper.znodes.stats_async import children_and_stat_async, stats_async
 from zkcoord.recipes._work_queue.turns_async import AsyncSharedRead
 
@@ -106,7 +107,7 @@ class AsyncListing:
         """Remove the watch."""
         if client := vars(self).get("_watching"):
             self._watching = None
-            znodes.unwatch(self.path, self._changed, client=client)
+            unwatch(self.path, self._changed, client=client)
 
     def change(self) -> None:
         """Note a change, and wake pending claims. From any thread."""
