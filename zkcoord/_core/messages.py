@@ -349,7 +349,7 @@ class Finish(Message):
     outcome: "Outcome"
 
 
-Command = (
+type Command = (
     Create
     | MakeParents
     | CatchUp
@@ -424,5 +424,5 @@ class PairedNodeGone(Message):
     """The paired node was deleted, or its session has ended; see `zookeeper.rules.contender`."""
 
 
-Failure = Busy | Conflicted | Exhausted | Stopped | BadLimit | PairedNodeGone
-Outcome = Won | Failure
+type Failure = Busy | Conflicted | Exhausted | Stopped | BadLimit | PairedNodeGone
+type Outcome = Won | Failure

@@ -33,10 +33,10 @@ from zkcoord._lock.identity import Owner, new_key
 from zkcoord._runtime.private_names import missing_error
 
 #: Maps each thread or task to the generators whose locks it may re-enter now, the innermost last. It is usually empty.
-advancing: dict[str, list["GeneratorOwner"]] = {}
+advancing: dict[str, list[GeneratorOwner]] = {}
 
 #: The plain generators whose last value was taken in this context, the newest first. Some may have gone on since.
-consumed: ContextVar[tuple["GeneratorOwner", ...]] = ContextVar("zkcoord_consumed", default=())
+consumed: ContextVar[tuple[GeneratorOwner, ...]] = ContextVar("zkcoord_consumed", default=())
 
 
 class GeneratorOwner:

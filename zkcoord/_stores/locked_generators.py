@@ -10,7 +10,7 @@ from zkcoord._lock.generator_owner import GeneratorOwner
 from zkcoord._lock.identity import current_task_owner, current_thread_owner, running_task
 from zkcoord.errors import AcquireTimeoutError
 
-Busy = Callable[[AcquireTimeoutError], object] | None
+type Busy = Callable[[AcquireTimeoutError], object] | None
 
 
 class _Steps(Generator[object, object, object]):

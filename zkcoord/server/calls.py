@@ -5,9 +5,6 @@ import socket
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import TypeVar
-
-T = TypeVar("T")
 
 RECEIVE_BYTES = 4096
 
@@ -32,7 +29,7 @@ class Calls:
         """Return the descriptor for a selector."""
         return self._in.fileno()
 
-    def call(self, function: Callable[[], T]) -> T:
+    def call[T](self, function: Callable[[], T]) -> T:
         """Run a function on the other thread; return its result or raise its error, or RuntimeError after `close`."""
         future: Future[T] = Future()
 

@@ -248,7 +248,7 @@ class Journal:
         self._snapshots = compact(self._folder, self._zxid + 1)
 
 
-def compact(folder: Path, zxid: int) -> "subprocess.Popen[bytes]":
+def compact(folder: Path, zxid: int) -> subprocess.Popen[bytes]:
     """Start a process that writes a snapshot of all transactions before a zxid."""
     # -P: do not import modules from the working directory.
     command = [sys.executable, "-P", "-m", "zkcoord.server.data_folder", str(folder), str(zxid)]

@@ -8,13 +8,11 @@ import re
 from binascii import crc_hqx
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from zkcoord._runtime import clock
 from zkcoord._stores.leases.backend import describe, do_nothing
 from zkcoord._stores.redis.settings import Address
-
-T = TypeVar("T")
 
 _SLOTS = 16384
 
@@ -145,7 +143,7 @@ class Cluster:
             groups.setdefault(self._nodes.owners.get(slot_of(key)), []).append(key)
         return [group for address, group in groups.items() if address not in self._nodes.suspects]
 
-    def on_node(self, key: str, ask: Callable[[Any], T], *, may_share: bool = False) -> T:
+    def on_node[T](self, key: str, ask: Callable[[Any], T], *, may_share: bool = False) -> T:
         """
         Call `ask`, which sends one command and reads its answer, with a connection to the node that has a key.
 

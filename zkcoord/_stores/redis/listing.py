@@ -11,7 +11,7 @@ from zkcoord._stores.redis.cluster import Cluster
 from zkcoord._stores.redis.search import PLACES
 
 #: The keys and the arguments of a script for one lock.
-_Request = tuple[list[str], list[str | int]]
+type _Request = tuple[list[str], list[str | int]]
 
 # KEYS has the hash of records of each lock. ARGV has, for each lock, a number and then so many paths.
 _RECORDS = """

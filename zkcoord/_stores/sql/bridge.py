@@ -11,17 +11,15 @@ import threading
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from concurrent.futures import CancelledError, Future
 from queue import Empty, SimpleQueue
-from typing import Any, TypeVar
+from typing import Any
 
 from zkcoord import _platform
 from zkcoord._runtime import process
 from zkcoord._stores.leases.backend import LISTEN_S, shut_down
 from zkcoord._stores.sql.engines import from_engine
 
-T = TypeVar("T")
-
 #: The number of changed rows, the result, and MySQL's ``lastrowid``.
-Answer = tuple[int, list[Any], int]
+type Answer = tuple[int, list[Any], int]
 
 _THREAD = "zkcoord-lease-driver"
 
@@ -67,7 +65,7 @@ class Bridge:
         self.driver_connection: Any = self._adapted.driver_connection
         self._heard: SimpleQueue[str | None] = SimpleQueue()  # None ends `listen`
 
-    def cursor(self) -> "Cursor":
+    def cursor(self) -> Cursor:
         """Return a cursor, as in DB-API."""
         return Cursor(self)
 
@@ -109,7 +107,7 @@ class Bridge:
         if threading.current_thread().name != _THREAD:  # a finalizer can run on any thread
             closing.result(_CLOSE_S)
 
-    def _wait(self, call: Coroutine[Any, Any, T]) -> T:
+    def _wait[T](self, call: Coroutine[Any, Any, T]) -> T:
         self._call = future = asyncio.run_coroutine_threadsafe(call, self._loop)
         try:
             return future.result()

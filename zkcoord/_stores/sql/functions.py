@@ -32,7 +32,7 @@ from zkcoord._stores.sql.sources import from_function
 from zkcoord._stores.sql.variables import copied_uses, mark
 from zkcoord.errors import ConfigError
 
-Marks = Sequence[object]
+type Marks = Sequence[object]
 
 _REMEDY = "pass a URL, or functools.partial(connect, dsn)"
 _MOVED = (

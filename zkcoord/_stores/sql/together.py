@@ -25,7 +25,7 @@ from zkcoord._stores.sql.errors import classify, code_of, is_locked
 from zkcoord._stores.sql.session import Result, Session, next_row
 
 #: A statement's text, as for `Session.run`, and its values.
-Statement = tuple[str, dict[str, Any]]
+type Statement = tuple[str, dict[str, Any]]
 
 _BEGIN = "SET LOCAL lock_timeout = '100ms'; SET LOCAL zkcoord.answers = ''"
 _APPEND = (

@@ -27,7 +27,7 @@ _PROBE = "SELECT count(*) INTO @zkcoord FROM zkcoord_locks WHERE name = %(name)s
 #: A message that fails after so many seconds has probably waited for the table, and the rest would do so again.
 _WAITED_S = 0.9
 
-Answer = Result | RunAloneError | None
+type Answer = Result | RunAloneError | None
 
 
 def send_together(session: Session, statements: list[Statement]) -> list[Answer]:

@@ -12,7 +12,7 @@ class Variables(Mapping[str, str]):
         self._version = 0
         self._digest = 0  # a hash of all names and values, independent of their order
 
-    def updated(self, name: str, value: str) -> "Variables":
+    def updated(self, name: str, value: str) -> Variables:
         new = Variables()
         new._values = self._values
         new._version = self._version + 1

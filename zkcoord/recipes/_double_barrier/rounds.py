@@ -29,7 +29,7 @@ class State:
     past: tuple[Past, ...] = ()  # earlier rounds, the newest first
 
     @classmethod
-    def of(cls, fields: dict[str, Any]) -> "State":
+    def of(cls, fields: dict[str, Any]) -> State:
         """Return the state in a record's fields."""
         past = tuple(Past(number, tuple(missing), tuple(all)) for number, missing, all in fields["past"])
         members, left = tuple(fields["members"]), tuple(fields["left"])
@@ -49,12 +49,12 @@ class State:
         """Return the broken round that this member was in, None if there is none."""
         return next((past for past in self.past if me in past.members), None)
 
-    def ended(self, missing: tuple[str, ...]) -> "State":
+    def ended(self, missing: tuple[str, ...]) -> State:
         """End the round, and start the next one."""
         past = (Past(self.round, missing, self.members if missing else ()), *self.past)[:REMEMBERED]
         return State(self.count, self.round + 1, past=past)
 
-    def entered(self, me: str, alive: Set[str]) -> "State | None":
+    def entered(self, me: str, alive: Set[str]) -> State | None:
         """Add this member, and drop dead ones; None = wait. If all have come, all are inside."""
         if self.inside and not alive & {*self.members}:  # all have died, so none would end this round
             return self.ended(tuple(member for member in self.members if member not in self.left))
@@ -64,12 +64,12 @@ class State:
             return None
         return replace(self, members=members, inside=len(members) == self.count)
 
-    def withdrawn(self, me: str) -> "State | None":
+    def withdrawn(self, me: str) -> State | None:
         """Remove this member; None if it is not listed, or all have entered."""
         members = tuple(member for member in self.members if member != me)
         return None if self.inside or members == self.members else replace(self, members=members)
 
-    def left_by(self, me: str, alive: Collection[str]) -> "State | None":
+    def left_by(self, me: str, alive: Collection[str]) -> State | None:
         """Let this member leave; None = wait. The last one ends the round; a member that died inside breaks it."""
         left = self.left if me in self.left else (*self.left, me)
         dead = tuple(member for member in self.members if member not in alive and member not in left)
@@ -77,14 +77,14 @@ class State:
             return self.ended(dead)
         return None if me in self.left else replace(self, left=left)
 
-    def broken_by(self, me: str) -> "State":
+    def broken_by(self, me: str) -> State:
         """Break the round: this member has waited too long for those that have not left."""
         left = {*self.left, me}
         return self.ended(tuple(member for member in self.members if member not in left) or (me,))
 
     # With tickets, the record changes only when a round begins or ends. `tickets` are the ids of their owners.
 
-    def entered_by_ticket(self, me: str, alive: Set[str], tickets: Set[str]) -> "State | None":
+    def entered_by_ticket(self, me: str, alive: Set[str], tickets: Set[str]) -> State | None:
         """As `entered`, but None unless a round begins or ends. Members in the record come first, then this one."""
         if self.inside:
             return self.entered(me, alive)
@@ -96,16 +96,16 @@ class State:
         drawn = Random(self.round).sample(sorted(others), needed)
         return replace(self, members=(*members, *drawn), inside=True)
 
-    def left_by_ticket(self, me: str, alive: Set[str], tickets: Set[str]) -> "State | None":
+    def left_by_ticket(self, me: str, alive: Set[str], tickets: Set[str]) -> State | None:
         """As `left_by`, but None unless the round ends."""
         return self.with_leavers(tickets | {me}).left_by(me, alive)
 
-    def broken_by_ticket(self, me: str, tickets: Set[str]) -> "State":
+    def broken_by_ticket(self, me: str, tickets: Set[str]) -> State:
         """As `broken_by`. But if all have asked to leave, only the write was missing, and the round succeeds."""
         state = self.with_leavers(tickets)
         return state.ended(()) if len(state.left) == len(state.members) else state.broken_by(me)
 
-    def with_leavers(self, tickets: Set[str]) -> "State":
+    def with_leavers(self, tickets: Set[str]) -> State:
         """Add the members with a ticket to leave to `left`."""
         left = tickets | {*self.left}
         return replace(self, left=tuple(member for member in self.members if member in left))

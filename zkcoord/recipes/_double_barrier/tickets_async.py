@@ -52,7 +52,7 @@ class Children(NamedTuple):
     leaving: Set[str]
 
     @classmethod
-    def of(cls, names: list[str]) -> "Children":
+    def of(cls, names: list[str]) -> Children:
         return cls(ids_in(names, ALIVE), ids_in(names, ENTERS), ids_in(names, LEAVES))
 
 

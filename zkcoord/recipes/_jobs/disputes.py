@@ -61,10 +61,10 @@ class Dispute:
     def is_over(self, now: float) -> bool:
         return now > self.rival_at + _LINGER_S
 
-    def with_heartbeat(self, holder: str, gap_s: float, now: float) -> "Dispute":
+    def with_heartbeat(self, holder: str, gap_s: float, now: float) -> Dispute:
         return replace(self, holder=holder, beat_at=now, beat_s=min(self.rival_beat_s, beat_for(gap_s)))
 
-    def with_rival(self, rival: str, next_at: float, gap_s: float) -> "Dispute":
+    def with_rival(self, rival: str, next_at: float, gap_s: float) -> Dispute:
         """Note a rival. Several rivals do not overwrite each other in turn, and none shortens the dispute."""
         beat_s = min(self.rival_beat_s, beat_for(gap_s))
         if next_at <= self.rival_at and beat_s == self.rival_beat_s and self.rival != self.holder:

@@ -105,7 +105,7 @@ class Listing:
             self._seen, self._began = changes, began  # last: from now on, other threads trust the entries
 
     @staticmethod
-    def confirm(listings: "list[Listing]", since: float, shared: SharedRead, **by: Any) -> None:
+    def confirm(listings: list[Listing], since: float, shared: SharedRead, **by: Any) -> None:
         """Renew the listings that are due only by their age, if their stats show no change. One round trip for all."""
         asked_at = clock.now()
 

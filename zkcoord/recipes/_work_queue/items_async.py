@@ -148,9 +148,7 @@ class AsyncListing:
             self._seen, self._began = changes, began  # last: from now on, other tasks trust the entries
 
     @staticmethod
-    async def confirm(
-        listings: "list[AsyncListing]", since: float, shared: AsyncSharedRead, **by: Any
-    ) -> None:
+    async def confirm(listings: list[AsyncListing], since: float, shared: AsyncSharedRead, **by: Any) -> None:
         """Renew the listings that are due only by their age, if their stats show no change. One round trip for all."""
         asked_at = clock.now()
 

@@ -80,17 +80,17 @@ class Waiters:
     def __init__(self) -> None:
         self._lines: dict[object, list[Claimer]] = {}
 
-    def add(self, claimer: "Claimer") -> None:
+    def add(self, claimer: Claimer) -> None:
         self._lines.setdefault(claimer.group, []).append(claimer)
 
-    def remove(self, claimer: "Claimer") -> None:
+    def remove(self, claimer: Claimer) -> None:
         line = self._lines.get(claimer.group, [])
         with suppress(ValueError):
             line.remove(claimer)
         if not line and claimer.group is not None:  # another thread may be joining that line
             self._lines.pop(claimer.group, None)
 
-    def is_first(self, claimer: "Claimer") -> bool:
+    def is_first(self, claimer: Claimer) -> bool:
         return self._lines.get(claimer.group, [])[:1] == [claimer]
 
     def wake(self, most: int | None = 1) -> None:

@@ -82,17 +82,17 @@ class AsyncWaiters:
     def __init__(self) -> None:
         self._lines: dict[object, list[AsyncClaimer]] = {}
 
-    def add(self, claimer: "AsyncClaimer") -> None:
+    def add(self, claimer: AsyncClaimer) -> None:
         self._lines.setdefault(claimer.group, []).append(claimer)
 
-    def remove(self, claimer: "AsyncClaimer") -> None:
+    def remove(self, claimer: AsyncClaimer) -> None:
         line = self._lines.get(claimer.group, [])
         with suppress(ValueError):
             line.remove(claimer)
         if not line and claimer.group is not None:  # another thread may be joining that line
             self._lines.pop(claimer.group, None)
 
-    def is_first(self, claimer: "AsyncClaimer") -> bool:
+    def is_first(self, claimer: AsyncClaimer) -> bool:
         return self._lines.get(claimer.group, [])[:1] == [claimer]
 
     def wake(self, most: int | None = 1) -> None:

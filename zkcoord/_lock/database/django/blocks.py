@@ -22,7 +22,7 @@ from zkcoord._runtime.user_code import open_connections
 ENDING = "zkcoord_ending"
 
 #: What gives back places of reservations, by `Place.key`. Those of one end share a list, in which they note outages.
-Releases = dict[tuple[str, str, int], Callable[[list[object]], None]]
+type Releases = dict[tuple[str, str, int], Callable[[list[object]], None]]
 
 
 class Keeping(Protocol):
@@ -102,7 +102,7 @@ class Ending:
         vars(connection)[ENDING] = self
 
     @classmethod
-    def of(cls, connection: Any) -> "Ending":
+    def of(cls, connection: Any) -> Ending:
         """Return that of a connection's open transaction."""
         return vars(connection).get(ENDING) or cls(connection)
 

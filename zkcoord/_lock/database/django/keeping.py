@@ -56,7 +56,7 @@ class Block(Keeper):
             ending.wrap({"make_cursor": self._make_cursor, "make_debug_cursor": self._make_cursor})
 
     @classmethod
-    def of(cls, connection: Any) -> "Block":
+    def of(cls, connection: Any) -> Block:
         ending = Ending.of(connection)
         return cast("Block | None", ending.block) or cls(connection, ending)
 

@@ -25,7 +25,7 @@ from zkcoord._lock.database.sqlalchemy.sessions import (
 from zkcoord._lock.database.tied import Tied
 
 #: Raises if a grant does not have its lock.
-_Check = Callable[[Tied], object]
+type _Check = Callable[[Tied], object]
 
 _check_grant: _Check = methodcaller("check")
 

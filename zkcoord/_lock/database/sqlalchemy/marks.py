@@ -19,7 +19,7 @@ from zkcoord._lock.shared_thread import Request, current_request
 _numbers = count(1)
 
 #: The latest acquire of this context. Its lock may be released.
-latest: ContextVar["Mark | None"] = ContextVar("zkcoord.mark", default=None)
+latest: ContextVar[Mark | None] = ContextVar("zkcoord.mark", default=None)
 
 
 class Trail:
@@ -31,7 +31,7 @@ class Trail:
         used: for each session or connection, the largest `Mark.number` under which it was used.
     """
 
-    def __init__(self, request: Request, outer: "Mark | None") -> None:
+    def __init__(self, request: Request, outer: Mark | None) -> None:
         self.request = request
         self.outer = outer
         self.grants: set[ref[Any]] = set()
@@ -50,7 +50,7 @@ class Mark:
         self.trail.grants.add(self._grant)
         latest.set(self)
 
-    def chain(self) -> Iterator["Mark"]:
+    def chain(self) -> Iterator[Mark]:
         """Yield this mark and the outer ones, whose locks its code is under, too."""
         mark: Mark | None = self
         while mark is not None:

@@ -40,7 +40,7 @@ class Line:
 
     blockers: list[Blocker] = field(default_factory=list)
 
-    def so_far(self) -> "Front":
+    def so_far(self) -> Front:
         return Front(self, len(self.blockers))
 
 
@@ -63,7 +63,7 @@ class Wait:
 
 
 #: The waits of each actor.
-Waits = Mapping[Key, list[Wait]]
+type Waits = Mapping[Key, list[Wait]]
 
 #: For each actor of a cycle, in order: its wait, and the member of the next actor.
 Cycle = dict[Key, tuple[Wait, Blocker]]

@@ -29,7 +29,7 @@ _WORKING_OWNERS = (ELECTION_OWNER, "slot-")
 _LOOP_HELPERS = ("asyncio_", "uvloop_", "AnyIO worker thread")
 
 #: Host, boot and process id.
-Process = tuple[str, ...]
+type Process = tuple[str, ...]
 
 
 class Runner(NamedTuple):

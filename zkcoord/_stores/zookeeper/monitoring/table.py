@@ -21,7 +21,7 @@ from zkcoord._stores.zookeeper.monitoring.deadlocks import Step, WaitGraph, is_s
 Place = tuple[str, str]
 
 #: Identifies a session or a process.
-Who = tuple[object, ...]
+type Who = tuple[object, ...]
 
 
 @dataclass(unsafe_hash=True)

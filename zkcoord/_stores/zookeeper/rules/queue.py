@@ -59,7 +59,7 @@ class Conflict(Message):
     children: tuple[str, ...]
 
 
-Decision = Granted | Wait | Gone | Conflict
+type Decision = Granted | Wait | Gone | Conflict
 
 
 @dataclass(eq=False, repr=False)

@@ -14,7 +14,7 @@ from zkcoord._stores.zookeeper.session import wire
 
 log = get_logger("session")
 
-Read = Callable[[int, bytes, int], Any]
+type Read = Callable[[int, bytes, int], Any]
 
 #: After so many closed connections, an operation counts as lacking.
 CLOSINGS = 3
