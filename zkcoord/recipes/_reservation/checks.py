@@ -1,10 +1,17 @@
-"""The limits that a reservation and a rate limit share."""
+"""The checks of the arguments of a reservation, and the limits that it shares with a rate limit."""
+
+from datetime import timedelta
+from math import ceil
 
 from zkcoord import ConfigError
 from zkcoord._lock.reserved import LINE, NAMES, PAUSE, PLACE
+from zkcoord._runtime.checks import optional_seconds
+from zkcoord._runtime.deadline import Deadline
 from zkcoord.znodes import check_path
 
 MOST_PLACES, LONGEST_TTL_S = 1_000, 3_660 * 86_400
+
+_LONGEST_NAME = 200
 
 
 def check_own_path(path: str) -> str:
@@ -14,3 +21,24 @@ def check_own_path(path: str) -> str:
             f"path {path!r:.80} is a part of another reservation: encode it with zkcoord.quote()"
         )
     return clean
+
+
+def check_holder(holder: object) -> str:
+    if isinstance(holder, str) and holder.strip() and len(holder) <= _LONGEST_NAME and holder.isprintable():
+        return str.__str__(holder)
+    raise ConfigError(
+        f"holder must be a name of 1 to {_LONGEST_NAME} printable characters, such as the id of a run, not"
+        f" {holder!r:.80}"
+    )
+
+
+def check_ttl_ms(ttl: object) -> int:
+    ttl_s = optional_seconds("ttl", ttl, is_positive=True) or 0.0
+    if ttl_s > LONGEST_TTL_S:
+        raise ConfigError("ttl is more than ten years: give seconds, or None for no limit")
+    return ceil(ttl_s * 1000)
+
+
+def limit_of(timeout: float | timedelta | None, try_s: float) -> Deadline:
+    limit = Deadline(timeout)
+    return Deadline(try_s) if limit.limit_s == 0 else limit

@@ -1,0 +1,56 @@
+"""The calls of a reservation that do not stand in its line. `UniqueTask` and the command use them, too."""
+
+from datetime import timedelta
+from math import inf
+
+from zkcoord import ConnectionLostError
+from zkcoord._stores.choose_async import places_for_async
+from zkcoord._stores.work_async import deferred_releases_async
+from zkcoord._stores.zookeeper.znodes.waits_async import wait_out_async
+from zkcoord.recipes._reservation.checks import check_holder, check_ttl_ms, limit_of
+from zkcoord.recipes._reservation.places import Place, encode, living, own_place
+
+
+class AsyncRecords:
+    """The records at a path that has been checked. Arguments and errors are as for `AsyncReservation`."""
+
+    def __init__(self, client: object, path: str) -> None:
+        self._client, self._path = client, path
+
+    async def living(self, timeout: float | timedelta | None) -> list[Place]:
+        """Return the pauses, and then the places, oldest first."""
+        store, tries = places_for_async(self._client, self._path), 0
+        limit = limit_of(timeout, store.try_s)
+        while True:
+            try:
+                return living(await store.survey("show", limit))
+            except ConnectionLostError as error:
+                await wait_out_async(error, tries := tries + 1, timeout=limit)
+
+    async def renew(
+        self, holder: str, ttl: object, timeout: float | timedelta | None, *, if_ttl_ms: int | None = None
+    ) -> int | None:
+        """
+        Return the token. With `if_ttl_ms`, renew only a place whose last write had that ttl.
+
+        An equal write since this call began counts as its own, so a crowd needs only a few.
+        """
+        holder, ttl_ms, tries = check_holder(holder), check_ttl_ms(ttl), 0
+        store = places_for_async(self._client, self._path)
+        limit = limit_of(timeout, store.try_s)
+        blocks, began_ms = await deferred_releases_async(), inf
+        while True:
+            try:
+                own = own_place(living(survey := await store.survey("renew", limit)), holder)
+                if own is None or any(own.key in block for block in blocks):
+                    return None
+                if if_ttl_ms not in (None, own.ttl_ms):
+                    return None
+                data = encode(self._path, ttl_ms, holder, own.token, own.places, taken_ms=own.taken_ms)
+                is_renewed = own.stored.data == data and own.stored.changed_ms >= began_ms
+                if is_renewed or await store.put(own.path, own.stored, data, limit):
+                    return own.token
+                if survey.now_ms or not ttl_ms:  # 0 = unknown, which matters only with a ttl
+                    began_ms = min(began_ms, survey.now_ms)
+            except ConnectionLostError as error:
+                await wait_out_async(error, tries := tries + 1, timeout=limit)
