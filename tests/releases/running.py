@@ -108,7 +108,7 @@ def install_release(release, folder):
     source = check_out(release, folder / "source")
     return install(
         folder / "venv",
-        f"{source}[cli,metrics,otel,testing]",
+        f"{source}[celery,cli,metrics,otel,testing]",
         "redis",
         "sqlalchemy",
         "psycopg[binary]",

@@ -1,4 +1,4 @@
-"""Format 6: the records of reservations, as literal data on each store, and as each release has recorded them."""
+"""Format 6: the places of reservations and unique tasks, as literal data and as each release has recorded them."""
 
 import json
 import re
@@ -11,7 +11,7 @@ import pytest
 from tests.releases.running import fresh_host
 from tests.releases.samples import assert_same, load, redis_servers, releases, restore_keys, restored_znodes
 from tests.support.waiting import PATIENCE_S
-from tests.tools.record import record_reservations
+from tests.tools.record import record_places
 from zkcoord import Coordinator, SqlLock, close_connections
 from zkcoord.cli.app import run
 from zkcoord.recipes import Reservation
@@ -102,31 +102,41 @@ def test_literal_records_are_read_and_written(literal, capsys):
     )
 
 
-@pytest.fixture(scope="module", params=["today", *releases("reservations-sql.json")])
+@pytest.fixture(
+    scope="module",
+    params=[
+        (program, release)
+        for program in ("reservations", "unique")
+        for release in ("today", *releases(f"{program}-sql.json"))
+    ],
+    ids="-".join,
+)
 def samples(request):
-    if request.param != "today":
-        return lambda name: load(request.param, name)
+    """Gives a function that returns the sample of a store, and the program that reads it."""
+    program, release = request.param
+    if release != "today":
+        return lambda store: (load(release, f"{program}-{store}"), f"{program}.read")
     found = {}
     with fresh_host() as host:
-        record_reservations(host, found.__setitem__)
-    return found.get
+        record_places(host, found.__setitem__, program)
+    return lambda store: (found[f"{program}-{store}"], f"{program}.read")
 
 
 def test_recorded_places_go_on_in_znodes(samples):
-    sample = samples("reservations-zookeeper")
+    sample, read = samples("zookeeper")
     with fresh_host() as host, restored_znodes(host.hosts, sample["stored"]):
-        assert_same(sample["read"], host.call("reservations.read", "zookeeper"))
+        assert_same(sample["read"], host.call(read, "zookeeper"))
 
 
 def test_recorded_places_go_on_in_a_table(samples):
-    sample = samples("reservations-sql")
+    sample, read = samples("sql")
     with fresh_host() as host, closing(sqlite3.connect(host.folder / "locks.db")) as database:
         database.executescript("\n".join(sample["stored"]))
-        assert_same(sample["read"], host.call("reservations.read", "sqlite:///locks.db"))
+        assert_same(sample["read"], host.call(read, "sqlite:///locks.db"))
 
 
 def test_recorded_places_go_on_in_redis(samples):
-    sample = samples("reservations-redis")
+    sample, read = samples("redis")
     with fresh_host() as host, redis_servers(1) as (store, [redis]):
         restore_keys(redis, sample["stored"])
-        assert_same(sample["read"], host.call("reservations.read", store))
+        assert_same(sample["read"], host.call(read, store))

@@ -71,19 +71,22 @@ def record(python, folder):
         _record_timers(python, save, "deployments")
     if "zkcoord reserve" in lists["commands"]:  # since 2.0.0
         with fresh_host(python) as host:
-            record_reservations(host, save)
+            record_places(host, save, "reservations")
+    if "zkcoord.celery:UniqueTask" in lists["names"]:  # since 2.2.0
+        with fresh_host(python) as host:
+            record_places(host, save, "unique")
 
 
-def record_reservations(host, save):
+def record_places(host, save, program):
     def places(store, dump):
-        host.call("reservations.write", store)
-        return {"stored": dump(), "read": _without_errors(host.call("reservations.read", store))}
+        host.call(f"{program}.write", store)
+        return {"stored": dump(), "read": _without_errors(host.call(f"{program}.read", store))}
 
-    save("reservations-zookeeper", places("zookeeper", lambda: dump_znodes(host.hosts)))
+    save(f"{program}-zookeeper", places("zookeeper", lambda: dump_znodes(host.hosts)))
     with closing(sqlite3.connect(host.folder / "locks.db")) as database:
-        save("reservations-sql", places("sqlite:///locks.db", lambda: list(database.iterdump())))
+        save(f"{program}-sql", places("sqlite:///locks.db", lambda: list(database.iterdump())))
     with redis_servers(1) as (store, [redis]):
-        save("reservations-redis", places(store, lambda: dump_keys(redis)))
+        save(f"{program}-redis", places(store, lambda: dump_keys(redis)))
 
 
 def _record_permits(python, save):
