@@ -31,8 +31,10 @@ def test_a_failed_job_is_mailed_found_and_run_again(tmp_path):
         assert SHARED_LOCK not in done.stdout + done.stderr
         return done.returncode, done.stdout + done.stderr
 
-    check, invoices, report = (
-        block.code.removeprefix("$ ") for block in BLOCKS if block.language == "console"
+    check, invoices = (block.code.removeprefix("$ ") for block in BLOCKS if block.language == "console")
+    report = (
+        "zkcoord run --slot 'CRON_TZ=Europe/Berlin 30 1 * * *' --again /shop/jobs/report --"
+        " python manage.py shell -c 'from shop.jobs import write_report; write_report()'"
     )
     shop = shutil.copytree(DOCS / "examples/shop", tmp_path / "shop")
     with (shop / "shop/settings.py").open("a") as settings:

@@ -80,8 +80,20 @@ def test_item_of_a_killed_worker_gets_a_second_attempt(terminal, queue):
 @pytest.mark.servers("embedded")
 def test_worker_with_child_processes_finishes_its_items_and_stops(terminal, coordinator, root, tmp_path):
     # Whether an inherited handler hangs a pool is a race, so the children also show theirs.
-    show_handler = "        print(repr(pool.apply(signal.getsignal, [signal.SIGTERM])))\n"
-    program = block_with("multiprocessing").replace("as pool:\n", "as pool:\n" + show_handler)
+    program = """
+import multiprocessing, signal
+from zkcoord.recipes import WorkQueue
+
+def count_letters(item):
+    with multiprocessing.Pool(2) as pool:
+        print(repr(pool.apply(signal.getsignal, [signal.SIGTERM])))
+        print(sum(pool.map(len, item.data.split())), "letters", flush=True)
+
+if __name__ == "__main__":
+    with WorkQueue("/examples/texts") as queue:
+        signal.signal(signal.SIGTERM, lambda *_: queue.stop())
+        queue.run(count_letters)
+"""
     (tmp_path / "worker.py").write_text(program)
     with WorkQueue(f"{root}/examples/texts", client=coordinator) as texts:
         texts.put_many([b"two words"] * 3)
