@@ -7,4 +7,5 @@ class ShopConfig(AppConfig):
     name = "shop"
 
     def ready(self):
-        zkcoord.configure(client=connection)  # the store of all locks and jobs; this does not connect yet
+        # The store of all locks and jobs. This does not connect yet.
+        zkcoord.configure(client=connection)
