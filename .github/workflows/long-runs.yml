@@ -20,8 +20,8 @@ jobs:
     outputs:
       names: ${{ steps.list.outputs.names }}
     steps:
-      - uses: actions/checkout@v6
-      - uses: actions/setup-python@v6
+      - uses: actions/checkout@v7
+      - uses: actions/setup-python@v7
         with:
           python-version: "3.15"
       - run: python -m pip install --editable '.[dev]'
@@ -43,10 +43,10 @@ jobs:
         exclude:
           - name: zookeepers
     steps:
-      - uses: actions/checkout@v6
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0 # the run `releases` installs earlier commits
-      - uses: actions/setup-python@v6
+      - uses: actions/setup-python@v7
         with:
           python-version: "3.15"
       - run: python -m venv .venv && echo "$PWD/.venv/bin" >>"$GITHUB_PATH"
@@ -87,7 +87,7 @@ jobs:
     container: python:3.15-bookworm
     timeout-minutes: 180
     steps:
-      - uses: actions/checkout@v6
+      - uses: actions/checkout@v7
       - run: python -m venv .venv
       - run: scripts/test --version # sets everything up
       - run: .venv/bin/python -m tests.tools.full zookeepers
@@ -101,8 +101,8 @@ jobs:
       matrix:
         round: [1, 2, 3]
     steps:
-      - uses: actions/checkout@v6
-      - uses: actions/setup-python@v6
+      - uses: actions/checkout@v7
+      - uses: actions/setup-python@v7
         with:
           python-version: "3.15"
       - run: python -m venv .venv
@@ -112,8 +112,8 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 300
     steps:
-      - uses: actions/checkout@v6
-      - uses: actions/setup-python@v6
+      - uses: actions/checkout@v7
+      - uses: actions/setup-python@v7
         with:
           python-version: "3.15"
       - run: python -m venv .venv
