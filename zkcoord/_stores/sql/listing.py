@@ -33,10 +33,11 @@ _OF_POSTGRES = {"times": "CAST(next_until AS BIGINT), CAST(until AS BIGINT)"}
 def records(connection: Any, wanted: Mapping[str, Sequence[str]]) -> dict[str, Stored]:
     """As `Records.read_many`."""
     paths = {(_stored(name), _stored(path)): path for name in wanted for path in wanted[name]}
-    return {
-        paths[lock, key]: Stored(unescape(data), version, changed // 1000)
+    found = {
+        (lock, key): Stored(unescape(data), version, changed // 1000)
         for lock, key, data, version, changed in _rows(connection, "records", [*paths])
     }
+    return {path: found[pair] for pair, path in paths.items() if pair in found}
 
 
 def surveys(connection: Any, lines: Sequence[str]) -> Survey:
