@@ -91,7 +91,7 @@ class FaultyStore(MemoryStore):
         with super().step(connection, kind):
             self.steps[kind] += 1
             yield
-            if kind in ("put", "remove", "write"):
+            if kind in ("put", "remove", "write", "add_first"):
                 self._note_changes()
         self.after(kind)
         self._travel(connection)

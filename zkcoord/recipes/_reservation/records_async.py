@@ -4,11 +4,13 @@ from datetime import timedelta
 from math import inf
 
 from zkcoord import ConnectionLostError
+from zkcoord._lock.reserved import Survey
 from zkcoord._stores.choose_async import places_for_async
 from zkcoord._stores.work_async import deferred_releases_async
 from zkcoord._stores.zookeeper.znodes.waits_async import wait_out_async
 from zkcoord.recipes._reservation.checks import check_holder, check_ttl_ms, limit_of
-from zkcoord.recipes._reservation.places import Place, encode, living, own_place
+from zkcoord.recipes._reservation.places import Place, around_token, encode, living, own_place, place_of
+from zkcoord.recipes._reservation.taking_async import sweep_sometimes_async
 
 
 class AsyncRecords:
@@ -27,11 +29,37 @@ class AsyncRecords:
             except ConnectionLostError as error:
                 await wait_out_async(error, tries := tries + 1, timeout=limit)
 
+    async def add_first(self, holder: str, ttl: float, timeout: float) -> tuple[list[Place], Place | None]:
+        """
+        As `living`. If the path is unused and the store can, the same request adds a place, which is returned too.
+
+        Unlike an acquire, a request that has failed may still add its place after a release of the name.
+        """
+        head, tail = around_token(self._path, check_ttl_ms(ttl), check_holder(holder))
+        store = places_for_async(self._client, self._path)
+        limit = limit_of(timeout, store.try_s)
+        if (answer := await store.add_first(head, tail, limit)) is None:
+            return await self.living(limit.positive()), None
+        survey, path = answer
+        if not path:
+            return living(survey), None
+        await sweep_sometimes_async(store, timeout)
+        return living(survey), place_of(path, survey.records[path], survey.now_ms)
+
     async def renew(
-        self, holder: str, ttl: object, timeout: float | timedelta | None, *, if_ttl_ms: int | None = None
+        self,
+        holder: str,
+        ttl: object,
+        timeout: float | timedelta | None,
+        *,
+        if_ttl_ms: int | None = None,
+        seen: Place | None = None,
+        **more: str,
     ) -> int | None:
         """
         Return the token. With `if_ttl_ms`, renew only a place whose last write had that ttl.
+
+        `seen` saves the read, unless that place has changed since. `more` has fields, which the next renewal erases.
 
         An equal write since this call began counts as its own, so a crowd needs only a few.
         """
@@ -41,12 +69,15 @@ class AsyncRecords:
         blocks, began_ms = await deferred_releases_async(), inf
         while True:
             try:
-                own = own_place(living(survey := await store.survey("renew", limit)), holder)
+                survey = Survey({seen.path: seen.stored}, 0) if seen else await store.survey("renew", limit)
+                own, seen = own_place(living(survey), holder), None
                 if own is None or any(own.key in block for block in blocks):
                     return None
                 if if_ttl_ms not in (None, own.ttl_ms):
                     return None
-                data = encode(self._path, ttl_ms, holder, own.token, own.places, taken_ms=own.taken_ms)
+                data = encode(
+                    self._path, ttl_ms, holder, own.token, own.places, taken_ms=own.taken_ms, **more
+                )
                 is_renewed = own.stored.data == data and own.stored.changed_ms >= began_ms
                 if is_renewed or await store.put(own.path, own.stored, data, limit):
                     return own.token
