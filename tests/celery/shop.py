@@ -1,13 +1,14 @@
 """
 A Celery application whose tasks do as they are told, and its worker: ``python -m tests.celery.shop BROKER WORDS``.
 
-A run of the key K adds its id to the broker's list ``runs:K``, and then follows the next entry of ``orders:K``.
+A run of the key K adds its id to the broker's list ``runs:K``, and then follows the next entry of ``orders:K``. The
+header ``to`` names a queue. Unlike the option ``queue``, it makes no other kind of call.
 """
 
 import os
 import signal
 import sys
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 import redis
 from celery import Celery, exceptions, signals
@@ -43,6 +44,7 @@ class Base(UniqueTask):
 
 def make_app(url):
     app = Celery("shop", broker=url, backend=url, set_as_current=False)
+    app.conf.task_routes = [lambda *call, **_: (call[3].get("headers") or {}).get("to")]
     app.notes = notes = redis.Redis.from_url(url)
 
     def work(self, key):
@@ -79,18 +81,19 @@ def make_app(url):
 
 
 @contextmanager
-def worker(app, store, *words, module=__name__):
+def worker(app, store, *words, module=__name__, **variables):
     """Run a worker with two processes, whose default store is `store`."""
     url = app.conf.broker_url
     app.notes.delete("is ready")
     quiet = "--without-mingle --without-gossip --without-heartbeat --concurrency 2".split()
     command = [sys.executable, "-m", module, url, *quiet, *words]
-    with programs.start(command, env=cli.environment(store), start_new_session=True) as process:
+    with programs.start(command, env=cli.environment(store, **variables), start_new_session=True) as process:
         try:
             assert wait_until(lambda: app.notes.get("is ready") or process.poll() is not None) == b"1"
             yield process
         finally:
-            os.killpg(process.pid, signal.SIGKILL)
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
 
 
 def serve(app):

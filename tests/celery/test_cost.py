@@ -7,6 +7,7 @@ import pytest
 
 from tests.celery import shop
 from tests.support.servers.databases import Redis
+from zkcoord.recipes import Reservation
 from zkcoord.recipes._reservation import taking
 
 
@@ -16,13 +17,17 @@ def test_a_duplicate_is_left_out_on_each_store(hosts_of, use, kind):
     use(hosts_of(kind))
     app, key = shop.make_app(hosts_of("redis")), uuid4().hex
     with app:
-        results = [app.tasks["silent"].apply_async([key], queue=key) for _ in range(2)]
+        queues = [key, f"{key}-block-1767225600", f"{key}-third"]  # the second ends like a member of a lock
+        results = [app.tasks["silent"].apply_async([key], queue=one) for one in queues * 2]
+        Reservation(f"/shop/{key}/silent").release(results[0].id)
+        results.append(app.tasks["silent"].apply_async([key], queue=key))
 
-    assert ([False, True], 1) == ([one.is_duplicate for one in results], app.notes.llen(key))
+    assert [False] * 3 + [True] * 3 + [False] == [one.is_duplicate for one in results]
+    assert [2, 1, 1] == [app.notes.llen(one) for one in queues]
 
 
 @pytest.mark.system
-def test_a_new_task_takes_eight_requests_to_redis_and_a_duplicate_two(use):
+def test_a_new_task_takes_three_requests_to_redis_and_a_duplicate_two(use):
     def requests(key):
         """Those to the store, the broker and the backend. A script or a transaction is one."""
         with server.client().monitor() as monitor:
@@ -41,5 +46,5 @@ def test_a_new_task_takes_eight_requests_to_redis_and_a_duplicate_two(use):
         new, duplicate = requests("a"), requests("a")
         results.clear()
 
-    assert 8 == len(new), new
+    assert 3 == len(new), new
     assert 2 == len(duplicate), duplicate

@@ -10,48 +10,12 @@ from celery.exceptions import Reject
 from kombu.exceptions import OperationalError
 
 import zkcoord.celery
+from tests.celery.conftest import PLACE, events, holders
 from zkcoord import AcquireTimeoutError, ConfigError, ConnectionLostError
-from zkcoord._celery import place
 from zkcoord._runtime import clock
 from zkcoord._runtime.deadline import Deadline
 from zkcoord._stores.choose import places_for
-from zkcoord.celery import UniqueTask
-from zkcoord.recipes import Reservation
 from zkcoord.recipes._reservation.places import encode
-
-PLACE = Reservation("/reports/7/build")
-
-
-def report(n): ...
-
-
-@pytest.fixture
-def broker():
-    """It is called with the id of each message."""
-    return Mock()
-
-
-@pytest.fixture
-def build(virtual, memory, use, broker):
-    def send_task(name, *_, task_id, **options):
-        broker.options = options
-        broker(task_id)
-        return app.AsyncResult(task_id)
-
-    use(memory.url)
-    app = Celery(broker="memory://", backend="cache+memory://", set_as_current=False)
-    app.send_task = send_task
-    options = {"unique": "/reports/{n}", "unique_ttl": timedelta(minutes=1), "unique_until": "end"}
-    yield app.task(base=UniqueTask, name="build", shared=False, lazy=False, **options)(report)
-    place._late_calls.clear()  # its thread ends with the virtual time
-
-
-def holders():
-    return [one.holder for one in PLACE.holders()]
-
-
-def events(caplog):
-    return [one.zkcoord_event for one in caplog.records if one.name == "zkcoord.celery"]
 
 
 def test_an_outage_of_the_store_raises_and_sends_nothing(build, memory, broker):
@@ -75,8 +39,11 @@ def test_a_callback_is_left_out_like_any_other_call(build):
     assert build.delay(7).id == build.apply_async([7], parent_id="other").id
 
 
-@pytest.mark.parametrize("step", range(1, 9))
-def test_an_outage_from_any_step_on_loses_no_later_request(build, virtual, memory, broker, step):
+@pytest.mark.parametrize(("is_used", "step"), [(False, 1), (False, 2), *((True, one) for one in range(1, 9))])
+def test_an_outage_from_any_step_on_loses_no_later_request(build, virtual, memory, broker, is_used, step):
+    if is_used:  # an expired place makes the sender take the long way, through the line
+        PLACE.acquire("earlier", ttl=0.001)
+        virtual.sleep(1)
     steps = count(1)
     memory.before = lambda _: next(steps) == step and memory.go_down(30)
     try:
@@ -85,6 +52,7 @@ def test_an_outage_from_any_step_on_loses_no_later_request(build, virtual, memor
         broker.assert_not_called()
     else:
         broker.assert_called_once()
+    assert next(steps) > step
     virtual.sleep(30)
 
     assert (build.delay(7).id,) == broker.call_args.args
@@ -311,3 +279,23 @@ def test_an_outage_takes_at_most_half_of_a_time_limit_and_the_place_ends_after_i
     assert 0.9 < virtual.now - began < 2.1
     virtual.sleep(35)
     assert [] == holders()
+
+
+def test_a_sender_that_loses_the_first_answer_knows_its_place(build, virtual, memory, broker):
+    def lose(kind):
+        memory.after = lambda _: None
+        raise ConnectionResetError
+
+    memory.after, began = lose, virtual.now
+
+    first = build.delay(7)
+
+    assert virtual.now - began < 1
+    assert (first.id, 1) == (build.delay(7).id, broker.call_count)
+
+
+@pytest.mark.parametrize("options", [{}, {"task_id": "given"}])
+def test_a_thread_may_send_while_another_still_binds_the_task(build, monkeypatch, options):
+    monkeypatch.setattr(type(build), "request_stack", None)  # Celery makes it last
+
+    assert [build.apply_async([7], **options).id] == holders()

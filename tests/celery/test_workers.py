@@ -21,6 +21,8 @@ pytestmark = pytest.mark.system
 
 EVERYWHERE = "redis", "zookeeper", "postgres"
 
+UNSERVED = {"to": "unserved"}
+
 
 def on(*kinds):
     return pytest.mark.parametrize("site", kinds, indirect=True)
@@ -70,7 +72,7 @@ class Key:
 
     def queue(self, **options):
         """Send a task that no worker sees until `deliver`."""
-        return self.send(queue=f"held-{self.name}", **options)
+        return self.send(headers={"to": f"held-{self.name}"}, **options)
 
     def deliver(self):
         held = f"held-{self.name}"  # a retry goes to the queue that the message names
@@ -84,13 +86,13 @@ class Key:
         return [one.decode() for one in self._notes.lrange(f"runs:{self.name}", 0, -1)]
 
     def is_left_out_for(self, first):
-        second = self.task.apply_async([self.argument], queue="unserved")
+        second = self.task.apply_async([self.argument], headers=UNSERVED)
         return (second.is_duplicate, second.id) == (True, first.id)
 
     def comes_free(self):
         """The store says so itself: a result in the backend would hide a place that stays."""
         wait_until(lambda: not self.place.holders())
-        return self.is_left_out_for(self.send(queue="unserved"))
+        return self.is_left_out_for(self.send(headers=UNSERVED))
 
 
 @pytest.mark.parametrize(
@@ -217,6 +219,39 @@ def test_a_revoked_task_frees_its_place(site, when):
     assert key.comes_free()
 
 
+@pytest.mark.parametrize("task", ["start", "silent_start"])
+def test_a_request_right_after_a_revoke_runs(site, task):
+    key = Key(site, task)
+    key.send(countdown=60).revoke()
+    key.order("return")
+
+    assert [key.send(countdown=0.1).id] == key.runs(1)
+
+
+def test_the_revoke_of_another_process_counts_for_a_task_without_results(site):
+    key = Key(site, "silent_start")
+    first = key.send(countdown=60)
+    revoke = {"arguments": {"task_id": first.id}, "reply": True, "limit": 1, "timeout": PATIENCE_S}
+    site.app.control.broadcast("revoke", **revoke)
+    key.order("return")
+
+    assert [key.send(countdown=0.1).id] == key.runs(1)
+
+
+@on(*EVERYWHERE)
+def test_a_call_of_another_kind_runs_and_retries_at_a_path_of_its_own(site):
+    key = Key(site)
+    waiting, own = key.queue(countdown=600), Reservation(f"{key.place.path}/%for-now")
+    second = key.send()
+    key.order("retry")
+
+    assert [second.id] * 2 == key.runs(2)
+    assert key.is_left_out_for(second)
+    key.order("return")
+    wait_until(lambda: not own.holders())
+    assert [waiting.id] == [one.holder for one in key.place.holders()]
+
+
 @pytest.mark.parametrize("kind", ["seconds", "datetime"])
 def test_a_task_that_expires_in_the_queue_frees_its_place_without_a_worker(site, kind):
     key = Key(site)
@@ -226,7 +261,7 @@ def test_a_task_that_expires_in_the_queue_frees_its_place_without_a_worker(site,
 
 
 @on(*EVERYWHERE)
-def test_expires_does_not_cut_the_place_of_a_task_that_starts_before_its_sender_returns(site):
+def test_the_sender_leaves_the_place_of_a_task_that_has_started_before_it_returns(site):
     def be_slow(**_):
         key.runs(1)
 
@@ -237,19 +272,19 @@ def test_expires_does_not_cut_the_place_of_a_task_that_starts_before_its_sender_
     finally:
         signals.after_task_publish.disconnect(be_slow)
 
-    assert 500 < key.place.holders()[0].remaining <= 600
+    assert key.place.holders()[0].remaining <= 30.125
     key.order("return")
     assert key.comes_free()
 
 
-def test_a_countdown_adds_to_the_ttl_and_the_start_renews_it(site):
+def test_a_countdown_adds_to_the_ttl_and_the_start_shortens_it(site):
     key, soon = Key(site), Key(site)
     key.queue(countdown=1000)
     soon.send(expires=100)
     soon.runs(1)
 
     assert 1500 < key.place.holders()[0].remaining <= 1600
-    assert 500 < soon.place.holders()[0].remaining <= 600
+    assert soon.place.holders()[0].remaining <= 30.125
     soon.order("return")
 
 
@@ -280,7 +315,7 @@ def test_a_task_that_something_waits_for_is_always_sent(site, canvas):
 
 def test_a_part_of_a_group_takes_a_free_place(site):
     key = Key(site)
-    (part,) = group([key.task.si(key.name).set(queue="unserved")]).delay().results
+    (part,) = group([key.task.si(key.name).set(headers=UNSERVED)]).delay().results
 
     assert key.is_left_out_for(part)
 
@@ -351,7 +386,7 @@ def test_a_task_that_starts_in_an_outage_swallows_no_request_during_its_run(site
         key.deliver()
         key.runs(1)
         if task == "start":  # the backend tells
-            key.send(queue="unserved")
+            key.send(headers=UNSERVED)
 
     assert task == "start" or key.comes_free()
     key.order("return")

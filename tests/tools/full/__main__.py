@@ -256,7 +256,7 @@ RUNS = {
         "ZKCOORD_UNIQUE_REQUESTS",
         3_000,
         6_000,
-        "requests for unique Celery tasks, while the pool's processes are killed, on Redis, ZooKeeper and PostgreSQL",
+        "unique Celery tasks of all kinds, with revokes and kills, on Redis, ZooKeeper, PostgreSQL and beside 2.2.0",
     ),
     "children": Run(
         "tests/recipes/test_config_watch.py::test_many_children",

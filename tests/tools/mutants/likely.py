@@ -165,7 +165,10 @@ ELSEWHERE = {
     "sqlalchemy: a text's last row count frees the lock": (_SQLALCHEMY, "batch_whose"),
     "sqlalchemy: a late write to the lock's file commits": (_SQLALCHEMY, "stands_in"),
     "sqlalchemy: a timely write to the lock's file fails": (_SQLALCHEMY, "stands_in"),
-    "unique: a retry loses its place": (_WORKERS, "id_again"),
+    "records: a kept row counts as written": (
+        "tests/stores/every_store/test_record_costs.py",
+        "again and mariadb",
+    ),
     "attempts: a failed flush stays": ("tests/stores/sql/test_failed_attempts.py", "failed_flush"),
     "unique: a killed task keeps its place": (_WORKERS, "redis-end-die"),
     "unreserve: a pause is freed": ("tests/recipes/reservation/test_commands.py", "no_pause"),
@@ -205,7 +208,9 @@ def likely(mutant: Mutant) -> list[str]:
     if mutant.name.startswith("attempts: "):
         return ["tests/stores/sql/test_failed_attempts.py"]
     if mutant.name.startswith("unique: "):
-        return ["tests/celery/test_sending.py"]
+        return [f"tests/celery/test_{name}.py" for name in ("sending", "kinds", "runs", "revokes")]
+    if mutant.name.startswith("first place: "):
+        return ["tests/recipes/reservation/test_first_place.py", "-k", "redis"]
     if mutant.name.startswith("timer: "):
         return [_EDITS]
     if mutant.edits[0][0].startswith("zkcoord/_stores/leases/shared/"):

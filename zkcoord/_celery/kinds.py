@@ -1,0 +1,55 @@
+"""
+The kind of a call: where and when its task runs. A task cannot stand in for a call of another kind. No I/O.
+
+A kind is stored, as a field of a place and as a part of a path: ``now``, or ``queue=north,expires=64,countdown=128``.
+The time comes last, since ZooKeeper's locks would take a path that ends in ``lock-0123456789`` for a member.
+"""
+
+from collections.abc import Mapping
+from math import ceil, log2
+from typing import Any
+from urllib.parse import quote
+
+from zkcoord._celery.options import due_in, from_now, moment_of
+
+#: The kinds of a plain call, and of a task that has run before.
+NOW, RETRY = "now", "retry"
+
+#: The options of `apply_async` that must be equal.
+_ROUTE = "queue", "exchange", "routing_key", "route_name", "priority"
+
+#: Countdowns up to so many seconds are one kind.
+_SOON_S = 64
+
+
+def kind_of(call: Mapping[str, Any]) -> str:
+    """Return the kind of a call with these options of `apply_async`."""
+    if call.get("retries"):
+        return RETRY
+    parts = [f"{name}={_text(call[name])}" for name in _ROUTE if call.get(name) is not None]
+    if call.get("expires") is not None:
+        parts.append(f"expires={_rough(max(from_now(call['expires']), 1))}")
+    return ",".join([*parts, _when(call)])
+
+
+def serves(held: str | None, wanted: str) -> bool:
+    """A retry serves each call that has no fixed time. So does a place without a kind: a run's, or one of 2.2.0."""
+    return "eta=" not in wanted if held in (None, RETRY) else held == wanted
+
+
+def _when(call: Mapping[str, Any]) -> str:
+    if not (due_s := due_in(call)):
+        return NOW
+    if call.get("countdown"):
+        return f"countdown={_rough(max(due_s, _SOON_S))}"
+    return f"eta={moment_of(call['eta']).timestamp() // 60:.0f}"  # by the minute, since it may be now plus a delay
+
+
+def _rough(seconds: float) -> int:
+    """Return the next power of two, so that jitter makes few kinds."""
+    return 1 << ceil(log2(seconds))
+
+
+def _text(value: object) -> str:
+    """A queue or an exchange may be given as kombu's object."""
+    return quote(str(value if isinstance(value, str | int) else getattr(value, "name", value)), safe="")
