@@ -53,15 +53,11 @@ def is_over(term):
     return any(not worker.alive for worker in workers)
 
 
-def wait_until_over(term):  # inline, Python 3.13.5 would let a signal skip the `with` around this loop
-    while not is_over(term):
-        time.sleep(STEP_S)
-
-
 def work(term=None):
     time.sleep(STEP_S)
     with reported():
-        wait_until_over(term)
+        while not is_over(term):
+            time.sleep(STEP_S)
 
 
 async def work_async(term=None):

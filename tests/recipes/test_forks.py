@@ -174,7 +174,7 @@ for end in (lambda: None, lambda: 1 / 0):
 
 
 def test_a_process_that_is_not_forked_can_be_given_recipes_that_are_in_use(run_script: RunScript) -> None:
-    """By default, `multiprocessing` pickles the arguments of a process since Python 3.14."""
+    """By default, `multiprocessing` pickles the arguments of a process."""
     printed = run_script("""
 import pickle
 import zkcoord

@@ -13,7 +13,7 @@ from zkcoord.recipes import AsyncLeaderElection, AsyncRunOnce
 
 
 async def slow_connect():
-    """It is still running when it is awaited. Newer Pythons need no task for one that has finished."""
+    """It is still running when it is awaited. One that has finished needs no task."""
     may_end = Event()
     try:
         await off_loop(may_end.wait)

@@ -162,7 +162,7 @@ def test_child_of_a_fork_without_hooks_has_a_session_of_its_own(run_script: RunS
     """
     uWSGI forks like this. The child then took the parent's grant for its own, and shared its connection.
 
-    From 3.13 on, Python itself crashes in such a child if the stacks of the parent's waiting threads are reused or
+    Python itself crashes in such a child if the stacks of the parent's waiting threads are reused or
     freed. Another stack size prevents the first, and glibc's setting the second.
     """
     printed = run_script(
@@ -548,14 +548,14 @@ is_locked.set()
 
 
 def test_exit_needs_no_new_thread(run_script: RunScript, zk: KazooClient, root: str) -> None:
-    """Python 3.12.0 to 3.12.2 start none at the exit: it ended with their error, and the session stayed."""
+    """The system may have none left."""
     printed = run_script(
         APP
         + """
 import atexit, threading
 
 def refuse(thread):
-    raise RuntimeError("can't create new thread at interpreter shutdown")
+    raise RuntimeError("can't start new thread")
 
 kept = lock.acquire()
 Coordinator.of().client.create("/of-the-session", ephemeral=True)

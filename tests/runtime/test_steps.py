@@ -45,7 +45,7 @@ def codes(code: CodeType) -> Iterator[CodeType]:
 
 
 def stores(instruction: dis.Instruction) -> bool:
-    """Whether it changes something; ``+=`` does, but to read an item is a binary operation too (Python 3.14)."""
+    """Whether it changes something; ``+=`` does, but to read an item is a binary operation too."""
     name, what = instruction.opname, instruction.argrepr
     return name.startswith("STORE") or (name == "BINARY_OP" and what.endswith("="))
 
@@ -72,7 +72,7 @@ def gaps(source: str) -> list[int]:
 
 
 def leaves(first_line: list[dis.Instruction], jump: dis.Instruction) -> bool:
-    """Whether it jumps back to before the step, whose condition does not hold: nothing has changed (Python 3.13)."""
+    """Whether it jumps back to before the step, whose condition does not hold: nothing has changed."""
     if jump not in first_line or "JUMP_BACKWARD" not in jump.opname:
         return False
     before = first_line[: first_line.index(jump)]

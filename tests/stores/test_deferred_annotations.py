@@ -1,9 +1,4 @@
-"""
-From Python 3.14 on, annotations run only when somebody reads them, and zkcoord does not.
-
-So this file has no ``from __future__ import annotations``. Older Pythons can import it, since all annotations are
-inside functions.
-"""
+"""Annotations run only when somebody reads them, and zkcoord does not."""
 
 import asyncio
 import functools

@@ -1,6 +1,5 @@
 """Waiting for things in tests: bounded, by condition, never by a guess of how long something takes."""
 
-import gc
 import sys
 import threading
 import time
@@ -24,8 +23,6 @@ ANSWER_S = 1.0
 _POLL_S = 0.005
 _LONGEST_POLL_S = 0.05
 
-_looking = threading.Lock()
-
 
 def wait_until[T](condition: Callable[[], T], timeout: float = PATIENCE_S) -> T:
     """
@@ -43,15 +40,8 @@ def wait_until[T](condition: Callable[[], T], timeout: float = PATIENCE_S) -> T:
 
 
 def frame_of(thread: threading.Thread) -> FrameType | None:
-    """Return where a thread is. A garbage collection meanwhile can freeze Python 3.11 (CPython's issue 106883)."""
-    with _looking:
-        was_enabled = gc.isenabled()
-        gc.disable()
-        try:
-            return sys._current_frames().get(thread.ident or 0)
-        finally:
-            if was_enabled:
-                gc.enable()
+    """Return where a thread is."""
+    return sys._current_frames().get(thread.ident or 0)
 
 
 class Call[T](Future[T]):

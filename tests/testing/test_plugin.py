@@ -242,7 +242,7 @@ def test_program_of_the_docs_passes_its_tests(pytester: pytest.Pytester) -> None
 
 
 def test_child_processes_use_the_server_of_their_own_test(pytester: pytest.Pytester) -> None:
-    """Also where they come from a process that began in an earlier test, as they do by default from Python 3.14 on."""
+    """Also where they come from a process that began in an earlier test, as they do by default."""
     pytester.makepyfile(
         program="from zkcoord import Coordinator\n\n\ndef main(queue):\n    queue.put(Coordinator.of().hosts)\n",
         test_it="""

@@ -45,9 +45,6 @@ def under_way() -> Iterator[None]:
         yield
     finally:
         _began.pop(thread, None)
-        # The caller may start a thread next, as for logging. Python 3.11.2 crashes if it exits at that moment.
-        while _is_paused():
-            clock.sleep(0.01)
 
 
 def _is_paused() -> bool:

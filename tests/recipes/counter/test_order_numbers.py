@@ -16,7 +16,6 @@ def test_a_series_can_be_raised_but_not_lowered(coordinator, path):
 
 
 def test_ctrl_c_does_not_keep_other_threads_from_numbers() -> None:
-    """Python 3.14 can interrupt a `with lock` when the lock is taken and nobody gives it back yet."""
     numbers = OrderNumbers("/orders")
     numbers._numbers = iter(range(2**62))
     before = signal.signal(signal.SIGALRM, signal.default_int_handler)

@@ -288,8 +288,6 @@ def test_the_error_of_the_function_is_logged_although_the_campaign_is_cancelled_
 
 
 def test_a_task_group_that_failed_in_one_term_harms_no_later_one(coordinator: Coordinator, path: str) -> None:
-    """On Python 3.11, it leaves its task cancelled: the next time-out, or `stop`, ended `run` with that."""
-
     async def work() -> None:
         election = AsyncLeaderElection(path, client=coordinator)
         is_late = asyncio.Event()

@@ -213,11 +213,9 @@ def test_a_queue_that_is_dropped_leaves_no_consumer(coordinator, zk, path):
     wait_until(lambda: gc.collect() >= 0 and [] == zk.get_children(f"{path}/consumers"))
 
 
-def test_a_queue_that_is_dropped_at_exit_is_silent(queue, monkeypatch):
-    """Python 3.12.0 to 3.12.2 start no threads then. The session ends anyway."""
-
+def test_a_queue_that_is_dropped_without_a_thread_left_is_silent(queue, monkeypatch):
     def start(thread):
-        raise RuntimeError("can't create new thread at interpreter shutdown")
+        raise RuntimeError("can't start new thread")
 
     queue.put(b"work")
     queue.claim(timeout=PATIENCE_S).ack()

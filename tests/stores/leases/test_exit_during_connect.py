@@ -73,20 +73,6 @@ begin_connect(interrupt)
     assert [] == output_of(source)
 
 
-def test_connect_that_ends_during_the_exit_starts_no_thread(output_of):
-    source = """
-connects = zkcoord._runtime.connects
-connects._PAUSE_S = 600
-def until_exit():
-    while not connects.are_finished():
-        time.sleep(0.001)
-begin_connect(until_exit)
-before = set(threading.enumerate())
-last = lambda: (time.sleep(0.2), print(*set(threading.enumerate()) - before))
-"""
-    assert [] == output_of(source)
-
-
 def test_connect_is_held_back_during_the_exit(output_of):
     source = """
 zkcoord._runtime.connects._PAUSE_S = 600

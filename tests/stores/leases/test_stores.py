@@ -339,7 +339,7 @@ def test_fork_leaves_the_parents_hold_and_connections_alone(store: Store) -> Non
         wait_until(lambda: grant.check() or grant._lease.lease_began_at > ended_at)
 
 
-#: Python 3.12.0 to 3.12.2 start no threads at exit.
+#: The system may have no thread left at exit.
 NO_THREADS = "\nfrom zkcoord._runtime import process; process.start = lambda thread: False"
 
 
@@ -357,14 +357,12 @@ random.seed(7)
 signal.signal(signal.SIGALRM, signal.default_int_handler)
 lock, struck = make(60.0), 0
 with lock: pass
-def use_until(end):  # inline, Python 3.13.5 would let the signal skip the `try` around this loop
-    while time.monotonic() < end:  # what strikes in a finalizer is only reported
-        with lock: pass
 for _ in range(60):
     end = time.monotonic() + 0.1
     try:
         signal.setitimer(signal.ITIMER_REAL, random.uniform(0.00002, 0.0015))
-        use_until(end)
+        while time.monotonic() < end:  # what strikes in a finalizer is only reported
+            with lock: pass
     except KeyboardInterrupt:
         struck += 1
 assert struck > 40, struck

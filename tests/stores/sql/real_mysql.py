@@ -7,7 +7,6 @@ Unlike MariaDB, it does not notice a closed socket while a statement waits for a
 import asyncio
 import os
 import re
-import ssl
 import subprocess
 import sys
 from functools import partial
@@ -154,15 +153,7 @@ def test_missing_rights_are_named_at_once(mysql, has):
     guest.check_rights_at_once(mysql, f"mysql+pymysql://{name}@127.0.0.1:{mysql.port}/{name}")
 
 
-def test_certificate_of_mysqls_own_authority(mysql, monkeypatch):
-    usual = ssl.create_default_context
-
-    def strict(**options):  # as from Python 3.13 on
-        context = usual(**options)
-        context.verify_flags |= ssl.VERIFY_X509_STRICT
-        return context
-
-    monkeypatch.setattr(ssl, "create_default_context", strict)
+def test_certificate_of_mysqls_own_authority(mysql):
     url = f"{url_of(mysql, 'pymysql', 'root')}?ssl_ca={mysql.folder}/data/ca.pem&ssl-mode="
     assert SqlLock("/tls", client=f"{url}VERIFY_CA").acquire(timeout=PATIENCE_S).release()
     with pytest.raises(ConfigError):  # the certificate names no host

@@ -132,14 +132,13 @@ def has_ended(client: KazooClient) -> bool:
     """
     Whether the client will not reconnect by itself: it is stopped, or its connection thread has ended after an error.
 
-    This looks for the thread, because kazoo's state is the same for a client that is just starting. It does not use
-    ``is_alive``, which can return False forever for a running thread after a Ctrl-C (Python 3.11 and 3.12).
+    This looks for the thread, because kazoo's state is the same for a client that is just starting.
     """
     if is_stopped(client):
         return True
     routine = client._connection._connection_routine
     # `is_live` first, because it is faster; it is only true while the thread runs.
-    return not is_live(client) and routine is not None and routine not in threading.enumerate()
+    return not is_live(client) and routine is not None and not routine.is_alive()
 
 
 def is_inherited(client: KazooClient) -> bool:
