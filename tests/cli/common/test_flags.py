@@ -1,22 +1,9 @@
-"""What its variable does to each flag of each command, whichever click is installed."""
+"""What its variable does to each flag of each command."""
 
 import click
 import pytest
 
 from zkcoord.cli.app import cli
-
-
-@pytest.fixture(autouse=True, params=["as in 8.2.0", "as installed"])
-def _click(request, monkeypatch):
-    """In click 8.2.0 and 8.2.1, a flag is set if its variable has any text."""
-    resolve = click.Option.resolve_envvar_value
-
-    def set_by_any_text(option, context):
-        is_set = option.is_flag and click.Parameter.resolve_envvar_value(option, context)
-        return "True" if is_set else resolve(option, context)
-
-    if request.param == "as in 8.2.0":
-        monkeypatch.setattr(click.Option, "resolve_envvar_value", set_by_any_text)
 
 
 def flags():

@@ -182,7 +182,7 @@ def test_command_waits_until_there_is_room(full, servers, spawn, path, command):
     process = spawn(url, *words, program=[sys.executable, "-c", code])
 
     def refusals_so_far():
-        found = admin.info("errorstats").get("errorstat_OOM", 0)  # "count=5" in redis-py 5.0.0, else a dict
+        found = admin.info("errorstats").get("errorstat_OOM", 0)  # "count=5" or a dict, by redis-py's version
         return int(re.search(r"\d+", str(found))[0])
 
     wait_until(lambda: refusals_so_far() >= 5 or process.poll() is not None)

@@ -178,7 +178,6 @@ def test_a_failed_call_keeps_no_variable(request, stack, store, fault, front):
 
 @pytest.mark.parametrize("front", ["", "Async"], ids=["threads", "asyncio"])
 def test_loading_a_script_keeps_no_variable(server_of, redis, front):
-    """NOSCRIPT is a cycle in redis-py 5.0.0, which the job `oldest-dependencies` installs."""
     cls, url, _ = redis
     lock = getattr(zkcoord, front + cls)(f"/{uuid.uuid4().hex}", client=url)
     cursors = weakref.WeakSet()

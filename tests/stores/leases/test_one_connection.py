@@ -206,7 +206,6 @@ def full_server(request, started):
         if request.param is Redis:
             with closing(server.client()) as admin:
                 admin.config_set("maxclients", 1)
-                admin.connection_pool.disconnect()  # `close` of redis-py 5.0.0 does not
             yield f"redis://127.0.0.1:{far.port}?client_name=", "max number|ConnectionError"
         elif request.param is Postgres:
             ask(server, f"ALTER ROLE {(user := new_user(server))} CONNECTION LIMIT 1")

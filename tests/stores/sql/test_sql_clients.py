@@ -6,6 +6,7 @@ import sys
 import time
 import traceback
 from contextlib import asynccontextmanager
+from types import SimpleNamespace
 
 import psycopg
 import pytest
@@ -335,3 +336,11 @@ def test_djangos_connection_under_its_test_runner(postgres, tmp_path, engine, wo
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=100)
     assert 0 == done.returncode, done.stderr
     assert "Ran 2 tests" in done.stderr
+
+
+def test_an_old_mysqlclient_is_refused(monkeypatch):
+    monkeypatch.setitem(sys.modules, "MySQLdb", SimpleNamespace(version_info=(2, 1, 1, "final", 0)))
+    connection = type("Connection", (), {"__module__": "MySQLdb.connections", "close": lambda self: None})
+
+    with pytest.raises(ConfigError, match="pip install --upgrade mysqlclient"):
+        SqlLock("/a", client=connection).acquire(timeout=PATIENCE_S)

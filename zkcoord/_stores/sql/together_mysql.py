@@ -7,7 +7,7 @@ locks at a time than a single statement. The first error ends the message, and t
 MySQL cannot wait for a row for less than a second, and a fence may lock it for longer. So a probe that does not wait
 precedes each change of a lock's row. If the probe fails, that step runs alone, and the others go on.
 
-This needs mysqlclient 2.2 or newer, or PyMySQL with ``MULTI_STATEMENTS``. With aiomysql, or behind a proxy such as
+This needs mysqlclient, or PyMySQL with ``MULTI_STATEMENTS``. With aiomysql, or behind a proxy such as
 ProxySQL, a process sends three requests at a time instead, as it does with Redlock.
 """
 
