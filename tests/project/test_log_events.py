@@ -6,7 +6,6 @@ import logging
 from pathlib import Path
 
 import pytest
-import structlog
 
 import zkcoord
 from tests.support.waiting import PATIENCE_S
@@ -59,14 +58,14 @@ def test_kazoos_records_have_an_event_and_their_own_text(caplog):
 
 
 @pytest.mark.servers("embedded")
-def test_structlog_writes_the_record_of_a_recipe_as_json(coordinator, path, caplog):
-    def add_fields(logger, method, event):
-        record = event["_record"]
-        return {**event, **record.zkcoord_fields, "event": record.zkcoord_event, "message": event["event"]}
-
-    formatter = structlog.stdlib.ProcessorFormatter(
-        foreign_pre_chain=[add_fields], processor=structlog.processors.JSONRenderer()
+def test_the_manuals_formatter_for_structlog_writes_fields_as_keys(coordinator, path, caplog):
+    page = (Path(__file__).parents[2] / "docs/reference/log-events.md").read_text("utf-8")
+    example = {}
+    exec(
+        page.partition("## With structlog")[2].partition("```python")[2].partition("logging.basicConfig")[0],
+        example,
     )
+    formatter = example["handler"].formatter
     with WorkQueue(path, client=coordinator, max_attempts=1) as queue:
         queue.put(b"work")
         with pytest.raises(ZeroDivisionError), queue.claim(timeout=PATIENCE_S) as item:

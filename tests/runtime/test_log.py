@@ -3,10 +3,8 @@
 import logging
 import subprocess
 import sys
-from types import ModuleType
 
 import pytest
-import structlog
 
 from tests.support.waiting import PATIENCE_S, in_thread
 from zkcoord._runtime.log import as_event, get_logger
@@ -14,15 +12,7 @@ from zkcoord._stores.zookeeper.kazoo.log import KazooLog
 from zkcoord.coordinator import Coordinator
 
 
-@pytest.fixture(params=["with structlog", "without it", "during its import"])
-def either_way(request, monkeypatch):
-    if request.param == "without it":
-        monkeypatch.delitem(sys.modules, "structlog")
-    elif request.param == "during its import":
-        monkeypatch.setitem(sys.modules, "structlog", ModuleType(structlog.__name__))
-
-
-def test_events_reach_the_stdlib_logger_as_text_and_as_fields(caplog, either_way):
+def test_events_reach_the_stdlib_logger_as_text_and_as_fields(caplog):
     caplog.set_level(logging.INFO, "zkcoord")
     get_logger("test").info("grant.lost", path="/a", token=17)
 
@@ -35,7 +25,7 @@ def test_events_reach_the_stdlib_logger_as_text_and_as_fields(caplog, either_way
     assert ("grant.lost", {"path": "/a", "token": 17}) == (record.zkcoord_event, record.zkcoord_fields)
 
 
-def test_per_cent_signs_of_quoted_paths_stay_as_they_are(caplog, either_way):
+def test_per_cent_signs_of_quoted_paths_stay_as_they_are(caplog):
     get_logger("test").warning("acquire.queued", path="/a%2Fb %s %d")
 
     assert "acquire.queued path='/a%2Fb %s %d'" == caplog.messages[0]
@@ -63,7 +53,7 @@ def test_what_nobody_wants_takes_no_lock():
         in_thread(lambda: quiet.debug("unheard")).result(PATIENCE_S)
 
 
-def test_exceptions_come_with_their_trace(caplog, either_way):
+def test_exceptions_come_with_their_trace(caplog):
     try:
         raise ValueError("why")
     except ValueError:
