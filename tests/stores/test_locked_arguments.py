@@ -3,6 +3,7 @@
 import functools
 import inspect
 from contextlib import asynccontextmanager, contextmanager
+from functools import partial
 from typing import Any, get_type_hints
 
 import pytest
@@ -20,6 +21,7 @@ from zkcoord import (
     ZkSemaphore,
     locked,
 )
+from zkcoord.recipes import once
 
 
 class RecordedLock(ZkLock):
@@ -256,10 +258,41 @@ def test_types_that_only_checkers_know_do_no_harm(lock: type[RecordedLock], gran
     assert {"order_id": int, "order": str, "return": str}.items() <= get_type_hints(ship).items()
 
 
-@pytest.mark.parametrize("function", [lambda: None, lambda grant: None, lambda *grant: None])
-def test_parameter_for_the_grant_must_be_keyword_only(function: Any) -> None:
-    with pytest.raises(ConfigError, match=r"needs a keyword-only parameter of that name: \(…, \*, grant\)"):
+@pytest.mark.parametrize(
+    "function",
+    [
+        lambda: None,
+        lambda *grant: None,
+        lambda **grant: None,
+        lambda grant, /: None,
+        lambda grant, order: None,
+        lambda grant, *orders: None,
+    ],
+)
+def test_parameter_for_the_grant_must_be_unambiguous(function: Any) -> None:
+    with pytest.raises(ConfigError, match=r"needs a parameter of that name, after .* \(…, \*, grant\)"):
         locked("/locks/a", grant="grant")(function)
+
+
+def test_grant_must_be_a_name() -> None:
+    with pytest.raises(ConfigError, match="must be the name of a parameter"):
+        locked("/locks/a", grant=True)(lambda **more: None)
+
+
+@pytest.mark.parametrize("decorator", [locked, partial(once, slot="hour")], ids=["locked", "once"])
+@pytest.mark.parametrize(
+    "function",
+    [
+        lambda order, *, grant: (order, grant),
+        lambda order, grant: (order, grant),
+        lambda order, grant=None, *, region="eu": (order, grant),
+        lambda order, **more: (order, more["grant"]),
+    ],
+)
+def test_both_decorators_pass_the_grant_to_the_same_parameters(decorator, function, zk_fake_store) -> None:
+    order, grant = decorator("/orders/{order}", grant="grant")(function)(7)
+
+    assert (7, True) == (order, grant.path.startswith("/orders/7"))
 
 
 def test_grant_is_no_part_of_a_key() -> None:
