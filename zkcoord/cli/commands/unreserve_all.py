@@ -24,10 +24,6 @@ _COLUMNS = Column("OUTCOME", Kind.WHOLE), Column("PATH", Kind.PATH), Column("HOL
 
 def free_all(settings: Settings, root: str, *, is_agreed: bool) -> int:
     """Return the exit code. Also after an error, the output has each place that was freed."""
-    if root == "/":
-        raise click.UsageError(
-            "--all refuses /, which has the places of all programs: name a path, such as /reports"
-        )
     with acting(settings) as look:
         places = _places_under(look, root)
         if places and not is_agreed:
