@@ -276,3 +276,37 @@ def test_pyright_knows_the_type_of_every_public_name(tmp_path: Path, pyright: li
     )
 
     assert "Type completeness score: 100%" in done.stdout, done.stdout + done.stderr
+
+
+STOPS = """
+import asyncio
+from zkcoord.recipes import AsyncLeaderElection, AsyncPartitioner, AsyncScheduler, AsyncWorkQueue
+
+def on_signal(a: AsyncLeaderElection, b: AsyncPartitioner, c: AsyncScheduler, d: AsyncWorkQueue) -> None:
+    a.stop()
+    b.stop()
+    c.stop()
+    d.stop(timeout=5)
+    a.stop(timeout="5")  # error
+
+async def main(election: AsyncLeaderElection) -> bool:
+    await asyncio.create_task(election.stop())
+    return await election.stop()
+
+class Own(AsyncScheduler):
+    async def stop(self, timeout: object = None) -> bool:
+        return await super().stop()
+"""
+
+
+@pytest.mark.slow
+def test_a_signal_handler_need_not_await_stop(tmp_path: Path, pyright: list[str]) -> None:
+    wrong = [str(number) for number, line in enumerate(STOPS.splitlines(), 1) if line.endswith("# error")]
+    output = check(STOPS, tmp_path)
+    assert wrong == ERROR.findall(output), output
+
+    settings = {"include": ["user.py"], "extraPaths": [str(Path(__file__).resolve().parents[2])]}
+    (tmp_path / "pyrightconfig.json").write_text(json.dumps(settings))
+    command = [*pyright, "--pythonpath", sys.executable]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert wrong == re.findall(r"user\.py:(\d+):\d+ - error", done.stdout), done.stdout + done.stderr
