@@ -1,10 +1,5 @@
 """
-The hooks for a forked child, and the rule for imports.
-
-What is slow or optional is imported with ``lazy``. The caller's thread must use such a name before a background thread
-needs it: a fork in the middle of another thread's import would leave the child a module that is half imported and
-locked forever.
-"""
+The hooks for a forked child."""
 
 import os
 from collections.abc import Callable

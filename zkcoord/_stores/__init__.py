@@ -6,8 +6,7 @@ the store that `configure` sets, `choose` gives recipes and commands a `Store`, 
 here loads a store's library before that store is chosen.
 
 So a job on SQLite loads neither kazoo nor redis-py. To keep it so, the modules of jobs and elections name ZooKeeper's
-classes only for type checkers. Late imports are plain statements inside functions, so that tools like PyInstaller find
-them. `zkcoord._runtime.fork_hooks` has their rule, which ``tests/runtime/test_imports.py`` checks.
+classes only in annotations, and import a store inside the function that chooses it.
 
 Recipes reach the private names of a grant only through `work`.
 """
