@@ -1,5 +1,4 @@
-"""
-The hooks for a forked child."""
+"""The hooks for a forked child."""
 
 import os
 from collections.abc import Callable

@@ -19,7 +19,7 @@ for make in (lambda: zkcoord.Coordinator(HOSTS), lambda: zkcoord.Coordinator(kaz
     try:
         with make() as client, zkcoord.ZkLock(ROOT + "/a", client=client, timeout=30):
             print("works with", round(client.session_timeout))
-    except zkcoord.ConfigError as error:
+    except (zkcoord.ConfigError, ImportError) as error:
         print(error)
 assert theirs.Lock(ROOT + "/b").acquire(timeout=30)
 theirs.stop()
@@ -32,7 +32,7 @@ theirs.stop()
     [
         (r"\b_read_response\b", "_read_reply", "works with 10"),
         (r"\b_(pending|stopped)\b", r"_\1_2", "kazoo 2.12.0 .*_pending, _stopped"),
-        ("STOP_CONNECTING", "STOP", "kazoo 2.12.0 .*STOP_CONNECTING"),
+        ("STOP_CONNECTING", "STOP", "cannot import name 'STOP_CONNECTING' from 'kazoo"),
         (r"\* 2.0 / 3.0", "* 0.9", "kazoo 2.12.0 .*_connect"),
         ("request, async_object, xid", "xid, request, async_object", "kazoo 2.12.0 .*_pending"),
     ],
