@@ -10,6 +10,7 @@ from contextlib import suppress
 
 from zkcoord import Coordinator, ZkCoordError, znodes
 from zkcoord._runtime import process
+from zkcoord.recipes import _all_znodes  # noqa: F401
 from zkcoord.recipes._double_barrier.member_async import ids_in
 from zkcoord.recipes._double_barrier.rounds import State
 from zkcoord.znodes import Client, Record

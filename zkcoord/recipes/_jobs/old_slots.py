@@ -11,7 +11,7 @@ Release ba0aef4c takes some schedules for names (`Slot.former`). A run that it h
 
 from contextlib import suppress
 from itertools import count
-from typing import Any
+from typing import Any, cast
 
 from zkcoord import ConfigError, Grant, ZkCoordError, quote, znodes
 from zkcoord.recipes._jobs.old_slots_async import _CONVERT_S
@@ -21,6 +21,7 @@ from zkcoord.recipes._jobs.old_slots_async import listed as listed
 from zkcoord.recipes._jobs.old_slots_async import with_former_run as with_former_run
 from zkcoord.recipes._jobs.slots import SLOT_PREFIX
 from zkcoord.znodes import Deadline, Record
+lazy from zkcoord import ZkGrant
 
 
 def convert(record: Record, grant: Grant, client: Any, deadline: Deadline) -> None:
@@ -28,12 +29,12 @@ def convert(record: Record, grant: Grant, client: Any, deadline: Deadline) -> No
     # Jobs on other stores load nothing of ZooKeeper.
     from kazoo.exceptions import BadVersionError, NodeExistsError, NoNodeError
 
-    from zkcoord import ZkGrant
+    from zkcoord._stores.zookeeper.znodes.calls import get, get_many
 
-    assert isinstance(grant, ZkGrant), "the first release knew no other store"
+    holder = cast("ZkGrant", grant)  # the first release knew no other store
     deadline = deadline.at_least(_CONVERT_S)
     for tries in count(1):
-        job = znodes.get(record.path, client=client, timeout=deadline)
+        job = get(record.path, client=client, timeout=deadline)
         names = listed(record, job)
         if job is None or names is None:
             return
@@ -41,9 +42,9 @@ def convert(record: Record, grant: Grant, client: Any, deadline: Deadline) -> No
         for name in set(names):
             with suppress(ConfigError):  # nobody can ask for a slot whose name cannot be quoted
                 paths.append(f"{record.path}/{SLOT_PREFIX}{quote(name)}")
-        found = znodes.get_many(paths, client=client, timeout=deadline)
+        found = get_many(paths, client=client, timeout=deadline)
         try:
-            with grant.transaction(deadline.remaining()) as writes:
+            with holder.transaction(deadline.remaining()) as writes:
                 writes.set_data(record.path, record.encode(), job.stat.version)
                 for path, slot in zip(paths, found, strict=True):
                     if slot is None:
