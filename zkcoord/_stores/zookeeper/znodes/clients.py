@@ -30,5 +30,9 @@ def has_ended(client: Client) -> bool:
 
 
 def is_over(coordinator: Coordinator) -> bool:
-    is_stopped = coordinator.is_borrowed and kazoo_private.is_stopped(coordinator.client)
-    return coordinator.is_closed or is_stopped
+    return coordinator.is_closed or (coordinator.is_borrowed and is_stopped(coordinator.client))
+
+
+def is_stopped(client: StockClient) -> bool:
+    """Return whether `client` is not started, or its `stop` has begun. kazoo's state changes only when that ends."""
+    return kazoo_private.is_stopped(client)
