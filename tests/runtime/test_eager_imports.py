@@ -1,0 +1,55 @@
+"""Programs under ``-X lazy_imports=all``. `test_imports` shows that zkcoord's threads import nothing there."""
+
+import os
+
+import pytest
+
+from tests.stores.every_store.conftest import hosts_of  # noqa: F401
+
+pytestmark = pytest.mark.servers("embedded")
+
+
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="it forks")
+@pytest.mark.parametrize("store", ["zookeeper", "redis", "sqlite", "postgres"])
+def test_children_that_are_forked_while_a_scheduler_starts_get_locks(run_script, hosts_of, store):  # noqa: F811
+    program = """
+import os, signal, time
+import zkcoord
+from zkcoord.recipes import Scheduler, once
+
+zkcoord.configure(os.environ["STORE"])
+children = []
+with Scheduler(once(f"{ROOT}/job", slot="@yearly")(lambda: None)):
+    for number in range(3):
+        time.sleep(0.01)
+        if not (pid := os.fork()):
+            signal.alarm(40)
+            with zkcoord.Lock(f"{ROOT}/{number}"):
+                os._exit(0)
+        children.append(pid)
+    print([os.waitpid(pid, 0)[1] for pid in children])
+"""
+    assert "[0, 0, 0]\n" == run_script(program, STORE=hosts_of(store), PYTHON_LAZY_IMPORTS="all")
+
+
+@pytest.mark.parametrize("is_wrapped", ["", "yes"], ids=["alone", "below a later filter"])
+def test_what_is_lazy_without_zkcoord_or_says_so_stays_lazy(run_script, is_wrapped):
+    program = """
+import os, sys
+sys.set_lazy_imports_filter(lambda importer, name, names: name != "colorsys")
+import zkcoord
+zkcoord.__version__
+has_hooks = "zkcoord._runtime.fork_hooks" in sys.modules
+if os.environ["IS_WRAPPED"]:
+    ours = sys.get_lazy_imports_filter()
+    sys.set_lazy_imports_filter(lambda *given: ours(*given))
+zkcoord.RedisLock
+import colorsys, wave
+print(has_hooks, sorted({"colorsys", "wave", "kazoo", "zkcoord._lock.attempt"} & sys.modules.keys()))
+"""
+    printed = run_script(program, IS_WRAPPED=is_wrapped, PYTHON_LAZY_IMPORTS="all")
+    assert "True ['colorsys', 'zkcoord._lock.attempt']\n" == printed
+
+
+def test_no_filter_is_installed_without_that_option(run_script):
+    assert "None\n" == run_script("import sys, zkcoord\nzkcoord.Lock\nprint(sys.get_lazy_imports_filter())")
