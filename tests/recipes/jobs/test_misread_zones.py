@@ -52,8 +52,9 @@ NEW_YEAR = datetime(2027, 1, 1, tzinfo=UTC).timestamp()
 
 
 @pytest.fixture
-def mount(tmp_path):
+def mount(tmp_path, monkeypatch):
     """``mount(zone)`` makes Etc/UTC mean that zone."""
+    monkeypatch.setenv("TZDIR", str(tmp_path))  # else a machine in Etc/UTC reads that name from its own file
 
     def call(zone):
         zoneinfo.reset_tzpath([mounted(tmp_path, zone)["PYTHONTZPATH"]])
