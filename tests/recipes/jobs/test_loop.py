@@ -109,6 +109,31 @@ def test_delay_ends_within_the_timeout(fleet, virtual, caller, timeout):
     assert [timeout / 2] == gaps(fleet)
 
 
+@pytest.mark.parametrize("caller", ["once", "async once"])
+@pytest.mark.parametrize("timeout", [0, 0.5, 0.7, 2])
+def test_delays_that_use_up_the_timeout_do_not_hide_the_functions_error(fleet, memory, caller, timeout):
+    fleet.script, memory.latency_s = going(code=3, takes_s=0), 0.01
+    assert [3] == codes([fleet.start(caller, timeout=timeout, attempts=30)])
+
+
+@pytest.mark.parametrize("caller", ["once", "async once", "RunOnce", "AsyncRunOnce"])
+def test_delay_after_another_hosts_failure_leaves_time_for_the_lock(fleet, memory, caller):
+    fleet.script = going(code=3, takes_s=0)
+    codes([fleet.start("RunOnce")])
+    fleet.script = going()
+    once_at(memory, "before", "take", lambda: fleet.virtual.sleep(0.6))
+
+    assert [0] == codes([fleet.start(caller, timeout=0.8)])
+
+
+@pytest.mark.parametrize("caller", ["once", "async once"])
+@pytest.mark.parametrize(("takes_s", "is_retried"), [(4, True), (5.1, False)])
+def test_timeout_of_0_retries_only_what_fails_within_the_time_of_a_try(fleet, caller, takes_s, is_retried):
+    fleet.script = going(code=3, takes_s=takes_s)
+    assert [3] == codes([fleet.start(caller, timeout=0)])
+    assert is_retried == (len(fleet.works) > 1)
+
+
 @each_caller
 def test_next_host_takes_over_at_once_after_a_death(fleet, virtual, caller):
     fleet.script = going(takes_s=3)
