@@ -1,4 +1,4 @@
-"""recipes/schedule_a_function.py: start it several times, and each run happens in one of the processes."""
+"""recipes/schedule_a_function.py: start several, and one of them does each run."""
 
 import os
 import time
@@ -6,7 +6,7 @@ import time
 from zkcoord.recipes import Scheduler, once
 
 
-@once("/examples/jobs/tick", slot="2s", slot_arg="slot")  # or a cron expression, such as "30 1 * * *"
+@once("/examples/jobs/tick", slot="2s", slot_arg="slot")  # or slot="30 1 * * *"
 def tick(slot: str) -> None:
     print(f"process {os.getpid()} runs {slot}")
 
