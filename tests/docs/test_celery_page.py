@@ -1,17 +1,21 @@
-"""The task of "Time limits" on the page about Celery."""
+"""The advice of "Time limits" on the page about Celery."""
 
 import pytest
 
-from tests.support.subprocesses.doc_pages import python_blocks
-from tests.support.subprocesses.programs import ROOT
 from zkcoord._stores.zookeeper.coordinator import default as _default
+from zkcoord.recipes import once
 
+celery = pytest.importorskip("celery")
 exceptions = pytest.importorskip("celery.exceptions")
 
 
 @pytest.mark.parametrize(("hangs", "state"), [(2, "SUCCESS"), (3, "FAILURE")])
 def test_each_attempt_after_a_time_limit_is_a_new_task(virtual, memory, monkeypatch, request, hangs, state):
-    def send_invoices(session):
+    app, retries = celery.Celery("shop", set_as_current=False), []
+
+    @app.task(soft_time_limit=300, autoretry_for=(exceptions.SoftTimeLimitExceeded,), shared=False)
+    @once("/bill", slot="CRON_TZ=UTC 0 2 * * *")
+    def task():
         retries.append(task.request.retries)
         if len(retries) <= hangs:
             virtual.sleep(task.soft_time_limit)
@@ -20,10 +24,6 @@ def test_each_attempt_after_a_time_limit_is_a_new_task(virtual, memory, monkeypa
     request.addfinalizer(_default.reset)
     _default.reset()
     monkeypatch.setenv("ZKCOORD_HOSTS", memory.url)
-    (block,) = (one for one in python_blocks(ROOT / "docs/howto/celery.md") if "soft_time_limit" in one.code)
-    page, retries = {"__name__": f"page_{hangs}"}, []
-    exec(block.code, page)
-    task, page["send_invoices"] = page["bill"], send_invoices
 
     assert state == task.apply().state
     assert [0, 1, 2] == retries

@@ -418,6 +418,13 @@ RUNS = {
         1,
         "runs of the tests of kazoo and tooz, from PyPI, on zkcoord.compat and a real server",
     ),
+    "task-queues": Run(
+        "tests/hosts/queues/real_workers.py",
+        "ZKCOORD_TASK_QUEUES",
+        1,
+        1,
+        "runs of jobs in the workers of Celery, RQ, Dramatiq, Huey, arq and taskiq, from PyPI",
+    ),
     "hosts": Run(
         "tests/hosts/test_servers.py tests/hosts/test_profiler.py",
         "ZKCOORD_HOST_REQUESTS",

@@ -1,0 +1,66 @@
+"""
+What a function raises or returns to its task queue. The queue must get it at once, so the call ends with it.
+
+It counts as a failed attempt: otherwise each beat's retries would repeat failing work beyond ``attempts``. Classes and
+methods are known by their package and name, so no queue is imported.
+"""
+
+import sys
+from dataclasses import replace
+from traceback import walk_tb
+
+from zkcoord.recipes._jobs.endings import Ending
+
+#: Requests for a retry that a function may return.
+_RETURNED = {"celery.Retry", "rq.Retry"}
+
+#: One failed attempt. The time limits of arq, Dramatiq and taskiq are no `Exception`, and so end the call anyway.
+_FAILED = {
+    *("arq.Retry", "arq.RetryJob"),
+    *("billiard.SoftTimeLimitExceeded", "celery.Reject", "celery.Retry"),
+    *("dramatiq.RateLimitExceeded", "dramatiq.Retry"),
+    *("huey.CancelExecution", "huey.RateLimitExceeded", "huey.RetryTask", "huey.TaskTimeout"),
+    "procrastinate.JobAborted",
+    "rq.JobTimeoutException",
+    "taskiq.TaskRejectedError",
+}
+
+#: These follow finished work, but also failures. So nobody repeats the slot, and it is not done.
+_NO_RESULT = {"celery.Ignore", "taskiq.NoResultError"}
+
+_IN_DOUBT = (
+    "the work may be done, so it is not repeated: to mark it done, return, and raise this outside the job"
+)
+
+
+def for_queue(ending: Ending) -> Ending:
+    """Return what an ending means if it is addressed to a task queue, and any other as it is."""
+    error = ending.error
+    signal = ending.value if error is None else error
+    names = {_name(getattr(kind, "__module__", ""), kind.__name__) for kind in type(signal).__mro__}
+    names &= _RETURNED if error is None else _FAILED | _NO_RESULT
+    is_celerys = any(name.startswith(("billiard.", "celery.")) for name in names)
+    if not names or (is_celerys and not _reaches_celery(signal, names)):
+        return ending
+    if error is not None and names & _NO_RESULT:
+        frames = (frame for frame, _ in walk_tb(error.__traceback__))
+        raisers = {_name(frame.f_globals.get("__name__"), frame.f_code.co_qualname) for frame in frames}
+        if "celery.Task.replace" in raisers:  # it has sent the task that does the work
+            return Ending(0, error=error)
+        if "taskiq.Context.requeue" not in raisers:
+            return replace(ending, text=f"{type(error).__name__}: {_IN_DOUBT}", is_final=True)
+    return replace(ending, code=1, text=ending.text or type(signal).__name__, is_for_queue=True)
+
+
+def _name(module: object, name: str) -> str:
+    return f"{str(module).partition('.')[0]}.{name}"
+
+
+def _reaches_celery(signal: object, names: set[str]) -> bool:
+    """Celery's classes also come from another task, which the function has called or has waited for."""
+    task = getattr(sys.modules.get("celery"), "current_task", None)
+    if not task or "celery.Retry" not in names:
+        return bool(task)
+    # The retry of a task that is called as a function has no signature. An eager one is sent only by `apply`.
+    is_sent = task.request.is_eager or not getattr(signal, "is_eager", False)
+    return is_sent and getattr(signal, "sig", None) is not None
