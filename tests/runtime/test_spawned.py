@@ -66,6 +66,38 @@ def test_a_worker_gets_no_lock_that_its_parent_holds(
     assert f"{expected} busy\n" == done.stdout, done.stderr
 
 
+IN_BILLIARD = """
+def in_worker(function, *given):
+    with billiard.get_context(method).Pool(1) as pool:
+        return pool.apply(function, given)
+
+if __name__ == "__main__":
+"""
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(
+    ("method", "at_import", "expected"),
+    [
+        ("spawn", "", "refused"),
+        ("spawn", "other", "refused"),
+        ("spawn", "wanted", "busy"),
+        ("fork", "", "busy"),
+    ],
+)
+def test_nor_does_a_worker_of_billiard(tmp_path, method, at_import, expected):
+    stores = {name: f"sqlite:///{tmp_path}/{name}" for name in ("wanted", "other")}
+    program = "import billiard" + PROGRAM.replace(
+        'if __name__ == "__main__":\n    in_worker(abs, 1)', IN_BILLIARD
+    )
+    (file := tmp_path / "program.py").write_text(program)
+    words = [sys.executable, str(file), method, stores["wanted"], stores.get(at_import, "")]
+
+    done = programs.run(words, env=programs.environment() | {"ZKCOORD_HOSTS": stores["other"]})
+
+    assert f"{expected} busy\n" == done.stdout, done.stderr
+
+
 @pytest.mark.parametrize(
     ("parents", "own", "is_same"),
     [
