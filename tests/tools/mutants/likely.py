@@ -116,6 +116,8 @@ ELSEWHERE = {
     "local queues are scanned only while there are leases": (_LOCAL_QUEUE, "loop_stops or admission"),
     "a local waiter takes an outage for a busy lock": (_LOCAL_QUEUE, "outage"),
     "a downgrade waits in the local queue": (_LOCAL_QUEUE, "downgrades"),
+    "stopping client: compat takes it for an open one": ("tests/compat/test_compat.py", "its_stop"),
+    "spawned: a child of billiard is not told": ("tests/runtime/test_spawned.py", "billiard"),
     "timer: hung calls pile up": ("tests/recipes/jobs/test_hung_and_crowded.py", "few_threads"),
     "job: a quoted TZ moves a job that is stored in UTC": (
         "tests/recipes/jobs/test_zones.py",
@@ -195,6 +197,12 @@ def likely(mutant: Mutant) -> list[str]:
         return [file, "-k", words]
     if mutant.name.startswith("job: "):
         return [_JOB_LOOP]
+    if mutant.name.startswith("task queue: "):
+        return ["tests/recipes/jobs/test_task_queues.py"]
+    if mutant.name.startswith("local zone: "):
+        return ["tests/recipes/jobs/test_local_zone.py"]
+    if mutant.name.startswith("short timeout: "):
+        return [_JOB_LOOP, "-k", "use_up or leaves_time"]
     if mutant.name.startswith("readings: "):
         return ["tests/recipes/jobs/test_misread_zones.py", "-k", "not alike"]
     if mutant.name.startswith("messages: "):
