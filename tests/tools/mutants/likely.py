@@ -30,6 +30,7 @@ ELSEWHERE = {
     "all waiters for a locked row take a thread": ("tests/stores/leases/test_blocked_paths.py", "at_once"),
     "an abandoned acquire is sent after its slow connect": (_LATE, "random"),
     "a step is sent after its caller has left": (_LATE, "has_left"),
+    "uWSGI without a master forks a lock's threads": ("tests/hosts/test_servers.py", "without_hooks"),
     "a late write undoes a later one": (_LATE, "late_start"),
     "granted without a proof that lasts": ("tests/promises/simulation/test_found.py", "test"),
     "grants outlive their session": (
