@@ -121,6 +121,9 @@ CHANGES = {
 NO_CHANGES = {
     "read": lambda session: (session.get(Wallet, 1), session.scalar(select(func.now()))),
     "with": lambda session: session.execute(text("WITH one AS (SELECT abs(1)) SELECT * FROM one")).all(),
+    "a word": lambda session: session.execute(
+        text("-- last update\nWITH a AS (SELECT 'delete') SELECT 1")
+    ).all(),
     "same value": lambda session: setattr(session.get(Wallet, 1), "coins", 0),
     "same object": lambda session: session.merge(Wallet(id=1, coins=0)),
     "no row": lambda session: session.execute(update(Wallet).where(Wallet.id == 9).values(coins=1)),
