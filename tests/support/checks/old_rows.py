@@ -4,12 +4,15 @@ MySQL and MariaDB refuse a session's write that rests on a snapshot from before 
 The tests need the fixtures ``engine``, at REPEATABLE READ, and those of `kept_by_sessions`.
 """
 
+from unittest.mock import Mock
+
 import pytest
-from sqlalchemy import exc, insert, select, text, update
+from sqlalchemy import NullPool, create_engine, exc, insert, select, text, update
 from sqlalchemy.orm import Session
 
 from tests.support.checks.kept_by_sessions import Wallet, coins, deposit, flush, is_held
 from zkcoord import ConfigError
+from zkcoord._lock.database.sqlalchemy import results
 
 REFUSAL = "keeps reading the rows from before the lock.*READ COMMITTED"
 
@@ -69,6 +72,50 @@ class Checks:
             deposit(session)
         session.commit()
         assert 3 == coins(engine)
+
+    @pytest.mark.parametrize("write", ["pending", "flush"])
+    def test_a_refusal_is_logged_once(self, session, lock, caplog, write):
+        read(session)
+        with pytest.raises(ConfigError) as caught, lock() as grant:
+            WRITES[write](session)
+
+        (record,) = [one for one in caplog.records if one.zkcoord_event == "sqlalchemy.write_refused"]
+        assert ("ERROR", grant.path) == (record.levelname, record.zkcoord_fields["path"])
+        assert str(caught.value) == record.zkcoord_fields["reason"]
+
+    def test_a_path_that_reads_an_expired_attribute_undoes_the_commit_before_it(self, session, lock):
+        wallet = session.get(Wallet, 1)
+        session.commit()
+
+        with pytest.raises(ConfigError, match=REFUSAL), lock(str(wallet.id)):
+            WRITES["update"](session)
+
+    def test_the_question_keeps_a_transaction_read_only(self, session, lock):
+        session.execute(text("SET TRANSACTION READ ONLY"))
+
+        with pytest.raises(exc.DBAPIError, match="READ ONLY"), lock():
+            session.execute(update(Wallet).values(coins=1))
+
+    def test_the_question_needs_no_privilege(self, engine, session, lock):
+        with engine.begin() as admin:
+            admin.execute(text("CREATE USER IF NOT EXISTS clerk@'%'"))
+            admin.execute(text("GRANT SELECT, UPDATE ON wallet TO clerk@'%'"))
+        with Session(create_engine(engine.url.set(username="clerk"), poolclass=NullPool)) as clerk:
+            read(clerk)
+            with pytest.raises(ConfigError, match=REFUSAL), lock():
+                flush(clerk)
+
+    def test_a_load_is_not_followed_by_a_question(self, engine, session, lock, tmp_path, monkeypatch):
+        """With mysqlclient, that would replace the load's warnings."""
+        (file := tmp_path / "wallets").write_text("2\t5\n")
+        monkeypatch.setattr(results, "has_ended", Mock(side_effect=AssertionError))
+        loader = create_engine(engine.url, connect_args={"local_infile": 1}, poolclass=NullPool)
+        with loader.connect() as connection:
+            connection.execute(text("SET GLOBAL local_infile = 1"))
+            with lock():
+                connection.execute(text(f"LOAD DATA LOCAL INFILE '{file}' INTO TABLE wallet"))
+
+            assert is_held(lock())
 
     @pytest.mark.parametrize("program", ACCEPTED)
     def test_a_write_that_rests_on_no_old_row_is_accepted(self, engine, session, lock, program):
