@@ -3,7 +3,7 @@
 import asyncio
 import itertools
 import threading
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 
 import pytest
 from sqlalchemy import ForeignKey, create_engine, insert, orm, select, text
@@ -32,6 +32,7 @@ class Entry(Base):
     name: Mapped[str]
     parent_id: Mapped[int | None] = mapped_column(ForeignKey("entry.id"))
     children: Mapped[list["Entry"]] = orm.relationship(lazy="raise")
+    rank = orm.query_expression()
 
 
 class OutageError(Exception):
@@ -187,13 +188,19 @@ def loops(coordinator, root):
     return Loops(coordinator, root)
 
 
+@asynccontextmanager
+async def async_connection(engine):
+    async with async_session(engine) as session, session.bind.connect() as connection:
+        yield connection
+
+
 @pytest.fixture
 def play(loops, engine):
-    """Runs `before`, `work` in a loop, and `after` with one session. Returns the error of a direct call."""
+    """Runs `before`, `work` in a loop, and `after` with one session or connection. Returns a direct call's error."""
 
     def run(loop, kind, work, before=lambda session: None, after=lambda session: None):
         async def main():
-            async with async_session(engine) as session:
+            async with (async_session if kind == "AsyncSession" else async_connection)(engine) as session:
                 await session.run_sync(before)
                 try:
                     await loops.run_async(loop, lambda number: session.run_sync(work, number))
@@ -201,9 +208,14 @@ def play(loops, engine):
                     await session.run_sync(after)
 
         try:
-            if kind == "AsyncSession":
+            if kind.startswith("Async"):
                 return asyncio.run(main())
-            session = Session(engine) if kind == "Session" else orm.scoped_session(orm.sessionmaker(engine))
+            if kind == "Connection":
+                session = connections.enter_context(engine.connect())
+            else:
+                session = (
+                    Session(engine) if kind == "Session" else orm.scoped_session(orm.sessionmaker(engine))
+                )
             before(session)
             try:
                 return loops.run(loop, lambda number: work(session, number))
@@ -212,4 +224,5 @@ def play(loops, engine):
         except OutageError as error:
             return error
 
-    return run
+    with ExitStack() as connections:
+        yield run

@@ -11,7 +11,7 @@ import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, nullcontext, suppress
-from functools import partial, wraps
+from functools import partial
 
 import pytest
 from sqlalchemy import event, insert, orm, select, text, update
@@ -48,19 +48,19 @@ from zkcoord.recipes._work_queue.claims import Claims
 pytestmark = [pytest.mark.system, pytest.mark.servers("embedded")]
 
 
-# --- the table
+# --- the table of `attempts`. Rows 1 and 5 are under "correct programs".
 
 
 @each_kind
 @each_loop
-def test_a_transaction_that_began_in_the_failed_call_is_rolled_back(play, rows, events, loop, kind):
+def test_row_4_a_transaction_that_began_in_the_failed_call_is_rolled_back(play, rows, events, loop, kind):
     assert play(loop, kind, failing_once()) is None
     assert (["attempt 2"], [ROLLED_BACK]) == (rows(), events())
 
 
 @each_kind
 @each_loop
-def test_an_older_transaction_is_rolled_back_only_without_a_caller(play, rows, events, loop, kind):
+def test_row_6_an_older_transaction_is_rolled_back_only_without_a_caller(play, rows, events, loop, kind):
     error = play(loop, kind, failing_once(), before=read, after=lambda session: session.commit())
 
     if loop == "job":
@@ -72,7 +72,7 @@ def test_an_older_transaction_is_rolled_back_only_without_a_caller(play, rows, e
 
 @each_kind
 @each_loop
-def test_a_shared_transaction_is_never_rolled_back(play, rows, events, loop, kind):
+def test_row_3_a_shared_transaction_is_never_rolled_back(play, rows, events, loop, kind):
     def begin_and_write(session, name):
         if name == "attempt 1":
             session.begin()
@@ -89,7 +89,7 @@ def test_a_shared_transaction_is_never_rolled_back(play, rows, events, loop, kin
 
 @each_kind
 @pytest.mark.parametrize("loop", ["job", "queue", "leader"])
-def test_a_call_that_has_only_read_touches_nothing(play, rows, events, loop, kind):
+def test_row_2_a_call_that_has_only_read_touches_nothing(play, rows, events, loop, kind):
     work = failing_once(lambda session, _: read(session))
 
     assert (
@@ -153,23 +153,6 @@ def test_locked_rows_and_a_broken_transaction_are_ended_if_they_are_the_calls(pl
     are_open = []
     assert play("job", "Session", work, before=read if has_caller else bool) is None
     assert ([has_caller] * 2, [ROLLED_BACK] * (not has_caller)) == (are_open, events())
-
-
-def test_a_core_connection_does_not_count(loops, engine, rows, events):
-    with engine.connect() as connection:
-        loops.run("job", lambda number: failing_once()(connection, number))
-    assert (["attempt 1", "attempt 2"], []) == (rows(), events())
-
-
-def test_a_core_connection_beside_a_session_is_left_alone(loops, engine, session, rows):
-    def work(number):
-        write(connection, "core")
-        loops.job(f"step-{number}")(lambda: None)()
-        failing_once()(session, number)
-
-    with engine.begin() as connection:
-        loops.run("job", work)
-    assert ["attempt 2", "core", "core"] == rows()
 
 
 def test_a_session_of_a_finished_call_in_a_pool_is_rolled_back(loops, engine, rows):
@@ -347,6 +330,25 @@ def test_a_job_that_drops_its_retries_says_why_and_leaves_them_to_others(loops, 
         assert words in note
 
 
+def test_a_job_that_drops_its_retries_sends_no_on_end(loops, session):
+    ends = []
+    read(session)
+    with pytest.raises(OutageError):
+        loops.job(on_end=ends.append)(lambda: failing_once()(session, 1))()
+    assert [] == ends
+
+
+def test_a_rollback_repeats_what_only_an_uncommitted_row_remembers(loops, session):
+    def send_once(session, _):
+        if not session.scalar(select(Entry)):
+            mails.append("invoice")
+            write(session, "sent")
+
+    mails = []
+    loops.run("job", lambda number: failing_once(send_once)(session, number))
+    assert ["invoice"] * 2 == mails
+
+
 def test_a_direct_call_rolls_back_all_of_its_sessions_or_none(loops, engine, session, rows):
     own = Session(engine)
     read(session)
@@ -483,7 +485,7 @@ def test_a_leader_that_raises_at_its_stop_keeps_its_batch(loops, session, rows):
 
 
 @pytest.mark.parametrize("loop", ["leader", "queue"])
-def test_a_loop_inside_a_job_spares_the_jobs_rows(loops, session, rows, events, loop):
+def test_row_5_a_loop_inside_a_job_spares_the_jobs_rows(loops, session, rows, events, loop):
     def inner(_):
         if next(numbers) == 1:
             write(session, "inner")
@@ -499,26 +501,6 @@ def test_a_loop_inside_a_job_spares_the_jobs_rows(loops, session, rows, events, 
     loops.run("job", work)
     getattr(owner, "close", int)()
     assert (["inner", "job"], [STAYS]) == (rows(), events())
-
-
-def test_a_decorator_of_a_scheduled_job_is_its_caller(loops, session, rows, events):
-    errors = []
-
-    def audited(job):
-        @wraps(job)
-        def call():
-            if not errors:
-                write(session, "audit")
-            try:
-                job()
-            except OutageError as error:
-                errors.append(error)
-                session.commit()
-
-        return call
-
-    loops.run("scheduler", lambda number: failing_once()(session, number), audited)
-    assert (["attempt 1", "attempt 2", "audit"], [DROPPED]) == (rows(), events())
 
 
 def test_the_transaction_of_a_test_keeps_its_fixture(loops, engine, rows, events):
@@ -544,7 +526,7 @@ def test_a_worker_inside_its_programs_savepoint_goes_on(loops, session, rows):
 
 
 @pytest.mark.parametrize("beside", ["task", "task after a lock", "thread"])
-def test_what_still_runs_after_gather_ends_its_own_session(
+def test_row_1_what_still_runs_after_gather_ends_its_own_session(
     loops, coordinator, root, engine, rows, events, beside
 ):
     is_halfway, is_retried = threading.Event(), threading.Event()
@@ -581,6 +563,71 @@ def test_what_still_runs_after_gather_ends_its_own_session(
     tasks = []
     asyncio.run(loops.run_async("job", work))
     assert (["credit", "debit"], []) == (rows(), events())
+
+
+@pytest.mark.parametrize("maker", ["task", "call in a pool", "thread"])
+@pytest.mark.parametrize("kind", ["Session", "Connection"])
+def test_row_1_what_a_running_task_or_thread_has_made_is_its_own(loops, engine, rows, events, kind, maker):
+    """Only its helper has used it, and that has finished."""
+    make = partial(Session, engine) if kind == "Session" else engine.connect
+    has_written, has_failed = threading.Event(), threading.Event()
+
+    async def as_task():
+        with make() as own:
+            await asyncio.to_thread(write, own, "beside")
+            has_written.set()
+            await asyncio.to_thread(has_failed.wait, PATIENCE_S)
+            own.commit()
+
+    def on_thread():
+        with make() as own, ThreadPoolExecutor(1) as pool:
+            pool.submit(contextvars.copy_context().run, write, own, "beside").result()
+            has_written.set()
+            has_failed.wait(PATIENCE_S)
+            own.commit()
+
+    async def on_plain_thread():
+        thread = threading.Thread(target=on_thread, context=contextvars.copy_context())
+        thread.start()
+        await asyncio.to_thread(thread.join)
+
+    async def work(number):
+        if number == 1:
+            start = {"task": as_task, "thread": on_plain_thread}.get(
+                maker, partial(asyncio.to_thread, on_thread)
+            )
+            tasks.append(asyncio.create_task(start()))
+            await asyncio.to_thread(has_written.wait, PATIENCE_S)
+            raise OutageError
+
+    async def main():
+        with suppress(OutageError):
+            await loops.run_async("job", work)
+        has_failed.set()
+        await tasks[0]
+
+    tasks = []
+    asyncio.run(main())
+    # Nothing tells whether a plain thread still runs.
+    assert (["beside"], [DROPPED] * (maker == "thread")) == (rows(), events())
+
+
+@pytest.mark.parametrize("maker", ["call", "caller"])
+def test_a_session_that_the_call_or_its_caller_has_made_is_rolled_back(loops, engine, rows, maker):
+    async def work(number):
+        if not sessions:
+            sessions.append(Session(engine))
+        await asyncio.to_thread(failing_once(), sessions[0], number)
+
+    async def main():
+        if maker == "caller":
+            async with zkcoord.AsyncZkLock(f"{loops.root}/caller", client=loops.client):
+                sessions.append(Session(engine))
+        await asyncio.create_task(loops.run_async("job", work))
+
+    sessions = []
+    asyncio.run(main())
+    assert ["attempt 2"] == rows()
 
 
 def test_a_session_that_another_job_is_using_is_not_rolled_back(loops, session, rows):
@@ -672,51 +719,6 @@ def test_the_next_request_of_a_pools_thread_keeps_its_rows(loops, engine, rows, 
     assert ["credit", "debit"] == rows()
 
 
-LATE_IMPORT = """
-import sys
-from functools import cache
-from zkcoord.recipes import WorkQueue, once
-from zkcoord.testing import EmbeddedServer
-import zkcoord
-
-@cache
-def session():
-    from sqlalchemy import create_engine, orm
-    return orm.Session(create_engine(sys.argv[1]))
-
-def work(name):
-    session().connection().exec_driver_sql(f"INSERT INTO entry (name) VALUES ('{name}')")
-    if name == "fails":
-        raise OSError
-
-def handle(item):
-    if item.attempt == 2:
-        return queue.stop()
-    work(item.data.decode())
-
-with EmbeddedServer() as server, zkcoord.Coordinator(server.hosts) as client:
-    if sys.argv[2] == "queue":
-        with WorkQueue("/queue", client=client) as queue:
-            queue.put_many([b"acknowledged", b"fails"])
-            queue.run(handle)
-    else:
-        try:
-            once("/job", slot="day", retry_delay=0, client=client)(work)("fails")
-        except OSError as error:
-            print(*error.__notes__)
-    session().commit()
-"""
-
-
-@pytest.mark.parametrize(("loop", "stored"), [("queue", ["acknowledged", "fails"]), ("job", ["fails"])])
-def test_a_call_that_imports_the_orm_loses_no_row_and_is_not_repeated_here(engine, rows, loop, stored):
-    command = [sys.executable, "-c", LATE_IMPORT, engine.url.render_as_string(False), loop]
-    done = subprocess.run(command, capture_output=True, text=True, check=True)
-
-    assert stored == rows()
-    assert (loop == "job") == ("first imported during the call" in done.stdout)
-
-
 # --- asyncio
 
 
@@ -752,6 +754,20 @@ def test_a_reloaded_collection_keeps_its_loader_criteria(loops, engine):
             return [one.name for one in shop.children]
 
     assert ["open"] == asyncio.run(main())
+
+
+def test_a_reloaded_object_keeps_its_computed_attribute(loops, engine):
+    async def main():
+        async with async_session(engine) as session:
+            await session.run_sync(write, "shop")
+            shop = await session.scalar(
+                select(Entry).options(orm.with_expression(Entry.rank, Entry.id * 0 + 7))
+            )
+            await session.commit()
+            await loops.run_async("job", lambda number: session.run_sync(failing_once(), number))
+            return shop.rank
+
+    assert 7 == asyncio.run(main())
 
 
 def test_the_objects_of_an_async_session_stay_loaded(loops, engine, rows):

@@ -9,7 +9,7 @@ from uuid import uuid4
 
 import pytest
 from kazoo.client import KazooClient
-from sqlalchemy import event, exc, func, orm, select, text, util
+from sqlalchemy import Connection, event, exc, func, orm, select, text, util
 from sqlalchemy.dialects import postgresql
 from sqlalchemy.engine.default import DefaultExecutionContext
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
@@ -449,7 +449,7 @@ def test_a_missing_method_is_reported_and_snapshots_fail_safe(
     session.close()
     for kind, method in (orm.SessionTransaction, "_connection_for_bind"), (Session, "_before_attach"):
         monkeypatch.setattr(kind, method, getattr(kind, method).__wrapped__)
-    monkeypatch.setattr(hooks, "_is_settled", False)
+    monkeypatch.setattr(hooks, "_is_hooked", None)
     monkeypatch.setattr(private_names, "_warned", set())
     with monkeypatch.context() as patch:
         patch.delattr(f"sqlalchemy.orm.{name}")
@@ -475,13 +475,12 @@ def test_sessions_outside_a_lock_make_few_more_calls(engine, session, lock, monk
     on_thread(under, lock(), session)
     requests()
     beside = calls_of(requests)
-    monkeypatch.setattr(
-        orm.SessionTransaction,
-        "_connection_for_bind",
-        orm.SessionTransaction._connection_for_bind.__wrapped__,
-    )
+    for kind in Session, orm.SessionTransaction, Connection:
+        for name, method in list(vars(kind).items()):
+            if getattr(getattr(method, "__code__", None), "co_filename", "") == hooks.__file__:
+                monkeypatch.setattr(kind, name, method.__wrapped__)
 
-    assert beside <= 1.05 * calls_of(requests)
+    assert 1 < beside / calls_of(requests) <= 1.05
 
 
 @on_sqlite

@@ -173,6 +173,9 @@ ELSEWHERE = {
         "again and mariadb",
     ),
     "attempts: a failed flush stays": ("tests/stores/sql/test_failed_attempts.py", "failed_flush"),
+    "refresh: criteria are dropped": ("tests/stores/sql/test_failed_attempts.py", "criteria"),
+    "words: a backslash ends no string": ("tests/lock/test_writes.py", "doubt"),
+    "words: a script's strings are skipped": ("tests/lock/test_writes.py", "doubt"),
     "unique: a killed task keeps its place": (_WORKERS, "redis-end-die"),
     "unreserve: a pause is freed": ("tests/recipes/reservation/test_commands.py", "no_pause"),
     "signals: one that its handler then ignores stops no job": (_SIGNALS, "ancestor and second"),
@@ -216,6 +219,10 @@ def likely(mutant: Mutant) -> list[str]:
         return ["tests/stores/sql/test_old_rows.py"]
     if mutant.name.startswith("attempts: "):
         return ["tests/stores/sql/test_failed_attempts.py"]
+    if mutant.name.startswith(("connections: ", "decorators: ")):
+        return [f"tests/stores/sql/test_failed_{mutant.name.partition(':')[0]}.py"]
+    if mutant.name.startswith("late import: "):
+        return ["tests/stores/sql/test_late_import.py"]
     if mutant.name.startswith("unique: "):
         return [f"tests/celery/test_{name}.py" for name in ("sending", "kinds", "runs", "revokes")]
     if mutant.name.startswith("first place: "):

@@ -45,20 +45,32 @@ class Idleness:
         """Call `give_up` on another thread, as soon as it is in the way and has not been used for `waits.WAIT_S`."""
         self.touch()
         if not self._is_watched:
-            wait = partial(self._wait, is_in_the_way, give_up)
-            self._is_watched = process.start(
-                threading.Thread(target=wait, name="zkcoord-idle-session", daemon=True)
-            )
+            self._is_watched = _start(partial(self._wait, is_in_the_way, give_up))
+
+    def call_later(self, act: Callable[[], object]) -> None:
+        """Call `act` on another thread after `waits.WAIT_S`, whether or not it is used."""
+        until = clock.now() + waits.WAIT_S
+        _start(lambda: self._ends_by(until) or act())
 
     def end(self) -> None:
-        """Undo `watch`. The garbage collector may call this."""
+        """Undo `watch` and `call_later`. The garbage collector may call this."""
         self._ends.put(None)
+
+    def _ends_by(self, until: float) -> bool:
+        with suppress(Empty):
+            self._ends.put(clock.get(self._ends, until))  # for its other threads
+            return True
+        return False
 
     def _wait(self, is_in_the_way: Callable[[], object], give_up: Callable[[], object]) -> None:
         while not self.is_abandoned:
-            with suppress(Empty):
-                return clock.get(self._ends, clock.now() + waits.WAIT_S / 30)
+            if self._ends_by(clock.now() + waits.WAIT_S / 30):
+                return
             if is_in_the_way():
                 with self._deciding:
                     self.is_abandoned = not self._uses and clock.now() >= self._used_at + waits.WAIT_S
         give_up()
+
+
+def _start(wait: Callable[[], object]) -> bool:
+    return process.start(threading.Thread(target=wait, name="zkcoord-idle-session", daemon=True))

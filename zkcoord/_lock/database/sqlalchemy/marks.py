@@ -37,6 +37,11 @@ class Trail:
         self.grants: set[ref[Any]] = set()
         self.used: dict[ref[Any], int] = {}
 
+    def owners(self, since: int = 0) -> list[Any]:
+        """Return the sessions and connections that were used under the mark with this number, or a later one."""
+        used = [weak() for weak, number in list(self.used.items()) if number >= since]
+        return [owner for owner in used if owner is not None]
+
 
 class Mark:
     """The acquire of a grant. Later ones have larger numbers."""
@@ -79,8 +84,7 @@ class Mark:
 
     def owners(self) -> list[Any]:
         """Return the sessions and connections that were used under it."""
-        used = [weak() for weak, number in list(self.trail.used.items()) if number >= self.number]
-        return [owner for owner in used if owner is not None]
+        return self.trail.owners(self.number)
 
     def has_raised(self) -> bool:
         """At the release: return whether an error from under the lock is on its way."""

@@ -6,6 +6,7 @@ from typing import Any
 
 from zkcoord._lock.database.sqlalchemy.commits import check_commit, listening_last
 from zkcoord._lock.database.sqlalchemy.hooks import KEY
+from zkcoord._lock.database.sqlalchemy.marks import Mark
 from zkcoord._lock.database.sqlalchemy.sessions import will_commit, would_flush
 from zkcoord._lock.database.sqlalchemy.transaction import Transaction
 from zkcoord._lock.database.tied import Tied
@@ -24,6 +25,11 @@ class OfSession(Transaction):
         root.commit = partial(self._commit, root.commit)
         root.prepare = partial(self._commit, root.prepare)
         root.close = partial(self._close, root.close)
+
+    def is_changed(self, mark: Mark | None = None) -> bool:
+        if super().is_changed(mark) or (session := self.owner) is None:
+            return super().is_changed(mark)
+        return not session.is_active or (not session._is_clean() and would_flush(session))
 
     def refuse_unflushed(self, grant: Tied, session: Any) -> ConfigError | None:
         """At a release: refuse a write that has not been sent yet, as if it were. Return the error."""

@@ -21,7 +21,7 @@ _FRESH_AT = "_zkcoord_fresh_at"
 
 def note_begin(connection: object, before: float) -> None:
     """Note a time before a connection's transaction began."""
-    vars(connection)[_FRESH_AT] = before
+    connection.__dict__[_FRESH_AT] = before  # `vars` would be one more call in each transaction
 
 
 def await_first_statement(connection: Any) -> None:
