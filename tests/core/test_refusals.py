@@ -6,7 +6,7 @@ import pytest
 
 from zkcoord._core.refusals import ELSEWHERE, instead_of_client, is_closed_port, rejection
 from zkcoord.errors import ConfigError
-from zkcoord.recipes import Partitioner, WorkQueue
+from zkcoord.recipes import Barrier, WorkQueue
 
 
 @pytest.mark.parametrize("hosts", ["zk1:2181", "zk1:2181,zk2:2181/app", "[::1]:2181"])
@@ -23,7 +23,7 @@ def test_other_clients_are_sent_to_other_stores(client):
     assert ELSEWHERE == instead_of_client(client)
 
 
-@pytest.mark.parametrize("make", [partial(WorkQueue, "/mail"), partial(Partitioner, "/shards", 8)])
+@pytest.mark.parametrize("make", [partial(WorkQueue, "/mail"), partial(Barrier, "/migration")])
 def test_a_recipe_is_not_told_to_become_a_lock(make):
     with pytest.raises(ConfigError, match=rf"{make.func.__name__}[^.]* only on ZooKeeper"):
         make(client="redis://redis:6379")

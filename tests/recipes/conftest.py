@@ -77,3 +77,9 @@ def registry_front(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPat
             lambda path, **arguments: TaskServiceRegistry(tasks, path, **arguments),
         )
         yield request.param
+
+
+@pytest.fixture
+def own_background(virtual, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Members are kept by a thread that runs in the test's virtual time, and ends with it."""
+    monkeypatch.setattr("zkcoord._runtime.keeper._loops", {})

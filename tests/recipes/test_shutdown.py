@@ -51,6 +51,11 @@ def is_loop_asleep():
     return "select" == frame_of(threading.main_thread()).f_code.co_name
 
 
+def is_refused(run):
+    store = run.joining and run.joining._joined
+    return store and store.keeper._refused
+
+
 @pytest.mark.parametrize(
     "way", ["threads", "signal.signal", "add_signal_handler", "task in a handler", "made in advance"]
 )
@@ -69,7 +74,7 @@ def test_a_signal_handler_stops_it(coordinator, make_coordinator, zk, path, sign
         twin = Partitioner(path, 2, "me", client=other)
         in_thread(twin.run, lambda shard: shard.lost.wait())
         wait_until(Group(f"{path}/members", client=other).members)
-        is_ready = lambda: any(run.joining and run.joining._kept._refused for run in recipe._runs.values())  # noqa: E731
+        is_ready = lambda: any(map(is_refused, recipe._runs.values()))  # noqa: E731
 
     async def ignore_lost(_):
         began.set()

@@ -10,6 +10,7 @@ import threading
 from abc import ABC, abstractmethod
 from collections.abc import Coroutine
 from concurrent.futures import Future
+from contextvars import Context
 from typing import Any
 
 from zkcoord._runtime import process, signals
@@ -82,7 +83,7 @@ class Keeper(ABC):
         The future is done when it is as wanted. After a delete, its result says whether there was one.
         """
         if self.is_inherited:
-            raise process.foreign(self._pid, "this znode's keeper")
+            raise process.foreign(self._pid, "this keeper")
         if not is_change:
             self._data, self._pid = data, os.getpid()
         return in_background(self._begin(data, is_change))
@@ -97,7 +98,8 @@ class Keeper(ABC):
             self._task.cancel()
         done: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self.ended = self._refused = None
-        self._task = asyncio.create_task(self._keep(data, done))
+        # Not the caller's context: that may have its transaction, which is none of the keeper's business.
+        self._task = asyncio.create_task(self._keep(data, done), context=Context())
         # Without a result so far, the task was cancelled by a newer call, or there is nothing more to keep.
         self._task.add_done_callback(lambda _: tell(done, False))
         return await done

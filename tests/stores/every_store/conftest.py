@@ -103,3 +103,10 @@ def spawn():
             return process
 
         yield start
+
+
+@pytest.fixture
+def quick_polls(monkeypatch):
+    """Followers on Redis and SQL see a change ten times as soon."""
+    for module in ("store", "store_async", "shared.presence"):
+        monkeypatch.setattr(f"zkcoord._stores.leases.{module}.POLL_S", 0.05)

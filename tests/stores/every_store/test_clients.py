@@ -32,7 +32,18 @@ from zkcoord import (
 from zkcoord._stores.drivers import driver_for, drivers
 from zkcoord._stores.sql.url import engine_of
 from zkcoord.coordinator import redirected
-from zkcoord.recipes import AsyncLeaderElection, LeaderElection, RunOnce, once
+from zkcoord.recipes import (
+    AsyncGroup,
+    AsyncLeaderElection,
+    AsyncPartitioner,
+    AsyncWorkerId,
+    Group,
+    LeaderElection,
+    Partitioner,
+    RunOnce,
+    WorkerId,
+    once,
+)
 
 #: The kind of server, and what makes a client of its URL.
 CLIENTS = {
@@ -60,6 +71,32 @@ def client(request, hosts_of):
 
 def lock_class(client):
     return {"redis": RedisLock, "sql": SqlLock}[driver_for(client).name]
+
+
+def test_groups_shards_and_worker_ids_take_the_client(client, path):
+    member, seen = Partitioner(f"{path}/shards", 1, "a", client=client), []
+
+    def work(shard):
+        seen.extend(Group(f"{path}/shards/members", client=client).members())
+        member.stop()
+
+    async def main():
+        other = AsyncPartitioner(f"{path}/more", 1, "b", client=client)
+
+        async def work(shard):
+            seen.extend(await AsyncGroup(f"{path}/more/members", client=client).members())
+            await other.stop()
+
+        async with AsyncWorkerId(f"{path}/ids", count=2, client=client) as second:
+            seen.append(second.number)
+            await other.run(work)
+
+    with WorkerId(f"{path}/ids", count=2, client=client) as first:
+        seen.append(first.number)
+        member.run(work)
+        asyncio.run(main())
+
+    assert [0, "a", 1, "b"] == seen
 
 
 @pytest.mark.parametrize("is_default", [False, True])

@@ -66,8 +66,6 @@ def steps(zkcoord, path, root):
 @pytest.mark.parametrize("front", ["threads", "asyncio"])
 @pytest.mark.parametrize("kind", ["job", "leader", "shard", "owner"])
 def test_why_reaches_the_blocker_and_deadlocks_finds_none(anywhere, path, zkcoord, kind, front):
-    if kind == "shard" and "://" in anywhere:
-        pytest.skip("shards need ZooKeeper")
     arguments = kind, anywhere, f"{path}/work", f"{path}/data"
     data = lock_at(anywhere, f"{path}/data", label="the blocker")
     with data:

@@ -113,7 +113,11 @@ WORKER_NUMBER = Mutant(
     "worker-ids",
     (
         *_ON_ZOOKEEPER,
-        ("zkcoord/recipes/worker_id_async.py", "taken = await self._numbers(deadline)", "taken = ()"),
+        (
+            "zkcoord/recipes/worker_id_async.py",
+            "taken = await store.held_numbers(self._count, deadline)",
+            "taken = ()",
+        ),
     ),
 )
 

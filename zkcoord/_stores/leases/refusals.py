@@ -86,6 +86,11 @@ def unanswered(
     return error
 
 
+def no_answer(hosts: str) -> ConnectionLostError:
+    """Return the error for a wait whose time is over before any request has failed."""
+    return unanswered("the server did not answer in time", f"asked: {hosts}", maybe_applied=True, hosts=hosts)
+
+
 def rejected(error: Exception, rights: str = "") -> ConfigError:
     """Return the error for a refusal. The driver's text is only a note, since the message may reach a web page."""
     text = _NO_FILE if "unable to open database file" in str(error) else _REJECTS

@@ -301,7 +301,7 @@ def test_an_error_that_nobody_foresaw_is_told_and_got_over(
 
 
 def test_threads_that_begin_at_once_leave_one_loop(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_keeping, "_loops", {})
+    monkeypatch.setattr("zkcoord._runtime.keeper._loops", {})
     make, made = asyncio.new_event_loop, []
 
     def make_slowly() -> asyncio.AbstractEventLoop:

@@ -13,6 +13,8 @@ Members ahead only ever go away, so a member that may hold the lock once may do 
 3. A waiter whose turn has come writes its entry once more, which begins its lease.
 4. The release removes the entry, and notifies exactly the waiters that now fit.
 
+A group's members are the readers of such a lock: `roll` reads them, and `presence` keeps one.
+
 The server only appends an entry, or replaces one that is still exactly as the client saw it. So a request that arrives
 late or twice cannot free a permit. It appends the entry of a try only if there is room, so a failed try writes nothing.
 """

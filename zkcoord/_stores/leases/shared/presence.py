@@ -1,0 +1,164 @@
+"""
+`Presence`: the `Keeper` of a group's member on Redis and SQL; `roll` has the stored form.
+
+1. To join, it waits until no member has the id, and adds a reader.
+2. It has joined once the roll shows that reader, and no older one that is or may be of this id. Else it begins again.
+3. For new data, it adds a reader with the same token, and then removes the old one.
+4. If its lease is lost, it joins again, with a new token.
+"""
+
+import asyncio
+import logging
+from contextlib import suppress
+
+# The background thread makes grants, and must not be the first to use these lazy names.
+from zkcoord._lock.grant_async import AsyncGrant, django_keeping, sqlalchemy_keeping  # type: ignore[attr-defined]  # noqa: F401
+from zkcoord._lock.observer import unreported_path
+from zkcoord._lock.records import Format
+from zkcoord._runtime import process, signals
+from zkcoord._runtime.deadline import DEFAULT_TIMEOUT_S, Deadline
+from zkcoord._runtime.keeper import Keeper, tell
+from zkcoord._runtime.retries import Retries
+from zkcoord._stores.leases.refusals import no_answer
+from zkcoord._stores.leases.server import LEASE_S, LeaseServer
+from zkcoord._stores.leases.shared.inner_async import AsyncInnerRosterLock
+from zkcoord._stores.leases.shared.roll import Called, Roll, reader_for
+from zkcoord._stores.leases.store_async import POLL_S, AsyncLeaseStore, ask_async
+from zkcoord.errors import (
+    AcquireCancelledError,
+    AcquireTimeoutError,
+    AlreadyHeldError,
+    ConfigError,
+    ConnectionLostError,
+    QueueConflictError,
+    ZkCoordError,
+)
+
+log = logging.getLogger("zkcoord.recipes.group")
+
+#: Seconds between two looks while a write of this or another member is on its way.
+_SOON_S = 0.05
+
+
+class Presence(Keeper):
+    """Its data is the member's text in UTF-8, with surrogates. `record` stands for the group, and is never written."""
+
+    def __init__(self, server: LeaseServer, record: Format, id: str) -> None:
+        super().__init__(record.path)
+        self._server, self._record, self._id = server, record, id
+        self._roll = Roll(server, record.path)
+        self._reader: AsyncGrant | None = None
+        self._token = 0  # of the last reader that has tried to join
+        self._has_joined = False  # whether `_reader` has passed step 2
+        self._change: asyncio.Task[Exception | None] | None = None
+
+    def _no_answer(self) -> ZkCoordError:
+        return no_answer(self._server.hosts)
+
+    async def _keep(self, data: bytes | None, done: asyncio.Future[bool]) -> None:
+        unreported_path.set(self.path)
+        retries, was_member = Retries(log, "group", self.path), self._has_joined
+        while not process.is_exiting():
+            try:
+                if data is None:
+                    await self._leave()
+                    self.ended = "deleted"
+                    return tell(done, was_member)
+                reader = await self._enter(data.decode("utf-8", "surrogatepass"))
+                tell(done, True)
+                retries.note_success()
+                await reader.lost.wait()
+                if reader.loss_reason == "closed":
+                    break
+            except Exception as error:  # also unexpected ones, which would otherwise end this task silently
+                signals.hand_over(error)
+                self._note(error, done, retries)
+                retries.lengthen_pause()
+                await asyncio.sleep(min(retries.pause_s, POLL_S))
+        await self._set_reader(None)
+        self.ended = "closed"
+        return tell(done, data is not None and AcquireCancelledError(self.path, "closed"))
+
+    def _note(self, error: Exception, done: asyncio.Future[bool], retries: Retries) -> None:
+        """Give an error to the caller, or log it if there is none. The caller waits for an outage to end, or an id."""
+        if isinstance(error, AcquireTimeoutError):  # a reader waits only for the server, or for a writer
+            error = self._no_answer()
+        self._refused = error
+        if isinstance(error, ConnectionLostError) and not isinstance(error, ConfigError):
+            return
+        if done.done():
+            retries.warn(error)
+        elif not isinstance(error, AlreadyHeldError):
+            tell(done, error)
+
+    async def _enter(self, text: str) -> AsyncGrant:
+        """Be listed with this data."""
+        await self._settle()
+        ends = Deadline(self._reader.remaining() if self._reader and self._has_joined else 0)
+        if not ends.is_over:
+            await self._set_reader(text, self._token)
+            if self._reader and not ends.is_over:  # else another member may have taken the id in between
+                return self._reader
+        await self._set_reader(None)
+        members = (await self._call()).members
+        if not members:
+            store = AsyncLeaseStore(self._server, self.path, LEASE_S)
+            await store.check_use(self._record, Deadline(DEFAULT_TIMEOUT_S), own=self.path)
+        if self._id not in members:
+            await self._set_reader(text)
+            if self._reader and await self._is_first(self._reader):
+                self._has_joined = True
+                return self._reader
+            await self._set_reader(None)
+        raise AlreadyHeldError(self.path, f"another member has the id {self._id!r:.80}")
+
+    async def _is_first(self, reader: AsyncGrant) -> bool:
+        while reader.remaining():
+            called = await self._call()
+            first = called.members.get(self._id)
+            if first and first.token <= reader.token < called.unnamed_from:
+                return first.token == reader.token
+            await asyncio.sleep(_SOON_S)
+        raise self._no_answer()
+
+    async def _leave(self) -> None:
+        """Return once it is no longer listed: a release that gets no answer goes on in the background."""
+        await self._set_reader(None)
+        with suppress(QueueConflictError):
+            while (
+                self._token
+                and (first := (await self._call()).members.get(self._id))
+                and first.token == self._token
+            ):
+                await asyncio.sleep(_SOON_S)
+        self._token = 0
+
+    async def _call(self) -> Called:
+        return (await ask_async(self._server, self._roll.read, DEFAULT_TIMEOUT_S)).checked()
+
+    async def _set_reader(self, text: str | None, token: int = 0) -> None:
+        """Replace the reader; None = by none. A newer wish waits for that, so that no reader is left behind."""
+        await self._settle()
+        self._change = asyncio.create_task(self._replace(text, token))
+        if error := await asyncio.shield(self._change):
+            raise error
+
+    async def _settle(self) -> None:
+        if self._change is not None and not self._change.done():
+            await asyncio.wait([self._change])
+
+    async def _replace(self, text: str | None, token: int) -> Exception | None:
+        """Return the error, since its caller may have been cancelled."""
+        earlier = self._reader
+        try:
+            if text is None:
+                self._reader, self._has_joined = None, False
+            else:
+                lock = AsyncInnerRosterLock(reader_for(self.path, self._id, text, token), self._server)
+                self._reader = await lock.acquire(timeout=DEFAULT_TIMEOUT_S)
+                self._token = token or self._reader.token
+            if earlier is not None:
+                await earlier.release()
+        except ZkCoordError as error:
+            return error
+        return None

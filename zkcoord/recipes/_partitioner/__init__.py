@@ -1,0 +1,1 @@
+"""The parts of a partitioner: `offers` has the rule for failing shards, and `election` runs for one shard."""

@@ -1,0 +1,65 @@
+"""The election for one shard of a partitioner. It knows whether the shard is failing here; see `offers`."""
+
+import math
+from collections.abc import Collection
+from contextlib import suppress
+from typing import Any, Protocol
+
+from zkcoord import ZkCoordError
+from zkcoord._runtime import clock
+from zkcoord.recipes._partitioner.offers import LONG_PAUSE_S, OFFERED_S
+from zkcoord.recipes.leader_election_async import ERROR_PAUSE_S, AsyncLeaderElection
+from zkcoord.znodes import Deadline
+
+#: Seconds for a look at the helper, which `stop` does not interrupt.
+_LOOK_S = 1.0
+
+
+class Offering(Protocol):
+    """The member for which the election runs."""
+
+    @property
+    def offered(self) -> Collection[int]: ...
+    def wake(self) -> None: ...
+
+
+class AsyncShardElection(AsyncLeaderElection):
+    """Wakes its `member` when an offer begins or ends early."""
+
+    _offered_until = -math.inf
+
+    def __init__(self, path: str, member: Offering, **options: Any) -> None:
+        super().__init__(path, **options)
+        self._member = member
+
+    @property
+    def is_offered(self) -> bool:
+        """Whether another member should run for the shard, too."""
+        return clock.now() < self._offered_until
+
+    async def _pause(self, seconds: float, has_failed: bool | None) -> None:
+        was_offered = self.is_offered
+        if has_failed and seconds > LONG_PAUSE_S:
+            self._offered_until = clock.now() + OFFERED_S
+        elif has_failed is False:
+            self._offered_until = -math.inf
+        if self.is_offered != was_offered:
+            self._member.wake()
+        await super()._pause(seconds, has_failed)
+        if not self._store.driver.has_znodes:
+            with suppress(ZkCoordError):  # the campaign reports it
+                await self._stand_back()
+
+    async def _stand_back(self) -> None:
+        """
+        Stay out of the queue while one term of the helper goes on: on Redis and SQL, a waiter polls all the time.
+
+        All offered shards together take about one look a second. A helper whose calls end is worth waiting for.
+        """
+        token = None
+        while self.is_offered and not self._stopped.is_set():
+            holder = await self._store.holder(Deadline(_LOOK_S))
+            if holder is None or token not in (None, holder.token):
+                return
+            token, pause_s = holder.token, min(max(1, len(self._member.offered)), ERROR_PAUSE_S)
+            await self._stopped.wait(max(0.0, min(pause_s, self._offered_until - clock.now())))
