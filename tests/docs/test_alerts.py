@@ -16,6 +16,7 @@ from zkcoord._lock.members import Member
 from zkcoord._stores.zookeeper.monitoring.table import Row
 from zkcoord.cli.commands.jobs import Job
 from zkcoord.cli.commands.queues import Backlog
+from zkcoord.cli.common.shards import Ownership
 from zkcoord.cli.exporter.metrics import LockCollector
 from zkcoord.cli.exporter.scrape import Found
 from zkcoord.recipes._jobs.pauses import Pause, Pauses
@@ -186,6 +187,18 @@ def test_no_alert_fires_on_jobs_and_elections_that_work_as_designed(fires, depth
     fires(series_of([busy_but_healthy(minute) for minute in range(41)], depth), dict.fromkeys(range(41), ""))
 
 
+@pytest.mark.parametrize("depth", [None, 1])
+@pytest.mark.parametrize("end", ["recovers", "is forgotten"])
+def test_a_shard_that_is_owned_only_now_and_then_fires_until_that_ends(fires, depth, end):
+    def at(minute):
+        unowned = ("/app/shards/shard-00007",) * (5 <= minute < 20 and minute % 4 != 0)
+        is_gone = minute >= 20 and end == "is forgotten"
+        return found_at(minute, partitioners=() if is_gone else (Ownership("/app/shards", 12, unowned),))
+
+    firing = dict.fromkeys(range(12, 20), "ShardHasNoOwner")
+    fires(series_of([*map(at, range(26))], depth), {6: "", **firing, 20 if end == "is forgotten" else 24: ""})
+
+
 #: For each alert, a history that comes close to it and recovers by itself.
 HEALTHY = {
     "ZooKeeperDoesNotAnswer": {"zkcoord_up": "1x9 0 1x20", "zkcoord_heartbeat_age_seconds": "0x9 40 0x20"},
@@ -199,6 +212,10 @@ HEALTHY = {
     "LockIsHeldLong": {'zkcoord_lock_hold_age_seconds{path="/a"}': "90000+60x30"},
     "ReservationIsHeldLong": {'zkcoord_reservation_hold_age_seconds{path="/a"}': "13500+60x14 0+60x14"},
     "LockQueueIsLong": {'zkcoord_lock_waiters{path="/a"}': "0x9 500x8 0x20"},
+    "ShardHasNoOwner": {
+        'zkcoord_shards{path="/a"}': "12x30",
+        'zkcoord_shards_owned{path="/a"}': "0 12x8 0 9 12x5 11 12x20",
+    },
     "LockSequencesEnd": {"zkcoord_sequences_left": "2000000000-1000000x30"},
     "QueueHasDeadLetters": {'zkcoord_queue_dead{path="/a"}': "0x9 2x3 0x20"},
     "QueueBacklogDoesNotShrink": backlog("8 5000x25 8x5"),
@@ -238,7 +255,11 @@ def test_idle_workers_are_quiet_but_a_lock_of_the_same_name_is_not(fires, depth,
 
 def test_no_alert_is_without_a_test():
     shipped = set(re.findall(r"- alert: (\w+)", ALERTS.read_text("utf-8")))
-    assert shipped == {*OTHERS, "JobFailed", "JobDidNotRun", "ReservationIsHeldLong"} == set(HEALTHY)
+    assert (
+        shipped
+        == {*OTHERS, "JobFailed", "JobDidNotRun", "ReservationIsHeldLong", "ShardHasNoOwner"}
+        == set(HEALTHY)
+    )
 
 
 @pytest.mark.parametrize("dialect", ["redis", "sql"])

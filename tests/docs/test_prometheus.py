@@ -17,6 +17,7 @@ from zkcoord.cli.app import cli
 from zkcoord.cli.commands.jobs import Job
 from zkcoord.cli.commands.queues import Backlog
 from zkcoord.cli.common.liveness import Note
+from zkcoord.cli.common.shards import Ownership
 from zkcoord.cli.exporter.metrics import LockCollector
 from zkcoord.cli.exporter.scrape import Found
 from zkcoord.recipes._jobs.slots import Attempt, History, State
@@ -41,7 +42,7 @@ class Scraper:
         jobs = (Job("/b", History((run,), failures=1, failed_at=0.0)),)
         backlogs = (Backlog("/c", 3, 1, 2),)
         paused = Row("/d", "reservation", 1, 1, now, now, None, (replace(holder, kind="pause"),))
-        more = {"backlogs": backlogs, "reservations": (paused,)}
+        more = {"backlogs": backlogs, "reservations": (paused,), "partitioners": (Ownership("/e", 2, ()),)}
         return Found(None, 0.1, 3, 0.01, 0.0, 2, 0, now, (row,), (1, 1), 0, jobs, notes=notes, **more)
 
 
