@@ -279,6 +279,13 @@ RUNS = {
         10,
         "times that one of a partitioner's 20 members is killed or paused",
     ),
+    "shards": Run(
+        "tests/recipes/partitioner/random_faults.py",
+        "ZKCOORD_SHARD_STRIKES",
+        12,
+        12,
+        "kills, pauses and cuts of a partitioner's members on each store; on ZooKeeper, also of the last release",
+    ),
     "signals": Run(
         "tests/promises/signals/test_signals.py",
         "ZKCOORD_SIGNALS",

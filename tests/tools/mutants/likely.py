@@ -227,6 +227,12 @@ def likely(mutant: Mutant) -> list[str]:
         return [f"tests/celery/test_{name}.py" for name in ("sending", "kinds", "runs", "revokes")]
     if mutant.name.startswith("first place: "):
         return ["tests/recipes/reservation/test_first_place.py", "-k", "redis"]
+    if mutant.name.startswith("offers: "):
+        return ["tests/recipes/partitioner/test_offers.py"]
+    if mutant.name.startswith("groups: "):
+        return ["tests/recipes/group/test_on_leases.py"]
+    if mutant.name.startswith("shard commands: "):
+        return ["tests/stores/every_store/test_shard_commands.py", "-k", "sqlite and not example"]
     if mutant.name.startswith("timer: "):
         return [_EDITS]
     if mutant.edits[0][0].startswith("zkcoord/_stores/leases/shared/"):
