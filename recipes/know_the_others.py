@@ -1,4 +1,4 @@
-"""recipes/know_the_others.py: the running processes see each other, and divide customers."""
+"""recipes/know_the_others.py: processes see each other, and divide customers."""
 
 import signal
 import sys
@@ -11,7 +11,7 @@ group = Group("/examples/caches")
 
 def rebalance(members: dict[str, str]) -> None:
     ring = HashRing(list(members))
-    mine = [number for number in range(12) if ring.owner(f"customer-{number}") == group.id]
+    mine = [n for n in range(12) if ring.owner(f"customer-{n}") == group.id]
     print(f"members: {len(members)}, my customers: {mine}", flush=True)
 
 

@@ -1,4 +1,4 @@
-"""recipes/number_the_workers.py: two processes get a number each, and the others wait."""
+"""recipes/number_the_workers.py: two processes get a number, and the others wait."""
 
 import signal
 import sys

@@ -1,4 +1,4 @@
-"""recipes/register_a_service.py: each process registers its address, and sees all others."""
+"""recipes/register_a_service.py: processes register addresses, and see each other."""
 
 import signal
 import socket
@@ -9,7 +9,8 @@ from zkcoord.recipes import ServiceInstance, ServiceRegistry
 for signum in (signal.SIGINT, signal.SIGTERM):
     signal.signal(signum, lambda number, _: sys.exit(128 + number))
 
-with socket.create_server(("127.0.0.1", 0)) as server, ServiceRegistry("/examples/services") as registry:
+server = socket.create_server(("127.0.0.1", 0))
+with server, ServiceRegistry("/examples/services") as registry:
     host, port = server.getsockname()
     registry.register(ServiceInstance("orders", host, port))
     print("registered port", port, flush=True)

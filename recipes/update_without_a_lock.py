@@ -1,4 +1,4 @@
-"""recipes/update_without_a_lock.py: each process adds itself to a list, and no entry is lost."""
+"""recipes/update_without_a_lock.py: each process adds itself to a list."""
 
 import json
 import os

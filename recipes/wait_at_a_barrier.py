@@ -1,4 +1,4 @@
-"""recipes/wait_at_a_barrier.py: waits at a barrier; with an argument, shuts or opens it."""
+"""recipes/wait_at_a_barrier.py: waits at a barrier, or shuts or opens it."""
 
 import signal
 import sys
