@@ -12,12 +12,12 @@ pytestmark = [pytest.mark.system, pytest.mark.skipif(os.name != "posix", reason=
 
 #: Prints the zone's name, and in how many half hours of a year it differs from the C library.
 PROGRAM = """
-import sys, time
+import os, sys, time
 from zkcoord._runtime import clock
 from zkcoord.recipes._jobs import zones
 
 start = 1_798_761_600
-clock.wall = lambda: start + 1_234.5
+clock.wall = lambda: start + float(os.environ["HOUR"]) * 3_600
 if sys.argv[1:]:
     sys.modules["tzdata"] = None
 name = zones.local_zone()
@@ -31,11 +31,11 @@ print(zones.written_zone("Etc/UTC") if name == "Etc/UTC" else "")
 def read(tmp_path):
     """``read(tz, files)``: the system has these files, with the rules of those zones. Python has only `tzdata`."""
 
-    def call(tz, files, *words):
+    def call(tz, files, *words, hour=12):
         for name, zone in files.items():
             (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
             (tmp_path / name).write_bytes(zone_file(zone))
-        variables = {"TZ": tz, "TZDIR": str(tmp_path), "PYTHONTZPATH": ""}
+        variables = {"TZ": tz, "TZDIR": str(tmp_path), "PYTHONTZPATH": "", "HOUR": str(hour)}
         done = programs.run([sys.executable, "-c", PROGRAM, *words], env=programs.environment() | variables)
         assert 0 == done.returncode, done.stderr
         return done.stdout.split()
@@ -61,5 +61,6 @@ def test_copied_file_gets_a_zone_with_the_same_clock_changes(read, tmp_path_fact
     assert "0" == read(f":{copy}", {})[1]
 
 
-def test_rule_with_an_hour_of_change_that_no_zone_has_gets_one_with_its_days(read):
-    assert ["Africa/Ceuta", "2"] == read("CET-1CEST,M3.5.0,M10.5.0", {})
+@pytest.mark.parametrize("hour", [12, 0.5], ids=["at noon", "within that hour"])
+def test_rule_with_an_hour_of_change_that_no_zone_has_gets_one_with_its_days(read, hour):
+    assert ["Africa/Ceuta", "2"] == read("CET-1CEST,M3.5.0,M10.5.0", {}, hour=hour)
