@@ -43,9 +43,11 @@ has_hooks = "zkcoord._runtime.fork_hooks" in sys.modules
 if os.environ["IS_WRAPPED"]:
     ours = sys.get_lazy_imports_filter()
     sys.set_lazy_imports_filter(lambda *given: ours(*given))
-zkcoord.RedisLock
+from zkcoord import recipes
+zkcoord.RedisLock, recipes.__name__
 import colorsys, wave
-print(has_hooks, sorted({"colorsys", "wave", "kazoo", "zkcoord._lock.attempt"} & sys.modules.keys()))
+names = {"colorsys", "wave", "kazoo", "zkcoord._lock.attempt", "zkcoord.recipes.barrier"}
+print(has_hooks, sorted(names & sys.modules.keys()))
 """
     printed = run_script(program, IS_WRAPPED=is_wrapped, PYTHON_LAZY_IMPORTS="all")
     assert "True ['colorsys', 'zkcoord._lock.attempt']\n" == printed
