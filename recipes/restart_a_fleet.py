@@ -1,4 +1,4 @@
-"""recipes/restart_a_fleet.py: two hosts restart at a time, and a bad build halts the rollout."""
+"""recipes/restart_a_fleet.py: two hosts restart at a time; a bad build halts that."""
 
 import os
 import socket
@@ -11,7 +11,7 @@ host = os.environ.get("FLEET_HOST", socket.gethostname())
 rollout = Reservation("/examples/restart", places=2)
 
 print(host, "waits for a place", flush=True)
-rollout.acquire(host, ttl=None)  # after a crash or a reboot, the host finds its place again
+rollout.acquire(host, ttl=None)  # after a reboot, the host finds its place again
 print(host, "restarts", flush=True)
 time.sleep(1)  # your restart goes here
 if os.environ.get("FLEET_BUILD") == "bad":  # and your health check

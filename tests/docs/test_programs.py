@@ -28,6 +28,7 @@ PROGRAMS = {
     "leader_election": "elect_a_leader",
     "optimistic": "update_without_a_lock",
     "partitioner": "share_shards",
+    "rate_limit": "share_a_rate",
     "reservation": "restart_a_fleet",
     "run_once": "run_a_job_once",
     "scheduled": "call_a_function_once",

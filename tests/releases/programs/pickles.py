@@ -153,7 +153,7 @@ def _load(name, text):
     assert isinstance(thing, pkgutil.resolve_name(path)), f"it has become a {type(thing)}"
     found = {"state": _state(thing)}
     kind = name.partition(":")[2]
-    if hasattr(thing, "try_acquire") and "Redis" not in kind and "Reservation" not in kind:
+    if hasattr(thing, "try_acquire") and not re.search("Redis|Reservation|RateLimit", kind):
         found["use"] = _enter(thing)
     elif use := USES.get(kind.split()[0].removeprefix("Async")):
         result = use(thing)
@@ -216,6 +216,7 @@ USES = {
     "LeaderElection": lambda election: election.candidates(),
     "OrderNumbers": lambda numbers: numbers.next(),
     "Partitioner": lambda partitioner: len(partitioner.owned()),
+    "RateLimit": lambda limit: limit.acquire(timeout=PATIENCE_S),
     "Record": lambda record: record.encode(),
     "Reservation": lambda key: key.release("nobody"),
     "RunOnce": _run,

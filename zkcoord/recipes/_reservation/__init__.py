@@ -1,1 +1,1 @@
-"""The parts of `Reservation`: `places` reads and writes its records, and `taking` has the algorithm."""
+"""The parts of `Reservation` and `RateLimit`: `places` has the records, and `taking` the algorithm."""
