@@ -7,7 +7,7 @@ from typing import Literal
 
 from zkcoord._lock.members import Member
 from zkcoord._stores.zookeeper.monitoring.table import Row
-from zkcoord.cli.common.reservations import how_to_end, is_reservation
+from zkcoord.cli.common.reservations import instead_of_break, is_reservation
 
 #: The values of ``--sort``.
 ORDERS = ("waiters", "age", "path")
@@ -148,7 +148,7 @@ class Controls:
         elif not holders[0].holds:
             self.message = "this is a waiter: choose a holder"
         elif is_reservation([holders[0]]):
-            self.message = f"this is a reservation: use {how_to_end(holders[0])}"
+            self.message = f"this is a reservation: {instead_of_break([holders[0]], None)}"
         else:
             self.intent = Intent(verb, holders[0])
 
