@@ -64,6 +64,11 @@ def test_a_moment_of_it_gives_figures_for_everybody(tmp_path: Path) -> None:
             {"us", "client CPU us", "packets sent"},
             marks=pytest.mark.filterwarnings("ignore:.*utcnow:DeprecationWarning:kazoo"),
         ),
+        (
+            "rate-zookeeper",
+            {"RateLimit, 10 a second, 2 waiters"},
+            {"% of the rate", "worst window", "longest wait s", "requests a start"},
+        ),
         ("reserve-crowded-zookeeper", {"alone", "beside 50"}, {"us", "client CPU us"}),
         ("any-lock-zookeeper", {"ZkLock", "Lock", "ZkLock, new", "Lock, new"}, {"us", "client CPU us"}),
         pytest.param(  # a docstring of celery-once warns when it is compiled

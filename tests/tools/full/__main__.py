@@ -251,6 +251,20 @@ RUNS = {
         200,
         "kills, pauses, lost answers and restarts under a reservation, on an ensemble, Redis and PostgreSQL",
     ),
+    "rate-faults": Run(
+        "tests/recipes/rate_limit/test_in_virtual_time.py::test_no_window_has_more_than_count_starts",
+        "ZKCOORD_RATE_SEEDS",
+        500,
+        1_000,
+        "seeds of a rate limit in virtual time, with lost answers, kills and cancellations",
+    ),
+    "rate-soak": Run(
+        "tests/recipes/rate_limit/test_soak.py",
+        "ZKCOORD_RATE_STARTS",
+        3_000,
+        3_000,
+        "starts of a rate limit with waiters, on each store, whose size must level off",
+    ),
     "unique": Run(
         "tests/celery/test_random_faults.py",
         "ZKCOORD_UNIQUE_REQUESTS",

@@ -19,6 +19,7 @@ _EDITS = "tests/recipes/jobs/test_schedule_edits.py"
 _DJANGO = "tests/stores/sql/test_django_keeping.py"
 _PLACES = "tests/recipes/reservation/test_places.py"
 _PLACES_IN_ATOMIC = "tests/recipes/reservation/test_in_atomic.py"
+_RATE_IN_TIME = "tests/recipes/rate_limit/test_in_virtual_time.py"
 _PLACES_IN_TIME = "tests/recipes/reservation/test_in_virtual_time.py"
 _SQLALCHEMY = "tests/stores/sql/test_session_keeping.py"
 _WORKERS = "tests/celery/test_workers.py"
@@ -144,6 +145,13 @@ ELSEWHERE = {
     "django: a block commits after a loss": (_DJANGO, "loss_before_the_commit and sqlite"),
     "django: a loss outlasts the rollback of its savepoint": (_DJANGO, "tried_again and sqlite"),
     "django: half of a semaphore is kept": (_DJANGO, "no_room and Zk"),
+    "rate: a start ends early": (_RATE_IN_TIME, "no_window"),
+    "rate: the rate that fits is rounded up": ("tests/recipes/rate_limit/test_rate_limit.py", "equal_rate"),
+    "rate: a try waits while the line moves": (_RATE_IN_TIME, "crowd_that_moves"),
+    "rate: a refusal does not look for its own start": (_RATE_IN_TIME, "last_turn"),
+    "rate: the first waiter wakes late": (_RATE_IN_TIME, "just_when"),
+    "rate: a waiter locks its name": ("tests/recipes/rate_limit/test_soak.py", "redis"),
+    "rate: why advises unreserve": ("tests/recipes/rate_limit/test_commands.py", "sums_up and redis"),
     "reservation: only the caller's limit counts": (_PLACES, "smallest_number and threads-memory"),
     "reservation: an expired place is free while it is renewed": (_PLACES_IN_TIME, "without_the_line"),
     "reservation: a call queues behind one of its name": (_PLACES_IN_TIME, "about_to_write"),
