@@ -115,6 +115,17 @@ def test_each_example_can_be_pasted_alone(page: Path) -> None:
     assert {} == {line: names for line, names in found.items() if names}
 
 
+#: The site cuts off longer lines.
+COLUMNS = 88
+
+
+@pytest.mark.parametrize("page", [page for page in PAGES if page.parent.name != "python"], ids=page_name)
+def test_python_fits_the_width_of_the_site(page: Path) -> None:
+    blocks = [block for block in read_blocks(page) if block.language == "python"]
+
+    assert [] == [line for block in blocks for line in block.code.splitlines() if len(line) > COLUMNS]
+
+
 #: Blocks that other tests run or parse, by page; None stands for every page.
 CHECKED_ELSEWHERE = {
     "cron": None,
