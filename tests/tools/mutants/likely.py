@@ -22,6 +22,8 @@ _PLACES_IN_ATOMIC = "tests/recipes/reservation/test_in_atomic.py"
 _RATE_IN_TIME = "tests/recipes/rate_limit/test_in_virtual_time.py"
 _PLACES_IN_TIME = "tests/recipes/reservation/test_in_virtual_time.py"
 _SQLALCHEMY = "tests/stores/sql/test_session_keeping.py"
+_FAILED = "tests/stores/sql/test_failed_{}.py".format
+_LATE_IMPORT = "tests/stores/sql/test_late_import.py"
 _WORKERS = "tests/celery/test_workers.py"
 _SIGNALS = "tests/cli/run/test_judge.py"
 
@@ -181,7 +183,20 @@ ELSEWHERE = {
         "again and mariadb",
     ),
     "attempts: a failed flush stays": ("tests/stores/sql/test_failed_attempts.py", "failed_flush"),
-    "refresh: criteria are dropped": ("tests/stores/sql/test_failed_attempts.py", "criteria"),
+    "attempts: a running maker's session is rolled back": (_FAILED("attempts"), "has_made_is_its_own"),
+    "attempts: a caller that has made a session protects it": (_FAILED("attempts"), "its_caller_has_made"),
+    "connections: an older transaction is rolled back": (_FAILED("connections"), "row_5 and queue"),
+    "connections: another request's row is rolled back": (_FAILED("connections"), "another_request"),
+    "decorators: only a session that was used counts": (_FAILED("decorators"), "without_a_statement"),
+    "decorators: the next slot commits the failure": (_FAILED("decorators"), "after_it"),
+    "late import: a half imported ORM counts": (_LATE_IMPORT, "during_the_import"),
+    "late import: a seen change frees the lock": (_LATE_IMPORT, "seen_change and later"),
+    "late import: any user takes the lock over": (_LATE_IMPORT, "two_threads"),
+    "late import: a finished item is rolled back": (_LATE_IMPORT, "finished_item"),
+    "late import: any call is refused": (_LATE_IMPORT, "another_thread"),
+    "old rows: a refusal is not logged": ("tests/stores/sql/test_old_rows.py", "logged"),
+    "old rows: a load is followed by a question": ("tests/stores/sql/test_old_rows.py", "a_load"),
+    "refresh: criteria are dropped": ("tests/lock/test_session_rows.py", "loaded_at_once"),
     "words: a backslash ends no string": ("tests/lock/test_writes.py", "doubt"),
     "words: a script's strings are skipped": ("tests/lock/test_writes.py", "doubt"),
     "unique: a killed task keeps its place": (_WORKERS, "redis-end-die"),
@@ -227,10 +242,6 @@ def likely(mutant: Mutant) -> list[str]:
         return ["tests/stores/sql/test_old_rows.py"]
     if mutant.name.startswith("attempts: "):
         return ["tests/stores/sql/test_failed_attempts.py"]
-    if mutant.name.startswith(("connections: ", "decorators: ")):
-        return [f"tests/stores/sql/test_failed_{mutant.name.partition(':')[0]}.py"]
-    if mutant.name.startswith("late import: "):
-        return ["tests/stores/sql/test_late_import.py"]
     if mutant.name.startswith("unique: "):
         return [f"tests/celery/test_{name}.py" for name in ("sending", "kinds", "runs", "revokes")]
     if mutant.name.startswith("first place: "):
