@@ -58,7 +58,7 @@ def test_each_type_that_a_public_method_returns_has_an_entry():
     text = "".join(page.read_text("utf-8") for page in PYTHON.glob("*.md"))
     results = re.findall(r"(?m)^```\n(?:\w+: |[^`]*\) -> )(.*)\n```", text)
     names = {name for result in results for name in re.findall(r"\b[A-Z]\w+", result)}
-    of_others = {*dir(builtins), *dir(typing), "Future", "KazooClient", "Path"}
+    of_others = {*dir(builtins), *typing.__all__, "Future", "KazooClient", "Path"}
 
     undescribed = names - of_others - set(re.findall(r"(?m)^### (\w+)$", text))
 
