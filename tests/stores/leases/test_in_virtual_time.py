@@ -293,3 +293,17 @@ def test_no_two_are_told_held_while_hosts_pause_and_lose_the_store(virtual, memo
     assert not any(call.done() for call in calls)
     assert all(earlier <= later for earlier, later in pairwise(looks))
     assert len(set(looks)) > 10
+
+
+def test_locks_of_different_ages_soon_share_one_renewal(virtual, memory):
+    grants = []
+    for number in range(6):
+        grants.append(memory_lock("plain", f"/{number}", client=memory.url, lease=10).acquire())
+        virtual.sleep(0.55)
+    virtual.sleep(10)
+    before = memory.steps["renew"]
+
+    virtual.sleep(30)
+
+    assert 9 <= memory.steps["renew"] - before <= 11
+    assert all(grant.release() for grant in grants)
