@@ -89,9 +89,15 @@ class Key:
         second = self.task.apply_async([self.argument], headers=UNSERVED)
         return (second.is_duplicate, second.id) == (True, first.id)
 
-    def comes_free(self):
+    def comes_free(self, *, runs_out=False):
         """The store says so itself: a result in the backend would hide a place that stays."""
-        wait_until(lambda: not self.place.holders())
+
+        def is_free():
+            found = self.place.holders()
+            assert runs_out or all(one.remaining > 1 for one in found), "nobody has given it back"
+            return not found
+
+        wait_until(is_free)
         return self.is_left_out_for(self.send(headers=UNSERVED))
 
 
@@ -257,7 +263,7 @@ def test_a_task_that_expires_in_the_queue_frees_its_place_without_a_worker(site,
     key = Key(site)
     key.queue(expires=0.5 if kind == "seconds" else datetime.now(UTC) + timedelta(seconds=0.5))
 
-    assert key.comes_free()
+    assert key.comes_free(runs_out=True)
 
 
 @on(*EVERYWHERE)

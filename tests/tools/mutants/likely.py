@@ -199,6 +199,7 @@ ELSEWHERE = {
     "refresh: criteria are dropped": ("tests/lock/test_session_rows.py", "loaded_at_once"),
     "words: a backslash ends no string": ("tests/lock/test_writes.py", "doubt"),
     "words: a script's strings are skipped": ("tests/lock/test_writes.py", "doubt"),
+    "unique: the sender notes no kind": ("tests/celery/test_kinds.py", "two_kinds"),
     "unique: a killed task keeps its place": (_WORKERS, "redis-end-die"),
     "unreserve: a pause is freed": ("tests/recipes/reservation/test_commands.py", "no_pause"),
     "signals: one that its handler then ignores stops no job": (_SIGNALS, "ancestor and second"),
