@@ -135,3 +135,30 @@ def test_a_clients_credentials_are_in_no_record_of_a_failing_connect(caplog):
         text = f"{coordinator!r} {coordinator.last_problem}"
 
     assert "top-secret" not in caplog.text + text
+
+
+#: Python imports modules for its first traceback, and now it cannot.
+WITHOUT_FILES = """
+import logging, os, resource, sys
+from zkcoord._runtime.log import get_logger
+
+logging.basicConfig(stream=sys.stdout)
+resource.setrlimit(resource.RLIMIT_NOFILE, (64, 64))
+try:
+    while True:
+        os.open(os.devnull, os.O_RDONLY)
+except OSError:
+    """
+
+
+@pytest.mark.servers("embedded")
+@pytest.mark.parametrize(
+    "program",
+    [
+        WITHOUT_FILES + "get_logger('test').exception('service.failed')",
+        "from zkcoord.recipes import RunOnce" + WITHOUT_FILES + "logging.exception('the job has failed')",
+    ],
+    ids=["locks", "recipes"],
+)
+def test_the_first_exception_is_logged_although_no_file_can_be_opened(program, run_script):
+    assert "Too many open files" in run_script(program)
