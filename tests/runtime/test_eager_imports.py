@@ -32,24 +32,20 @@ with Scheduler(once(f"{ROOT}/job", slot="@yearly")(lambda: None)):
     assert "[0, 0, 0]\n" == run_script(program, STORE=hosts_of(store), PYTHON_LAZY_IMPORTS="all")
 
 
-@pytest.mark.parametrize("is_wrapped", ["", "yes"], ids=["alone", "below a later filter"])
-def test_what_is_lazy_without_zkcoord_or_says_so_stays_lazy(run_script, is_wrapped):
+def test_imports_of_the_program_and_unused_recipes_stay_lazy(run_script):
     program = """
-import os, sys
+import sys
 sys.set_lazy_imports_filter(lambda importer, name, names: name != "colorsys")
 import zkcoord
 zkcoord.__version__
 has_hooks = "zkcoord._runtime.fork_hooks" in sys.modules
-if os.environ["IS_WRAPPED"]:
-    ours = sys.get_lazy_imports_filter()
-    sys.set_lazy_imports_filter(lambda *given: ours(*given))
 from zkcoord import recipes
 zkcoord.RedisLock, recipes.__name__
 import colorsys, wave
-names = {"colorsys", "wave", "kazoo", "zkcoord._lock.attempt", "zkcoord.recipes.barrier"}
+names = {"colorsys", "wave", "zkcoord._lock.attempt", "zkcoord.recipes.barrier"}
 print(has_hooks, sorted(names & sys.modules.keys()))
 """
-    printed = run_script(program, IS_WRAPPED=is_wrapped, PYTHON_LAZY_IMPORTS="all")
+    printed = run_script(program, PYTHON_LAZY_IMPORTS="all")
     assert "True ['colorsys', 'zkcoord._lock.attempt']\n" == printed
 
 

@@ -1,5 +1,5 @@
 """
-Under ``-X lazy_imports=all``, lets the code that zkcoord runs import as it does without that option.
+Under ``-X lazy_imports=all``, keeps the imports of the code that zkcoord runs eager, also those that say ``lazy``.
 
 Otherwise a background thread is the first to need a module, and a fork during that import hangs the child. SQLAlchemy
 also relies on the side effects of its imports. All other packages stay lazy, as far as the program's own filter says.
@@ -14,18 +14,16 @@ _EAGER = {
     *sys.stdlib_module_names,
 }
 
+#: These only list names, of which a program needs few.
+_INDEXES = {"zkcoord", "zkcoord.recipes", "zkcoord.testing", "zkcoord.cli.index"}
+
 _programs_filter = sys.get_lazy_imports_filter()
 
 
 def _may_be_lazy(importer: str | None, name: str, names: tuple[str, ...] | None = None) -> bool:
-    if str(importer).partition(".")[0] not in _EAGER:
-        return _programs_filter is None or _programs_filter(importer, name, names)
-    # A filter is also asked about imports that say `lazy`. Ours must stay so, since some are circular or optional.
-    # Only the instruction tells them apart, by the lowest bit of its argument.
-    frame = sys._getframe(1)
-    while frame.f_back and frame.f_globals.get("__name__") != importer:  # a later filter may call this one
-        frame = frame.f_back
-    return bool(frame.f_code.co_code[frame.f_lasti + 1] & 1)
+    if str(importer).partition(".")[0] in _EAGER and importer not in _INDEXES:
+        return False
+    return _programs_filter is None or _programs_filter(importer, name, names)
 
 
 if sys.get_lazy_imports() == "all":
