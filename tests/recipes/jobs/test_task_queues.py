@@ -253,3 +253,12 @@ def test_celerys_classes_outside_a_task_are_ordinary_errors(job_of, kind):
 def test_retry_that_has_sent_nothing_is_an_ordinary_error(job_of, celery, call):
     job = job_of(lambda: call(celery.other), lambda: None)
     assert ("SUCCESS", [], 2, ["done"]) == (celery.deliver(job), celery.sent, job.attempts, job.ends)
+
+
+def test_replacement_of_a_task_that_the_function_has_called_is_not_the_end_of_its_work(job_of, celery):
+    @celery.app.task(bind=True, shared=False, lazy=False)
+    def first_step(self):
+        return self.replace(celery.other.s())
+
+    job = job_of(first_step)
+    assert ("IGNORED", ["other"], ["failed"]) == (celery.deliver(job), celery.sent, job.ends)

@@ -44,8 +44,9 @@ def for_queue(ending: Ending) -> Ending:
         return ending
     if error is not None and names & _NO_RESULT:
         frames = (frame for frame, _ in walk_tb(error.__traceback__))
-        raisers = {_name(frame.f_globals.get("__name__"), frame.f_code.co_qualname) for frame in frames}
-        if "celery.Task.replace" in raisers:  # it has sent the task that does the work
+        raisers = {_name(one.f_globals.get("__name__"), one.f_code.co_qualname): one for one in frames}
+        # It has sent the task that does the work, unless it has replaced only a task that the function has called.
+        if (call := raisers.get("celery.Task.replace")) and not call.f_locals["self"].request.called_directly:
             return Ending(0, error=error)
         if "taskiq.Context.requeue" not in raisers:
             return replace(ending, text=f"{type(error).__name__}: {_IN_DOUBT}", is_final=True)
