@@ -262,3 +262,17 @@ def test_replacement_of_a_task_that_the_function_has_called_is_not_the_end_of_it
 
     job = job_of(first_step)
     assert ("IGNORED", ["other"], ["failed"]) == (celery.deliver(job), celery.sent, job.ends)
+
+
+@pytest.mark.parametrize("is_replaced", [False, True], ids=["Ignore", "replace"])
+def test_function_that_gives_up_after_a_loss_is_tried_again(client, celery, virtual, is_replaced):
+    ends = []
+
+    @once(PATH, slot=NAME, client=client, on_end=ends.append, grant="grant", attempt="attempt", max_hold=5)
+    def job(grant, attempt):
+        virtual.sleep(6 if attempt == 1 else 0)
+        if grant.lost:
+            raise celery.task.replace(celery.other.s()) if is_replaced else Ignore
+
+    celery.deliver(SimpleNamespace(call=job))
+    assert [("done", 2)] == [(end.outcome, end.attempt) for end in ends]

@@ -47,7 +47,7 @@ def for_queue(ending: Ending) -> Ending:
         raisers = {_name(one.f_globals.get("__name__"), one.f_code.co_qualname): one for one in frames}
         # It has sent the task that does the work, unless it has replaced only a task that the function has called.
         if (call := raisers.get("celery.Task.replace")) and not call.f_locals["self"].request.called_directly:
-            return Ending(0, error=error)
+            return Ending(0, error=error, is_whole=ending.is_whole)
         if "taskiq.Context.requeue" not in raisers:
             return replace(ending, text=f"{type(error).__name__}: {_IN_DOUBT}", is_final=True)
     return replace(ending, code=1, text=ending.text or type(signal).__name__, is_for_queue=True)
