@@ -243,3 +243,17 @@ def test_planned_time_from_a_wrong_clock_stops_no_job(schedule, due, offset_s):
     fields["plan"] |= {"slot": "wrong", "due": due, "asked": due, "next_at": due + 1, "offset_s": offset_s}
 
     assert taken_as(slot, history_of(fields)) is None
+
+
+@pytest.mark.parametrize(
+    ("stored", "then"),
+    [("Europe/Athens", "Europe/Athens"), ("Asia/Nicosia", "Asia/Nicosia"), ("Asia/Beirut", "Etc/UTC")],
+)
+def test_mounted_host_leaves_a_job_the_name_of_a_zone_with_its_clock(mount, stored, then):
+    """Other hosts read Etc/UTC as UTC, and would be refused. Beirut's clock changes at another hour."""
+    mount("Europe/Athens")
+    history = after_run(History(), slot_of("0 12 * * *", NEW_YEAR, stored))
+    slot = slot_of("0 12 * * *", NEW_YEAR + DAY_S)
+
+    check_schedule("/job", slot, history)
+    assert (then, slot.name) == ((plan := after_run(history, slot).plan).zone, plan.slot)

@@ -32,7 +32,7 @@ from dataclasses import replace
 from zkcoord import ConfigError
 from zkcoord.recipes._jobs.slots import History, Plan, Slot
 from zkcoord.recipes._jobs.timetable import EARLY_S, Timetable, parse
-from zkcoord.recipes._jobs.zones import is_same_zone, offset_at
+from zkcoord.recipes._jobs.zones import is_mounted_as, is_same_zone, offset_at
 
 #: Time zones differ by at most so many seconds. A plan that is further ahead comes from a wrong clock.
 _ZONES_S = 26 * 3_600.0
@@ -80,6 +80,8 @@ def plan_of_run(slot: Slot, history: History) -> Plan | None:
             plan = replace(plan, next_at=next_at, overdue_at=overdue_at, offset_s=found[0].offset_s)
     if (plan.zone, history.plan.zone) == ("UTC", "Etc/UTC"):  # Mounted hosts of 1.5.4 refuse the other name.
         plan = replace(plan, zone="Etc/UTC")
+    elif is_mounted_as(history.plan.zone, plan.zone):  # Hosts without the mount would take our name for UTC.
+        plan = replace(plan, zone=history.plan.zone)
     return plan
 
 
