@@ -2,6 +2,8 @@
 
 import threading
 
+lazy from kazoo.client import KazooClient
+
 from zkcoord._runtime import process
 from zkcoord._stores.zookeeper.coordinator.coordinator import Coordinator
 from zkcoord._stores.zookeeper.kazoo import private as kazoo_private
@@ -33,6 +35,6 @@ def is_over(coordinator: Coordinator) -> bool:
     return coordinator.is_closed or (coordinator.is_borrowed and is_stopped(coordinator.client))
 
 
-def is_stopped(client: StockClient) -> bool:
+def is_stopped(client: KazooClient) -> bool:
     """Return whether `client` is not started, or its `stop` has begun. kazoo's state changes only when that ends."""
     return kazoo_private.is_stopped(client)
