@@ -2,11 +2,12 @@
 
 import asyncio
 import statistics
+import sys
 import tempfile
 import time
 import uuid
 from contextlib import AsyncExitStack, ExitStack, contextmanager
-from itertools import product
+from itertools import count, product
 
 import click
 
@@ -31,10 +32,23 @@ SETTLE_S = 5.0
 #: Most requests a second of an idle member.
 MOST_IDLE = 4.0
 
+#: The member whose requests are counted. In one process with 29 others, it would renew early, as a busy process does.
+MEMBER = """
+import sys, threading, time, zkcoord
+from zkcoord.recipes import Partitioner
+hosts, path, shards, id, share = sys.argv[1:]
+zkcoord.configure(hosts)
+member = Partitioner(path, int(shards), id)
+threading.Thread(target=member.run, args=[lambda shard: shard.lost.wait()]).start()
+while len(member.owned()) != int(share):
+    time.sleep(0.05)
+print("even", flush=True)
+"""
+
 
 @contextmanager
 def clients_of(store):
-    """Yield a client, one that leads through a proxy, and that proxy. A store without a network has none."""
+    """Yield a client, hosts that lead through a proxy, and that proxy. A store without a network has none."""
     with ExitStack() as stack:
         if store == "fake":
             yield stack.enter_context(fake_store()).url, None, None
@@ -45,8 +59,7 @@ def clients_of(store):
             server.start()
             stack.callback(server.stop)
             proxy = stack.enter_context(Distant(int(server.hosts.rpartition(":")[2]), 0.0))
-            hosts = server.hosts, f"127.0.0.1:{proxy.port}"
-            yield *(stack.enter_context(Coordinator(one)) for one in hosts), proxy
+            yield stack.enter_context(Coordinator(server.hosts)), f"127.0.0.1:{proxy.port}", proxy
         else:
             kind, form = SERVERS[store]
             port = stack.enter_context(kind()).port
@@ -68,6 +81,20 @@ class Fleet(AsyncExitStack):
         running = asyncio.create_task(member.run(lambda shard: shard.lost.wait()))
         self.push_async_callback(asyncio.wait_for, running, 60)
 
+    async def add_process(self, hosts):
+        """Start one more member in a process, and wait until it has its share. It is the one with shard 0."""
+        for number in count():
+            owners = assign(self._shards, [*self._members, id := f"process-{number}"])
+            if owners[0] == id:
+                break
+        arguments = map(str, (hosts, self._path, self._shards, id, [*owners.values()].count(id)))
+        process = await asyncio.create_subprocess_exec(
+            sys.executable, "-c", MEMBER, *arguments, stdout=asyncio.subprocess.PIPE
+        )
+        self.push_async_callback(process.wait)
+        self.callback(process.kill)
+        assert await asyncio.wait_for(process.stdout.readline(), 120)
+
     async def until_even(self):
         owners = assign(self._shards, self._members)
         async with asyncio.timeout(120):
@@ -80,12 +107,12 @@ class Fleet(AsyncExitStack):
 
 
 async def idle_rate(direct, proxied, proxy, members, shards, seconds):
-    """Return the packets a second of one member, which has a shard and a client of its own."""
-    busy = assign(shards, [f"member-{number}" for number in range(members)])[0]
+    """Return the packets a second of one member, which has a shard and a process of its own."""
     async with Fleet(shards) as fleet:
-        for number in range(members):
-            fleet.add(proxied if f"member-{number}" == busy else direct)
+        for _ in range(members - 1):
+            fleet.add(direct)
         await fleet.until_even()
+        await fleet.add_process(proxied)
         await asyncio.sleep(SETTLE_S)
         before, began = proxy.counts().packets, time.monotonic()
         await asyncio.sleep(seconds)
