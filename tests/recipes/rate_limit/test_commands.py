@@ -78,6 +78,16 @@ def test_listings_name_the_process_and_advise_no_unreserve(full, path, zkcoord):
     assert (12, None) == (row.holders, row.held_since)
 
 
+def test_unreserve_all_frees_no_start(full, path, zkcoord):
+    beside = Reservation(f"{parent(path)}/task")
+    beside.acquire("purged", ttl=600, timeout=PATIENCE_S)
+
+    code, out, _ = zkcoord("unreserve", "--all", parent(path), "--yes", "--json")
+    assert (exit_codes.OK, ["purged"]) == (code, [one["holder"] for one in json.loads(out)])
+    assert exit_codes.OK == zkcoord("unreserve", "--all", path, "--yes")[0]
+    assert (12, False) == (len(records(path)), full.try_acquire())
+
+
 def test_a_pause_is_named(full, path, zkcoord):
     assert exit_codes.OK == zkcoord("pause", path, "--for", "2h")[0]
 

@@ -202,6 +202,7 @@ ELSEWHERE = {
     "words: a script's strings are skipped": ("tests/lock/test_writes.py", "doubt"),
     "unique: the sender notes no kind": ("tests/celery/test_kinds.py", "two_kinds"),
     "unique: a killed task keeps its place": (_WORKERS, "redis-end-die"),
+    "unreserve: a start is freed": ("tests/recipes/rate_limit/test_commands.py", "no_start and redis"),
     "unreserve: a pause is freed": ("tests/recipes/reservation/test_commands.py", "no_pause"),
     "signals: one that its handler then ignores stops no job": (_SIGNALS, "ancestor and second"),
     "signals: one that the command ignores stops its job": (_SIGNALS, "to_run-ignores-"),

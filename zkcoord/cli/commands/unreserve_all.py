@@ -17,7 +17,7 @@ from zkcoord.cli.common.looking import acting
 from zkcoord.cli.common.options import Settings
 from zkcoord.cli.common.stderr import say
 from zkcoord.cli.common.views import Entry, View, path_text
-from zkcoord.recipes._reservation.places import Place, living
+from zkcoord.recipes._reservation.places import Place, living, starter_of
 
 _COLUMNS = Column("OUTCOME", Kind.WHOLE), Column("PATH", Kind.PATH), Column("HOLDER")
 
@@ -57,7 +57,7 @@ def _places_under(look: BaseLook, root: str) -> list[Place]:
     for path in sorted(set(map(parent, look.places(root).records))):
         look.restart()
         found += living(places_for(look.store, path).survey("renew", look.deadline))
-    return [one for one in found if not one.is_pause]
+    return [one for one in found if not one.is_pause and not starter_of(one.holder)]
 
 
 def _free(look: BaseLook, path: str, places: list[Place]) -> Iterator[Place]:
