@@ -23,7 +23,7 @@ class Starting(Taking):
         try:
             return super()._after_timeout(found)
         except AcquireTimeoutError:
-            return self._settle(None)  # its last turn may have written, and lost the answer
+            return found  # it has room, but the line is blocked
 
     def _as_first(self, grant: Grant) -> int | list[Place]:
         while isinstance(found := self._settle(grant), list) and not self._wait.is_over:

@@ -21,7 +21,7 @@ class AsyncStarting(AsyncTaking):
         try:
             return await super()._after_timeout(found)
         except AcquireTimeoutError:
-            return await self._settle(None)  # its last turn may have written, and lost the answer
+            return found  # it has room, but the line is blocked
 
     async def _as_first(self, grant: AsyncGrant) -> int | list[Place]:
         while isinstance(found := await self._settle(grant), list) and not self._wait.is_over:
