@@ -2,7 +2,7 @@
 
 from datetime import timedelta
 from itertools import count
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 from celery import Celery, signals
@@ -15,6 +15,7 @@ from zkcoord import AcquireTimeoutError, ConfigError, ConnectionLostError
 from zkcoord._runtime import clock
 from zkcoord._runtime.deadline import Deadline
 from zkcoord._stores.choose import places_for
+from zkcoord._stores.memory.records import MemoryRecords
 from zkcoord.recipes._reservation.places import encode
 
 
@@ -299,3 +300,18 @@ def test_a_thread_may_send_while_another_still_binds_the_task(build, monkeypatch
     monkeypatch.setattr(type(build), "request_stack", None)  # Celery makes it last
 
     assert [build.apply_async([7], **options).id] == holders()
+
+
+@pytest.mark.parametrize("is_added", [True, False], ids=["in one request", "by an acquire"])
+def test_a_first_request_that_comes_after_the_end_of_its_task_swallows_nothing(build, broker, is_added):
+    def run_and_repeat(task_id):
+        PLACE.release(task_id)
+        add_first(*first.call_args.args, **first.call_args.kwargs)
+
+    add_first, broker.side_effect = MemoryRecords.add_first, run_and_repeat
+    answer = add_first if is_added else lambda *_, **__: None
+    with patch.object(MemoryRecords, "add_first", autospec=True, side_effect=answer) as first:
+        assert [build.delay(7).id] == holders()
+    broker.side_effect = None
+
+    assert build.delay(7).is_duplicate is False

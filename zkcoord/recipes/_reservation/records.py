@@ -55,11 +55,12 @@ class Records:
         timeout: float | timedelta | None,
         *,
         if_ttl_ms: int | None = None,
+        if_token: int | None = None,
         seen: Place | None = None,
         **more: str,
     ) -> int | None:
         """
-        Return the token. With `if_ttl_ms`, renew only a place whose last write had that ttl.
+        Return the token. With `if_ttl_ms` or `if_token`, renew only a place whose last write had that value.
 
         `seen` saves the read, unless that place has changed since. `more` has fields, which the next renewal erases.
 
@@ -75,7 +76,7 @@ class Records:
                 own, seen = own_place(living(survey), holder), None
                 if own is None or any(own.key in block for block in blocks):
                     return None
-                if if_ttl_ms not in (None, own.ttl_ms):
+                if if_ttl_ms not in (None, own.ttl_ms) or if_token not in (None, own.token):
                     return None
                 data = encode(
                     self._path, ttl_ms, holder, own.token, own.places, taken_ms=own.taken_ms, **more
