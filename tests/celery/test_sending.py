@@ -6,6 +6,7 @@ from unittest.mock import Mock, patch
 
 import pytest
 from celery import Celery, signals
+from celery.app.annotations import prepare
 from celery.exceptions import Reject
 from kombu.exceptions import OperationalError
 
@@ -315,3 +316,14 @@ def test_a_first_request_that_comes_after_the_end_of_its_task_swallows_nothing(b
     broker.side_effect = None
 
     assert build.delay(7).is_duplicate is False
+
+
+def test_a_send_while_another_thread_binds_the_task_does_not_hide_its_annotations(build, broker):
+    with patch.object(type(build), "request_stack", None):
+        build.delay(7)
+        build.app.annotations = prepare({"build": {"unique": "/annotated/{n}"}})
+        build.annotate()
+
+    build.delay(7)
+
+    assert {"zkcoord_unique": "/annotated/7/build"} == broker.options["headers"]
