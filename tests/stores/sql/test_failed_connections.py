@@ -223,6 +223,27 @@ def test_a_broken_transaction_that_has_written_is_rolled_back(play, rows):
     assert ["attempt 2"] == rows()
 
 
+@each_kind
+@with_and_without_caller
+def test_a_transaction_that_its_first_write_has_broken_is_rolled_back(play, rows, loop, kind):
+    def work(connection, number):
+        connection.execute(text(f"INSERT INTO entry (name) VALUES (1 / {int(number > 1)})"))
+        connection.commit()
+
+    play(loop, kind, work)
+    assert ["1"] == rows()
+
+
+@pytest.mark.parametrize("before", [read, commit])
+def test_a_transaction_that_has_only_locked_rows_is_rolled_back(play, events, before):
+    def lock_rows(connection, _):
+        before(connection)
+        connection.execute(text("SELECT * FROM entry FOR UPDATE"))
+
+    play("job", "Connection", failing_once(lock_rows))
+    assert [ROLLED_BACK] == events()
+
+
 def test_an_attempt_keeps_no_lock_and_its_rollback_frees_a_helpers(loops, coordinator, root, connection):
     lock, members = ZkLock(f"{root}/helper", client=coordinator), []
 

@@ -21,6 +21,9 @@ _numbers = count(1)
 #: The latest acquire of this context. Its lock may be released.
 latest: ContextVar[Mark | None] = ContextVar("zkcoord.mark", default=None)
 
+#: The `SessionChanges` of the innermost call of a user's function that this context is in.
+innermost: ContextVar[Any] = ContextVar("zkcoord.changes", default=None)
+
 
 class Trail:
     """

@@ -59,7 +59,7 @@ class OfSession(Transaction):
 
 
 class OfConnection(Transaction):
-    """It is followed from its first write under a lock. One that only reads is never followed."""
+    """It is followed from its first write under a lock, or from a statement of a job or loop that begins it."""
 
     noun = "connection"
 

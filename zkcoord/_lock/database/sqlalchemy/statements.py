@@ -78,19 +78,21 @@ class Statements:
             try:
                 result = execute()
             except Exception as error:
-                self.is_in_the_way |= (
-                    self._connection.invalidated or self._connection.dialect.name == "postgresql"
-                )
+                self.note(None)
                 if self.old_rows:
                     self.old_rows.raise_first_error(error)
                 waits.explain_wait(error, self.keeper)
                 raise
-        if sql := sql_of(result):
-            self._note(verb_of(sql), sql, result)
+        self.note(result)
         return result
 
-    def _note(self, verb: str, sql: str, result: Any) -> None:
-        old_rows, name = self.old_rows, sql.rpartition(" ")[2]
+    def note(self, result: Any) -> None:
+        """Note a statement by its result; None = it has failed."""
+        if result is None and (self._connection.invalidated or self._connection.dialect.name == "postgresql"):
+            self.is_in_the_way = True
+        if not (sql := sql_of(result)):
+            return
+        old_rows, verb, name = self.old_rows, verb_of(sql), sql.rpartition(" ")[2]
         if verb in ("savepoint", "save"):
             self._savepoints[name] = _Savepoint(self._wrote)
         elif verb == "release":
@@ -112,11 +114,11 @@ class Statements:
             if old_rows:
                 old_rows.note_end()
         elif self._mark and not is_idle(self._connection, verb, sql, result):
-            self.note_write(self._mark)
+            self._note_write(self._mark)
             if old_rows:
                 old_rows.check_write(self._mark)  # some writes are known only now
 
-    def note_write(self, under: Mark) -> None:
+    def _note_write(self, under: Mark) -> None:
         self.first_write_at = min(self.first_write_at, clock.now())
         self._wrote = {trail: number for trail, number in self._wrote.items() if trail.grants}
         for mark in under.chain():
