@@ -135,6 +135,17 @@ def test_row_5_an_older_transaction_is_never_rolled_back(play, rows, events, loo
 
 
 @with_and_without_caller
+def test_row_5_a_transaction_that_the_drivers_cursor_has_begun_is_older(play, rows, loop):
+    def load(connection):
+        with connection.connection.cursor() as cursor, cursor.copy("COPY entry (name) FROM STDIN") as copy:
+            copy.write_row(["loaded"])
+
+    play(loop, "Connection", failing_once(), before=load, after=commit)
+
+    assert "loaded" in rows()
+
+
+@with_and_without_caller
 def test_row_5_a_transaction_from_begin_is_never_rolled_back(play, rows, events, loop):
     def begin_and_write(connection, name):
         if name == "attempt 1":

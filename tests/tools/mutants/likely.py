@@ -189,6 +189,7 @@ ELSEWHERE = {
     "connections: an older transaction is rolled back": (_FAILED("connections"), "row_5 and queue"),
     "connections: another request's row is rolled back": (_FAILED("connections"), "another_request"),
     "connections: a broken transaction stays": (_FAILED("connections"), "has_broken and job"),
+    "connections: the driver's rows are rolled back": (_FAILED("connections"), "drivers_cursor"),
     "decorators: only a session that was used counts": (_FAILED("decorators"), "without_a_statement"),
     "decorators: the next slot commits the failure": (_FAILED("decorators"), "after_it"),
     "late import: a half imported ORM counts": (_LATE_IMPORT, "during_the_import"),
