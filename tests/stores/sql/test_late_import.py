@@ -80,6 +80,8 @@ def test_a_loop_rolls_its_first_call_back(run, loop, front):
         "session_of_another_thread",
         "finished_item,before the failed call",
         "finished_item,in it",
+        "workers_side_by_side",
+        "loop_in_a_job",
         "direct_call",
     ],
 )

@@ -190,6 +190,7 @@ ELSEWHERE = {
     "connections: another request's row is rolled back": (_FAILED("connections"), "another_request"),
     "connections: a broken transaction stays": (_FAILED("connections"), "has_broken and job"),
     "connections: the driver's rows are rolled back": (_FAILED("connections"), "drivers_cursor"),
+    "late import: a worker beside it loses its rows": (_LATE_IMPORT, "side_by_side"),
     "decorators: only a session that was used counts": (_FAILED("decorators"), "without_a_statement"),
     "decorators: the next slot commits the failure": (_FAILED("decorators"), "after_it"),
     "late import: a half imported ORM counts": (_LATE_IMPORT, "during_the_import"),

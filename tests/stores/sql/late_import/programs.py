@@ -287,6 +287,48 @@ def finished_item(where):
     assert "acknowledged" in shop.rows()
 
 
+def workers_side_by_side():
+    async def handle(item):
+        if item.data == b"slow":
+            await has_begun.wait()
+            shop.write("slow")
+            has_written.set()
+            await is_retried.wait()
+            await queue.stop()
+        elif item.attempt == 1:
+            has_begun.set()
+            await has_written.wait()
+            raise OSError
+        else:
+            shop.write("retried")
+            is_retried.set()
+
+    async def main():
+        await queue.put_many([b"slow", b"fails"])
+        await queue.run(handle, workers=2)
+
+    has_begun, has_written, is_retried = asyncio.Event(), asyncio.Event(), asyncio.Event()
+    queue = recipes.AsyncWorkQueue(f"{ROOT}/items")
+    asyncio.run(main())
+    shop.session.commit()
+    assert ["retried", "slow"] == shop.rows(), shop.rows()
+
+
+def loop_in_a_job():
+    def work(number):
+        shop.add(f"attempt {number}")
+        if number == 1:
+            raise OSError
+        shop.session.commit()
+
+    @recipes.once(f"{ROOT}/outer", slot="day", attempts=1)
+    def outer():
+        _run("queue", work)
+
+    outer()
+    assert ["attempt 3"] == shop.rows(), shop.rows()
+
+
 def direct_call():
     @recipes.once(f"{ROOT}/job", slot="day", retry_delay=0)
     def job():
