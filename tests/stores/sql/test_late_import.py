@@ -81,7 +81,8 @@ def test_a_loop_rolls_its_first_call_back(run, loop, front):
         "finished_item,before the failed call",
         "finished_item,in it",
         "workers_side_by_side",
-        "loop_in_a_job",
+        "loop_in_a_job,item",
+        "loop_in_a_job,job",
         "direct_call",
     ],
 )
