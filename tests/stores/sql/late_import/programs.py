@@ -132,7 +132,12 @@ def loss(when):
         if when == "before the release":
             grant._hold.until = 0.0
     grant._hold.until = 0.0
-    assert raises(GrantLostError, shop.session.commit)
+    notes = []
+    try:
+        shop.session.commit()
+    except GrantLostError as error:
+        notes = error.__notes__
+    assert "import it at startup" in str(notes), notes
 
 
 def during_the_import():
