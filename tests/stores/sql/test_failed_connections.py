@@ -200,7 +200,7 @@ def test_what_an_earlier_attempt_has_begun_is_not_the_callers(play, rows, loop):
     assert ["attempt 3"] == rows()
 
 
-@pytest.mark.parametrize("when", ["in the attempt", "between two"])
+@pytest.mark.parametrize("when", ["in the attempt", "between two", "in the second"])
 def test_another_request_keeps_a_row_from_before_the_first_write(loops, connection, rows, monkeypatch, when):
     def request():
         if not requests:
@@ -208,16 +208,17 @@ def test_another_request_keeps_a_row_from_before_the_first_write(loops, connecti
 
     def work(number):
         read(connection)
-        if when == "in the attempt":
+        if (when, number) in (("in the attempt", 1), ("in the second", 2)):
             request()
         if requests:
             write(connection, "job")
         raise OutageError
 
     requests = []
-    monkeypatch.setattr(
-        Job, "fail", lambda *more, real=Job.fail, **named: (request(), real(*more, **named))[1]
-    )
+    if when == "between two":
+        monkeypatch.setattr(
+            Job, "fail", lambda *more, real=Job.fail, **named: (request(), real(*more, **named))[1]
+        )
     with pytest.raises(OutageError):
         loops.run("job", work)
     connection.commit()
