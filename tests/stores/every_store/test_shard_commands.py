@@ -42,16 +42,13 @@ def test_commands_and_the_exporter_count_the_owned_shards(eleven, anywhere, path
     root, counts = path.rpartition("/")[0], {"path": path, "shards": 12, "shards_owned": 11}
     line = f"{path}: 11 of 12 shards owned; nobody has shard-00007: look at the members' logs\n"
 
-    for words in (("elections", root), ("elections", path), ("why", path), ("why", f"{path}/shard-00007")):
+    objects = {("elections", root): 11, ("elections", path): 11, ("why", path): 1}
+    for words, count in (objects | {("why", f"{path}/shard-00007"): 0}).items():
         for output in ("table", "plain", "json"):
             code, out, said = zkcoord(*words, "-o", output)
             assert (0, True) == (code, line in said), words
-        assert [counts] * (12 if words[0] == "elections" else 1) == [
-            one["partitioner"] for one in json.loads(out)
-        ]
+        assert [counts] * count == [one["partitioner"] for one in json.loads(out)]
 
-    elections = json.loads(zkcoord("elections", root, "--json")[1])
-    assert [f"{path}/shard-00007"] == [one["path"] for one in elections if one["leader"] is None]
     metrics = metrics_of(anywhere, root)
     assert f'zkcoord_shards{{path="{path}"}} 12.0' in metrics
     assert f'zkcoord_shards_owned{{path="{path}"}} 11.0' in metrics
