@@ -14,6 +14,9 @@ from tests.support.subprocesses import programs
 from tests.support.subprocesses.terminals import Terminal
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import ConfigError, configure, znodes
+from zkcoord._lock.records import job_lock
+from zkcoord._stores.choose import store_for
+from zkcoord.cli.commands import forget_shards
 from zkcoord.recipes import CountMismatchError, Group
 
 pytestmark = pytest.mark.usefixtures("quick_polls")
@@ -96,6 +99,36 @@ def test_forget_keeps_the_number_while_it_is_in_use_or_without_consent(
         assert 1 == zkcoord("forget", path)[0]
 
     assert " of 1 shards owned" in zkcoord("why", path)[2]
+
+
+@pytest.mark.parametrize(("shards", "code"), [(1, 1), (2, 0)], ids=["before", "after"])
+def test_forget_tells_a_member_that_joins_before_the_delete_from_one_after_it(
+    make, path, zkcoord, monkeypatch, shards, code
+):
+    first = make.member(path, 1)
+    wait_until(first.owned)
+    assert first.stop()
+    wait_until(lambda: not Group(f"{path}/members").members())
+
+    def join_before(target, name):
+        real = getattr(target, name)
+
+        def step(*arguments):
+            member = make.member(path, shards)
+            wait_until(lambda: all_owned([member], shards))
+            return real(*arguments)
+
+        monkeypatch.setattr(target, name, step)
+        return target
+
+    if code:
+        store = join_before(store_for(None, job_lock(path)), "children")
+        monkeypatch.setattr(forget_shards, "store_for", lambda *_: store)
+    else:
+        join_before(forget_shards, "ownerships")
+
+    assert code == zkcoord("forget", path, "--yes")[0]
+    assert f"{shards} of {shards} shards owned" in zkcoord("why", path)[2]
 
 
 def test_forget_deletes_nothing_else_below_a_partitioner(hosts_of, use, path, zkcoord):

@@ -4,13 +4,14 @@ from collections.abc import Callable
 
 import click
 
-from zkcoord._lock.records import job_lock
+from zkcoord._lock.records import BELOW_PARTITIONER, job_lock
 from zkcoord._stores.choose import store_for
 from zkcoord.cli.common import exit_codes
 from zkcoord.cli.common.look import BaseLook
 from zkcoord.cli.common.shards import Ownership, ownerships, shard_paths
 from zkcoord.cli.common.stderr import say
 from zkcoord.cli.common.views import path_text
+from zkcoord.znodes import Record
 
 
 def forget_shards(look: BaseLook, found: Ownership, may: Callable[[str], bool]) -> int:
@@ -18,7 +19,6 @@ def forget_shards(look: BaseLook, found: Ownership, may: Callable[[str], bool]) 
     Delete the record unless a member runs, and return the exit code. `may` gets the question for the operator.
 
     No lock is touched on Redis and SQL, and ZooKeeper's tokens are those of the whole server, so tokens keep growing.
-    A member that joins meanwhile checks the number again, and records it if it is gone.
     """
     path, shown, store = found.path, path_text(found.path), store_for(look.store, job_lock(found.path))
     locks = {f"{path}/members", *shard_paths(path, found.shards)}
@@ -38,7 +38,11 @@ def forget_shards(look: BaseLook, found: Ownership, may: Callable[[str], bool]) 
     for one in (*below, path):
         look.restart()
         store.delete(one, None, look.deadline)  # a znode stays if it has children
-    if ownerships(look, [path]):
+    if look.in_use(locks):  # a new member may have checked the number just before the delete
+        store.make(
+            Record(path, "partitioner", shards=int), BELOW_PARTITIONER, look.deadline, shards=found.shards
+        )
+    if any(one.shards == found.shards for one in ownerships(look, [path])):
         say(f"not forgotten: {shown} is in use: stop its members first")
         return exit_codes.FAILED
     click.echo(f"{shown}: forgotten")
