@@ -186,6 +186,7 @@ def test_no_hint_advises_to_break_a_groups_member(make, path, zkcoord):
     for at in (path, f"{path}/{'a' * 200}"):
         code, out, said = zkcoord("why", at, "-o", "table")
         assert (0, False) == (code, "break" in out + said)
+        assert "break" not in zkcoord("revoke", at)[2]
 
 
 def test_a_member_that_is_broken_joins_again(url, use, path, zkcoord):
