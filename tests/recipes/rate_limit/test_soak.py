@@ -34,6 +34,7 @@ def kept(store, root):
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(240 + STARTS // 2)
 @on("zookeeper", "redis", "postgres", "sqlite", pytest.param("mariadb", marks=pytest.mark.system))
 def test_what_a_store_keeps_levels_off(store, path):
     def call(starts):
