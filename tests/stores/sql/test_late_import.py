@@ -67,7 +67,7 @@ def test_the_lock_does_not_stay_held(run, program):
 
 @pytest.mark.parametrize("front", ["", "Async"])
 @pytest.mark.parametrize("loop", ["queue", "scheduler", "leader", "shard"])
-def test_a_loop_rolls_its_first_call_back(run, loop, front):
+def test_only_a_loop_on_threads_rolls_its_first_call_back(run, loop, front):
     run("failed_call", loop, front)
 
 
@@ -81,6 +81,7 @@ def test_a_loop_rolls_its_first_call_back(run, loop, front):
         "finished_item,before the failed call",
         "finished_item,in it",
         "workers_side_by_side",
+        "task_beside_a_job",
         "loop_in_a_job,item",
         "loop_in_a_job,job",
         "direct_call",

@@ -241,7 +241,9 @@ def failed_call(loop, front="", before=""):
     if before:
         __import__(before)
     errors = _run(loop, work, front)
-    assert ([OSError, ConfigError], ["attempt 3"]) == (errors, shop.rows()), (errors, shop.rows())
+    # Under asyncio, the session may have the rows of other tasks.
+    wanted = ([OSError], ["attempt 1", "attempt 2"]) if front else ([OSError, ConfigError], ["attempt 3"])
+    assert wanted == (errors, shop.rows()), (errors, shop.rows())
 
 
 def next_call_only_commits():
@@ -317,6 +319,29 @@ def workers_side_by_side():
     asyncio.run(main())
     shop.session.commit()
     assert ["retried", "slow"] == shop.rows(), shop.rows()
+
+
+def task_beside_a_job():
+    @recipes.once(f"{ROOT}/job", slot="1s", retry_delay=0)
+    async def job():
+        if not has_begun.is_set():
+            has_begun.set()
+            await has_written.wait()
+            raise OSError
+        shop.read()
+        is_retried.set()
+
+    async def main():
+        async with recipes.AsyncScheduler(job):
+            await has_begun.wait()
+            shop.write("task")
+            has_written.set()
+            await is_retried.wait()
+
+    has_begun, has_written, is_retried = asyncio.Event(), asyncio.Event(), asyncio.Event()
+    asyncio.run(main())
+    shop.session.commit()
+    assert ["task"] == shop.rows(), shop.rows()
 
 
 def loop_in_a_job(importer):
