@@ -17,7 +17,6 @@ from zkcoord import AcquireTimeoutError, AsyncZkLock, AsyncZkReadWriteLock, Conn
 from zkcoord._runtime.callbacks import wait_logged
 from zkcoord._stores.leases.backend import Busy
 from zkcoord._stores.leases.lease import Lease
-from zkcoord._stores.work_async import try_by
 from zkcoord._stores.zookeeper.session.turnstile import MOST_JOINING
 from zkcoord.server import EmbeddedServer
 from zkcoord.znodes import Deadline
@@ -345,9 +344,9 @@ class TestZooKeeper:
         writers = [AsyncZkReadWriteLock(f"/{number}", client=client).write for number in range(20)]
 
         async def main():
-            return await asyncio.gather(
-                *(try_by(lock, Deadline(1.0)) for lock in writers), return_exceptions=True
-            )
+            for lock in writers:
+                lock._answer_by = Deadline(1.0)  # as a recipe's store sets it
+            return await asyncio.gather(*(lock.try_acquire() for lock in writers), return_exceptions=True)
 
         proxy.delay(to_client=0.6)
         errors = asyncio.run(main())

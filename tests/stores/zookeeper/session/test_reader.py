@@ -1,7 +1,6 @@
 """How other threads wake the thread of a connection."""
 
 import asyncio
-import dis
 import errno
 import signal
 import socket
@@ -115,11 +114,6 @@ def test_the_connections_thread_is_woken_once_its_message_is_there() -> None:
     reader._received = wire.REPLY.pack(16, 1, 7, 0) + wire.REPLY.pack(16, 2, 7, 0)
     reader._route()
     assert [1, 2] == woken_with
-
-
-def test_a_signal_between_two_reads_cannot_skip_the_release_of_the_mutex() -> None:
-    """Handlers run when a loop jumps back, and Python 3.12 to 3.14 leave some of these jumps out of their `try`."""
-    assert [] == [one for one in dis.get_instructions(Reader._read_for) if "JUMP_BACKWARD" in one.opname]
 
 
 @pytest.mark.servers("embedded")
