@@ -36,11 +36,11 @@ _IN_DOUBT = (
 def for_queue(ending: Ending) -> Ending:
     """Return what an ending means if it is addressed to a task queue, and any other as it is."""
     error = ending.error
-    signal = ending.value if error is None else error
-    names = {_name(getattr(kind, "__module__", ""), kind.__name__) for kind in type(signal).__mro__}
+    given = ending.value if error is None else error
+    names = {_name(getattr(kind, "__module__", ""), kind.__name__) for kind in type(given).__mro__}
     names &= _RETURNED if error is None else _FAILED | _NO_RESULT
     is_celerys = any(name.startswith(("billiard.", "celery.")) for name in names)
-    if not names or (is_celerys and not _reaches_celery(signal, names)):
+    if not names or (is_celerys and not _reaches_celery(given, names)):
         return ending
     if error is not None and names & _NO_RESULT:
         frames = (frame for frame, _ in walk_tb(error.__traceback__))
@@ -50,18 +50,18 @@ def for_queue(ending: Ending) -> Ending:
             return Ending(0, error=error, is_whole=ending.is_whole)
         if "taskiq.Context.requeue" not in raisers:
             return replace(ending, text=f"{type(error).__name__}: {_IN_DOUBT}", is_final=True)
-    return replace(ending, code=1, text=ending.text or type(signal).__name__, is_for_queue=True)
+    return replace(ending, code=1, text=ending.text or type(given).__name__, is_for_queue=True)
 
 
 def _name(module: object, name: str) -> str:
     return f"{str(module).partition('.')[0]}.{name}"
 
 
-def _reaches_celery(signal: object, names: set[str]) -> bool:
+def _reaches_celery(given: object, names: set[str]) -> bool:
     """Celery's classes also come from another task, which the function has called or has waited for."""
     task = getattr(sys.modules.get("celery"), "current_task", None)
     if not task or "celery.Retry" not in names:
         return bool(task)
     # The retry of a task that is called as a function has no signature. An eager one is sent only by `apply`.
-    is_sent = task.request.is_eager or not getattr(signal, "is_eager", False)
-    return is_sent and getattr(signal, "sig", None) is not None
+    is_sent = task.request.is_eager or not getattr(given, "is_eager", False)
+    return is_sent and getattr(given, "sig", None) is not None
