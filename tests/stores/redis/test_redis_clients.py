@@ -136,12 +136,7 @@ def test_sentinel_for_asyncio(server, started):
 
 
 @pytest.mark.system
-def test_waiter_behind_sentinel_is_notified_with_the_oldest_redis_py(server, started, monkeypatch):
-    def read_as_in_5_0_0(self, disable_decoding=False, *, disconnect_on_error=False):
-        return read(self, disable_decoding, disconnect_on_error=disconnect_on_error)
-
-    read = redis.SentinelManagedConnection.read_response
-    monkeypatch.setattr(redis.SentinelManagedConnection, "read_response", read_as_in_5_0_0)
+def test_waiter_behind_sentinel_is_notified_under_resp2(server, started):
     url = f"redis+sentinel://127.0.0.1:{started(Sentinel, str(server.port)).port}/shop?protocol=2"
     lock = lock_of(url, "/notified")
     with lock_of(url, "/notified"):
