@@ -1,5 +1,5 @@
 """
-What a function addresses to its task queue, under each caller, in virtual time.
+Signals of a function to its task queue, under each caller, in virtual time.
 
 Celery is the real one. Other classes stand in under their names, which the long run ``task-queues`` checks.
 """

@@ -1,8 +1,8 @@
 """
-What a function raises or returns to its task queue. The queue must get it at once, so the call ends with it.
+Signals that a function raises or returns to its task queue. The queue must get them at once, so they end the call.
 
-It counts as a failed attempt: otherwise each beat's retries would repeat failing work beyond ``attempts``. Classes and
-methods are known by their package and name, so no queue is imported.
+Each counts as a failed attempt: otherwise each beat's retries would repeat failing work beyond ``attempts``. Classes
+and methods are known by their package and name, so no queue is imported.
 """
 
 import sys

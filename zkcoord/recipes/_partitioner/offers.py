@@ -1,5 +1,5 @@
 """
-Who helps with a partitioner's failing shards. No I/O.
+Chooses the members that help with a partitioner's failing shards. No I/O.
 
 The owner of a failing shard names it in its data as a member, and goes on trying: the helper may be of a release that
 knows no offers. One member that names none also runs for that shard. The election decides between the two.
