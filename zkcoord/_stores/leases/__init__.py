@@ -30,3 +30,6 @@ There are three exceptions. An acquire that arrives after its release takes the 
 release, at most for one lease. The late creation of a record can bring back an empty record of a job or slot that was
 deleted meanwhile. A late delete by ``zkcoord forget`` can remove a record that was created meanwhile.
 """
+
+# It and the files here import each other; `zkcoord._lock.database` says why it must then be loaded first.
+from zkcoord._stores.leases import shared  # noqa: F401
