@@ -31,7 +31,7 @@ _POLL_S = 0.25
 
 def forget_signals() -> None:
     """Discard the signals that have come before a command starts."""
-    while _platform.IS_LINUX and signal.sigtimedwait(ENDING, 0):
+    while _platform.IS_LINUX and _platform.take_signal(*ENDING):
         pass
 
 
@@ -77,7 +77,7 @@ class Judge:
         # Read these first: if a handler has changed them, its signal is pending by now.
         before, now = self._ignored, ignored_by_all(ENDING, self._command, self._supervisor, self._group)
         self._ignored = before if now is None else now
-        while got := signal.sigtimedwait(ENDING, 0):
+        while got := _platform.take_signal(*ENDING):
             if got.si_signo not in before & self._ignored and self._counts(got.si_pid):
                 self.stopped_by = got.si_signo
 
