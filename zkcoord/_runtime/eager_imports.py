@@ -10,7 +10,7 @@ import sys
 #: The packages whose own imports are meant. A program's ``import json`` is still lazy.
 _EAGER = {
     *("zkcoord", "kazoo", "redis", "sqlalchemy", "psycopg"),
-    *("asyncpg", "greenlet", "pymysql", "cryptography"),
+    *("psycopg2", "asyncpg", "greenlet", "pymysql", "MySQLdb", "aiomysql", "cryptography"),
     *sys.stdlib_module_names,
 }
 

@@ -355,7 +355,8 @@ RUNS = {
         " tests/stores/leases/test_line.py tests/stores/sql/test_blocked.py tests/stores/leases/test_tokens.py"
         " tests/stores/leases/test_refusals.py tests/stores/leases/test_store_failover.py"
         " tests/stores/every_store tests/lock/test_commit_django.py"
-        " tests/lock/test_any_semaphore.py tests/lock/test_any_read_write_lock.py",
+        " tests/lock/test_any_semaphore.py tests/lock/test_any_read_write_lock.py"
+        " tests/runtime/test_imports.py",
         "ZKCOORD_STORES",
         1,
         1,
