@@ -211,16 +211,6 @@ def test_programs_own_fork_hook_gets_its_first_lock_and_later_ones(run):
     assert ["True", "True"] == run(IN_HOOK)
 
 
-@pytest.mark.parametrize(
-    ("worker", "master", "stays_open"),
-    [(0, "os.getpid()", False), (0, "0", False), (1, "0", True), (0, "os.getppid()", True)],
-    ids=["master", "no master", "worker", "mule"],
-)
-def test_under_uwsgi_only_the_process_that_forks_closes_after_each_statement(run, worker, master, stays_open):
-    uwsgi = f"sys.modules['uwsgi'] = types.SimpleNamespace(worker_id=lambda: {worker}, masterpid=lambda: {master})"
-    assert [str(stays_open)] == run(uwsgi + CONNECT + "print(is_open())")
-
-
 BLOCKED_FENCE = """
 import gc
 

@@ -34,6 +34,7 @@ ELSEWHERE = {
     "an abandoned acquire is sent after its slow connect": (_LATE, "random"),
     "a step is sent after its caller has left": (_LATE, "has_left"),
     "uWSGI without a master forks a lock's threads": ("tests/hosts/test_servers.py", "without_hooks"),
+    "uWSGI forks a lock's threads into its spooler": ("tests/hosts/test_servers.py", "without_hooks"),
     "first grant: a fork does not wait for its imports": ("tests/runtime/test_imports.py", "first_grant"),
     "a late write undoes a later one": (_LATE, "late_start"),
     "granted without a proof that lasts": ("tests/promises/simulation/test_found.py", "test"),
