@@ -7,7 +7,7 @@ import pytest
 from celery import Celery
 
 from tests.stores.every_store.conftest import hosts_of, use  # noqa: F401
-from zkcoord._celery import place, run
+from zkcoord._celery import place
 from zkcoord.celery import UniqueTask, _revoked
 from zkcoord.recipes import Reservation
 
@@ -36,7 +36,6 @@ def build(virtual, memory, use, broker):  # noqa: F811
     options = {"unique": "/reports/{n}", "unique_ttl": timedelta(minutes=1), "unique_until": "end"}
     yield app.task(base=UniqueTask, name="build", shared=False, lazy=False, **options)(report)
     place._late_calls.clear()  # their threads end with the virtual time
-    run._runs.clear()
     _revoked.clear()
 
 

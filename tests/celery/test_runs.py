@@ -8,6 +8,7 @@ from celery import Celery, signals
 from celery.exceptions import Reject
 
 from tests.celery.conftest import PLACE, events, holders, signal
+from tests.support.waiting import wait_until
 from zkcoord._stores.memory.records import MemoryRecords
 from zkcoord.recipes import Reservation
 from zkcoord.recipes._reservation.records import Records
@@ -74,17 +75,38 @@ def test_a_killed_worker_blocks_its_key_for_30_seconds_at_most(
     assert build.delay(7).is_duplicate is False
 
 
-def test_a_process_has_one_thread_for_all_runs_and_an_ended_one_costs_nothing(build, start, virtual, memory):
+def renewing_threads():
+    return sum(thread.name == "zkcoord-background-unique-run" for thread in threading.enumerate())
+
+
+def test_each_run_has_a_thread_and_an_ended_run_costs_nothing(build, start, virtual, memory):
     runs = [start(key) for key in range(20)]
     virtual.sleep(100)
 
     assert all(build.delay(key).is_duplicate for key in range(20))
-    assert 1 == sum("unique" in one.name for one in threading.enumerate())
+    assert 20 == renewing_threads()
     for result in runs:
         signal(signals.task_postrun, build, result, retval=None)
     memory.steps.clear()
+    virtual.sleep(0.1)
+    assert wait_until(lambda: renewing_threads() == 0)
     virtual.sleep(100)
     assert not memory.steps
+
+
+def test_slow_renewals_do_not_wait_for_each_other(build, start, virtual, monkeypatch, caplog):
+    def renew_slowly(*arguments, **options):
+        virtual.sleep(2)
+        return renew(*arguments, **options)
+
+    for key in range(20):
+        start(key)
+    renew = Records.renew
+    monkeypatch.setattr(Records, "renew", renew_slowly)
+    virtual.sleep(100)
+
+    assert [] == events(caplog)
+    assert all(build.delay(key).is_duplicate for key in range(20))
 
 
 def test_a_short_outage_costs_no_place(start, virtual, memory, caplog):
@@ -215,10 +237,12 @@ def test_an_unexpected_error_does_not_end_the_late_releases(build, start, virtua
     assert [] == holders()
 
 
-def test_a_run_without_a_thread_frees_its_place_and_the_next_gets_one(build, start, virtual):
+def test_a_run_without_a_thread_keeps_the_senders_place_until_its_end(build, start, virtual):
     build.push_request(id=build.delay(7).id, args=[7], kwargs={})
     with patch.object(threading.Thread, "start", side_effect=RuntimeError("can't start new thread")):
         signals.task_prerun.send(build)
+    virtual.sleep(100)
+    assert [build.request.id] == holders()
     signals.task_postrun.send(build, retval=None)
     build.pop_request()
 
