@@ -37,6 +37,25 @@ def test_a_run_goes_on_and_keeps_its_place_unless_it_is_terminated(build, way):
     assert (way not in ("terminate", "by position")) == build.delay(7).is_duplicate
 
 
+@pytest.mark.parametrize(("ttl_s", "runs_s"), [(5, 0), (30, 0), (30, 29), (60, 45), (600, 599)])
+def test_a_run_keeps_its_place_after_a_revoke_near_the_end_of_its_ttl(build, virtual, ttl_s, runs_s):
+    build.unique_ttl = ttl_s
+    first = build.delay(7)
+    signal(signals.task_prerun, build, first)
+    virtual.sleep(runs_s)
+
+    first.revoke()
+
+    assert build.delay(7).is_duplicate is True
+
+
+def test_a_revoke_counts_for_a_queued_task_with_a_short_ttl(build):
+    build.unique_ttl = 5
+    build.delay(7).revoke()
+
+    assert build.delay(7).is_duplicate is False
+
+
 def test_a_revoke_counts_for_a_place_without_a_kind(build):
     PLACE.acquire("sent by 2.2.0", ttl=60)
     build.delay(7).revoke()
