@@ -16,17 +16,29 @@ from zkcoord._celery.options import due_in, from_now, moment_of
 NOW, RETRY = "now", "retry"
 
 #: The options of `apply_async` that must be equal.
-_ROUTE = "queue", "exchange", "routing_key", "route_name", "priority"
+ROUTE_OPTIONS = "queue", "exchange", "routing_key", "route_name", "priority"
 
 #: Countdowns up to so many seconds are one kind.
 _SOON_S = 64
 
 
-def kind_of(call: Mapping[str, Any]) -> str:
-    """Return the kind of a call with these options of `apply_async`."""
+def kind_of(call: Mapping[str, Any], usual_route: Mapping[str, Any]) -> str:
+    """
+    Return the kind of a call with these options of `apply_async`.
+
+    `usual_route` has the values that Celery would use for options that the call left out. An option with such a value
+    changes nothing, so it is no part of the kind.
+    """
     if call.get("retries"):
         return RETRY
-    parts = [f"{name}={_text(call[name])}" for name in _ROUTE if call.get(name) is not None]
+    parts = []
+    for name in ROUTE_OPTIONS:
+        if call.get(name) is None:
+            continue
+        value = _text(call[name])
+        is_usual = usual_route.get(name) is not None and value == _text(usual_route[name])
+        if not is_usual:
+            parts.append(f"{name}={value}")
     if call.get("expires") is not None:
         parts.append(f"expires={_rough(max(from_now(call['expires']), 1))}")
     return ",".join([*parts, _when(call)])

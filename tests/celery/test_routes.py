@@ -1,0 +1,134 @@
+"""A call that spells out its task's usual route is a plain call. Celery's real routing shows what is usual."""
+
+import re
+from unittest.mock import Mock
+
+import pytest
+from celery import Celery
+from celery.app.routes import Router
+from kombu import Producer, Queue
+
+from zkcoord.celery import UniqueTask
+from zkcoord.testing import fake_store
+
+SLOW = {"build": {"queue": "slow"}}
+KEYED = {"build": {"exchange": "reports", "routing_key": "pdf"}}
+
+
+def to_north(*_, **__):
+    return {"queue": "north"}
+
+
+class NorthRouter(Router):
+    def route(self, options, *_):
+        return {**options, "queue": options["queue"] or "north"}
+
+
+@pytest.fixture
+def destinations(monkeypatch):
+    """The exchange, routing key and priority of each message that Celery has published."""
+    published = []
+
+    def publish(self, body, exchange, routing_key, priority=None, **_):
+        published.append((exchange, routing_key, priority))
+
+    monkeypatch.setattr(Producer, "publish", publish)
+    with fake_store():
+        yield published
+
+
+def make_task(routes=None, own_options=None, **settings):
+    def build(): ...
+
+    app = Celery(broker="memory://", set_as_current=False)
+    app.conf.update(task_routes=routes, **settings)
+    unique = {"unique": "/reports", "unique_ttl": 60, "unique_until": "start"}
+    return app.task(base=UniqueTask, name="build", shared=False, **unique, **(own_options or {}))(build)
+
+
+@pytest.mark.parametrize(
+    ("routes", "own_options", "options"),
+    [
+        (None, {}, {"queue": "celery"}),
+        (None, {}, {"queue": Queue("celery")}),
+        (None, {}, {"route_name": "build"}),
+        (None, {"queue": "fast"}, {"queue": "fast"}),
+        (None, {"priority": 0}, {"queue": "celery", "priority": 0}),
+        (None, KEYED["build"], {"queue": "celery", **KEYED["build"]}),
+        (SLOW, {}, {"queue": "slow"}),
+        (SLOW, {"queue": "fast"}, {"queue": "fast"}),
+        (KEYED, {}, KEYED["build"]),
+        ({"b*": "slow"}, {}, {"queue": "slow"}),
+        ({re.compile("bu"): {"queue": Queue("slow")}}, {}, {"queue": "slow"}),
+        ({"other": "slow"}, {}, {"queue": "celery"}),
+        ({"build": {"priority": 3}}, {}, {"queue": "celery", "priority": 3}),
+        ([{"other": "fast"}, SLOW, to_north], {}, {"queue": "slow"}),
+        ([to_north], {"queue": "fast"}, {"queue": "fast"}),
+    ],
+)
+def test_the_usual_route_makes_no_other_kind(destinations, routes, own_options, options):
+    task = make_task(routes, own_options)
+
+    spelled_out = task.apply_async(**options)
+
+    assert spelled_out.id == task.delay().id
+    assert spelled_out.id == task.apply_async(**options).id
+    task.apply_async(task_id="always sent")
+    spelled_out_destination, plain_destination = destinations
+    assert plain_destination == spelled_out_destination
+
+
+@pytest.mark.parametrize(
+    ("routes", "own_options", "options"),
+    [
+        (None, {"queue": "fast"}, {"queue": "celery"}),
+        (None, {"priority": 3}, {"queue": "celery", "priority": 0}),
+        (SLOW, {}, {"queue": "celery"}),
+        (SLOW, {"queue": "fast"}, {"queue": "slow"}),
+        (SLOW, {}, {"route_name": "other"}),
+        (KEYED, {}, {"routing_key": "csv"}),
+        ([to_north], {}, {"queue": "celery"}),
+        ([to_north, SLOW], {}, {"queue": "slow"}),
+    ],
+)
+def test_another_route_is_another_kind(destinations, routes, own_options, options):
+    task = make_task(routes, own_options)
+
+    task.delay()
+    task.apply_async(**options)
+
+    assert 2 == len(set(destinations))
+
+
+def test_the_default_queue_is_not_usual_for_a_route_with_an_exchange(destinations):
+    task = make_task(KEYED)
+
+    assert task.delay().id != task.apply_async(queue="celery").id
+
+
+def test_the_default_queue_is_not_usual_for_a_router_of_the_program(destinations):
+    task = make_task()
+    task.app.amqp.router = NorthRouter()
+
+    task.delay()
+    task.apply_async(queue="celery")
+
+    assert [("", "north", None), ("", "celery", None)] == destinations
+
+
+def test_the_apps_default_queue_and_priority_are_usual(destinations):
+    task = make_task(task_default_queue="main", task_default_priority=5)
+
+    assert task.delay().id == task.apply_async(queue="main", priority=5).id
+
+
+def test_a_router_function_is_asked_only_for_a_task_that_is_sent(destinations):
+    router = Mock(spec=to_north, side_effect=to_north)
+    task = make_task([router])
+
+    for _ in range(3):
+        task.delay()
+        task.apply_async(queue="north")
+
+    assert 2 == len(destinations)
+    assert 2 == router.call_count
