@@ -250,7 +250,7 @@ def likely(mutant: Mutant) -> list[str]:
     if mutant.name.startswith("attempts: "):
         return ["tests/stores/sql/test_failed_attempts.py"]
     if mutant.name.startswith("unique: "):
-        names = "sending", "kinds", "routes", "runs", "revokes"
+        names = "sending", "kinds", "routes", "runs", "revokes", "confirms"
         return [f"tests/celery/test_{name}.py" for name in names]
     if mutant.name.startswith("first place: "):
         return ["tests/recipes/reservation/test_first_place.py", "-k", "redis"]
