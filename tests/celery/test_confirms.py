@@ -4,7 +4,7 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
-from celery import Celery, group, signals
+from celery import Celery, chord, group, signals
 from kombu import Connection
 
 from tests.celery.conftest import events, holders, report
@@ -45,9 +45,9 @@ def no_connections(monkeypatch):
 
 
 def make_task(settings, unique="/reports/{n}"):
-    app = Celery(set_as_current=False)
+    app = Celery(backend="cache+memory://", set_as_current=False)
     app.conf.update(settings)
-    app.send_task = Mock(side_effect=lambda *_, task_id, **__: app.AsyncResult(task_id))
+    app.send_task = Mock(side_effect=lambda *_, task_id, **__: app.AsyncResult(task_id or "new"))
     options = {"unique": unique, "unique_ttl": 60, "unique_until": "end"}
     return app.task(base=UniqueTask, name="build", shared=False, lazy=False, **options)(report)
 
@@ -61,7 +61,7 @@ def test_without_the_setting_each_call_is_refused_before_it_takes_a_place(settin
     build = make_task(settings)
 
     for _ in range(2):
-        with pytest.raises(ConfigError, match="broker_transport_options = {'confirm_publish': True}"):
+        with pytest.raises(ConfigError, match=r"broker_transport_options = \{'confirm_publish': True\}"):
             build.delay(7)
 
     assert [] == holders()
@@ -75,8 +75,10 @@ def test_without_the_setting_each_call_is_refused_before_it_takes_a_place(settin
         lambda build: build.apply_async([7], link=build.si(8)),
         lambda build: (build.s(7) | build.si(8)).delay(),
         lambda build: group(build.s(7), build.s(8)).apply_async(producer=Mock()),
+        lambda build: chord([build.s(7), build.s(8)], build.si(9)).delay(),
+        lambda build: build.apply_async([7], parent_id=None),
     ],
-    ids=["task_id", "link", "chain", "group"],
+    ids=["task_id", "link", "chain", "group", "chord", "no parent"],
 )
 def test_a_call_that_is_never_a_duplicate_is_refused_too(send):
     with pytest.raises(ConfigError, match="confirm_publish"):
@@ -102,12 +104,21 @@ def test_the_setting_counts_after_a_refusal():
     assert [build.delay(7).id] == holders()
 
 
-def test_a_callback_is_sent_since_an_error_would_fail_the_task_before_it():
+@pytest.mark.parametrize(
+    ("options", "is_in_task"),
+    [
+        ({"parent_id": "the task before it"}, False),
+        ({"task_id": "again", "retries": 1, "parent_id": None}, False),
+        ({"task_id": "the body of a chord"}, True),
+    ],
+)
+def test_a_call_that_continues_work_is_sent(monkeypatch, options, is_in_task):
     build = make_task({"broker_url": AMQP})
+    monkeypatch.setattr(Celery, "current_worker_task", build if is_in_task else None)
 
-    callback = build.apply_async([7], parent_id="the task before it")
+    result = build.apply_async([7], **options)
 
-    assert [callback.id] == holders()
+    assert [result.id] == holders()
     with pytest.raises(ConfigError):
         build.delay(8)
 

@@ -11,6 +11,9 @@ from kombu import Producer, Queue
 from zkcoord.celery import UniqueTask
 from zkcoord.testing import fake_store
 
+# Celery deprecates a task's own route options, but still follows them.
+pytestmark = pytest.mark.filterwarnings("ignore::celery.exceptions.CDeprecationWarning")
+
 SLOW = {"build": {"queue": "slow"}}
 KEYED = {"build": {"exchange": "reports", "routing_key": "pdf"}}
 
