@@ -36,6 +36,10 @@ ELSEWHERE = {
     "uWSGI without a master forks a lock's threads": ("tests/hosts/test_servers.py", "without_hooks"),
     "uWSGI forks a lock's threads into its spooler": ("tests/hosts/test_servers.py", "without_hooks"),
     "first grant: a fork does not wait for its imports": ("tests/runtime/test_imports.py", "first_grant"),
+    "imports: the first lock loads the listings": ("tests/runtime/test_imports.py", "no_listings"),
+    "imports: a recipe's thread loads the listings": ("tests/runtime/test_imports.py", "zookeeper-listing"),
+    "imports: each fork prepares tracebacks": ("tests/runtime/test_imports.py", "prepares_tracebacks"),
+    "imports: no fork prepares tracebacks": ("tests/runtime/test_imports.py", "prepares_tracebacks"),
     "a late write undoes a later one": (_LATE, "late_start"),
     "granted without a proof that lasts": ("tests/promises/simulation/test_found.py", "test"),
     "grants outlive their session": (
