@@ -28,6 +28,7 @@ from zkcoord import (
     hold_until_commit_async,
 )
 from zkcoord._core.status import LossReason
+from zkcoord._stores.sql.errors import Verdict, classify
 
 pytestmark = pytest.mark.system
 
@@ -104,6 +105,38 @@ def test_wrong_setting_is_no_outage(postgres, driver, end):
     with pytest.raises(ConfigError) as caught:
         lock_of(url_of(postgres, f"postgres+{driver}", end)).acquire()
     assert MARK not in "".join(traceback.format_exception(caught.value))
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        "service=shpo",
+        "service=broken",
+        "sslmode=prefer sslrootcert=system",
+        "ssl_min_protocol_version=TLSv1.3 ssl_max_protocol_version=TLSv1.2",
+        "ssl_min_protocol_version=TLSv9",
+        "require_auth=md5,!password",
+        "port=1,2",
+        "port=many",
+        "keepalives_idle=long",
+        "scram_client_key=short",
+        f"host=/{'long' * 30}",
+    ],
+)
+def test_option_that_libpq_refuses_is_no_outage(postgres, tmp_path, monkeypatch, options):
+    (tmp_path / "services").write_text("[broken]\nno option\n")
+    monkeypatch.setenv("PGSERVICEFILE", str(tmp_path / "services"))
+    settings = f"host=127.0.0.1 port={postgres.port} user=postgres {options}"
+
+    with pytest.raises(ConfigError):
+        lock_of(lambda: psycopg.connect(settings)).acquire()
+
+
+def test_missing_socket_is_an_outage():
+    with pytest.raises(psycopg.OperationalError, match="connection is bad") as caught:
+        psycopg.connect("host=/no/such/directory")
+
+    assert Verdict.OUTAGE is classify(caught.value)
 
 
 @pytest.mark.parametrize("start", ["postgresql+psycopg://a:{}", "postgres://a:{}%zz", "postgres://a:{} %"])

@@ -218,6 +218,10 @@ _REFUSED = re.compile(
     "|invalid (port number|URI query|percent-encoded|dsn)|unexpected spaces|bad value for connect_timeout"
     "|invalid response to \\w+ negotiation|rejected SSL upgrade|SSL (is )?required|channel binding (is )?required"
     "|no such column|has no column"
+    # Options that libpq refuses before it connects. Not "connection is bad", which a missing socket gives, too.
+    '|definition of service|service file|weak sslmode|protocol version range|invalid "\\w+" value'
+    "|require_auth method|could not match \\d+ (host names|port numbers)|invalid SCRAM (client|server) key"
+    "|invalid integer value|socket path .* is too long"
     # A wrong password in PostgreSQL's other languages.
     "|Passwort|password falló|mot de passe|password fallita|パスワード|პაროლ|password 인증|парол|Lösenord|Password 认证"
     "|password gagal|autoryzacja hasłem|senha falhou|şifre doğrula|密码认证|密碼驗證"
