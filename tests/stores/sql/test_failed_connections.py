@@ -3,7 +3,7 @@
 import asyncio
 import contextvars
 import threading
-from contextlib import suppress
+from contextlib import AsyncExitStack, ExitStack, suppress
 
 import pytest
 from sqlalchemy import text
@@ -123,6 +123,67 @@ def test_row_3_a_transaction_that_a_session_has_joined_is_shared(loops, connecti
 def test_row_4_a_transaction_that_began_in_the_failed_call_is_rolled_back(play, rows, events, loop, kind):
     assert play(loop, kind, failing_once(lambda one, name: (read(one), write(one, name)))) is None
     assert (["attempt 2"], [ROLLED_BACK]) == (rows(), events())
+
+
+@each_loop
+def test_row_4_begin_on_the_calls_own_connection_is_rolled_back(loops, engine, rows, events, loop):
+    def work(number):
+        connection = cleanup.enter_context(engine.connect())
+        transaction = connection.begin()
+        write(connection, f"attempt {number}")
+        if number == 1:
+            raise OutageError
+        transaction.commit()
+
+    with ExitStack() as cleanup:
+        loops.run(loop, work)
+    assert (["attempt 2"], [ROLLED_BACK]) == (rows(), events())
+
+
+def test_row_4_begin_on_the_tasks_own_connection_is_rolled_back(loops, engine, rows, events):
+    async def work(number, cleanup):
+        connection = await cleanup.enter_async_context(async_connection(engine))
+        transaction = await connection.begin()
+        await connection.run_sync(write, f"attempt {number}")
+        if number == 1:
+            raise OutageError
+        await transaction.commit()
+
+    async def main():
+        async with AsyncExitStack() as cleanup:
+            await loops.run_async("job", lambda number: work(number, cleanup))
+
+    asyncio.run(main())
+    assert (["attempt 2"], [ROLLED_BACK]) == (rows(), events())
+
+
+@pytest.mark.parametrize("writers", [("request", "job"), ("job", "request")], ids="-".join)
+def test_row_5_another_request_keeps_its_row_on_the_calls_own_connection(loops, engine, rows, writers):
+    def work(_):
+        connections.append(connection := engine.connect())
+        connection.begin()
+        for writer in writers:
+            if writer == "job":
+                write(connection, writer)
+            else:
+                in_thread(write, connection, writer).result(PATIENCE_S)
+        raise OutageError
+
+    connections = []
+    with pytest.raises(OutageError, match="retries on this host are dropped"):
+        loops.run("job", work)
+    with connections.pop() as connection:
+        connection.commit()
+    assert ["job", "request"] == rows()
+
+
+def test_row_5_begin_on_an_outer_jobs_connection_is_never_rolled_back(loops, engine, rows):
+    def outer():
+        with engine.begin() as connection, pytest.raises(OutageError, match="is its caller's"):
+            loops.run("job", lambda number: failing_once()(connection, number))
+
+    loops.job("outer")(outer)()
+    assert ["attempt 1"] == rows()
 
 
 @each_kind
