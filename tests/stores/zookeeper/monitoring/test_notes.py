@@ -1,6 +1,7 @@
 """What is kept for people: notes of holders, and what has happened to locks."""
 
 import json
+import threading
 import time
 from contextlib import suppress
 
@@ -9,8 +10,8 @@ from kazoo.security import make_digest_acl
 
 from tests.support.samples.members import add_member, identity
 from tests.support.subprocesses import cli
-from tests.support.waiting import PATIENCE_S, wait_until
-from zkcoord import ConfigError, GrantLostError, ZkLock
+from tests.support.waiting import PATIENCE_S, in_thread, wait_until
+from zkcoord import ConfigError, GrantLostError, ZkLock, ZkReadWriteLock, ZkSemaphore
 from zkcoord._core.status import LossReason
 from zkcoord._lock.members import who
 from zkcoord._stores.zookeeper.monitoring import notes as kept
@@ -124,6 +125,82 @@ def test_break_after_a_revocation_has_the_same_reason(ask, root, coordinator):
 
     wait_until(lambda: len(reasons()) == 2)
     assert ["too long", "too long"] == reasons()
+
+
+#: More holders than the events that may wait without a connection.
+HOLDERS = 15
+
+
+@pytest.mark.parametrize("caller", ["command", "library"])
+@pytest.mark.parametrize("kind", ["read", "permit"])
+def test_revoke_records_each_holder_and_looks_for_one_successor(
+    ask, path, coordinator, make_coordinator, monkeypatch, kind, caller
+):
+    def lock(client, owner):
+        if kind == "read":
+            return ZkReadWriteLock(path, client=client, owner=owner).read
+        return ZkSemaphore(path, permits=HOLDERS, client=client, owner=owner)
+
+    def search(writer, *arguments):
+        searches.append(arguments)
+        return real_search(writer, *arguments)
+
+    def write_late(writer):
+        wait_until(lambda: all(grant.lost.is_set() for grant in grants))
+        real_write(writer)
+
+    grants = [lock(coordinator, f"worker {number}").acquire() for number in range(HOLDERS)]
+    coordinator.session().service.on_loss = lambda *_, **__: None  # only the operator's events count here
+    searches = []
+    real_search = kept.BackgroundWriter._next
+    real_write = kept.BackgroundWriter._write_event
+    monkeypatch.setattr(kept.BackgroundWriter, "_next", search)
+    monkeypatch.setattr(kept.BackgroundWriter, "_write_event", write_late)
+
+    if caller == "command":
+        monkeypatch.setattr("zkcoord._stores.zookeeper.coordinator.coordinator._FLUSH_S", 0.0)
+        ask("revoke", path, "--then-break", "--yes")
+    else:
+        operator = make_coordinator()
+        lock(operator, "operator").revoke(then_break=True)
+        operator.notes.flush(PATIENCE_S)
+
+    events = [(event["what"], event["token"]) for event in ask("history", path)]
+    expected = [(what, grant.token) for what in ("asked back", "broken") for grant in grants]
+    assert expected == sorted(events)
+    assert [(path, grants[-1].token)] * 2 == searches
+
+
+def test_break_of_the_last_reader_waits_for_its_event_and_names_the_writer(
+    ask, path, coordinator, monkeypatch
+):
+    monkeypatch.setattr("zkcoord._stores.zookeeper.coordinator.coordinator._FLUSH_S", 0.0)
+    grant = ZkReadWriteLock(path, client=coordinator).read.acquire()
+    writer = ZkReadWriteLock(path, client=coordinator, owner="writer").write
+    writing = in_thread(writer.acquire)
+    wait_until(lambda: len(writer.queue()) == 2)
+
+    ask("break", path, "--token", str(grant.token), "--yes")
+
+    (event,) = [event for event in ask("history", path) if event["what"] == "broken"]
+    assert event["taken_over_by"].startswith("writer on ")
+    writing.result(PATIENCE_S).release()
+
+
+def test_only_a_few_losses_wait_to_be_written(ask, coordinator, monkeypatch):
+    def write_late(writer, real_write=kept.BackgroundWriter._write_event):
+        are_recorded.wait(PATIENCE_S)
+        real_write(writer)
+
+    are_recorded = threading.Event()
+    monkeypatch.setattr(kept.BackgroundWriter, "_write_event", write_late)
+    coordinator.connect(PATIENCE_S)
+    for token in range(HOLDERS):
+        coordinator.notes.record("lost", "/a", token)
+    are_recorded.set()
+    coordinator.notes.flush(PATIENCE_S)
+
+    assert list(range(10)) == sorted(event["token"] for event in ask("history", "/a"))
 
 
 def test_events_that_may_not_be_read_are_told(hosts, zk, state, capsys):
