@@ -2,6 +2,7 @@
 """The election for one shard of a partitioner. It knows whether the shard is failing here; see `offers`."""
 
 import math
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
@@ -13,7 +14,9 @@ from zkcoord.recipes._partitioner.election_async import Offering as Offering
 from zkcoord.recipes._partitioner.offers import LONG_PAUSE_S, OFFERED_S
 from zkcoord.recipes.leader_election import ERROR_PAUSE_S
 from zkcoord.recipes.leader_election import AsyncLeaderElection as AsyncLeaderElection
+from zkcoord.recipes.leader_election import AsyncTerm as AsyncTerm
 from zkcoord.recipes.leader_election import LeaderElection as LeaderElection
+from zkcoord.recipes.leader_election import Term as Term
 from zkcoord.znodes import Deadline
 
 
@@ -30,6 +33,26 @@ class ShardElection(LeaderElection):
     def is_offered(self) -> bool:
         """Whether another member should run for the shard, too."""
         return clock.now() < self._offered_until
+
+    def serve(self, function: Callable[[Term], object], on_term: Callable[[], None]) -> None:
+        """
+        Call `on_term` and then `function` in each term, until `let_go`.
+
+        Unlike `run`, this raises the store's refusals: the partitioner retries and logs them for all shards together.
+        """
+        self._serve(function, on_term)
+
+    def let_go(self, timeout_s: float | None, *, may_come_back: bool) -> None:
+        """
+        Stop permanently, and tell the function to return, without waiting for that.
+
+        Args:
+            timeout_s: seconds for which the function may clean up, if it can be cancelled; see `stop`.
+            may_come_back: the member keeps running, so what a failing call leaves in a transaction is rolled back.
+        """
+        if may_come_back:
+            self._may_come_back = True
+        self.stop(0)
 
     def _pause(self, seconds: float, has_failed: bool | None) -> None:
         was_offered = self.is_offered

@@ -1,14 +1,15 @@
 """The election for one shard of a partitioner. It knows whether the shard is failing here; see `offers`."""
 
 import math
-from collections.abc import Collection
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from typing import Any, Protocol
 
 from zkcoord import ZkCoordError
 from zkcoord._runtime import clock
+from zkcoord._runtime.tasks import ASYNC
 from zkcoord.recipes._partitioner.offers import LONG_PAUSE_S, OFFERED_S
-from zkcoord.recipes.leader_election_async import ERROR_PAUSE_S, AsyncLeaderElection
+from zkcoord.recipes.leader_election_async import ERROR_PAUSE_S, AsyncLeaderElection, AsyncTerm
 from zkcoord.znodes import Deadline
 
 #: Seconds for a look at the helper, which `stop` does not interrupt.
@@ -36,6 +37,31 @@ class AsyncShardElection(AsyncLeaderElection):
     def is_offered(self) -> bool:
         """Whether another member should run for the shard, too."""
         return clock.now() < self._offered_until
+
+    async def serve(
+        self, function: Callable[[AsyncTerm], Awaitable[object]], on_term: Callable[[], None]
+    ) -> None:
+        """
+        Call `on_term` and then `function` in each term, until `let_go`.
+
+        Unlike `run`, this raises the store's refusals: the partitioner retries and logs them for all shards together.
+        """
+        await self._serve(function, on_term)
+
+    def let_go(self, timeout_s: float | None, *, may_come_back: bool) -> None:
+        """
+        Stop permanently, and tell the function to return, without waiting for that.
+
+        Args:
+            timeout_s: seconds for which the function may clean up, if it can be cancelled; see `stop`.
+            may_come_back: the member keeps running, so what a failing call leaves in a transaction is rolled back.
+        """
+        if may_come_back:
+            self._may_come_back = True
+        if ASYNC:
+            self._begin_stop(timeout_s)
+        else:
+            self.stop(0)
 
     async def _pause(self, seconds: float, has_failed: bool | None) -> None:
         was_offered = self.is_offered
