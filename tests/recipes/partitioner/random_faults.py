@@ -28,6 +28,10 @@ from zkcoord.recipes.partitioner import assign
 STRIKES = int(os.environ.get("ZKCOORD_SHARD_STRIKES", "3"))
 SHARDS, LEASE_S, OWNED_AFTER_S = 12, 4.0, 5.0
 
+#: The last release that knows no offers, and the first one that helps a sick member.
+WITHOUT_OFFERS = "81db7056"
+WITH_OFFERS = "9520ce93"
+
 SERVERS = {
     "redis": (Redis, "redis://127.0.0.1:{}"),
     "postgres": (Postgres, "postgresql://postgres@127.0.0.1:{}/postgres"),
@@ -104,9 +108,9 @@ class Fleet:
 
 
 @pytest.fixture
-def folders():
-    """Those of the last release, and of today's code."""
-    with unpacked(LAST) as found:
+def folders(request):
+    """Those of a release, by default the last one, and of today's code."""
+    with unpacked(getattr(request, "param", LAST)) as found:
         yield list(found.values())
 
 
@@ -156,7 +160,8 @@ def test_no_shard_has_two_owners_and_each_is_soon_owned_again(folders, fleet, re
 
 
 @pytest.mark.parametrize("fleet", ["zookeeper"], indirect=True)
-def test_a_sick_member_keeps_trying_if_its_helper_is_of_the_last_release(folders, fleet):
+@pytest.mark.parametrize("folders", [WITHOUT_OFFERS], indirect=True)
+def test_a_sick_member_keeps_trying_if_its_helper_knows_no_offers(folders, fleet):
     fleet.add("old", folders[0], "threads")
     fleet.until_even()
     fleet.add("sick", folders[1], "threads")
@@ -170,3 +175,32 @@ def test_a_sick_member_keeps_trying_if_its_helper_is_of_the_last_release(folders
         lambda: len(tries()) == 6 and min(tries().values()) >= 7, 3 * PATIENCE_S
     )  # the fifth is offered
     assert shares == fleet.owners(0)
+
+
+@pytest.mark.parametrize("sick_release", ["old", "new"])
+@pytest.mark.parametrize("fleet", ["zookeeper", "redis"], indirect=True)
+@pytest.mark.parametrize("folders", [WITH_OFFERS], indirect=True)
+def test_old_and_new_members_share_the_help_for_a_sick_one(folders, fleet, sick_release):
+    fleet.add("old", folders[0], "threads")
+    fleet.add("new", folders[1], "asyncio")
+    fleet.until_even()
+
+    fleet.add("sick", folders[sick_release == "new"], "threads")
+    shares = assign(SHARDS, fleet.processes)
+    sick_shards = {shard for shard, name in shares.items() if name == "sick"}
+
+    def is_helped():
+        since = time.monotonic()
+        time.sleep(1)
+        owners = fleet.owners(since)
+        failed_shards = {shard for shard, _, _, name in fleet.steps if name == "sick"}
+        return failed_shards >= sick_shards and len(owners) == SHARDS and "sick" not in owners.values()
+
+    wait_until(is_helped, 3 * PATIENCE_S)
+    owners = fleet.owners(0)
+    assert {"old": 2, "new": 2} == Counter(owners[shard] for shard in sick_shards)
+    assert all(owners[shard] == shares[shard] for shard in shares.keys() - sick_shards)
+    assert [] == [(step, after) for step, after in fleet.pairs() if after[2] < step[2]]
+    assert [] == [
+        (step, after) for step, after in fleet.pairs() if after[2] == step[2] and after[3] != step[3]
+    ]

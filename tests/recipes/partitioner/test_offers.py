@@ -82,6 +82,38 @@ def test_only_the_named_shards_of_their_owner_are_offered():
     assert {1} == offered_to("b", owners, members) | offered_to("c", owners, members)
 
 
+@pytest.mark.parametrize(
+    ("failing", "helped"),
+    [
+        ({"a": 4, "b": 1, "c": 1}, {"b": 2, "c": 1, "d": 1}),  # bad shards do not stop the help
+        ({"a": 4, "b": 1}, {"c": 3, "d": 2}),  # members without any come first
+        ({"a": 2, "b": 2, "c": 2}, {}),
+        ({"a": 3, "b": 3, "c": 3}, {}),
+    ],
+)
+def test_if_most_members_have_failing_shards_only_the_sick_ones_are_helped(failing, helped):
+    """Each member owns four shards. The tables give the number of shards by member."""
+    owners = dict(enumerate("aaaabbbbccccdddd"))
+    data = {id: data_for(range(4 * index, 4 * index + failing.get(id, 0))) for index, id in enumerate("abcd")}
+
+    assert Counter(helped) == Counter({id: len(offered_to(id, owners, data)) for id in data})
+
+
+def test_a_bad_shard_stops_no_help_for_a_sick_member(fleet, virtual):
+    fleet.fails = lambda id, number: id == "a"
+    fleet.start("abc", 9)
+    virtual.sleep(10)
+    bad_shard = min(number for number, id in assign(9, list("abc")).items() if id == "b")
+    others = {number: id for number, id in fleet.owners().items() if number != bad_shard}
+    assert (8, {"b", "c"}) == (len(others), set(others.values()))
+
+    fleet.fails = lambda id, number: id == "a" or number == bad_shard
+    callers = fleet.callers(15)
+
+    assert {("b", bad_shard)} == callers
+    assert others == fleet.owners()
+
+
 def test_a_shard_is_offered_at_the_fifth_error_in_a_row(fleet, virtual, caplog):
     fleet.fails = lambda id, number: len(fleet.calls) <= 4
     fleet.start("a", 1)
@@ -176,6 +208,47 @@ def test_a_call_without_an_error_ends_the_offer(fleet, virtual):
     virtual.sleep(20)
 
     assert {(id, number) for number, id in assign(2, ["a", "b"]).items()} == fleet.callers(10)
+
+
+def test_a_call_that_lasts_ends_the_offer(fleet, virtual):
+    fleet.fails = lambda id, number: True
+    fleet.start("ab", 2)
+    virtual.sleep(5)
+    fleet.fails = lambda id, number: False
+    virtual.sleep(35)
+
+    fleet.fails = lambda id, number: id == "a"
+    virtual.sleep(5)
+
+    assert {0: "b", 1: "b"} == fleet.owners()  # only a member that offers nothing helps
+
+
+def test_the_first_to_recover_does_not_help_a_member_that_still_pauses(fleet, virtual):
+    fleet.fails = lambda id, number: True
+    fleet.start("ab", 2)
+    virtual.sleep(90)
+    fleet.members["b"].stop()
+    fleet.start("b", 2)  # so that its pauses are short, and those of the other member long
+    virtual.sleep(5)
+
+    fleet.fails = lambda id, number: False
+    virtual.sleep(60)
+
+    assert assign(2, ["a", "b"]) == fleet.owners()
+
+
+@pytest.mark.slow
+def test_a_call_that_is_slow_to_fail_does_not_end_the_offer(fleet, virtual):
+    def work(id, shard):
+        fleet.calls.append((id, shard.number))
+        if not shard.lost.wait({"a": 50, "b": 60}[id]):
+            raise TimeoutError
+
+    fleet._work = work
+    fleet.start("ab", 2)
+    virtual.sleep(400)
+
+    assert {(id, number) for number, id in assign(2, ["a", "b"]).items()} == fleet.callers(300)
 
 
 def test_the_number_of_shards_is_recorded_again_after_the_store_has_lost_its_data(fleet, virtual, memory):

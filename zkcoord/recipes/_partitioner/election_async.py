@@ -28,6 +28,7 @@ class AsyncShardElection(AsyncLeaderElection):
     """Wakes its `member` when an offer begins or ends early."""
 
     _offered_until = -math.inf
+    _last_call_s = 0.0  # how long the last call of the function took
 
     def __init__(self, path: str, member: Offering, **options: Any) -> None:
         super().__init__(path, **options)
@@ -62,6 +63,25 @@ class AsyncShardElection(AsyncLeaderElection):
             self._begin_stop(timeout_s)
         else:
             self.stop(0)
+
+    async def _call(
+        self,
+        function: Callable[[AsyncTerm], Awaitable[object]],
+        term: AsyncTerm,
+        failures: list[BaseException],
+    ) -> float:
+        """
+        Call the function, and end the offer if the call lasts: a function that loops never returns.
+
+        The call must outlast the last one by far, since that may have been slow to fail. It must also outlast the
+        longest pause: after a shared outage, each member then has its shards again before the first one helps.
+        """
+        began_at = clock.now()
+        works_from = began_at + 2 * self._last_call_s + ERROR_PAUSE_S
+        self._offered_until = min(self._offered_until, works_from)
+        longest_pause_s = await super()._call(function, term, failures)
+        self._last_call_s = clock.now() - began_at
+        return longest_pause_s
 
     async def _pause(self, seconds: float, has_failed: bool | None) -> None:
         was_offered = self.is_offered
