@@ -9,7 +9,7 @@ from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import AcquireCancelledError, AlreadyHeldError, ConnectionLostError
 from zkcoord._runtime import configured
 from zkcoord._stores.memory.store import MemoryStore
-from zkcoord.recipes import Group, Partitioner
+from zkcoord.recipes import ConfigWatch, Group, Partitioner
 from zkcoord.testing import fake_store
 
 
@@ -113,6 +113,63 @@ def test_a_member_whose_id_was_taken_during_its_pause_waits_and_says_so(group, v
     virtual.sleep(2)
 
     assert "first" == group().members()["a"].data
+
+
+def test_an_update_does_not_bring_back_a_member_whose_id_was_taken(group, memory):
+    first = group("a")
+    second = group("a")
+    first.join("first")
+    memory.lose_all()
+    second.join("second")
+
+    with pytest.raises(AlreadyHeldError):
+        first.update("first again", timeout=1)
+
+    assert "second" == group().members()["a"].data
+
+
+def test_an_update_that_outlasts_the_lease_joins_again_with_a_new_token(group, virtual, memory):
+    """Another member may have had the id in between."""
+    member = group("a")
+    member.join("old")
+    token = member.members()["a"].token
+    memory.go_down(12)
+    virtual.sleep(6)
+
+    member.update("new", timeout=15)
+
+    assert member.members()["a"].token > token
+
+
+def test_an_update_of_a_lost_member_joins_again_with_a_new_token(group, memory):
+    member = group("a")
+    member.join("old")
+    token = member.members()["a"].token
+    memory.lose_all()
+
+    member.update("new")
+
+    listed = member.members()["a"]
+    assert "new" == listed.data
+    assert listed.token > token
+
+
+def test_ctrl_c_in_follow_leaves_no_watch(group, virtual, memory, monkeypatch):
+    start = ConfigWatch.start
+
+    def start_and_interrupt(watch):
+        start(watch)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(ConfigWatch, "start", start_and_interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        group("a").follow(lambda members: None)
+    virtual.sleep(1)
+    steps_before = memory.steps.total()
+
+    virtual.sleep(5)
+
+    assert steps_before == memory.steps.total()
 
 
 def test_the_store_is_chosen_at_the_join():

@@ -4,7 +4,7 @@
 1. To join, it waits until no member has the id, and adds a reader.
 2. It has joined once the roll shows that reader, and no older one that is or may be of this id. Else it begins again.
 3. For new data, it adds a reader with the same token, and then removes the old one.
-4. If its lease is lost, it joins again, with a new token.
+4. If its lease is lost, or step 3 finds the old reader gone, it joins again, with a new token.
 """
 
 import asyncio
@@ -94,10 +94,9 @@ class Presence(Keeper):
     async def _enter(self, text: str) -> AsyncGrant:
         """Be listed with this data."""
         await self._settle()
-        ends = Deadline(self._reader.remaining() if self._reader and self._has_joined else 0)
-        if not ends.is_over:
+        if self._reader and self._has_joined and self._reader.remaining():
             await self._set_reader(text, self._token)
-            if self._reader and not ends.is_over:  # else another member may have taken the id in between
+            if self._has_joined:
                 return self._reader
         await self._set_reader(None)
         members = (await self._call()).members
@@ -157,8 +156,9 @@ class Presence(Keeper):
                 lock = AsyncInnerRosterLock(reader_for(self.path, self._id, text, token), self._server)
                 self._reader = await lock.acquire(timeout=DEFAULT_TIMEOUT_S)
                 self._token = token or self._reader.token
-            if earlier is not None:
-                await earlier.release()
+            if earlier is not None and not await earlier.release():
+                # Its lease has expired or was broken, so another member may have taken the id in between.
+                self._has_joined = False
         except ZkCoordError as error:
             return error
         return None
