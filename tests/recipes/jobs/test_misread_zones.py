@@ -11,6 +11,8 @@ from random import Random
 import pytest
 
 from tests.support.samples.zone_files import mounted
+from zkcoord._runtime import clock
+from zkcoord.recipes._jobs import zones
 from zkcoord.recipes._jobs.readings import plan_of_run, taken_as
 from zkcoord.recipes._jobs.slots import (
     Attempt,
@@ -249,8 +251,11 @@ def test_planned_time_from_a_wrong_clock_stops_no_job(schedule, due, offset_s):
     ("stored", "then"),
     [("Europe/Athens", "Europe/Athens"), ("Asia/Nicosia", "Asia/Nicosia"), ("Asia/Beirut", "Etc/UTC")],
 )
-def test_mounted_host_leaves_a_job_the_name_of_a_zone_with_its_clock(mount, stored, then):
+def test_mounted_host_leaves_a_job_the_name_of_a_zone_with_its_clock(mount, monkeypatch, stored, then):
     """Other hosts read Etc/UTC as UTC, and would be refused. Beirut's clock changes at another hour."""
+    # At noon, the two zones agree on each day of the year. Only the moments of their changes differ.
+    monkeypatch.setattr(clock, "wall", lambda: NEW_YEAR + DAY_S / 2)
+    zones._has_same_clock.cache_clear()
     mount("Europe/Athens")
     history = after_run(History(), slot_of("0 12 * * *", NEW_YEAR, stored))
     slot = slot_of("0 12 * * *", NEW_YEAR + DAY_S)
