@@ -19,7 +19,15 @@ from zkcoord import (
     Semaphore,
     quote,
 )
-from zkcoord.recipes import AsyncConfigWatch, ConfigWatch, CountMismatchError, Group, LeaderElection, RunOnce
+from zkcoord.recipes import (
+    AsyncConfigWatch,
+    ConfigWatch,
+    CountMismatchError,
+    Group,
+    LeaderElection,
+    RunOnce,
+    WorkerId,
+)
 from zkcoord.recipes.partitioner import assign
 from zkcoord.testing import fake_store
 
@@ -174,6 +182,17 @@ def test_another_count_of_workers_is_refused_until_all_have_gone(make, path):
 
     with make.worker_id(path, count=3) as worker:
         assert (0, 3) == (worker.number, worker.count)
+
+
+@pytest.mark.parametrize("command", ["holders", "why"])
+def test_commands_point_below_the_path_of_worker_ids(anywhere, zkcoord, path, command):
+    with WorkerId(path, count=2):
+        code, _, hint = zkcoord("-o", "table", command, path)
+        _, _, hint_elsewhere = zkcoord("-o", "table", command, f"{path}-unused")
+
+    assert 0 == code
+    assert f"to look below it: zkcoord locks {path}\n" in hint
+    assert "to look below it" not in hint_elsewhere
 
 
 # --- shards

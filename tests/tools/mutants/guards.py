@@ -115,7 +115,7 @@ WORKER_NUMBER = Mutant(
         *_ON_ZOOKEEPER,
         (
             "zkcoord/recipes/worker_id_async.py",
-            "taken = await store.held_numbers(self._count, deadline)",
+            "taken = await self._read_taken(store, deadline)",
             "taken = ()",
         ),
     ),

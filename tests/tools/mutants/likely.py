@@ -56,6 +56,7 @@ ELSEWHERE = {
     "first grant: a fork does not wait for its imports": ("tests/runtime/test_imports.py", "first_grant"),
     "imports: the first lock loads the listings": ("tests/runtime/test_imports.py", "no_listings"),
     "imports: a recipe's thread loads the listings": ("tests/runtime/test_imports.py", "zookeeper-listing"),
+    "worker ids: they look free": ("tests/stores/every_store/test_members.py", "point_below and sqlite"),
     "imports: each fork prepares tracebacks": ("tests/runtime/test_imports.py", "prepares_tracebacks"),
     "imports: no fork prepares tracebacks": ("tests/runtime/test_imports.py", "prepares_tracebacks"),
     "a late write undoes a later one": (_LATE, "late_start"),
