@@ -279,6 +279,8 @@ def likely(mutant: Mutant) -> list[str]:
         return [f"tests/celery/test_{name}.py" for name in names]
     if mutant.name.startswith("first place: "):
         return ["tests/recipes/reservation/test_first_place.py", "-k", "redis"]
+    if mutant.name.startswith("late imports: "):
+        return ["tests/runtime/test_late_imports.py"]
     if mutant.name.startswith("offers: "):
         return ["tests/recipes/partitioner/test_offers.py"]
     if mutant.name.startswith("groups: "):
