@@ -58,6 +58,8 @@ jobs:
         run: |
           sudo DEBIAN_FRONTEND=noninteractive apt-get install -y krb5-kdc krb5-admin-server krb5-user libkrb5-dev
           python -m pip install pykerberos
+      - if: matrix.name == 'task-queues'
+        run: sudo apt-get install -y --no-install-recommends rabbitmq-server
       - if: matrix.name == 'windows'
         run: sudo apt-get install -y --no-install-recommends wine wine64
       - if: matrix.name == 'stores' || matrix.name == 'mysql' || matrix.name == 'network'

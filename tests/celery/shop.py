@@ -59,6 +59,8 @@ def make_app(url):
                 raise exceptions.Reject(requeue=order == "requeue")
             case "retry":
                 raise self.retry(countdown=0)
+            case "retry later":
+                raise self.retry(countdown=2)
             case "retry another":
                 raise self.retry([f"{key}-other"], countdown=0)
             case "replace":

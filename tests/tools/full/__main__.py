@@ -441,11 +441,11 @@ RUNS = {
         "runs of the tests of kazoo and tooz, from PyPI, on zkcoord.compat and a real server",
     ),
     "task-queues": Run(
-        "tests/hosts/queues/real_workers.py",
+        "tests/hosts/queues/real_workers.py tests/hosts/queues/unique_on_rabbitmq.py",
         "ZKCOORD_TASK_QUEUES",
         1,
         1,
-        "runs of jobs in the workers of Celery, RQ, Dramatiq, Huey, arq and taskiq, from PyPI",
+        "runs of jobs in the workers of Celery, RQ, Dramatiq, Huey, arq and taskiq, from PyPI; unique tasks on RabbitMQ",
     ),
     "hosts": Run(
         "tests/hosts/test_servers.py tests/hosts/test_profiler.py",
