@@ -34,9 +34,10 @@ def make_app(broker_url, redis_url, queue_type, *, has_confirm_setting=True):
 
 
 if __name__ == "__main__":
-    has_setting = "NO_CONFIRM_SETTING" not in os.environ
-    shop.serve(
-        make_app(
-            sys.argv[1], os.environ["REDIS_URL"], os.environ["QUEUE_TYPE"], has_confirm_setting=has_setting
-        )
+    worker_app = make_app(
+        sys.argv[1],
+        os.environ["REDIS_URL"],
+        os.environ["QUEUE_TYPE"],
+        has_confirm_setting="NO_CONFIRM_SETTING" not in os.environ,
     )
+    shop.serve(worker_app)

@@ -46,12 +46,17 @@ class Site:
         with shop.worker(self.app, self.redis_url, *arguments, module=rabbitmq_shop.__name__, **variables):
             yield
 
+    def declare_queues(self):
+        """A worker binds all queues to its exchanges for countdowns, and fails to if one of them is missing."""
+        with self.app.connection_for_write() as connection:
+            for queue in self.app.conf.task_queues:
+                queue(connection.default_channel).declare()
+
     def drain(self, purpose):
         """Empty a queue, and return the ids of its tasks."""
         task_ids = []
         with self.app.connection_for_read() as connection:
             queue = self.app.amqp.queues[self.queue(purpose)](connection.default_channel)
-            queue.declare()
             while message := queue.get(no_ack=True):
                 task_ids.append(message.headers["id"])
         return task_ids
@@ -97,6 +102,7 @@ def broker():
 def running_site(request, broker):
     with Redis() as redis_server:
         site = Site(broker.port, redis_server.port, request.param)
+        site.declare_queues()
         with site.app, site.worker("main"):
             yield site
             gc.collect()  # a result unsubscribes when it is freed
