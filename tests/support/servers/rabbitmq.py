@@ -8,7 +8,10 @@ from tests.support.servers.databases import Database
 from tests.support.servers.zookeeper import free_port
 
 #: Erlang listens only on loopback, starts no port mapper that would outlive it, and does not spin while it waits.
-ERLANG_FLAGS = "-kernel inet_dist_use_interface {127,0,0,1} -start_epmd false +S 1 +sbwt none +sbwtdcpu none +sbwtdio none"
+ERLANG_FLAGS = (
+    "-kernel inet_dist_use_interface {127,0,0,1} -start_epmd false"
+    " +S 1 +sbwt none +sbwtdcpu none +sbwtdio none"
+)
 
 
 class RabbitMQ(Database):
