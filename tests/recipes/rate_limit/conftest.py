@@ -1,4 +1,6 @@
+from bisect import bisect_left
 from functools import partial
+from itertools import accumulate
 
 import pytest
 
@@ -15,6 +17,7 @@ from tests.support.front_ends.recipe_helpers import in_tasks
 from zkcoord._runtime.deadline import Deadline
 from zkcoord._stores.choose import places_for
 from zkcoord.recipes import RateLimit
+from zkcoord.recipes._rate_limit.usage import usage_of
 
 
 @pytest.fixture(params=FRONTS)
@@ -29,3 +32,17 @@ def make(request, store, path):  # noqa: F811
 def records(at):
     """Also the expired ones."""
     return places_for(None, at).survey("give back", Deadline(None)).records
+
+
+def used(at, client=None):
+    """Return the weight that each window has."""
+    survey = places_for(client, at).survey("show", Deadline(None))
+    return {window.name: window.used for window in usage_of(survey).windows}
+
+
+def worst_window(starts, per):
+    """Return the most weight that any window has, for pairs of a time and a weight."""
+    starts = sorted(starts)
+    times = [at for at, _ in starts]
+    sums = [0, *accumulate(weight for _, weight in starts)]
+    return max(sums[bisect_left(times, at + per)] - sums[index] for index, at in enumerate(times))

@@ -1,30 +1,25 @@
-"""A rate limit with lost answers, dead callers, cancellations and crowds, in virtual time."""
+"""A rate limit with lost answers, outages, pauses, dead callers and cancellations, in virtual time."""
 
 import asyncio
-import os
-import random
-from collections import Counter
-from contextvars import ContextVar
-from itertools import pairwise
+import logging
+import threading
 
 import pytest
 
+from tests.recipes.rate_limit.conftest import used, worst_window
 from tests.recipes.reservation.test_in_virtual_time import hang_up, once
-from tests.support.samples.seeds import SEED
-from zkcoord import ConnectionLostError
-from zkcoord.recipes import (
-    AsyncRateLimit,
-    RateLimit,
-    RateLimitError,
-    Reservation,
-    rate_limit,
-    rate_limit_async,
-)
-from zkcoord.recipes._reservation.places import new_start, place_of
+from zkcoord import AcquireCancelledError, ConnectionLostError
+from zkcoord.recipes import AsyncRateLimit, RateLimit, RateLimitError, Reservation
+from zkcoord.recipes._rate_limit.record import is_rate_record
+from zkcoord.recipes._reservation.places import new_start
 
-SEEDS = int(os.environ.get("ZKCOORD_RATE_SEEDS", "12"))
 
-name_of_call = ContextVar("name_of_call")
+def events(caplog):
+    return [record.zkcoord_event for record in caplog.records if record.name == "zkcoord.recipes.rate_limit"]
+
+
+def stored_records(memory):
+    return memory.entries["/rate/%line"].records
 
 
 def limit_of(memory, count=1, per=10, kind=RateLimit):
@@ -49,7 +44,7 @@ def test_waiters_start_in_order_and_just_when_the_oldest_start_ends(virtual, mem
     times = [one.result() for one in calls]
 
     assert sorted(times) == times
-    assert all(59.99 < later - at < 60.02 for at, later in zip(times, times[2:], strict=False))
+    assert all(59.99 < later - at < 60.03 for at, later in zip(times, times[2:], strict=False))
     assert 0 == memory.steps["paths"]
     assert {"/rate/%line"} == {name for name, entry in memory.entries.items() if entry.token}
 
@@ -69,145 +64,227 @@ def test_there_is_room_after_retry_after_and_not_before(virtual, memory):
     assert [True, False] == [limit.try_acquire(), limit.try_acquire()]
 
 
-@pytest.mark.parametrize(("timeout", "most_s"), [(0, 2), (0.5, 2), (3, 3.2)])
-def test_a_call_behind_a_dead_waiter_is_refused_in_time(virtual, memory, timeout, most_s):
+def test_the_waiters_of_a_process_start_in_order_whatever_their_weight(virtual, memory):
+    order = []
+
+    async def call(number, weight):
+        await limit_of(memory, 10, 1, AsyncRateLimit).acquire(weight=weight)
+        order.append(number)
+
+    async def main():
+        await asyncio.gather(
+            *(call(number, weight) for number, weight in enumerate([6, 6, 1, 10, 1, 3, 9, 1]))
+        )
+
+    virtual.new_host().run(asyncio.run, main()).result()
+    assert list(range(8)) == order
+
+
+def test_a_lone_start_takes_a_read_and_a_write(virtual, memory):
+    limit = limit_of(memory, 100)
+    limit.acquire()
+    memory.steps.clear()
+    for _ in range(5):
+        limit.acquire()
+
+    assert {"read": 5, "put": 5} == memory.steps
+
+
+def test_the_record_stays_small(virtual, memory):
+    limit = limit_of(memory, 10**9, per=10)
+    memory.latency_s = 0.01
+    for _ in range(300):
+        limit.acquire(weight=5_000)
+
+    (stored,) = stored_records(memory).values()
+    assert len(stored.data) < 1_800
+
+
+def test_a_killed_waiter_holds_up_others_for_three_seconds_at_most(virtual, memory):
+    limit_of(memory).acquire()
+    began = virtual.now
+    dying = virtual.new_host()
+    dying.run(lambda: limit_of(memory).acquire())
+    virtual.sleep(9)
+    dying.kill()
+
+    assert start(virtual, memory).result() - began < 9 + 3 + 2
+
+
+def test_a_try_behind_a_dead_creator_of_the_record_is_refused_in_time(virtual, memory):
     dying = virtual.new_host()
     memory.before = once("write", dying.kill)
     dying.run(lambda: limit_of(memory).acquire())
-    virtual.sleep(1)
+    virtual.sleep(0.1)
     began = virtual.now
 
     with pytest.raises(RateLimitError) as raised:
-        limit_of(memory).acquire(timeout=timeout)
-    assert 1.5 < virtual.now - began <= most_s
-    assert (0, ["/rate: a caller ahead is slow, or has died"]) == (
-        raised.value.retry_after,
-        raised.value.__notes__,
-    )
+        limit_of(memory).acquire(timeout=0)
+    assert virtual.now - began < 5.3
+    assert 0 == raised.value.retry_after
+    assert ["/rate: a caller ahead is slow, or has died"] == raised.value.__notes__
     assert start(virtual, memory).result() - began < 11
 
 
-def test_a_try_does_not_wait_behind_a_crowd_that_moves(virtual, memory):
-    memory.latency_s = 0.02
-    crowd = [start(virtual, memory, 100, 600) for _ in range(40)]
-    virtual.sleep(1)
-    began = virtual.now
-
-    assert limit_of(memory, 100, 600).try_acquire() is False
-    assert virtual.now - began < 2 + 8 * memory.latency_s
-    assert max(one.result() for one in crowd) > began + 3
-    assert 40 == len(Reservation("/rate", client=memory.url_of()).holders())
-
-
-@pytest.mark.parametrize("step", ["take", "read", "write", "drop"])
+@pytest.mark.parametrize("step", ["take", "read", "write", "drop", "put"])
 def test_a_lost_answer_uses_one_start(virtual, memory, step):
-    limit, memory.after = limit_of(memory, 2), once(step, hang_up)
+    limit = limit_of(memory, 2)
+    memory.after = once(step, hang_up)
 
     assert [True, True, False] == [limit.try_acquire() for _ in range(3)]
 
 
-def test_a_try_whose_last_turn_has_written_is_not_refused(virtual, memory):
-    slow, trying = virtual.new_host(), virtual.new_host()
-    memory.before = once("write", lambda: slow.pause(0.1))
-    slow.run(lambda: limit_of(memory, 2, 600).acquire())
-    virtual.sleep(0.05)
-    memory.after = lambda kind: kind == "write" and virtual.host is trying and trying.cut(5.5)
+def test_a_slow_link_wastes_no_start(virtual, memory):
+    memory.latency_s = 0.4
+    limit = limit_of(memory, 5, per=12)
+    limit.acquire()
 
-    assert trying.run(lambda: limit_of(memory, 2, 600).try_acquire()).result() is True
+    assert [True] * 4 + [False] == [limit.try_acquire() for _ in range(5)]
 
 
-def test_a_waiter_outlasts_an_outage_and_a_try_does_not(virtual, memory):
+def test_a_waiter_outlasts_an_outage_and_a_try_does_not(virtual, memory, caplog):
     limit_of(memory).acquire()
-    waiter, began = start(virtual, memory), virtual.now
+    waiter = start(virtual, memory)
+    began = virtual.now
     virtual.sleep(1)
     memory.go_down(60)
 
-    with pytest.raises(ConnectionLostError):
+    with pytest.raises(ConnectionLostError) as raised:
         limit_of(memory).try_acquire()
-    assert 60 < waiter.result() - began < 75
+    assert raised.value.hosts
+    assert 60 < waiter.result() - began < 65
+    assert ["rate_limit.unreachable"] == events(caplog)
 
 
-@pytest.fixture
-def written(memory, monkeypatch):
-    """By the name of each call: for each of its records, the server's time of the last write in ms."""
+@pytest.mark.parametrize("down_after_s", [0.5, 19.9])
+@pytest.mark.parametrize("is_silent", [False, True], ids=["refused", "silent"])
+def test_an_outage_is_never_called_a_full_window(virtual, memory, down_after_s, is_silent):
+    limit_of(memory, per=600).acquire()
+    host = virtual.new_host()
+    waiter = host.run(lambda: limit_of(memory, per=600).acquire(timeout=20))
+    began = virtual.now
+    virtual.sleep(down_after_s)
+    (host.cut if is_silent else memory.go_down)(60)
 
-    def note(store):
-        for path, stored in store.entries["/rate/%line"].records.items():
-            found.setdefault(place_of(path, stored, 0).holder, {})[path] = stored.changed_ms
-
-    found = {}
-    monkeypatch.setattr(type(memory), "_note_changes", note)
-    for module in (rate_limit, rate_limit_async):
-        monkeypatch.setattr(module, "new_start", name_of_call.get)
-    return found
+    with pytest.raises(ConnectionLostError):
+        waiter.result()
+    assert 20 <= virtual.now - began < max(20.1, down_after_s + 5.3)
 
 
-@pytest.mark.parametrize("seed", range(SEED * SEEDS, (SEED + 1) * SEEDS))
-def test_no_window_has_more_than_count_starts(virtual, memory, written, seed):
-    draw, outcomes, end = random.Random(seed), {}, virtual.now + 60
-    count, per = draw.choice([1, 2, 5]), draw.choice([0.5, 2, 7])
-    memory.latency_s = draw.choice([0.001, 0.02])
+def test_a_hopeless_timeout_is_waited_out(virtual, memory):
+    limit = limit_of(memory, per=600)
+    limit.acquire()
+    began = virtual.now
 
-    def one_call():
-        name_of_call.set(name := new_start())
-        timeout, cancel_s = draw.choice([0, 0, 0.3, 3, 20]), draw.choice([None, None, 0.05, per])
-        outcomes[name] = "killed", None
-        try:
-            if cancel_s is None:
-                limit_of(memory, count, per).acquire(timeout=timeout)
-            else:
-                call = limit_of(memory, count, per, AsyncRateLimit).acquire(timeout=timeout)
-                asyncio.run(asyncio.wait_for(call, draw.uniform(0, cancel_s)))
-            outcome = "started"
-        except RateLimitError:
-            outcome = "refused"
-        except ConnectionLostError:
-            outcome = "failed"
-        except TimeoutError:
-            outcome = "cancelled"
-        outcomes[name] = outcome, memory.wall() * 1000
+    with pytest.raises(RateLimitError):
+        limit.acquire(timeout=5)
+    assert 5 <= virtual.now - began < 5.1
 
-    def work():
-        while virtual.now < end:
-            one_call()
-            virtual.sleep(draw.uniform(0, per))
 
-    def add_host():
-        host = virtual.new_host()
-        host.ahead_s = draw.choice([0, 1e6, -1e6])
-        workers[host] = host.run(work)
+def test_a_frozen_host_makes_no_burst(virtual, memory, caplog):
+    def call():
+        limit_of(memory, 2, 1).acquire()
+        return virtual.now, 1
 
-    def fault(kind):
-        host, chance = virtual.host, draw.random() / (4 if kind == "write" else 1)
-        if chance < 0.01:
-            hang_up()
-        elif chance < 0.012:
-            host.pause(draw.uniform(0, 15))
-        elif chance < 0.014:
-            host.cut(draw.uniform(0, 8))
-        elif chance < 0.016 and workers.pop(host, None):
-            add_host()
-            host.kill()
+    caplog.set_level(logging.INFO)
+    host = virtual.new_host()
+    calls = [host.run(call) for _ in range(12)]
+    virtual.sleep(0.8)
+    host.pause(9)
 
-    workers = {}
-    for _ in range(5):
-        add_host()
-    memory.before = memory.after = fault
-    virtual.sleep(end - virtual.now)
-    memory.before = memory.after = lambda kind: None
-    for worker in workers.values():
-        worker.result()
+    assert 2 == worst_window([call.result() for call in calls], 0.99)
+    assert "rate_limit.start_missed" in events(caplog)
 
-    # Each record counts, also that of a call which has not learned of it.
-    starts = sorted(at for records in written.values() for at in records.values())
-    assert all(later - at >= 1000 * per for at, later in zip(starts, starts[count:], strict=False))
-    assert Counter(outcome for outcome, _ in outcomes.values())["started"] > 1
-    for name, (outcome, ended_ms) in outcomes.items():
-        times = sorted(written.get(name, {}).values())
-        # A call writes again only if the answer to a write was away for a whole window.
-        assert all(later - at >= 1000 * per for at, later in pairwise(times))
-        if outcome == "started":
-            assert times
-            assert times[-1] <= ended_ms
-        elif outcome == "refused":
-            assert all(at + 1000 * per <= ended_ms for at in times)
+
+def test_a_pause_stops_the_waiters_of_other_hosts(virtual, memory, caplog):
+    def call():
+        limit_of(memory, 4, 1).acquire()
+        return virtual.now
+
+    caplog.set_level(logging.INFO)
+    host = virtual.new_host()
+    calls = [host.run(call) for _ in range(24)]
+    virtual.sleep(1.4)
+    paused_at = virtual.now
+    limit_of(memory).pause(7)
+
+    starts = [call.result() - paused_at for call in calls]
+    assert 7 <= min(at for at in starts if at > 0.55) < 7.2
+    assert ["rate_limit.paused"] == events(caplog)
+    assert all(map(is_rate_record, stored_records(memory)))
+
+
+def test_a_burst_of_pauses_shares_a_record(virtual, memory):
+    host = virtual.new_host()
+    for call in [host.run(lambda: limit_of(memory).pause(60)) for _ in range(30)]:
+        call.result()
+
+    assert 1 <= len(stored_records(memory)) <= 2
+
+
+class CountingEvent(threading.Event):
+    checks = 0
+
+    def is_set(self):
+        self.checks += 1
+        return super().is_set()
+
+
+@pytest.mark.parametrize("is_down", [False, True], ids=["up", "down"])
+def test_waiters_with_until_do_not_each_poll(virtual, memory, is_down):
+    stop = CountingEvent()
+
+    async def main():
+        limit = limit_of(memory, 1, 600, AsyncRateLimit)
+        await limit.acquire()
+        calls = asyncio.gather(*(limit.acquire(until=stop) for _ in range(1000)), return_exceptions=True)
+        await asyncio.sleep(1)
+        if is_down:
+            memory.go_down(60)
+        stop.checks = 0
+        await asyncio.sleep(5)
+        assert stop.checks <= 51
+        stop.set()
+        return await asyncio.wait_for(calls, 0.11)
+
+    errors = virtual.new_host().run(asyncio.run, main()).result()
+    assert {AcquireCancelledError} == set(map(type, errors))
+
+
+def test_waiters_go_on_when_a_program_cancels_all_other_tasks(virtual, memory):
+    async def main():
+        limit = limit_of(memory, 1, 1, AsyncRateLimit)
+        stop = asyncio.Event()
+        calls = [asyncio.create_task(limit.acquire(until=stop)) for _ in range(9)]
+        for wait_s in (0, 0.5):
+            await asyncio.sleep(wait_s)
+            for task in asyncio.all_tasks() - {asyncio.current_task(), *calls}:
+                task.cancel()
+        await asyncio.sleep(2)
+        stop.set()
+        return await asyncio.wait_for(asyncio.gather(*calls, return_exceptions=True), 0.11)
+
+    assert 3 == virtual.new_host().run(asyncio.run, main()).result().count(None)
+
+
+def test_a_caller_of_2_3_0_that_has_counted_adds_no_start_unseen(virtual, memory):
+    old_host = virtual.new_host()
+    memory.before = once("write", lambda: old_host.pause(1))
+    old_call = old_host.run(
+        lambda: Reservation("/rate", places=2, client=memory.url_of()).try_acquire(new_start(), ttl=60)
+    )
+    virtual.sleep(0.5)
+    limit = limit_of(memory, 2, 60)
+
+    assert [True, False] == [limit.try_acquire(), limit.try_acquire()]
+    assert old_call.result() is not None
+    assert {"main": 2} == used("/rate", memory.url_of())
+
+
+def test_a_clock_that_steps_back_frees_no_start(virtual, memory, monkeypatch):
+    limit = limit_of(memory, 5, 1)
+    Reservation("/rate", places=5, client=memory.url_of()).acquire(new_start(), ttl=1)
+    true_wall = memory.wall
+    monkeypatch.setattr(memory, "wall", lambda: true_wall() - 30)
+
+    assert 4 == sum(limit.try_acquire() for _ in range(20))

@@ -50,4 +50,4 @@ def test_what_a_store_keeps_levels_off(store, path):
             one.result(PATIENCE_S + STARTS)
         sizes.append(kept(store, parent(path)))
 
-    assert 0 < max(sizes) <= sizes[0] + COUNT + WAITERS, sizes
+    assert 0 < max(sizes) <= sizes[0] + 2, sizes

@@ -252,11 +252,11 @@ RUNS = {
         "kills, pauses, lost answers and restarts under a reservation, on an ensemble, Redis and PostgreSQL",
     ),
     "rate-faults": Run(
-        "tests/recipes/rate_limit/test_in_virtual_time.py::test_no_window_has_more_than_count_starts",
+        "tests/recipes/rate_limit/test_random_faults.py",
         "ZKCOORD_RATE_SEEDS",
         500,
         1_000,
-        "seeds of a rate limit in virtual time, with lost answers, kills and cancellations",
+        "seeds of a rate limit in virtual time, with late and lost writes, kills, sweeps and clock steps",
     ),
     "rate-soak": Run(
         "tests/recipes/rate_limit/test_soak.py",

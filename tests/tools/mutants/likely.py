@@ -19,6 +19,8 @@ _EDITS = "tests/recipes/jobs/test_schedule_edits.py"
 _DJANGO = "tests/stores/sql/test_django_keeping.py"
 _PLACES = "tests/recipes/reservation/test_places.py"
 _PLACES_IN_ATOMIC = "tests/recipes/reservation/test_in_atomic.py"
+_RATE_FAULTS = "tests/recipes/rate_limit/test_random_faults.py"
+_RATE_TURNS = "tests/recipes/rate_limit/test_turns.py"
 _RATE_IN_TIME = "tests/recipes/rate_limit/test_in_virtual_time.py"
 _PLACES_IN_TIME = "tests/recipes/reservation/test_in_virtual_time.py"
 _SQLALCHEMY = "tests/stores/sql/test_session_keeping.py"
@@ -172,11 +174,39 @@ ELSEWHERE = {
     "django: a block commits after a loss": (_DJANGO, "loss_before_the_commit and sqlite"),
     "django: a loss outlasts the rollback of its savepoint": (_DJANGO, "tried_again and sqlite"),
     "django: half of a semaphore is kept": (_DJANGO, "no_room and Zk"),
-    "rate: a start ends early": (_RATE_IN_TIME, "no_window"),
-    "rate: the rate that fits is rounded up": ("tests/recipes/rate_limit/test_rate_limit.py", "equal_rate"),
-    "rate: a try waits while the line moves": (_RATE_IN_TIME, "crowd_that_moves"),
-    "rate: the first waiter wakes late": (_RATE_IN_TIME, "just_when"),
-    "rate: a waiter locks its name": ("tests/recipes/rate_limit/test_soak.py", "redis"),
+    "rate: a start ends early": (_RATE_IN_TIME, "just_when"),
+    "rate: a merged row has its earliest time": (_RATE_FAULTS, "merged_rows"),
+    "rate: rows are not merged": (_RATE_IN_TIME, "stays_small"),
+    "rate: new starts count from the read": (_RATE_FAULTS, "merged_rows"),
+    "rate: the record ends before its starts": (_RATE_IN_TIME, "just_when"),
+    "rate: other records supply the time": (_RATE_IN_TIME, "steps_back"),
+    "rate: starts of 2.3.0 do not count": (
+        "tests/recipes/rate_limit/test_rate_limit.py",
+        "2_3_0 and threads-memory",
+    ),
+    "rate: 2.3.0 starts beside the record": (
+        "tests/recipes/rate_limit/test_rate_limit.py",
+        "2_3_0 and threads-memory",
+    ),
+    "rate: a negative weight is read": ("tests/recipes/rate_limit/test_record.py", "no_writer_stores"),
+    "rate: a claim never expires": ("tests/recipes/rate_limit/test_record.py", "is_read"),
+    "rate: only the main window counts": (
+        "tests/recipes/rate_limit/test_rate_limit.py",
+        "every_window and threads-memory",
+    ),
+    "rate: claims are ignored": (_RATE_TURNS, "same_numbers"),
+    "rate: a process that starts keeps its position": (_RATE_TURNS, "no_process_starves"),
+    "rate: a turn has no limit": (_RATE_TURNS, "similar_shares"),
+    "rate: a claim keeps room in every window": (_RATE_TURNS, "long_window"),
+    "rate: starts are booked far ahead": (_RATE_IN_TIME, "pause_stops"),
+    "rate: slow planning moves only some starts": (_RATE_FAULTS, "merged_rows"),
+    "rate: a late call starts all the same": (_RATE_IN_TIME, "frozen_host"),
+    "rate: a cancelled call wastes its booking": (_RATE_TURNS, "overload"),
+    "rate: a timeout needs no new round": (_RATE_IN_TIME, "hopeless"),
+    "rate: a slow writer never requests quiet": (_RATE_TURNS, "far_host"),
+    "rate: an outage ends a wait": (_RATE_IN_TIME, "outlasts"),
+    "rate: each pause has a record": (_RATE_IN_TIME, "burst_of_pauses"),
+    "rate: an event is polled for each call": (_RATE_IN_TIME, "each_poll"),
     "rate: why advises unreserve": ("tests/recipes/rate_limit/test_commands.py", "sums_up and redis"),
     "reservation: a refusal does not look for its own place": (_PLACES_IN_TIME, "last_turn"),
     "reservation: only the caller's limit counts": (_PLACES, "smallest_number and threads-memory"),

@@ -1,4 +1,4 @@
-"""The checks of the arguments of a reservation, and the limits that it shares with a rate limit."""
+"""The checks of the arguments of a reservation."""
 
 from datetime import timedelta
 from math import ceil

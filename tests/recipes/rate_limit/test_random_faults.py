@@ -1,0 +1,229 @@
+"""No window exceeds its count, whatever goes wrong. In virtual time; the long run ``rate-faults`` has more seeds."""
+
+import asyncio
+import json
+import os
+import random
+import threading
+from collections import Counter, defaultdict
+from contextlib import suppress
+
+import pytest
+
+from tests.recipes.rate_limit.conftest import worst_window
+from tests.recipes.reservation.test_in_virtual_time import hang_up
+from tests.support.samples.seeds import SEED
+from zkcoord import AcquireCancelledError, ConnectionLostError
+from zkcoord._lock.records import Stored
+from zkcoord._lock.reserved import Survey
+from zkcoord._runtime.deadline import Deadline
+from zkcoord._stores.choose import places_for
+from zkcoord.recipes import AsyncRateLimit, RateLimit, RateLimitError, Window
+from zkcoord.recipes._rate_limit.record import RATE_RECORD, Need, Snapshot, WindowRule, is_rate_record
+from zkcoord.recipes._rate_limit.rule import Plan
+
+pytestmark = pytest.mark.filterwarnings(  # of hosts that were killed
+    "ignore:coroutine .* was never awaited", "ignore:Exception ignored while finalizing coroutine"
+)
+
+SEEDS = int(os.environ.get("ZKCOORD_RATE_SEEDS", "10"))
+each_seed = pytest.mark.parametrize("seed", range(SEED * SEEDS, (SEED + 1) * SEEDS))
+
+#: A call may return this many seconds after its stored start: the lateness that it allows, doubled once.
+LATE_S = 0.55
+
+
+class Fleet:
+    """Hosts with three callers each, a host that sweeps, and the faults. All times are true ones, not the server's."""
+
+    def __init__(self, virtual, memory, monkeypatch, seed):
+        self.virtual = virtual
+        self.memory = memory
+        self.random = random.Random(seed)
+        self.windows = {
+            "main": Window(self.random.choice([1, 3, 20]), per=self.random.choice([0.2, 2, 7])),
+            "tokens": Window(1_000_000, per=self.random.choice([1, 5])),
+        }
+        self.booked = defaultdict(
+            list
+        )  # by window: the time and weight of each start that any write has stored
+        self.started = defaultdict(list)  # the same for the calls that have returned
+        self.outcomes = Counter()
+        self._began = virtual.now
+        self._callers_by_host = {}
+        self._versions = set()
+        self._late_writers = set()
+        self._stepped_back_s = 0
+
+        true_wall = memory.wall
+        plan_call = Plan.book
+        self._plain_travel = memory._travel
+
+        def plan_slowly(*arguments, **options):
+            virtual.sleep(self.random.choice([0, 0, 0.03]))  # as with a crowd
+            return plan_call(*arguments, **options)
+
+        memory.latency_s = self.random.choice([0.001, 0.02])
+        monkeypatch.setattr(memory, "wall", lambda: true_wall() - self._stepped_back_s)
+        monkeypatch.setattr(memory, "_note_changes", self._record_write)
+        monkeypatch.setattr(memory, "_travel", self._travel)
+        monkeypatch.setattr(Plan, "book", plan_slowly)
+
+    def run(self):
+        for _ in range(4):
+            self._add_host()
+        sweeper = self.virtual.new_host().run(self._sweep)
+        self.memory.before = self._before_request
+        self.memory.after = self._after_request
+        while self._is_running():
+            self.virtual.sleep(1)
+            self._harm(self.random.choice(list(self._callers_by_host)), self.random.random() / 20)
+            if self.random.random() < 0.03:
+                self._stepped_back_s += self.random.choice([0.1, 2, 10])
+        self.memory.before = self.memory.after = lambda kind: None
+        sweeper.result()
+        for callers in self._callers_by_host.values():
+            for caller in callers:
+                caller.result()
+
+    def _is_running(self):
+        return self.virtual.now < self._began + 60
+
+    def _add_host(self):
+        host = self.virtual.new_host()
+        host.ahead_s = self.random.choice([0, 1e6, -1e6])
+        self._callers_by_host[host] = [host.run(self._keep_calling) for _ in range(3)]
+
+    def _keep_calling(self):
+        while self._is_running():
+            try:
+                self._call()
+            except (RateLimitError, ConnectionLostError, AcquireCancelledError, TimeoutError) as error:
+                self.outcomes[type(error).__name__] += 1
+            self.virtual.sleep(self.random.uniform(0, 1))
+            if 20 < self.virtual.now - self._began < 40:  # a lull, in which the record expires
+                self.virtual.sleep_until(self._began + self.random.uniform(39, 41))
+
+    def _call(self):
+        tokens = self.random.choice([1, 50_000, 700_000])
+        options = {"weight": {"tokens": tokens}, "timeout": self.random.choice([0, 0.3, 3, 8])}
+        way = self.random.choice(["plain", "plain", "cancelled", "stopped"])
+        if self.random.random() < 0.01:
+            self._limit(RateLimit).pause(self.random.uniform(0, 3))
+            return
+        if way == "cancelled":
+            cancel_s = self.random.uniform(0, self.random.choice([0.05, 3]))
+            asyncio.run(asyncio.wait_for(self._acquire_in_task(tokens, options), cancel_s))
+            return
+        stop = threading.Event()
+        if way == "stopped":
+            self.virtual.host.run(self._set_later, stop)
+        self._limit(RateLimit).acquire(**options, until=stop)
+        self._record_start(tokens)
+
+    async def _acquire_in_task(self, tokens, options):
+        await self._limit(AsyncRateLimit).acquire(**options)
+        self._record_start(tokens)
+
+    def _limit(self, kind):
+        main = self.windows["main"]
+        also = {"tokens": self.windows["tokens"]}
+        return kind("/rate", main.count, per=main.per, also=also, client=self.memory.url_of())
+
+    def _set_later(self, event):
+        self.virtual.sleep(self.random.uniform(0, 2))
+        event.set()
+
+    def _record_start(self, tokens):
+        self.started["main"].append((self.virtual.now, 1))
+        self.started["tokens"].append((self.virtual.now, tokens))
+        self.outcomes["started"] += 1
+
+    def _record_write(self):
+        for path, stored in self.memory.entries["/rate/%line"].records.items():
+            if is_rate_record(path) and stored.version not in self._versions:
+                self._versions.add(stored.version)
+                for name, _, starts in json.loads(stored.data)["new"]:
+                    self.booked[name] += [
+                        (self.virtual.now + delay_ms / 1000, weight) for delay_ms, weight in starts
+                    ]
+
+    def _sweep(self):
+        store = places_for(self.memory.url_of(), "/rate")
+        while self._is_running():
+            with suppress(ConnectionLostError):
+                for path, stored in store.survey("renew", Deadline(5)).expired().items():
+                    self.virtual.sleep(self.random.choice([0, 3]))
+                    store.remove(path, stored, Deadline(5))
+            self.virtual.sleep(1)
+
+    def _before_request(self, kind):
+        if kind == "put" and self.random.random() < 0.02:
+            self._late_writers.add(self.virtual.me)
+        else:
+            self._after_request(kind)
+
+    def _after_request(self, kind):
+        chance = self.random.random() / (4 if kind == "put" else 1)
+        if 0.01 < chance < 0.02:
+            hang_up()
+        self._harm(self.virtual.host, chance)
+
+    def _travel(self, connection):
+        """A late write also arrives if its sender has given up."""
+        if self.virtual.me in self._late_writers:
+            self._late_writers.remove(self.virtual.me)
+            self.virtual.sleep(self.random.choice([0.3, 2, 12]))
+        else:
+            self._plain_travel(connection)
+
+    def _harm(self, host, chance):
+        if chance < 0.004:
+            host.pause(self.random.uniform(0, 8))
+        elif chance < 0.006:
+            host.cut(self.random.uniform(0, 8))
+        elif chance < 0.009 and self._callers_by_host.pop(host, None):
+            self._add_host()
+            host.kill()
+
+
+@pytest.mark.slow
+@each_seed
+def test_no_window_has_more_than_its_count(virtual, memory, monkeypatch, seed):
+    fleet = Fleet(virtual, memory, monkeypatch, seed)
+    fleet.run()
+
+    assert fleet.outcomes["started"] > 1
+    for name, window in fleet.windows.items():
+        booked = fleet.booked[name]
+        started = fleet.started[name]
+        assert (
+            worst_window(booked, window.per - 0.002) <= window.count
+        )  # the server counts whole milliseconds
+        assert worst_window(started, window.per - LATE_S) <= window.count
+        assert sum(weight for _, weight in started) <= sum(weight for _, weight in booked)
+
+
+@each_seed
+def test_merged_rows_and_slow_planning_keep_the_rule(seed):
+    draw = random.Random(seed)
+    window = WindowRule("main", 200, draw.choice([100, 1000]))
+    path = f"/rate{RATE_RECORD}1"
+    now_ms = 10**12
+    records = {}
+    starts = []
+    for version in range(300):
+        plan = Plan(Snapshot(Survey(records, now_ms)), draw.choice("abc"), None)
+        weights = [draw.randint(1, 60) for _ in range(draw.randrange(9))]
+        delays_ms = [plan.book((Need(window, weight),), latest_ms=499) for weight in weights]
+        planning_ms = draw.randrange(30)
+        moved_ms = plan.advance(planning_ms)
+        now_ms += planning_ms + draw.randrange(4)
+        if data := plan.data():
+            records = {path: Stored(data, version, now_ms)}
+        for delay_ms, weight in zip(delays_ms, weights, strict=True):
+            if delay_ms is not None:
+                starts.append((now_ms + delay_ms - moved_ms, weight))
+        now_ms += draw.randrange(20)
+
+    assert 190 < worst_window(starts, window.per_ms) <= 200

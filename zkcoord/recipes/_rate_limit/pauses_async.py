@@ -1,0 +1,46 @@
+"""Writes the pause of ``RateLimit.pause``. It is a record as that of ``zkcoord pause``, so ``resume`` ends it, too."""
+
+import os
+from math import ceil
+
+from zkcoord import ConnectionLostError
+from zkcoord._lock.reserved import PAUSE
+from zkcoord._lock.store_async import AsyncPlaceStore
+from zkcoord._runtime import clock
+from zkcoord._runtime.deadline import Deadline
+from zkcoord._runtime.log import get_logger
+from zkcoord._stores.zookeeper.znodes.waits_async import wait_out_async
+from zkcoord.recipes._reservation.places import encode, new_start, starter_of
+
+_log = get_logger("recipes.rate_limit")
+
+#: A pause ends at a multiple of this many milliseconds.
+_STEP_MS = 100
+
+#: Tells this process from one with the same id on another host.
+_PROCESS_TAG = os.urandom(6).hex()
+
+
+async def write_pause_async(store: AsyncPlaceStore, path: str, length_s: float, deadline: Deadline) -> None:
+    """
+    Pause the rate limit at `path`.
+
+    A vendor refuses many calls at once, and each of them pauses. So the record is named by its process and its end, and
+    those calls share it.
+    """
+    now_ms = clock.now() * 1000
+    end_ms = ceil((now_ms + length_s * 1000) / _STEP_MS) * _STEP_MS
+    ttl_ms = max(1, ceil(end_ms - now_ms))  # 0 would be for ever
+    record_path = f"{path}{PAUSE}{_PROCESS_TAG}-{os.getpid()}-{end_ms}"
+    data = encode(record_path, ttl_ms, starter_of(new_start()) or "", token=0, places=0)
+    tries = 0
+    while True:
+        try:
+            await store.survey("take", deadline)  # it refuses a path that has another use
+            is_new = await store.put(record_path, None, data, deadline)
+            break
+        except ConnectionLostError as error:
+            tries += 1
+            await wait_out_async(error, tries, timeout=deadline)
+    if is_new:
+        _log.info("rate_limit.paused", path=path, seconds=length_s)

@@ -1,0 +1,284 @@
+"""
+The stored form of a rate limit at PATH. No I/O.
+
+All its records have the outer fields of a reservation's, so sweeps and ``zkcoord gc`` know when they expire:
+
+- ``PATH/%place-rate-TOKEN`` is the *rate record*. It has the recent starts of each window, and the claims of processes
+  that wait. To a reservation it is a place that allows no other, so release 2.3.0 starts nothing while it lives.
+- ``PATH/%place-TOKEN`` is one start of release 2.3.0.
+- ``PATH/%pause-ID`` is a pause.
+- ``PATH/%place-quiet-ID`` is a *quiet request*: a slow writer asks the others not to write until it expires.
+
+The rate record's own fields are these. Times are in milliseconds, by the server's clock.
+
+- ``read_ms``: when the writer read the previous version.
+- ``old``: ``[name, per_ms, [[time, weight], …]]`` for the starts of that version. Times count from ``read_ms``.
+- ``new``: the same for the starts that this write has booked. Their times count from the write, which the server dates.
+  So a write that arrives late moves its starts along with it.
+- ``windows``: ``[name, count, per_ms]`` as the last caller of each window gave them. Only operators need that.
+- ``claims``: ``[owner, since, expiry, [[name, count, per_ms, weight], …]]``, with times since 1970.
+"""
+
+import re
+from collections import Counter, defaultdict
+from collections.abc import Iterable
+from typing import Any, NamedTuple
+
+from zkcoord import QueueConflictError
+from zkcoord._lock.records import Stored
+from zkcoord._lock.reserved import PLACE, Survey, has_ended
+from zkcoord._stores.zookeeper.znodes.values import Record
+from zkcoord.errors import shell_command
+from zkcoord.recipes._reservation.places import Place, encode, living, new_start
+
+#: How the name of the rate record begins.
+RATE_RECORD = f"{PLACE}rate-"
+
+#: How the name of a quiet request begins.
+QUIET_REQUEST = f"{PLACE}quiet-"
+
+#: The name of the window that has a rate limit's own `count` and `per`.
+MAIN = "main"
+
+#: What the name of a window consists of.
+WINDOW_NAME = re.compile(r"[\w-]{1,32}", re.ASCII)
+
+#: The largest count, which any reader of JSON still reads exactly.
+MAX_COUNT = 2**53
+
+#: A claim expires after this many milliseconds, unless its process writes it again.
+CLAIM_MS = 3_000
+
+#: Starts within such a fraction of a window share one row. That bounds the record, whatever the count.
+_ROWS_PER_WINDOW = 100
+
+#: No stored time or duration is larger. It is over a thousand years.
+_MAX_MS = 2**45
+
+
+class WindowRule(NamedTuple):
+    """The numbers that a caller obeys in the window of this name. Callers need not agree on them."""
+
+    name: str
+    allowed: int
+    per_ms: int
+
+
+class Need(NamedTuple):
+    """The weight that a start has in one window."""
+
+    window: WindowRule
+    weight: int
+
+
+class Row(NamedTuple):
+    """One or more starts in a window. They are kept for `per_ms`, as their caller gave it."""
+
+    name: str
+    per_ms: int
+    at_ms: int  # from the time of the snapshot
+    weight: int
+
+
+class Claim(NamedTuple):
+    """What a process needs for its next start, and since when it waits. Times count from 1970."""
+
+    owner: str
+    since_ms: int
+    expires_ms: int
+    needs: tuple[Need, ...]
+
+
+def is_rate_record(path: str) -> bool:
+    return path.startswith(RATE_RECORD, path.rfind("/"))
+
+
+def is_quiet_request(path: str) -> bool:
+    return path.startswith(QUIET_REQUEST, path.rfind("/"))
+
+
+class Snapshot:
+    """
+    All that one read of a rate limit's records has found, without what has expired.
+
+    Attributes:
+        path: of the rate record; empty if there is none.
+        stored: the rate record, also if it has expired.
+        now_ms: the server's time of the read.
+        rows: the starts in the rate record.
+        windows: the numbers of the last callers, by name.
+        old_starts: the starts of release 2.3.0.
+        pause: the pause that ends last.
+        quiet_request: the oldest one.
+
+    Raises:
+        QueueConflictError: a record is damaged, or a newer release has written it.
+    """
+
+    def __init__(self, survey: Survey) -> None:
+        self.path = next(filter(is_rate_record, survey.records), "")
+        self.stored = survey.records.get(self.path)
+        self.now_ms = survey.now_ms
+        self.rows: list[Row] = []
+        self.windows: dict[str, WindowRule] = {}
+        self.claims: list[Claim] = []
+        if self.stored is not None:
+            # The times of other records must not count: after the server's clock has stepped back, they would end each
+            # new start at once.
+            self.now_ms = max(survey.now_ms, self.stored.changed_ms)
+            if not has_ended(self.stored, self.now_ms):
+                self._decode(self.stored)
+
+        other_records = {path: stored for path, stored in survey.records.items() if path != self.path}
+        self.old_starts: list[Place] = []
+        pauses: list[Place] = []
+        quiet_requests: list[Place] = []
+        for place in living(Survey(other_records, self.now_ms)):
+            if place.is_pause:
+                pauses.append(place)
+            elif is_quiet_request(place.path):
+                quiet_requests.append(place)
+            else:
+                self.old_starts.append(place)
+        self.pause = max(pauses, key=lambda pause: pause.remaining or float("inf"), default=None)
+        self.quiet_request = quiet_requests[0] if quiet_requests else None
+
+    def all_rows(self) -> list[Row]:
+        """Return the starts of all releases, oldest first."""
+        rows = list(self.rows)
+        for start in self.old_starts:
+            rows.append(Row(MAIN, start.ttl_ms, start.taken_ms - self.now_ms, 1))
+        return sorted(rows, key=lambda row: row.at_ms)
+
+    def encode(self, new_rows: list[Row], claims: list[Claim], windows: Iterable[WindowRule]) -> bytes:
+        """Return the next version of the rate record. The times of `new_rows` count from its write."""
+        rows = self.rows + new_rows
+        ttl_ms = max([CLAIM_MS, *(row.at_ms + row.per_ms for row in rows)])
+        names_in_use = {row.name for row in rows}
+        last_windows = {name: window for name, window in self.windows.items() if name in names_in_use}
+        last_windows.update((window.name, window) for window in windows)
+        return encode(
+            self.path,
+            ttl_ms,
+            new_start(),
+            token=1,
+            places=1,
+            read_ms=self.now_ms,
+            old=_encode_rows(self.rows),
+            new=_encode_rows(new_rows),
+            windows=list(last_windows.values()),
+            claims=[_encode_claim(claim) for claim in claims],
+        )
+
+    def _decode(self, stored: Stored) -> None:
+        outer_form = Record(self.path, "reservation", ttl_ms=int, holder=str, token=int, places=int)
+        try:
+            fields = outer_form.decode(stored.data or b"empty") or {}
+        except QueueConflictError:
+            if outer_form.is_newer(stored.data):
+                raise
+            raise _damaged(self.path, None) from None
+        try:
+            self._decode_fields(fields, stored.changed_ms)
+        except KeyError, TypeError, ValueError:
+            raise _damaged(self.path, fields["holder"]) from None
+
+    def _decode_fields(self, fields: dict[str, Any], written_ms: int) -> None:
+        ttl_ms = _integer(fields["ttl_ms"], 1, _MAX_MS)
+        read_ms = _integer(fields["read_ms"], 0, _MAX_MS)
+        _integer(fields["places"], 1, 1)
+
+        rows = []
+        for field, base_ms in (("old", read_ms), ("new", written_ms)):
+            for name, per_ms, starts in _list(fields[field]):
+                _name(name)
+                _integer(per_ms, 1, _MAX_MS)
+                earliest_ms = 0 if field == "new" else 1 - per_ms
+                for at_ms, weight in _list(starts):
+                    _integer(at_ms, earliest_ms, ttl_ms - per_ms)  # the record outlives its starts
+                    _integer(weight, 1, 2**63)
+                    rows.append(Row(name, per_ms, base_ms + at_ms - self.now_ms, weight))
+        self.rows = _merge_rows(rows, self.now_ms)
+
+        for numbers in _list(fields["windows"]):
+            window = _decode_window(*_list(numbers))
+            self.windows[window.name] = window
+
+        for values in _list(fields["claims"]):
+            claim = _decode_claim(*_list(values))
+            # A later expiry is from before the server's clock stepped back.
+            if self.now_ms < claim.expires_ms <= self.now_ms + CLAIM_MS:
+                self.claims.append(claim)
+
+
+def _merge_rows(rows: list[Row], now_ms: int) -> list[Row]:
+    """
+    Drop the starts that have left their window, and merge close ones at their latest time.
+
+    A start that moves later only counts for longer. The intervals are fixed, so that no row keeps moving.
+    """
+    row_by_interval: dict[tuple[str, int, int], Row] = {}
+    for row in rows:
+        if row.at_ms + row.per_ms <= 0:
+            continue
+        interval = (row.name, row.per_ms, (now_ms + row.at_ms) * _ROWS_PER_WINDOW // row.per_ms)
+        if other := row_by_interval.get(interval):
+            row = Row(row.name, row.per_ms, max(row.at_ms, other.at_ms), row.weight + other.weight)
+        row_by_interval[interval] = row
+    return list(row_by_interval.values())
+
+
+def _encode_rows(rows: list[Row]) -> list[object]:
+    weights: defaultdict[tuple[str, int], Counter[int]] = defaultdict(Counter)
+    for row in rows:
+        weights[row.name, row.per_ms][row.at_ms] += row.weight
+    return [(name, per_ms, list(by_time.items())) for (name, per_ms), by_time in weights.items()]
+
+
+def _encode_claim(claim: Claim) -> object:
+    needs = [(*need.window, need.weight) for need in claim.needs]
+    return claim.owner, claim.since_ms, claim.expires_ms, needs
+
+
+def _decode_claim(owner: object, since_ms: object, expires_ms: object, stored_needs: object) -> Claim:
+    needs = []
+    for name, count, per_ms, weight in _list(stored_needs):
+        window = _decode_window(name, count, per_ms)
+        needs.append(Need(window, _integer(weight, 1, window.allowed)))
+    return Claim(_name(owner), _integer(since_ms, 0, _MAX_MS), _integer(expires_ms, 0, _MAX_MS), tuple(needs))
+
+
+def _decode_window(name: object, count: object, per_ms: object) -> WindowRule:
+    return WindowRule(_name(name), _integer(count, 1, MAX_COUNT), _integer(per_ms, 1, _MAX_MS))
+
+
+def _integer(value: object, lowest: int, highest: int) -> int:
+    if type(value) is not int or not lowest <= value <= highest:
+        raise ValueError(value)
+    return value
+
+
+def _name(value: object) -> str:
+    if not isinstance(value, str) or not WINDOW_NAME.fullmatch(value):
+        raise ValueError(value)
+    return value
+
+
+def _list(value: object) -> list[Any]:
+    if not isinstance(value, list):
+        raise TypeError(value)
+    return value
+
+
+def _damaged(record_path: str, holder: str | None) -> QueueConflictError:
+    """Return the error for a damaged rate record. ``unreserve`` needs its `holder`, and its other outer fields."""
+    path = record_path.rpartition("/")[0]
+    if holder is None:
+        remedy = f"delete {record_path} from the store"
+    else:
+        remedy = f"run {shell_command(['zkcoord', 'unreserve', path, holder])}"
+    error = QueueConflictError(path, (), f"the damaged record {record_path}")
+    error.args = (
+        f"the record of this rate limit is damaged: {remedy}, or choose another path; either forgets the recent starts",
+    )
+    return error

@@ -1,0 +1,247 @@
+"""
+The rule of a rate limit: when a call may start. No I/O. Times are milliseconds from the read of the record.
+
+**Room.** A start needs room in each of its windows. All starts count that are not yet `per` old at its time, also those
+that are booked for later. Each booking is a compare-and-set of the one record. So of the starts in any window, the one
+that was written last has counted all others, and no window exceeds its count.
+
+**Turns.** The calls of a process start in order. A process whose next call must wait writes a *claim* for that call's
+weight. Every process leaves room for the claims that are older than its own, and a process that books a start goes to
+the back. In one turn, it books at most an equal share of a window, or one call. No count depends on the claims.
+"""
+
+from bisect import bisect_left
+from collections import Counter, defaultdict
+from math import ceil, inf
+from typing import NamedTuple
+
+from zkcoord.recipes._rate_limit.record import CLAIM_MS, Claim, Need, Row, Snapshot, WindowRule
+
+#: How far ahead a start is booked. More would save requests, but delay a pause, and waste more when a process dies.
+_AHEAD_MS = 500
+
+#: A process reads again this long before its next call has room.
+_LEAD_MS = 300
+
+#: It reads this much later for each claim ahead of its own, so that processes do not all write at the same moment.
+_STAGGER_MS = 10
+
+#: In a full window, the turns of processes start this far apart, if half the even pace allows that. Callers that start
+#: together come back together, and all but one would lose the race for the write.
+_APART_MS = 20
+
+#: The longest time between two reads while a call waits: a claim must not expire, and a pause can be ended.
+MAX_READ_GAP_MS = CLAIM_MS - 1_000
+
+#: The record keeps this many claims, the oldest. Other processes remember since when they wait, and only read.
+_MAX_CLAIMS = 16
+
+#: A claim has at most this many needs. Only calls with different numbers add up to more than the windows of one.
+_MAX_CLAIMED_NEEDS = 18
+
+type Needs = tuple[Need, ...]
+
+
+class Refusal(NamedTuple):
+    """Why a call cannot start now, and when there is room for it, if no other waiter counts. `inf` = unknown."""
+
+    reason: str
+    room_ms: float
+
+
+class _Starts:
+    """The starts of one window in the order of time, with the running sum of their weights."""
+
+    def __init__(self) -> None:
+        self._times = [-inf]
+        self._sums = [0]
+
+    @property
+    def last_ms(self) -> float:
+        return self._times[-1]
+
+    def add(self, at_ms: float, weight: int) -> None:
+        self._times.append(max(at_ms, self.last_ms))
+        self._sums.append(self._sums[-1] + weight)
+
+    def room_ms(self, window: WindowRule, weight: int) -> float:
+        """Return when this weight fits. For more than the count, return the earliest that its last part could start."""
+        whole_windows, rest = divmod(weight - 1, window.allowed)
+        excess = self._sums[-1] + rest + 1 - window.allowed
+        last_to_leave_ms = self._times[bisect_left(self._sums, excess)]
+        return max(0, last_to_leave_ms + window.per_ms) + whole_windows * window.per_ms
+
+
+class Plan:
+    """
+    What the process `owner` adds to a snapshot in one turn. Pass its calls to `book` in their order.
+
+    Args:
+        waiting_since_ms: that attribute of its last plan.
+
+    Attributes:
+        waiting_since_ms: the server's time since which the process has had no start; None if no call waits for one.
+        queued_windows: the windows of each call that waits at the head. Later calls with the same stay behind it.
+        longest_wait_ms: of the calls that are booked, or wait at the head.
+        next_read_ms: when to plan again, if no call comes or goes.
+    """
+
+    def __init__(self, snapshot: Snapshot, owner: str, waiting_since_ms: int | None) -> None:
+        self.waiting_since_ms: int | None = None
+        self.queued_windows: set[tuple[WindowRule, ...]] = set()
+        self.longest_wait_ms = 0.0
+        self.next_read_ms: float = MAX_READ_GAP_MS
+        self._snapshot = snapshot
+        self._owner = owner
+        self._since_ms = min(waiting_since_ms or snapshot.now_ms, snapshot.now_ms)
+        self._stored_claim = next((claim for claim in snapshot.claims if claim.owner == owner), None)
+        self._other_claims = [claim for claim in snapshot.claims if claim.owner != owner]
+        self._claims_ahead = [claim for claim in self._other_claims if _rank(claim) < (self._since_ms, owner)]
+        self._pause_ms = (snapshot.pause.remaining or inf) * 1000 if snapshot.pause else 0.0
+
+        self._starts: defaultdict[str, _Starts] = defaultdict(_Starts)
+        for row in snapshot.all_rows():
+            self._starts[row.name].add(row.at_ms, row.weight)
+
+        self._new_rows: list[Row] = []
+        self._booked_weights: Counter[WindowRule] = Counter()
+        self._last_booked_ms = 0.0
+        self._own_needs: list[Need] = []
+        self._weights_ahead = _claimed_weights(self._claims_ahead)
+
+    def book(self, needs: Needs, latest_ms: float) -> int | None:
+        """
+        Book a start and return its time, if the call has room soon and it is its turn.
+
+        Otherwise return None. The call then keeps its position, unless it cannot start by `latest_ms`.
+        """
+        windows = tuple(need.window for need in needs)
+        if windows in self.queued_windows:
+            return None
+
+        fullest = max(needs, key=self._room_ms)
+        start_ms = max(self._room_ms(fullest), self._pause_ms, self._last_booked_ms)
+        if start_ms > latest_ms:
+            return None
+        if start_ms > 0 and not self._new_rows:
+            start_ms = max(start_ms, min(self._apart_ms(fullest), latest_ms, _AHEAD_MS))
+        self.longest_wait_ms = max(self.longest_wait_ms, start_ms)
+
+        fits = all(self._weights_ahead[window] + weight <= window.allowed for window, weight in needs)
+        # A call that cannot wait for another turn gets what is free.
+        is_in_turn = latest_ms < _AHEAD_MS or self._is_within_share(needs)
+        if start_ms <= _AHEAD_MS and fits and is_in_turn:
+            return self._add_start(needs, ceil(start_ms))
+        if latest_ms > 0:
+            self.queued_windows.add(windows)
+            self._queue(needs, fullest, start_ms)
+        return None
+
+    def refusal(self, needs: Needs) -> Refusal:
+        """Explain why `book` has returned None."""
+        room_by_name = {
+            window.name: self._starts[window.name].room_ms(window, weight) for window, weight in needs
+        }
+        fullest_name = max(room_by_name, key=room_by_name.__getitem__)
+        room_ms = room_by_name[fullest_name]
+        if self._snapshot.pause is not None:
+            return Refusal(self._snapshot.pause.text(), max(room_ms, self._pause_ms))
+        if room_ms == 0:
+            return Refusal("other callers have waited longer", 0)
+        if len(needs) == 1:
+            return Refusal("the window is full", room_ms)
+        return Refusal(f"the window {fullest_name!r} is full", room_ms)
+
+    def advance(self, passed_ms: int) -> int:
+        """
+        Move all booked starts earlier by a time that has passed since the read. Return by how much they have moved.
+
+        They are stored as delays from the write, so the time for planning a crowd would delay each batch. All must move
+        alike: a start that stopped at 0 would come too close to later ones.
+        """
+        moved_ms = min([passed_ms, *(row.at_ms for row in self._new_rows)])
+        self._new_rows = [row._replace(at_ms=row.at_ms - moved_ms) for row in self._new_rows]
+        return moved_ms
+
+    def data(self) -> bytes | None:
+        """Return the next version of the record; None if nothing needs to be written."""
+        claims = self._claims()
+        own_claim = next((claim for claim in claims if claim.owner == self._owner), None)
+        if not self._new_rows and self._is_stored(own_claim):
+            return None
+        windows = [*(need.window for need in self._own_needs), *self._booked_weights]
+        return self._snapshot.encode(self._new_rows, claims, windows)
+
+    def _room_ms(self, need: Need) -> float:
+        window, weight = need
+        return self._starts[window.name].room_ms(window, self._weights_ahead[window] + weight)
+
+    def _apart_ms(self, need: Need) -> float:
+        window, weight = need
+        even_pace_ms = window.per_ms * weight / window.allowed
+        return self._starts[window.name].last_ms + int(min(_APART_MS, even_pace_ms / 2))
+
+    def _is_within_share(self, needs: Needs) -> bool:
+        if not self._new_rows or not self._other_claims:
+            return True
+        processes = len(self._other_claims) + 1
+        return all(
+            (self._booked_weights[window] + weight) * processes <= window.allowed for window, weight in needs
+        )
+
+    def _add_start(self, needs: Needs, start_ms: int) -> int:
+        if not self._new_rows:  # the process goes to the back
+            self._since_ms = self._snapshot.now_ms
+            self._weights_ahead += _claimed_weights(self._other_claims) - _claimed_weights(self._claims_ahead)
+            self._claims_ahead = self._other_claims
+        for window, weight in needs:
+            self._starts[window.name].add(start_ms, weight)
+            self._new_rows.append(Row(window.name, window.per_ms, start_ms, weight))
+            self._booked_weights[window] += weight
+        self._last_booked_ms = start_ms
+        return start_ms
+
+    def _queue(self, needs: Needs, fullest: Need, start_ms: float) -> None:
+        """Keep room for a call that must wait, and decide when to plan it again."""
+        self.waiting_since_ms = self._since_ms
+        for need in needs:
+            # A call that waits for a daily quota keeps no room in a window of a second: what starts there now will
+            # have left it by then.
+            if need is fullest or start_ms < need.window.per_ms + CLAIM_MS:
+                self._own_needs.append(need)
+                self._weights_ahead[need.window] += need.weight
+        lead_ms = min(_LEAD_MS - _STAGGER_MS * len(self._claims_ahead), start_ms / 2)
+        self.next_read_ms = min(self.next_read_ms, max(start_ms - lead_ms, _STAGGER_MS))
+
+    def _claims(self) -> list[Claim]:
+        claims = list(self._other_claims)
+        if self.waiting_since_ms is not None:
+            needs = tuple(self._own_needs[:_MAX_CLAIMED_NEEDS])
+            claims.append(Claim(self._owner, self.waiting_since_ms, self._snapshot.now_ms + CLAIM_MS, needs))
+        return sorted(claims, key=_rank)[:_MAX_CLAIMS]
+
+    def _is_stored(self, claim: Claim | None) -> bool:
+        """Return whether the record has this claim, and keeps it until well after the next read."""
+        stored = self._stored_claim
+        if claim is None or stored is None:
+            return claim is stored
+        needed_until_ms = self._snapshot.now_ms + self.next_read_ms + CLAIM_MS - MAX_READ_GAP_MS
+        is_same = (stored.since_ms, stored.needs) == (claim.since_ms, claim.needs)
+        return is_same and stored.expires_ms >= needed_until_ms
+
+
+def _rank(claim: Claim) -> tuple[int, str]:
+    return claim.since_ms, claim.owner
+
+
+def _claimed_weights(claims: list[Claim]) -> Counter[WindowRule]:
+    """
+    Add up what the claims need. It stays free throughout: a claim that was planned as one start would be overtaken.
+
+    A claim binds only callers with the same numbers, so that waiters with an old count do not hold up a raised one.
+    """
+    weights: Counter[WindowRule] = Counter()
+    for claim in claims:
+        for window, weight in claim.needs:
+            weights[window] += weight
+    return weights

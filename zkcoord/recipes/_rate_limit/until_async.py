@@ -1,0 +1,37 @@
+"""
+Watches the ``until=`` events of all calls that wait for a rate limit.
+
+An event has no callback, so somebody must poll it. The writer cannot, since an outage may hold it up.
+"""
+
+from zkcoord._runtime import clock, signals
+from zkcoord.recipes._rate_limit.call import StopSignal
+from zkcoord.recipes._rate_limit.shared_worker_async import AsyncSharedWorker
+
+#: Seconds between two checks of an event.
+POLL_S = 0.1
+
+
+class AsyncUntilWatcher(AsyncSharedWorker):
+    """Wakes each call whose event is set. It checks an event once, however many calls share it."""
+
+    def __init__(self) -> None:
+        super().__init__("until", "zkcoord-rate-until")
+
+    async def _serve(self) -> None:
+        await self._wakeup.wait_until(clock.now() + POLL_S)
+        must_wake_by_id: dict[int, bool] = {}
+        for call in list(self._calls):
+            assert call.until is not None
+            if id(call.until) not in must_wake_by_id:
+                must_wake_by_id[id(call.until)] = _must_wake(call.until)
+            if must_wake_by_id[id(call.until)]:
+                call.wake()
+
+
+def _must_wake(until: StopSignal) -> bool:
+    try:
+        return bool(until.is_set())
+    except Exception as error:
+        signals.hand_over(error)
+        return True  # the caller checks the event itself, and so gets the error

@@ -1,0 +1,62 @@
+"""What operators see of a rate limit: how much of each window is used, and a pause. No I/O."""
+
+from typing import NamedTuple
+
+from zkcoord import QueueConflictError
+from zkcoord._lock.reserved import Survey, has_ended
+from zkcoord.recipes._rate_limit.record import MAIN, Snapshot, WindowRule, is_rate_record
+from zkcoord.recipes._reservation.places import Place, place_of, starter_of
+
+
+class WindowUsage(NamedTuple):
+    """A window, by the numbers of its last caller. `used` includes the starts that are booked for the next moment."""
+
+    name: str
+    used: int
+    allowed: int
+    per_s: float
+
+
+class Usage(NamedTuple):
+    """The windows, the main one first; the pause that ends last; and how many processes have a claim."""
+
+    windows: tuple[WindowUsage, ...]
+    pause: Place | None
+    waiting_processes: int
+
+
+def is_rate_limit(survey: Survey) -> bool:
+    """Return whether the records of one path have a rate record or a start of release 2.3.0 that has not expired."""
+    for path, stored in survey.records.items():
+        if has_ended(stored, survey.now_ms):
+            continue
+        if is_rate_record(path):
+            return True
+        try:
+            holder = place_of(path, stored, survey.now_ms).holder
+        except QueueConflictError:
+            continue
+        if starter_of(holder):
+            return True
+    return False
+
+
+def usage_of(survey: Survey) -> Usage:
+    """
+    Sum up the records of one path.
+
+    Raises:
+        QueueConflictError: a record is damaged, or a newer release has written it.
+    """
+    snapshot = Snapshot(survey)
+    windows = dict(snapshot.windows)
+    if MAIN not in windows and snapshot.old_starts:
+        strictest = min(snapshot.old_starts, key=lambda start: start.places)
+        windows[MAIN] = WindowRule(MAIN, strictest.places, strictest.ttl_ms)
+
+    rows = snapshot.all_rows()
+    usages = []
+    for window in sorted(windows.values(), key=lambda window: (window.name != MAIN, window.name)):
+        used = sum(row.weight for row in rows if row.name == window.name and row.at_ms + window.per_ms > 0)
+        usages.append(WindowUsage(window.name, used, window.allowed, window.per_ms / 1000))
+    return Usage(tuple(usages), snapshot.pause, len(snapshot.claims))

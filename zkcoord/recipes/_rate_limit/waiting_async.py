@@ -1,0 +1,146 @@
+"""The caller's side of ``acquire``: join the writer of the process, wait for a booking, and sleep until its time."""
+
+import copy
+from math import inf
+
+from zkcoord import AcquireCancelledError, ConnectionLostError, ZkCoordError
+from zkcoord._lock.store_async import AsyncPlaceStore
+from zkcoord._runtime import clock
+from zkcoord._runtime.log import get_logger
+from zkcoord._runtime.tasks import OneShotEvent
+from zkcoord.recipes._rate_limit.call import Booking, Call
+from zkcoord.recipes._rate_limit.until_async import POLL_S, AsyncUntilWatcher
+from zkcoord.recipes._rate_limit.writer_async import MAX_SLEEP_S, AsyncWriter
+from zkcoord.recipes.errors import RateLimitError
+
+_log = get_logger("recipes.rate_limit")
+
+#: A call may start this many seconds late, or a fiftieth of its shortest window if that is more.
+_MAX_LATE_S = 0.25
+
+#: A call outwaits the writer's request by this many seconds, to get the store's own error, which names the cause.
+_ERROR_GRACE_S = 0.2
+
+
+class AsyncWaiter:
+    """Takes one call to its start, or to its error."""
+
+    def __init__(self, store: AsyncPlaceStore, path: str, call: Call) -> None:
+        self._store = store
+        self._path = path
+        self._call = call
+        self._writer: AsyncWriter | None = None  # the last one that the call has joined
+
+    async def wait_for_start(self) -> None:
+        """
+        Return when the call may start.
+
+        A call that oversleeps its booking asks for another, or a process that was frozen would start a burst. It then
+        allows twice the lateness, so that a process that is always late still starts.
+        """
+        call = self._call
+        shortest_window_s = min(window.per_ms for window in call.windows) / 1000
+        max_late_s = max(_MAX_LATE_S, shortest_window_s / 50)
+        await self._store.check_caller()  # the writer cannot see this caller's transaction
+        try:
+            while True:
+                booking = await self._wait_for_booking()
+                while clock.now() < booking.start_at:
+                    await self._sleep(self._new_wakeup(), booking.start_at)
+                self._check_until()
+                late_s = clock.now() - booking.due_at
+                if late_s <= max_late_s:
+                    return
+                call.outcome = None
+                max_late_s *= 2
+                _log.info("rate_limit.start_missed", path=self._path, late_s=round(late_s, 3))
+        except BaseException:
+            if writer := self._writer and self._writer.running():
+                if isinstance(call.outcome, Booking):
+                    writer.hand_on(call.outcome)
+                writer.stop_if_idle()
+            raise
+
+    async def _wait_for_booking(self) -> Booking:
+        call = self._call
+        call.heard_at = clock.now()
+        while call.outcome is None:
+            self._check_until()
+            self._writer = AsyncWriter(self._store, self._path).join(call)
+            await self._wait_in_queue(self._writer)
+        if isinstance(call.outcome, Booking):
+            return call.outcome
+        raise _own_copy(call.outcome)
+
+    async def _wait_in_queue(self, writer: AsyncWriter) -> None:
+        """Return when the call has its outcome, or when the writer has ended without giving one."""
+        call = self._call
+        try:
+            writer.announce(call)
+            if await self._wait_for_writer(writer, call.deadline_at):
+                return
+            writer.wake()  # only a new round can tell a full window from an outage
+            if await self._wait_for_writer(writer, call.heard_at + writer.answer_s + _ERROR_GRACE_S):
+                return
+        finally:
+            was_queued = writer.leave(call)
+            if was_queued:
+                writer.wake()  # the next call may have room
+        if was_queued:
+            raise self._unanswered_error()
+        await self._wait_for_writer(writer, inf)  # it has removed the call, and is about to give the outcome
+
+    async def _wait_for_writer(self, writer: AsyncWriter, deadline_at: float) -> bool:
+        """Sleep until the call has its outcome or the writer has ended. Return False if the deadline comes first."""
+        while True:
+            wakeup = self._new_wakeup()
+            if self._call.outcome is not None or writer.has_ended:
+                return True
+            if clock.now() >= deadline_at:
+                return False
+            await self._sleep(wakeup, deadline_at)
+
+    def _new_wakeup(self) -> OneShotEvent:
+        """Call this before checking what to wait for, so that no wake-up is lost."""
+        wakeup = OneShotEvent()
+        self._call.wakeup = wakeup
+        return wakeup
+
+    async def _sleep(self, wakeup: OneShotEvent, deadline_at: float) -> None:
+        """Sleep until a wake-up or the deadline, or less. Raise `AcquireCancelledError` if ``until`` is set."""
+        if self._call.until is None:
+            await wakeup.wait_until(deadline_at)
+            return
+        self._check_until()
+        first_poll_at = clock.now() + POLL_S
+        if await wakeup.wait_until(min(deadline_at, first_poll_at)) or deadline_at <= first_poll_at:
+            return  # most waits are too short to need the watcher
+        self._check_until()
+        watcher = AsyncUntilWatcher().join(self._call)
+        try:
+            if not watcher.has_ended:
+                await wakeup.wait_until(deadline_at)
+        finally:
+            watcher.leave(self._call)
+
+    def _check_until(self) -> None:
+        if self._call.until is not None and self._call.until.is_set():
+            raise AcquireCancelledError(self._path, "cancelled", "its until= is set")
+
+    def _unanswered_error(self) -> Exception:
+        """Return the error of a call that the writer has neither booked nor refused in time."""
+        call = self._call
+        if call.outage is not None:
+            return _own_copy(call.outage)
+        if call.obstacle and clock.now() - call.heard_at <= MAX_SLEEP_S + _ERROR_GRACE_S:
+            return RateLimitError(self._path, call.timeout_s, 0.0, call.obstacle)
+        return ConnectionLostError("the server did not answer in time", True, note=self._path)
+
+
+def _own_copy(error: Exception) -> Exception:
+    """Return an error that many calls share in a form that one may raise: each raise would add to its traceback."""
+    if not isinstance(error, ZkCoordError):
+        return error.with_traceback(None)
+    own_error = copy.copy(error)
+    own_error.__cause__ = error.__cause__
+    return own_error
