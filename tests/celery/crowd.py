@@ -87,9 +87,7 @@ def make_app(url):
 def send(app, seed, count):
     def ask(name, key, kind):
         began, result = time.monotonic(), app.tasks[name].apply_async([key], **KINDS[kind]())
-        note(
-            app, "duplicate" if result.is_duplicate else "sent", result.id, name, None if OLD else kind, began
-        )
+        note(app, "duplicate" if result.is_duplicate else "sent", result.id, name, kind, began)
         return result
 
     def note_path(headers, **_):

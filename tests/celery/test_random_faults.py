@@ -1,7 +1,7 @@
 """
 Several processes send and revoke calls of all kinds, while tasks expire, and pool processes and workers are killed.
 
-The long run ``unique`` has more requests and other seeds. It also adds a sender and a worker of 2.2.0, from git.
+The long run ``unique`` has more requests and other seeds. It adds a sender and a worker of the last release, from git.
 """
 
 import json
@@ -15,6 +15,7 @@ import pytest
 
 from tests.celery import crowd, shop
 from tests.releases.running import check_out
+from tests.releases.samples import LAST
 from tests.support.samples.seeds import SEED
 from tests.support.servers.databases import Redis
 from tests.support.subprocesses import cli, programs
@@ -26,7 +27,6 @@ pytestmark = [pytest.mark.system, pytest.mark.timeout(900)]
 IS_LONG = "ZKCOORD_UNIQUE_REQUESTS" in os.environ
 REQUESTS, SENDERS = int(os.environ.get("ZKCOORD_UNIQUE_REQUESTS", "240")), 3
 
-#: The kind is None for a sender of 2.2.0.
 Call = namedtuple("Call", "outcome holder name kind began ended")
 
 DOOMED = Reservation("/crowd/0/doomed")
@@ -60,7 +60,7 @@ def kill_workers(app, store, senders):
 
 @pytest.mark.parametrize(
     ("kind", "release"),
-    [("redis", None), ("zookeeper", None), ("postgres", None), *[("redis", "81db7056")] * IS_LONG],
+    [("redis", None), ("zookeeper", None), ("postgres", None), *[("redis", LAST)] * IS_LONG],
 )
 def test_a_request_is_left_out_only_for_a_task_that_will_serve_it(
     request, hosts_of, use, tmp_path, kind, release
@@ -116,9 +116,8 @@ def faults(log, calls, sent, states, killed):
     def fault_of(call):
         if call.holder not in sent:
             return "its task was never sent"
-        held = sent[call.holder].kind
-        serves_most = held is None or has_run(call.holder, call.ended)
-        if call.kind not in (None, held) and (call.kind == "eta" or not serves_most):
+        serves_most = has_run(call.holder, call.ended)
+        if call.kind != sent[call.holder].kind and (call.kind == "eta" or not serves_most):
             return "its task is of another kind"
         if call.holder in killed and call.began > first["begin", call.holder] + 30 + PATIENCE_S / 6:
             return "its task's worker was killed long ago"

@@ -1,4 +1,4 @@
-"""Format 6: the places of reservations and unique tasks, as literal data and as each release has recorded them."""
+"""Format 6: reservations, unique tasks and rate limits, as literal data and as each release has recorded them."""
 
 import json
 import re
@@ -102,11 +102,17 @@ def test_literal_records_are_read_and_written(literal, capsys):
     )
 
 
+def with_lasting_kinds(sample):
+    """Return the sample with nine years for each place that has a kind, since `unique_ttl` is at most one."""
+    lifetime = r'(?<=ttl_ms\\":)\d+(?=[^}]*"kind\\":)'
+    return json.loads(re.sub(lifetime, str(9 * 365 * 86_400_000), json.dumps(sample)))
+
+
 @pytest.fixture(
     scope="module",
     params=[
         (program, release)
-        for program in ("reservations", "unique")
+        for program in ("reservations", "unique", "kinds", "starts")
         for release in ("today", *releases(f"{program}-sql.json"))
     ],
     ids="-".join,
@@ -115,7 +121,7 @@ def samples(request):
     """Gives a function that returns the sample of a store, and the program that reads it."""
     program, release = request.param
     if release != "today":
-        return lambda store: (load(release, f"{program}-{store}"), f"{program}.read")
+        return lambda store: (with_lasting_kinds(load(release, f"{program}-{store}")), f"{program}.read")
     found = {}
     with fresh_host() as host:
         record_places(host, found.__setitem__, program)

@@ -75,6 +75,11 @@ def record(python, folder):
     if "zkcoord.celery:UniqueTask" in lists["names"]:  # since 2.2.0
         with fresh_host(python) as host:
             record_places(host, save, "unique")
+    if "zkcoord.recipes:RateLimit" in lists["names"]:  # since 2.3.0
+        _record_members(python, save)
+        for program in ("starts", "kinds"):
+            with fresh_host(python) as host:
+                record_places(host, save, program)
 
 
 def record_places(host, save, program):
@@ -100,6 +105,18 @@ def _record_permits(python, save):
             save("permits-sql", permits("sqlite:///locks.db", lambda: list(database.iterdump())))
         with redis_servers(1) as (store, [redis]):
             save("permits-redis", permits(store, lambda: dump_keys(redis)))
+
+
+def _record_members(python, save):
+    def members(store, dump):
+        with host.holding(store, "members.hold"):
+            return {"stored": dump(), "read": _without_errors(host.call("members.look", store))}
+
+    with fresh_host(python) as host:
+        with closing(sqlite3.connect(host.folder / "locks.db")) as database:
+            save("members-sql", members("sqlite:///locks.db", lambda: list(database.iterdump())))
+        with redis_servers(1) as (store, [redis]):
+            save("members-redis", members(store, lambda: dump_keys(redis)))
 
 
 def _record_floor(python, save):

@@ -1,7 +1,7 @@
 """
 Members of a partitioner are killed, paused and cut off, on each store: ``python -m tests.tools.full shards``.
 
-On ZooKeeper, half of them are of the last release, which needs the git history. MySQL comes as for the run ``mysql``.
+Half of them are of the last release, which needs the git history. MySQL comes as for the run ``mysql``.
 """
 
 import os
@@ -132,7 +132,7 @@ def fleet(request, tmp_path):
 def test_no_shard_has_two_owners_and_each_is_soon_owned_again(folders, fleet, request):
     draw, store, faults = random.Random(SEED), request.node.callspec.id, Counter()
     for number in range(4):
-        is_old = store == "zookeeper" and number < 2
+        is_old = number < 2
         fleet.add(
             f"{'old' if is_old else 'new'}-{number}", folders[not is_old], ("threads", "asyncio")[number % 2]
         )

@@ -7,7 +7,8 @@ import inspect
 import pickle
 import pkgutil
 import re
-from datetime import UTC, datetime
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
 
 from common import PATIENCE_S, RECIPES, outcome, recipes
 from names import HANDED_OUT, describe_member, exported, is_compat, members
@@ -94,7 +95,32 @@ def _samples():
     if hasattr(zkcoord, "Prefixed"):
         client = zkcoord.Prefixed("sqlite:///pickled.db", "shop")
         yield "zkcoord:SqlLock with a prefix", zkcoord.SqlLock("/pickled/prefixed", client=client)
+    if hasattr(recipes, "RateLimit"):
+        yield from _further_samples()
     yield "builtins:object DEFAULT", zkcoord.DEFAULT
+
+
+def _further_samples():
+    """Yield the objects and the attributes that `_make` does not reach."""
+    yield "zkcoord:Lock", zkcoord.Lock("/pickled/Lock", label="import", timeout=PATIENCE_S)
+    with zkcoord.SqlLock("/pickled/held", client="sqlite:///pickled.db", label="import"):
+        [member] = zkcoord.SqlLock("/pickled/held", client="sqlite:///pickled.db").queue()
+    for name, has_lease in (("lease", True), ("session", False)):
+        client = member._client(has_lease, {"silent_s": 1.5, "timeout_s": 10.0})  # as the commands add it
+        yield f"zkcoord:Member with the client of a {name}", replace(member, client=client)
+
+    # Only a server's refusal sets these on an instance.
+    refusal = zkcoord.ConfigError("sample")
+    for flag in ("_is_rejection", "_follows_success"):
+        if hasattr(refusal, flag):
+            setattr(refusal, flag, True)
+    yield "zkcoord:ConfigError from a server", refusal
+
+    if hasattr(recipes, "Window"):  # since 2.4.0
+        also = {"tokens": recipes.Window(1000, per=60), "day": recipes.Window(7, per=timedelta(days=1))}
+        for name in ("RateLimit", "AsyncRateLimit"):
+            limit = getattr(recipes, name)(f"/pickled/windows/{name}", 5, per=3600, also=also)
+            yield f"zkcoord.recipes:{name} with windows", limit
 
 
 def _make(cls, special):
@@ -155,9 +181,10 @@ def _load(name, text):
     kind = name.partition(":")[2]
     if hasattr(thing, "try_acquire") and not re.search("Redis|Reservation|RateLimit", kind):
         found["use"] = _enter(thing)
+    elif kind.endswith("with windows"):
+        found["use"] = [_result(thing.try_acquire(weight={"tokens": weight})) for weight in (600, 600, 400)]
     elif use := USES.get(kind.split()[0].removeprefix("Async")):
-        result = use(thing)
-        found["use"] = _state(asyncio.run(_awaited(result)) if inspect.isawaitable(result) else result)
+        found["use"] = _state(_result(use(thing)))
     return found
 
 
@@ -178,6 +205,10 @@ def _state(thing, depth=3):
     if isinstance(thing, Exception):
         values["args"] = thing.args
     return {name: _state(one, depth - 1) for name, one in values.items() if not callable(one)}
+
+
+def _result(returned):
+    return asyncio.run(_awaited(returned)) if inspect.isawaitable(returned) else returned
 
 
 async def _awaited(result):

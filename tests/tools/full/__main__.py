@@ -270,7 +270,7 @@ RUNS = {
         "ZKCOORD_UNIQUE_REQUESTS",
         3_000,
         6_000,
-        "unique Celery tasks of all kinds, with revokes and kills, on Redis, ZooKeeper, PostgreSQL and beside 2.2.0",
+        "unique Celery tasks of all kinds, with revokes and kills, on three stores and beside the last release",
     ),
     "children": Run(
         "tests/recipes/test_config_watch.py::test_many_children",
@@ -298,7 +298,7 @@ RUNS = {
         "ZKCOORD_SHARD_STRIKES",
         12,
         12,
-        "kills, pauses and cuts of a partitioner's members on each store; on ZooKeeper, also of the last release",
+        "kills, pauses and cuts of a partitioner's members on each store, half of them of the last release",
     ),
     "signals": Run(
         "tests/promises/signals/test_signals.py",
