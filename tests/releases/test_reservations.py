@@ -112,7 +112,7 @@ def with_lasting_kinds(sample):
     scope="module",
     params=[
         (program, release)
-        for program in ("reservations", "unique", "kinds", "starts")
+        for program in ("reservations", "unique", "kinds", "starts", "windows")
         for release in ("today", *releases(f"{program}-sql.json"))
     ],
     ids="-".join,

@@ -2,6 +2,7 @@
 Records what a release offers and stores: ``python -m tests.tools.record TAG``.
 
 It installs the release from git and writes ``tests/releases/recorded/TAG``. It needs Redis.
+With ``--unreleased``, it records only the pickles and the newest stored forms of a commit between two releases.
 """
 
 import argparse
@@ -15,6 +16,7 @@ import time
 import zipfile
 from contextlib import closing
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory, gettempdir
 
@@ -32,14 +34,10 @@ LISTS = {
 
 
 def record(python, folder):
-    def save(name, value, depth=2):
-        (folder / f"{name}.json").write_text(_in_lines(value, depth) + "\n", "utf-8")
-        return value
-
+    save = partial(_save, folder)
     with fresh_host(python) as host:
         lists = {name: save(name, host.call(program)) for name, program in LISTS.items()}
-        pickles = host.call("pickles.record")
-        save("pickles", {"pickles": pickles, "read": _without_errors(host.call("pickles.load", pickles))})
+        _record_pickles(host, save)
     with fresh_host(python) as host:
         readers, at = host.call("stored.write"), time.time()
         save(
@@ -80,6 +78,31 @@ def record(python, folder):
         for program in ("starts", "kinds"):
             with fresh_host(python) as host:
                 record_places(host, save, program)
+    if "zkcoord.recipes:Window" in lists["names"]:  # since 2.4.0
+        _record_newest_forms(python, save)
+
+
+def record_unreleased(python, folder):
+    save = partial(_save, folder)
+    with fresh_host(python) as host:
+        _record_pickles(host, save)
+    _record_newest_forms(python, save)
+
+
+def _save(folder, name, value, depth=2):
+    (folder / f"{name}.json").write_text(_in_lines(value, depth) + "\n", "utf-8")
+    return value
+
+
+def _record_pickles(host, save):
+    pickles = host.call("pickles.record")
+    save("pickles", {"pickles": pickles, "read": _without_errors(host.call("pickles.load", pickles))})
+
+
+def _record_newest_forms(python, save):
+    with fresh_host(python) as host:
+        record_places(host, save, "windows")
+    _record_timers(python, save, "tenants")
 
 
 def record_places(host, save, program):
@@ -257,6 +280,9 @@ def main():
     parser.add_argument(
         "--python", type=Path, help="an interpreter that has this release and its extras already"
     )
+    parser.add_argument(
+        "--unreleased", action="store_true", help="record only the pickles and the newest stored forms"
+    )
     options = parser.parse_args()
     target = RECORDED / options.release
     if target.exists():
@@ -264,12 +290,14 @@ def main():
     with TemporaryDirectory() as name:
         folder = Path(name, "recorded")
         folder.mkdir()
-        record(
-            str(options.python.absolute())
-            if options.python
-            else install_release(options.release, Path(name)),
-            folder,
-        )
+        if options.python:
+            python = str(options.python.absolute())
+        else:
+            python = install_release(options.release, Path(name))
+        if options.unreleased:
+            record_unreleased(python, folder)
+        else:
+            record(python, folder)
         if found := traces(folder, [f'"{socket.gethostname()}"', gettempdir() + "/", str(REPOSITORY)]):
             raise SystemExit(f"nothing was recorded, because the samples name this machine: {found}")
         shutil.copytree(folder, target)

@@ -117,6 +117,9 @@ def _further_samples():
     yield "zkcoord:ConfigError from a server", refusal
 
     if hasattr(recipes, "Window"):  # since 2.4.0
+        from zkcoord.znodes import Deadline
+
+        yield "zkcoord.znodes:Deadline", Deadline(None)  # any other ends by the clock of one host
         also = {"tokens": recipes.Window(1000, per=60), "day": recipes.Window(7, per=timedelta(days=1))}
         for name in ("RateLimit", "AsyncRateLimit"):
             limit = getattr(recipes, name)(f"/pickled/windows/{name}", 5, per=3600, also=also)
