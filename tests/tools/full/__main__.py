@@ -265,6 +265,13 @@ RUNS = {
         3_000,
         "starts of a rate limit with waiters, on each store, whose size must level off",
     ),
+    "rate-ensemble": Run(
+        "tests/promises/ensemble/rate_faults.py",
+        "ZKCOORD_RATE_FAULTS",
+        30,
+        90,
+        "lost leaders, kills, freezes and lost replies under rate limits whose callers cancel, on three real servers",
+    ),
     "unique": Run(
         "tests/celery/test_random_faults.py",
         "ZKCOORD_UNIQUE_REQUESTS",
