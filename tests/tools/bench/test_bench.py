@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner
 
 from tests.support.servers.zookeeper import find_classpath, find_java
-from tests.tools.bench import growth, work_queues
+from tests.tools.bench import growth, rates, work_queues
 from tests.tools.bench.__main__ import CASES as ALL_CASES
 from tests.tools.bench.__main__ import PAGE, main
 from tests.tools.bench.cases import QUICK, figure
@@ -63,11 +63,6 @@ def test_a_moment_of_it_gives_figures_for_everybody(tmp_path: Path) -> None:
             {"NonBlockingLease", "Reservation"},
             {"us", "client CPU us", "packets sent"},
             marks=pytest.mark.filterwarnings("ignore:.*utcnow:DeprecationWarning:kazoo"),
-        ),
-        (
-            "rate-zookeeper",
-            {"RateLimit, 10 a second, 2 waiters"},
-            {"% of the rate", "worst window", "longest wait s", "requests a start"},
         ),
         ("reserve-crowded-zookeeper", {"alone", "beside 50"}, {"us", "client CPU us"}),
         ("any-lock-zookeeper", {"ZkLock", "Lock", "ZkLock, new", "Lock, new"}, {"us", "client CPU us"}),
@@ -125,11 +120,32 @@ def test_growth_demands_that_one_call_of_a_reservation_is_linear(monkeypatch, ti
     assert (code, True) == (done.exit_code, "×21.0" in done.output)
 
 
-def test_growth_refuses_an_unknown_row():
-    done = CliRunner().invoke(growth.main, ["semaphore", "no-such-row"])
+@pytest.mark.parametrize(("module", "row"), [(growth, "semaphore"), (rates, "gather")])
+def test_an_unknown_row_is_refused(module, row):
+    done = CliRunner().invoke(module.main, [row, "no-such-row"])
 
     assert 2 == done.exit_code
     assert "no row is named no-such-row" in done.output
+
+
+@pytest.mark.system
+@pytest.mark.skipif("RedisLock" not in REDIS_LOCKS, reason="it starts an installed Redis")
+def test_rates_are_measured_for_the_chosen_rows():
+    done = CliRunner().invoke(rates.main, ["--quick", "redis/10x8", "redis/lone", "limits/gather"])
+
+    assert 0 == done.exit_code, done.output
+    found = [line.split(" | ") for line in done.output.splitlines()[2:]]
+    assert ["| redis/10x8", "| redis/lone", "| limits/gather"] == [cells[0] for cells in found]
+    assert all(float(cells[2]) > 0 for cells in found)  # requests
+
+
+@pytest.mark.parametrize(
+    ("starts", "end", "share"),
+    [([0, 0, 1, 1, 2, 2], 2.5, 1), ([0, 0, 2, 2, 4, 4], 4.5, 0.5), ([0, 0, 1, 1], 8, 0.25)],
+    ids=["full", "half", "stalled"],
+)
+def test_the_share_of_a_rate_does_not_count_the_empty_first_window(starts, end, share):
+    assert share == rates.share_of_rate(starts, 2, end)
 
 
 @pytest.mark.system
