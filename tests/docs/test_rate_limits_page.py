@@ -50,3 +50,30 @@ def test_the_celery_task_retries_until_it_starts(hosts, root):
 
     worker = programs.start([sys.executable, "-c", code], env=cli.environment(hosts + root))
     assert 0 == worker.wait(2 * PATIENCE_S)
+
+
+#: The vendor refuses the first request.
+VENDOR = """
+import time
+
+arrivals = []
+
+def vendor(request):
+    arrivals.append(time.monotonic())
+    if len(arrivals) == 1:
+        return httpx.Response(429, headers={"Retry-After": "1"})
+    return httpx.Response(200, json={"text": "hello"})
+
+with httpx.Client(base_url="http://vendor.invalid", transport=httpx.MockTransport(vendor)) as client:
+    assert {"text": "hello"} == complete(client, "greet me", max_tokens=900_000)
+first, second = arrivals
+assert second - first > 0.99
+assert not llm.try_acquire(weight={"tokens": 900_000})
+"""
+
+
+def test_the_llm_client_counts_tokens_and_obeys_retry_after(hosts, root):
+    code = block_with("httpx") + VENDOR
+
+    client = programs.start([sys.executable, "-c", code], env=cli.environment(hosts + root))
+    assert 0 == client.wait(PATIENCE_S)
