@@ -10,6 +10,7 @@ from click import Context
 from prometheus_client import CollectorRegistry
 from prometheus_client.registry import Collector
 from prometheus_client.samples import Sample
+from zkcoord.recipes._rate_limit.usage import WindowUsage
 
 from zkcoord._lock.members import LeaseClient, sole_holder
 from zkcoord._stores.zookeeper.monitoring.table import Row
@@ -17,6 +18,7 @@ from zkcoord.cli.app import cli
 from zkcoord.cli.commands.jobs import Job
 from zkcoord.cli.commands.queues import Backlog
 from zkcoord.cli.common.liveness import Note
+from zkcoord.cli.common.rate_limits import RateLimitMember
 from zkcoord.cli.common.shards import Ownership
 from zkcoord.cli.exporter.metrics import LockCollector
 from zkcoord.cli.exporter.scrape import Found
@@ -42,7 +44,11 @@ class Scraper:
         jobs = (Job("/b", History((run,), failures=1, failed_at=0.0)),)
         backlogs = (Backlog("/c", 3, 1, 2),)
         paused = Row("/d", "reservation", 1, 1, now, now, None, (replace(holder, kind="pause"),))
-        more = {"backlogs": backlogs, "reservations": (paused,), "partitioners": (Ownership("/e", 2, ()),)}
+        rate_limit = RateLimitMember(
+            "/f", "", "rate", 0, 0, True, 0, windows=(WindowUsage("main", 1, 2, 60),)
+        )
+        reservations = paused, Row("/f", "reservation", 1, 0, None, None, None, (rate_limit,))
+        more = {"backlogs": backlogs, "reservations": reservations, "partitioners": (Ownership("/e", 2, ()),)}
         return Found(None, 0.1, 3, 0.01, 0.0, 2, 0, now, (row,), (1, 1), 0, jobs, notes=notes, **more)
 
 

@@ -1,109 +1,284 @@
-"""A rate limit on the command line."""
+"""A rate limit on the command line and in the exporter, on every store."""
 
-import asyncio
 import json
 import os
+import re
 import socket
+import threading
+from contextlib import suppress
 
 import pytest
+from prometheus_client import CollectorRegistry
+from zkcoord.recipes._rate_limit.record import QUIET_REQUEST
 
 from tests.recipes.rate_limit.conftest import records
-from tests.recipes.reservation.conftest import names, on
-from tests.support.waiting import PATIENCE_S, wait_until
-from zkcoord import Lock
+from tests.recipes.reservation.conftest import names, on, take
+from tests.support.waiting import PATIENCE_S, in_thread, wait_until
+from zkcoord import AcquireCancelledError, Lock, QueueConflictError
 from zkcoord._core.paths import parent
 from zkcoord._lock.reserved import LINE
 from zkcoord._runtime.deadline import Deadline
 from zkcoord._stores.choose import places_for
 from zkcoord.cli.common import exit_codes
-from zkcoord.cli.common.reservations import rows_of
-from zkcoord.recipes import AsyncRateLimit, RateLimit, RateLimitError, Reservation
-from zkcoord.recipes._reservation.places import new_start
+from zkcoord.cli.common.looking import watching
+from zkcoord.cli.common.options import Settings
+from zkcoord.cli.exporter.metrics import LockCollector
+from zkcoord.cli.exporter.scrape import Scraper
+from zkcoord.recipes import RateLimit, RateLimitError, Reservation, Window
+from zkcoord.recipes._reservation.places import encode, new_start
 
-pytestmark = on("zookeeper", "redis", "sqlite")
+#: The commands need a server, or a file.
+pytestmark = on(
+    *("zookeeper", "redis", "postgres", "sqlite"),
+    *(pytest.param(kind, marks=pytest.mark.system) for kind in ("real", "mariadb", "cluster")),
+)
 
-HERE = f"{socket.gethostname()[:64]}:{os.getpid()}"
+THIS_PROCESS = f"{socket.gethostname()[:64]}:{os.getpid()}"
+
+WINDOWS = [
+    {"name": "main", "used": 2, "allowed": 3, "per_s": 3600},
+    {"name": "tokens", "used": 1_500_000, "allowed": 2_000_000, "per_s": 600},
+]
 
 
-@pytest.fixture
-def full(store, path):
-    limit = RateLimit(path, 12, per=3600)
-    for _ in range(12):
-        limit.acquire(timeout=PATIENCE_S)
+def llm_limit(path):
+    limit = RateLimit(path, 3, per=3600, also={"tokens": Window(2_000_000, per=600)})
+    for _ in range(2):
+        limit.acquire(weight={"tokens": 750_000}, timeout=PATIENCE_S)
     return limit
 
 
-def why(zkcoord, path, *words):
-    code, out, said = zkcoord("why", path, *words)
-    assert exit_codes.OK == code
-    assert "unreserve" not in out + said
-    assert len((out + said).splitlines()) < 15
-    return " ".join((out + said).split())
+@pytest.fixture
+def llm(store, path):
+    """A limit whose use is `WINDOWS`."""
+    return llm_limit(path)
 
 
-@pytest.mark.parametrize("words", [[], ["--output", "table"]], ids=["plain", "table"])
-def test_why_sums_up_the_window(full, path, zkcoord, words):
-    async def beside_a_waiter():
-        waiter = asyncio.create_task(AsyncRateLimit(path, 12, per=3600).acquire())
-        await asyncio.to_thread(
-            wait_until, lambda: "12 of 12 starts, with 1 waiting" in why(zkcoord, path, *words)
-        )
-        waiter.cancel()
+@pytest.fixture
+def text_of(zkcoord):
+    """Run a command that must succeed. Return all that it prints, with single spaces."""
 
-    said = why(zkcoord, path, *words)
-    assert (
-        f"has used 12 of 12 starts, with 0 waiting. Most are from {HERE} (12). The oldest ends in 3," in said
-    )
-    asyncio.run(beside_a_waiter())
+    def call(*words):
+        code, stdout, stderr = zkcoord(*words)
+        assert exit_codes.OK == code, stderr
+        return " ".join((stdout + stderr).split())
+
+    return call
 
 
-def test_why_names_a_waiter_that_does_not_start(store, path, zkcoord):
+@pytest.fixture
+def json_of(zkcoord):
+    def call(*words):
+        code, stdout, stderr = zkcoord(*words, "--json")
+        assert exit_codes.OK == code, stderr
+        return json.loads(stdout)
+
+    return call
+
+
+@pytest.fixture
+def usage(json_of, path):
+    """Return the object `rate_limit` of `why`."""
+
+    def call():
+        (step,) = json_of("why", path)
+        return step["holder"]["rate_limit"]
+
+    return call
+
+
+def scrape(hosts, root, depth=None):
+    """Return the samples that have a path, by their name and the values of their labels."""
+    registry = CollectorRegistry()
+    with watching(Settings(hosts=hosts), 15.0) as look:
+        registry.register(LockCollector(Scraper(look, root, PATIENCE_S), root, depth))
+        wait_until(lambda: registry.get_sample_value("zkcoord_up"))
+        return {
+            (sample.name.removeprefix("zkcoord_"), *sample.labels.values()): sample.value
+            for family in registry.collect()
+            for sample in family.samples
+            if "path" in sample.labels
+        }
+
+
+def start_as_2_3_0(path):
+    """A start of that release is a place that nobody releases."""
+    take(Reservation(path, places=3), new_start(), ttl=3600)
+
+
+def request_quiet(path):
+    record = f"{path}{QUIET_REQUEST}0123"
+    data = encode(record, 600_000, new_start(), token=1, places=1)
+    assert places_for(None, path).put(record, None, data, Deadline(PATIENCE_S))
+
+
+def test_why_gives_used_and_allowed_of_each_window(llm, path, text_of, usage):
+    for output in "plain", "table":
+        text = text_of("why", path, "--output", output)
+        assert "- main: 2 of 3 per 3,600 s - tokens: 1,500,000 of 2,000,000 per 600 s" in text
+        assert "unreserve" not in text
+    assert {"windows": WINDOWS, "pause": None, "waiting_processes": 0, "error": None} == usage()
+
+
+def test_the_starts_of_2_3_0_count_as_used(store, path, usage, json_of):
+    start_as_2_3_0(path)
+    start_as_2_3_0(path)
+    assert WINDOWS[:1] == usage()["windows"]
+
+    RateLimit(path, 10, per=3600).acquire(weight=4, timeout=PATIENCE_S)
+    assert [{"name": "main", "used": 6, "allowed": 10, "per_s": 3600}] == usage()["windows"]
+    assert 1 == len(json_of("holders", path))
+
+
+def test_a_request_for_quiet_is_not_shown(store, path, usage, json_of):
+    llm_limit(path)
+    request_quiet(path)
+    assert WINDOWS == usage()["windows"]
+
+    (record,) = json_of("holders", path)
+    json_of("unreserve", path, record["name"])
+    assert ([], []) == (json_of("why", path), json_of("locks", parent(path)))
+
+
+def test_waiters_are_shown(llm, path, text_of, usage, json_of):
+    def wait_for_room():
+        with suppress(AcquireCancelledError):
+            llm.acquire(weight=2, until=stop)
+
+    stop = threading.Event()
+    waiter = in_thread(wait_for_room)
+    try:
+        wait_until(lambda: 1 == usage()["waiting_processes"])
+        wait_until(lambda: "Callers wait in 1 process." in text_of("why", path))
+        wait_until(lambda: json_of("locks", parent(path), "--waiting"))
+    finally:
+        stop.set()
+        waiter.result(PATIENCE_S)
+
     with Lock(path + LINE, label=new_start()):
-        said = why(zkcoord, path)
-
-    assert "This rate limit has used 0 of its starts, with 1 waiting." in said
-    assert f"pid {os.getpid()} has died, the next goes on" in said
+        assert f"pid {os.getpid()} waits in the queue. If it has zkcoord 2.3.0" in text_of("why", path)
 
 
-def test_listings_name_the_process_and_advise_no_unreserve(full, path, zkcoord):
-    starts = json.loads(zkcoord("holders", path, "--json")[1])
-    assert [HERE] * 12 == [one["label"].partition(" start-")[0] for one in starts]
-    assert 12 == zkcoord("locks", parent(path), "--reserved")[1].count(HERE)
+def test_locks_shows_one_row(store, path, zkcoord, json_of):
+    start_as_2_3_0(path)
+    limit = llm_limit(path)
+    limit.pause(600)
+    limit.pause(900)
 
-    code, _, said = zkcoord("break", path, "--token", str(starts[0]["token"]), "--yes")
-    assert (exit_codes.FAILED, 12) == (code, len(records(path)))
-    assert said.endswith("a start of a rate limit ends by itself\n")
+    for options in [], ["--reserved"]:
+        _, stdout, _ = zkcoord("locks", parent(path), "--output", "plain", *options)
+        (row,) = (line for line in stdout.splitlines() if path in line)
+        assert row.endswith("3/3")
+        assert f"paused by {THIS_PROCESS}; main: 3 of 3" in row
+    (lock,) = json_of("locks", parent(path))
+    assert (3, 3) == (lock["permits_held"], lock["limit"])
+    assert ["rate"] == [holder["kind"] for holder in lock["holders"]]
+
+
+def test_the_exporter_has_used_and_allowed(llm, store, path):
+    root = parent(path)
+    llm.pause(600)
+    for tenant in "ab":
+        RateLimit(f"{root}/tenants/{tenant}", 5, per=600).acquire(weight=2, timeout=PATIENCE_S)
+
+    samples = scrape(store, root, depth=1)
+
+    assert {
+        ("rate_limit_used", path, "main"): 2,
+        ("rate_limit_allowed", path, "main"): 3,
+        ("rate_limit_used", path, "tokens"): 1_500_000,
+        ("rate_limit_allowed", path, "tokens"): 2_000_000,
+        ("rate_limit_used", f"{root}/tenants", "main"): 4,
+        ("rate_limit_allowed", f"{root}/tenants", "main"): 10,
+    } == {key: value for key, value in samples.items() if key[0].startswith("rate_limit")}
+    assert 1 == samples["reservation_paused", path]
     # The alert for a place that is held too long goes by this, and advises `unreserve`.
-    (row,) = rows_of(places_for(None, path).survey("show", Deadline(None)), ())
-    assert (12, None) == (row.holders, row.held_since)
+    assert ("reservation_hold_age_seconds", path) not in samples
 
 
-def test_unreserve_all_frees_no_start(full, path, zkcoord):
-    beside = Reservation(f"{parent(path)}/task")
-    beside.acquire("purged", ttl=600, timeout=PATIENCE_S)
+def test_an_operator_pauses_and_resumes(llm, path, text_of, usage):
+    assert "paused for 2h00m" in text_of("pause", path, "--for", "2h", "--reason", "their outage")
 
-    code, out, _ = zkcoord("unreserve", "--all", parent(path), "--yes", "--json")
-    assert (exit_codes.OK, ["purged"]) == (code, [one["holder"] for one in json.loads(out)])
-    assert exit_codes.OK == zkcoord("unreserve", "--all", path, "--yes")[0]
-    assert (12, False) == (len(records(path)), full.try_acquire())
-
-
-def test_a_pause_is_named(full, path, zkcoord):
-    assert exit_codes.OK == zkcoord("pause", path, "--for", "2h")[0]
-
-    assert "zkcoord resume" in why(zkcoord, path)
+    assert re.search(r"paused by \S+ \(their outage\) for another .*zkcoord resume", text_of("why", path))
+    shown = usage()
+    assert (WINDOWS, "their outage") == (shown["windows"], shown["pause"]["note"])
+    assert 3600 < shown["pause"]["left_s"] <= 7200
     with pytest.raises(RateLimitError) as raised:
-        full.acquire(timeout=0)
-    assert "a pause by" in raised.value.__notes__[0]
+        llm.acquire(timeout=0)
     assert 3600 < raised.value.retry_after <= 7200
 
+    assert text_of("resume", path).endswith(": resumed")
+    assert llm.try_acquire()
 
-def test_gc_removes_expired_starts(store, path, zkcoord):
-    RateLimit(path, 2, per=600).acquire(timeout=PATIENCE_S)
-    living = records(path)
-    RateLimit(path, 2, per=0.01).acquire(timeout=PATIENCE_S)
-    wait_until(lambda: len(names(Reservation(path))) == 1)
-    assert 2 == len(records(path))
 
-    assert exit_codes.OK == zkcoord("gc", parent(path), "--delete")[0]
-    assert living == records(path)
+def test_only_resume_ends_the_pause_of_a_program(store, path, text_of, usage):
+    limit = RateLimit(path, 3, per=3600)
+    limit.pause(7000)
+    assert "This rate limit has no recent starts." in text_of("why", path)
+
+    text_of("pause", path, "--for", "10m")
+    pause = usage()["pause"]
+    assert f"paused by {THIS_PROCESS}" == pause["label"]
+    assert pause["left_s"] > 3600
+
+    assert text_of("resume", path).endswith(": resumed")
+    assert limit.try_acquire()
+
+
+def test_break_and_unreserve_all_free_no_start(llm, path, zkcoord, json_of, usage):
+    take(Reservation(f"{parent(path)}/task"), "purged")
+    start_as_2_3_0(f"{parent(path)}/old")
+
+    code, _, stderr = zkcoord("break", path, "--token", "0", "--yes")
+    assert exit_codes.FAILED == code
+    assert stderr.endswith("a start of a rate limit ends by itself\n")
+    assert ["purged"] == [place["holder"] for place in json_of("unreserve", "--all", parent(path), "--yes")]
+    assert WINDOWS == usage()["windows"]
+
+
+@pytest.mark.parametrize("key", ["label", "name"])
+def test_unreserve_ends_the_record_after_a_rollback(llm, path, zkcoord, json_of, key):
+    (record,) = json_of("holders", path)
+
+    assert ["given back"] == [result["outcome"] for result in json_of("unreserve", path, record[key])]
+    assert exit_codes.FAILED == zkcoord("unreserve", path, record[key])[0]
+    start_as_2_3_0(path)
+
+
+DAMAGES = {
+    "inner": lambda data: data.replace(b'"windows":[', b'"windows":[7,'),
+    "whole": lambda data: b"\x1b[2J not JSON",
+}
+
+
+@pytest.mark.parametrize("damage", DAMAGES)
+def test_a_damaged_record_is_named_with_its_remedy(llm, store, path, text_of, json_of, usage, damage):
+    root = parent(path)
+    llm_limit(f"{root}/sound")
+    ((record, stored),) = records(path).items()
+    assert places_for(None, path).put(record, stored, DAMAGES[damage](stored.data), Deadline(PATIENCE_S))
+    with pytest.raises(QueueConflictError) as raised:
+        llm.try_acquire()
+
+    assert {"windows": [], "pause": None, "waiting_processes": 0, "error": str(raised.value)} == usage()
+    assert f"Nothing starts, because {raised.value}" in text_of("why", path)
+    assert "unreadable record" in text_of("locks", root, "--output", "table")
+    assert [path, f"{root}/sound"] == [lock["path"] for lock in json_of("locks", root)]
+    assert 2 == scrape(store, root)["rate_limit_used", f"{root}/sound", "main"]
+    assert [] == json_of("unreserve", "--all", root, "--yes")
+
+    text_of("unreserve", path, record.rpartition("/")[2])
+    assert llm.try_acquire()
+
+
+def test_gc_removes_only_an_expired_record(llm, path, text_of):
+    brief_path = f"{parent(path)}/brief"
+    RateLimit(brief_path, 2, per=0.01).acquire(timeout=PATIENCE_S)
+    ((record, stored),) = records(brief_path).items()
+    # A record lives for at least three seconds.
+    expired = re.sub(rb'"ttl_ms":\d+', b'"ttl_ms":1', stored.data)
+    assert places_for(None, brief_path).put(record, stored, expired, Deadline(PATIENCE_S))
+    wait_until(lambda: not names(Reservation(brief_path)))
+
+    text_of("gc", parent(path), "--delete")
+    assert (0, 1) == (len(records(brief_path)), len(records(path)))

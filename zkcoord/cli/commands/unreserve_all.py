@@ -7,7 +7,7 @@ from itertools import groupby
 import click
 
 from zkcoord._core.paths import parent
-from zkcoord._lock.reserved import has_ended
+from zkcoord._lock.reserved import Survey, has_ended
 from zkcoord._stores.choose import places_for
 from zkcoord.cli.common import exit_codes, render
 from zkcoord.cli.common.asking import confirm
@@ -17,6 +17,7 @@ from zkcoord.cli.common.looking import acting
 from zkcoord.cli.common.options import Settings
 from zkcoord.cli.common.stderr import say
 from zkcoord.cli.common.views import Entry, View, path_text
+from zkcoord.recipes._rate_limit.record import is_rate_record
 from zkcoord.recipes._reservation.places import Place, living, starter_of
 
 _COLUMNS = Column("OUTCOME", Kind.WHOLE), Column("PATH", Kind.PATH), Column("HOLDER")
@@ -56,7 +57,10 @@ def _places_under(look: BaseLook, root: str) -> list[Place]:
     found: list[Place] = []
     for path in sorted(set(map(parent, look.places(root).records))):
         look.restart()
-        found += living(places_for(look.store, path).survey("renew", look.deadline))
+        survey = places_for(look.store, path).survey("renew", look.deadline)
+        # The record of a rate limit stays, so it must not stop this command if it is damaged.
+        records = {record: stored for record, stored in survey.records.items() if not is_rate_record(record)}
+        found += living(Survey(records, survey.now_ms))
     return [one for one in found if not one.is_pause and not starter_of(one.holder)]
 
 
