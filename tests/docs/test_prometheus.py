@@ -10,7 +10,6 @@ from click import Context
 from prometheus_client import CollectorRegistry
 from prometheus_client.registry import Collector
 from prometheus_client.samples import Sample
-from zkcoord.recipes._rate_limit.usage import WindowUsage
 
 from zkcoord._lock.members import LeaseClient, sole_holder
 from zkcoord._stores.zookeeper.monitoring.table import Row
@@ -23,6 +22,7 @@ from zkcoord.cli.common.shards import Ownership
 from zkcoord.cli.exporter.metrics import LockCollector
 from zkcoord.cli.exporter.scrape import Found
 from zkcoord.recipes._jobs.slots import Attempt, History, State
+from zkcoord.recipes._rate_limit.usage import WindowUsage
 
 HOWTO = Path(__file__).resolve().parents[2] / "docs" / "howto"
 METRIC = re.compile(r"zkcoord_[a-z_]+[a-z]")

@@ -9,7 +9,6 @@ from contextlib import suppress
 
 import pytest
 from prometheus_client import CollectorRegistry
-from zkcoord.recipes._rate_limit.record import QUIET_REQUEST
 
 from tests.recipes.rate_limit.conftest import records
 from tests.recipes.reservation.conftest import names, on, take
@@ -25,6 +24,7 @@ from zkcoord.cli.common.options import Settings
 from zkcoord.cli.exporter.metrics import LockCollector
 from zkcoord.cli.exporter.scrape import Scraper
 from zkcoord.recipes import RateLimit, RateLimitError, Reservation, Window
+from zkcoord.recipes._rate_limit.record import QUIET_REQUEST
 from zkcoord.recipes._reservation.places import encode, new_start
 
 #: The commands need a server, or a file.
