@@ -181,6 +181,17 @@ def test_a_hopeless_timeout_is_waited_out(virtual, memory):
     assert 5 <= virtual.now - began < 5.1
 
 
+def test_a_host_that_was_frozen_past_its_timeout_blames_no_outage(virtual, memory):
+    limit_of(memory, per=600).acquire()
+    host = virtual.new_host()
+    waiter = host.run(lambda: limit_of(memory, per=600).acquire(timeout=5))
+    virtual.sleep(1)
+    host.pause(30)
+
+    with pytest.raises(RateLimitError):
+        waiter.result()
+
+
 def test_a_frozen_host_makes_no_burst(virtual, memory, caplog):
     def call():
         limit_of(memory, 2, 1).acquire()

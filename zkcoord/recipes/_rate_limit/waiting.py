@@ -9,7 +9,13 @@ from zkcoord._runtime import clock
 from zkcoord._runtime.threads import OneShotEvent
 from zkcoord.recipes._rate_limit.call import Booking, Call
 from zkcoord.recipes._rate_limit.until import POLL_S, UntilWatcher
-from zkcoord.recipes._rate_limit.waiting_async import _ERROR_GRACE_S, _MAX_LATE_S, _log, _own_copy
+from zkcoord.recipes._rate_limit.waiting_async import (
+    _ERROR_GRACE_S,
+    _MAX_LATE_S,
+    _MIN_LAST_ROUND_S,
+    _log,
+    _own_copy,
+)
 from zkcoord.recipes._rate_limit.waiting_async import AsyncWaiter as AsyncWaiter
 from zkcoord.recipes._rate_limit.writer import MAX_SLEEP_S, Writer
 from zkcoord.recipes.errors import RateLimitError as RateLimitError
@@ -73,7 +79,10 @@ class Waiter:
             if self._wait_for_writer(writer, call.deadline_at):
                 return
             writer.wake()  # only a new round can tell a full window from an outage
-            if self._wait_for_writer(writer, call.heard_at + writer.answer_s + _ERROR_GRACE_S):
+            give_up_at = call.heard_at + writer.answer_s + _ERROR_GRACE_S
+            if call.outage is None:
+                give_up_at = max(give_up_at, clock.now() + _MIN_LAST_ROUND_S)
+            if self._wait_for_writer(writer, give_up_at):
                 return
         finally:
             was_queued = writer.leave(call)

@@ -21,6 +21,9 @@ _MAX_LATE_S = 0.25
 #: A call outwaits the writer's request by this many seconds, to get the store's own error, which names the cause.
 _ERROR_GRACE_S = 0.2
 
+#: The round after a call's timeout has at least this many seconds: the process may have been frozen, not the store.
+_MIN_LAST_ROUND_S = 1.0
+
 
 class AsyncWaiter:
     """Takes one call to its start, or to its error."""
@@ -80,7 +83,10 @@ class AsyncWaiter:
             if await self._wait_for_writer(writer, call.deadline_at):
                 return
             writer.wake()  # only a new round can tell a full window from an outage
-            if await self._wait_for_writer(writer, call.heard_at + writer.answer_s + _ERROR_GRACE_S):
+            give_up_at = call.heard_at + writer.answer_s + _ERROR_GRACE_S
+            if call.outage is None:
+                give_up_at = max(give_up_at, clock.now() + _MIN_LAST_ROUND_S)
+            if await self._wait_for_writer(writer, give_up_at):
                 return
         finally:
             was_queued = writer.leave(call)
