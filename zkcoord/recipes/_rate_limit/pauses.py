@@ -10,7 +10,8 @@ from zkcoord._lock.store import PlaceStore
 from zkcoord._runtime import clock
 from zkcoord._runtime.deadline import Deadline
 from zkcoord._stores.zookeeper.znodes.waits import wait_out
-from zkcoord.recipes._rate_limit.pauses_async import _PROCESS_TAG, _STEP_MS, _log
+from zkcoord.recipes._rate_limit.events import log_pause
+from zkcoord.recipes._rate_limit.pauses_async import _PROCESS_TAG, _STEP_MS
 from zkcoord.recipes._rate_limit.pauses_async import write_pause_async as write_pause_async
 from zkcoord.recipes._reservation.places import encode, new_start, starter_of
 
@@ -37,4 +38,4 @@ def write_pause(store: PlaceStore, path: str, length_s: float, deadline: Deadlin
             tries += 1
             wait_out(error, tries, timeout=deadline)
     if is_new:
-        _log.info("rate_limit.paused", path=path, seconds=length_s)
+        log_pause(path, length_s)

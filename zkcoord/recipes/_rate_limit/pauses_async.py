@@ -8,11 +8,9 @@ from zkcoord._lock.reserved import PAUSE
 from zkcoord._lock.store_async import AsyncPlaceStore
 from zkcoord._runtime import clock
 from zkcoord._runtime.deadline import Deadline
-from zkcoord._runtime.log import get_logger
 from zkcoord._stores.zookeeper.znodes.waits_async import wait_out_async
+from zkcoord.recipes._rate_limit.events import log_pause
 from zkcoord.recipes._reservation.places import encode, new_start, starter_of
-
-_log = get_logger("recipes.rate_limit")
 
 #: A pause ends at a multiple of this many milliseconds.
 _STEP_MS = 100
@@ -43,4 +41,4 @@ async def write_pause_async(store: AsyncPlaceStore, path: str, length_s: float, 
             tries += 1
             await wait_out_async(error, tries, timeout=deadline)
     if is_new:
-        _log.info("rate_limit.paused", path=path, seconds=length_s)
+        log_pause(path, length_s)

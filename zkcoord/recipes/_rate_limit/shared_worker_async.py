@@ -1,4 +1,4 @@
-"""A background task that serves many waiting calls. The first call starts it, and it ends when none is left."""
+"""A thread or task that serves many waiting calls. The first call starts it, and it ends when none is left."""
 
 import os
 from collections.abc import Hashable
@@ -62,8 +62,9 @@ class AsyncSharedWorker:
         self._wakeup.set()
 
     def stop_if_idle(self) -> None:
-        """Abandon the work if no call is left, since an event loop may be closed next. A thread ends by itself."""
+        """End at once if no call is left, where that is possible. Otherwise the worker ends after its current work."""
         if ASYNC and not self._calls:
+            # The program may close the event loop next.
             self._end()
             self._runner.cancel()
 

@@ -8,12 +8,12 @@ from zkcoord._lock.store import PlaceStore
 from zkcoord._runtime import clock
 from zkcoord._runtime.threads import OneShotEvent
 from zkcoord.recipes._rate_limit.call import Booking, Call
+from zkcoord.recipes._rate_limit.events import log_missed_start
 from zkcoord.recipes._rate_limit.until import POLL_S, UntilWatcher
 from zkcoord.recipes._rate_limit.waiting_async import (
     _ERROR_GRACE_S,
     _MAX_LATE_S,
     _MIN_LAST_ROUND_S,
-    _log,
     _own_copy,
 )
 from zkcoord.recipes._rate_limit.waiting_async import AsyncWaiter as AsyncWaiter
@@ -52,7 +52,7 @@ class Waiter:
                     return
                 call.outcome = None
                 max_late_s *= 2
-                _log.info("rate_limit.start_missed", path=self._path, late_s=round(late_s, 3))
+                log_missed_start(self._path, late_s)
         except BaseException:
             if writer := self._writer and self._writer.running():
                 if isinstance(call.outcome, Booking):

@@ -6,14 +6,12 @@ from math import inf
 from zkcoord import AcquireCancelledError, ConnectionLostError, ZkCoordError
 from zkcoord._lock.store_async import AsyncPlaceStore
 from zkcoord._runtime import clock
-from zkcoord._runtime.log import get_logger
 from zkcoord._runtime.tasks import OneShotEvent
 from zkcoord.recipes._rate_limit.call import Booking, Call
+from zkcoord.recipes._rate_limit.events import log_missed_start
 from zkcoord.recipes._rate_limit.until_async import POLL_S, AsyncUntilWatcher
 from zkcoord.recipes._rate_limit.writer_async import MAX_SLEEP_S, AsyncWriter
 from zkcoord.recipes.errors import RateLimitError
-
-_log = get_logger("recipes.rate_limit")
 
 #: A call may start this many seconds late, or a fiftieth of its shortest window if that is more.
 _MAX_LATE_S = 0.25
@@ -56,7 +54,7 @@ class AsyncWaiter:
                     return
                 call.outcome = None
                 max_late_s *= 2
-                _log.info("rate_limit.start_missed", path=self._path, late_s=round(late_s, 3))
+                log_missed_start(self._path, late_s)
         except BaseException:
             if writer := self._writer and self._writer.running():
                 if isinstance(call.outcome, Booking):

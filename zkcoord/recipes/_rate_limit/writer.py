@@ -17,8 +17,8 @@ from zkcoord._runtime import clock, signals
 from zkcoord._runtime.deadline import Deadline
 from zkcoord._runtime.threads import OneShotEvent
 from zkcoord._stores.zookeeper.znodes.waits import backoff
-from zkcoord.errors import explain
 from zkcoord.recipes._rate_limit.call import Booking, Call
+from zkcoord.recipes._rate_limit.events import log_contention, log_outage
 from zkcoord.recipes._rate_limit.record import QUIET_REQUEST, RATE_RECORD, Snapshot, WindowRule
 from zkcoord.recipes._rate_limit.rule import Plan
 from zkcoord.recipes._rate_limit.shared_worker import SharedWorker
@@ -31,7 +31,6 @@ from zkcoord.recipes._rate_limit.writer_async import (
     _MIN_ANSWER_S,
     _PROCESS_TAG,
     _QUEUE_LOCK_STEP_S,
-    _log,
 )
 from zkcoord.recipes._rate_limit.writer_async import MAX_SLEEP_S as MAX_SLEEP_S
 from zkcoord.recipes._rate_limit.writer_async import AsyncWriter as AsyncWriter
@@ -184,7 +183,7 @@ class Writer(SharedWorker):
             call.outage = error
         self._outages += 1
         if self._outages == _LOGGED_OUTAGE and self._calls:
-            _log.warning("rate_limit.unreachable", path=self._path, error=explain(error))
+            log_outage(self._path, error)
         if self._calls:
             backoff(self._outages)
 
@@ -201,7 +200,7 @@ class Writer(SharedWorker):
         path = f"{self._path}{QUIET_REQUEST}{self._owner}-{os.urandom(6).hex()}"
         data = encode(path, ceil(quiet_s * 1000) + 1, new_start(), token=2, places=1)
         self._store.put(path, None, data, self._request_deadline())
-        _log.info("rate_limit.contended", path=self._path, lost_races=self._lost_races)
+        log_contention(self._path, self._lost_races)
 
     def _delete_expired(self, survey: Survey, rate_record: str) -> None:
         """Delete some expired pauses, quiet requests and starts of release 2.3.0."""

@@ -14,19 +14,16 @@ from zkcoord._lock.reserved import Survey
 from zkcoord._lock.store_async import AsyncPlaceStore
 from zkcoord._runtime import clock, signals
 from zkcoord._runtime.deadline import Deadline
-from zkcoord._runtime.log import get_logger
 from zkcoord._runtime.tasks import OneShotEvent
 from zkcoord._stores.zookeeper.znodes.waits_async import backoff_async
-from zkcoord.errors import explain
 from zkcoord.recipes._rate_limit.call import Booking, Call
+from zkcoord.recipes._rate_limit.events import log_contention, log_outage
 from zkcoord.recipes._rate_limit.record import QUIET_REQUEST, RATE_RECORD, Snapshot, WindowRule
 from zkcoord.recipes._rate_limit.rule import MAX_READ_GAP_MS, Plan
 from zkcoord.recipes._rate_limit.shared_worker_async import AsyncSharedWorker
 from zkcoord.recipes._reservation.places import encode, new_owner, new_start
 from zkcoord.recipes._reservation.taking_async import sweep_sometimes_async
 from zkcoord.recipes.errors import RateLimitError
-
-_log = get_logger("recipes.rate_limit")
 
 #: The store has at least this many seconds to answer, also if a call's timeout is shorter.
 _MIN_ANSWER_S = 3.0
@@ -199,7 +196,7 @@ class AsyncWriter(AsyncSharedWorker):
             call.outage = error
         self._outages += 1
         if self._outages == _LOGGED_OUTAGE and self._calls:
-            _log.warning("rate_limit.unreachable", path=self._path, error=explain(error))
+            log_outage(self._path, error)
         if self._calls:
             await backoff_async(self._outages)
 
@@ -216,7 +213,7 @@ class AsyncWriter(AsyncSharedWorker):
         path = f"{self._path}{QUIET_REQUEST}{self._owner}-{os.urandom(6).hex()}"
         data = encode(path, ceil(quiet_s * 1000) + 1, new_start(), token=2, places=1)
         await self._store.put(path, None, data, self._request_deadline())
-        _log.info("rate_limit.contended", path=self._path, lost_races=self._lost_races)
+        log_contention(self._path, self._lost_races)
 
     async def _delete_expired(self, survey: Survey, rate_record: str) -> None:
         """Delete some expired pauses, quiet requests and starts of release 2.3.0."""
