@@ -122,17 +122,17 @@ def test_starts_of_2_3_0_count_and_it_adds_none_beside_the_record(make, path):
     assert [("main", 7, 7, 600)] == list(usage(path).windows)
 
 
-def test_a_damaged_record_names_a_remedy_that_works(make, path):
+def test_a_damaged_record_names_a_remedy_that_works(make, path, zkcoord):
     limit = make(1, per=600)
     limit.acquire(timeout=PATIENCE_S)
     ((record_path, stored),) = records(path).items()
     damaged = stored.data.replace(b"[[0,1]]", b"[[0,-1]]")
     assert places_for(None, path).put(record_path, stored, damaged, Deadline(None))
-    (place,) = Reservation(path).holders()
+    name = record_path.rpartition("/")[2]
 
-    with pytest.raises(QueueConflictError, match=f"damaged: run zkcoord unreserve {path} '{place.holder}'"):
+    with pytest.raises(QueueConflictError, match=f"damaged: run zkcoord unreserve {path} {name},"):
         limit.acquire()
-    assert Reservation(path).release(place.holder) is True
+    assert 0 == zkcoord("unreserve", path, name)[0]
     assert limit.try_acquire() is True
 
 

@@ -11,6 +11,8 @@ from zkcoord.recipes._rate_limit.usage import is_rate_limit, usage_of
 
 WRITTEN_MS = 1_800_000_000_000
 
+REMEDY = "damaged: run zkcoord unreserve /rate %place-rate-7,"
+
 #: As release 2.4.0 writes it.
 RECORD = {
     "v": 1,
@@ -61,7 +63,7 @@ def test_any_wrong_inner_value_is_refused_with_a_remedy(wrong):
 
     assert len(damaged) > 40
     for fields in damaged:
-        with pytest.raises(QueueConflictError, match="damaged: run zkcoord unreserve /rate 'web-1:7 start-"):
+        with pytest.raises(QueueConflictError, match=REMEDY):
             usage_of(survey_of(RECORD | fields))
 
 
@@ -76,14 +78,14 @@ def test_any_wrong_inner_value_is_refused_with_a_remedy(wrong):
     ids=str,
 )
 def test_values_that_no_writer_stores_are_refused(fields):
-    with pytest.raises(QueueConflictError, match="damaged"):
+    with pytest.raises(QueueConflictError, match=REMEDY):
         usage_of(survey_of(RECORD | fields))
 
 
 @pytest.mark.parametrize("data", [b"", b"\xff", b"[]", json.dumps(RECORD | {"holder": 5}).encode()], ids=len)
-def test_a_record_that_unreserve_cannot_read_must_be_deleted(data):
+def test_a_record_whose_outer_fields_are_wrong_is_refused(data):
     assert is_rate_limit(survey_of(data))
-    with pytest.raises(QueueConflictError, match="damaged: delete /rate/%place-rate-7 from the store"):
+    with pytest.raises(QueueConflictError, match=REMEDY):
         usage_of(survey_of(data))
 
 

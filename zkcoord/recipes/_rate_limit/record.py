@@ -173,15 +173,11 @@ class Snapshot:
     def _decode(self, stored: Stored) -> None:
         outer_form = Record(self.path, "reservation", ttl_ms=int, holder=str, token=int, places=int)
         try:
-            fields = outer_form.decode(stored.data or b"empty") or {}
-        except QueueConflictError:
+            self._decode_fields(outer_form.decode(stored.data) or {}, stored.changed_ms)
+        except QueueConflictError, KeyError, TypeError, ValueError:
             if outer_form.is_newer(stored.data):
                 raise
-            raise _damaged(self.path, None) from None
-        try:
-            self._decode_fields(fields, stored.changed_ms)
-        except KeyError, TypeError, ValueError:
-            raise _damaged(self.path, fields["holder"]) from None
+            raise _damaged(self.path) from None
 
     def _decode_fields(self, fields: dict[str, Any], written_ms: int) -> None:
         ttl_ms = _integer(fields["ttl_ms"], 1, _MAX_MS)
@@ -270,15 +266,11 @@ def _list(value: object) -> list[Any]:
     return value
 
 
-def _damaged(record_path: str, holder: str | None) -> QueueConflictError:
-    """Return the error for a damaged rate record. ``unreserve`` needs its `holder`, and its other outer fields."""
-    path = record_path.rpartition("/")[0]
-    if holder is None:
-        remedy = f"delete {record_path} from the store"
-    else:
-        remedy = f"run {shell_command(['zkcoord', 'unreserve', path, holder])}"
-    error = QueueConflictError(path, (), f"the damaged record {record_path}")
+def _damaged(record_path: str) -> QueueConflictError:
+    path, _, name = record_path.rpartition("/")
+    command = shell_command(["zkcoord", "unreserve", path, name])
+    error = QueueConflictError(path, (), f"the damaged record {name}")
     error.args = (
-        f"the record of this rate limit is damaged: {remedy}, or choose another path; either forgets the recent starts",
+        f"the record of this rate limit is damaged: run {command}, which forgets the recent starts",
     )
     return error
