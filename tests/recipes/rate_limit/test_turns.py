@@ -65,6 +65,13 @@ def test_the_rate_is_used_with_few_requests(virtual, memory, count, waiters, max
     assert requests < max_requests
 
 
+def test_a_crowd_that_had_to_wait_does_not_start_in_one_instant(virtual, memory):
+    (starts,) = run_fleet(virtual, memory, [150], 2.5, at_rate(60))
+
+    # The vendor's window also has the first 60 starts, if they arrive 20 ms late.
+    assert worst_window([(at, 1) for at in starts], 1.02) <= 60 * 1.25
+
+
 @pytest.mark.slow
 def test_crowds_get_similar_shares(virtual, memory):
     starts_by_process = run_fleet(virtual, memory, [150] * 4, 10, at_rate(100))

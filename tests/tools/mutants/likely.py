@@ -197,6 +197,7 @@ ELSEWHERE = {
     "rate: claims are ignored": (_RATE_TURNS, "same_numbers"),
     "rate: a process that starts keeps its position": (_RATE_TURNS, "no_process_starves"),
     "rate: a turn has no limit": (_RATE_TURNS, "similar_shares"),
+    "rate: a crowd starts in one instant": (_RATE_TURNS, "one_instant"),
     "rate: a claim keeps room in every window": (_RATE_TURNS, "long_window"),
     "rate: starts are booked far ahead": (_RATE_IN_TIME, "pause_stops"),
     "rate: slow planning moves only some starts": (_RATE_FAULTS, "merged_rows"),

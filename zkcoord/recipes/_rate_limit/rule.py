@@ -26,9 +26,16 @@ _LEAD_MS = 300
 #: It reads this much later for each claim ahead of its own, so that processes do not all write at the same moment.
 _STAGGER_MS = 10
 
-#: In a full window, the turns of processes start this far apart, if half the even pace allows that. Callers that start
-#: together come back together, and all but one would lose the race for the write.
-_APART_MS = 20
+#: Starts that had to wait are kept apart, by at most this much. Spreading them delays them only once.
+_MAX_APART_MS = 20
+
+#: The turns of processes are apart by this part of the even pace. Callers that start together come back together, and
+#: all but one would lose the race for the write.
+_PACE_BETWEEN_TURNS = 1 / 2
+
+#: The starts of one turn are apart by this part of it. If a whole window started in one instant, and the one before it
+#: a moment late, the vendor would see twice the count.
+_PACE_WITHIN_TURN = 1 / 10
 
 #: The longest time between two reads while a call waits: a claim must not expire, and a pause can be ended.
 MAX_READ_GAP_MS = CLAIM_MS - 1_000
@@ -123,15 +130,16 @@ class Plan:
         start_ms = max(self._room_ms(fullest), self._pause_ms, self._last_booked_ms)
         if start_ms > latest_ms:
             return None
-        if start_ms > 0 and not self._new_rows:
+        if start_ms > 0:
             start_ms = max(start_ms, min(self._apart_ms(fullest), latest_ms, _AHEAD_MS))
         self.longest_wait_ms = max(self.longest_wait_ms, start_ms)
 
+        # A window that is shorter than a booking may have room soon although the claims ahead need all of it.
         fits = all(self._weights_ahead[window] + weight <= window.allowed for window, weight in needs)
         # A call that cannot wait for another turn gets what is free.
         is_in_turn = latest_ms < _AHEAD_MS or self._is_within_share(needs)
         if start_ms <= _AHEAD_MS and fits and is_in_turn:
-            return self._add_start(needs, ceil(start_ms))
+            return self._add_start(needs, start_ms)
         if latest_ms > 0:
             self.queued_windows.add(windows)
             self._queue(needs, fullest, start_ms)
@@ -177,9 +185,11 @@ class Plan:
         return self._starts[window.name].room_ms(window, self._weights_ahead[window] + weight)
 
     def _apart_ms(self, need: Need) -> float:
+        """Return the earliest time that is far enough from the last start in a window."""
         window, weight = need
         even_pace_ms = window.per_ms * weight / window.allowed
-        return self._starts[window.name].last_ms + int(min(_APART_MS, even_pace_ms / 2))
+        part = _PACE_WITHIN_TURN if self._new_rows else _PACE_BETWEEN_TURNS
+        return self._starts[window.name].last_ms + min(_MAX_APART_MS, even_pace_ms * part)
 
     def _is_within_share(self, needs: Needs) -> bool:
         if not self._new_rows or not self._other_claims:
@@ -189,17 +199,17 @@ class Plan:
             (self._booked_weights[window] + weight) * processes <= window.allowed for window, weight in needs
         )
 
-    def _add_start(self, needs: Needs, start_ms: int) -> int:
+    def _add_start(self, needs: Needs, start_ms: float) -> int:
         if not self._new_rows:  # the process goes to the back
             self._since_ms = self._snapshot.now_ms
             self._weights_ahead += _claimed_weights(self._other_claims) - _claimed_weights(self._claims_ahead)
             self._claims_ahead = self._other_claims
         for window, weight in needs:
             self._starts[window.name].add(start_ms, weight)
-            self._new_rows.append(Row(window.name, window.per_ms, start_ms, weight))
+            self._new_rows.append(Row(window.name, window.per_ms, ceil(start_ms), weight))
             self._booked_weights[window] += weight
         self._last_booked_ms = start_ms
-        return start_ms
+        return ceil(start_ms)
 
     def _queue(self, needs: Needs, fullest: Need, start_ms: float) -> None:
         """Keep room for a call that must wait, and decide when to plan it again."""
