@@ -81,7 +81,7 @@ def renewing_threads():
 
 def test_each_run_has_a_thread_and_an_ended_run_costs_nothing(build, start, virtual, memory):
     runs = [start(key) for key in range(20)]
-    virtual.sleep(100)
+    virtual.sleep(105)  # between two renewals
 
     assert all(build.delay(key).is_duplicate for key in range(20))
     assert 20 == renewing_threads()
