@@ -202,7 +202,7 @@ GUARDED = {
         "tests/recipes/test_breaks.py": {
             "test_whatever_breaks_while_many_share_something_each_thing_happens_once": "== sorted(ran)",
         },
-        "tests/recipes/test_worker_id.py": {
+        "tests/recipes/worker_id/test_worker_id.py": {
             "test_each_gets_the_lowest_free_number": "== sorted(worker.number",
             "test_number_for_tasks": "== sorted(worker.number",
         },
@@ -319,7 +319,7 @@ GUARDED = {
         "tests/docs/test_programs.py": {
             "test_waiting_worker_gets_the_number_of_a_stopped_one": "== by_number.keys()",
         },
-        "tests/recipes/test_worker_id.py": {
+        "tests/recipes/worker_id/test_worker_id.py": {
             "test_all_taken_is_waited_for_in_order": _NO_TIMEOUT,
         },
     },
