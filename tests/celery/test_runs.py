@@ -8,7 +8,6 @@ from celery import Celery, signals
 from celery.exceptions import Reject
 
 from tests.celery.conftest import PLACE, events, holders, signal
-from tests.support.waiting import wait_until
 from zkcoord._stores.memory.records import MemoryRecords
 from zkcoord.recipes import Reservation
 from zkcoord.recipes._reservation.records import Records
@@ -75,21 +74,20 @@ def test_a_killed_worker_blocks_its_key_for_30_seconds_at_most(
     assert build.delay(7).is_duplicate is False
 
 
-def renewing_threads():
-    return sum(thread.name == "zkcoord-background-unique-run" for thread in threading.enumerate())
-
-
 def test_each_run_has_a_thread_and_an_ended_run_costs_nothing(build, start, virtual, memory):
     runs = [start(key) for key in range(20)]
     virtual.sleep(105)  # between two renewals
 
     assert all(build.delay(key).is_duplicate for key in range(20))
-    assert 20 == renewing_threads()
+    threads = [thread for thread in threading.enumerate() if thread.name == "zkcoord-background-unique-run"]
+    assert 20 == len(threads)
     for result in runs:
         signal(signals.task_postrun, build, result, retval=None)
     memory.steps.clear()
-    virtual.sleep(0.1)
-    assert wait_until(lambda: renewing_threads() == 0)
+    ended_at = virtual.now
+    for thread in threads:
+        thread.join()
+    assert virtual.now - ended_at < 1
     virtual.sleep(100)
     assert not memory.steps
 
