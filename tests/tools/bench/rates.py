@@ -16,6 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from fnmatch import fnmatchcase
 from functools import partial
+from math import inf
 from statistics import fmean
 from typing import NamedTuple
 
@@ -209,16 +210,17 @@ def share_of_rate(starts, count, end):
     Return the window divided by the mean time from a start to the one `count` later. `starts` is sorted.
 
     Counting the starts would flatter a short run, whose first window is empty. A start that has left its window
-    without such a successor counts until `end`, so that a stall shows.
+    without such a successor counts until `end`, so that a stall shows. If no start has left its window, the share
+    is 0.
     """
     spans = [later - start for start, later in zip(starts, starts[count:], strict=False)]
     spans += [end - start for start in starts[-count:] if end - start > 1]
-    return 1 / fmean(spans)
+    return 1 / fmean(spans) if spans else 0.0
 
 
 def worst_window(starts):
     """Return the most starts within one second. `starts` is sorted."""
-    return max(bisect_left(starts, start + 1) - index for index, start in enumerate(starts))
+    return max((bisect_left(starts, start + 1) - index for index, start in enumerate(starts)), default=0)
 
 
 def measure_threads(load, workers, count_requests, size):
@@ -230,6 +232,8 @@ def measure_threads(load, workers, count_requests, size):
     starts_by_process = [worker.answer() for worker in workers]
     requests = count_requests() - requests_before
     starts = sorted(start for own_starts in starts_by_process for start in own_starts)
+    if not starts:
+        return Figures(inf, share_of_rate=0.0)
     return Figures(
         requests / len(starts),
         share_of_rate(starts, count, end),
@@ -263,7 +267,8 @@ def measure(subject, loads, size):
     """Yield each load with its figures, from a server and processes that serve only this subject."""
     with SERVERS[subject]() as (hosts, count_requests), ExitStack() as stack:
         program = f"from {__spec__.name} import serve; serve({subject!r}, {hosts!r})"
-        workers = []
+        workers = [stack.enter_context(closing(Worker([sys.executable, "-c", program])))]
+        workers[0].ask("lone", "/warm-server", size.lone_starts)  # a new JVM is slow
         for load in loads:
             # Idle processes would add their heartbeats to the requests.
             processes = size.processes if load in THREAD_LOADS else 1
