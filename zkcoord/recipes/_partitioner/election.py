@@ -55,7 +55,7 @@ class ShardElection(LeaderElection):
             self._may_come_back = True
         self.stop(0)
 
-    def _call(
+    def _call_function(
         self,
         function: Callable[[Term], object],
         term: Term,
@@ -70,7 +70,7 @@ class ShardElection(LeaderElection):
         began_at = clock.now()
         works_from = began_at + 2 * self._last_call_s + ERROR_PAUSE_S
         self._offered_until = min(self._offered_until, works_from)
-        longest_pause_s = super()._call(function, term, failures)
+        longest_pause_s = super()._call_function(function, term, failures)
         self._last_call_s = clock.now() - began_at
         return longest_pause_s
 

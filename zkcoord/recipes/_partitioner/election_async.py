@@ -64,7 +64,7 @@ class AsyncShardElection(AsyncLeaderElection):
         else:
             self.stop(0)
 
-    async def _call(
+    async def _call_function(
         self,
         function: Callable[[AsyncTerm], Awaitable[object]],
         term: AsyncTerm,
@@ -79,7 +79,7 @@ class AsyncShardElection(AsyncLeaderElection):
         began_at = clock.now()
         works_from = began_at + 2 * self._last_call_s + ERROR_PAUSE_S
         self._offered_until = min(self._offered_until, works_from)
-        longest_pause_s = await super()._call(function, term, failures)
+        longest_pause_s = await super()._call_function(function, term, failures)
         self._last_call_s = clock.now() - began_at
         return longest_pause_s
 
