@@ -215,7 +215,7 @@ def test_a_pause_stops_the_waiters_of_other_hosts(virtual, memory, caplog):
     caplog.set_level(logging.INFO)
     host = virtual.new_host()
     calls = [host.run(call) for _ in range(24)]
-    virtual.sleep(1.4)
+    virtual.sleep(1.9)
     paused_at = virtual.now
     limit_of(memory).pause(7)
 
