@@ -205,28 +205,26 @@ class Figures(NamedTuple):
     smallest_share: float | None = None  # the starts of the process with the fewest, as a part of the mean
 
 
-def share_of_rate(starts, count, end):
+def share_of_rate(starts, count, seconds):
     """
-    Return the window divided by the mean time from a start to the one `count` later. `starts` is sorted.
+    Return the part of the rate that a run of this length has used. `starts` is sorted.
 
-    Counting the starts would flatter a short run, whose first window is empty. A start that has left its window
-    without such a successor counts until `end`, so that a stall shows. If no start has left its window, the share
-    is 0.
+    Two measures each flatter some runs, so the smaller counts. The number of starts flatters a short run, whose first
+    window is empty. The mean time from a start to the one `count` later misses a stall at either end.
     """
+    share_by_number = len(starts) / (count * seconds)
     spans = [later - start for start, later in zip(starts, starts[count:], strict=False)]
-    spans += [end - start for start in starts[-count:] if end - start > 1]
-    return 1 / fmean(spans) if spans else 0.0
+    return min(share_by_number, 1 / fmean(spans)) if spans else share_by_number
 
 
 def worst_window(starts):
     """Return the most starts within one second. `starts` is sorted."""
-    return max((bisect_left(starts, start + 1) - index for index, start in enumerate(starts)), default=0)
+    return max(bisect_left(starts, start + 1) - index for index, start in enumerate(starts))
 
 
 def measure_threads(load, workers, count_requests, size):
     count, threads = THREAD_LOADS[load]
     requests_before = count_requests()
-    end = time.monotonic() + size.seconds
     for worker in workers:
         worker.send("threads", f"/{load}", count, threads, size.seconds)
     starts_by_process = [worker.answer() for worker in workers]
@@ -236,7 +234,7 @@ def measure_threads(load, workers, count_requests, size):
         return Figures(inf, share_of_rate=0.0)
     return Figures(
         requests / len(starts),
-        share_of_rate(starts, count, end),
+        share_of_rate(starts, count, size.seconds),
         worst_window(starts),
         min(map(len, starts_by_process)) * len(workers) / len(starts),
     )
@@ -252,10 +250,11 @@ def measure_lone(workers, count_requests, size):
 def measure_gather(workers, count_requests, size):
     workers[0].ask("gather", "/warm-up", 1)  # the event loop connects
     requests_before = count_requests()
+    began = time.monotonic()
     starts = sorted(workers[0].ask("gather", "/gather", size.tasks))
     requests = count_requests() - requests_before
     return Figures(
-        requests / len(starts), share_of_rate(starts, GATHER_COUNT, starts[-1]), worst_window(starts)
+        requests / len(starts), share_of_rate(starts, GATHER_COUNT, starts[-1] - began), worst_window(starts)
     )
 
 

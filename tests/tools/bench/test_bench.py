@@ -140,12 +140,17 @@ def test_rates_are_measured_for_the_chosen_rows():
 
 
 @pytest.mark.parametrize(
-    ("starts", "end", "share"),
-    [([0, 0, 1, 1, 2, 2], 2.5, 1), ([0, 0, 2, 2, 4, 4], 4.5, 0.5), ([0, 0, 1, 1], 8, 0.25), ([7.5], 8, 0)],
+    ("starts", "seconds", "share"),
+    [
+        ([0, 0, 1, 1, 2, 2], 2.5, 1),
+        ([0, 0, 2, 2, 4, 4], 4.5, 0.5),
+        ([0, 0, 1, 1], 8, 0.25),
+        ([7.5], 8, 1 / 16),
+    ],
     ids=["full", "half", "stalled", "late"],
 )
-def test_the_share_of_a_rate_does_not_count_the_empty_first_window(starts, end, share):
-    assert share == rates.share_of_rate(starts, 2, end)
+def test_the_share_of_a_rate_flatters_no_run(starts, seconds, share):
+    assert share == rates.share_of_rate(starts, 2, seconds)
 
 
 @pytest.mark.system
