@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import shlex
 import socket
 import threading
 from contextlib import suppress
@@ -267,7 +268,8 @@ def test_a_damaged_record_is_named_with_its_remedy(llm, store, path, text_of, js
     assert 2 == scrape(store, root)["rate_limit_used", f"{root}/sound", "main"]
     assert [] == json_of("unreserve", "--all", root, "--yes")
 
-    text_of("unreserve", path, record.rpartition("/")[2])
+    remedy = re.search("run zkcoord (unreserve [^,]*),", str(raised.value))
+    text_of(*shlex.split(remedy[1]))
     assert llm.try_acquire()
 
 
