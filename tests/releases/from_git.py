@@ -163,6 +163,41 @@ def test_old_and_new_waiters_share_a_busy_reservation(place, old_python, new_pyt
     assert 4 == max(side.result() for side in sides)
 
 
+@pytest.mark.parametrize("first", ["old", "new"])
+@pytest.mark.parametrize("place", ["sqlite", *SERVERS], indirect=["place"])
+def test_old_and_new_members_share_a_group_shards_and_worker_ids(
+    place, first, old_python, new_python, tmp_path
+):
+    hosts, store = place
+    old, new = (Host(python, hosts, tmp_path) for python in (old_python, new_python))
+    holder, other = (old, new) if first == "old" else (new, old)
+
+    with holder.holding(store, "members.hold"):
+        found = other.call("members.look", store)
+        assert holder.call("members.look", store) == found
+
+    recorded = load(LAST, "members-sql")["read"]
+    for key in ("owners of the shards", "another number of shards", "a member's id", "free worker number"):
+        assert recorded[key] == found[key]
+
+
+@pytest.mark.parametrize("first", ["old", "new"])
+@pytest.mark.parametrize("place", ["embedded", "sqlite", *SERVERS], indirect=["place"])
+def test_old_and_new_hosts_stay_below_one_rate_limit(place, first, old_python, new_python, tmp_path):
+    """Today's code counts the starts of 2.3.0, which gets none while the newer record lives."""
+    hosts, store = place
+    old, new = (Host(python, hosts, tmp_path) for python in (old_python, new_python))
+    writer, other = (old, new) if first == "old" else (new, old)
+
+    writer.call("starts.write", store)
+    found = other.call("starts.read", store)
+
+    expected = load(LAST, "starts-sql")["read"]
+    if first == "new":
+        expected |= {path: [False] * 4 for path in expected if path.startswith("/")}
+    assert expected == found
+
+
 @pytest.mark.parametrize("slot", ["minute", "hour", "day", "batch-1"])
 def test_old_and_new_hosts_share_a_job(slot, old_python, new_python, started, tmp_path):
     hosts = started(EmbeddedServer).hosts
