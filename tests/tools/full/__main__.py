@@ -452,7 +452,7 @@ RUNS = {
         "ZKCOORD_TASK_QUEUES",
         1,
         1,
-        "runs of jobs in the workers of Celery, RQ, Dramatiq, Huey, arq and taskiq, from PyPI; unique tasks on RabbitMQ",
+        "runs of jobs in Celery, RQ, Dramatiq, Huey, arq and taskiq, from PyPI; unique tasks on RabbitMQ",
     ),
     "hosts": Run(
         "tests/hosts/test_servers.py tests/hosts/test_profiler.py",
