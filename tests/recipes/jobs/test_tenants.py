@@ -165,6 +165,18 @@ def test_calls_that_mean_one_job_are_skipped_in_silence(path, function, caplog):
     assert (["ran", None], []) == ([bill("a"), bill("b")], warnings(caplog))
 
 
+def test_function_whose_signature_cannot_be_read_still_runs_once():
+    class Report:
+        __signature__ = property(refuse)
+
+        def __call__(self, run_id):
+            return "ran"
+
+    report = once("/report", slot="month")(Report())
+
+    assert ["ran", None] == [report("a"), report("b")]
+
+
 def test_template_ignores_its_other_arguments():
     bill = once("/bill/{tenant}", slot="month")(lambda tenant, run_id: tenant)
 

@@ -36,10 +36,10 @@ class RequiredArguments:
     """The parameters of a function that each caller must give: those without a default that are not `supplied`."""
 
     def __init__(self, function: Callable[..., Any], supplied: Collection[str]) -> None:
-        try:
+        self._signature = inspect.Signature()
+        # Some built-in functions have no signature, and reading that of an object can run its code.
+        with signals.ignoring_errors():
             self._signature = signature_of(function)
-        except TypeError, ValueError:  # some built-in functions have none
-            self._signature = inspect.Signature()
         self._names = [
             parameter.name
             for parameter in self._signature.parameters.values()
