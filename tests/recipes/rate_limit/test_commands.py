@@ -128,7 +128,8 @@ def test_the_starts_of_2_3_0_count_as_used(store, path, usage, json_of):
 
     RateLimit(path, 10, per=3600).acquire(weight=4, timeout=PATIENCE_S)
     assert [{"name": "main", "used": 6, "allowed": 10, "per_s": 3600}] == usage()["windows"]
-    assert 1 == len(json_of("holders", path))
+    (holder,) = json_of("holders", path)
+    assert (6, 10) == (holder["permits"], holder["limit"])
 
 
 def test_a_request_for_quiet_is_not_shown(store, path, usage, json_of):
