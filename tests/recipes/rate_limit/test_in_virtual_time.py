@@ -142,6 +142,29 @@ def test_a_slow_link_wastes_no_start(virtual, memory):
     assert [True] * 4 + [False] == [limit.try_acquire() for _ in range(5)]
 
 
+def test_a_write_that_waits_at_the_server_wastes_no_start(virtual, memory):
+    memory.before = once("put", lambda: virtual.sleep(1))
+    limit = limit_of(memory)
+
+    assert [True, False] == [limit.try_acquire(), limit.try_acquire()]
+
+
+def test_a_late_answer_gives_no_stale_start(virtual, memory):
+    memory.after = once("put", lambda: virtual.sleep(1))
+
+    assert limit_of(memory).try_acquire() is False
+
+
+def test_a_write_that_waits_at_the_server_gives_no_start_in_a_pause(virtual, memory):
+    memory.before = once("put", lambda: virtual.sleep(2))
+    call = start(virtual, memory, count=5)
+    virtual.sleep(0.5)
+    paused_at = virtual.now
+    limit_of(memory, 5).pause(6)
+
+    assert call.result() >= paused_at + 6
+
+
 def test_a_waiter_outlasts_an_outage_and_a_try_does_not(virtual, memory, caplog):
     limit_of(memory).acquire()
     waiter = start(virtual, memory)

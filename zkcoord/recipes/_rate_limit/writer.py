@@ -31,6 +31,7 @@ from zkcoord.recipes._rate_limit.writer_async import (
     _MIN_ANSWER_S,
     _PROCESS_TAG,
     _QUEUE_LOCK_STEP_S,
+    _SLOW_WRITE_S,
 )
 from zkcoord.recipes._rate_limit.writer_async import MAX_SLEEP_S as MAX_SLEEP_S
 from zkcoord.recipes._rate_limit.writer_async import AsyncWriter as AsyncWriter
@@ -139,6 +140,8 @@ class Writer(SharedWorker):
 
         # A write that takes as long as the read is not late.
         expected_at = min(answered_at, sent_at + read_at - began_at)
+        if data and start_ms_by_call and answered_at - expected_at > _SLOW_WRITE_S:
+            expected_at = min(answered_at, max(expected_at, self._time_of_write(data)))
         for call, start_ms in start_ms_by_call.items():
             delay_s = (start_ms - moved_ms) / 1000
             booking = Booking(call.needs, answered_at + delay_s, expected_at + delay_s)
@@ -152,6 +155,20 @@ class Writer(SharedWorker):
         gather_s = min(plan.longest_wait_ms / 1000 / 2, _MAX_GATHER_S)
         _sleep(min(read_at + gather_s, next_round_at))
         self._wakeup.wait_until(next_round_at)
+
+    def _time_of_write(self, data: bytes) -> float:
+        """
+        Read when the server has dated a slow write: one that has waited there, as for a busy SQLite file, is fresh.
+
+        Return ``-inf`` if the record no longer tells, or if a pause may have begun during the write.
+        """
+        asked_at = clock.now()
+        survey = self._store.survey("renew", self._request_deadline())
+        snapshot = Snapshot(survey)
+        if snapshot.stored is None or snapshot.stored.data != data or snapshot.pause is not None:
+            return -inf
+        age_ms = survey.now_ms - snapshot.stored.changed_ms
+        return asked_at - age_ms / 1000 if age_ms >= 0 else -inf
 
     def _request_deadline(self) -> Deadline:
         """Allow more time after each failure, since the store may only be slow."""
