@@ -5,7 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 from celery import Celery
-from celery.app.routes import Router
+from celery.app.routes import MapRoute, Router
 from kombu import Producer, Queue
 
 from zkcoord.celery import UniqueTask
@@ -117,6 +117,16 @@ def test_the_default_queue_is_not_usual_for_a_router_of_the_program(destinations
     task.apply_async(queue="celery")
 
     assert [("", "north", None), ("", "celery", None)] == destinations
+
+
+def test_the_routes_of_a_calls_own_router_are_not_usual(destinations):
+    task = make_task()
+    router = Router([MapRoute(SLOW)], task.app.amqp.queues, app=task.app)
+
+    task.delay()
+    task.apply_async(queue="slow", router=router)
+
+    assert [("", "celery", None), ("", "slow", None)] == destinations
 
 
 def test_the_apps_default_queue_and_priority_are_usual(destinations):
