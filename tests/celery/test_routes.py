@@ -59,6 +59,7 @@ def make_task(routes=None, own_options=None, **settings):
         (None, {"priority": 0}, {"queue": "celery", "priority": 0}),
         (None, KEYED["build"], {"queue": "celery", **KEYED["build"]}),
         (SLOW, {}, {"queue": "slow"}),
+        (SLOW, {}, {"queue": None, "priority": None}),
         (SLOW, {"queue": "fast"}, {"queue": "fast"}),
         (KEYED, {}, KEYED["build"]),
         ({"b*": "slow"}, {}, {"queue": "slow"}),
@@ -85,6 +86,8 @@ def test_the_usual_route_makes_no_other_kind(destinations, routes, own_options, 
     ("routes", "own_options", "options"),
     [
         (None, {"queue": "fast"}, {"queue": "celery"}),
+        (None, {"queue": "fast"}, {"queue": None}),
+        (None, {"priority": 3}, {"priority": None}),
         (None, {"priority": 3}, {"queue": "celery", "priority": 0}),
         (SLOW, {}, {"queue": "celery"}),
         (SLOW, {"queue": "fast"}, {"queue": "slow"}),
@@ -101,6 +104,16 @@ def test_another_route_is_another_kind(destinations, routes, own_options, option
     task.apply_async(**options)
 
     assert 2 == len(set(destinations))
+
+
+def test_a_task_sent_without_its_own_queue_does_not_serve_a_call_for_that_queue(destinations):
+    task = make_task(own_options={"queue": "fast"})
+
+    for _ in range(2):
+        task.apply_async(queue=None)
+        task.apply_async(queue="fast")
+
+    assert [("", "celery", None), ("", "fast", None)] == destinations
 
 
 def test_the_default_queue_is_not_usual_for_a_route_with_an_exchange(destinations):
