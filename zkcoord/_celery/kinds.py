@@ -13,7 +13,8 @@ from urllib.parse import quote
 from zkcoord._celery.options import due_in, from_now, moment_of
 
 #: The kinds of a plain call, and of a task that has run before.
-NOW, RETRY = "now", "retry"
+NOW = "now"
+RETRY = "retry"
 
 #: The options of `apply_async` that must be equal.
 ROUTE_OPTIONS = "queue", "exchange", "routing_key", "route_name", "priority"

@@ -23,7 +23,8 @@ log = get_logger("celery")
 RUN_MS = 30_125
 
 #: How long such a place surely lasts, and the seconds between its renewals.
-_SURE_S, _RENEW_S = 30.0, 10.0
+_SURE_S = 30.0
+_RENEW_S = 10.0
 
 
 class Run:

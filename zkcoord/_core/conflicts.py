@@ -5,9 +5,12 @@ from collections.abc import Iterable
 from zkcoord._core.names import parse
 from zkcoord.errors import QueueConflictError
 
-PLAIN, READ_WRITE, SEMAPHORE = "a plain lock", "a read/write lock", "a semaphore"
+PLAIN = "a plain lock"
+READ_WRITE = "a read/write lock"
+SEMAPHORE = "a semaphore"
 RESERVATION = "a reservation"
-_KAZOO, _LATCH = "a lock of the dialect kazoo", "a lock of the dialect curator-latch"
+_KAZOO = "a lock of the dialect kazoo"
+_LATCH = "a lock of the dialect curator-latch"
 
 #: The kind of lock by the marker in a member's name.
 _KINDS = {

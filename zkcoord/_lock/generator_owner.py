@@ -58,14 +58,16 @@ class GeneratorOwner:
     def join(self, runner: Owner) -> None:
         """Note that this thread or task runs a step of the generator."""
         self.leave()
-        self._runner, self.is_suspended = runner.key, False
+        self._runner = runner.key
+        self.is_suspended = False
         advancing.setdefault(runner.key, []).append(self)
 
     def suspend(self) -> None:
         """Note that a plain generator has given a value to the calling code."""
         self.leave()
         consumed.set((self, *(other for other in consumed.get() if other.is_suspended)))
-        self.is_suspended, self._work_item = True, current_work_item()
+        self._work_item = current_work_item()
+        self.is_suspended = True
 
     def is_consumed_by(self, runner: Owner) -> bool:
         """Whether the calling code has taken the last value of this generator, which is among the `consumed`."""

@@ -51,7 +51,8 @@ class Callbacks:
 
     def go_on(self) -> bool:
         """Start a thread if callbacks wait for one. Returns and raises as `run`."""
-        is_counted = is_started = False
+        is_counted = False
+        is_started = False
         try:
             with self._lock:
                 if self._threads >= min(self._under_way, self.most):

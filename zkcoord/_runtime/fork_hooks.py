@@ -10,7 +10,8 @@ from zkcoord import _platform
 child_hooks: list[Callable[[], None]] = []
 
 #: The process in which the hooks have last run, and the one in which they have run ahead of their turn.
-_ran_in, _ran_early_in = os.getpid(), 0
+_ran_in = os.getpid()
+_ran_early_in = 0
 
 
 def after_fork() -> None:

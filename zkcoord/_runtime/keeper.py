@@ -85,7 +85,8 @@ class Keeper(ABC):
         if self.is_inherited:
             raise process.foreign(self._pid, "this keeper")
         if not is_change:
-            self._data, self._pid = data, os.getpid()
+            self._pid = os.getpid()
+            self._data = data
         return in_background(self._begin(data, is_change))
 
     async def _begin(self, data: bytes | None, is_change: bool) -> bool:
@@ -97,7 +98,8 @@ class Keeper(ABC):
         if self._task is not None:
             self._task.cancel()
         done: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-        self.ended = self._refused = None
+        self.ended = None
+        self._refused = None
         # Not the caller's context: that may have its transaction, which is none of the keeper's business.
         self._task = asyncio.create_task(self._keep(data, done), context=Context())
         # Without a result so far, the task was cancelled by a newer call, or there is nothing more to keep.

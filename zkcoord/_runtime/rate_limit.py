@@ -20,7 +20,8 @@ class RateLimit:
         """Return whether to log the warning for `key` now."""
         now = clock.now()
         if not self._keys or now - self._began >= PERIOD_S:
-            self._began, self._keys = now, set()
+            self._keys = set()
+            self._began = now
         if key in self._keys or len(self._keys) >= MOST_KEYS:
             return False
         self._keys.add(key)

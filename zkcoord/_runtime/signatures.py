@@ -46,7 +46,8 @@ def _bare(given: Any, follow: bool) -> Any:
 
 def set_signature(wrapper: Any, signature: inspect.Signature) -> None:
     """Give a wrapper a signature and its annotations, so that the decorators above it see them, too."""
-    wrapper.__signature__, wrapper.__annotations__ = signature, {}
+    wrapper.__signature__ = signature
+    wrapper.__annotations__ = {}
     hints: dict[str, object] = {}
     # `functools.wraps` copies only ``__annotate__``.
     wrapper.__annotate__ = lambda form: (
@@ -59,7 +60,8 @@ def set_signature(wrapper: Any, signature: inspect.Signature) -> None:
     found = [(name, one.annotation) for name, one in signature.parameters.items()]
     for name, hint in *found, ("return", signature.return_annotation):
         if hint is not signature.empty:
-            hints[name] = own[name] = hint
+            hints[name] = hint
+            own[name] = hint
 
 
 def _resolves(hint: object, wrapper: Any) -> bool:

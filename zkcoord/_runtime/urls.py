@@ -63,7 +63,8 @@ def clean(text: str) -> str:
         )
     if re.match(r"[^#?]*://[^#?]*[,;\s][\w+]+://", re.sub(NEXT_SENTINEL, "", bare)):
         raise ConfigError("give one URL, not several: only a RedisLock takes a list of servers")
-    scheme, rest = start[2].lower(), bare[start.end() :]
+    scheme = start[2].lower()
+    rest = bare[start.end() :]
     name, plus, driver = scheme.partition("+")
     scheme = _REDIS.get(scheme) or f"{_SQL.get(name, name)}{plus}{driver}"
     if scheme.startswith("sqlite"):
@@ -85,7 +86,8 @@ def without_password(url: str) -> str:
     """Return the URL of a store without the password before its host, and without those among its options."""
     if re.match(r"(?i)\W*(jdbc:)?(sqlite|spatialite)", url):
         return url
-    if len(parts := re.split(NEXT_SENTINEL, url)) > 1:
+    parts = re.split(NEXT_SENTINEL, url)
+    if len(parts) > 1:
         return ";".join(map(without_password, [parts[0], *(f"sentinel://{one}" for one in parts[1:])]))
     if "sentinel" in url.partition("://")[0].lower():  # a single word before the @ is the password
         url = re.sub("://[^:/?]*@", "://", url)

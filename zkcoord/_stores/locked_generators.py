@@ -97,7 +97,8 @@ def wrap_generator(
             if not owner.is_acquiring or busy is None:
                 raise
             owner.leave()
-            if inspect.isawaitable(result := busy(error)):
+            result = busy(error)
+            if inspect.isawaitable(result):
                 await result
         finally:
             owner.leave()

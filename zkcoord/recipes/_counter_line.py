@@ -54,7 +54,8 @@ class Line:
 
     def board(self, call: Call, write: str, version: int, value: Any) -> tuple[dict[Call, Any], Any]:
         """Add the waiting changes to a write in which `call` makes `value`. Return all results, and the last."""
-        call.sent[write], aboard = (version, value), {call: value}
+        call.sent[write] = (version, value)
+        aboard = {call: value}
         for other in list(self.calls) if self.first is call else ():
             if not other.can_board:
                 continue
@@ -64,7 +65,8 @@ class Line:
                 continue
             other.sent[write] = version, new
             if other.is_shared:  # only now: a call that stops waiting clears this, and then reads `sent`
-                aboard[other] = value = new
+                aboard[other] = new
+                value = new
             else:
                 other.sent.pop(write, None)
         return aboard, value

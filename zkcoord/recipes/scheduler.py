@@ -73,7 +73,8 @@ class _Function:
                 f"{name} is called without arguments ({error}): give them defaults, or use functools.partial"
             ) from None
         self.call: Callable[[], Any] = function
-        self.name, self.known = name, known
+        self.name = name
+        self.known = known
         self.table: Timetable = table
         self.job: Callable[[], Any] = functools.partial(known.job, *arguments, **keywords)
         self.path: str = self.job().path
@@ -192,7 +193,9 @@ class Scheduler:
         if self._pid == os.getpid() and not self._stopped.is_set():
             raise ConfigError("this scheduler is already running")
         self._timer = Timer([_PlainEntry(one, self._catch_up_s) for one in self._functions])
-        self._pid, self._stopped = os.getpid(), OneShotEvent()
+        pid = os.getpid()
+        self._stopped = OneShotEvent()
+        self._pid = pid
         self._timer.start()
 
     def run(self) -> None:
@@ -218,7 +221,8 @@ class Scheduler:
             It continues until the process exits. `timeout` limits only this call: `run` and the end of a ``with``
             still wait for running work, and log a warning.
         """
-        timeout_s, timer = optional_seconds("timeout", timeout), self._timer
+        timeout_s = optional_seconds("timeout", timeout)
+        timer = self._timer
         self._stopped.set()
         if signals.must_not_wait(is_awaited=timer is self._awaited):
             timeout_s = 0.0

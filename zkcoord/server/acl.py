@@ -111,7 +111,8 @@ def _prefix_bits(text: str) -> int | None:
 
 def _ip_matches(own: str, expression: str) -> bool:
     address, slash, bits_text = expression.partition("/")
-    wanted, mine = _ipv4(address), _ipv4(own)
+    wanted = _ipv4(address)
+    mine = _ipv4(own)
     bits = _prefix_bits(bits_text) if slash else _IPV4_BITS
     if wanted is None or mine is None or bits is None:
         return False

@@ -15,7 +15,8 @@ class Op(IntEnum):
 
     def __new__(cls, number: int, title: str = "") -> Self:
         op = int.__new__(cls, number)
-        op._value_, op.title = number, title
+        op._value_ = number
+        op.title = title
         return op
 
     NOTIFICATION = 0

@@ -115,7 +115,8 @@ def _client(link: Connection, is_brief: bool) -> str:
 
 
 def _conf(engine: ServerEngine, info: ServerInfo) -> str:
-    settings, data = engine.settings, info.data or "(in memory)"
+    settings = engine.settings
+    data = info.data or "(in memory)"
     return (
         f"clientPort={info.port}\nsecureClientPort=-1\ndataDir={data}\ndataLogDir={data}\n"
         f"tickTime={settings.tick_ms}\nmaxClientCnxns={info.max_connections}\n"
@@ -125,7 +126,8 @@ def _conf(engine: ServerEngine, info: ServerInfo) -> str:
 
 
 def _mntr(engine: ServerEngine, info: ServerInfo, now: float) -> str:
-    tree, watches = engine.replica.tree, engine.replica.watches
+    tree = engine.replica.tree
+    watches = engine.replica.watches
     values: dict[str, object] = {
         "version": info.version,
         "server_state": "standalone",
@@ -148,7 +150,8 @@ def _mntr(engine: ServerEngine, info: ServerInfo, now: float) -> str:
 
 
 def _dump(engine: ServerEngine) -> str:
-    by_due, ephemerals = engine.sessions.by_due(), engine.replica.tree.ephemerals
+    by_due = engine.sessions.by_due()
+    ephemerals = engine.replica.tree.ephemerals
     text = f"SessionTracker dump:\nSession Sets ({len(by_due)})/({len(engine.sessions.sessions)}):\n"
     for due_ms, ids in by_due:
         due = datetime.fromtimestamp(due_ms / 1000, UTC).strftime("%a %b %d %H:%M:%S UTC %Y")

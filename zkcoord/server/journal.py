@@ -62,7 +62,11 @@ class Journal:
         self._step = STEP_BYTES + self._reserve
         self._buffer = bytearray()
         self._fd = -1
-        self._end = self._size = self._batch = self._count = self._zxid = 0
+        self._end = 0
+        self._size = 0
+        self._batch = 0
+        self._count = 0
+        self._zxid = 0
         self._is_full = False
         self._retry_at = 0.0
         self._snapshot_at = 0.0
@@ -168,7 +172,8 @@ class Journal:
         for fd in (self._fd, self._lock):
             if fd >= 0:
                 os.close(fd)
-        self._fd = self._lock = -1
+        self._fd = -1
+        self._lock = -1
 
     # --- files -----------------------------------------------------------------------------------------------------
 
@@ -198,14 +203,20 @@ class Journal:
                     path.unlink()
         if self._fd >= 0:
             os.close(self._fd)
-        self._path, self._fd = path, fd
-        self._end, self._size, self._batch = len(header), len(header) + self._step, 1
+        self._path = path
+        self._fd = fd
+        self._end = len(header)
+        self._size = len(header) + self._step
+        self._batch = 1
         return True
 
     def _continue(self, last: LastLog) -> None:
         """Continue the last log file, with the space that it has reserved."""
-        self._path, self._fd = last.path, os.open(last.path, os.O_RDWR)
-        self._end, self._size, self._batch = last.end, os.fstat(self._fd).st_size, last.batch + 1
+        self._fd = os.open(last.path, os.O_RDWR)
+        self._path = last.path
+        self._size = os.fstat(self._fd).st_size
+        self._end = last.end
+        self._batch = last.batch + 1
         # Clients will see these transactions, but after a crash or a failed sync they may only be in the cache. Write
         # them again, since a sync alone might skip them.
         _write(self._fd, os.pread(self._fd, self._end, 0), 0)
@@ -263,6 +274,7 @@ def _write(fd: int, data: bytes | bytearray, at: int) -> None:
     try:
         while rest:
             written = os.pwrite(fd, rest, at)
-            rest, at = rest[written:], at + written
+            rest = rest[written:]
+            at = at + written
     finally:
         rest.release()

@@ -5,7 +5,9 @@ from collections.abc import Iterable
 from zkcoord.server.records import ACL, Id
 
 #: A znode with its entry in the parent, a watch with its entries in the tables, and an entry of an ACL or a login.
-NODE_BYTES, WATCH_BYTES, ID_BYTES = 500, 400, 100
+NODE_BYTES = 500
+WATCH_BYTES = 400
+ID_BYTES = 100
 
 #: The most that one request may make the server build: a reply, or the ACLs of a transaction.
 REQUEST_BYTES = 64 * 1024 * 1024

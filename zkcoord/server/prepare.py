@@ -47,8 +47,11 @@ WRITES = TRANSACTION_OPS | {Op.SET_ACL, Op.MULTI, Op.RECONFIG, Op.DELETE_CONTAIN
 ANY_VERSION = -1
 
 # CreateMode's flags.
-EPHEMERAL, SEQUENTIAL = 1, 2
-CONTAINER, TTL, TTL_SEQUENTIAL = 4, 5, 6
+EPHEMERAL = 1
+SEQUENTIAL = 2
+CONTAINER = 4
+TTL = 5
+TTL_SEQUENTIAL = 6
 
 #: Nodes that clients cannot delete.
 SPECIAL_PATHS = frozenset({"/", "/zookeeper", "/zookeeper/quota", "/zookeeper/config"})

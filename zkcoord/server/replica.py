@@ -66,7 +66,9 @@ class Replica:
         Raises:
             OperationError: the code for the reply.
         """
-        tree, watches, watcher = self.tree, self.watches, client.number
+        tree = self.tree
+        watches = self.watches
+        watcher = client.number
         match op, body:
             case _, None:
                 raise OperationError(Code.MARSHALLING_ERROR)

@@ -28,7 +28,8 @@ from zkcoord.server.txn_log import ACLS, PATH
 from zkcoord.server.wire import BUFFER, INT, LONG, MalformedError, Reader
 
 _FILE_HEADER = Struct(">4siq")  # magic, version, an unused number
-_MAGIC, _VERSION = b"ZKSN", 2
+_MAGIC = b"ZKSN"
+_VERSION = 2
 _OPEN_ACL_NUMBER = -1
 # For a node that a real server created after it had written the ACLs. The log has the node's creation.
 _UNKNOWN_ACL = (ACL(0, ANYONE),)
@@ -74,7 +75,8 @@ class State:
     def _replay_node(self, change: NodeChange, transaction: Transaction) -> None:
         if isinstance(change, Failed):
             return
-        tree, zxid = self.tree, transaction.zxid
+        tree = self.tree
+        zxid = transaction.zxid
         parent = tree.find(change.path.rpartition("/")[0])
         if parent is None:
             return
@@ -82,7 +84,8 @@ class State:
         if isinstance(change, CreateNode) and node is not None:
             node.acl = change.acl  # may be missing from the snapshot
             if change.parent_cversion > parent.cversion:
-                parent.cversion, parent.pzxid = change.parent_cversion, zxid
+                parent.cversion = change.parent_cversion
+                parent.pzxid = zxid
         elif isinstance(change, DeleteNode) and node is None:
             parent.pzxid = max(parent.pzxid, zxid)
         elif node is not None or isinstance(change, CreateNode):
@@ -156,7 +159,8 @@ def decode_snapshot(data: bytes, zxid: int) -> State:
 def _read_nodes(reader: Reader, acls: dict[int, tuple[ACL, ...]]) -> DataTree:
     tree = DataTree()
     tree.count = -1  # the root is not counted
-    parent, parent_path = tree.root, ""
+    parent = tree.root
+    parent_path = ""
     while (path := PATH.read(reader)) != _SEAL:
         node = Node(BUFFER.read(reader))
         (
@@ -175,14 +179,16 @@ def _read_nodes(reader: Reader, acls: dict[int, tuple[ACL, ...]]) -> DataTree:
         tree.count += 1
         tree.bytes += node.memory(path)
         if not path:
-            parent = tree.root = node
+            parent = node
+            tree.root = node
             continue
         above, _, name = path.rpartition("/")
         if above != parent_path:
             found = tree.find(above)
             if found is None:
                 raise MalformedError(f"{path} has no parent")
-            parent, parent_path = found, above
+            parent = found
+            parent_path = above
         if parent.children is None:
             parent.children = {}
         parent.children[name] = node

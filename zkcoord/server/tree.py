@@ -208,15 +208,18 @@ class DataTree:
             case SetNodeData(path, data, version):
                 node = self._must_find(path)
                 self.bytes -= node.memory(path)
-                node.data, node.version = data, version
+                node.data = data
+                node.version = version
                 self.bytes += node.memory(path)
-                node.mzxid, node.mtime_ms = transaction.zxid, transaction.time_ms
+                node.mzxid = transaction.zxid
+                node.mtime_ms = transaction.time_ms
                 events.append(TreeEvent(EventType.DATA_CHANGED, path, node.acl, ()))
                 return Result(Op.SET_DATA, path=path, stat=node.stat())
             case SetNodeACL(path, acl, aversion):
                 node = self._must_find(path)
                 self.bytes -= node.memory(path)
-                node.acl, node.aversion = acl, aversion
+                node.acl = acl
+                node.aversion = aversion
                 self.bytes += node.memory(path)
                 return Result(Op.SET_ACL, path=path, stat=node.stat())
             case CheckNode(path):
@@ -230,9 +233,11 @@ class DataTree:
         parent = self._must_find(parent_path)
         # After 2147483647, the new value is negative, so the count stays as it is.
         if change.parent_cversion > parent.cversion:
-            parent.cversion, parent.pzxid = change.parent_cversion, transaction.zxid
+            parent.cversion = change.parent_cversion
+            parent.pzxid = transaction.zxid
         acl = parent.acl if parent.acl == change.acl else change.acl
-        zxid, time_ms = transaction.zxid, transaction.time_ms
+        zxid = transaction.zxid
+        time_ms = transaction.time_ms
         node = Node(change.data, acl, change.owner, zxid, zxid, zxid, time_ms, time_ms)
         if parent.children is None:
             parent.children = {}

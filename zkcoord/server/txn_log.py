@@ -40,7 +40,8 @@ from zkcoord.server.wire import BOOL, BUFFER, INT, LONG, TEXT, Field, MalformedE
 
 # Magic, version, and a number that ZooKeeper writes as 0 and never reads; here it identifies the file.
 FILE_HEADER = Struct(">4siq")
-_MAGIC, _VERSION = b"ZKLG", 2
+_MAGIC = b"ZKLG"
+_VERSION = 2
 _ENTRY = Struct(">qi")  # checksum, length
 _HEADER = Struct(">qiqqi")  # session, batch, zxid, time, type
 _END = b"B"
@@ -238,7 +239,8 @@ class LogReader:
                 change = _read_change(type_, Reader(body, _HEADER.size), session)
                 yield Transaction(zxid, session, time_ms, change)
             self.end += _ENTRY.size + len(body) + len(_END)
-            self.batch, self._zxid = batch >> 1, zxid
+            self.batch = batch >> 1
+            self._zxid = zxid
 
     def rest(self) -> int:
         """Return the number of bytes after ``end``, without reserved space; 0 if the log is intact."""
@@ -246,14 +248,16 @@ class LogReader:
 
     def is_rest_damaged(self) -> bool:
         """Whether later entries prove that the unreadable bytes are damage to acknowledged transactions."""
-        at, stop = self.end + 1, self.end + self.rest()
+        at = self.end + 1
+        stop = self.end + self.rest()
         while at < stop:
             body = self._entry(at)
             if body is None:
                 at += 1
                 continue
             _, number, zxid, _, _ = _HEADER.unpack_from(body)
-            batch, is_first = number >> 1, number & 1
+            batch = number >> 1
+            is_first = number & 1
             # The data of an incomplete entry may itself look like an entry, but has other numbers.
             if self._zxid < zxid <= self._zxid + stop // _ENTRY.size and (
                 not self.mark or batch > self.batch + 1 or (batch == self.batch + 1 and is_first)

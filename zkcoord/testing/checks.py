@@ -72,7 +72,8 @@ def claims(events: Iterable[Event]) -> list[Claim]:
                 claim.grants += 1
                 claim.until = max(claim.until, until)
             else:
-                claim = open_claims[key] = Claim(event.client, event.path, event.token, event.at, until)
+                claim = Claim(event.client, event.path, event.token, event.at, until)
+                open_claims[key] = claim
                 found.append(claim)
         elif claim is None:
             continue

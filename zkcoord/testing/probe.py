@@ -78,7 +78,8 @@ def first_address(hosts: str) -> tuple[str, int]:
     first = hosts.split("/", 1)[0].split(",", maxsplit=1)[0].strip()
     host, _, port = first.rpartition(":")
     if not host or first.endswith("]"):
-        host, port = first, "2181"
+        host = first
+        port = "2181"
     return host.strip("[]"), int(port)
 
 

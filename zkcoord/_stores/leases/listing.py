@@ -41,8 +41,10 @@ def _client(one: Standing) -> LeaseClient:
     """Each renewal sets the time left to the whole lease, so what is missing of it is the holder's silence."""
     if one.ticket or one.left_s is None:
         return LeaseClient()
-    fields, left_s = json_object(one.data) or {}, round(max(0.0, one.left_s), 3)
-    lease_s, renew_s = fields.get("lease"), fields.get("renew")
+    fields = json_object(one.data) or {}
+    left_s = round(max(0.0, one.left_s), 3)
+    lease_s = fields.get("lease")
+    renew_s = fields.get("renew")
     if not (
         isinstance(lease_s, int | float) and isinstance(renew_s, int | float) and 0 < renew_s < lease_s < 1e9
     ):

@@ -27,7 +27,8 @@ _COUNTED_EACH_AHEAD = 10
 _BACKUP_POLL_S = 0.1
 
 #: Shortest and longest pause of a waiter that spares connections, in seconds, and for how long its place is kept.
-_SHORTEST_SPARING_S, _LONGEST_SPARING_S = 0.2, 3.0
+_SHORTEST_SPARING_S = 0.2
+_LONGEST_SPARING_S = 3.0
 _SPARING_KEEP_S = 3 * _LONGEST_SPARING_S
 
 #: A place is kept for at least so many pauses.

@@ -40,7 +40,8 @@ class ReadOnly:
         now = clock.now()
         releases = self._releases_at_exit if process.is_exiting() else self._releases
         if is_new:
-            self._confirmed_at = self._tried_at = now
+            self._confirmed_at = now
+            self._tried_at = now
             if is_release:
                 releases.append(now)
             return True

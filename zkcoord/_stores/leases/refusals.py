@@ -17,7 +17,8 @@ from zkcoord._runtime import clock
 from zkcoord.errors import ConfigError, ConnectionLostError
 
 #: An `UNKNOWN` error counts as a refusal once it has come so often, over so many seconds.
-_TIMES, _LASTS_S = 3, 3.0
+_TIMES = 3
+_LASTS_S = 3.0
 
 #: Most different errors that are counted at a time.
 _MOST_COUNTED = 16
@@ -110,7 +111,8 @@ def to_raise(error: Exception) -> Exception:
     if type(error) is not ConfigError:
         return error
     fresh = copy(error).with_traceback(error.__traceback__)
-    fresh.__cause__, fresh.__context__ = error.__cause__, error.__context__
+    fresh.__cause__ = error.__cause__
+    fresh.__context__ = error.__context__
     fresh.__suppress_context__ = error.__suppress_context__
     return fresh
 
@@ -141,7 +143,9 @@ class Probation:
             return error
         if len(self._seen) > _MOST_COUNTED:
             self._seen = {}
-        text, now = re.sub(r"[\da-f-]*\d[\da-f-]*", "", describe(error)), clock.now()  # without ids and ports
+        # without ids and ports
+        text = re.sub(r"[\da-f-]*\d[\da-f-]*", "", describe(error))
+        now = clock.now()
         since, times = self._seen.get(text, (now, 0))
         self._seen[text] = since, times + 1
         if times + 1 < _TIMES or now < since + _LASTS_S:

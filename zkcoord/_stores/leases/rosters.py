@@ -14,7 +14,8 @@ from typing import Any, NamedTuple, Protocol
 
 #: In a text that is written, the store replaces these: by a new token, and by the time at which `span_us` is over.
 #: A token is the store's clock in µs, but larger than the path's last token.
-NEW_TOKEN, EXPIRY = "#", "@"
+NEW_TOKEN = "#"
+EXPIRY = "@"
 
 #: The end of each roster. Entries are added before it.
 END = '"}'

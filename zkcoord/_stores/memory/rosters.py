@@ -67,7 +67,8 @@ class MemoryRosters:
             is_same = _snapshot(connection.store, name)[:2] == (SHARED, text)
             if is_same:
                 entry = connection.store.entry(name)
-                entry.holder, entry.descriptions = None, {}
+                entry.holder = None
+                entry.descriptions = {}
             return is_same
 
     def descriptions(
@@ -114,6 +115,7 @@ def _made(store: MemoryStore, name: str, edit: Edit, span_us: int) -> str:
 
 
 def _save(store: MemoryStore, name: str, text: str, span_us: int) -> Snapshot:
-    entry, ends = store.entry(name), clock.now() + span_us / 1e6
+    entry = store.entry(name)
+    ends = clock.now() + span_us / 1e6
     entry.holder = Claim(SHARED, text.encode(), max(ends, entry.holder.ends if entry.holder else ends))
     return _snapshot(store, name)._replace(is_changed=True)

@@ -104,7 +104,8 @@ class Cluster:
             for host, port, *more in servers:
                 known = nodes.add(host.decode() if host else first.host, port)
                 if own_id in more:
-                    self._home = nodes.aliases[address] = known
+                    self._home = known
+                    nodes.aliases[address] = known
         nodes.suspects.difference_update((address, self._home))
         self._open = {self._home: first}
 
@@ -149,8 +150,10 @@ class Cluster:
 
         With `may_share`, that connection takes part in the running batch, unless its node has failed lately.
         """
-        slot, nodes = slot_of(key), self._nodes
-        address, is_moving = nodes.owners.get(slot), False
+        slot = slot_of(key)
+        nodes = self._nodes
+        address = nodes.owners.get(slot)
+        is_moving = False
         if slot not in nodes.owners or address in nodes.suspects:
             address = nodes.best() if self._home in nodes.suspects else self._home
         for _ in range(_HOPS):
@@ -158,7 +161,8 @@ class Cluster:
                 with nodes.using(address):
                     if address not in self._open:
                         self._open[address] = self._connect(address)
-                    self.current = node = self._open[address]
+                    node = self._open[address]
+                    self.current = node
                     if is_moving:
                         node.send_command("ASKING")
                         node.read_response()

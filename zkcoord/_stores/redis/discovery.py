@@ -60,9 +60,11 @@ class _Sentinels:
         return self._search().discover_slaves(service_name)
 
     def _copy_of(self, client: Any) -> Any:
-        key, known = settings_of(client).key, _copies.get(client)
+        key = settings_of(client).key
+        known = _copies.get(client)
         if known is None or known[0] != key:
-            known = _copies[client] = key, _copy(client, self._theirs.sentinel_kwargs)
+            known = key, _copy(client, self._theirs.sentinel_kwargs)
+            _copies[client] = known
         return known[1]
 
     def _search(self) -> Any:
@@ -81,7 +83,8 @@ def _copy(client: Any, given: dict[str, Any]) -> Any:
     """Return a client for threads. It has our limits only where the user has chosen no timeout."""
     import redis
 
-    settings, theirs = settings_of(client), client.connection_pool.connection_kwargs
+    settings = settings_of(client)
+    theirs = client.connection_pool.connection_kwargs
     usual = signature_of(redis.Redis.__init__).parameters
     answer_s, connect_s = (
         theirs.get(name) if name in given or theirs.get(name) != usual[name].default else None

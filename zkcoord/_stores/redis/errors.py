@@ -37,7 +37,8 @@ _PASSES = re.compile("(?i)max number of clients|max concurrent|too many connecti
 
 def classify(error: Exception) -> Verdict:
     """As `Backend.classify`."""
-    kinds, text = [kind.__name__ for kind in type(error).__mro__], describe(error)
+    kinds = [kind.__name__ for kind in type(error).__mro__]
+    text = describe(error)
     for code in (*kinds, *re.findall(r"(?:^| -)([A-Z]{3,})\b", str(error))):
         if code in _VERDICTS:
             return _VERDICTS[code]

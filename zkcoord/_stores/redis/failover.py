@@ -62,7 +62,8 @@ class MasterWatch:
     def _ask(self) -> None:
         if self._answered.is_set():  # Otherwise, the previous request to the sentinels is still running.
             self._asked_at = clock.now()
-            self._answered = answered = threading.Event()
+            answered = threading.Event()
+            self._answered = answered
             is_asked = False
             try:
                 with suppress(RuntimeError):  # the system has no thread left

@@ -46,8 +46,12 @@ def is_sentinel(url: str) -> bool:
 
 def parse(url: str) -> SentinelUrl:
     """Read a clean URL. No error shows a part of it, which may be a password."""
-    scheme, sentinels, options = url.partition("+")[0], list[tuple[str, int]](), dict[str, str]()
-    logins, names, databases = set[str](), set[str](), set[str]()
+    scheme = url.partition("+")[0]
+    sentinels = list[tuple[str, int]]()
+    options = dict[str, str]()
+    logins = set[str]()
+    names = set[str]()
+    databases = set[str]()
     for part in re.sub(NEXT_SENTINEL, f"\n{scheme}+sentinel://", url).split("\n"):
         found = _URL.fullmatch(part)
         if found is None or "@" in found[4] + (found[6] or "") + re.sub("=[^&]*", "", found[5] or ""):
@@ -96,7 +100,8 @@ def no_master(pool: Any) -> Exception:
     """
     import redis
 
-    answers, errors = list[str](), list[Exception]()
+    answers = list[str]()
+    errors = list[Exception]()
     for one in [*pool.sentinel_manager.sentinels]:
         options = one.connection_pool.connection_kwargs
         try:

@@ -108,7 +108,8 @@ class Bridge:
             closing.result(_CLOSE_S)
 
     def _wait[T](self, call: Coroutine[Any, Any, T]) -> T:
-        self._call = future = asyncio.run_coroutine_threadsafe(call, self._loop)
+        future = asyncio.run_coroutine_threadsafe(call, self._loop)
+        self._call = future
         try:
             return future.result()
         except CancelledError:
@@ -147,11 +148,14 @@ class Bridge:
         return statement
 
     async def _run_script(self, text: str) -> list[str]:
-        connection, notices = self.driver_connection, list[str]()
+        connection = self.driver_connection
+        notices = list[str]()
         if self._driver == "asyncpg":
-            add, remove = connection.add_log_listener, connection.remove_log_listener
+            add = connection.add_log_listener
+            remove = connection.remove_log_listener
         else:
-            add, remove = connection.add_notice_handler, connection.remove_notice_handler
+            add = connection.add_notice_handler
+            remove = connection.remove_notice_handler
 
         def note(*event: Any) -> None:
             notices.append(event[-1].message if self._driver == "asyncpg" else event[-1].message_primary)

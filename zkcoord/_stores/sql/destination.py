@@ -14,7 +14,9 @@ _CHOOSING = {
 
 def destination_of(engine: Any) -> object:
     """Return a value that is equal for engines that differ only in what moves no table, such as pools and passwords."""
-    url, creator = engine.url, getattr(engine.pool, "_creator", None)  # `check_engine` has reported its lack
+    # `check_engine` has reported its lack
+    url = engine.url
+    creator = getattr(engine.pool, "_creator", None)
     options = {
         "host": url.host,
         "port": url.port,

@@ -274,7 +274,8 @@ def code_of(error: BaseException) -> str:
         return ""
     if error.args and isinstance(error.args[0], int):
         return str(error.args[0])
-    if isinstance(number := getattr(error, "errno", None), int):  # MariaDB's own driver
+    number = getattr(error, "errno", None)
+    if isinstance(number, int):  # MariaDB's own driver
         return str(number)
     if name := getattr(error, "sqlite_errorname", ""):
         return "_".join(name.split("_")[:2])
@@ -285,7 +286,8 @@ def classify(error: Exception) -> Verdict:
     """As `Backend.classify`."""
     # SQLAlchemy's adapter for asyncpg raises errors of its own from the driver's.
     errors = [one for one in (error, error.__cause__) if one is not None]
-    code, text = next(filter(None, map(code_of, errors)), ""), "\n".join(map(describe, errors))
+    code = next(filter(None, map(code_of, errors)), "")
+    text = "\n".join(map(describe, errors))
     verdict = _VERDICTS.get(code) or (len(code) == 5 and _VERDICTS.get(code[:2])) or Verdict.UNKNOWN
     if verdict is not Verdict.UNKNOWN and code not in (_CANNOT_CONNECT, _CONNECT_REJECTED):
         return verdict

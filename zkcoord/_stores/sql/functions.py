@@ -80,7 +80,9 @@ class ConnectFunction:
     """
 
     def __init__(self, function: Any, uses: list[Any], marks: Marks) -> None:
-        self._function, self._uses, self._marks = function, uses, marks
+        self._function = function
+        self._uses = uses
+        self._marks = marks
         self._place: Place | None = None
         self._alike = _alike.get(marks) or _alike.setdefault(marks, WeakValueDictionary())
         if type(function) is FunctionType:
@@ -103,7 +105,9 @@ class ConnectFunction:
 
     def check(self, function: Any, connection: Any) -> None:
         """Raise unless a new `Session` or `SqliteFile` of that function may keep this client's locks."""
-        before, now, uses = self._place, _place_of(connection), copied_uses(function)
+        before = self._place
+        now = _place_of(connection)
+        uses = copied_uses(function)
         changed = _changed(self._marks, [*map(mark, uses)])
         if before is not None and (
             now.database != before.database or (changed and now.schemas != before.schemas)
@@ -130,7 +134,8 @@ def _note(function: FunctionType, marks: Marks) -> None:
         if _changed(first, marks) & made.loop_variables:
             raise ConfigError(_IN_LOOP.format(_where(function)))
         return
-    earlier, made.newest = made.newest(), ref(function)
+    earlier = made.newest()
+    made.newest = ref(function)
     if earlier is not None and _first_marks[earlier] != marks and _share_a_scope(earlier, function):
         made.loop_variables |= _changed(_first_marks[earlier], _marks_of(earlier))
 
@@ -185,7 +190,8 @@ def _texts(old: Any, new: Any) -> Iterator[tuple[str, str]]:
 def _place_of(connection: Any) -> Place:
     if not isinstance(connection, Session):
         return Place(None, connection.path, "")
-    raw, server = connection.raw, None
+    raw = connection.raw
+    server = None
     with suppress(AttributeError):  # a tracer's proxy may hide them
         server = (raw.info.host, raw.info.port) if connection.is_postgres else (raw.get_host_info(), raw.port)
     return Place(server, connection.database, connection.schemas)

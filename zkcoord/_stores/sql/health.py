@@ -48,7 +48,8 @@ _FULL = 0.8
 _JOURNAL_BYTES = 32 * 1024
 
 #: ext4 keeps about this share of a disk even from root, and at most so many bytes.
-_EXT4_SHARE, _EXT4_BYTES = 0.03, 16 * 2**20
+_EXT4_SHARE = 0.03
+_EXT4_BYTES = 16 * 2**20
 
 
 def examine(connection: Any, backend: Backend[Any]) -> Iterator[Finding]:
@@ -64,7 +65,8 @@ def examine(connection: Any, backend: Backend[Any]) -> Iterator[Finding]:
 
 
 def _of_sqlite(connection: Any) -> Iterator[Finding]:
-    file = journal = ""
+    file = ""
+    journal = ""
     with signals.ignoring_errors():  # `_check_rights` reports a file that is locked or damaged
         file = connection.execute("PRAGMA database_list").fetchone()[2]
         (journal,) = connection.execute("PRAGMA journal_mode").fetchone()
@@ -212,7 +214,8 @@ def _may_create_in_mysql(connection: Session, table: str) -> bool:
 
 
 def _check_rights(connection: Any, backend: Backend[Any]) -> Iterator[Finding]:
-    denied, missing = [], []
+    denied = []
+    missing = []
     for table in (prefixed(table, prefix_of(connection)) for table in TABLES):
         for right, statement in _TRIALS.items():
             try:

@@ -61,7 +61,8 @@ def queues(connection: Any, names: Sequence[str]) -> dict[str, Listing]:
     members: dict[str, dict[str, Standing]] = {name: {} for name in names}
     clocks: dict[str, int] = {}
     for key, owner, data, token, ticket, until, now_us in _rows(connection, "queues", pairs):
-        name, left_s = name_of[token if token < 0 else key], (float(until) - float(now_us)) / 1e6
+        name = name_of[token if token < 0 else key]
+        left_s = (float(until) - float(now_us)) / 1e6
         member = Standing(owner, data.encode(), max(token, 0), int(ticket) if token < 0 else 0, left_s=left_s)
         members[name].setdefault(owner, member)  # A new holder is still among the waiters for a moment.
         clocks.setdefault(name, int(now_us))

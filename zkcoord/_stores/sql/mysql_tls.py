@@ -43,7 +43,8 @@ class TlsGuard:
     """For one URL. Needs no lock: a race costs one more greeting."""
 
     def __init__(self, driver: str, options: Mapping[str, Any]) -> None:
-        self._driver, self._options = driver, options
+        self._driver = driver
+        self._options = options
         self._was_offered = False
 
     def connect(self, connect: Callable[[], Any]) -> Any:
@@ -52,7 +53,8 @@ class TlsGuard:
             raise ConfigError(_NO_TLS)
         connection = connect()
         flags = getattr(connection, "driver_connection", connection).server_capabilities
-        self._was_offered = is_offered = bool(flags & _OFFERS_TLS)
+        is_offered = bool(flags & _OFFERS_TLS)
+        self._was_offered = is_offered
         if not is_offered:
             with signals.ignoring_errors():
                 connection.close()

@@ -126,8 +126,10 @@ class SqlRosters:
         room: Room = ANY_ROOM,
     ) -> Snapshot:
         self._backend._is_postgres = _is_postgres(connection)  # for its `announcers`
-        if head and plain._stored(name) != name and len(path := json.dumps(name)) <= plain._MAX_LISTED:
-            head = head.replace("{", f'{{"path":{path},', 1)  # a listing could not undo the hash
+        if head and plain._stored(name) != name:
+            path = json.dumps(name)
+            if len(path) <= plain._MAX_LISTED:
+                head = head.replace("{", f'{{"path":{path},', 1)  # a listing could not undo the hash
         values = {"owner": entry.owner, "entry": entry.new, "span": span_us, "match": match, "head": head}
         values |= {"end": END, "n0": f"~{entry.owner}", "d0": entry.data, "most": room.most}
         for at, (part, cost) in enumerate(room.costs.items()):
@@ -237,7 +239,8 @@ def _has_changed(cursor: Any) -> bool:
 
 def _run(connection: Any, what: str, name: str, values: dict[str, Any], size: int = 0) -> Any:
     """As `if_made`, for a statement about a lock and `size` members. Repeats it after a collision."""
-    values, until = {**values, "name": plain._stored(name), "written": 0}, clock.now() + _COLLIDE_S
+    values = {**values, "name": plain._stored(name), "written": 0}
+    until = clock.now() + _COLLIDE_S
     while True:
         try:
             result = if_made(_ROSTERS.run, connection, what, values, size)

@@ -52,7 +52,8 @@ def prefixed(text: str, prefix: str) -> str:
 
 def make_table(connection: Any, table: str, prefix: str) -> None:
     """Create one of `TABLES`, unless another client is faster."""
-    name, is_postgres = prefixed(table, prefix), getattr(connection, "is_postgres", None)
+    name = prefixed(table, prefix)
+    is_postgres = getattr(connection, "is_postgres", None)
     engine = _engine_option(connection) if is_postgres is False else ""
     try:
         connection.cursor().execute(f"CREATE TABLE {name} ({_columns(table, is_postgres)}){engine}")

@@ -113,7 +113,8 @@ def _for_batch(session: Session, text: str, values: dict[str, Any]) -> str:
     if key not in session.prepared:
         if len(session.prepared) >= _MOST_PREPARED:
             return query
-        name, names = f"zkcoord_{os.urandom(6).hex()}", list(dict.fromkeys(_VALUE.findall(query)))
+        name = f"zkcoord_{os.urandom(6).hex()}"
+        names = list(dict.fromkeys(_VALUE.findall(query)))
         types = [_TYPES.get(type(values[value]), "unknown") for value in names]
         numbered = _VALUE.sub(lambda value: f"${names.index(value[1]) + 1}", query)
         session.rows(f"PREPARE {name} {_listed(types)} AS {numbered}")
@@ -132,11 +133,13 @@ def _values(columns: list[tuple[str, Any]]) -> list[Any]:
 @lru_cache(maxsize=256)
 def _appending_rows(text: str) -> str:
     """Rewrite a statement so that it appends its rows to the setting; a row for each change if it returns none."""
-    outline, count = text, 1
+    outline = text
+    count = 1
     while count:  # Blank out all that stands in parentheses, to find where the statement's own WITH ends.
         outline, count = re.subn(r"\([^()]*\)", lambda part: " " * len(part[0]), outline)
     start = next(re.finditer(r"\b(SELECT|INSERT|UPDATE|DELETE)\b", outline)).start()
-    earlier, main = text[:start].strip(), text[start:]
+    earlier = text[:start].strip()
+    main = text[start:]
     if not main.startswith("SELECT") and "RETURNING" not in outline:
         main += " RETURNING 1"
     return f"{earlier + ',' if earlier else 'WITH'} answer AS ({main}) {_APPEND}"

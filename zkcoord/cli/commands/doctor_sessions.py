@@ -53,7 +53,8 @@ class Sample:
         for directory, names in batch.items():
             self._is_partial = self._is_partial or may_have_items(names)
             for name in names:
-                path, before = join(directory, name), self._total
+                path = join(directory, name)
+                before = self._total
                 self._total += size_of([full_path(self._look.client, path)])
                 if steps := self._total // _STEP_BYTES - before // _STEP_BYTES:
                     self._stands_for[path] = steps * _STEP_BYTES

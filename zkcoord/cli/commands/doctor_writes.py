@@ -20,8 +20,10 @@ _MEMBER_BYTES = 200
 def check_writes(look: Look, root: str) -> Iterator[Finding]:
     """Report why no znode can be created in `root`, or in its closest ancestor that exists."""
     path = root
-    while isinstance(refusal := _try_create(look, path), NoNodeError) and path != "/":
+    refusal = _try_create(look, path)
+    while isinstance(refusal, NoNodeError) and path != "/":
         path = parent(path)
+        refusal = _try_create(look, path)
     if isinstance(refusal, QuotaExceededError):
         text = "a hard quota is used up, so no lock can be taken: delete znodes, or raise it with setquota"
         yield Finding("fault", "writes", text, path_text(path))

@@ -20,7 +20,9 @@ def forget_shards(look: BaseLook, found: Ownership, may: Callable[[str], bool]) 
 
     No lock is touched on Redis and SQL, and ZooKeeper's tokens are those of the whole server, so tokens keep growing.
     """
-    path, shown, store = found.path, path_text(found.path), store_for(look.store, job_lock(found.path))
+    path = found.path
+    shown = path_text(found.path)
+    store = store_for(look.store, job_lock(found.path))
     locks = {f"{path}/members", *shard_paths(path, found.shards)}
     if not look.in_use(locks):
         if not may(f"Forget that {shown} has {found.shards} shards?"):

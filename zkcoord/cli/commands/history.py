@@ -95,7 +95,8 @@ def read_events(client: KazooClient, root: str, deadline: Deadline, unreadable: 
 
 
 def entry_of(path: str, fields: dict[str, object]) -> Entry:
-    at, token = time_of(fields.get("at")), fields.get("token")
+    at = time_of(fields.get("at"))
+    token = fields.get("token")
     holder, by, successor = (_described(fields.get(key)) for key in ("holder", "by", "taken_over_by"))
     is_same_process = bool(holder.get("pid")) and _process(successor) == _process(holder)
     # An event is written some time after the loss. The holder may be back by then, after others have had the lock.
@@ -132,7 +133,8 @@ def _described(value: object) -> dict[str, object]:
 
 
 def _process(who: dict[str, object]) -> Process | str | None:
-    host, pid = text_of(who.get("host")), who.get("pid")
+    host = text_of(who.get("host"))
+    pid = who.get("pid")
     return Process(host, pid if isinstance(pid, int) else None) if host else _who(who)
 
 

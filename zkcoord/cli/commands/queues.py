@@ -75,7 +75,9 @@ def read_backlogs(look: Look, paths: Iterable[str]) -> Iterator[Backlog]:
     directories = [f"{path}/{name}" for path in versions for name in sorted(ITEM_DIRECTORIES)]
     counts = _count_children(look, [*directories, *(one for own in priorities.values() for one in own)])
     for path, version in versions.items():
-        items, claims, dead = f"{path}/items", f"{path}/claims", f"{path}/dead"
+        items = f"{path}/items"
+        claims = f"{path}/claims"
+        dead = f"{path}/dead"
         if version == 1:
             yield Backlog(path, counts.get(items), None, counts.get(dead))
         elif version == 2:

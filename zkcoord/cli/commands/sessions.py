@@ -117,7 +117,8 @@ def sessions_view(sessions: Iterable[Session], root: str, now: datetime) -> View
 
 def _entry(session: Session, now: datetime) -> Entry:
     first = session.members[0] if session.members else None
-    link, is_connected = session.connection, session.client.is_connected
+    link = session.connection
+    is_connected = session.client.is_connected
     ages = [age for member in session.members if (age := views.age_s(member, now)) is not None]
     known = {
         "SESSION": views.session_text(session.number) if session.number else "none",

@@ -69,7 +69,8 @@ def _free(look: BaseLook, path: str, places: list[Place]) -> Iterator[Place]:
     store = places_for(look.store, path)
     while places:
         look.restart()
-        survey, changed = store.survey("renew", look.deadline), []
+        survey = store.survey("renew", look.deadline)
+        changed = []
         for one in places:
             if (stored := survey.records.get(one.path)) is not None:
                 look.restart()
@@ -81,5 +82,6 @@ def _free(look: BaseLook, path: str, places: list[Place]) -> Iterator[Place]:
 
 
 def _entry(place: Place) -> Entry:
-    cells = {"OUTCOME": "given back", "PATH": path_text(path := parent(place.path)), "HOLDER": place.holder}
+    path = parent(place.path)
+    cells = {"OUTCOME": "given back", "PATH": path_text(path), "HOLDER": place.holder}
     return Entry(cells, {"outcome": "given back", "path": path, "holder": place.holder, "token": None})

@@ -19,7 +19,8 @@ def naming_filters(view: View) -> View:
     context = click.get_current_context()
     given = []
     for option in context.command.params:
-        flag, name = option.opts[0], option.name or ""
+        flag = option.opts[0]
+        name = option.name or ""
         if flag not in _FILTERS or context.get_parameter_source(name) is ParameterSource.DEFAULT:
             continue
         match context.params[name]:

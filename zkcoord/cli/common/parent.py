@@ -26,7 +26,9 @@ class Orphaned(BaseException):
 @contextmanager
 def ended_with_parent() -> Iterator[Callable[[], None]]:
     """Raise `Orphaned` in the main thread once the parent has ended. Yield a function that checks this at once."""
-    pid, is_over, has_raised = os.getppid() if first_pid is None else first_pid, threading.Event(), False
+    pid = os.getppid() if first_pid is None else first_pid
+    is_over = threading.Event()
+    has_raised = False
 
     def check() -> None:
         nonlocal has_raised

@@ -38,7 +38,9 @@ class ProcessNames:
 
     def widths(self, processes: Iterable[Process], *, with_state: bool) -> tuple[int, int, int]:
         """Return the width of a column: with whole names, without domains, and the least that tells them apart."""
-        whole = short = least = 0
+        whole = 0
+        short = 0
+        least = 0
         names = {one: self._without_domain(one) for one in processes}
         different = set(names.values())
         room = next(
@@ -55,9 +57,11 @@ class ProcessNames:
 
     def fitted(self, processes: Sequence[Process], width: int, *, with_state: bool) -> list[str]:
         """Return the cells of a column. All names that lose their middle lose it at the same place."""
-        parts, room = [], width
+        parts = []
+        room = width
         for one in processes:
-            name, tail = one.name, one.tail(with_state=with_state)
+            name = one.name
+            tail = one.tail(with_state=with_state)
             if cell_len(name) + len(tail) > width:
                 name = self._without_domain(one)
             if is_cut := cell_len(name) + len(tail) > width:

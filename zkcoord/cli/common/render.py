@@ -37,7 +37,9 @@ class _Limits(NamedTuple):
 
 #: One long label or path does not cost a column: those of `Priority.DETAIL` must fit with the first limits, the more
 #: important ones with the second, and those of `Priority.NEEDED` with the last.
-_ROOMY, _TIGHT, _LEAST = _Limits(30, 48, keeps_processes=True), _Limits(14, 48), _Limits(0, 10)
+_ROOMY = _Limits(30, 48, keeps_processes=True)
+_TIGHT = _Limits(14, 48)
+_LEAST = _Limits(0, 10)
 
 #: The steps in which a table that is too wide shrinks.
 _STEPS = (_ROOMY, _TIGHT, _Limits(10, 48), _Limits(10, 10), _LEAST)
@@ -131,7 +133,8 @@ def _table(view: View, chunks: Iterable[_Chunk], *, is_wide: bool) -> int:
 
     console = Console(file=sys.stdout, width=None if sys.stdout.isatty() else _FILE_WIDTH)
     width = sys.maxsize if is_wide else console.width
-    count, table = 0, Table(view.columns, width)
+    count = 0
+    table = Table(view.columns, width)
     try:
         for entries, is_last in chunks:
             if not (count or is_wide):
@@ -216,10 +219,12 @@ class Table:
 
     def lines(self, entries: list[Entry]) -> list[str]:
         """Return the headings, and a line for each entry. Columns keep room for the cells of earlier calls."""
-        cells, with_state = self._cells(self._columns, entries), _lacks_liveness(self._columns)
+        cells = self._cells(self._columns, entries)
+        with_state = _lacks_liveness(self._columns)
         for column, size in self._measure(cells, with_state).items():
             self._sizes[column] = _Size(*map(max, size, self._sizes.get(column, size)))
-        laid_out, cut_cells = [], dict[int, dict[Column, str]]()
+        laid_out = []
+        cut_cells = dict[int, dict[Column, str]]()
         for column, width in _fit(self._sizes, self._width).items():
             if column.kind is Kind.PROCESS:
                 texts = self._names.fitted(_processes(cells[column]), width, with_state=with_state)
@@ -347,7 +352,8 @@ def _chunks(entries: Iterable[Entry], *, is_quick: bool = False) -> Iterator[_Ch
             began = clock.now() if began is None else began
             if len(chunk) >= _CHUNK or clock.now() - began > _CHUNK_S:
                 yield _Chunk(chunk)
-                chunk, began = [], clock.now()
+                chunk = []
+                began = clock.now()
     except Exception:
         if chunk:
             yield _Chunk(chunk, is_last=True)  # show what was found before the error

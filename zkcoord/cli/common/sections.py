@@ -28,7 +28,8 @@ def write_options(
             for title, flags in sections.items()
         }
 
-    first, last = take(own), take(_SHARED)
+    first = take(own)
+    last = take(_SHARED)
     for title, rows in {**first, "Options": [*records.values()], **last}.items():
         if rows:
             with formatter.section(title):

@@ -42,7 +42,8 @@ def run_by_hand(job: CronJob, orders: dict[int, Order], *, again: bool) -> int:
 
 def _last_due(schedule: str) -> Slot:
     """Return the slot of the last planned time. A scheduler's start shortly before the next would count as that one."""
-    table, now = timetable_of(schedule), clock.wall()
+    table = timetable_of(schedule)
+    now = clock.wall()
     assert table is not None, "the crontab was checked"
     return replace(planned_slot(schedule, table.around(now)[0]), asked=now)
 
@@ -88,7 +89,8 @@ class _RunByHand(SlotRun):
             self.slot = replace(self.slot, every=history.every, plan=plan)
 
     def _other_schedule(self, history: History) -> ConfigError:
-        table, zone = parse(self.slot.text), history.plan and history.plan.zone
+        table = parse(self.slot.text)
+        zone = history.plan and history.plan.zone
         advice = "use the crontab and the time zone that the job's hosts have"
         if zone and table and table.is_local and table.text == history.every:
             advice = f"its line has no CRON_TZ, so run this command with TZ={shell_word(zone)}"

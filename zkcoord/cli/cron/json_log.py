@@ -43,7 +43,8 @@ class JsonLog(logging.Handler):
     def installed(self) -> Iterator[None]:
         """Take all that would be printed to stderr."""
         before = stderr.structured, logging.lastResort
-        stderr.structured, logging.lastResort = self._say, self
+        stderr.structured = self._say
+        logging.lastResort = self
         try:
             yield
         except ConfigError as error:

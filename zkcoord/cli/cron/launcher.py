@@ -60,7 +60,9 @@ class LaunchedLink(supervisor.SupervisorLink):
     """A supervisor that starts at its first use, since most hosts only wait for another one's run."""
 
     def __init__(self, launcher: Launcher, output: NamedOutput) -> None:
-        self._launcher, self._output, self._received = launcher, output, b""
+        self._launcher = launcher
+        self._output = output
+        self._received = b""
 
     @cached_property
     def socket(self) -> socket.socket:  # type: ignore[override]

@@ -11,7 +11,8 @@ from zkcoord.cli.common.signals import ENDING
 from zkcoord.cli.run.loop import Holding, inherited_environment
 
 #: Seconds from TERM to KILL, and between two looks at the process.
-_GRACE_S, _LOOK_S = 2.0, 0.02
+_GRACE_S = 2.0
+_LOOK_S = 0.02
 
 
 def run_hook(
@@ -36,7 +37,8 @@ def run_hook(
     except (OSError, ValueError) as error:
         say(f"--on-end could not be started: {error}")
         return
-    until, why = clock.deadline_in(limit_s), None
+    until = clock.deadline_in(limit_s)
+    why = None
     while why is None and hook.poll() is None:
         if not all(map(holding.spares, ENDING.intersection(holding.mailbox.wait(_LOOK_S)[0]))):
             why = "zkcoord got a signal"

@@ -49,7 +49,8 @@ class Judge:
         self.stopped_by: int | None = None
         self.witness: int = 0
         self.is_listening: bool = True
-        self._command, self._supervisor = command, os.getpid()
+        self._command = command
+        self._supervisor = os.getpid()
         self._above = {0, *ancestors(self._supervisor)}  # 0 is the kernel, which signals for the terminal
         self._counts_strangers = not lets_finish
         self._group: int | None = None  # the only group that gets the signals too; None = the whole job does
@@ -75,7 +76,8 @@ class Judge:
             self.stopped_by = min(signal.sigpending() & ENDING - {signal.SIGTERM}, default=self.stopped_by)
             return
         # Read these first: if a handler has changed them, its signal is pending by now.
-        before, now = self._ignored, ignored_by_all(ENDING, self._command, self._supervisor, self._group)
+        before = self._ignored
+        now = ignored_by_all(ENDING, self._command, self._supervisor, self._group)
         self._ignored = before if now is None else now
         while got := _platform.take_signal(*ENDING):
             if got.si_signo not in before & self._ignored and self._counts(got.si_pid):
@@ -105,7 +107,8 @@ class Judge:
         os.setpgid(self.witness, self._command)
 
     def _listen_in_group(self, dismissal: int) -> None:
-        self._group, self._counts_strangers = self._command, False
+        self._group = self._command
+        self._counts_strangers = False
         signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         for number in () if _platform.IS_LINUX else ENDING:  # only Linux keeps a signal that is ignored
             signal.signal(number, signal.SIG_DFL)
@@ -118,7 +121,8 @@ class Judge:
     def note_exit(self, pid: int, status: int) -> None:
         """Take the witness's verdict. Once the command has exited, poll again, and let the witness do so and exit."""
         if pid == self.witness:
-            self.witness, self.stopped_by = 0, os.WEXITSTATUS(status) or self.stopped_by
+            self.stopped_by = os.WEXITSTATUS(status) or self.stopped_by
+            self.witness = 0
         elif pid == self._command:
             self.poll()
             if self._dismissal is not None:

@@ -56,7 +56,8 @@ def label_of(command: Sequence[str], *, is_shell: bool = False) -> str | None:
     Args:
         command: the program and its arguments; with `is_shell`, the words of a shell command line.
     """
-    words, is_whole = list(command), True
+    words = list(command)
+    is_whole = True
     if is_shell:
         words, is_whole = _shell_words(" ".join(command))
         words = _after_preparation(words)
@@ -121,7 +122,8 @@ def _script(program: str, words: list[str]) -> str:
     kind = program.rstrip("0123456789.")
     flags, valued = _OPTIONS.get(kind, _OF_SHELLS)
     while words and words[0].startswith("-"):
-        option, words = words[0], words[1:]
+        option = words[0]
+        words = words[1:]
         if option == "--":
             break
         if option.startswith("--") and "=" in option:
@@ -140,7 +142,8 @@ def _script(program: str, words: list[str]) -> str:
 
 def _arguments(words: list[str], valued: str) -> list[str]:
     while words and words[0].startswith("-"):
-        option, words = words[0], words[1:]
+        option = words[0]
+        words = words[1:]
         if option == "--":
             break
         if len(option) == 2 and option[1] in valued:

@@ -93,28 +93,33 @@ class Controls:
             self._choose(key)
 
     def _move(self, key: str) -> bool:
-        page, last = self.page, 2**31
+        page = self.page
+        last = 2**31
         by = {"up": -1, "k": -1, "down": 1, "j": 1, "pageup": -self.height, "pagedown": self.height}
         by |= {"home": -last, "g": -last, "end": last, "G": last}
         if key in by:
-            page.line, page.chosen = max(0, page.line + by[key]), None
+            page.line = max(0, page.line + by[key])
+            page.chosen = None
         return key in by
 
     def _choose(self, key: str) -> None:
-        page, orders = self.page, {"w": "waiters", "a": "age", "p": "path"}
+        page = self.page
+        orders = {"w": "waiters", "a": "age", "p": "path"}
         if key == "escape":
             if page.text:
                 page.text = ""
             elif len(self.pages) > 1:
                 self.pages.pop()
             else:
-                self.only_contended = self.only_deadlocked = False
+                self.only_contended = False
+                self.only_deadlocked = False
         elif key == "?":
             self._open("help", page.path)
         elif key == "h":
             self._open("history", page.path)
         elif key == "/" and page.kind != "help":
-            self.typing = page.text = ""
+            self.typing = ""
+            page.text = ""
         elif key in ("r", "x"):
             self._ask("revoke" if key == "r" else "break")
         elif page.kind != "locks":
@@ -123,7 +128,9 @@ class Controls:
             self._open("queue", page.chosen.path)
         elif key in orders:
             self.is_reversed = self.order == orders[key] and not self.is_reversed
-            self.order, page.line, page.chosen = orders[key], 0, None
+            self.order = orders[key]
+            page.line = 0
+            page.chosen = None
         elif key == "c":
             self.only_contended = not self.only_contended
         elif key == "d":
@@ -156,7 +163,8 @@ class Controls:
         if key in ("y", "Y"):
             self.typing = ""
         elif key in ("n", "N", "q", "escape"):
-            self.intent, self.message = None, "nothing was done"
+            self.intent = None
+            self.message = "nothing was done"
 
     def _type(self, key: str, typed: str) -> None:
         if key in ("enter", "escape"):
@@ -164,7 +172,8 @@ class Controls:
             if self.intent is None:
                 self.page.text = typed if key == "enter" else ""
             elif key == "enter":
-                self.agreed, self.intent = replace(self.intent, reason=typed.strip() or None), None
+                self.agreed = replace(self.intent, reason=typed.strip() or None)
+                self.intent = None
             else:
                 self._answer(key)
             return

@@ -28,7 +28,8 @@ _KEYS = {
 
 _STYLES = {"bold": "\x1b[1m", "reverse": "\x1b[7m", "warning": "\x1b[1;31m"}
 
-_ENTER, _LEAVE = "\x1b[?1049h\x1b[?25l\x1b[2J", "\x1b[0m\x1b[?25h\x1b[?1049l"
+_ENTER = "\x1b[?1049h\x1b[?25l\x1b[2J"
+_LEAVE = "\x1b[0m\x1b[?25h\x1b[?1049l"
 
 
 #: Other special keys, which are ignored.
@@ -81,7 +82,8 @@ class Terminal:
         try:
             width, height = os.get_terminal_size(self._console.file.fileno())
         except OSError, ValueError:
-            width = height = 0
+            width = 0
+            height = 0
         # rich prefers COLUMNS and LINES, which do not change with the window.
         return (width, height) if width and height else (self._console.size.width, self._console.size.height)
 
@@ -112,7 +114,8 @@ class Terminal:
         size = self.size()
         if size != self._size:
             self._write("\x1b[2J")
-            self._drawn, self._size = [], size
+            self._drawn = []
+            self._size = size
         parts = []
         for row, line in enumerate(lines):
             if row >= len(self._drawn) or line != self._drawn[row]:

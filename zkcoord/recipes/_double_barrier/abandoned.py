@@ -21,7 +21,11 @@ def remove_ticket_later(record: Record, prefix: str, me: str, client: Client) ->
 
     def remove() -> None:
         with suppress(ZkCoordError):
-            while fields := record.found(found := znodes.get(record.path, client=client)):
+            while True:
+                found = znodes.get(record.path, client=client)
+                fields = record.found(found)
+                if not fields:
+                    break
                 state = State.of(fields)
                 if not state.round_of(me) or me in state.left:
                     break

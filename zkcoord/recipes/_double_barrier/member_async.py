@@ -29,7 +29,10 @@ class AsyncMember(ABC):
     """
 
     def __init__(self, record: Record, count: int, node: str, client: Client) -> None:
-        self._record, self._count, self._node, self._client = record, count, node, client
+        self._record = record
+        self._count = count
+        self._node = node
+        self._client = client
         self._path = record.path
         self._me = node.removeprefix(f"{self._path}/{ALIVE}")
         self.has_joined = False

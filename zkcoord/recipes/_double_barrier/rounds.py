@@ -6,7 +6,8 @@ from random import Random
 from typing import Any, NamedTuple
 
 #: Limits of what one znode has to hold: members of a round, and earlier rounds that late members may ask for.
-MOST_MEMBERS, REMEMBERED = 500, 8
+MOST_MEMBERS = 500
+REMEMBERED = 8
 
 
 class Past(NamedTuple):
@@ -32,7 +33,8 @@ class State:
     def of(cls, fields: dict[str, Any]) -> State:
         """Return the state in a record's fields."""
         past = tuple(Past(number, tuple(missing), tuple(all)) for number, missing, all in fields["past"])
-        members, left = tuple(fields["members"]), tuple(fields["left"])
+        members = tuple(fields["members"])
+        left = tuple(fields["left"])
         return cls(fields["count"], fields["round"], fields["inside"], members, left, past)
 
     def round_of(self, me: str) -> int:
@@ -89,7 +91,8 @@ class State:
         if self.inside:
             return self.entered(me, alive)
         members = (*(member for member in self.members if member in alive), me)
-        others, needed = (tickets & alive) - {*members}, self.count - len(members)
+        others = (tickets & alive) - {*members}
+        needed = self.count - len(members)
         if len(others) < needed:
             return None
         # Each round draws anew, so that the same surplus members are not always left out.

@@ -104,7 +104,8 @@ class TicketMember(Member):
                 children = self._list(deadline)
                 if watches.wait(0):  # saves most of a crowd a large write that would fail
                     continue
-                state, alive = state.with_leavers(children.leaving), children.alive - failed
+                state = state.with_leavers(children.leaving)
+                alive = children.alive - failed
                 if new := state.entered_by_ticket(self._me, alive, children.entering):
                     self._write_for_all(found, new, children, deadline)
                 elif self._me not in children.entering:

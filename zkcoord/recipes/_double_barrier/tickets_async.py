@@ -38,7 +38,8 @@ from zkcoord.recipes._double_barrier.rounds import Past, State
 from zkcoord.znodes import Deadline, Znode
 
 #: Before a member's id, the names of its tickets.
-ENTERS, LEAVES = "e-", "l-"
+ENTERS = "e-"
+LEAVES = "l-"
 
 #: Seconds after which a waiter reads again without an event: the member that should write the record may hang.
 RECHECK_S = 30.0
@@ -122,7 +123,8 @@ class AsyncTicketMember(AsyncMember):
                 children = await self._list(deadline)
                 if await watches.wait(0):  # saves most of a crowd a large write that would fail
                     continue
-                state, alive = state.with_leavers(children.leaving), children.alive - failed
+                state = state.with_leavers(children.leaving)
+                alive = children.alive - failed
                 if new := state.entered_by_ticket(self._me, alive, children.entering):
                     await self._write_for_all(found, new, children, deadline)
                 elif self._me not in children.entering:

@@ -38,11 +38,14 @@ def _nearest(cron: str, zone: tzinfo, moment: int, way: int) -> float:
     # At a clock change, the wall clock is out of order. So the search begins before the change, and ends after it.
     first, last = (min, max) if way > 0 else (max, min)
     is_wildcard = follows_clock(cron)
-    start, best, end = first(_readings(zone, moment)), None, None
+    start = first(_readings(zone, moment))
+    best = None
+    end = None
     for wall in CronSim(cron, start, reverse=way < 0):
         for time in _times(wall, zone, is_wildcard):
             if way * time > way * moment and (best is None or way * time < way * best):
-                best, end = time, last(_readings(zone, time))
+                best = time
+                end = last(_readings(zone, time))
         if (end and last(wall, end) == wall) or (best is None and abs(wall.year - start.year) > _YEARS):
             break
     if best is None:

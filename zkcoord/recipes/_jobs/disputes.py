@@ -33,7 +33,8 @@ NAME = f"{SLOT_PREFIX}%dispute"
 MISSED_BEATS = 3
 
 #: Limits of the seconds between two heartbeats. Silence must be noticed before a run is overdue, after two minutes.
-_SHORTEST_BEAT_S, LONGEST_BEAT_S = 1.0, 25.0
+_SHORTEST_BEAT_S = 1.0
+LONGEST_BEAT_S = 25.0
 
 #: A dispute outlasts the rival's next planned time by this many seconds, which covers a slow deployment.
 _LINGER_S = 3_600.0
@@ -123,7 +124,8 @@ class Rival:
             self._silent_s = 0.0
         else:
             self._silent_s += min(dispute.beat_s, abs(now - self._polled_at))
-        self._beat_at, self._polled_at = dispute.beat_at, now
+        self._beat_at = dispute.beat_at
+        self._polled_at = now
         return self._silent_s
 
     def owes(self, planned: float, following: float, history: History, now: float) -> bool:
@@ -158,7 +160,8 @@ def has_missed_shared_time(history: History, table: Timetable, now: float) -> bo
     stored = stored_table(history)
     if stored is None or now < (history.next_at() or 0.0):
         return False
-    moment, first = now, first_missed(stored, history)
+    moment = now
+    first = first_missed(stored, history)
     for _ in range(_MOST_STEPS):
         moment, later = sorted((stored.around(moment)[0], table.around(moment)[0]))
         if moment < first or moment == later:

@@ -19,7 +19,8 @@ from zkcoord.recipes._jobs.hooks_async import run_to_end as run_to_end
 
 def call_hook(hook: Callable[[SlotEnd], object], end: SlotEnd, limit_s: float) -> None:
     """Call a hook and log its failure. A plain function gets a thread, which is left behind after `limit_s`."""
-    until, is_over = clock.deadline_in(limit_s), OneShotEvent()
+    until = clock.deadline_in(limit_s)
+    is_over = OneShotEvent()
     results: list[Any] = []
 
     def call() -> None:

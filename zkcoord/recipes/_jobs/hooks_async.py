@@ -46,7 +46,8 @@ class SlotEnd:
 
 async def call_hook_async(hook: Callable[[SlotEnd], object], end: SlotEnd, limit_s: float) -> None:
     """Call a hook and log its failure. A plain function gets a thread, which is left behind after `limit_s`."""
-    until, is_over = clock.deadline_in(limit_s), OneShotEvent()
+    until = clock.deadline_in(limit_s)
+    is_over = OneShotEvent()
     results: list[Any] = []
 
     def call() -> None:

@@ -23,7 +23,8 @@ def unexplained(path: str, slot: Slot, allowed_s: float, last: Attempt | None) -
         return None
     if last and abs(slot.asked - last.asked) <= punctual_s:
         return None
-    schedule, zone = schedule_text(slot.every, slot.plan), os.environ.get("CRON_TZ")
+    schedule = schedule_text(slot.every, slot.plan)
+    zone = os.environ.get("CRON_TZ")
     doubt = "Does the timer use other times, another time zone, or other numbers for weekdays (here, 1 is Monday)?"
     if zone and slot.plan and zone != slot.plan.zone:
         doubt = f"If the timer follows the variable CRON_TZ, begin the slot with CRON_TZ={zone}."

@@ -40,7 +40,8 @@ _ZONES_S = 26 * 3_600.0
 
 def taken_as(slot: Slot, history: History) -> Slot | None:
     """Return the slot that stands for this one's time, if a host with another reading has reached that first."""
-    plan, begun = history.plan, {run.slot for run in history.runs}
+    plan = history.plan
+    begun = {run.slot for run in history.runs}
     if plan is None or plan.slot not in begun or slot.name in begun or plan.due > slot.asked + _ZONES_S:
         return None
     if (found := _other_reading(slot, history)) is None:
@@ -50,7 +51,8 @@ def taken_as(slot: Slot, history: History) -> Slot | None:
     meant_for = slot.asked + EARLY_S if slot.asked > slot.due + EARLY_S else slot.due
     if meant_for >= plan.next_at or _is_planned(there, slot.due):  # A moment that both plan is one slot.
         return None
-    due, is_reached = slot.due - ahead_s, slot.due <= max(plan.due + ahead_s, plan.asked + EARLY_S)
+    due = slot.due - ahead_s
+    is_reached = slot.due <= max(plan.due + ahead_s, plan.asked + EARLY_S)
     if (
         min(run.asked for run in history.runs) < due < plan.due
         and not slot.is_forced
@@ -76,7 +78,8 @@ def plan_of_run(slot: Slot, history: History) -> Plan | None:
         last, following = found[0].around(slot.due)
         if last == slot.due:
             shift_s = following - (slot.due + slot.gap_s)
-            next_at, overdue_at = plan.next_at + shift_s, plan.overdue_at + shift_s
+            next_at = plan.next_at + shift_s
+            overdue_at = plan.overdue_at + shift_s
             plan = replace(plan, next_at=next_at, overdue_at=overdue_at, offset_s=found[0].offset_s)
     if (plan.zone, history.plan.zone) == ("UTC", "Etc/UTC"):  # Mounted hosts of 1.5.4 refuse the other name.
         plan = replace(plan, zone="Etc/UTC")
@@ -87,7 +90,8 @@ def plan_of_run(slot: Slot, history: History) -> Plan | None:
 
 def _other_reading(slot: Slot, history: History) -> tuple[Timetable, float] | None:
     """Return the schedule as the host of the job's plan reads it, and by how many seconds its clock is ahead."""
-    own, plan = slot.plan, history.plan
+    own = slot.plan
+    plan = history.plan
     if not (own and plan and own.offset_s is not None and is_same_zone(own.zone, plan.zone)):
         return None
     table = parse(slot.every or "")
@@ -95,7 +99,8 @@ def _other_reading(slot: Slot, history: History) -> tuple[Timetable, float] | No
         return None
     table = replace(table, zone=own.zone)
     with suppress(ConfigError):  # A wrong clock has left a time outside the schedule's years.
-        here_s, there_s = offset_at(own.zone, plan.due), plan.offset_s
+        here_s = offset_at(own.zone, plan.due)
+        there_s = plan.offset_s
         if there_s is None and slot.every == history.every:
             there_s = _likely_offset(table, plan, here_s)
         if there_s is not None and there_s != here_s:

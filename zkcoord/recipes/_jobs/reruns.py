@@ -41,7 +41,8 @@ def how_to_rerun(path: str, slot: Slot) -> str:
         return (
             f"to run it again, use `{command}` with the job's store in ZKCOORD_HOSTS, and then start the job"
         )
-    before, text = [], slot.text
+    before = []
+    text = slot.text
     zone = slot.plan.zone if slot.plan else None
     if zone and slot.every != "day":
         text = f"CRON_TZ={zone} {slot.every}"

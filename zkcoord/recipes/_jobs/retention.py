@@ -27,7 +27,8 @@ KEPT_NAMES = 1_000
 BATCH = 250
 
 #: Least and most runs from one sweep to the next.
-SOONEST, _LATEST = 16, BATCH // 2
+SOONEST = 16
+_LATEST = BATCH // 2
 
 #: The names that schedules give to their slots.
 _OF_SCHEDULE = re.compile(r"\d{4}-(W\d\d|\d\d(-\d\d(T[\d:]+Z)?)?)")
@@ -73,7 +74,8 @@ def swept(changed: Mapping[str, float], count: int, now: float) -> tuple[list[st
     times = sorted(changed.values())
     limit = min(times[-KEPT_NAMES], now - REMEMBER_S) if len(times) > KEPT_NAMES else 0.0
     old = [path for path, at in changed.items() if at < limit]
-    surplus, left = count - len(old) - KEPT_NAMES, times[len(old) :]
+    surplus = count - len(old) - KEPT_NAMES
+    left = times[len(old) :]
     runs = max(0, -surplus) + min(_LATEST, max(SOONEST, surplus // SOONEST))
     return old, (runs, left[:SOONEST][-1] + REMEMBER_S if left else 0.0)
 

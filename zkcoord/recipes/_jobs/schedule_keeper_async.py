@@ -61,7 +61,8 @@ class AsyncScheduleKeeper:
 
     async def poll(self, known_since: float) -> Standing:
         """Read the job's schedule, and act on it. A new job gets the first planned time after `known_since`."""
-        job, deadline = self._job, Deadline(DEFAULT_TIMEOUT_S)
+        job = self._job
+        deadline = Deadline(DEFAULT_TIMEOUT_S)
         paths = [job.path, self._record.path, f"{job.path}/{pauses.NAME}"]
         record, found, paused = await job.store.read(paths, deadline, is_fresh=True)
         history = history_of(Record(job.path, RECIPE).decode(record.data) if record else None)
@@ -70,14 +71,16 @@ class AsyncScheduleKeeper:
         dispute = dispute_of(self._record.decode(found.data) if found else None)
         now = clock.wall()
         last, upcoming = self._slots_around(now)
-        own, stored = schedule_text(last.every, last.plan), schedule_text(history.every, history.plan)
+        own = schedule_text(last.every, last.plan)
+        stored = schedule_text(history.every, history.plan)
         gap_s = upcoming.asked - last.asked
 
         if has_schedule_of(last, history):
             again_s = await self._send_heartbeat(found, dispute, stored, gap_s, deadline)
             return self._own(history, again_s)
 
-        rival = self._rival = self._rival or Rival(is_starting=self._is_starting)
+        rival = self._rival or Rival(is_starting=self._is_starting)
+        self._rival = rival
         self._is_starting = False
         expected = pauses.pauses_of(self._record.decode(paused.data) if paused else None).expected(history)
         if rival.may_replace(own, stored, dispute, expected, now):

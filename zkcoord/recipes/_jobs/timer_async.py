@@ -35,7 +35,8 @@ from zkcoord.recipes._jobs.slots import History, Slot, schedule_text
 LOOK_S = 5.0
 
 #: Seconds between two looks of `stop` at the jobs, and for how long it waits for those that are not working.
-STOP_LOOK_S, LEAVE_S = 0.02, 1.0
+STOP_LOOK_S = 0.02
+LEAVE_S = 1.0
 
 #: A job with so many hung calls is not run on this host until one of them returns.
 MOST_HUNG = 5
@@ -221,7 +222,8 @@ class AsyncTimer:
         for state in self._states:
             self._queue_poll(state)
         while True:
-            wakeup = self._wakeup = OneShotEvent()
+            wakeup = OneShotEvent()
+            self._wakeup = wakeup
             while self._inbox and not self._stopped.is_set():
                 self._inbox.popleft()()
             if self._stopped.is_set():
@@ -273,7 +275,8 @@ class AsyncTimer:
         if state.due is not None and state.due.slot.name != due.slot.name:
             state.entry.warn_skipped(state.due.slot, self._obstacle(state))
         elif state.run is not None and state.run.is_working:
-            name, why = due.slot.name, self._obstacle(state)
+            name = due.slot.name
+            why = self._obstacle(state)
             state.entry.warn("scheduler.run_delayed", f"{name} has to wait: {why}", slot=name, reason=why)
         state.due = due
         if state.may_run:
@@ -413,7 +416,8 @@ class AsyncTimer:
         self._end_poll(start, None)
         if state.is_known and not state.may_run:
             state.due = None  # Its run would be refused again, and cause the same poll.
-        state.is_known = state.may_run = True
+        state.is_known = True
+        state.may_run = True
         self._queue_run(state)
 
     def _on_polled(self, start: _AsyncStart, standing: Standing) -> None:
@@ -437,11 +441,13 @@ class AsyncTimer:
             name = state.due.slot.name
             state.entry.warn("scheduler.run_skipped", f"{name} is not run: {why}", slot=name, reason=why)
             state.left_to_others = state.due
-        state.due = state.retry = None
+        state.due = None
+        state.retry = None
 
     def _catch_up_after_change(self, state: _AsyncJobState, standing: Standing, former: Rival) -> None:
         """Queue what the hosts with the former schedule have left undone."""
-        entry, now = state.entry, clock.wall()
+        entry = state.entry
+        now = clock.wall()
         missed, state.left_to_others = state.left_to_others, None
         if missed and former.owes(missed.slot.asked, missed.following, standing.history, now):
             state.due = state.due or missed

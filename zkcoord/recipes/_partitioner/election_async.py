@@ -107,5 +107,6 @@ class AsyncShardElection(AsyncLeaderElection):
             holder = await self._store.holder(Deadline(_LOOK_S))
             if holder is None or token not in (None, holder.token):
                 return
-            token, pause_s = holder.token, min(max(1, len(self._member.offered)), ERROR_PAUSE_S)
+            token = holder.token
+            pause_s = min(max(1, len(self._member.offered)), ERROR_PAUSE_S)
             await self._stopped.wait(max(0.0, min(pause_s, self._offered_until - clock.now())))

@@ -9,7 +9,8 @@ from zkcoord._runtime.checks import optional_seconds
 from zkcoord._runtime.deadline import Deadline
 from zkcoord.znodes import check_path
 
-MOST_PLACES, LONGEST_TTL_S = 1_000, 3_660 * 86_400
+MOST_PLACES = 1_000
+LONGEST_TTL_S = 3_660 * 86_400
 
 _LONGEST_NAME = 200
 

@@ -19,17 +19,20 @@ class Records:
     """The records at a path that has been checked. Arguments and errors are as for `Reservation`."""
 
     def __init__(self, client: object, path: str) -> None:
-        self._client, self._path = client, path
+        self._client = client
+        self._path = path
 
     def living(self, timeout: float | timedelta | None) -> list[Place]:
         """Return the pauses, and then the places, oldest first."""
-        store, tries = places_for(self._client, self._path), 0
+        store = places_for(self._client, self._path)
+        tries = 0
         limit = limit_of(timeout, store.try_s)
         while True:
             try:
                 return living(store.survey("show", limit))
             except ConnectionLostError as error:
-                wait_out(error, tries := tries + 1, timeout=limit)
+                tries += 1
+                wait_out(error, tries, timeout=limit)
 
     def add_first(self, holder: str, ttl: float, timeout: float) -> tuple[list[Place], Place | None]:
         """
@@ -66,14 +69,18 @@ class Records:
 
         An equal write since this call began counts as its own, so a crowd needs only a few.
         """
-        holder, ttl_ms, tries = check_holder(holder), check_ttl_ms(ttl), 0
+        holder = check_holder(holder)
+        ttl_ms = check_ttl_ms(ttl)
+        tries = 0
         store = places_for(self._client, self._path)
         limit = limit_of(timeout, store.try_s)
-        blocks, began_ms = deferred_releases(), inf
+        blocks = deferred_releases()
+        began_ms = inf
         while True:
             try:
                 survey = Survey({seen.path: seen.stored}, 0) if seen else store.survey("renew", limit)
-                own, seen = own_place(living(survey), holder), None
+                own = own_place(living(survey), holder)
+                seen = None
                 if own is None or any(own.key in block for block in blocks):
                     return None
                 if if_ttl_ms not in (None, own.ttl_ms) or if_token not in (None, own.token):
@@ -87,4 +94,5 @@ class Records:
                 if survey.now_ms or not ttl_ms:  # 0 = unknown, which matters only with a ttl
                     began_ms = min(began_ms, survey.now_ms)
             except ConnectionLostError as error:
-                wait_out(error, tries := tries + 1, timeout=limit)
+                tries += 1
+                wait_out(error, tries, timeout=limit)

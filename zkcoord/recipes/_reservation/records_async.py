@@ -17,17 +17,20 @@ class AsyncRecords:
     """The records at a path that has been checked. Arguments and errors are as for `AsyncReservation`."""
 
     def __init__(self, client: object, path: str) -> None:
-        self._client, self._path = client, path
+        self._client = client
+        self._path = path
 
     async def living(self, timeout: float | timedelta | None) -> list[Place]:
         """Return the pauses, and then the places, oldest first."""
-        store, tries = places_for_async(self._client, self._path), 0
+        store = places_for_async(self._client, self._path)
+        tries = 0
         limit = limit_of(timeout, store.try_s)
         while True:
             try:
                 return living(await store.survey("show", limit))
             except ConnectionLostError as error:
-                await wait_out_async(error, tries := tries + 1, timeout=limit)
+                tries += 1
+                await wait_out_async(error, tries, timeout=limit)
 
     async def add_first(self, holder: str, ttl: float, timeout: float) -> tuple[list[Place], Place | None]:
         """
@@ -64,14 +67,18 @@ class AsyncRecords:
 
         An equal write since this call began counts as its own, so a crowd needs only a few.
         """
-        holder, ttl_ms, tries = check_holder(holder), check_ttl_ms(ttl), 0
+        holder = check_holder(holder)
+        ttl_ms = check_ttl_ms(ttl)
+        tries = 0
         store = places_for_async(self._client, self._path)
         limit = limit_of(timeout, store.try_s)
-        blocks, began_ms = await deferred_releases_async(), inf
+        blocks = await deferred_releases_async()
+        began_ms = inf
         while True:
             try:
                 survey = Survey({seen.path: seen.stored}, 0) if seen else await store.survey("renew", limit)
-                own, seen = own_place(living(survey), holder), None
+                own = own_place(living(survey), holder)
+                seen = None
                 if own is None or any(own.key in block for block in blocks):
                     return None
                 if if_ttl_ms not in (None, own.ttl_ms) or if_token not in (None, own.token):
@@ -85,4 +92,5 @@ class AsyncRecords:
                 if survey.now_ms or not ttl_ms:  # 0 = unknown, which matters only with a ttl
                     began_ms = min(began_ms, survey.now_ms)
             except ConnectionLostError as error:
-                await wait_out_async(error, tries := tries + 1, timeout=limit)
+                tries += 1
+                await wait_out_async(error, tries, timeout=limit)

@@ -100,7 +100,8 @@ class DeadLetters:
         known = self._by_id
         for is_fresh in (False, True):
             if is_fresh:
-                known = self._by_id = _by_id(self.converted_entries(deadline))
+                known = _by_id(self.converted_entries(deadline))
+                self._by_id = known
             copies = known.get(str(item_id), [])
             for entry in copies:
                 try:  # After a lost reply, a name that was gone before would count as discarded.

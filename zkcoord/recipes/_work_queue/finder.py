@@ -55,12 +55,12 @@ class Finder:
 
     def claim(self, timeout: float | timedelta | None) -> Claimed:
         """Wait for a free item, and claim it."""
-        began, deadline, looks = (
-            clock.now(),
-            Deadline(timeout),
-            Deadline.for_try(timeout, self._layout.client),
-        )
-        client, claimer, has_looked = Coordinator.of(self._layout.client), Claimer(self.waiters), False
+        began = clock.now()
+        deadline = Deadline(timeout)
+        looks = Deadline.for_try(timeout, self._layout.client)
+        client = Coordinator.of(self._layout.client)
+        claimer = Claimer(self.waiters)
+        has_looked = False
         first_by = looks.at_least(client.try_s) if client.client.connected else looks
         try:
             while True:
@@ -69,7 +69,8 @@ class Finder:
                 try:
                     if claimed := self.look(claimer, first_by, 0.0):
                         return claimed
-                    first_by, has_looked = looks, True
+                    first_by = looks
+                    has_looked = True
                     if claimed := self.look(claimer, looks, began):
                         return claimed
                 except (AcquireTimeoutError, ConnectionLostError) as error:
@@ -87,7 +88,9 @@ class Finder:
 
     def try_claim(self) -> Claimed | None:
         """Claim a free item; return None if there is none."""
-        began, deadline, claimer = clock.now(), Deadline(DEFAULT_TIMEOUT_S), Claimer(self.waiters)
+        began = clock.now()
+        deadline = Deadline(DEFAULT_TIMEOUT_S)
+        claimer = Claimer(self.waiters)
         return self.look(claimer, deadline, 0.0) or self.look(claimer, deadline, began)
 
     def wait_s(self, looked_at: float) -> float:
@@ -154,7 +157,8 @@ class Finder:
     def _find(self, claimer: Claimer, deadline: Deadline, since: float) -> Claimed | None:
         """Claim the first free item, by listings made after `since`."""
         by = self._layout.by(self._step(deadline))
-        is_entered, began = self._claims.is_entered, clock.now()
+        is_entered = self._claims.is_entered
+        began = clock.now()
         # Without competition, the changes are its own. If that is wrong, one claim fails.
         is_alone = not since and is_entered and began >= self._alone_from
         Listing.confirm(self._all_listings(), since, self._confirming, **by)
@@ -192,7 +196,8 @@ class Finder:
         if entry.name in self._taken.names:  # another thread has claimed it meanwhile
             return None
         deadline = self._step(deadline).at_least(CLAIM_S)
-        client, mark = Coordinator.of(self._layout.client), os.urandom(16)
+        client = Coordinator.of(self._layout.client)
+        mark = os.urandom(16)
         claimed = Claimed(entry, listing, lost.grant, lost, Event(), client, mark)
         claimed.is_pooled = claimer.pool_stopped is not None
         try:

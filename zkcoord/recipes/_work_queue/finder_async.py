@@ -78,12 +78,12 @@ class AsyncFinder:
 
     async def claim(self, timeout: float | timedelta | None) -> Claimed:
         """Wait for a free item, and claim it."""
-        began, deadline, looks = (
-            clock.now(),
-            Deadline(timeout),
-            Deadline.for_try(timeout, self._layout.client),
-        )
-        client, claimer, has_looked = Coordinator.of(self._layout.client), AsyncClaimer(self.waiters), False
+        began = clock.now()
+        deadline = Deadline(timeout)
+        looks = Deadline.for_try(timeout, self._layout.client)
+        client = Coordinator.of(self._layout.client)
+        claimer = AsyncClaimer(self.waiters)
+        has_looked = False
         first_by = looks.at_least(client.try_s) if client.client.connected else looks
         try:
             while True:
@@ -92,7 +92,8 @@ class AsyncFinder:
                 try:
                     if claimed := await self.look(claimer, first_by, 0.0):
                         return claimed
-                    first_by, has_looked = looks, True
+                    first_by = looks
+                    has_looked = True
                     if claimed := await self.look(claimer, looks, began):
                         return claimed
                 except (AcquireTimeoutError, ConnectionLostError) as error:
@@ -110,7 +111,9 @@ class AsyncFinder:
 
     async def try_claim(self) -> Claimed | None:
         """Claim a free item; return None if there is none."""
-        began, deadline, claimer = clock.now(), Deadline(DEFAULT_TIMEOUT_S), AsyncClaimer(self.waiters)
+        began = clock.now()
+        deadline = Deadline(DEFAULT_TIMEOUT_S)
+        claimer = AsyncClaimer(self.waiters)
         return await self.look(claimer, deadline, 0.0) or await self.look(claimer, deadline, began)
 
     def wait_s(self, looked_at: float) -> float:
@@ -177,7 +180,8 @@ class AsyncFinder:
     async def _find(self, claimer: AsyncClaimer, deadline: Deadline, since: float) -> Claimed | None:
         """Claim the first free item, by listings made after `since`."""
         by = self._layout.by(self._step(deadline))
-        is_entered, began = self._claims.is_entered, clock.now()
+        is_entered = self._claims.is_entered
+        began = clock.now()
         # Without competition, the changes are its own. If that is wrong, one claim fails.
         is_alone = not since and is_entered and began >= self._alone_from
         await AsyncListing.confirm(self._all_listings(), since, self._confirming, **by)
@@ -219,7 +223,8 @@ class AsyncFinder:
         if entry.name in self._taken.names:  # another task has claimed it meanwhile
             return None
         deadline = self._step(deadline).at_least(CLAIM_S)
-        client, mark = Coordinator.of(self._layout.client), os.urandom(16)
+        client = Coordinator.of(self._layout.client)
+        mark = os.urandom(16)
         claimed = Claimed(entry, listing, lost.grant, lost, AsyncEvent(), client, mark)
         claimed.is_pooled = claimer.pool_stopped is not None
         try:

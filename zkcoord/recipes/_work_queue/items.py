@@ -41,8 +41,13 @@ class Listing:
         self.names: set[str] = set()
         self.done: set[str] = set()  # or impossible to claim
         self.path: str = path
-        self._wake, self._small, self._changes, self._seen = wake, small, 1, 0
-        self._began = self._again_at = 0.0  # start of the last listing; earliest next one of many names
+        self._wake = wake
+        self._small = small
+        self._changes = 1
+        self._seen = 0
+        # start of the last listing; earliest next one of many names
+        self._began = 0.0
+        self._again_at = 0.0
         self._entries: list[Entry] = []
         self._stamp: object = None  # of the last listing; None once the names are known to differ
         self._shared = SharedRead()
@@ -88,7 +93,9 @@ class Listing:
         self._shared.run(partial(self._is_due, since, clock.now()), partial(self._list, by), by)
 
     def _list(self, by: dict[str, Any]) -> None:
-        began, changes, client = clock.now(), self._changes, Coordinator.of(by.get("client"))
+        began = clock.now()
+        changes = self._changes
+        client = Coordinator.of(by.get("client"))
         try:
             found = children_and_stat(self.path, self._changed, **by)
         finally:
@@ -96,13 +103,20 @@ class Listing:
         if found is None:
             raise NoNodeError
         pause_s = min(LISTING_SHARE * (clock.now() - began), LONGEST_PAUSE_S)
-        again_at, names, stamp = clock.now() + pause_s, set(found[0]), _stamp_of(found[1], client)
+        again_at = clock.now() + pause_s
+        names = set(found[0])
+        stamp = _stamp_of(found[1], client)
         known = {entry.name: entry for entry in self._entries}
         entries = sorted(entry for name in found[0] if (entry := known.get(name) or parse(name)))
         if began >= self._began:  # else this one has hung, and was overtaken
-            self.names, self._entries, self._stamp, self._again_at = names, entries, stamp, again_at
+            self.names = names
+            self._entries = entries
+            self._stamp = stamp
+            self._again_at = again_at
             self.done &= names
-            self._seen, self._began = changes, began  # last: from now on, other threads trust the entries
+            # last: from now on, other threads trust the entries
+            self._seen = changes
+            self._began = began
 
     @staticmethod
     def confirm(listings: list[Listing], since: float, shared: SharedRead, **by: Any) -> None:
@@ -117,10 +131,13 @@ class Listing:
             }
 
         def compare() -> None:
-            began, stamps, client = clock.now(), aged(), Coordinator.of(by.get("client"))
+            began = clock.now()
+            stamps = aged()
+            client = Coordinator.of(by.get("client"))
             for one, stat in zip(stamps, stats([one.path for one in stamps], **by), strict=True):
                 if one._stamp == _stamp_of(stat, client) and not one.is_outdated:
-                    one._began, one._again_at = max(one._began, began), max(one._again_at, began)
+                    one._began = max(one._began, began)
+                    one._again_at = max(one._again_at, began)
                 elif one._stamp is stamps[one]:
                     one._stamp = None
 
@@ -138,7 +155,8 @@ class Listing:
 
     def pick(self, busy: set[str], spread: int) -> Entry | None:
         """Return one of the first `spread` entries that are due and not `busy`, at random; None if there is none."""
-        now_ms, done = clock.wall() * 1000, self.done
+        now_ms = clock.wall() * 1000
+        done = self.done
         free = (
             one
             for one in self._entries

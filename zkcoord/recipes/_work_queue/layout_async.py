@@ -39,7 +39,8 @@ class AsyncLayout:
         """Create the queue's missing directories; `QueueConflictError` if the path is used for something else."""
         if directory in self._made:
             return
-        record, own = Record(self.path, "work-queue", 2), ("items", "claims", "consumers", "dead", directory)
+        record = Record(self.path, "work-queue", 2)
+        own = ("items", "claims", "consumers", "dead", directory)
         try:
             fields = await znodes.make_async(record, *own, **self.by(deadline))
         except QueueConflictError:
@@ -83,8 +84,11 @@ class AsyncLayout:
 
     async def _add(self, items: dict[str, bytes], deadline: Deadline) -> None:
         """Send the transaction. After a lost reply, send it again unless one of its items is in the queue."""
-        priority, by, is_unsure = next(iter(items))[:4], self.by(deadline), False
-        directory, write = f"items/{priority}", partial(self.write, items)
+        priority = next(iter(items))[:4]
+        by = self.by(deadline)
+        is_unsure = False
+        directory = f"items/{priority}"
+        write = partial(self.write, items)
         while True:
             await self.make(deadline, directory)
             try:
@@ -95,7 +99,8 @@ class AsyncLayout:
                     break
                 self.forget()  # the directory was deleted
             except ConnectionLostError as error:
-                error.maybe_applied = is_unsure = is_unsure or error.maybe_applied
+                is_unsure = is_unsure or error.maybe_applied
+                error.maybe_applied = is_unsure
                 if deadline.is_over:
                     raise
         self.on_put(priority)

@@ -53,7 +53,9 @@ class Line:
         self._on_turn = on_turn
         self._idle: set[object] = set()  # the workers that have found nothing
         self._news = Event()
-        self._has_item = self._has_warned = self._is_stopped = False
+        self._has_item = False
+        self._has_warned = False
+        self._is_stopped = False
 
     def note_idle(self, worker: object) -> None:
         """Note that a worker has found no item."""
@@ -125,7 +127,8 @@ class Line:
 
     def _warn(self, error: ZkCoordError) -> None:
         if not self._has_warned:
-            self._has_warned, why = True, explain(error)
+            why = explain(error)
+            self._has_warned = True
             event = as_event("queue.line_refused", path=self._path, error=why)
             log.warning(
                 "queue.line_refused: %s: each item wakes this process: %s", self._path, why, extra=event

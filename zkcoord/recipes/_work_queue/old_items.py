@@ -53,7 +53,8 @@ def _change(record: Record, old: bytes, new: bytes, client: Client, deadline: De
 
 def move_old(path: str, directory: str, names: Iterable[str], client: Client, deadline: Deadline) -> bool:
     """Move the unclaimed old items among the `names` of "items" or "dead", in order. Return whether any has gone."""
-    entries, claimed = sorted(entry for name in names if (entry := parse_old(name))), 0
+    entries = sorted(entry for name in names if (entry := parse_old(name)))
+    claimed = 0
     try:
         for first in range(0, len(entries), _BATCH):
             claimed += _move(path, directory, entries[first : first + _BATCH], client, deadline)
@@ -66,13 +67,15 @@ def move_old(path: str, directory: str, names: Iterable[str], client: Client, de
 
 def _move(path: str, directory: str, entries: list[Entry], client: Client, deadline: Deadline) -> int:
     """Move some items. Return how many of them stay, since they are claimed."""
-    source, claimed = f"{path}/{directory}", 0
+    source = f"{path}/{directory}"
+    claimed = 0
     while entries:
         if deadline.is_over:
             raise _unfinished(path)
         paths = [f"{source}/{entry.name}" for entry in entries]
         found = znodes.get_many(paths, client=client, timeout=deadline)
-        free, moves = [], []
+        free = []
+        moves = []
         for entry, old, node in zip(entries, paths, found, strict=True):
             if node and node.stat.numChildren:
                 claimed += 1

@@ -21,7 +21,8 @@ from zkcoord.recipes._work_queue.items_async import Entry, parse, prefix
 from zkcoord.znodes import Client, Deadline, Record
 
 #: Most items and bytes of one transaction. A larger item is moved alone.
-_BATCH, _BATCH_BYTES = 64, 256_000
+_BATCH = 64
+_BATCH_BYTES = 256_000
 
 
 def parse_old(name: str) -> Entry | None:
@@ -59,7 +60,8 @@ async def move_old_async(
     path: str, directory: str, names: Iterable[str], client: Client, deadline: Deadline
 ) -> bool:
     """Move the unclaimed old items among the `names` of "items" or "dead", in order. Return whether any has gone."""
-    entries, claimed = sorted(entry for name in names if (entry := parse_old(name))), 0
+    entries = sorted(entry for name in names if (entry := parse_old(name)))
+    claimed = 0
     try:
         for first in range(0, len(entries), _BATCH):
             claimed += await _move_async(path, directory, entries[first : first + _BATCH], client, deadline)
@@ -74,13 +76,15 @@ async def _move_async(
     path: str, directory: str, entries: list[Entry], client: Client, deadline: Deadline
 ) -> int:
     """Move some items. Return how many of them stay, since they are claimed."""
-    source, claimed = f"{path}/{directory}", 0
+    source = f"{path}/{directory}"
+    claimed = 0
     while entries:
         if deadline.is_over:
             raise _unfinished(path)
         paths = [f"{source}/{entry.name}" for entry in entries]
         found = await znodes.get_many_async(paths, client=client, timeout=deadline)
-        free, moves = [], []
+        free = []
+        moves = []
         for entry, old, node in zip(entries, paths, found, strict=True):
             if node and node.stat.numChildren:
                 claimed += 1

@@ -191,7 +191,8 @@ class Pool:
 
     def _next(self, is_new: bool) -> Claimed | None:
         """Wait for an item, and claim it. None once the pool is stopped."""
-        claimer, began = Claimer(self._idle, self._stopped), clock.now()
+        claimer = Claimer(self._idle, self._stopped)
+        began = clock.now()
         try:
             claimer.join()
             if is_new and not (self._idle.is_first(claimer) or self._stopped.is_set()):
@@ -213,7 +214,9 @@ class Pool:
 
     def _look_or_rest(self, claimer: Claimer, began: float) -> Claimed | None:
         """Claim a free item, or else sleep until it is time for another look. A look waits out outages."""
-        finder, looked_at, no_limit = self._finder, clock.wall(), Deadline(None)
+        finder = self._finder
+        looked_at = clock.wall()
+        no_limit = Deadline(None)
         if claimed := finder.look(claimer, no_limit, 0.0) or finder.look(claimer, no_limit, began):
             self._retries.note_success()
             return claimed

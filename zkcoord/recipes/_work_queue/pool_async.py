@@ -37,7 +37,8 @@ log: logging.Logger = logging.getLogger("zkcoord.recipes.work_queue")
 OWN_LOOK_S = 3.0, 7.0
 
 #: Seconds between two checks whether the workers have ended, and for handing their items back in a hurry.
-STOP_LOOK_S, HURRY_S = 0.01, 1.0
+STOP_LOOK_S = 0.01
+HURRY_S = 1.0
 
 #: The worker and the claim's mark of the call to which the running code belongs.
 _call: ContextVar[tuple[Any, bytes]] = ContextVar("zkcoord_queue_call", default=(None, b""))
@@ -221,7 +222,8 @@ class AsyncPool:
 
     async def _next(self, is_new: bool) -> Claimed | None:
         """Wait for an item, and claim it. None once the pool is stopped."""
-        claimer, began = AsyncClaimer(self._idle, self._stopped), clock.now()
+        claimer = AsyncClaimer(self._idle, self._stopped)
+        began = clock.now()
         try:
             claimer.join()
             if is_new and not (self._idle.is_first(claimer) or self._stopped.is_set()):
@@ -243,7 +245,9 @@ class AsyncPool:
 
     async def _look_or_rest(self, claimer: AsyncClaimer, began: float) -> Claimed | None:
         """Claim a free item, or else sleep until it is time for another look. A look waits out outages."""
-        finder, looked_at, no_limit = self._finder, clock.wall(), Deadline(None)
+        finder = self._finder
+        looked_at = clock.wall()
+        no_limit = Deadline(None)
         if claimed := await finder.look(claimer, no_limit, 0.0) or await finder.look(
             claimer, no_limit, began
         ):

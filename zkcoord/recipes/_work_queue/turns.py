@@ -39,7 +39,8 @@ class SharedRead:
         """Call `read`, unless it is no longer needed after the reads of the threads ahead."""
         if not is_needed():
             return
-        own, deadline = _Turn(), Deadline.of(by.get("timeout"))
+        own = _Turn()
+        deadline = Deadline.of(by.get("timeout"))
         try:
             self._turns[own] = None
             while (first := self._first_for(own)) is not own and is_needed():
@@ -58,7 +59,8 @@ class SharedRead:
     def _wait_for(self, first: _Turn, own: _Turn, deadline: Deadline) -> None:
         hung = first.hung_elsewhere
         if first.group is own.group:
-            hung = first.hung = first.hung or Deadline(HUNG_S)
+            hung = first.hung or Deadline(HUNG_S)
+            first.hung = hung
         first.ended.wait(deadline.within(hung.remaining() or 0.0))
         if first.hung is not None and first.hung.is_over:
             self._end(first)

@@ -10,7 +10,8 @@ from zkcoord._runtime.tasks import ASYNC, current, home
 from zkcoord.znodes import AsyncEvent, Deadline
 
 #: Seconds after which the next claimer repeats a read that may hang: one of the same group, and one of another.
-HUNG_S, HUNG_ELSEWHERE_S = 5.0, 0.5
+HUNG_S = 5.0
+HUNG_ELSEWHERE_S = 0.5
 
 
 def _group_async() -> object:
@@ -41,7 +42,8 @@ class AsyncSharedRead:
         """Call `read`, unless it is no longer needed after the reads of the tasks ahead."""
         if not is_needed():
             return
-        own, deadline = _AsyncTurn(), Deadline.of(by.get("timeout"))
+        own = _AsyncTurn()
+        deadline = Deadline.of(by.get("timeout"))
         try:
             self._turns[own] = None
             while (first := self._first_for(own)) is not own and is_needed():
@@ -60,7 +62,8 @@ class AsyncSharedRead:
     async def _wait_for(self, first: _AsyncTurn, own: _AsyncTurn, deadline: Deadline) -> None:
         hung = first.hung_elsewhere
         if first.group is own.group:
-            hung = first.hung = first.hung or Deadline(HUNG_S)
+            hung = first.hung or Deadline(HUNG_S)
+            first.hung = hung
         await first.ended.wait(deadline.within(hung.remaining() or 0.0))
         if first.hung is not None and first.hung.is_over:
             self._end(first)

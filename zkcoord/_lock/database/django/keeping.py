@@ -63,7 +63,8 @@ class Block(Keeper):
     # --- the program's statements
 
     def _execute(self, execute: Callable[..., Any], sql: Any, *more: Any) -> Any:
-        verb, self._is_idle = verb_of(sql), False
+        verb = verb_of(sql)
+        self._is_idle = False
         if may_write(verb, sql):
             self._note_write()
         try:
@@ -194,7 +195,8 @@ def watch(grant: Tied) -> None:
     """At an acquire: note how much each of the caller's blocks has written so far."""
     if not grant._spec.guards_rows:
         return
-    blocks = grant._blocks = {}
+    blocks: dict[Block, int] = {}
+    grant._blocks = blocks
     if (executor := _executor_of_task()) is None:
         _note_blocks(grant, blocks, grant._hold.grants)
         return

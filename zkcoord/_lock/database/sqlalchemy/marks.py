@@ -50,7 +50,8 @@ class Mark:
     """The acquire of a grant. Later ones have larger numbers."""
 
     def __init__(self, grant: Any) -> None:
-        request, outer = current_request(), current_mark()
+        request = current_request()
+        outer = current_mark()
         self.trail: Trail = outer.trail if outer and outer.trail.request == request else Trail(request, outer)
         self.number = next(_numbers)
         self._handled = id(sys.exception())  # not the error, whose frames may have a session
@@ -65,7 +66,8 @@ class Mark:
             yield mark
             trail = mark.trail
             # Skip closed marks for good, or tasks that start each other make the chain ever longer.
-            trail.outer = mark = _open(trail.outer)
+            mark = _open(trail.outer)
+            trail.outer = mark
 
     def plain_grants(self) -> Iterator[Any]:
         """Yield the grants of the plain locks that its code is still under: not those of jobs and leaders."""

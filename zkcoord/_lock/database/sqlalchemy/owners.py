@@ -84,7 +84,8 @@ class OfConnection(Transaction):
 
     @staticmethod
     def _on_end(root: Any, kind: type, name: str) -> None:
-        self, end = vars(root.connection)[KEY], partial(getattr(kind, name), root)
+        self = vars(root.connection)[KEY]
+        end = partial(getattr(kind, name), root)
         if root.connection.get_transaction() is not root:
             # It has ended. If the release after its commit is cancelled, a block rolls back, and that would warn.
             if name != "rollback":

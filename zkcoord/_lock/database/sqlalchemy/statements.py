@@ -92,7 +92,9 @@ class Statements:
             self.is_in_the_way = True
         if not (sql := sql_of(result)):
             return
-        old_rows, verb, name = self.old_rows, verb_of(sql), sql.rpartition(" ")[2]
+        old_rows = self.old_rows
+        verb = verb_of(sql)
+        name = sql.rpartition(" ")[2]
         if verb in ("savepoint", "save"):
             self._savepoints[name] = _Savepoint(self._wrote)
         elif verb == "release":

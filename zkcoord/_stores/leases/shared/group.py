@@ -20,7 +20,8 @@ class LeaseGroup:
     release_s = 2.0  # as for the release of a lock
 
     def __init__(self, server: LeaseServer, record: Format, id: str) -> None:
-        self._server, self._record = server, record
+        self._server = server
+        self._record = record
         self.keeper = Presence(server, record, id)
 
     def encode(self, data: str) -> bytes:
@@ -29,7 +30,8 @@ class LeaseGroup:
         return data.encode("utf-8", "surrogatepass")
 
     def members(self, deadline: Deadline) -> dict[str, tuple[str, int, int]]:
-        server, path = self._server, self._record.path
+        server = self._server
+        path = self._record.path
         members = (ask(server, Roll(server, path).read, deadline.remaining())).checked().members
         if not members:
             LeaseStore(server, path, LEASE_S).check_use(self._record, deadline, own=path)
@@ -44,7 +46,8 @@ class _Rolls(Polls):
 
     def __init__(self, server: LeaseServer, path: str) -> None:
         super().__init__()
-        self._server, self._roll = server, Roll(server, path)
+        self._server = server
+        self._roll = Roll(server, path)
 
     def __iter__(self) -> Iterator[Any]:
         for _ in super().__iter__():

@@ -19,7 +19,8 @@ class AsyncLeaseGroup:
     release_s = 2.0  # as for the release of a lock
 
     def __init__(self, server: LeaseServer, record: Format, id: str) -> None:
-        self._server, self._record = server, record
+        self._server = server
+        self._record = record
         self.keeper = Presence(server, record, id)
 
     def encode(self, data: str) -> bytes:
@@ -28,7 +29,8 @@ class AsyncLeaseGroup:
         return data.encode("utf-8", "surrogatepass")
 
     async def members(self, deadline: Deadline) -> dict[str, tuple[str, int, int]]:
-        server, path = self._server, self._record.path
+        server = self._server
+        path = self._record.path
         members = (await ask_async(server, Roll(server, path).read, deadline.remaining())).checked().members
         if not members:
             await AsyncLeaseStore(server, path, LEASE_S).check_use(self._record, deadline, own=path)
@@ -43,7 +45,8 @@ class _AsyncRolls(AsyncPolls):
 
     def __init__(self, server: LeaseServer, path: str) -> None:
         super().__init__()
-        self._server, self._roll = server, Roll(server, path)
+        self._server = server
+        self._roll = Roll(server, path)
 
     async def __aiter__(self) -> AsyncIterator[Any]:
         async for _ in super().__aiter__():

@@ -45,7 +45,9 @@ class Presence(Keeper):
 
     def __init__(self, server: LeaseServer, record: Format, id: str) -> None:
         super().__init__(record.path)
-        self._server, self._record, self._id = server, record, id
+        self._server = server
+        self._record = record
+        self._id = id
         self._roll = Roll(server, record.path)
         self._reader: AsyncGrant | None = None
         self._token = 0  # of the last reader that has tried to join
@@ -57,7 +59,8 @@ class Presence(Keeper):
 
     async def _keep(self, data: bytes | None, done: asyncio.Future[bool]) -> None:
         unreported_path.set(self.path)
-        retries, was_member = Retries(log, "group", self.path), self._has_joined
+        retries = Retries(log, "group", self.path)
+        was_member = self._has_joined
         while not process.is_exiting():
             try:
                 if data is None:
@@ -151,7 +154,8 @@ class Presence(Keeper):
         earlier = self._reader
         try:
             if text is None:
-                self._reader, self._has_joined = None, False
+                self._reader = None
+                self._has_joined = False
             else:
                 lock = AsyncInnerRosterLock(reader_for(self.path, self._id, text, token), self._server)
                 self._reader = await lock.acquire(timeout=DEFAULT_TIMEOUT_S)

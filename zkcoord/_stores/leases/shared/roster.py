@@ -24,7 +24,9 @@ from zkcoord.errors import QueueConflictError, ZkCoordError
 
 #: The states of an entry. One that has joined may be a holder, too: a free permit takes only one request.
 #: The state of a holder that an operator has ended is `BROKEN` and the time in ms.
-JOINED, HOLDS, BROKEN = "j", "h", "b"
+JOINED = "j"
+HOLDS = "h"
+BROKEN = "b"
 
 #: A waiter that has expired keeps its place until its turn comes, since it may only be slow. But not longer than this.
 _FORGOTTEN_US = 60_000_000
@@ -33,7 +35,8 @@ _FORGOTTEN_US = 60_000_000
 _MOST_WEIGHTS = 16
 
 _MEMBERS = '"members":"'
-_SEMAPHORE, _READ_WRITE = '"v":1,"label":"semaphore",', '"v":1,"label":"read/write lock",'
+_SEMAPHORE = '"v":1,"label":"semaphore",'
+_READ_WRITE = '"v":1,"label":"read/write lock",'
 _SIDES = {"r": READ["curator"], "w": WRITE["curator"]}
 
 
@@ -98,7 +101,8 @@ def granted(members: Iterable[Entry], limit: int | None) -> Iterator[Entry]:
     A member of a semaphore must fit into the limit with all that are ahead. Any other one must have no blocker ahead.
     Members count whether they hold or wait, so nobody is overtaken; and until they are removed, even if expired.
     """
-    taken, ahead = 0, set[str]()
+    taken = 0
+    ahead = set[str]()
     for one in members:
         rule = rule_of(one.want)
         taken += rule.weight
@@ -119,11 +123,13 @@ class Roster:
         members: oldest first.
     """
 
-    is_ours = is_kept = False
+    is_ours = False
+    is_kept = False
     limit: int | None = None
 
     def __init__(self, path: str, snapshot: Snapshot) -> None:
-        self.path, self.snapshot = path, snapshot
+        self.path = path
+        self.snapshot = snapshot
         self.members: list[Entry] = []
         if snapshot.owner == SHARED:
             head, _, entries = snapshot.text.removesuffix(END).rpartition(_MEMBERS)
@@ -132,7 +138,9 @@ class Roster:
                 self.members = [*map(_read_entry, entries.split(";")[:-1])]
             except ValueError, KeyError:
                 return
-            self.is_ours, self.limit, self.is_kept = True, limit, is_kept
+            self.is_ours = True
+            self.limit = limit
+            self.is_kept = is_kept
 
     def find(self, owner: str) -> Entry | None:
         for one in self.members:
@@ -176,7 +184,9 @@ class Roster:
         now = self.snapshot.now_us
         if all(int(one.until) > now for one in self.members):
             return []
-        holders, found, before = self.holders(), [], now
+        holders = self.holders()
+        found = []
+        before = now
         for one in self.members:
             if int(one.until) <= before and one.owner != but:
                 found.append(one)
@@ -186,7 +196,8 @@ class Roster:
 
     def conflict(self, rule: Rule) -> ZkCoordError | None:
         """Return the error if another kind of lock uses the path."""
-        owner, text = self.snapshot.owner, self.snapshot.text
+        owner = self.snapshot.owner
+        text = self.snapshot.text
         if owner == RESERVED:
             return other_kind(self.path, RESERVATION)
         if owner and owner != SHARED:

@@ -40,7 +40,9 @@ class StoredRoster:
     """Has no state. `waiters` are those of this process, which are woken without a request."""
 
     def __init__(self, rosters: Rosters, waiters: Waiters, path: str, store_key: object = None) -> None:
-        self.rosters, self._waiters, self.path = rosters, waiters, path
+        self.rosters = rosters
+        self._waiters = waiters
+        self.path = path
         self._limit_key = store_key or rosters, path
 
     def _seen(self, snapshot: Snapshot) -> Roster:
@@ -67,7 +69,8 @@ class StoredRoster:
         """Make at least one edit, in their order. Return the roster after the last one."""
         most = self.rosters.most_edits(connection) if len(edits) > 1 else 1
         for start in range(0, len(edits), most):
-            some, is_last = edits[start : start + most], start + most >= len(edits)
+            some = edits[start : start + most]
+            is_last = start + most >= len(edits)
             snapshot = self.rosters.swap(
                 connection, self.path, some, span_us, notified if is_last else NOBODY
             )
@@ -80,7 +83,8 @@ class StoredRoster:
         An expired member that has been renewed meanwhile stays, and one that is removed cannot be renewed. So nobody
         is granted in the place of a member that believes to hold the lock. The last member takes the roster along.
         """
-        owners, free = [one.owner for one in gone], Snapshot(is_changed=True)
+        owners = [one.owner for one in gone]
+        free = Snapshot(is_changed=True)
         is_last = len(gone) == len(seen.members) and not seen.is_kept
         if is_last and self.rosters.close(connection, self.path, seen.snapshot.text, owners):
             return Roster(self.path, free)
@@ -122,7 +126,8 @@ class StoredRoster:
 
     def resize(self, connection: object, roster: Roster, limit: int) -> ZkCoordError | None:
         """Set a semaphore's limit, and keep it. Return the error if the path has another kind of lock."""
-        rule, wanted = permits(1, None), limit_text(limit, True)
+        rule = permits(1, None)
+        wanted = limit_text(limit, True)
         while True:
             roster = self.tidy(connection, roster)
             if error := roster.conflict(rule):
@@ -160,7 +165,8 @@ class StoredRoster:
 
     def _create(self, connection: object, limit: int) -> Roster:
         """Store a limit that outlasts the members, unless the path is in use."""
-        nobody, head = Edit(os.urandom(16).hex(), ""), head_of(permits(1, limit), is_kept=True)
+        nobody = Edit(os.urandom(16).hex(), "")
+        head = head_of(permits(1, limit), is_kept=True)
         return self.join(connection, nobody, KEPT_US, permits(1, None), head)
 
     def standings(self, connection: object, roster: Roster) -> list[Standing]:

@@ -90,7 +90,8 @@ def error_for(
         case m.Stopped(m.Cancelled(reason)):
             return AcquireCancelledError(spec.title, reason)
         case m.Stopped(m.ClientEnded()):
-            hosts, problem = coordinator.hosts, coordinator.last_problem
+            hosts = coordinator.hosts
+            problem = coordinator.last_problem
             return ConnectionLostError(
                 "the lock was not acquired: the kazoo client was stopped or has failed; start it, then acquire again",
                 note=f"{spec.title} at {hosts}{f' ({problem})' if problem else ''}",
@@ -142,7 +143,8 @@ def refused(path: str, error: Exception, coordinator: Coordinator) -> ZkCoordErr
     if type(error) in _REFUSALS:
         text = _NEEDS_WRITE if str(error).endswith(" denies WRITE") else _REFUSALS[type(error)]
         problem = rejection(text, f"{where}: {error}" if error.args else where)
-    problem.__cause__, problem.is_passing_refusal = error, isinstance(error, PASSING)
+    problem.is_passing_refusal = isinstance(error, PASSING)
+    problem.__cause__ = error
     if problem.is_passing_refusal:
         _last[coordinator] = clock.now(), type(error)
     return problem
@@ -154,7 +156,8 @@ def timed_out(coordinator: Coordinator, *, maybe_applied: bool = False) -> ZkCoo
     last = _last.get(coordinator)
     if _is_answering(error) and last is not None and clock.now() < last[0] + _RECENT_S:
         error = ConnectionLostError(_text_of(last[1]), maybe_applied, hosts=coordinator.hosts)
-        error.__cause__, error.is_passing_refusal = last[1](), True
+        error.__cause__ = last[1]()
+        error.is_passing_refusal = True
     return error
 
 

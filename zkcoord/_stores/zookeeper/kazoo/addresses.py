@@ -34,7 +34,8 @@ class _Name:
     """
 
     def __init__(self, host: str, port: int) -> None:
-        self.host, self.port = host, port
+        self.host = host
+        self.port = port
         self._is_literal = _is_ip(host)
         self.ips: list[str] = [host] if self._is_literal else []
         self.error: OSError | None = None
@@ -50,7 +51,8 @@ class _Name:
         """Begin a look-up, unless one is under way or has just been made."""
         is_asking = self._thread is not None and self._thread.is_alive()
         if not (self._is_literal or is_asking or now() < self._asked_at + AT_ONCE_S):
-            self._asked_at, self._thread = now(), None
+            self._asked_at = now()
+            self._thread = None
             thread = threading.Thread(target=self._look_up, name="zkcoord-dns", daemon=True)
             with suppress(RuntimeError):  # the system has no thread left
                 self._thread = thread if process.start(thread) else None
@@ -68,8 +70,10 @@ class _Name:
         except OSError as error:
             self.error = error.with_traceback(None)
             return
-        old, new = self.ips, list(dict.fromkeys(str(one[4][0]) for one in answer))
-        self.ips, self.error = new or old, None
+        old = self.ips
+        new = list(dict.fromkeys(str(one[4][0]) for one in answer))
+        self.ips = new or old
+        self.error = None
         if new and (gone := [ip for ip in old if ip not in new]):
             current = next((ip for ip in new if ip not in old), new[0])
             log_later(log, "host.moved", logging.INFO, host=self.host, old=gone[0], new=current)

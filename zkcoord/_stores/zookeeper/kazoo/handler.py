@@ -193,7 +193,8 @@ class Handler(QuickHandler):
         tcp_s = min(timeout_s, _FIRST_ROUND_S) if self.servers.begin_attempt() else timeout_s
         if "address" in kwargs:  # not for `KazooClient.command`, which knows no host name
             self._host = kwargs["hostname"]
-            kwargs["address"] = self._address = self.addresses.current(self._host, kwargs["address"])
+            self._address = self.addresses.current(self._host, kwargs["address"])
+            kwargs["address"] = self._address
         try:
             if self._new_context is not None and kwargs.get("use_ssl"):
                 address = args[0] if args else kwargs["address"]
@@ -226,7 +227,9 @@ def _poll(
 ) -> tuple[list[Any], list[Any], list[Any]]:
     """As `select.select`, for one or two sockets. kazoo calls it several times for each request, so keep it cheap."""
     poller = select.poll()
-    sockets, readable, writable = {}, [], []
+    sockets = {}
+    readable = []
+    writable = []
     for sock in (*readers, *writers):
         descriptor = sock.fileno()
         if descriptor < 0:
@@ -236,7 +239,8 @@ def _poll(
         if sock in readers:
             mask |= select.POLLIN
             if isinstance(sock, ssl.SSLSocket) and sock.pending():
-                readable, timeout_s = _decrypted(readers), 0
+                readable = _decrypted(readers)
+                timeout_s = 0
         poller.register(descriptor, mask)
     for descriptor, events in poller.poll(None if timeout_s is None else max(0, timeout_s * 1000)):
         sock = sockets[descriptor]

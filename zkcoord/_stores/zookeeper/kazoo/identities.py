@@ -64,7 +64,8 @@ class Identities:
 
     def sizes(self) -> list[int]:
         """Return the bytes of each identity's scheme and name together."""
-        client, sizes = self._client, []
+        client = self._client
+        sizes = []
         for scheme, credential in list(client.auth_data):
             if scheme == "digest":
                 sizes.append(len(scheme) + len(credential.partition(":")[0].encode()) + _HASH_BYTES)

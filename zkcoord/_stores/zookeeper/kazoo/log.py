@@ -50,7 +50,8 @@ class KazooLog:
             errors = [one for one in record.args or () if isinstance(one, BaseException)]
             self.tls_problem = problem_of(errors[0]) if errors and self._is_encrypted else ""
             # Reconnecting is normal, so this is no warning; zkcoord logs lost locks itself.
-            record.levelno, record.levelname = logging.INFO, "INFO"
+            record.levelno = logging.INFO
+            record.levelname = "INFO"
         if self._named.isEnabledFor(record.levelno):
             vars(record).update(as_event("kazoo.message"))
             self._write(partial(self.logger.callHandlers, record))

@@ -22,7 +22,8 @@ def load_authorities(context: ssl.SSLContext, ca: str) -> None:
 
 def load_identity(context: ssl.SSLContext, certfile: str, keyfile: str, password: str | None) -> None:
     """Load a certificate with its key. Without a `password`, OpenSSL asks for it on the terminal."""
-    certificate, key = settings.read_file("certfile", certfile), settings.read_file("keyfile", keyfile)
+    certificate = settings.read_file("certfile", certfile)
+    key = settings.read_file("keyfile", keyfile)
     if isinstance(password, str):
         password = password.rstrip("\r\n")  # as read from a file
     try:

@@ -23,7 +23,10 @@ from zkcoord._stores.zookeeper.kazoo.handler import Handler
 #: Longest wait for each step, in seconds. Only a kazoo that fails needs it.
 _PATIENCE_S = 5.0
 
-_SESSION, _ASKED_S, _GRANTED_S, _GET_DATA = 17, 120, 90, 4
+_SESSION = 17
+_ASKED_S = 120
+_GRANTED_S = 90
+_GET_DATA = 4
 
 
 def rehearse() -> None:

@@ -7,7 +7,8 @@ from collections.abc import Hashable
 Address = tuple[str, str, int]
 
 #: So many requests for a new session may stay unanswered by chance. After more, a client waits so many times as long.
-_BY_CHANCE, _PATIENT = 2, 4
+_BY_CHANCE = 2
+_PATIENT = 4
 
 
 class Servers:
@@ -64,6 +65,7 @@ class Servers:
         in_six = sum(":" in ip for ip, _ in servers)
         names = {(host, port) for host, _, port in found}
         count = max(len(names), in_six, len(servers) - in_six)
-        self.has_choice, self._minority = count > 1, count // 2
+        self.has_choice = count > 1
+        self._minority = count // 2
         self._most_dead = len(found) // 2 if self.has_choice else 0
         return sorted(found, key=lambda one: one == self.latest)

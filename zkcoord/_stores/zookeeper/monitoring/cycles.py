@@ -164,9 +164,12 @@ class Elimination:
 
 def search(waits: Waits, freed: Iterable[Key] = ()) -> list[Cycle]:
     """Return the cycles that remain if those in `freed` could go on."""
-    rest, found, covered = Elimination(waits), list[Cycle](), set[Key]()
+    rest = Elimination(waits)
+    found = list[Cycle]()
+    covered = set[Key]()
     rest.free(freed)
-    walker, starts = _Walker(), sorted(rest.stuck)
+    walker = _Walker()
+    starts = sorted(rest.stuck)
     groups = _groups(rest)
     for start in starts:
         if start in groups and start not in covered:
@@ -176,7 +179,8 @@ def search(waits: Waits, freed: Iterable[Key] = ()) -> list[Cycle]:
     rest.free(covered)
     for start in starts:
         while start in rest.stuck:
-            met, key = set[Key](), start
+            met = set[Key]()
+            key = start
             while key not in met:  # each waits for another one, so one of them comes again: it is in a cycle
                 met.add(key)
                 key = rest.least_blocker(key)
@@ -245,7 +249,8 @@ class _Walker:
 
         def reached() -> Iterator[Key]:
             yield start
-            pending, passed = deque([start]), dict[Line, int]()
+            pending = deque([start])
+            passed = dict[Line, int]()
             while pending:
                 key = pending.popleft()
                 for wait, (line, size) in blocked(key):

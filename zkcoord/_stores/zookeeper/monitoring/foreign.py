@@ -32,7 +32,8 @@ _LEASE_NAME = re.compile(r"[0-9a-f]{32}")
 #: In a tree, most ephemeral znodes only say that a process is there. Those with these endings count as keys.
 _KEY_NAME = re.compile(r"(leader|master|primary|controller|active|owner|lock|mutex)\Z", re.IGNORECASE)
 
-_LEASE, _KEY = ParsedName("", "permit", 0, "kazoo"), ParsedName("", "key", 0, "ephemeral")
+_LEASE = ParsedName("", "permit", 0, "kazoo")
+_KEY = ParsedName("", "key", 0, "ephemeral")
 
 
 def read_any(client: KazooClient, path: str, deadline: Deadline) -> tuple[Member, ...]:
@@ -100,7 +101,8 @@ def _kazoo_semaphores(
 ) -> Iterator[LockView]:
     leases = {path: names for path in batch if (names := [*filter(_LEASE_NAME.fullmatch, batch[path])])}
     for lock, answer in read_each(client, list_children, [path + OF_SEMAPHORE for path in leases]):
-        path, queued = lock.removesuffix(OF_SEMAPHORE), answer_if_any(answer, deadline, lock)
+        path = lock.removesuffix(OF_SEMAPHORE)
+        queued = answer_if_any(answer, deadline, lock)
         if queued is None:  # `zkcoord gc` may have deleted it: then the limit in the data is the only sign
             node = answer_if_any(client.get_async(path), deadline)
             if node is None or not (node[0] or b"").isdigit():

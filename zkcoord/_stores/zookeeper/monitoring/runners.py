@@ -109,7 +109,8 @@ def serves_many(holder: Member, waiter: Member) -> bool:
 def _runner(raw: bytes) -> Runner | None:
     """Return the runner that a zkcoord member records; None for other members."""
     fields = json_object(raw) or {}
-    thread, task = fields.get("thread"), fields.get("task")
+    thread = fields.get("thread")
+    task = fields.get("task")
     if fields.get("v") != 1 or not isinstance(thread, dict) or "id" not in thread:
         return None
     process = tuple(str(fields.get(name))[:200] for name in ("host", "boot", "pid"))

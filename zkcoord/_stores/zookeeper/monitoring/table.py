@@ -140,7 +140,8 @@ class LockTable:
         if not names:
             return self.drop([path])
         queue = self._queues.setdefault(path, _Queue())
-        queue.names, queue.limit = names, limit
+        queue.names = names
+        queue.limit = limit
         queue.settle(now)
         self._changed(path)
 
@@ -209,4 +210,5 @@ class LockTable:
 
     def _changed(self, path: str) -> None:
         self._rows.pop(path, None)
-        self._graph = self._cycles = None
+        self._graph = None
+        self._cycles = None

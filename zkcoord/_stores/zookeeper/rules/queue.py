@@ -163,10 +163,13 @@ def _sort_blockers(
 
     Thousands of waiters may decide by the same list. This reads it only once.
     """
-    known, blocking = tuple(peers), tuple(blockers)
-    queue, strangers = [], []
+    known = tuple(peers)
+    blocking = tuple(blockers)
+    queue = []
+    strangers = []
     for name in names:
-        start, number = name[:-DIGITS], name[-DIGITS:]
+        start = name[:-DIGITS]
+        number = name[-DIGITS:]
         if not (number.isdigit() and number.isascii() and start.endswith(known)):
             strangers.append(name)
         elif start.endswith(blocking):
@@ -177,7 +180,8 @@ def _sort_blockers(
 def _ahead_of(me: str, queue: list[str]) -> list[str]:
     """Return the members of a sorted queue that are ahead of `me`, oldest first."""
     mine = _number(me)
-    lower, higher = bisect_left(queue, mine, key=_number), bisect_right(queue, mine, key=_number)
+    lower = bisect_left(queue, mine, key=_number)
+    higher = bisect_right(queue, mine, key=_number)
     ahead = queue[:lower]
     # Equal numbers mean that the server's counter has stopped. Waiting is safe then, a grant is not.
     ahead += [name for name in queue[lower:higher] if name != me]
@@ -215,7 +219,8 @@ def decide_permits(children: Iterable[str], me: str, rule: Rule, limit: int) -> 
 @lru_cache(maxsize=4)
 def _sort_permits(names: tuple[str, ...], marker: str) -> tuple[list[str], dict[str, int], tuple[str, ...]]:
     """Return a semaphore's members, oldest first, their weights, and the conflicts. Cached like `_sort_blockers`."""
-    weights, conflicts = {}, []
+    weights = {}
+    conflicts = []
     for name in names:
         parsed = parse(name)
         if parsed is None:

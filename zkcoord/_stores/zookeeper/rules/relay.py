@@ -84,7 +84,8 @@ def survey(children: Iterable[str], mine: Container[str], limit: int) -> tuple[l
     """
     queue = sorted((name[-DIGITS:], parsed.weight, name) for name in children if (parsed := parse(name)))
     granted: list[str] = []
-    taken, heaviest = 0, 1
+    taken = 0
+    heaviest = 1
     for _, weight, name in queue:
         taken += weight
         if name in mine and taken > limit:

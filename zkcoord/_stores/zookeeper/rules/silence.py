@@ -18,7 +18,8 @@ class Silence:
 
     def __init__(self, timeout_s: float) -> None:
         self.hurried_s: float = timeout_s / 6
-        self._pinged_for = self._pinged_at = float("-inf")
+        self._pinged_for = float("-inf")
+        self._pinged_at = float("-inf")
 
     def due(self, answered_at: float, heard_at: float, is_hurried: bool) -> float:
         """
@@ -37,4 +38,5 @@ class Silence:
 
     def pinged(self, answered_at: float, moment: float) -> None:
         """Note that a ping had been sent by `moment`."""
-        self._pinged_for, self._pinged_at = answered_at, moment
+        self._pinged_for = answered_at
+        self._pinged_at = moment

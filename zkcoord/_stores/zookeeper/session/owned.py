@@ -86,15 +86,19 @@ class Connection(ConnectionHandler):
         """Start the thread."""
         # To this socket, kazoo sends a byte for each request. It closes it when the client is closed.
         wake_socket: Any = SimpleNamespace(send=lambda *_: self.session.wake(), close=self.session.shut)
-        self._read_sock = self._write_sock = wake_socket
+        self._read_sock = wake_socket
+        self._write_sock = wake_socket
         self.connection_closed.clear()
         self._connection_routine = self.handler.spawn(self.zk_loop)
 
     def _connect_attempt(self, host: str, hostip: str, port: int, retry: KazooRetry) -> object:
         """Connect to one host, and return when the connection has ended."""
-        admission, server = self.session.service.admission, (host, hostip, port)
+        admission = self.session.service.admission
+        server = (host, hostip, port)
         admission.pause(self.client, self.session.timeout_s)
-        client, sent, state = self.client, now(), KeeperState.CONNECTING
+        client = self.client
+        sent = now()
+        state = KeeperState.CONNECTING
         self._socket = None
         if client._state != KeeperState.CONNECTING:
             client._session_callback(KeeperState.CONNECTING)
@@ -233,7 +237,9 @@ def serve(client: KazooClient, name: str, tick_s: float | None, revive: Callable
     kazoo_private.replace_call(client, session.wake)
     connection: Any = client._connection
     connection.__class__ = Connection
-    connection.session, connection.asked, connection.servers = session, [], connection.handler.servers
+    connection.session = session
+    connection.asked = []
+    connection.servers = connection.handler.servers
 
     def is_watched(path: str) -> bool:
         # In this order: kazoo first stores the watcher, then the path is removed from `asked`.

@@ -23,7 +23,8 @@ from zkcoord._stores.zookeeper.session.operations import Read
 from zkcoord._stores.zookeeper.session.session import all_sessions
 
 #: ZooKeeper's ``WatcherType``.
-_CHILDREN, _DATA = 1, 2
+_CHILDREN = 1
+_DATA = 2
 
 
 @dataclass(frozen=True)
@@ -63,7 +64,8 @@ class _Sweep:
     is_needed: Callable[[str], bool]
 
     def set(self, answer: object) -> None:
-        client, removals = self.client, []
+        client = self.client
+        removals = []
         # The server is about to set these watches again, for somebody who needs them.
         asked = {
             (_CHILDREN if isinstance(request, GetChildren | GetChildren2) else _DATA, request.path)

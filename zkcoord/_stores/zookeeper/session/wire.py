@@ -8,23 +8,43 @@ from kazoo.security import ACL
 
 from zkcoord._stores.zookeeper.rules.mirror import DELETED_WRAPS, Stat
 
-CREATE, DELETE, EXISTS, GET_DATA, SET_DATA, GET_CHILDREN = 1, 2, 3, 4, 5, 8
-SYNC, PING, GET_CHILDREN2, MULTI, CREATE2, REMOVE_WATCHES, CREATE_CONTAINER = 9, 11, 12, 14, 15, 18, 19
+CREATE = 1
+DELETE = 2
+EXISTS = 3
+GET_DATA = 4
+SET_DATA = 5
+GET_CHILDREN = 8
+SYNC = 9
+PING = 11
+GET_CHILDREN2 = 12
+MULTI = 14
+CREATE2 = 15
+REMOVE_WATCHES = 18
+CREATE_CONTAINER = 19
 
 #: Error codes. No server sends CONNECTION_LOSS: it replaces an answer that will not come. The third argument of the
 #: callback is then 1 if the request may have been sent, else 0.
-CONNECTION_LOSS, UNIMPLEMENTED, NO_NODE, NO_AUTH, NODE_EXISTS = -4, -6, -101, -102, -110
+CONNECTION_LOSS = -4
+UNIMPLEMENTED = -6
+NO_NODE = -101
+NO_AUTH = -102
+NODE_EXISTS = -110
 
 #: Session unknown, expired or moved to another server: the connection is useless.
 SESSION_GONE = frozenset((-12, -112, -118))
 
 #: The xids of messages that are not replies to a request.
-EVENT_XID, PING_XID = -1, -2
+EVENT_XID = -1
+PING_XID = -2
 
 #: Kinds of events.
-DELETED, CHILDREN_CHANGED = 2, 4
+DELETED = 2
+CHILDREN_CHANGED = 4
 
-PERSISTENT, EPHEMERAL, EPHEMERAL_SEQUENTIAL, CONTAINER = 0, 1, 3, 4
+PERSISTENT = 0
+EPHEMERAL = 1
+EPHEMERAL_SEQUENTIAL = 3
+CONTAINER = 4
 
 #: The header of a request: length, xid, operation. The header of a reply: length, xid, zxid, error code.
 REQUEST = Struct(">iii")
@@ -37,7 +57,8 @@ _STAT = Struct(">q36xq")
 _ZXIDS = Struct(">qq")
 #: From a multi's first result: operation and error code.
 _RESULT = Struct(">ixi")
-_CHECK, _FAILED = 13, -1
+_CHECK = 13
+_FAILED = -1
 
 _ANY_VERSION = _INT.pack(-1)
 
@@ -125,7 +146,8 @@ def stat(data: bytes, at: int) -> tuple[int, int]:
 
 def deleted_children(data: bytes, at: int) -> int:
     """Return how many children of a node were ever deleted, from its stat: ``cversion`` counts creates and deletes."""
-    changes, present = _INT.unpack_from(data, at + 36)[0], _INT.unpack_from(data, at + 56)[0]
+    changes = _INT.unpack_from(data, at + 36)[0]
+    present = _INT.unpack_from(data, at + 56)[0]
     return int((changes - present) // 2 % DELETED_WRAPS)
 
 
@@ -163,7 +185,8 @@ def node(data: bytes, at: int) -> tuple[bytes, int]:
 def children(data: bytes, at: int) -> Sequence[str]:
     """Return the names from the reply to a GET_CHILDREN."""
     found = []
-    count, at = _INT.unpack_from(data, at)[0], at + 4
+    count = _INT.unpack_from(data, at)[0]
+    at = at + 4
     for _ in range(count):
         name, at = _text(data, at)
         found.append(name)

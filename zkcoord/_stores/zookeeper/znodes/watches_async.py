@@ -22,7 +22,8 @@ class AsyncWatches:
     """
 
     def __init__(self, client: Client, deadline: Deadline) -> None:
-        self._coordinator, self._deadline = Coordinator.of(client), deadline
+        self._coordinator = Coordinator.of(client)
+        self._deadline = deadline
         self._pid = os.getpid()
         self._paths: set[str] = set()
         self._changed = OneShotEvent()
