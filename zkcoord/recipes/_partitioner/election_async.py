@@ -71,7 +71,7 @@ class AsyncShardElection(AsyncLeaderElection):
         failures: list[BaseException],
     ) -> float:
         """
-        Call the function, and end the offer if the call lasts: a function that loops never returns.
+        Call the function, and end the offer if the call lasts: most functions never return.
 
         The call must outlast the last one by far, since that may have been slow to fail. It must also outlast the
         longest pause: after a shared outage, each member then has its shards again before the first one helps.
