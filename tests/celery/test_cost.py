@@ -8,7 +8,7 @@ import pytest
 from tests.celery import shop
 from tests.support.servers.databases import Redis
 from zkcoord.recipes import Reservation
-from zkcoord.recipes._reservation import taking
+from zkcoord.recipes._reservation import acquire
 
 
 @pytest.mark.system
@@ -38,7 +38,7 @@ def test_a_new_task_takes_three_requests_to_redis_and_a_duplicate_two(use):
                 found += [one["command"].split()[0]] * (one["client_type"] != "lua")
         return [name for name in found if name != "SUBSCRIBE"]  # Celery does not wait for its answer
 
-    no_sweep = patch.object(taking._random, "randrange", return_value=1)
+    no_sweep = patch.object(acquire._random, "randrange", return_value=1)
     with Redis() as server, no_sweep, shop.make_app(use(f"redis://127.0.0.1:{server.port}")) as app:
         task = app.tasks["end"]
         results = [task.delay("first"), task.delay("first"), app.notes.ping()]

@@ -13,9 +13,9 @@ from zkcoord import AcquireTimeoutError
 from zkcoord._celery.kinds import kind_of
 from zkcoord._runtime import clock
 from zkcoord._runtime.deadline import Deadline
-from zkcoord._stores.choose import places_for
+from zkcoord._stores.choose import reservation_store_for
 from zkcoord.recipes import Reservation
-from zkcoord.recipes._reservation.places import encode
+from zkcoord.recipes._reservation.places import encode_place
 
 #: Calls by their stored kind. An ``eta`` counts from 12:00 UTC on 4 January 2027.
 CALLS = {
@@ -64,7 +64,7 @@ def test_a_kind_is_stored_in_the_place_and_in_the_path_below_a_taken_one(call, b
     call({"queue": "first"})
     result, path = call(CALLS[kind]), f"/reports/7/build/%for-{kind}"
 
-    (stored,) = places_for(None, path).survey("show", Deadline(10)).records.values()
+    (stored,) = reservation_store_for(None, path).read_records("show", Deadline(10)).records.values()
     assert stored.data.endswith(f',"kind":"{kind}"}}'.encode())
     assert [result.id] == [one.holder for one in Reservation(path).holders()]
     assert {"zkcoord_unique": path} == broker.options["headers"]
@@ -138,7 +138,9 @@ def test_a_worker_frees_the_place_of_its_kind(build, call, broker):
 
 def test_a_pause_holds_off_every_kind(call, broker):
     first, pause = call({}), f"{PLACE.path}/%pause-1"
-    places_for(None, PLACE.path).put(pause, None, encode(pause, 60_000, "anna", 0, 0), Deadline(10))
+    reservation_store_for(None, PLACE.path).put(
+        pause, None, encode_place(pause, 60_000, "anna", 0, 0), Deadline(10)
+    )
 
     with pytest.raises(AcquireTimeoutError):
         call({"queue": "north"})

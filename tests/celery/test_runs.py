@@ -10,7 +10,7 @@ from celery.exceptions import Reject
 from tests.celery.conftest import PLACE, events, holders, signal
 from zkcoord._stores.memory.records import MemoryRecords
 from zkcoord.recipes import Reservation
-from zkcoord.recipes._reservation.records import Records
+from zkcoord.recipes._reservation.records import ReservationRecords
 
 
 @pytest.fixture
@@ -34,14 +34,14 @@ def start(build, worker):
 @pytest.fixture
 def unreachable(monkeypatch):
     """The store fails each request for the keys in this set, as a cluster does that has lost a node."""
-    keys, survey = set(), MemoryRecords.survey
+    keys, survey = set(), MemoryRecords.read_reservation
 
     def fail(self, connection, path, purpose):
         if int(path.split("/")[2]) in keys:
             raise ConnectionResetError
         return survey(self, connection, path, purpose)
 
-    monkeypatch.setattr(MemoryRecords, "survey", fail)
+    monkeypatch.setattr(MemoryRecords, "read_reservation", fail)
     return keys
 
 
@@ -99,8 +99,8 @@ def test_slow_renewals_do_not_wait_for_each_other(build, start, virtual, monkeyp
 
     for key in range(20):
         start(key)
-    renew = Records.renew
-    monkeypatch.setattr(Records, "renew", renew_slowly)
+    renew = ReservationRecords.renew
+    monkeypatch.setattr(ReservationRecords, "renew", renew_slowly)
     virtual.sleep(100)
 
     assert [] == events(caplog)
@@ -212,7 +212,7 @@ def test_renewals_that_meet_an_outage_cost_no_other_run_its_place(start, virtual
 
 def test_an_unexpected_error_does_not_end_the_renewals(start, virtual, caplog):
     first = start()
-    with patch.object(Records, "renew", side_effect=ZeroDivisionError):
+    with patch.object(ReservationRecords, "renew", side_effect=ZeroDivisionError):
         virtual.sleep(11)
 
     assert 100 == lasts(virtual, first, 100)

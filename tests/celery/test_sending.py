@@ -15,9 +15,9 @@ from tests.celery.conftest import PLACE, events, holders
 from zkcoord import AcquireTimeoutError, ConfigError, ConnectionLostError
 from zkcoord._runtime import clock
 from zkcoord._runtime.deadline import Deadline
-from zkcoord._stores.choose import places_for
+from zkcoord._stores.choose import reservation_store_for
 from zkcoord._stores.memory.records import MemoryRecords
-from zkcoord.recipes._reservation.places import encode
+from zkcoord.recipes._reservation.places import encode_place
 
 
 def test_an_outage_of_the_store_raises_and_sends_nothing(build, memory, broker):
@@ -255,7 +255,9 @@ def test_a_rejected_task_keeps_its_place_only_if_it_comes_again(build, acks_late
 
 def test_a_paused_path_raises(build, broker):
     pause = f"{PLACE.path}/%pause-1"
-    places_for(None, PLACE.path).put(pause, None, encode(pause, 60_000, "anna", 0, 0), Deadline(10))
+    reservation_store_for(None, PLACE.path).put(
+        pause, None, encode_place(pause, 60_000, "anna", 0, 0), Deadline(10)
+    )
 
     with pytest.raises(AcquireTimeoutError) as raised:
         build.delay(7)
@@ -309,9 +311,9 @@ def test_a_first_request_that_comes_after_the_end_of_its_task_swallows_nothing(b
         PLACE.release(task_id)
         add_first(*first.call_args.args, **first.call_args.kwargs)
 
-    add_first, broker.side_effect = MemoryRecords.add_first, run_and_repeat
+    add_first, broker.side_effect = MemoryRecords.add_first_place, run_and_repeat
     answer = add_first if is_added else lambda *_, **__: None
-    with patch.object(MemoryRecords, "add_first", autospec=True, side_effect=answer) as first:
+    with patch.object(MemoryRecords, "add_first_place", autospec=True, side_effect=answer) as first:
         assert [build.delay(7).id] == holders()
     broker.side_effect = None
 

@@ -8,9 +8,9 @@ import pytest
 
 from zkcoord import AcquireTimeoutError, ZkLock
 from zkcoord.cli.common import exit_codes
-from zkcoord.cli.common.advice import for_commands
+from zkcoord.cli.common.hints import with_cli_hints
 from zkcoord.cli.run.labels import label_of
-from zkcoord.errors import explain, how_to_look
+from zkcoord.errors import explain, inspection_hint
 
 pytestmark = pytest.mark.servers("embedded")
 
@@ -34,8 +34,10 @@ def test_advised_command_names_the_lock(zkcoord, coordinator, root, name):
     command = re.findall(r"zkcoord (?:break|revoke) .*", said)[-1]
     assert command.isprintable()
     assert [path, "--token", str(grant.token)] == pasted(command)[1:]
-    assert ["why", path] == pasted(re.search("`(zkcoord why .*)` shows", for_commands(how_to_look(path)))[1])
-    assert how_to_look(path) in explain(raised.value)
+    assert ["why", path] == pasted(
+        re.search("`(zkcoord why .*)` shows", with_cli_hints(inspection_hint(path)))[1]
+    )
+    assert inspection_hint(path) in explain(raised.value)
 
 
 @pytest.mark.parametrize(

@@ -323,7 +323,7 @@ def test_who_is_inside(fault):
         fault(server, proxy, clients)
         wait_until(lambda: all(["CONNECTED"] == states[-1:] for states in heard))
         with clients[1].Lock("/flush"):  # any delete of a lost znode is sent by now
-            Coordinator.of(clients[1]).session().wait_served()
+            Coordinator.of(clients[1]).session().wait_for_service_thread()
         at_work, rival = step(), connect(stack, server.hosts)
 
         with suppress(AssertionError):  # the comparison below says more

@@ -2,7 +2,7 @@
 
 import pytest
 
-from zkcoord._core.conflicts import SEMAPHORE, foreign_children, other_kind
+from zkcoord._core.conflicts import SEMAPHORE, foreign_children_error, wrong_kind_error
 
 PLAIN, READER, WRITER = (
     f"_c_42cab518-0000-4000-8000-000000000000-{marker}000000000{number}"
@@ -20,7 +20,7 @@ PLAIN, READER, WRITER = (
     ],
 )
 def test_kinds_are_named_and_only_unknown_znodes(children, notes):
-    error = foreign_children("/a", children)
+    error = foreign_children_error("/a", children)
 
     *said, hint = error.__notes__
     assert (children, notes) == (error.children, said)
@@ -29,7 +29,7 @@ def test_kinds_are_named_and_only_unknown_znodes(children, notes):
 
 
 def test_known_holder_is_named_in_the_note_alone():
-    error = other_kind("/a", SEMAPHORE, holder="web-1, pid 7")
+    error = wrong_kind_error("/a", SEMAPHORE, holder="web-1, pid 7")
 
     assert "/a is a semaphore, held by web-1, pid 7" == error.__notes__[0]
     assert "web-1" not in str(error)

@@ -7,8 +7,8 @@ from zkcoord._core.deadline import (
     Proof,
     SessionDeadline,
     heartbeat_s,
-    least_grant_s,
     margin_s,
+    min_grant_s,
     report_gap_s,
 )
 
@@ -38,7 +38,7 @@ CHAIN = ((100.0, HEARD), (101.6, ORDERED), (101.8, ORDERED), (101.9, LED))
 @pytest.mark.parametrize(("timeout", "margin"), [(1.0, 0.1), (5.0, 0.1), (10.0, 0.2), (40.0, 0.8)])
 def test_margin_is_a_fiftieth_but_never_less_than_a_tenth_of_a_second(timeout, margin):
     assert margin == pytest.approx(margin_s(timeout))
-    assert margin < least_grant_s(timeout) < timeout
+    assert margin < min_grant_s(timeout) < timeout
 
 
 @pytest.mark.parametrize(

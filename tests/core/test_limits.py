@@ -3,9 +3,9 @@
 import pytest
 
 from zkcoord._core import limits
-from zkcoord._core.limits import MAX_PERMITS, bad_limit, decode_limit, encode_limit
-from zkcoord._core.names import permits
-from zkcoord._core.names import permits as rule_of
+from zkcoord._core.limits import MAX_PERMITS, bad_limit_error, decode_limit, encode_limit
+from zkcoord._core.names import semaphore_rule
+from zkcoord._core.names import semaphore_rule as rule_of
 from zkcoord.errors import ConfigError, LimitMismatchError
 
 
@@ -56,7 +56,7 @@ def test_data_that_hold_something_else_are_somebody_elses(data):
     ],
 )
 def test_a_limit_that_does_not_suit_has_an_error_that_says_why(weight, asked, recorded, kind, text):
-    error = bad_limit("/s", rule_of(weight, asked), recorded)
+    error = bad_limit_error("/s", rule_of(weight, asked), recorded)
 
     assert (kind, True) == (type(error), text in str(error))
 
@@ -66,12 +66,12 @@ def test_the_limit_that_was_seen_longest_ago_makes_room(monkeypatch):
     seen = limits.SeenLimits()
 
     for path, limit in (("/a", 1), ("/b", 2), ("/a", 3), ("/c", 4)):
-        seen.note(path, limit)
+        seen.remember(path, limit)
     seen.forget("/c")
 
     assert [3, None, None] == [seen.get(path) for path in ("/a", "/b", "/c")]
 
 
 def test_only_a_missing_limit_can_be_restored():
-    errors = [limits.bad_limit("/a", permits(2, None), recorded) for recorded in (None, 0, 1)]
-    assert [True, False, False] == [*map(limits.is_missing_limit, errors)]
+    errors = [limits.bad_limit_error("/a", semaphore_rule(2, None), recorded) for recorded in (None, 0, 1)]
+    assert [True, False, False] == [*map(limits.is_missing_limit_error, errors)]

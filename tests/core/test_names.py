@@ -2,9 +2,9 @@
 
 import pytest
 
-from zkcoord._core.messages import Node
+from zkcoord._core.messages import MemberNode
 from zkcoord._core.names import EXCLUSIVE, MAX_SEQUENCE, SEQUENCE_HEADROOM, ParsedName, parse
-from zkcoord._stores.zookeeper.rules.queue import Place, prefix_of
+from zkcoord._stores.zookeeper.rules.queue import PathQueue, member_prefix
 
 UUID = "01234567-89ab-4cde-8f01-23456789abcd"
 
@@ -66,9 +66,9 @@ def test_other_children_are_nobodys_members(name):
 def test_our_names_have_the_librarys_layout_and_are_recognised_again(dialect, prefix):
     rule = EXCLUSIVE[dialect]
 
-    parsed = parse(f"{prefix_of(rule, UUID)}0000000003")
+    parsed = parse(f"{member_prefix(rule, UUID)}0000000003")
 
-    assert prefix == prefix_of(rule, UUID)
+    assert prefix == member_prefix(rule, UUID)
     assert (rule.marker, dialect) == (parsed.marker, parsed.dialect)
 
 
@@ -92,9 +92,9 @@ def test_exclusive_rules_wait_for_all_peers():
     ],
 )
 def test_the_last_million_numbers_and_wrapped_ones_are_refused(sequence, exhausted):
-    place = Place("/a", EXCLUSIVE["curator"], "x-lock-", Node("/a", f"x-lock-{sequence:010d}"))
+    place = PathQueue("/a", EXCLUSIVE["curator"], "x-lock-", MemberNode("/a", f"x-lock-{sequence:010d}"))
 
-    assert exhausted == (place.exhaustion() is not None)
+    assert exhausted == (place.exhausted_outcome() is not None)
 
 
 def test_the_counter_freezes_at_the_largest_int_of_java():

@@ -13,14 +13,14 @@ from types import SimpleNamespace
 import pytest
 
 from zkcoord._lock.members import Member
-from zkcoord._stores.zookeeper.monitoring.table import Row
-from zkcoord.cli.commands.jobs import Job
-from zkcoord.cli.commands.queues import Backlog
-from zkcoord.cli.common.shards import Ownership
+from zkcoord._stores.zookeeper.monitoring.table import LockRow
+from zkcoord.cli.commands.jobs import JobStatus
+from zkcoord.cli.commands.queues import WorkQueueCounts
+from zkcoord.cli.common.shards import ShardOwnership
 from zkcoord.cli.exporter.metrics import LockCollector
-from zkcoord.cli.exporter.scrape import Found
+from zkcoord.cli.exporter.scrape import ScrapeResult
 from zkcoord.recipes._jobs.pauses import Pause, Pauses
-from zkcoord.recipes._jobs.slots import Attempt, History, State, slot_at
+from zkcoord.recipes._jobs.slots import JobAttempt, JobHistory, SlotState, slot_at
 
 pytestmark = [pytest.mark.system, pytest.mark.skipif(not shutil.which("promtool"), reason="needs promtool")]
 
@@ -67,7 +67,7 @@ def scraped(schedule, period, runs, minutes, pauses=()):
         for number, letter in enumerate(attempts):
             events[index * period + 2 * number // len(attempts)].append((slot, number + 1, None))
             events[index * period + 2 * (number + 1) // len(attempts)].append((slot, number + 1, letter))
-    job, scrapes = Job("/backup", History(), pauses=Pauses(pauses)), []
+    job, scrapes = JobStatus("/backup", JobHistory(), pauses=Pauses(pauses)), []
     for minute in range(minutes + 1):
         now = START + minute * 60
         for slot, number, letter in events[minute]:
@@ -75,10 +75,10 @@ def scraped(schedule, period, runs, minutes, pauses=()):
             if letter is None:
                 is_trial = runs[minute // period][number - 1] == "t"
                 slot = slot_at("test", datetime.fromtimestamp(now, UTC)) if is_trial else slot
-                run = Attempt(slot.name, slot.due, slot.asked, number, State.RUNNING, "host", now)
-                history = history.add(run, slot.every, slot.plan)
+                run = JobAttempt(slot.name, slot.due, slot.asked, number, SlotState.RUNNING, "host", now)
+                history = history.add(run, slot.schedule, slot.plan)
             elif letter != "k":
-                history = history.end(State.FAILED if letter == "f" else State.DONE, 60.0)
+                history = history.with_last_ended(SlotState.FAILED if letter == "f" else SlotState.DONE, 60.0)
             job = replace(job, history=history, is_held=letter is None)
         scrapes.append(found_at(minute, jobs=(job,)))
     return series_of(scrapes)
@@ -89,7 +89,7 @@ def moment(minute):
 
 
 def found_at(minute, **seen):
-    return Found(None, 0.1, 3, 0.01, 0.0, 0, 0, moment(minute), **seen)
+    return ScrapeResult(None, 0.1, 3, 0.01, 0.0, 0, 0, moment(minute), **seen)
 
 
 def series_of(scrapes, depth=None):
@@ -164,21 +164,21 @@ def test_other_alerts_fire_on_time(fires, name):
 def row(path, held_minute, waiting_minute, waiters, owner=None):
     """Return a lock with one holder. Its members have this owner."""
     members = tuple(Member(path, str(at), "exclusive", at, at, not at, 0, owner=owner) for at in range(2))
-    return Row(path, "redis", 1, waiters, moment(held_minute), moment(waiting_minute), None, members)
+    return LockRow(path, "redis", 1, waiters, moment(held_minute), moment(waiting_minute), None, members)
 
 
 def busy_but_healthy(minute):
     """A backup of hours and a leader of weeks with 150 standby hosts each, a job that is retried, and a busy lock."""
     slot = slot_at("CRON_TZ=UTC 0 0 * * *", moment(0))
-    run = Attempt(slot.name, slot.due, slot.asked, 1, State.RUNNING, "host", START)
-    running = History().add(run, slot.every, slot.plan)
-    retried = running.annotated(retry_at=START + 3600).end(State.FAILED, 1.0)
+    run = JobAttempt(slot.name, slot.due, slot.asked, 1, SlotState.RUNNING, "host", START)
+    running = JobHistory().add(run, slot.schedule, slot.plan)
+    retried = running.with_last_updated(retry_at=START + 3600).with_last_ended(SlotState.FAILED, 1.0)
     rows = (
         row("/app/backup/lock", 0, 0, 150),
         row("/app/leader", -30_000, -30_000, 150, owner="election-1"),
         row("/app/orders", minute - 0.1, minute - 0.1, 20),
     )
-    jobs = Job("/app/backup", running, is_held=True), Job("/app/import", retried)
+    jobs = JobStatus("/app/backup", running, is_held=True), JobStatus("/app/import", retried)
     return found_at(minute, rows=rows, jobs=jobs)
 
 
@@ -193,7 +193,7 @@ def test_a_shard_that_is_owned_only_now_and_then_fires_until_that_ends(fires, de
     def at(minute):
         unowned = ("/app/shards/shard-00007",) * (5 <= minute < 20 and minute % 4 != 0)
         is_gone = minute >= 20 and end == "is forgotten"
-        return found_at(minute, partitioners=() if is_gone else (Ownership("/app/shards", 12, unowned),))
+        return found_at(minute, partitioners=() if is_gone else (ShardOwnership("/app/shards", 12, unowned),))
 
     firing = dict.fromkeys(range(12, 20), "ShardHasNoOwner")
     fires(series_of([*map(at, range(26))], depth), {6: "", **firing, 20 if end == "is forgotten" else 24: ""})
@@ -246,7 +246,10 @@ def test_backlog_fires_only_while_it_does_not_shrink(fires, series, firing):
     ("queue", "alerts"), [("/app/mail", ""), ("/app/other", "LockIsHeldLong LockQueueIsLong LockWaitIsLong")]
 )
 def test_idle_workers_are_quiet_but_a_lock_of_the_same_name_is_not(fires, depth, queue, alerts):
-    rows, backlogs = (row("/app/mail/consumers/idle", -30_000, -30_000, 150),), (Backlog(queue, 0, 0, 0),)
+    rows, backlogs = (
+        (row("/app/mail/consumers/idle", -30_000, -30_000, 150),),
+        (WorkQueueCounts(queue, 0, 0, 0),),
+    )
     fires(
         series_of([found_at(minute, rows=rows, backlogs=backlogs) for minute in range(21)], depth),
         {20: alerts},

@@ -4,17 +4,17 @@ import re
 from pathlib import Path
 
 from zkcoord._core.paths import MAX_PATH_BYTES
-from zkcoord._lock.outer_runs import MOST_NAMES
+from zkcoord._lock.outer_runs import MAX_NAMES_LENGTH
 from zkcoord._lock.spec import _MAX_TEXT
 from zkcoord._runtime import settings
-from zkcoord._runtime.checks import MOST_BYTES
+from zkcoord._runtime.checks import MAX_DATA_BYTES
 from zkcoord._stores.zookeeper.kazoo.client import _MOST_LOGIN_BYTES
 from zkcoord._stores.zookeeper.locks.grant import _LONGEST_NOTE
 from zkcoord._stores.zookeeper.session.budget import DEFAULT_LIMIT
 from zkcoord.cli.cron import crontab
 from zkcoord.cli.exporter.command import _SILENT_S
 from zkcoord.cli.run.output import MOST_BYTES_IN_MEMORY, MOST_HELD_BYTES
-from zkcoord.recipes._jobs.slot_names import LONGEST_SLOT, MOST_SCHEDULES
+from zkcoord.recipes._jobs.slot_names import MAX_SLOT_LENGTH, MOST_SCHEDULES
 
 
 def test_limits_are_those_of_the_code():
@@ -24,14 +24,14 @@ def test_limits_are_those_of_the_code():
     assert {name: int(number.replace(",", "")) for name, number in rows} == {
         "label": _MAX_TEXT,
         "note": _LONGEST_NOTE,
-        "slot": LONGEST_SLOT,
+        "slot": MAX_SLOT_LENGTH,
         "path": MAX_PATH_BYTES,
-        "item": MOST_BYTES,
+        "item": MAX_DATA_BYTES,
         "session": DEFAULT_LIMIT,
         "schedules": MOST_SCHEDULES,
-        "crontab": crontab.MOST_BYTES / 2**20,
-        "duration": settings.LONGEST_S / 86_400 / 365.25,
-        "all": MOST_NAMES,
+        "crontab": crontab.MAX_FILE_BYTES / 2**20,
+        "duration": settings.MAX_DURATION_S / 86_400 / 365.25,
+        "all": MAX_NAMES_LENGTH,
         "servers": settings._MOST_SERVERS,
         "file": settings.MOST_FILE_BYTES / 2**20,
         "ACL": _MOST_LOGIN_BYTES,

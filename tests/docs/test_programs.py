@@ -308,7 +308,7 @@ def test_one_call_sends_the_report(start, race, coordinator, root):
 
     results = race("call_a_function_once").shows(".* call: (.*)")
 
-    runs = Job(f"{root}/examples/jobs/report", coordinator).read(Deadline(PATIENCE_S)).runs
+    runs = Job(f"{root}/examples/jobs/report", coordinator).read_history(Deadline(PATIENCE_S)).runs
     hours = len({run.slot for run in runs})  # the next one may have begun meanwhile
     assert hours in (1, 2)
     assert ["None"] * (6 - hours) + ["sent"] * hours == sorted(results)

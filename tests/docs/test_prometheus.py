@@ -12,16 +12,16 @@ from prometheus_client.registry import Collector
 from prometheus_client.samples import Sample
 
 from zkcoord._lock.members import LeaseClient, sole_holder
-from zkcoord._stores.zookeeper.monitoring.table import Row
+from zkcoord._stores.zookeeper.monitoring.table import LockRow
 from zkcoord.cli.app import cli
-from zkcoord.cli.commands.jobs import Job
-from zkcoord.cli.commands.queues import Backlog
-from zkcoord.cli.common.liveness import Note
+from zkcoord.cli.commands.jobs import JobStatus
+from zkcoord.cli.commands.queues import WorkQueueCounts
+from zkcoord.cli.common.liveness import HolderNote
 from zkcoord.cli.common.rate_limits import RateLimitMember
-from zkcoord.cli.common.shards import Ownership
+from zkcoord.cli.common.shards import ShardOwnership
 from zkcoord.cli.exporter.metrics import LockCollector
-from zkcoord.cli.exporter.scrape import Found
-from zkcoord.recipes._jobs.slots import Attempt, History, State
+from zkcoord.cli.exporter.scrape import ScrapeResult
+from zkcoord.recipes._jobs.slots import JobAttempt, JobHistory, SlotState
 from zkcoord.recipes._rate_limit.usage import WindowUsage
 
 HOWTO = Path(__file__).resolve().parents[2] / "docs" / "howto"
@@ -34,22 +34,26 @@ OF_PROCESSES = {"zkcoord_losses_total", "zkcoord_reason", "zkcoord_waiters"}
 class Scraper:
     """Has found one lock of which everything is known."""
 
-    def scrape(self) -> Found:
+    def scrape(self) -> ScrapeResult:
         now = datetime.now(UTC)
         holder = replace(sole_holder("/a", 7, b""), client=LeaseClient(silent_s=2.0))
-        row = Row("/a", "curator", 1, 1, now, now, 5, (holder,))
-        run = Attempt("v1", 0.0, 0.0, 1, State.DONE, "host-1", 0.0, 1.0)
+        row = LockRow("/a", "curator", 1, 1, now, now, 5, (holder,))
+        run = JobAttempt("v1", 0.0, 0.0, 1, SlotState.DONE, "host-1", 0.0, 1.0)
         # Two readers of one lock.
-        notes = tuple(Note("/a", "copying", now - timedelta(seconds=ago), None) for ago in (3, 60, 5))
-        jobs = (Job("/b", History((run,), failures=1, failed_at=0.0)),)
-        backlogs = (Backlog("/c", 3, 1, 2),)
-        paused = Row("/d", "reservation", 1, 1, now, now, None, (replace(holder, kind="pause"),))
+        notes = tuple(HolderNote("/a", "copying", now - timedelta(seconds=ago), None) for ago in (3, 60, 5))
+        jobs = (JobStatus("/b", JobHistory((run,), failures=1, failed_at=0.0)),)
+        backlogs = (WorkQueueCounts("/c", 3, 1, 2),)
+        paused = LockRow("/d", "reservation", 1, 1, now, now, None, (replace(holder, kind="pause"),))
         rate_limit = RateLimitMember(
             "/f", "", "rate", 0, 0, True, 0, windows=(WindowUsage("main", 1, 2, 60),)
         )
-        reservations = paused, Row("/f", "reservation", 1, 0, None, None, None, (rate_limit,))
-        more = {"backlogs": backlogs, "reservations": reservations, "partitioners": (Ownership("/e", 2, ()),)}
-        return Found(None, 0.1, 3, 0.01, 0.0, 2, 0, now, (row,), (1, 1), 0, jobs, notes=notes, **more)
+        reservations = paused, LockRow("/f", "reservation", 1, 0, None, None, None, (rate_limit,))
+        more = {
+            "backlogs": backlogs,
+            "reservations": reservations,
+            "partitioners": (ShardOwnership("/e", 2, ()),),
+        }
+        return ScrapeResult(None, 0.1, 3, 0.01, 0.0, 2, 0, now, (row,), (1, 1), 0, jobs, notes=notes, **more)
 
 
 def samples() -> list[Sample]:

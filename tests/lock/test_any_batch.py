@@ -15,9 +15,9 @@ from tests.support.virtual_time.faulty_store import memory_lock
 from tests.support.waiting import PATIENCE_S, ROOM_S, in_thread
 from zkcoord import AcquireTimeoutError, AsyncZkLock, AsyncZkReadWriteLock, ConnectionLostError
 from zkcoord._runtime.callbacks import wait_logged
-from zkcoord._stores.leases.backend import Busy
+from zkcoord._stores.leases.backend import BusyReply
 from zkcoord._stores.leases.lease import Lease
-from zkcoord._stores.zookeeper.session.turnstile import MOST_JOINING
+from zkcoord._stores.zookeeper.session.join_limit import MOST_JOINING
 from zkcoord.server import EmbeddedServer
 from zkcoord.znodes import Deadline
 
@@ -176,15 +176,15 @@ def test_answer_without_a_holder_is_busy_only_if_another_has_caused_it(
 ):
     lock, other = (memory_lock("plain", path, client=memory.url) for path in ("/a", "/b"))
     store, ends = lock._renewer().store, virtual.now + 1.5
-    take = store.take
+    take = store.acquire
 
     def refusing(connection, name, *arguments, **named):
         if name == "/a" and virtual.now < ends:
             virtual.sleep(0.2)
-            return Busy(0.0 if cause == "new table" else 0.05)
+            return BusyReply(0.0 if cause == "new table" else 0.05)
         return take(connection, name, *arguments, **named)
 
-    monkeypatch.setattr(store, "take", refusing)
+    monkeypatch.setattr(store, "acquire", refusing)
     monkeypatch.setattr(store, "locks_rows", False)
     call = in_thread(lock.try_acquire)
     virtual.sleep(0.5)
@@ -214,10 +214,10 @@ def test_pending_acquires_cost_a_tick_and_a_release_nothing(virtual, memory, ord
         def values(self):
             pytest.fail("all waiters were listed")
 
-    tended, tend = Counter(), Lease.tend
-    monkeypatch.setattr(Lease, "tend", lambda lease, now: tended.update([lease.path]) or tend(lease, now))
+    tended, tend = Counter(), Lease.maintain
+    monkeypatch.setattr(Lease, "maintain", lambda lease, now: tended.update([lease.path]) or tend(lease, now))
     mine = memory_lock("plain", "/mine", client=memory.url)
-    mine._renewer().waiters.all = Unlisted()
+    mine._renewer().waiters.by_id = Unlisted()
 
     async def main():
         pending = asyncio.create_task(batch(orders("plain", 10), lambda: None, timeout=None))
@@ -240,7 +240,7 @@ def test_lease_is_urgent_only_once_it_has_its_hold(memory):
         def add(self, owner):
             has_hold.append(renewer.leases[owner].hold is not None)
 
-    renewer.urgent = Urgent()
+    renewer.urgent_lease_ids = Urgent()
     with lock:
         assert [True] == has_hold
 

@@ -361,7 +361,7 @@ def test_exit_by_hand_spares_what_an_ended_generator_has_entered(make, monkeypat
     def step(is_entry):
         yield lock.__enter__() if is_entry else lock.__exit__(None, None, None)
 
-    monkeypatch.setattr("zkcoord._lock.entered.id", lambda _: 0, raising=False)  # every address is reused
+    monkeypatch.setattr("zkcoord._lock.with_blocks.id", lambda _: 0, raising=False)  # every address is reused
     lock = make()
     with ThreadPoolExecutor(1) as pool:
         held = [lock.__enter__(), *pool.submit(list, step(True)).result()]
@@ -418,7 +418,7 @@ def test_exit_through_a_helper_spares_what_another_task_has_entered_through_it(m
         assert {0} == released(held)
         await lock.__aexit__(None, None, None)
 
-    monkeypatch.setattr("zkcoord._lock.entered.id", lambda _: 0, raising=False)  # every address is reused
+    monkeypatch.setattr("zkcoord._lock.with_blocks.id", lambda _: 0, raising=False)  # every address is reused
     asyncio.run(main(make("Async")))
 
 
@@ -459,7 +459,7 @@ def test_a_block_that_gives_up_its_permit_for_a_while_gives_up_its_own(make, mon
     def address(thing):
         return 0 if getattr(thing, "f_code", None) is pause.__code__ else id(thing)
 
-    monkeypatch.setattr("zkcoord._lock.entered.id", address, raising=False)
+    monkeypatch.setattr("zkcoord._lock.with_blocks.id", address, raising=False)
     lock, held, other, mine = make(), [], work(), work()
     with ThreadPoolExecutor(1) as pool:
         pool.submit(next, other).result()

@@ -45,7 +45,7 @@ def test_heartbeats_go_on_while_a_loss_is_logged(session: Session, clock: FakeCl
 
 
 def test_token_is_the_first_members(hold: Hold) -> None:
-    assert (17, START, "/a", 1) == (hold.token, hold.granted_at, hold.path, hold.grants)
+    assert (17, START, "/a", 1) == (hold.token, hold.granted_at, hold.path, hold.grant_count)
 
 
 def test_hold_is_held_until_its_deadline(hold: Hold, session: Session, clock: FakeClock) -> None:
@@ -75,7 +75,7 @@ def test_remaining_is_never_negative(hold: Hold, clock: FakeClock) -> None:
 
 
 def test_without_a_connection_it_is_uncertain(hold: Hold, session: Session) -> None:
-    session.is_up = False
+    session.is_connected = False
 
     assert Status.UNCERTAIN is hold.status()
 
@@ -86,7 +86,7 @@ def test_release_ends_it_and_is_no_loss(hold: Hold, session: Session) -> None:
 
     assert hold.release()
     hold.lose(LossReason.EXPIRED)
-    hold.tell()
+    hold.notify_ended()
     undo = hold.on_lost(told.append)
     assert (None, []) == (undo(), told)
     assert (Status.RELEASED, None, 0.0) == (hold.status(), hold.loss(), hold.remaining())
@@ -109,7 +109,7 @@ def test_loss_ends_it_once_and_tells_everybody_once(hold: Hold, session: Session
     hold.lose(LossReason.EXPIRED)
     assert not hold.release()
     session.serve()
-    hold.tell()
+    hold.notify_ended()
     assert [("one", LossReason.DELETED), ("two", LossReason.DELETED)] == told
     assert [hold] == session.ends
 
@@ -148,11 +148,11 @@ def test_what_comes_first_ends_it(
 
 
 def test_grant_is_given_back_once_and_only_the_last_ends_the_hold(hold: Hold) -> None:
-    hold.grants = 2
+    hold.grant_count = 2
     first, second = [hold], [hold]
 
-    assert [1, None, 0, None] == [hold.leave(claim) for claim in (first, first, second, second)]
-    assert ([], [], 0) == (first, second, hold.grants)
+    assert [1, None, 0, None] == [hold.remove_grant(claim) for claim in (first, first, second, second)]
+    assert ([], [], 0) == (first, second, hold.grant_count)
 
 
 # --- being asked for it
@@ -194,12 +194,12 @@ def test_member_deleted_after_a_request_was_revoked(hold: Hold) -> None:
 @pytest.mark.parametrize("end", [Hold.release, lambda hold: hold.lose(LossReason.EXPIRED)])
 def test_end_is_told_once_whichever_it_is(hold: Hold, end: Any) -> None:
     told: list[str] = []
-    hold.on_over(lambda: told.append("a"))
-    hold.on_over(lambda: told.append("b"))()
+    hold.on_end(lambda: told.append("a"))
+    hold.on_end(lambda: told.append("b"))()
     end(hold)
-    hold.tell()
-    hold.tell()
-    hold.on_over(lambda: told.append("late"))
+    hold.notify_ended()
+    hold.notify_ended()
+    hold.on_end(lambda: told.append("late"))
 
     assert ["a", "late"] == told
 

@@ -20,7 +20,7 @@ from zkcoord._lock.identity import (
     decode,
     describe,
     encode,
-    is_made_here,
+    is_from_this_process,
     running_greenlet,
 )
 from zkcoord._runtime import process
@@ -137,7 +137,7 @@ def test_data_is_read_back_and_is_our_own():
     owner = current_thread_owner()
 
     assert "grüße 🔒" == decode(encode(owner, "grüße 🔒"))["label"]
-    assert is_made_here(encode(owner, None))
+    assert is_from_this_process(encode(owner, None))
 
 
 def test_a_label_with_a_lone_surrogate_is_still_utf_8():
@@ -150,7 +150,7 @@ def test_long_names_of_threads_and_tasks_are_cut():
     owner = current_thread_owner()._replace(thread_name="x" * 2_000_000, task="y" * 2_000_000)
     data = encode(owner, None)
     assert len(data) < 3_000
-    assert is_made_here(data)
+    assert is_from_this_process(data)
 
 
 @pytest.mark.parametrize("field", ["host", "boot", "pid"])
@@ -159,18 +159,18 @@ def test_another_host_boot_or_process_is_not_the_same_owner(field, value):
     owner = current_thread_owner("job")
     data = {**json.loads(encode(owner, None)), field: value}
 
-    assert not is_made_here(json.dumps(data).encode())
+    assert not is_from_this_process(json.dumps(data).encode())
 
 
 @pytest.mark.parametrize("data", HOSTILE, ids=range(len(HOSTILE)))
 def test_data_of_others_is_nobodys(data):
     assert {} == decode(data)
-    assert not is_made_here(data)
+    assert not is_from_this_process(data)
 
 
 @pytest.mark.parametrize("thread", [None, 1, "x", [], {}, {"key": None}, {"key": []}])
 def test_a_strange_thread_is_not_the_same_owner(thread):
-    assert not is_made_here(json.dumps({"v": 1, "thread": thread}).encode())
+    assert not is_from_this_process(json.dumps({"v": 1, "thread": thread}).encode())
     assert describe("n", json.dumps({"v": 1, "thread": thread}).encode()).startswith("n (host None, pid None")
 
 

@@ -8,7 +8,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zkcoord._lock.members import RAW_BYTES, TEXT_LIMIT, holding, member, ordered, printable
+from zkcoord._lock.members import (
+    MAX_RAW_BYTES,
+    MAX_TEXT_LENGTH,
+    holder_names,
+    member_from_znode,
+    ordered_members,
+    printable,
+)
 
 CURATOR = "_c_01234567-89ab-4cde-8f01-23456789abcd"
 KAZOO = "0123456789abcdef0123456789abcdef"
@@ -35,24 +42,24 @@ class Stat:
 
 
 def holders(names, limit=None):
-    return [name for name in ordered(names) if name in holding(ordered(names), limit)]
+    return [name for name in ordered_members(names) if name in holder_names(ordered_members(names), limit)]
 
 
 def made(data):
     name = f"{CURATOR}-lock-0000000003"
-    return member("/locks/a", name, ordered([name])[name], True, data, Stat())
+    return member_from_znode("/locks/a", name, ordered_members([name])[name], True, data, Stat())
 
 
 def test_members_are_ordered_by_number_and_other_children_left_out():
     names = [f"{CURATOR}-lock-0000000010", "config", f"{CURATOR}-lock-0000000002", "lock-5"]
 
-    assert [f"{CURATOR}-lock-0000000002", f"{CURATOR}-lock-0000000010"] == list(ordered(names))
+    assert [f"{CURATOR}-lock-0000000002", f"{CURATOR}-lock-0000000010"] == list(ordered_members(names))
 
 
 def test_negative_numbers_come_first_as_lock_libraries_sort_them():
     names = ["x-lock-0000000001", "x-lock--2147483648", "x-lock--000000005"]
 
-    assert ["x-lock--000000005", "x-lock--2147483648", "x-lock-0000000001"] == list(ordered(names))
+    assert ["x-lock--000000005", "x-lock--2147483648", "x-lock-0000000001"] == list(ordered_members(names))
 
 
 @pytest.mark.parametrize("marker", ["-lock-", "-latch-", "-__WRIT__"])
@@ -97,8 +104,8 @@ def test_permits_of_curators_semaphores_are_held():
     """Its InterProcessSemaphoreMutex has one of them: a lock that looked free while it was held."""
     names = ["_c_x-lease-0000000002", "_c_x-lease-0000000001", "release-0000000003"]
 
-    assert ["_c_x-lease-0000000001", "_c_x-lease-0000000002"] == list(ordered(names))
-    assert 2 == len(holding(ordered(names), None))
+    assert ["_c_x-lease-0000000001", "_c_x-lease-0000000002"] == list(ordered_members(names))
+    assert 2 == len(holder_names(ordered_members(names), None))
 
 
 def test_identity_of_our_own_members_is_read():
@@ -146,9 +153,9 @@ def test_hostile_data_is_shown_short_and_never_fails(data):
     found = made(data)
 
     assert found.pid is None
-    assert len(found.raw) <= RAW_BYTES
+    assert len(found.raw) <= MAX_RAW_BYTES
     for text in (found.host, found.thread, found.task, found.owner, found.label):
-        assert text is None or (text.isprintable() and len(text) <= TEXT_LIMIT)
+        assert text is None or (text.isprintable() and len(text) <= MAX_TEXT_LENGTH)
 
 
 def test_thread_without_a_name_is_shown_by_its_id():
@@ -164,7 +171,7 @@ def test_printable_is_one_short_printable_line(text):
     shown = printable(text)
 
     assert shown.isprintable()
-    assert len(shown) <= TEXT_LIMIT
+    assert len(shown) <= MAX_TEXT_LENGTH
 
 
 @given(st.binary(max_size=200))

@@ -135,7 +135,9 @@ def test_refusal_names_a_stall(virtual, memory):
 def test_acquire_that_is_the_first_to_notice_the_loss_is_refused(place):
     for kind, (outer, inner) in pairs(place).items():
         grant = outer().acquire()
-        grant._hold.until = 0.0  # as after a pause beyond max_hold, which the store's thread has not seen yet
+        grant._hold.max_hold_until = (
+            0.0  # as after a pause beyond max_hold, which the store's thread has not seen yet
+        )
         assert is_refused(inner().acquire), kind
         grant.release()
 
@@ -322,7 +324,7 @@ def test_try_without_a_server_is_refused_too(proxy, make_coordinator, path):
     lock = ZkLock(path, client=client)
     with lost_block(lock):
         proxy.close()
-        wait_until(lambda: not client._session.is_up)
+        wait_until(lambda: not client._session.is_connected)
         assert is_refused(lock.try_acquire)
 
 
@@ -442,9 +444,9 @@ def test_copy_stays_strict(store):
 
 @pytest.mark.parametrize("is_released", [True, False])
 def test_nothing_is_kept_of_a_lost_hold(store, is_released):
-    tables = reentry.sets_of, reentry._seen_by
+    tables = reentry.sets_by_lost_hold, reentry._seen_by
     first = lock(reentrant="strict" if is_released else True).acquire()
-    hold, lost = weakref.ref(first._hold), first._guard.lost
+    hold, lost = weakref.ref(first._hold), first._background_worker.lost_holds
     if is_released:
         with lost_block(first):
             pass
@@ -486,4 +488,4 @@ def test_released_grants_that_are_kept_are_looked_at_only_once(store):
         lose(grants[-1])
         grants[-1].release()
 
-    assert 1 == sum(len(holds()) for holds in grants[0]._guard.lost.values())
+    assert 1 == sum(len(holds()) for holds in grants[0]._background_worker.lost_holds.values())

@@ -9,11 +9,11 @@ from kazoo.exceptions import BadVersionError, InvalidACLError, NoAuthError, NoCh
 from kazoo.security import OPEN_ACL_UNSAFE
 
 from tests.support.samples.specs import ARGUMENTS, Ended
-from zkcoord._core.messages import Busy, Cancelled, Conflicted, Exhausted, Refused, Stopped, TimedOut
+from zkcoord._core.messages import Busy, Cancelled, Conflicted, Refused, SequenceExhausted, Stopped, TimedOut
 from zkcoord._core.names import EXCLUSIVE
 from zkcoord._lock.spec import DEFAULT
 from zkcoord._runtime.checks import optional_seconds, seconds
-from zkcoord._stores.zookeeper.coordinator.refusals import error_for
+from zkcoord._stores.zookeeper.coordinator.acquire_errors import error_for
 from zkcoord._stores.zookeeper.kazoo.client import check_hosts
 from zkcoord._stores.zookeeper.locks.specs import zk_spec
 from zkcoord.coordinator import Coordinator
@@ -53,7 +53,7 @@ def test_a_lock_is_described_by_its_checked_arguments():
         it.label,
         it.acl,
     )
-    assert (("/locks/a", "lock-", "k"),) == it.keys("k")
+    assert (("/locks/a", "lock-", "k"),) == it.hold_keys("k")
     assert None is spec().acl
 
 
@@ -283,7 +283,7 @@ def test_a_closed_coordinator_says_so():
         ),
         (Conflicted("/b", ("x",)), QueueConflictError, {"path": "/b", "children": ("x",)}, "'x'"),
         (
-            Exhausted("/b", 2_147_000_000),
+            SequenceExhausted("/b", 2_147_000_000),
             SequenceExhaustedError,
             {"path": "/b", "sequence": 2_147_000_000},
             "used up",

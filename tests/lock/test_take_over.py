@@ -12,7 +12,7 @@ from zkcoord import (
     ZkReadWriteLock,
     ZkSemaphore,
 )
-from zkcoord._lock.database.kept import Keeper
+from zkcoord._lock.database.kept import KeepingTransaction
 from zkcoord.testing import fake_store
 
 pytestmark = pytest.mark.servers("embedded")
@@ -24,14 +24,14 @@ OWN, SESSION, BLOCK = "the caller's", "another request's session", "another thre
 ENTERS, BESIDE, BUSY = "enters", "beside", "busy"
 
 
-class Transaction(Keeper):
-    stays, against_deadlock = "{} is kept", "commit"
+class Transaction(KeepingTransaction):
+    still_held_message, deadlock_hint = "{} is kept", "commit"
 
     def __init__(self, whose):
         super().__init__()
-        self.whose, self.leaves_thread = whose, whose != BLOCK
+        self.whose, self.may_outlive_request = whose, whose != BLOCK
 
-    def _has_caller(self):
+    def _is_used_by_caller(self):
         return self.whose == OWN
 
 
@@ -94,7 +94,7 @@ IN_USE = {
 def outcome(root, coordinator):
     def of(whose, kept, wanted, *, is_in_use):
         transaction, first = Transaction(whose), kept(root, coordinator)
-        transaction.share(first)
+        transaction.keep_lock(first)
         try:
             if not is_in_use:
                 first.release()

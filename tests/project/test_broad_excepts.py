@@ -14,7 +14,7 @@ PACKAGE = Path(zkcoord.__file__).parent
 UNCHECKED = "cli", "server", "testing"
 
 BROAD = re.compile(r"\b(BaseException|Exception|SystemExit|KeyboardInterrupt|CALLBACK_ERRORS)\b")
-HOOK = re.compile(r"\b(pass_on|hand_over|is_from_handler|raised_by_handler)\(")
+HOOK = re.compile(r"\b(reraise_if_from_handler|forward_to_main_greenlet|is_from_handler|raised_by_handler)\(")
 
 #: Why a function needs no hook. Each name stands for one ``except`` or ``suppress``.
 EXEMPT = {
@@ -24,11 +24,11 @@ EXEMPT = {
     ],
     "it raises every error that is no answer of the database": [
         "_stores/sql/backend.py:renew_many",
-        "_stores/sql/backend.py:take",
-        "_stores/sql/session.py:age_plans",
-        "_stores/sql/statements.py:if_made",
-        "_stores/sql/together.py:_send",
-        "_stores/sql/together_mysql.py:send_together",
+        "_stores/sql/backend.py:acquire",
+        "_stores/sql/session.py:replan_if_due",
+        "_stores/sql/statements.py:run_if_table_exists",
+        "_stores/sql/batch_postgres.py:_send",
+        "_stores/sql/batch_mysql.py:send_batch",
     ],
     "the error is raised later, or as the context of another": [
         "_stores/leases/batch.py:_send_all",
@@ -38,9 +38,12 @@ EXEMPT = {
     ],
     "it is logged as a failure of the user's code in an event loop, and an exit passes": [
         "_lock/scope.py:run_callback",
-        "_runtime/tasks.py:failure_of",
+        "_runtime/tasks.py:call_and_catch",
     ],
-    "only commands call it": ["_stores/sql/__init__.py:doubt", "_stores/sql/health.py:_check_rights"],
+    "only commands call it": [
+        "_stores/sql/__init__.py:wrong_store_warning",
+        "_stores/sql/health.py:_check_rights",
+    ],
     "it catches what it has just raised": ["_runtime/asyncio_names.py:_clean_up_after"],
     "it guards a logging handler, which may drop the exception itself": ["_runtime/callbacks.py:_work"],
     "Ctrl-C only ends the last wait of an exit": ["_runtime/connects.py:finish"],
@@ -85,7 +88,7 @@ def drops(node, function=""):
         ("finally:\n with contextlib.suppress(BaseException): close()", 1),
         ("except ValueError: pass", 0),
         ("except BaseException: close(); raise", 0),
-        ("except Exception as error: signals.pass_on(error)", 0),
+        ("except Exception as error: signals.reraise_if_from_handler(error)", 0),
         ("except Exception as error:\n if not is_locked(error): raise", 0),
     ],
 )
@@ -103,4 +106,6 @@ def test_each_broad_except_passes_a_handlers_exception_on():
             found += [f"{name.as_posix()}:{function}" for function in drops(ast.parse(text))]
 
     exempt = [name for names in EXEMPT.values() for name in names]
-    assert sorted(exempt) == sorted(found), "use signals.pass_on, hand_over or ignoring_errors"
+    assert sorted(exempt) == sorted(found), (
+        "use signals.reraise_if_from_handler, forward_to_main_greenlet or ignoring_errors"
+    )

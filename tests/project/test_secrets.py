@@ -130,7 +130,7 @@ def test_arguments_that_are_split_wrongly_show_no_secret(words, capsys):
     ],
 )
 def test_commands_name_their_server_without_the_credentials_in_its_address(words, is_up, hosts, monkeypatch):
-    monkeypatch.setattr("zkcoord.cli.common.look.SLOW_S", 0.0)
+    monkeypatch.setattr("zkcoord.cli.common.admin.SLOW_S", 0.0)
     terminal = io.StringIO()
     terminal.isatty = lambda: True
 

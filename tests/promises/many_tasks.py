@@ -20,7 +20,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from zkcoord import AsyncZkLock, Coordinator
-from zkcoord._stores.zookeeper.session.session import Session
+from zkcoord._stores.zookeeper.session.session import ZkSession
 
 #: Started at a time; the next ones when these are in their queues.
 BATCH = 200
@@ -52,11 +52,11 @@ def collection_s() -> float:
     return time.monotonic() - began
 
 
-def queued(session: Session) -> int:
+def queued(session: ZkSession) -> int:
     """Return how many acquires of a session are in their queue and watch somebody."""
     if session.oldest_sent() is not None:
         return 0
-    return sum(one.position is not None for one in tuple(session.tables.acquires))
+    return sum(one.position is not None for one in tuple(session.state.acquires))
 
 
 class Watchdog:

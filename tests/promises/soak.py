@@ -134,7 +134,7 @@ class Soak:
         wait_until(lambda: not self._in_use())
         expected = len(self._coordinators) + 1
         wait_until(lambda: len(self._server.sessions()) == expected)
-        wait_until(lambda: all(coordinator.session().is_up for coordinator in self._coordinators))
+        wait_until(lambda: all(coordinator.session().is_connected for coordinator in self._coordinators))
         wait_until(lambda: not self._used_containers())
         wait_until(lambda: not self._members())
         identity._head.cache_clear()  # it has the last thousand threads

@@ -17,7 +17,7 @@ from tests.support.virtual_time.faulty_store import AsyncMemoryLock
 from tests.support.waiting import PATIENCE_S
 from zkcoord import AsyncZkLock, Coordinator, GrantLostError
 from zkcoord._core.status import LossReason
-from zkcoord._runtime import blocks
+from zkcoord._runtime import cancellation
 from zkcoord._runtime.callbacks import wait_logged
 from zkcoord.recipes import AsyncLeaderElection, AsyncPartitioner, AsyncScheduler, once
 
@@ -112,7 +112,7 @@ def subject(request):
 @pytest.fixture
 def to_scale(subject, monkeypatch):
     """The time for the cleanup is counted in the subject's seconds, too."""
-    monkeypatch.setattr(blocks, "CLEANUP_S", blocks.CLEANUP_S * subject.unit)
+    monkeypatch.setattr(cancellation, "CLEANUP_S", cancellation.CLEANUP_S * subject.unit)
 
 
 def play(subject, body, ending):
@@ -533,7 +533,7 @@ def test_the_warning_comes_once_and_names_the_lock(subject, to_scale, caplog):
 
 
 def test_a_revoked_leader_ends_even_if_its_cleanup_is_long(embedded_server, monkeypatch):
-    monkeypatch.setattr(blocks, "CLEANUP_S", 0.1)
+    monkeypatch.setattr(cancellation, "CLEANUP_S", 0.1)
 
     async def revoke(subject):
         subject.grant._hold.revoke("please")
@@ -546,7 +546,7 @@ def test_a_revoked_leader_ends_even_if_its_cleanup_is_long(embedded_server, monk
 
 @pytest.mark.parametrize("is_deaf", [True, False])
 def test_a_shard_that_moves_ends_too(embedded_server, monkeypatch, is_deaf):
-    monkeypatch.setattr(blocks, "CLEANUP_S", 0.1)
+    monkeypatch.setattr(cancellation, "CLEANUP_S", 0.1)
 
     async def main(client):
         taken_over = asyncio.Event()
@@ -638,8 +638,8 @@ def test_a_block_in_the_handler_of_an_earlier_loss_is_cancelled_at_once(virtual,
 @pytest.mark.parametrize("body", [locks_in_a_task_group, with_helpers])
 def test_a_group_whose_cleanup_has_just_ended_is_no_swallower(subject, body, caplog, monkeypatch):
     """The check runs in each iteration of the loop here, so also between a group's last task and its end."""
-    monkeypatch.setattr(blocks, "_AGAIN_S", 0.0)
-    monkeypatch.setattr(blocks, "CLEANUP_S", 0.001)
+    monkeypatch.setattr(cancellation, "_AGAIN_S", 0.0)
+    monkeypatch.setattr(cancellation, "CLEANUP_S", 0.001)
     subject.cleanup_s = 0.005
     play(subject, body, signal_handler)
 

@@ -326,7 +326,7 @@ def test_verify_and_transaction_wait_for_a_connection_that_is_coming_back(
     with ZkLock(f"{root}/lock", client=proxied).acquire(timeout=10.0) as grant:
         for number in range(2):
             proxy.cut()
-            wait_until(lambda: not proxied.session().is_up)
+            wait_until(lambda: not proxied.session().is_connected)
             verifying = Background(lambda: grant.verify(timeout=SESSION_S))
             writing = Background(lambda: write(grant, f"{root}/data", SESSION_S))
             assert not verifying.is_done

@@ -10,7 +10,7 @@ from tests.support.waiting import wait_until
 from zkcoord import Coordinator, ZkLock
 from zkcoord._core.deadline import Proof, SessionDeadline
 from zkcoord._runtime.clock import now
-from zkcoord._stores.zookeeper.kazoo.servers import Servers
+from zkcoord._stores.zookeeper.kazoo.servers import ServerOrder
 from zkcoord._stores.zookeeper.session import owned as loop
 from zkcoord.server import EmbeddedServer
 
@@ -40,7 +40,7 @@ def test_the_create_extends_the_deadline_before_the_grant(server):
     with Coordinator(server.hosts, tick_time=0.5) as client:
         lock = ZkLock("/fresh", client=client)
         lock.acquire().release()
-        lease = client._session.lease
+        lease = client._session.session_deadline
         wait_until(lambda: lease.heard > lease.led)
         deadline, began = lease.deadline, now()
         with lock:
@@ -55,7 +55,7 @@ def test_holders_leave_a_silent_server_in_time(server, monkeypatch):
         holders = []
         for timeout_s, is_own in [(4, True), (6, True), (10, True), (4, False), (6, False)]:
             if not is_own:
-                monkeypatch.setattr(loop, "is_possible", lambda: False)
+                monkeypatch.setattr(loop, "is_supported", lambda: False)
             doors = [stack.enter_context(FaultProxy("127.0.0.1", server.port)) for _ in range(3)]
             client = stack.enter_context(
                 Coordinator(",".join(door.hosts for door in doors), session_timeout=timeout_s)
@@ -82,7 +82,7 @@ def test_holders_leave_a_silent_server_in_time(server, monkeypatch):
     ],
 )
 def test_the_server_that_was_left_is_tried_last(found, has_choice):
-    servers = Servers()
+    servers = ServerOrder()
     servers.latest = found[0]
     assert [*found[1:], found[0]] == servers.in_order(found)
-    assert has_choice == servers.has_choice
+    assert has_choice == servers.has_other_address

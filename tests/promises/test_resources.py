@@ -171,9 +171,9 @@ def test_watches_are_given_back_after_reconnects_too(
     for _ in range(5):
         wait_until(lambda: 2 == in_use(proxied).get("watches"))  # on the one ahead, and on its own member
         proxy.cut()
-        wait_until(lambda: not proxied.session().is_up)
+        wait_until(lambda: not proxied.session().is_connected)
         proxy.restore()
-        wait_until(lambda: proxied.session().is_up)
+        wait_until(lambda: proxied.session().is_connected)
     holder.release()
     waiting.result().release()
     wait_until(lambda: {} == in_use(proxied))

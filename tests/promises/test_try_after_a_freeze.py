@@ -50,7 +50,7 @@ def test_a_try_waits_for_the_reconnect(kind, is_expired, client, link, embedded_
         embedded_server.expire(client.session_id)
     else:
         link.drop_connections()
-    wait_until(lambda: not client.session().is_up or client.session().connections > 1)
+    wait_until(lambda: not client.session().is_connected or client.session().connection_count > 1)
     assert lock.try_acquire().release()
 
 
@@ -58,7 +58,7 @@ def test_only_the_start_of_an_outage_delays_a_try(client, link):
     lock = ZkLock("/thawed/outage", client=client)
     lock.acquire(timeout=PATIENCE_S).release()
     link.cut()
-    wait_until(lambda: not client.session().is_up)
+    wait_until(lambda: not client.session().is_connected)
     began = time.monotonic()
     for _ in range(20):
         with pytest.raises(ConnectionLostError):

@@ -82,4 +82,4 @@ def registry_front(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPat
 @pytest.fixture
 def own_background(virtual, monkeypatch: pytest.MonkeyPatch) -> None:
     """Members are kept by a thread that runs in the test's virtual time, and ends with it."""
-    monkeypatch.setattr("zkcoord._runtime.keeper._loops", {})
+    monkeypatch.setattr("zkcoord._runtime.persistent_entry._loops", {})

@@ -67,7 +67,7 @@ def test_old_slots_stay_done_and_are_not_forgotten(coordinator, zk, path):
 
 def test_a_slot_that_an_old_host_finished_during_the_wait_is_done(coordinator, zk, path):
     old_job(zk, path, [])
-    assert Job(path, coordinator).ask(Slot("a", 0, 0)).ended is None
+    assert Job(path, coordinator).request_slot(Slot("a", 0, 0)).final_state is None
     zk.set(path, b'{"v":1,"recipe":"run-once","slots":["a"]}')
     assert ["done"] == outcomes(path, coordinator, ["a"])
 

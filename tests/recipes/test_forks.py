@@ -44,7 +44,7 @@ from zkcoord.recipes import WorkQueue
 from zkcoord.recipes._work_queue import items
 warnings.simplefilter("ignore", DeprecationWarning)  # of forks and threads
 zkcoord.configure(hosts=HOSTS)
-items.LOOK_AGAIN_S = 600.0
+items.RELIST_INTERVAL_S = 600.0
 
 def tell_when_asleep():
     while not any(one.woken._waiting for one in queue._own_parts.finder.waiters._lines.get("main", ())):

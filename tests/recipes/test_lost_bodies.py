@@ -20,7 +20,7 @@ from zkcoord import (
     hold_until_commit,
     locked,
 )
-from zkcoord._stores.zookeeper.session import staying
+from zkcoord._stores.zookeeper.session import lost_holds
 from zkcoord.cli.common.views import queue_view
 from zkcoord.recipes import (
     AsyncLeaderElection,
@@ -99,7 +99,7 @@ def test_the_lock_is_free_when_the_body_ends_and_not_before(me, other, path, kin
 
     assert [False, False] == seen
     assert is_free(path, other)
-    wait_until(lambda: not me._session.service.staying and me._session.service.is_clean())
+    wait_until(lambda: not me._session.service.retained_holds and me._session.service.is_clean())
 
 
 def test_a_shard_stays_until_its_function_returns(me, other, path):
@@ -136,7 +136,7 @@ def test_what_frees_the_lock_of_a_lost_body(make_client, other, path, how):
             ZkLock(path, client=other).revoke(wait=0, then_break=True)
         elif how != "max_hold":
             (me.close if how == "close" else grant.release)()
-        wait_until(lambda: is_free(path, other) and not me._session.service.staying)
+        wait_until(lambda: is_free(path, other) and not me._session.service.retained_holds)
 
 
 def test_operators_see_the_lost_holder_and_asking_does_not_remove_it(me, other, path):
@@ -146,7 +146,7 @@ def test_operators_see_the_lost_holder_and_asking_does_not_remove_it(me, other, 
         lapse(me)
         wait_until(lambda: lock.queue()[0].lost_since)
         lock.revoke(wait=0.1)
-        (entry,) = queue_view(lock.queue(), path, datetime.now(UTC)).entries
+        (entry,) = queue_view(lock.queue(), path, datetime.now(UTC)).rows
         assert "lost" == entry.cells["STATE"]
         assert entry.data["lost_since"]
 
@@ -182,7 +182,7 @@ def test_a_free_permit_does_not_cost_the_lost_one(me, path):
 
 
 def test_a_callback_acquires_while_the_body_waits_for_it(me, other, path, monkeypatch):
-    monkeypatch.setattr(staying, "HELPER_S", 3600)
+    monkeypatch.setattr(lost_holds, "HELPER_S", 3600)
     again, got = ZkLock(path, client=other, timeout=PATIENCE_S), []
     with losing(ZkLock(path, client=me)) as grant:
         grant.on_lost(lambda *_: got.append(again.acquire().release()))
@@ -191,7 +191,7 @@ def test_a_callback_acquires_while_the_body_waits_for_it(me, other, path, monkey
 
 
 def test_a_task_acquires_for_the_body(me, path, monkeypatch):
-    monkeypatch.setattr(staying, "HELPER_S", 3600)
+    monkeypatch.setattr(lost_holds, "HELPER_S", 3600)
     lock = AsyncZkLock(path, client=me, on_lost="signal", timeout=PATIENCE_S)
 
     async def main():
@@ -206,7 +206,7 @@ def test_a_task_acquires_for_the_body(me, path, monkeypatch):
 
 @pytest.mark.timing
 def test_another_thread_gets_the_lock_only_if_the_body_may_wait_for_it(me, path, monkeypatch):
-    monkeypatch.setattr(staying, "HELPER_S", 0.0)
+    monkeypatch.setattr(lost_holds, "HELPER_S", 0.0)
     lock = ZkLock(path, client=me)
     with losing(lock) as grant:
         lapse(me)

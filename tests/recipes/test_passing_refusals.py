@@ -76,7 +76,7 @@ def test_a_quota_may_refuse_one_operation_of_a_transaction(client, monkeypatch, 
 
     def refuse_every_other(tree, request, link):
         change = real(tree, request, link)
-        if not engine.needs_room(change):
+        if not engine.needs_space(change):
             return change
         outcomes.append(len(outcomes) % 2)
         undone = [prepare.Failed(0)] * (len(request.operations) - 1)
@@ -105,7 +105,7 @@ def test_waits_end_in_time_and_name_the_cause(server, client, monkeypatch):
     queue, job = recipes.WorkQueue("/queue", **by), recipes.RunOnce("/job", **by, **within)
     queue.put(b"work")
     job.run(lambda grant: None)
-    monkeypatch.setattr(engine.ServerEngine, "_has_room", lambda _, change: not engine.needs_room(change))
+    monkeypatch.setattr(engine.ServerEngine, "_has_room", lambda _, change: not engine.needs_space(change))
     calls = [
         lambda: znodes.create("/node", **by, **within),
         lambda: recipes.Counter("/counter", **by).add(**within),

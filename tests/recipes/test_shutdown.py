@@ -53,7 +53,7 @@ def is_loop_asleep():
 
 def is_refused(run):
     store = run.joining and run.joining._joined
-    return store and store.keeper._refused
+    return store and store.persistent_entry._refused
 
 
 @pytest.mark.parametrize(
@@ -100,7 +100,7 @@ def test_a_signal_handler_stops_it(coordinator, make_coordinator, zk, path, sign
         signal_when(is_ready, recipe.stop)
         recipe.run(lambda term: (began.set(), term.lost.wait()))
 
-    assert not coordinator.session().tables.holds
+    assert not coordinator.session().state.holds
     if state == "waiting":
         ahead.release()
     if state == "joining":

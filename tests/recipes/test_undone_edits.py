@@ -8,7 +8,7 @@ from tests.support.faults.sessions import end_session
 from tests.support.front_ends.fronts import Tasks
 from tests.support.front_ends.recipe_helpers import in_tasks, on_threads
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
-from zkcoord._stores.zookeeper.znodes import upkeep as _upkeep
+from zkcoord._stores.zookeeper.znodes import persistent_znode as _upkeep
 from zkcoord.recipes import Group, ServiceInstance, ServiceRegistry
 
 pytestmark = pytest.mark.servers("embedded")

@@ -10,8 +10,8 @@ from zkcoord.recipes._jobs import disputes, pauses, slots
 STORED_FIELDS = {
     disputes.Dispute: "holder beat_at beat_s rival rival_at rival_beat_s",
     pauses.Pause: "since until by reason",
-    slots.Plan: "slot due asked next_at overdue_at zone is_fixed offset_s",
-    slots.Attempt: "slot due asked number state host began took error late retry_at arguments_digest",
+    slots.SchedulePlan: "slot due asked next_at overdue_at zone is_fixed offset_s",
+    slots.JobAttempt: "slot due asked number state host began took error late retry_at arguments_digest",
 }
 
 

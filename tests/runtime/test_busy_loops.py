@@ -17,7 +17,7 @@ from tests.support.front_ends.fronts import lock_class
 from tests.support.front_ends.loops import loops
 from tests.support.waiting import PATIENCE_S
 from zkcoord._runtime import busy_loops, clock
-from zkcoord._runtime.loops import off_loop
+from zkcoord._runtime.loops import run_in_thread
 from zkcoord._runtime.mutex import HAS_GIL
 from zkcoord._runtime.tasks import OneShotEvent
 
@@ -96,7 +96,7 @@ def is_checked():
 )
 def test_pauses_of_a_check(machine, new_loop, load, others_load, pauses):
     async def main():
-        busy_loops.give_way(asyncio.get_running_loop())
+        busy_loops.yield_gil_while_busy(asyncio.get_running_loop())
         await until(lambda: machine.checks >= 3)
 
     machine.load, machine.others_load = load, others_load
@@ -116,7 +116,7 @@ def test_tasks_pause_while_a_long_iteration_keeps_the_timer_from_running(machine
         for _ in range(tasks):
             machine.work()
             for _ in range(3):
-                busy_loops.give_way(asyncio.get_running_loop())
+                busy_loops.yield_gil_while_busy(asyncio.get_running_loop())
         return len(machine.pauses)
 
     machine.load = load
@@ -128,7 +128,7 @@ def test_tasks_pause_less_often_if_a_pause_costs_a_turn_at_the_gil(machine, monk
     async def batch():
         for _ in range(200):
             machine.work()
-            busy_loops.give_way(asyncio.get_running_loop())
+            busy_loops.yield_gil_while_busy(asyncio.get_running_loop())
         return 0.005 * len(machine.pauses) / machine.now()
 
     monkeypatch.setattr(busy_loops, "_PAUSE_S", 0.005)
@@ -151,7 +151,7 @@ print(until <= clock.now())
 
 @pytest.mark.parametrize(
     "wait",
-    [lambda: off_loop(int), lambda: OneShotEvent().wait_until(clock.now() + 1.0)],
+    [lambda: run_in_thread(int), lambda: OneShotEvent().wait_until(clock.now() + 1.0)],
     ids=["thread", "mail"],
 )
 def test_a_loop_gives_way_for_a_while_after_it_has_begun_to_wait(machine, monkeypatch, wait):
@@ -190,7 +190,7 @@ def test_a_loop_that_skips_its_sleeps_is_not_checked_all_through_them():
             return super().select(0)
 
     async def main():
-        busy_loops.give_way(loop, ["a lock"])
+        busy_loops.yield_gil_while_busy(loop, ["a lock"])
         await asyncio.sleep(600)
 
     selector = Selector()
@@ -203,7 +203,7 @@ def test_a_loop_that_skips_its_sleeps_is_not_checked_all_through_them():
 
 def test_the_checks_keep_no_closed_loop_alive():
     async def main():
-        busy_loops.give_way(asyncio.get_running_loop(), ["a lock"])
+        busy_loops.yield_gil_while_busy(asyncio.get_running_loop(), ["a lock"])
         return weakref.ref(asyncio.get_running_loop())
 
     loop = asyncio.run(main())

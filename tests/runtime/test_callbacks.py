@@ -6,14 +6,14 @@ import time
 import pytest
 
 from tests.support.waiting import wait_until
-from zkcoord._runtime.callbacks import Callbacks, Writer, wait_logged, write_later
+from zkcoord._runtime.callbacks import CallbackExecutor, RecordWriter, wait_logged, write_later
 
 WAIT_S = 10
 
 
 @pytest.fixture
 def callbacks():
-    callbacks = Callbacks("test")
+    callbacks = CallbackExecutor("test")
     yield callbacks
     callbacks.close()
     for thread in threading.enumerate():
@@ -22,7 +22,7 @@ def callbacks():
 
 
 def test_no_thread_is_started_before_it_is_needed():
-    idle = Callbacks("idle")
+    idle = CallbackExecutor("idle")
 
     assert [] == [t.name for t in threading.enumerate() if t.name.startswith("idle-callback")]
     idle.close()
@@ -52,7 +52,7 @@ def test_a_logging_handler_that_raises_does_not_end_the_only_thread(monkeypatch,
         raise error
 
     monkeypatch.setattr("zkcoord._runtime.callbacks.log.exception", fail)
-    one, done = Callbacks("one", 1), threading.Event()
+    one, done = CallbackExecutor("one", 1), threading.Event()
     one.run(fail)
     one.run(done.set)
 
@@ -110,7 +110,7 @@ def test_a_callback_waits_while_the_system_has_no_thread_left(callbacks, monkeyp
         with pytest.raises(RuntimeError):
             callbacks.run(done.set)
     assert callbacks.is_busy
-    assert callbacks.go_on()
+    assert callbacks.start_thread_if_needed()
 
     assert done.wait(WAIT_S)
 
@@ -118,7 +118,7 @@ def test_a_callback_waits_while_the_system_has_no_thread_left(callbacks, monkeyp
 def test_thread_whose_start_ctrl_c_has_interrupted_ends_too(monkeypatch):
     """It was not counted. After the close, it looked for work again and again without a pause."""
     monkeypatch.setattr("zkcoord._runtime.callbacks._IDLE_S", 0.0)
-    callbacks, threads, start = Callbacks("interrupted"), [], threading.Thread.start
+    callbacks, threads, start = CallbackExecutor("interrupted"), [], threading.Thread.start
 
     def interrupted(thread):
         start(thread)
@@ -161,7 +161,7 @@ def test_a_finalizer_on_a_thread_that_is_starting_may_run_a_callback(callbacks, 
 
 def test_close_lets_run_what_was_asked_for_and_ends_the_threads(monkeypatch):
     monkeypatch.setattr("zkcoord._runtime.callbacks._IDLE_S", threading.TIMEOUT_MAX / 2)
-    callbacks = Callbacks("closing")
+    callbacks = CallbackExecutor("closing")
     done = []
     for n in range(10):
         callbacks.run(lambda n=n: done.append(n))
@@ -178,7 +178,7 @@ def test_close_lets_run_what_was_asked_for_and_ends_the_threads(monkeypatch):
 def test_callbacks_after_close_run_on_a_thread_that_ends_at_once(monkeypatch):
     """Otherwise `on_lost` would not tell of a grant that is lost because its coordinator was closed just before."""
     monkeypatch.setattr("zkcoord._runtime.callbacks._IDLE_S", threading.TIMEOUT_MAX / 2)
-    callbacks, threads = Callbacks("closed"), []
+    callbacks, threads = CallbackExecutor("closed"), []
     callbacks.close()
     assert callbacks.run(lambda: threads.append(threading.current_thread()))
     wait_until(lambda: threads)
@@ -190,7 +190,7 @@ def test_callbacks_after_close_run_on_a_thread_that_ends_at_once(monkeypatch):
 @pytest.fixture
 def records(monkeypatch):
     """The executor for log records, new for this test."""
-    records = Writer("records")
+    records = RecordWriter("records")
     monkeypatch.setattr("zkcoord._runtime.callbacks._records", records)
     yield records
     records.close()

@@ -35,9 +35,9 @@ def test_time_that_is_nearly_up(queue: SimpleQueue[str]) -> None:
     late = 0
     for number in range(20_000):
         queue.put("mail")
-        assert "mail" == clock.get(queue, clock.now() + WAIT_S)
+        assert "mail" == clock.get_until(queue, clock.now() + WAIT_S)
         try:
-            clock.get(queue, clock.now() + (1e-9 if number % 100 else 5e-6))
+            clock.get_until(queue, clock.now() + (1e-9 if number % 100 else 5e-6))
         except Empty:
             late += 1
     assert late == 20_000
@@ -61,13 +61,13 @@ def test_the_main_thread_sleeps_for_a_moment_at_a_time() -> None:
     """A signal that comes just before the sleep is only seen when it ends."""
     for until in (None, clock.now() + 60.0):
         queue = Sleeps()
-        assert "mail" == clock.get(queue, until)
-        assert max(queue.seconds) <= clock.HEED_S
+        assert "mail" == clock.get_until(queue, until)
+        assert max(queue.seconds) <= clock.SIGNAL_POLL_S
 
 
 def test_other_threads_which_get_no_signals_sleep_on() -> None:
     queue = Sleeps()
-    assert "mail" == in_thread(clock.get, queue, clock.now() + 60.0).result(PATIENCE_S)
+    assert "mail" == in_thread(clock.get_until, queue, clock.now() + 60.0).result(PATIENCE_S)
     assert min(queue.seconds) > 50.0
 
 
@@ -78,7 +78,7 @@ def test_main_thread_whose_handler_takes_longer(queue: SimpleQueue[str]) -> None
     try:
         signal.setitimer(signal.ITIMER_REAL, SOON_S)
         with pytest.raises(Empty):
-            clock.get(queue, clock.now() + WAIT_S)
+            clock.get_until(queue, clock.now() + WAIT_S)
         assert handled == [signal.SIGALRM]
     finally:
         signal.signal(signal.SIGALRM, before)
@@ -93,7 +93,7 @@ def test_other_thread_that_goes_on_late(queue: SimpleQueue[str]) -> None:
     def wait() -> None:
         idents.put(threading.get_ident())
         with pytest.raises(Empty):
-            clock.get(queue, clock.now() + WAIT_S)
+            clock.get_until(queue, clock.now() + WAIT_S)
 
     before = signal.signal(signal.SIGALRM, lambda *_: None)
     interval_s = sys.getswitchinterval()

@@ -42,11 +42,11 @@ has_hooks = "zkcoord._runtime.fork_hooks" in sys.modules
 from zkcoord import recipes
 zkcoord.RedisLock, recipes.__name__
 import colorsys, wave
-names = {"colorsys", "wave", "zkcoord._lock.attempt", "zkcoord.recipes.barrier"}
+names = {"colorsys", "wave", "zkcoord._lock.acquire", "zkcoord.recipes.barrier"}
 print(has_hooks, sorted(names & sys.modules.keys()))
 """
     printed = run_script(program, PYTHON_LAZY_IMPORTS="all")
-    assert "True ['colorsys', 'zkcoord._lock.attempt']\n" == printed
+    assert "True ['colorsys', 'zkcoord._lock.acquire']\n" == printed
 
 
 def test_no_filter_is_installed_without_that_option(run_script):

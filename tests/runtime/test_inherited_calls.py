@@ -136,7 +136,7 @@ HOOKS_RUN = """
 from zkcoord._runtime import process
 under_lock("first")
 runs = []
-process.in_child(lambda: runs.append(1))
+process.on_fork_in_child(lambda: runs.append(1))
 report = lambda: say(len(runs), getattr(gevent.getcurrent(), "switch_out", None) is own)
 for own in None, lambda: None:
     if own:
@@ -273,7 +273,7 @@ def forks():
 
 def hold_and_fork():
     is_held.set()
-    while not any(waiter._place.ticket for _, waiter in renewer.waiters.all.values()):
+    while not any(waiter._place.sequence for _, waiter in renewer.waiters.by_id.values()):
         gevent.sleep(0.005)
     forks()
 
@@ -304,7 +304,7 @@ def test_child_can_exit_and_undoes_nothing_of_its_parent(run_on, store):
 #: The call goes on in the child, since its own thread has forked. That needs no gevent.
 OWN_CALL = """
 import os, signal, sys, threading, zkcoord
-from zkcoord._stores.leases.acquire import Acquire
+from zkcoord._stores.leases.acquire import LeaseAcquire
 
 def fork(*_):
     if pid := os.fork():
@@ -312,12 +312,12 @@ def fork(*_):
         grant.release()
 
 def pause(*arguments):
-    Acquire._pause = usual
+    LeaseAcquire._sleep_until_poll = usual
     signal.raise_signal(signal.SIGUSR1)
     return usual(*arguments)
 
 signal.signal(signal.SIGUSR1, fork)
-usual, Acquire._pause = Acquire._pause, pause
+usual, LeaseAcquire._sleep_until_poll = LeaseAcquire._sleep_until_poll, pause
 grant = zkcoord.RedisLock(ROOT, owner="holder").acquire()
 try:
     with zkcoord.RedisLock(ROOT, timeout=30):

@@ -7,24 +7,24 @@ from functools import partial
 
 import pytest
 
-from zkcoord._runtime.loops import LoopFinalizers, off_loop, tell
+from zkcoord._runtime.loops import LoopFinalizers, call_soon, run_in_thread
 
 
 def test_a_loop_is_told_from_another_thread_and_a_closed_one_is_not():
     async def main():
         loop = asyncio.get_running_loop()
         told = loop.create_future()
-        threading.Thread(target=tell, args=(loop, told.set_result, 7)).start()
+        threading.Thread(target=call_soon, args=(loop, told.set_result, 7)).start()
         return loop, await told
 
     loop, value = asyncio.run(main())
 
     assert 7 == value
-    assert not tell(loop, print, "never")
+    assert not call_soon(loop, print, "never")
 
 
 def test_what_blocks_runs_on_a_daemon_thread():
-    thread = asyncio.run(off_loop(threading.current_thread))
+    thread = asyncio.run(run_in_thread(threading.current_thread))
 
     assert thread.daemon
     assert thread is not threading.current_thread()
@@ -35,7 +35,7 @@ def test_an_error_off_the_loop_comes_out():
         raise KeyError("x")
 
     with pytest.raises(KeyError):
-        asyncio.run(off_loop(fail))
+        asyncio.run(run_in_thread(fail))
 
 
 @pytest.mark.timing
@@ -45,7 +45,7 @@ def test_a_cancelled_caller_does_not_wait_for_the_thread():
     async def main():
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0.01):
-                await off_loop(leave.wait)
+                await run_in_thread(leave.wait)
         leave.set()
 
     asyncio.run(main())

@@ -7,7 +7,7 @@ from threading import Event
 import pytest
 
 from zkcoord import AsyncZkLock, ConfigError
-from zkcoord._runtime.loops import off_loop
+from zkcoord._runtime.loops import run_in_thread
 from zkcoord._runtime.tasks import OneShotEvent
 from zkcoord.recipes import AsyncLeaderElection, AsyncRunOnce
 
@@ -16,7 +16,7 @@ async def slow_connect():
     """It is still running when it is awaited. One that has finished needs no task."""
     may_end = Event()
     try:
-        await off_loop(may_end.wait)
+        await run_in_thread(may_end.wait)
     finally:
         may_end.set()
 

@@ -10,8 +10,8 @@ import anyio
 import pytest
 
 from zkcoord import ConfigError
-from zkcoord._runtime import asyncio_names, blocks, private_names
-from zkcoord._runtime.tasks import apart
+from zkcoord._runtime import asyncio_names, cancellation, private_names
+from zkcoord._runtime.tasks import call_isolated
 
 
 @pytest.fixture(autouse=True)
@@ -53,7 +53,7 @@ def missing_after_a_cancellation(monkeypatch, caplog):
 
     async def main():
         with anyio.CancelScope() as scope:
-            await apart(work, scope)
+            await call_isolated(work, scope)
         asyncio_names.check_anyio()
         while asyncio_names._checks:
             await asyncio.sleep(0)
@@ -67,11 +67,11 @@ def missing_after_a_cancellation(monkeypatch, caplog):
 @pytest.mark.parametrize(
     ("where", "name", "value", "missing"),
     [
-        (blocks, "CLEANUP_S", 10.0, []),
+        (cancellation, "CLEANUP_S", 10.0, []),
         (asyncio, "TaskGroup", object, ["TaskGroup._tasks"]),
         (asyncio, "gather", lambda *_: None, ["gather()._children", "gather()._cancel_requested"]),
         (gc, "get_referents", lambda *_: [None], ["handled exception in get_referents()"]),
-        (asyncio_names, "ANYIO_SAYS", "other words", ["'other words' in its cancellations"]),
+        (asyncio_names, "ANYIO_CANCEL_MESSAGE", "other words", ["'other words' in its cancellations"]),
     ],
     ids=["none today", "TaskGroup", "gather", "gc", "anyio"],
 )

@@ -27,7 +27,7 @@ def test_a_task_group_that_fails_leaves_no_cancellation_behind():
 
 
 def test_a_signal_at_the_jump_of_the_readers_loop_runs_its_finally():
-    code = dis.Bytecode(reader.Reader._read_for)
+    code = dis.Bytecode(reader.OwnedSession._read_for)
     jumps = [one.offset for one in code if one.opname == "JUMP_BACKWARD"]
 
     assert jumps

@@ -128,10 +128,10 @@ def test_nor_does_a_worker_of_billiard(tmp_path, method, at_import, expected):
 def test_only_another_place_is_refused_and_no_other_spelling(monkeypatch, parents, own, is_same):
     monkeypatch.setattr(multiprocessing.current_process(), "_config", {})
     monkeypatch.setattr(multiprocessing.process, "parent_process", object)
-    spawned.tell(parents)
+    spawned.record_default_store(parents)
 
     try:
-        spawned.check(own)
+        spawned.check_same_default_store(own)
     except ConfigError:
         assert not is_same
     else:
@@ -143,7 +143,7 @@ def test_options_without_hosts_do_not_excuse_a_worker(monkeypatch):
     monkeypatch.setattr(configured, "current", configured.Configuration({}))
     monkeypatch.setattr(multiprocessing.current_process(), "_config", {})
     monkeypatch.setattr(multiprocessing.process, "parent_process", object)
-    spawned.tell("zk1")
+    spawned.record_default_store("zk1")
 
     configure(session_timeout=20)
     with pytest.raises(ConfigError, match="at module level"):
@@ -158,6 +158,6 @@ def test_a_missing_private_name_is_warned_of(monkeypatch, caplog):
     monkeypatch.setattr(private_names, "_warned", set())
     monkeypatch.delattr(multiprocessing.current_process(), "_config")
 
-    spawned.tell("zk1")
+    spawned.record_default_store("zk1")
 
     assert ["Process._config"] == [one.zkcoord_fields["missing"] for one in caplog.records]

@@ -21,10 +21,10 @@ from tests.support.waiting import wait_until
 from zkcoord import ConfigError
 from zkcoord.server import EmbeddedServer, journal
 from zkcoord.server import records as r
-from zkcoord.server.acl import OPEN_ACL, may
+from zkcoord.server.acl import OPEN_ACL, has_permission
 from zkcoord.server.codes import Code, Op, Perm
 from zkcoord.server.data_folder import load, write_snapshot
-from zkcoord.server.state import State, decode_snapshot, encode_snapshot
+from zkcoord.server.state import ServerState, decode_snapshot, encode_snapshot
 from zkcoord.server.transactions import CreateNode, Transaction
 from zkcoord.server.tree import DataTree
 from zkcoord.server.wire import encode, frame
@@ -60,7 +60,7 @@ def test_a_later_server_goes_on_with_znodes_sessions_and_numbers(tmp_path: Path)
 
 def test_nodes_of_a_session_that_a_backup_lacks_go(tmp_path: Path) -> None:
     """A real server writes snapshots while sessions come, and its log may be copied before that."""
-    state = State(DataTree(last_zxid=1))
+    state = ServerState(DataTree(last_zxid=1))
     state.tree.apply(Transaction(1, 7, 0, CreateNode("/e", b"", OPEN_ACL, 7, 1, Op.CREATE)))
     (tmp_path / "version-2").mkdir()
     write_snapshot(tmp_path / "version-2", state)
@@ -70,7 +70,7 @@ def test_nodes_of_a_session_that_a_backup_lacks_go(tmp_path: Path) -> None:
 
 
 def test_one_server_names_no_ensemble_though_its_data_come_from_one(tmp_path: Path) -> None:
-    state = State(DataTree(last_zxid=1))
+    state = ServerState(DataTree(last_zxid=1))
     config = state.tree.find("/zookeeper/config")
     assert config is not None
     config.data = b"server.1=zk1:2888:3888:participant\nserver.2=zk2:2888:3888:participant\nversion=0"
@@ -85,7 +85,7 @@ def test_the_log_gives_a_node_the_acl_that_a_snapshot_lacks() -> None:
     """A real server writes down all ACLs first, and then znodes, with those that have come meanwhile."""
     acl = (r.ACL(31, r.Id("digest", "one:x")),)
     creation = Transaction(1, 0, 0, CreateNode("/a", b"", acl, 0, 1, Op.CREATE))
-    state = State(DataTree())
+    state = ServerState(DataTree())
     state.replay(creation)
     snapshot = encode_snapshot(state)
     snapshot[24:32] = (9).to_bytes(8)  # the ACL's number, of which the node knows nothing
@@ -95,7 +95,7 @@ def test_the_log_gives_a_node_the_acl_that_a_snapshot_lacks() -> None:
     found = decode_snapshot(bytes(snapshot), 0)
     node = found.tree.find("/a")
     assert node is not None
-    assert not may(node.acl, Perm.READ, [r.Id("digest", "one:x")])
+    assert not has_permission(node.acl, Perm.READ, [r.Id("digest", "one:x")])
     found.replay(creation)
     assert acl == node.acl
 
@@ -335,7 +335,7 @@ def test_a_port_that_is_taken_while_the_data_are_read_leaves_nothing_behind(
 ) -> None:
     really_load = journal.Journal.load
 
-    def load_and_lose_the_port(self: journal.Journal, zxid: int) -> State:
+    def load_and_lose_the_port(self: journal.Journal, zxid: int) -> ServerState:
         other.listen()
         return really_load(self, zxid)
 

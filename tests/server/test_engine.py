@@ -10,7 +10,7 @@ from zkcoord.server import records as r
 from zkcoord.server.codes import Code, EventType, Op
 from zkcoord.server.replica import Replica
 from zkcoord.server.requests import Accepted, Close, Output, Record, Reply, Request
-from zkcoord.server.sessions import Connection, password_of
+from zkcoord.server.sessions import ServerConnection, password_of
 from zkcoord.server.transactions import Transaction
 
 START = 1_700_000_000.0
@@ -122,7 +122,7 @@ def test_transactions_build_the_same_tree_elsewhere(driver: Driver) -> None:
     for transaction in log[:2]:
         follower.apply(transaction)
     # A delayed follower answers with old data, and its watches fire when it catches up.
-    stale = follower.read(Op.GET_DATA, path_watch("/a", True), Connection(7, "127.0.0.1", 0))
+    stale = follower.read(Op.GET_DATA, path_watch("/a", True), ServerConnection(7, "127.0.0.1", 0))
     assert isinstance(stale, r.GetDataResponse)
     assert b"1" == stale.data
     events = [event for transaction in log[2:] for event in follower.apply(transaction)[1]]

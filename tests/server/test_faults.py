@@ -12,7 +12,7 @@ from zkcoord import ConfigError
 from zkcoord.server import Action, EmbeddedServer, Rule
 from zkcoord.server import records as r
 from zkcoord.server.codes import Code, Op
-from zkcoord.server.faults import FaultPlan, Seen, describe
+from zkcoord.server.faults import FaultPlan, RequestFacts, describe
 
 # --- rules -------------------------------------------------------------------------------------------------------
 
@@ -25,7 +25,7 @@ def plan_of(*rules: Rule, seed: int = 1) -> FaultPlan:
 
 def test_rule_matches_by_session_operation_and_path() -> None:
     rule = Rule(Action.DELAY, session=7, operation="create*", path="/locks/*")
-    seen = Seen(7, "create2", ("/locks/a",))
+    seen = RequestFacts(7, "create2", ("/locks/a",))
 
     assert rule.matches(seen)
     assert not rule.matches(seen._replace(session=8))
@@ -37,13 +37,13 @@ def test_rule_matches_by_session_operation_and_path() -> None:
 def test_multi_matches_by_any_of_its_paths() -> None:
     body = multi((Op.CREATE, create("/a")), (Op.DELETE, r.PathVersionRequest("/b", -1)))
 
-    assert Seen(1, "multi", ("/a", "/b")) == describe(1, Op.MULTI, body)
+    assert RequestFacts(1, "multi", ("/a", "/b")) == describe(1, Op.MULTI, body)
 
 
 def test_rule_skips_and_counts() -> None:
     rule = Rule(Action.CUT_BEFORE, skip=1, count=2)
     plan = plan_of(rule)
-    verdicts = [plan.decide(Seen(1, "ping", ())) is rule for _ in range(5)]
+    verdicts = [plan.decide(RequestFacts(1, "ping", ())) is rule for _ in range(5)]
 
     assert [False, True, True, False, False] == verdicts
     assert 2 == rule.hits
@@ -53,14 +53,14 @@ def test_first_rule_that_applies_decides() -> None:
     shield, cut = Rule(Action.PASS, operation="ping"), Rule(Action.CUT_BEFORE)
     plan = plan_of(shield, cut)
 
-    assert plan.decide(Seen(1, "ping", ())) is None
-    assert plan.decide(Seen(1, "exists", ("/",))) is cut
+    assert plan.decide(RequestFacts(1, "ping", ())) is None
+    assert plan.decide(RequestFacts(1, "exists", ("/",))) is cut
 
 
 def test_same_seed_gives_the_same_faults() -> None:
     def verdicts(seed: int) -> list[bool]:
         plan = plan_of(Rule(Action.CUT_BEFORE, probability=0.5), seed=seed)
-        return [plan.decide(Seen(1, "ping", ())) is not None for _ in range(50)]
+        return [plan.decide(RequestFacts(1, "ping", ())) is not None for _ in range(50)]
 
     assert verdicts(3) == verdicts(3) != verdicts(4)
 

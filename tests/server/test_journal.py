@@ -21,7 +21,7 @@ from zkcoord.server import records as r
 from zkcoord.server.acl import OPEN_ACL
 from zkcoord.server.codes import Code, Op
 from zkcoord.server.journal import Journal
-from zkcoord.server.state import State
+from zkcoord.server.state import ServerState
 from zkcoord.server.transactions import CreateNode, DeleteNode, Transaction
 from zkcoord.server.txn_log import FILE_HEADER, LogReader, encode_file_header
 
@@ -44,7 +44,7 @@ class Kept:
     def __init__(self, root: Path) -> None:
         self.journal = Journal(root, FRAME_BYTES)
         try:
-            self.state: State = self.journal.load()
+            self.state: ServerState = self.journal.load()
         except BaseException:
             self.journal.close()
             raise
@@ -64,7 +64,7 @@ class Kept:
         return {int(name[1:]) for name in self.state.tree.root.children if name != "zookeeper"}
 
     def _commit(self, transaction: Transaction) -> None:
-        assert self.journal.has_room(transaction.change)
+        assert self.journal.has_space(transaction.change)
         self.journal.append(transaction)
         self.state.tree.apply(transaction)
 
@@ -306,7 +306,7 @@ def test_full_disk_takes_only_what_gives_room_back(
     kept = Kept(tmp_path)
     disk.room = 0
     made = 0
-    while kept.journal.has_room(CreateNode("/n", b"", OPEN_ACL, 0, 0, Op.CREATE)):
+    while kept.journal.has_space(CreateNode("/n", b"", OPEN_ACL, 0, 0, Op.CREATE)):
         made = kept.create(bytes(1000))
         kept.journal.sync()
     assert "is full: creates and changes are refused" in caplog.text
@@ -317,7 +317,7 @@ def test_full_disk_takes_only_what_gives_room_back(
 
     kept = Kept(tmp_path)  # the reserved room is there after a restart, too
     assert {made} == kept.numbers()
-    assert not kept.journal.has_room(CreateNode("/n", b"", OPEN_ACL, 0, 0, Op.CREATE))
+    assert not kept.journal.has_space(CreateNode("/n", b"", OPEN_ACL, 0, 0, Op.CREATE))
     kept.delete(made)
     disk.room = 1 << 20
     kept.create()

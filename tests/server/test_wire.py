@@ -9,12 +9,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from zkcoord.server import records as r
-from zkcoord.server.acl import OPEN_ACL, digest_id, fix_acl, may
+from zkcoord.server.acl import OPEN_ACL, digest_id, fix_acl, has_permission
 from zkcoord.server.codes import OP_NAMES, Code, Op, OperationError
 from zkcoord.server.prepare import check_path
 from zkcoord.server.requests import BODIES, decode_connect, decode_request
 from zkcoord.server.sessions import SessionTracker, password_of
-from zkcoord.server.wire import MalformedError, Reader, decode, encode, wrap_int
+from zkcoord.server.wire import JuteReader, MalformedError, decode, encode, wrap_int
 
 RECORDS = [kind for _, kind in inspect.getmembers(r, inspect.isclass) if kind.__module__ == r.__name__]
 # What is beyond U+FFFF does not come back: Java writes it in a way that it cannot read itself.
@@ -49,10 +49,10 @@ def record_of(kind: Any) -> st.SearchStrategy[Any]:
 @given(draw=st.data())
 def test_every_record_comes_back_as_it_was(kind: Any, draw: st.DataObject) -> None:
     record = draw.draw(record_of(kind))
-    reader = Reader(bytes(encode(record)) + b"more")
+    reader = JuteReader(bytes(encode(record)) + b"more")
 
     assert record == decode(kind, reader)
-    assert b"more" == reader.data[reader.at :]
+    assert b"more" == reader.data[reader.offset :]
 
 
 def test_known_bytes() -> None:
@@ -65,16 +65,16 @@ def test_known_bytes() -> None:
 @pytest.mark.parametrize("length", [-2, -(2**31), 2**31 - 1, 5])
 def test_lengths_that_lie_are_malformed(length: int) -> None:
     with pytest.raises(MalformedError):
-        decode(r.PathRequest, Reader(struct.pack(">i", length) + b"/abc"))
+        decode(r.PathRequest, JuteReader(struct.pack(">i", length) + b"/abc"))
 
 
 def test_count_beyond_the_bytes_is_malformed_at_once() -> None:
     with pytest.raises(MalformedError, match="items"):
-        decode(r.TextsResponse, Reader(struct.pack(">i", 2**31 - 1) + bytes(100)))
+        decode(r.TextsResponse, JuteReader(struct.pack(">i", 2**31 - 1) + bytes(100)))
 
 
 def test_null_vector_reads_as_none_in_it() -> None:
-    assert r.TextsResponse(()) == decode(r.TextsResponse, Reader(struct.pack(">i", -1)))
+    assert r.TextsResponse(()) == decode(r.TextsResponse, JuteReader(struct.pack(">i", -1)))
 
 
 @pytest.mark.parametrize(("value", "wrapped"), [(2**31, -(2**31)), (-(2**31) - 1, 2**31 - 1), (5, 5)])
@@ -140,9 +140,9 @@ def test_digest_is_zookeepers() -> None:
 def test_one_permission_of_several_suffices() -> None:
     acl = (r.ACL(16, r.Id("digest", "x:y")),)
 
-    assert may(acl, 1 | 16, [r.Id("digest", "x:y")])
-    assert not may(acl, 1, [r.Id("digest", "x:y")])
-    assert may((), 1, [])
+    assert has_permission(acl, 1 | 16, [r.Id("digest", "x:y")])
+    assert not has_permission(acl, 1, [r.Id("digest", "x:y")])
+    assert has_permission((), 1, [])
 
 
 def test_open_acls_are_one_object() -> None:
@@ -171,10 +171,10 @@ def test_sessions_expire_in_ticks_and_touching_postpones() -> None:
     tracker = SessionTracker(1000, 1)
     tracker.open(1, 2000, 0)
     tracker.open(2, 2500, 0)
-    assert [(3000, [1, 2])] == tracker.by_due()
+    assert [(3000, [1, 2])] == tracker.ids_by_expiry()
     tracker.touch(1, 2000, 1500)
 
-    assert [2] == tracker.due(3999)
+    assert [2] == tracker.expired_ids(3999)
     assert (3000, 4000) == (tracker.next_due_ms(), tracker.sessions[1].due_ms)
     tracker.end(2)
     assert not tracker.touch(2, 2000, 0)

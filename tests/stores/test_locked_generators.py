@@ -8,7 +8,7 @@ from contextvars import copy_context
 import pytest
 
 from zkcoord import AsyncZkLock, ConfigError, GrantLostError, ZkLock, ZkReadWriteLock, locked
-from zkcoord._lock.generator_owner import advancing
+from zkcoord._lock.generator_owner import generators_by_runner
 
 pytestmark = pytest.mark.usefixtures("zk_default")
 
@@ -124,7 +124,7 @@ def test_nothing_else_on_the_thread_of_a_pool_gets_into_a_generators_lock(place,
     assert ([], None) == (on_one_thread(list, rows()), on_one_thread(update))
     assert [] == on_new_thread(list, first)
     assert (["row"], "updated") == (list(rows()), update())
-    assert {} == advancing
+    assert {} == generators_by_runner
 
 
 @on_any_store
@@ -301,4 +301,4 @@ def test_an_async_generator_lets_in_its_consumer_and_no_other_task(zk_run):
             assert ["updated"] == [row async for row in rows()]
 
     zk_run(main())
-    assert {} == advancing
+    assert {} == generators_by_runner

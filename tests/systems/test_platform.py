@@ -34,7 +34,7 @@ for module in pkgutil.walk_packages(zkcoord.__path__, "zkcoord."):
     if not module.name.endswith(("__main__", ".journal")):
         __import__(module.name)
 with zkcoord.server.EmbeddedServer() as server, zkcoord.Coordinator(server.hosts) as client:
-    with zkcoord.ZkLock("/held", client=client), zkcoord.cli.common.signals.Mailbox() as mailbox:
+    with zkcoord.ZkLock("/held", client=client), zkcoord.cli.common.signals.SignalWaiter() as mailbox:
         signal.raise_signal(signal.SIGINT)
         assert ([signal.SIGINT], []) == mailbox.wait(None)
         sys.exit(zkcoord.cli.app.run(["locks", "--hosts", server.hosts]))
@@ -57,7 +57,7 @@ def test_without_posix_every_module_loads_and_a_lock_is_listed():
 
 
 def test_a_mutex_need_not_know_of_forks_until_there_is_one():
-    unlock = _platform.unlocker(object())
+    unlock = _platform.fork_unlocker(object())
 
     with pytest.raises(AttributeError):
         unlock()

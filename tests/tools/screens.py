@@ -20,7 +20,7 @@ from rich.console import Console
 from rich.text import Text
 
 from zkcoord.cli.app import run
-from zkcoord.cli.common.liveness import Connection
+from zkcoord.cli.common.liveness import ClientConnection
 from zkcoord.server import EmbeddedServer
 
 IMAGES = Path(__file__).resolve().parents[2] / "docs" / "images"
@@ -102,7 +102,7 @@ def stage() -> Iterator[str]:
             client.close()
 
 
-def heard_a_second_ago(told: list[Connection], own: int) -> list[Connection]:
+def heard_a_second_ago(told: list[ClientConnection], own: int) -> list[ClientConnection]:
     """Stand in for what depends on the moment."""
     return [replace(one, silent_s=1.0) for one in told if one.session != own]
 

@@ -10,7 +10,7 @@ from math import ceil, log2
 from typing import Any
 from urllib.parse import quote
 
-from zkcoord._celery.options import due_in, from_now, moment_of
+from zkcoord._celery.options import as_datetime, seconds_from_now, seconds_until_due
 
 #: The kinds of a plain call, and of a task that has run before.
 NOW = "now"
@@ -41,21 +41,21 @@ def kind_of(call: Mapping[str, Any], usual_route: Mapping[str, Any]) -> str:
         if not is_usual:
             parts.append(f"{name}={value}")
     if call.get("expires") is not None:
-        parts.append(f"expires={_rough(max(from_now(call['expires']), 1))}")
+        parts.append(f"expires={_rough(max(seconds_from_now(call['expires']), 1))}")
     return ",".join([*parts, _when(call)])
 
 
-def serves(held: str | None, wanted: str) -> bool:
+def can_replace(held: str | None, wanted: str) -> bool:
     """A retry serves each call that has no fixed time. So does a place without a kind: a run's, or one of 2.2.0."""
     return "eta=" not in wanted if held in (None, RETRY) else held == wanted
 
 
 def _when(call: Mapping[str, Any]) -> str:
-    if not (due_s := due_in(call)):
+    if not (due_s := seconds_until_due(call)):
         return NOW
     if call.get("countdown"):
         return f"countdown={_rough(max(due_s, _SOON_S))}"
-    return f"eta={moment_of(call['eta']).timestamp() // 60:.0f}"  # by the minute, since it may be now plus a delay
+    return f"eta={as_datetime(call['eta']).timestamp() // 60:.0f}"  # by the minute, since it may be now plus a delay
 
 
 def _rough(seconds: float) -> int:

@@ -34,13 +34,15 @@ _INSTEAD = {
 }
 
 
-def kind_of(name: str) -> str | None:
+def lock_kind_of(name: str) -> str | None:
     """Return the kind of lock that a znode is a member of; None if it is unknown, or its number has overflowed."""
     member = parse(name)
     return _KINDS[member.marker] if member and member.sequence >= 0 else None
 
 
-def other_kind(path: str, kind: str, children: Iterable[str] = (), holder: str = "") -> QueueConflictError:
+def wrong_kind_error(
+    path: str, kind: str, children: Iterable[str] = (), holder: str = ""
+) -> QueueConflictError:
     """Return the error for a path that is a lock of this `kind`. `holder` is a process that is known to hold it."""
     error = QueueConflictError(path, tuple(children) or (kind,))
     error.__notes__ = [
@@ -50,12 +52,12 @@ def other_kind(path: str, kind: str, children: Iterable[str] = (), holder: str =
     return error
 
 
-def foreign_children(path: str, children: tuple[str, ...]) -> QueueConflictError:
+def foreign_children_error(path: str, children: tuple[str, ...]) -> QueueConflictError:
     """Return the error for znodes that cannot share a queue with this lock. It names only those of no known kind."""
-    kinds = sorted(set(filter(None, map(kind_of, children))))
-    unknown = tuple(name for name in children if not kind_of(name))
+    kinds = sorted(set(filter(None, map(lock_kind_of, children))))
+    unknown = tuple(name for name in children if not lock_kind_of(name))
     if len(kinds) == 1 and not unknown:
-        return other_kind(path, kinds[0], children)
+        return wrong_kind_error(path, kinds[0], children)
     error = QueueConflictError(path, unknown)
     error.children = children
     if kinds:

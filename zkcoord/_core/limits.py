@@ -26,7 +26,7 @@ class SeenLimits:
     def __init__(self) -> None:
         self._limits: OrderedDict[Hashable, int] = OrderedDict()
 
-    def note(self, key: Hashable, limit: int) -> None:
+    def remember(self, key: Hashable, limit: int) -> None:
         """Remember a limit. The limit that was seen longest ago makes room for it, if necessary."""
         self._limits[key] = limit
         with suppress(KeyError):  # Another thread has just removed the entry.
@@ -61,7 +61,7 @@ def decode_limit(data: bytes) -> int | None:
     return limit if is_limit else 0
 
 
-def bad_limit(directory: str, rule: Rule, recorded: int | None) -> ZkCoordError:
+def bad_limit_error(directory: str, rule: Rule, recorded: int | None) -> ZkCoordError:
     """Return the error for a semaphore's recorded limit that does not suit the rule; see `BadLimit`."""
     if recorded == 0:
         return ConfigError(
@@ -80,6 +80,6 @@ def bad_limit(directory: str, rule: Rule, recorded: int | None) -> ZkCoordError:
     return ConfigError(f"permits={rule.weight} can never be granted by {directory}, which has {recorded}")
 
 
-def is_missing_limit(error: ConfigError) -> bool:
-    """Return whether this is the error of `bad_limit` for a semaphore without a recorded limit."""
+def is_missing_limit_error(error: ConfigError) -> bool:
+    """Return whether this is the error of `bad_limit_error` for a semaphore without a recorded limit."""
     return str(error).startswith(_MISSING)

@@ -19,7 +19,7 @@ class Message:
 
 
 @dataclass(eq=False, repr=False)
-class Node(Message):
+class MemberNode(Message):
     """
     A member that this acquire has created.
 
@@ -53,7 +53,7 @@ class Start(Message):
 
 
 @dataclass(eq=False, repr=False)
-class Up(Message):
+class Connected(Message):
     """Connected, or connected again. Answers to earlier requests will not come."""
 
     session: int
@@ -64,7 +64,7 @@ class Created(Message):
     """The create of `prefix` succeeded. There is one node for each place, in their order."""
 
     prefix: str
-    nodes: tuple[Node, ...]
+    nodes: tuple[MemberNode, ...]
 
 
 @dataclass(eq=False, repr=False)
@@ -79,7 +79,7 @@ class ParentsMade(Message):
 
 
 @dataclass(eq=False, repr=False)
-class Listed(Message):
+class ChildrenListed(Message):
     """
     The children of a place. `children` is None if the directory does not exist.
 
@@ -89,7 +89,7 @@ class Listed(Message):
     """
 
     prefix: str
-    place: int
+    queue_index: int
     children: Sequence[str] | None
     limit: int | None = None
     is_watched: bool = False
@@ -97,56 +97,56 @@ class Listed(Message):
 
 
 @dataclass(eq=False, repr=False)
-class Found(Message):
+class OwnStatRead(Message):
     """The stat of the acquire's own member. `node` is None if it does not exist."""
 
-    place: int
+    queue_index: int
     name: str
-    node: Node | None
+    node: MemberNode | None
 
 
 @dataclass(eq=False, repr=False)
-class Watched(Message):
+class WatchReply(Message):
     """
     The answer to Watch. If `exists` is False, the member is gone and there is no watch.
 
-    `limit` is the semaphore's limit at that moment, as in Listed. For `is_silent`, see `relay.py`.
+    `limit` is the semaphore's limit at that moment, as in Listed. For `will_not_notify`, see `semaphore_watches.py`.
     """
 
-    place: int
+    queue_index: int
     name: str
     exists: bool
     limit: int | None = None
-    is_silent: bool = False
+    will_not_notify: bool = False
 
 
 @dataclass(eq=False, repr=False)
-class Fired(Message):
+class WatchFired(Message):
     """A watch has fired. `was_held` is set if the deleted member is known to have been a holder."""
 
-    place: int
+    queue_index: int
     name: str
     is_deleted: bool
     was_held: bool = False
 
 
-class Changed(Message):
+class ChildrenChanged(Message):
     """The watch on a semaphore's children has fired."""
 
 
-class Reminded(Message):
+class PermitsAvailable(Message):
     """The member of the last Remind seems to have its permits."""
 
 
 @dataclass(eq=False, repr=False)
-class OwnGone(Message):
+class OwnMemberGone(Message):
     """The acquire's own member does not exist any more."""
 
     name: str
 
 
 @dataclass(eq=False, repr=False)
-class Confirmed(Message):
+class DeadlineConfirmed(Message):
     """The session's lease has enough time left for a grant."""
 
     prefix: str
@@ -162,9 +162,9 @@ class Withdrawn(Message):
 
 @dataclass(eq=False, repr=False)
 class Stop(Message):
-    """End without a grant. The outcome has the same `why`: one of the following classes, or an `AlreadyHeldError`."""
+    """End without a grant. The outcome has the same `cause`: one of the following classes, or an `AlreadyHeldError`."""
 
-    why: object
+    cause: object
 
 
 class TimedOut(Message):
@@ -196,18 +196,18 @@ class Refused(Message):
 
 Event = (
     Start
-    | Up
+    | Connected
     | Created
     | ParentMissing
     | ParentsMade
-    | Listed
-    | Found
-    | Watched
-    | Fired
-    | Changed
-    | Reminded
-    | OwnGone
-    | Confirmed
+    | ChildrenListed
+    | OwnStatRead
+    | WatchReply
+    | WatchFired
+    | ChildrenChanged
+    | PermitsAvailable
+    | OwnMemberGone
+    | DeadlineConfirmed
     | Withdrawn
     | Stop
 )
@@ -220,33 +220,33 @@ class Create(Message):
     """
     Create a member in each place, all at once. Report Created or ParentMissing.
 
-    A member's name is `prefix` and a number from the server. If `number` is given, it is used instead. `others` are the
-    prefixes in the other places.
+    A member's name is `prefix` and a number from the server. If `number` is given, it is used instead. `other_prefixes`
+    are the prefixes in the other places.
     """
 
     prefix: str
     number: str = ""
-    others: tuple[str, ...] = ()
+    other_prefixes: tuple[str, ...] = ()
 
 
 class MakeParents(Message):
     """Create the missing directories. Report ParentsMade."""
 
 
-class CatchUp(Message):
+class SyncWithLeader(Message):
     """Have the next read show everything that is committed by now. Nothing to report."""
 
 
 @dataclass(eq=False, repr=False)
-class List(Message):
+class ListChildren(Message):
     """Read the children of a place. Report Listed."""
 
     prefix: str
-    place: int
+    queue_index: int
 
 
 @dataclass(eq=False, repr=False)
-class Look(Message):
+class ListAgain(Message):
     """
     Read a semaphore's children again. Report Listed and, with `is_watched`, Changed at their next change.
 
@@ -258,7 +258,7 @@ class Look(Message):
 
 
 @dataclass(eq=False, repr=False)
-class Remind(Message):
+class TrackStalledWaiter(Message):
     """Report Reminded soon after this member of a semaphore fits into the limit. Replaces an earlier Remind."""
 
     name: str
@@ -266,24 +266,24 @@ class Remind(Message):
 
 
 @dataclass(eq=False, repr=False)
-class Tell(Message):
+class NotifySuccessor(Message):
     """Write the own member of a semaphore, to wake those who watch it. Nothing to report."""
 
     name: str
 
 
 @dataclass(eq=False, repr=False)
-class Knock(Message):
+class TriggerWatches(Message):
     """Fire the watches on a place's children, and leave the children as they are. Nothing to report."""
 
-    place: int
+    queue_index: int
 
 
 @dataclass(eq=False, repr=False)
-class Find(Message):
+class ReadOwnStat(Message):
     """Read the stat of the acquire's own member. Report Found."""
 
-    place: int
+    queue_index: int
     name: str
 
 
@@ -295,7 +295,7 @@ class Watch(Message):
     An empty name stands for the directory, whose data hold a semaphore's limit.
     """
 
-    place: int
+    queue_index: int
     name: str
 
 
@@ -303,7 +303,7 @@ class Watch(Message):
 class Unwatch(Message):
     """Remove a watch that has not fired."""
 
-    place: int
+    queue_index: int
     name: str
 
 
@@ -312,12 +312,12 @@ class RecordLimit(Message):
     """Record a semaphore's limit in its directory, unless it has one; then list again. Report Listed."""
 
     prefix: str
-    place: int
+    queue_index: int
     limit: int
 
 
 @dataclass(eq=False, repr=False)
-class Confirm(Message):
+class ConfirmDeadline(Message):
     """Wait until the session's lease has enough time left for a grant. Report Confirmed."""
 
     prefix: str
@@ -327,9 +327,9 @@ class Confirm(Message):
 class Abandon(Message):
     """Delete `node`. If it is None, the create's outcome is unknown: delete any member that begins with `prefix`."""
 
-    place: int
+    queue_index: int
     prefix: str
-    node: Node | None
+    node: MemberNode | None
 
 
 @dataclass(eq=False, repr=False)
@@ -337,8 +337,8 @@ class Withdraw(Message):
     """Delete the own members, but only if all the `blockers` in a place still exist; atomically. Report Withdrawn."""
 
     prefix: str
-    nodes: tuple[Node, ...]
-    place: int
+    nodes: tuple[MemberNode, ...]
+    queue_index: int
     blockers: tuple[str, ...]
 
 
@@ -352,17 +352,17 @@ class Finish(Message):
 type Command = (
     Create
     | MakeParents
-    | CatchUp
-    | List
-    | Look
-    | Remind
-    | Tell
-    | Knock
-    | Find
+    | SyncWithLeader
+    | ListChildren
+    | ListAgain
+    | TrackStalledWaiter
+    | NotifySuccessor
+    | TriggerWatches
+    | ReadOwnStat
     | Watch
     | Unwatch
     | RecordLimit
-    | Confirm
+    | ConfirmDeadline
     | Abandon
     | Withdraw
     | Finish
@@ -372,10 +372,10 @@ type Command = (
 
 
 @dataclass(eq=False, repr=False)
-class Won(Message):
+class Acquired(Message):
     """Granted. `nodes` are in the order of the places; `first_position` is how many were ahead at first."""
 
-    nodes: tuple[Node, ...]
+    nodes: tuple[MemberNode, ...]
     first_position: int
     token: int | None = None
 
@@ -393,7 +393,7 @@ class Conflicted(Message):
 
 
 @dataclass(eq=False, repr=False)
-class Exhausted(Message):
+class SequenceExhausted(Message):
     """The directory's sequence numbers are nearly used up."""
 
     directory: str
@@ -404,7 +404,7 @@ class Exhausted(Message):
 class Stopped(Message):
     """Ended by Stop. `position` is how many members were ahead at the last list; None if there was none."""
 
-    why: object
+    cause: object
     position: int | None
 
 
@@ -424,5 +424,5 @@ class PairedNodeGone(Message):
     """The paired node was deleted, or its session has ended; see `zookeeper.rules.contender`."""
 
 
-type Failure = Busy | Conflicted | Exhausted | Stopped | BadLimit | PairedNodeGone
-type Outcome = Won | Failure
+type Failure = Busy | Conflicted | SequenceExhausted | Stopped | BadLimit | PairedNodeGone
+type Outcome = Acquired | Failure

@@ -6,14 +6,14 @@ from collections import deque
 STALL_S = 0.1
 
 
-class Stalls:
-    """The latest stalls of one thread, which alone calls `runs`. The caller passes in all times."""
+class StallTracker:
+    """The latest stalls of one thread, which alone calls `record_run`. The caller passes in all times."""
 
     def __init__(self) -> None:
         self._due = float("inf")
         self._past: deque[tuple[float, float]] = deque(maxlen=128)  # begin and end
 
-    def runs(self, moment: float, again: float) -> None:
+    def record_run(self, moment: float, again: float) -> None:
         """Note that the thread runs now, and will call this again by `again` unless it is stalled."""
         if moment - self._due >= STALL_S:
             self._past.append((self._due, moment))

@@ -31,13 +31,13 @@ class Driver(ABC):
     has_znodes: bool = False
 
     @abstractmethod
-    def takes(self, client: object) -> bool:
+    def accepts(self, client: object) -> bool:
         """Return whether a ``client=`` is meant for this store, by its scheme or type. It may still be unusable."""
 
     def check_exists(self, client: object) -> None:  # noqa: B027 - most stores have nothing to check
         """For commands that only look: raise `ConfigError` if connecting would create an empty store."""
 
-    def doubt(self, client: object) -> str:
+    def wrong_store_warning(self, client: object) -> str:
         """For commands that have found nothing: return why the client may lead to the wrong place, or ""."""
         return ""
 
@@ -45,7 +45,7 @@ class Driver(ABC):
         return f"<driver {self.name}>"
 
 
-def comes_from(client: object, *packages: str) -> bool:
+def is_from_package(client: object, *packages: str) -> bool:
     """Return whether the class of a client, or one of its bases, is from one of these packages. Imports nothing."""
     cls: type = client.__class__  # which sees through tracing proxies
     return _is_from(cls, packages)

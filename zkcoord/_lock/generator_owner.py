@@ -29,11 +29,11 @@ from contextvars import ContextVar
 from types import FrameType
 from typing import Any
 
-from zkcoord._lock.identity import Owner, new_key
+from zkcoord._lock.identity import Owner, new_owner_key
 from zkcoord._runtime.private_names import missing_error
 
 #: Maps each thread or task to the generators whose locks it may re-enter now, the innermost last. It is usually empty.
-advancing: dict[str, list[GeneratorOwner]] = {}
+generators_by_runner: dict[str, list[GeneratorOwner]] = {}
 
 #: The plain generators whose last value was taken in this context, the newest first. Some may have gone on since.
 consumed: ContextVar[tuple[GeneratorOwner, ...]] = ContextVar("zkcoord_consumed", default=())
@@ -49,7 +49,7 @@ class GeneratorOwner:
     """
 
     def __init__(self) -> None:
-        self.key = new_key()
+        self.key = new_owner_key()
         self.is_acquiring = True
         self.is_suspended = False
         self._runner = ""
@@ -60,7 +60,7 @@ class GeneratorOwner:
         self.leave()
         self._runner = runner.key
         self.is_suspended = False
-        advancing.setdefault(runner.key, []).append(self)
+        generators_by_runner.setdefault(runner.key, []).append(self)
 
     def suspend(self) -> None:
         """Note that a plain generator has given a value to the calling code."""
@@ -76,11 +76,11 @@ class GeneratorOwner:
     def leave(self) -> None:
         """Undo `join`. Safe to call twice."""
         self.is_suspended = False
-        generators = advancing.get(self._runner, [])
+        generators = generators_by_runner.get(self._runner, [])
         if self in generators:
             generators.remove(self)
             if not generators:
-                advancing.pop(self._runner, None)
+                generators_by_runner.pop(self._runner, None)
 
 
 def current_work_item() -> object:
@@ -104,7 +104,7 @@ def current_work_item() -> object:
 
 def generators_of(runner: Owner) -> list[GeneratorOwner]:
     """Return the generators whose locks the calling thread or task may re-enter, the innermost first."""
-    stepping = advancing.get(runner.key, [])[::-1]
+    stepping = generators_by_runner.get(runner.key, [])[::-1]
     return stepping + [generator for generator in consumed.get() if generator.is_consumed_by(runner)]
 
 

@@ -4,7 +4,7 @@
 from contextlib import suppress
 from typing import Any
 
-from zkcoord._lock.outer_runs import deadlock, locks_held_for_us, outer_locks, would_wait_for_run
+from zkcoord._lock.outer_runs import held_by_run_error, locks_held_for_us, outer_locks, would_wait_for_run
 from zkcoord._lock.spec import Spec
 from zkcoord._runtime.log import get_logger
 from zkcoord.errors import ZkCoordError
@@ -21,21 +21,21 @@ _MAY_DEADLOCK = (
 )
 
 
-def check_nested(lock: Any, spec: Spec, limit_s: float | None) -> None:
+def check_not_held_by_run(lock: Any, spec: Spec, limit_s: float | None) -> None:
     """
     Raise `AlreadyHeldError` if it would. This asks the store only if a surrounding `run` holds the same path.
 
     Another POSIX session only gets a warning, since a daemon cannot be told from a command under ``su -c``.
     """
-    if limit_s == 0 or not any(name.endswith(path) for name in outer_locks() for path, _ in spec.places):
+    if limit_s == 0 or not any(name.endswith(path) for name in outer_locks() for path, _ in spec.queues):
         return
     if locks_held_for_us():
         if _would_wait(lock, spec, limit_s):
-            raise deadlock(spec.title, limit_s)
+            raise held_by_run_error(spec.display_path, limit_s)
     elif limit_s is None:
         with suppress(ZkCoordError):  # The acquire itself outlasts an outage.
             if _would_wait(lock, spec, limit_s):
-                log.warning("acquire.behind_run", path=spec.title, hint=_MAY_DEADLOCK)
+                log.warning("acquire.behind_run", path=spec.display_path, hint=_MAY_DEADLOCK)
 
 
 def _would_wait(lock: Any, spec: Spec, limit_s: float | None) -> bool:

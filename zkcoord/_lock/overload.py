@@ -15,7 +15,7 @@ _WARN_EVERY_S = 60.0
 _warns_from: WeakKeyDictionary[object, float] = WeakKeyDictionary()
 
 
-def blame_process[E: ZkCoordError](error: E, path: str, waited_s: float, client: object) -> E:
+def explain_overload[E: ZkCoordError](error: E, path: str, waited_s: float, client: object) -> E:
     """Return `error` with a text that names the process as the cause. Warn, too: retries hide errors."""
     cause = "the server answers, but this process was too busy"
     advice = (

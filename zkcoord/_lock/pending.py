@@ -1,10 +1,10 @@
 """The acquires of a lock object that still wait. Classes, not branches: type checkers must see who has `cancel`."""
 
 from zkcoord._core.messages import Cancelled, Stop
-from zkcoord._lock.attempt import Attempt
+from zkcoord._lock.acquire import BaseAcquire
 
 
-class Pending(set[Attempt]):
+class Pending(set[BaseAcquire]):
     """The pending acquires of a lock object, and the last `cancel` of it."""
 
     last_cancel: object = None

@@ -14,7 +14,7 @@ from functools import cache
 from zkcoord._runtime.private_names import warn_missing
 
 #: Part of the message of each cancellation by anyio.
-ANYIO_SAYS = "cancel scope"
+ANYIO_CANCEL_MESSAGE = "cancel scope"
 
 _SPARING = "spare the cleanup of a cancelled block"
 _ENDING = "cancel the tasks within a block again"
@@ -62,8 +62,10 @@ async def _cancel_with_anyio() -> None:
         try:
             await asyncio.Event().wait()
         except asyncio.CancelledError as error:
-            if error.args and ANYIO_SAYS not in str(error):  # the end of the loop cancels without a message
-                warn_missing("anyio", f"{ANYIO_SAYS!r} in its cancellations", _SPARING)
+            if error.args and ANYIO_CANCEL_MESSAGE not in str(
+                error
+            ):  # the end of the loop cancels without a message
+                warn_missing("anyio", f"{ANYIO_CANCEL_MESSAGE!r} in its cancellations", _SPARING)
             raise
 
 

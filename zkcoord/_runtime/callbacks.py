@@ -22,12 +22,12 @@ _IDLE_S = 5.0
 _MOST_RECORDS = 10_000
 
 
-class Callbacks:
+class CallbackExecutor:
     """An executor that starts a new thread if all others are busy, up to `most`, which may change. Thread-safe."""
 
     def __init__(self, name: str, most: int = 100) -> None:
         self._name = name
-        self.most = most
+        self.max_threads = most
         self._queue: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
         self._lock = BriefMutex()
         self._names = count(1)
@@ -42,27 +42,27 @@ class Callbacks:
         Returns False if no thread will run it, because there is none and the process is exiting.
 
         Raises:
-            RuntimeError: the system has no thread left. `go_on` runs the callback later.
+            RuntimeError: the system has no thread left. `start_thread_if_needed` runs the callback later.
         """
         with self._lock:
             self._under_way += 1
             self._queue.put(callback)
-        return self.go_on()
+        return self.start_thread_if_needed()
 
-    def go_on(self) -> bool:
+    def start_thread_if_needed(self) -> bool:
         """Start a thread if callbacks wait for one. Returns and raises as `run`."""
         is_counted = False
         is_started = False
         try:
             with self._lock:
-                if self._threads >= min(self._under_way, self.most):
+                if self._threads >= min(self._under_way, self.max_threads):
                     return self._threads > 0
                 self._threads += 1  # |
                 is_counted = True  # |
             # Release the lock first: `start` waits for the new thread, on which a finalizer may call `run`.
             name = f"{self._name}-callback-{next(self._names)}"
             is_started = process.start(
-                threading.Thread(target=signals.restarting, args=(self._work,), name=name, daemon=True)
+                threading.Thread(target=signals.run_restarting, args=(self._work,), name=name, daemon=True)
             )
         finally:
             if is_counted and not is_started:
@@ -79,7 +79,7 @@ class Callbacks:
         return self._under_way > 0
 
     @property
-    def waiting(self) -> int:
+    def queued_count(self) -> int:
         """How many callbacks have not started yet."""
         return self._queue.qsize()
 
@@ -93,7 +93,7 @@ class Callbacks:
     def _work(self) -> None:
         while True:
             try:
-                callback = clock.get(self._queue, clock.now() + (0.0 if self._is_closed else _IDLE_S))
+                callback = clock.get_until(self._queue, clock.now() + (0.0 if self._is_closed else _IDLE_S))
             except queue.Empty:
                 callback = None
             if callback is None:  # idle for too long, or woken by `close`
@@ -108,7 +108,7 @@ class Callbacks:
             except (
                 BaseException
             ) as error:  # also SystemExit: if this thread ended, later callbacks might never run
-                if not signals.hand_over(error):
+                if not signals.forward_to_main_greenlet(error):
                     with suppress(BaseException):  # from a logging handler
                         log.exception("callback.failed", callback=repr(callback))
             del callback  # do not keep its objects alive while this thread waits
@@ -116,12 +116,14 @@ class Callbacks:
                 self._under_way -= 1
 
 
-class Writer(Callbacks):
+class RecordWriter(CallbackExecutor):
     """Writes records in order on one thread, for callers that must not wait. It lasts as long as the process."""
 
     def __init__(self, name: str) -> None:
         super().__init__(name, 1)
-        process.in_child(partial(Callbacks.__init__, self, name, 1))  # its thread is the parent's
+        process.on_fork_in_child(
+            partial(CallbackExecutor.__init__, self, name, 1)
+        )  # its thread is the parent's
 
     def write(self, write: Callable[[], object]) -> None:
         """Queue a record, unless too many wait."""
@@ -136,7 +138,7 @@ class Writer(Callbacks):
         written: queue.SimpleQueue[None] = queue.SimpleQueue()
         with suppress(queue.Empty, RuntimeError):  # RuntimeError: see `write`
             if self.is_busy and self.run(partial(written.put, None)):
-                clock.get(written, clock.now() + timeout_s)
+                clock.get_until(written, clock.now() + timeout_s)
 
 
 def log_later(log: EventLog, event: str, level: int = logging.WARNING, **fields: Any) -> None:
@@ -155,4 +157,4 @@ def wait_logged(timeout_s: float) -> None:
     _records.wait(timeout_s)
 
 
-_records = Writer("zkcoord-log")
+_records = RecordWriter("zkcoord-log")

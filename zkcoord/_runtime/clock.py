@@ -21,7 +21,7 @@ from zkcoord._runtime import green, greenlets
 
 #: Longest sleep of the main thread, in seconds. Python handles signals only when that thread runs, so a Ctrl-C just
 #: before it falls asleep would go unnoticed until it wakes up.
-HEED_S = 1.0
+SIGNAL_POLL_S = 1.0
 
 now: Callable[[], float] = steady_clock()
 
@@ -65,14 +65,14 @@ def other_threads_cpu_s() -> float:
 
 def sleep(seconds: float) -> None:
     """Let the calling thread sleep."""
-    if green.is_on():
+    if green.threads_are_greenlets():
         greenlets.call(time.sleep, seconds)
     elif isinstance(time.sleep, BuiltinFunctionType):
         time.sleep(seconds)
     else:  # A test has replaced `time.sleep`. With a mock, zkcoord's threads would spin or die.
         # A detector of blocking calls would raise in the wait of a `threading.Event`, too.
         with suppress(Empty):
-            get(SimpleQueue(), now() + seconds)
+            get_until(SimpleQueue(), now() + seconds)
 
 
 def deadline_in(limit_s: float | None) -> float:
@@ -80,17 +80,17 @@ def deadline_in(limit_s: float | None) -> float:
     return float("inf") if limit_s is None else now() + limit_s
 
 
-def get[T](queue: SimpleQueue[T], until: float | None) -> T:
+def get_until[T](queue: SimpleQueue[T], until: float | None) -> T:
     """
     Return the next item of the queue. If several threads wait for one queue, some may wait longer than `until`.
 
     Raises:
         queue.Empty: there was no item until then; None = wait forever.
     """
-    if green.is_followed and not greenlets.is_in_call():
-        return greenlets.call(lambda: get(queue, until))
+    if green.has_adopted_patches and not greenlets.is_in_call():
+        return greenlets.call(lambda: get_until(queue, until))
     is_main = threading.get_ident() == threading.main_thread().ident
-    longest_s = HEED_S if is_main else threading.TIMEOUT_MAX
+    longest_s = SIGNAL_POLL_S if is_main else threading.TIMEOUT_MAX
     while True:
         try:
             return queue.get_nowait()

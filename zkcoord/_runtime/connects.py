@@ -30,7 +30,7 @@ _paused_until: float | None = None
 
 
 @contextmanager
-def under_way() -> Iterator[None]:
+def in_progress() -> Iterator[None]:
     """Make the exit wait for the connect in the body. Can be nested."""
     thread = threading.get_ident()
     if thread in _began:

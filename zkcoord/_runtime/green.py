@@ -2,7 +2,7 @@
 gevent, which may patch the standard library after zkcoord was imported, as under ``gunicorn -k gevent --preload``.
 
 zkcoord's modules then still have the names that they imported before: a wait for such a queue would stop all greenlets,
-and all greenlets would be one owner. `follow` updates these names. It changes no module but zkcoord's own.
+and all greenlets would be one owner. `adopt_patches` updates these names. It changes no module but zkcoord's own.
 """
 
 import sys
@@ -11,15 +11,15 @@ from collections.abc import Callable
 from zkcoord.errors import ConfigError
 
 #: The patched names that zkcoord's modules may import with ``from``.
-NAMES = (("queue", "SimpleQueue"), ("threading", "get_ident"))
+PATCHED_NAMES = (("queue", "SimpleQueue"), ("threading", "get_ident"))
 
-#: `follow` runs them, for what else a module has derived from the standard library.
+#: `adopt_patches` runs them, for what else a module has derived from the standard library.
 hooks: list[Callable[[], None]] = []
 
-is_followed = False
+has_adopted_patches = False
 
 
-def is_on() -> bool:
+def threads_are_greenlets() -> bool:
     """Whether threads are greenlets."""
     if "gevent.monkey" not in sys.modules:
         return False
@@ -27,19 +27,19 @@ def is_on() -> bool:
     return is_patched is not None and bool(is_patched("threading"))
 
 
-def follow() -> None:
+def adopt_patches() -> None:
     """Make zkcoord's modules use gevent's queues and threads. Raise `ConfigError` if a wait would block them all."""
-    global is_followed
+    global has_adopted_patches
     monkey = sys.modules["gevent.monkey"]
     if missing := [name for name in ("queue", "select") if not monkey.is_module_patched(name)]:
         raise ConfigError(
             f"gevent has patched threads, but not {' and '.join(missing)}: call monkey.patch_all() without exceptions"
         )
-    for module, name in NAMES:
+    for module, name in PATCHED_NAMES:
         rebind(monkey.get_original(module, name), getattr(sys.modules[module], name))
     for hook in hooks:
         hook()
-    is_followed = True
+    has_adopted_patches = True
 
 
 def rebind(old: object, new: object) -> None:

@@ -2,7 +2,8 @@
 The rule for an exception that a signal handler raises: it always reaches the program.
 
 Python runs a handler in the middle of whatever the main thread does. Programs end that way, and task queues and servers
-enforce their time limits. So code that catches unknown errors, and does not raise them again, first calls `pass_on`:
+enforce their time limits. So code that catches unknown errors, and does not raise them again, first calls
+`reraise_if_from_handler`:
 
 - In the program's own thread or greenlet, that raises the handler's exception again.
 - Under gevent, zkcoord's threads are greenlets of the main thread, so a handler may run in one of them. There, the
@@ -25,14 +26,14 @@ from types import FrameType
 from zkcoord._runtime import green, greenlets
 
 
-def pass_on(error: BaseException) -> None:
+def reraise_if_from_handler(error: BaseException) -> None:
     """Let `error` reach the program if it comes from a signal handler."""
-    if not hand_over(error) and not greenlets.is_own() and is_from_handler(error):
+    if not forward_to_main_greenlet(error) and not greenlets.is_own_greenlet() and is_from_handler(error):
         raise error
 
 
 class ignoring_errors:
-    """Like ``suppress(Exception)``, with `pass_on`."""
+    """Like ``suppress(Exception)``, with `reraise_if_from_handler`."""
 
     def __enter__(self) -> None:
         pass
@@ -40,19 +41,20 @@ class ignoring_errors:
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> bool:
         if not isinstance(error, Exception):
             return False
-        pass_on(error)
+        reraise_if_from_handler(error)
         return True
 
 
-def hand_over(error: BaseException | None) -> bool:
+def forward_to_main_greenlet(error: BaseException | None) -> bool:
     """
-    The part of `pass_on` for zkcoord's own threads: it never raises. In a forked child, it stops a parent's greenlet.
+    The part of `reraise_if_from_handler` for zkcoord's own threads: it never raises. In a forked child, it stops a
+    parent's greenlet.
 
     Returns:
         Whether the main greenlet gets, or has got, `error` or an exception in whose place that was raised.
     """
     greenlets.stop_if_inherited()
-    while error is not None and greenlets.is_own():
+    while error is not None and greenlets.is_own_greenlet():
         # Each exception is judged once, where it is seen first: `sys.exit` in a callback must not end the program.
         if "zkcoord_is_handed_over" not in vars(error):
             is_exit = isinstance(error, SystemExit) and not greenlets.is_in_user_code()
@@ -67,14 +69,14 @@ def hand_over(error: BaseException | None) -> bool:
     return False
 
 
-def restarting(loop: Callable[[], object]) -> None:
+def run_restarting(loop: Callable[[], object]) -> None:
     """Run a loop of one of zkcoord's threads, and begin again if a signal handler's exception ends it."""
     while True:
         try:
             loop()
             return
         except BaseException as error:
-            if not hand_over(error):
+            if not forward_to_main_greenlet(error):
                 raise
 
 
@@ -105,7 +107,7 @@ def must_not_wait(*, is_awaited: bool = False) -> bool:
     Args:
         is_awaited: the program waits for the work even after an exit, so handlers wait only in the main greenlet.
     """
-    if not green.is_on():
+    if not green.threads_are_greenlets():
         return False
     gevent = sys.modules["gevent"]
     caller = gevent.getcurrent()
@@ -113,7 +115,7 @@ def must_not_wait(*, is_awaited: bool = False) -> bool:
         return False
     if caller is gevent.get_hub():
         return True
-    is_internal = greenlets.is_own() and not greenlets.is_in_user_code()
+    is_internal = greenlets.is_own_greenlet() and not greenlets.is_in_user_code()
     return (is_internal or is_awaited) and any(
         _is_handler_call(one) for one, _ in walk_stack(sys._getframe(1))
     )

@@ -11,12 +11,12 @@ class _Default(float):
 
 
 #: How long ``stop`` waits. Unlike a timeout that the caller names, it does not limit the cleanup.
-STOP_S: float = _Default(10.0)
+DEFAULT_STOP_TIMEOUT_S: float = _Default(10.0)
 
 
-def cleanup_end(timeout: float | timedelta | None) -> float | None:
+def cleanup_deadline(timeout: float | timedelta | None) -> float | None:
     """Return the `spared_until` of `Block.end` for a timeout of ``stop``."""
-    if timeout is STOP_S:
+    if timeout is DEFAULT_STOP_TIMEOUT_S:
         return None
     end = Deadline(timeout).at
     return math.inf if end is None else end

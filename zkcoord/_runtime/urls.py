@@ -9,7 +9,7 @@ import re
 from functools import lru_cache
 from typing import Literal
 
-from zkcoord._runtime.settings import exact, leftover, trim, unwrap
+from zkcoord._runtime.settings import check_exact, describe_stray_characters, trim, unwrap
 from zkcoord.errors import ConfigError
 
 #: Each scheme, and its name in redis-py.
@@ -33,7 +33,7 @@ _START = re.compile(r"(?i)(\W*)(?:jdbc:)?([a-z][\w+-]*)://")
 #: Celery gives each sentinel a URL of its own.
 NEXT_SENTINEL = "(?i);sentinel://"
 
-ESCAPE = "in a password, write / as %2F, ? as %3F, # as %23, @ as %40, [ as %5B and ] as %5D"
+ESCAPE_HINT = "in a password, write / as %2F, ? as %3F, # as %23, @ as %40, [ as %5B and ] as %5D"
 
 
 @lru_cache(maxsize=64)
@@ -69,15 +69,17 @@ def clean(text: str) -> str:
     scheme = _REDIS.get(scheme) or f"{_SQL.get(name, name)}{plus}{driver}"
     if scheme.startswith("sqlite"):
         # Such a file can exist, and running programs may keep their locks in it. "shop #2/locks.db" has no comment.
-        exact("client", re.sub(r"#(?=\S.*\.\w+(\?|\Z))", "", text if text.startswith("sqlite") else bare))
+        check_exact(
+            "client", re.sub(r"#(?=\S.*\.\w+(\?|\Z))", "", text if text.startswith("sqlite") else bare)
+        )
         return f"{scheme}://{rest}"
     rest = trim(re.sub(r"\s+#([^@]*|\s[^/]*)$", "", rest))  # a comment, not a part of the password
-    if what := leftover(re.sub(r"^.*@|password=[^&]*", "", rest)):
+    if what := describe_stray_characters(re.sub(r"^.*@|password=[^&]*", "", rest)):
         raise ConfigError(f"client is a URL that has {what}: remove it")
     return f"{scheme}://{rest}"
 
 
-def shown(url: str) -> str:
+def redact(url: str) -> str:
     """Return the URL of a store as messages show it: without password and options."""
     return without_password(clean(url)).partition("?")[0]
 

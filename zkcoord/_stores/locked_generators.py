@@ -10,10 +10,10 @@ from zkcoord._lock.generator_owner import GeneratorOwner
 from zkcoord._lock.identity import current_task_owner, current_thread_owner, running_task
 from zkcoord.errors import AcquireTimeoutError
 
-type Busy = Callable[[AcquireTimeoutError], object] | None
+type BusyHandler = Callable[[AcquireTimeoutError], object] | None
 
 
-class _Steps(Generator[object, object, object]):
+class _OwnedGenerator(Generator[object, object, object]):
     """A generator whose owner joins the calling thread for each step."""
 
     def __init__(self, generator: Generator[object, object, object], owner: GeneratorOwner) -> None:
@@ -40,7 +40,7 @@ class _Steps(Generator[object, object, object]):
 
 
 def wrap_generator(
-    function: Callable[..., Any], lock_of: Callable[..., Any], busy: Busy, grant: str | None
+    function: Callable[..., Any], lock_of: Callable[..., Any], busy: BusyHandler, grant: str | None
 ) -> Callable[..., object]:
     """Return a generator function of the same kind, for threads or asyncio, that runs `function` under a lock."""
 
@@ -53,7 +53,7 @@ def wrap_generator(
             owner.join(current_thread_owner())
             with lock_of(arguments, keywords) as held:
                 owner.is_acquiring = False
-                return (yield from _Steps(start(arguments, keywords, held), owner))
+                return (yield from _OwnedGenerator(start(arguments, keywords, held), owner))
         except AcquireTimeoutError as error:
             if not owner.is_acquiring or busy is None:
                 raise

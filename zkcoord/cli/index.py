@@ -1,5 +1,6 @@
 """The commands. Each is imported only when it runs."""
 
+lazy from zkcoord.cli.commands.break_revoke import break_, revoke
 lazy from zkcoord.cli.commands.change_job import forget, pause, reschedule, resume
 lazy from zkcoord.cli.commands.dead import dead
 lazy from zkcoord.cli.commands.demo import demo
@@ -14,7 +15,6 @@ lazy from zkcoord.cli.commands.reserve import reserve, unreserve
 lazy from zkcoord.cli.commands.resize import resize
 lazy from zkcoord.cli.commands.serve import serve
 lazy from zkcoord.cli.commands.sessions import sessions
-lazy from zkcoord.cli.commands.take_back import break_, revoke
 lazy from zkcoord.cli.commands.tree import tree
 lazy from zkcoord.cli.commands.why import deadlocks, why
 lazy from zkcoord.cli.cron.command import cron

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from typing import Any
 
 from zkcoord import ZkCoordError, quote
-from zkcoord._lock.store import Changes, GroupStore
+from zkcoord._lock.store import ChangeFeed, GroupStore
 from zkcoord._runtime import process
 from zkcoord.recipes._group_watch_async import AsyncGroupWatch as AsyncGroupWatch
 from zkcoord.recipes.config_watch import AsyncConfigWatch as AsyncConfigWatch
@@ -17,20 +17,20 @@ class GroupWatch(ConfigWatch):
     """The members' data by quoted id, as on ZooKeeper. `Config.mzxid` is the token of the newest change."""
 
     def __init__(self, store: GroupStore, on_change: Callable[[Config], object] | None) -> None:
-        super().__init__(store.keeper.path, on_change)
+        super().__init__(store.persistent_entry.path, on_change)
         self._store = store
 
     def _source(self) -> GroupStore:
         return self._store
 
-    def _states_of(self, source: Any) -> Changes:
-        return self._store.polls()
+    def _states_of(self, source: Any) -> ChangeFeed:
+        return self._store.poll_members()
 
     def _try_s(self) -> float:
-        return self._store.try_s
+        return self._store.request_timeout_s
 
     def _error_for(self, error: ZkCoordError | None) -> ZkCoordError:
-        return error or self._store.keeper._no_answer()
+        return error or self._store.persistent_entry._timeout_error()
 
     def _is_over(self, source: Any) -> bool:
         return process.is_exiting()

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from typing import Any
 
 from zkcoord import ZkCoordError, quote
-from zkcoord._lock.store_async import AsyncChanges, AsyncGroupStore
+from zkcoord._lock.store_async import AsyncChangeFeed, AsyncGroupStore
 from zkcoord._runtime import process
 from zkcoord.recipes.config_watch_async import AsyncConfigWatch, Config
 
@@ -13,20 +13,20 @@ class AsyncGroupWatch(AsyncConfigWatch):
     """The members' data by quoted id, as on ZooKeeper. `Config.mzxid` is the token of the newest change."""
 
     def __init__(self, store: AsyncGroupStore, on_change: Callable[[Config], object] | None) -> None:
-        super().__init__(store.keeper.path, on_change)
+        super().__init__(store.persistent_entry.path, on_change)
         self._store = store
 
     def _source(self) -> AsyncGroupStore:
         return self._store
 
-    def _states_of(self, source: Any) -> AsyncChanges:
-        return self._store.polls()
+    def _states_of(self, source: Any) -> AsyncChangeFeed:
+        return self._store.poll_members()
 
     def _try_s(self) -> float:
-        return self._store.try_s
+        return self._store.request_timeout_s
 
     def _error_for(self, error: ZkCoordError | None) -> ZkCoordError:
-        return error or self._store.keeper._no_answer()
+        return error or self._store.persistent_entry._timeout_error()
 
     def _is_over(self, source: Any) -> bool:
         return process.is_exiting()

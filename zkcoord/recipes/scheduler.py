@@ -30,17 +30,17 @@ from zkcoord._runtime import signals, tasks
 from zkcoord._runtime.checks import optional_seconds
 from zkcoord._runtime.deadline import Deadline
 from zkcoord._runtime.log import as_event
-from zkcoord._runtime.loops import off_loop
+from zkcoord._runtime.loops import run_in_thread
 from zkcoord._runtime.signatures import signature_of
 from zkcoord._runtime.threads import OneShotEvent
 from zkcoord._runtime.user_code import user_call, user_call_async
-from zkcoord.recipes._jobs.endings import ending_of
-from zkcoord.recipes._jobs.entries import AsyncEntry, Entry
+from zkcoord.recipes._jobs.outcomes import outcome_of_error
 from zkcoord.recipes._jobs.slot_names import SlotName
 from zkcoord.recipes._jobs.slots import Slot
-from zkcoord.recipes._jobs.timer import AsyncTimer, Timer
+from zkcoord.recipes._jobs.timer import AsyncJobTimer, JobTimer
+from zkcoord.recipes._jobs.timer_jobs import AsyncTimerJob, TimerJob
 from zkcoord.recipes._jobs.timetable import Timetable, timetable_of
-from zkcoord.recipes.scheduled import Decorated
+from zkcoord.recipes.scheduled import OnceFunction
 
 log: logging.Logger = logging.getLogger("zkcoord.recipes.scheduler")
 
@@ -48,14 +48,14 @@ log: logging.Logger = logging.getLogger("zkcoord.recipes.scheduler")
 _RECORD_S = 2.0
 
 
-class _Function:
+class _ScheduledFunction:
     """A checked function of a scheduler: a `once` function, or a partial or bound method of one."""
 
     def __init__(self, function: Callable[[], object]) -> None:
         inner, arguments, keywords = _unwrapped(function)
         name = getattr(inner, "__qualname__", None) or f"{inner!r:.80}"
         known = getattr(inner, "_zkcoord_once", None)
-        if not isinstance(known, Decorated):
+        if not isinstance(known, OnceFunction):
             raise ConfigError(
                 f"{name} has no schedule: give functions with @once(path, slot='30 1 * * *'), each as its own"
                 " argument and without calling it"
@@ -82,7 +82,7 @@ class _Function:
     def tell(
         self, level: int, event: str, text: str, error: BaseException | None, fields: dict[str, object]
     ) -> None:
-        if error is None or ending_of(error).code:  # not ``sys.exit(0)``
+        if error is None or outcome_of_error(error).exit_code:  # not ``sys.exit(0)``
             # Logging may use the database: Django's mail to the admins evaluates the querysets of a traceback.
             with user_call(has_caller=False):
                 extra = as_event(event, path=self.path, **fields)
@@ -99,11 +99,11 @@ def _unwrapped(function: Any) -> tuple[Any, tuple[Any, ...], dict[str, Any]]:
     return function, (), {}
 
 
-def _checked(functions: tuple[Callable[[], object], ...]) -> list[_Function]:
+def _checked(functions: tuple[Callable[[], object], ...]) -> list[_ScheduledFunction]:
     if not functions:
         raise ConfigError("a scheduler needs at least one function")
-    found: dict[tuple[str, object], _Function] = {}
-    for one in map(_Function, functions):
+    found: dict[tuple[str, object], _ScheduledFunction] = {}
+    for one in map(_ScheduledFunction, functions):
         client = one.known.client
         other = found.setdefault((one.path, client if isinstance(client, str) else id(client)), one)
         if other is not one:
@@ -113,34 +113,34 @@ def _checked(functions: tuple[Callable[[], object], ...]) -> list[_Function]:
     return list(found.values())
 
 
-class _PlainEntry(Entry):
-    def __init__(self, function: _Function, catch_up_s: float | None) -> None:
+class _PlainTimerJob(TimerJob):
+    def __init__(self, function: _ScheduledFunction, catch_up_s: float | None) -> None:
         super().__init__(function.job(), function.known.schedule, function.table, catch_up_s)
         self._function = function
         self.unstoppable_after_s = function.known.options.max_hold or math.inf
 
-    def take_part(self, slot: Slot, admit: Callable[[Any], None]) -> None:
+    def run_slot(self, slot: Slot, admit: Callable[[Any], None]) -> None:
         # Decorators above `once` may use the database, too.
-        with user_call(has_caller=False), self._function.known.planned(slot, admit):
+        with user_call(has_caller=False), self._function.known.with_planned_slot(slot, admit):
             self._function.call()
 
-    def tell(
+    def log_event(
         self, level: int, event: str, text: str, cause: BaseException | None = None, **fields: object
     ) -> None:
         self._function.tell(level, event, text, cause, fields)
 
 
-class _CoroutineEntry(AsyncEntry):
-    def __init__(self, function: _Function, catch_up_s: float | None) -> None:
+class _CoroutineTimerJob(AsyncTimerJob):
+    def __init__(self, function: _ScheduledFunction, catch_up_s: float | None) -> None:
         super().__init__(function.job(), function.known.schedule, function.table, catch_up_s)
         self._function = function
 
-    async def take_part(self, slot: Slot, admit: Callable[[Any], None]) -> None:
+    async def run_slot(self, slot: Slot, admit: Callable[[Any], None]) -> None:
         async with user_call_async(has_caller=False):
-            with self._function.known.planned(slot, admit):
+            with self._function.known.with_planned_slot(slot, admit):
                 await self._function.call()
 
-    def tell(
+    def log_event(
         self, level: int, event: str, text: str, cause: BaseException | None = None, **fields: object
     ) -> None:
         self._function.tell(level, event, text, cause, fields)
@@ -179,20 +179,20 @@ class Scheduler:
     def __init__(self, *functions: Callable[[], object], catch_up: float | timedelta | None = None) -> None:
         self._catch_up_s = optional_seconds("catch_up", catch_up)
         self._functions = _checked(functions)
-        if names := [one.name for one in self._functions if one.known.is_task]:
+        if names := [one.name for one in self._functions if one.known.is_coroutine_function]:
             raise ConfigError(
                 f"{names[0]} is a coroutine function: use AsyncScheduler, which takes both kinds"
             )
-        self._timer: Timer | None = None
+        self._timer: JobTimer | None = None
         self._pid = 0  # of the process in which it runs; a forked child has none of its threads
         self._stopped = OneShotEvent()
-        self._awaited: Timer | None = None  # the timer whose work `__exit__` waits for
+        self._awaited: JobTimer | None = None  # the timer whose work `__exit__` waits for
 
     def start(self) -> None:
         """Start it in the background. Does not wait for the store. Raises `ConfigError` if it is running."""
         if self._pid == os.getpid() and not self._stopped.is_set():
             raise ConfigError("this scheduler is already running")
-        self._timer = Timer([_PlainEntry(one, self._catch_up_s) for one in self._functions])
+        self._timer = JobTimer([_PlainTimerJob(one, self._catch_up_s) for one in self._functions])
         pid = os.getpid()
         self._stopped = OneShotEvent()
         self._pid = pid
@@ -260,20 +260,24 @@ class AsyncScheduler:
     def __init__(self, *functions: Callable[[], object], catch_up: float | timedelta | None = None) -> None:
         self._catch_up_s = optional_seconds("catch_up", catch_up)
         self._functions = _checked(functions)
-        self._timers: tuple[AsyncTimer, Timer | None] | None = None
+        self._timers: tuple[AsyncJobTimer, JobTimer | None] | None = None
         self._stopped = tasks.OneShotEvent()
 
     async def start(self) -> None:
         """Start it in the background. Does not wait for the store. Raises `ConfigError` if it is running."""
         if self._timers is not None and not self._stopped.is_set():
             raise ConfigError("this scheduler is already running")
-        own: list[AsyncEntry] = [
-            _CoroutineEntry(one, self._catch_up_s) for one in self._functions if one.known.is_task
+        own: list[AsyncTimerJob] = [
+            _CoroutineTimerJob(one, self._catch_up_s)
+            for one in self._functions
+            if one.known.is_coroutine_function
         ]
-        plain: list[Entry] = [
-            _PlainEntry(one, self._catch_up_s) for one in self._functions if not one.known.is_task
+        plain: list[TimerJob] = [
+            _PlainTimerJob(one, self._catch_up_s)
+            for one in self._functions
+            if not one.known.is_coroutine_function
         ]
-        self._timers = AsyncTimer(own), Timer(plain) if plain else None
+        self._timers = AsyncJobTimer(own), JobTimer(plain) if plain else None
         self._stopped = tasks.OneShotEvent()
         self._timers[0].start()
         if self._timers[1] is not None:
@@ -291,9 +295,9 @@ class AsyncScheduler:
         self._stopped.set()
         for timer in self._timers or ():
             if timer is not None:
-                timer.call_off()
+                timer.request_stop()
 
-    @tasks.begins_with(_begin_stop, at_once=True)
+    @tasks.signal_safe_stop(_begin_stop, at_once=True)
     async def stop(self, timeout: float | timedelta | None = None) -> bool:
         """
         Begin no more runs, and wait for those that this process is doing. It can be started again afterwards.
@@ -319,7 +323,7 @@ class AsyncScheduler:
         if not has_ended:
             own.cancel()
             own.is_overdue = not await own.stop(_RECORD_S)
-        if threads is None or await off_loop(lambda: threads.stop(until.remaining())):
+        if threads is None or await run_in_thread(lambda: threads.stop(until.remaining())):
             return has_ended
         threads.is_overdue = True
         return False

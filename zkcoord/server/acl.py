@@ -119,7 +119,7 @@ def _ip_matches(own: str, expression: str) -> bool:
     return wanted >> (_IPV4_BITS - bits) == mine >> (_IPV4_BITS - bits)
 
 
-def may(acl: Sequence[ACL], perm: int, auth: Iterable[Id]) -> bool:
+def has_permission(acl: Sequence[ACL], perm: int, auth: Iterable[Id]) -> bool:
     """Whether an ACL gives at least one of the permission bits to at least one of the ids."""
     if acl is OPEN_ACL or not acl:
         return True
@@ -140,8 +140,8 @@ def may(acl: Sequence[ACL], perm: int, auth: Iterable[Id]) -> bool:
 
 
 def check_acl(acl: Sequence[ACL], perm: int, auth: Iterable[Id]) -> None:
-    """Raise OperationError (no auth) unless `may` is true."""
-    if not may(acl, perm, auth):
+    """Raise OperationError (no auth) unless `has_permission` is true."""
+    if not has_permission(acl, perm, auth):
         raise OperationError(Code.NO_AUTH)
 
 

@@ -1,4 +1,4 @@
-"""`Calls`: runs functions of other threads on the transport's thread."""
+"""`CallQueue`: runs functions of other threads on the transport's thread."""
 
 import _thread
 import socket
@@ -9,7 +9,7 @@ from concurrent.futures import Future
 RECEIVE_BYTES = 4096
 
 
-class Calls:
+class CallQueue:
     """
     A queue of functions for one thread. A selector reports this object as readable if there are any.
 

@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 
 from zkcoord.server.codes import OP_NAMES
 from zkcoord.server.engine import ServerEngine
-from zkcoord.server.sessions import Connection
+from zkcoord.server.sessions import ServerConnection
 
 WORD_BYTES = 4
 
@@ -101,7 +101,7 @@ def _statistics(engine: ServerEngine) -> str:
     )
 
 
-def _client(link: Connection, is_brief: bool) -> str:
+def _client(link: ServerConnection, is_brief: bool) -> str:
     has_session = int(link.session_id != 0)
     text = f" /{link.address}:{link.port}[{has_session}](queued=0,recved={link.received},sent={link.sent}"
     if not is_brief and has_session:
@@ -150,7 +150,7 @@ def _mntr(engine: ServerEngine, info: ServerInfo, now: float) -> str:
 
 
 def _dump(engine: ServerEngine) -> str:
-    by_due = engine.sessions.by_due()
+    by_due = engine.sessions.ids_by_expiry()
     ephemerals = engine.replica.tree.ephemerals
     text = f"SessionTracker dump:\nSession Sets ({len(by_due)})/({len(engine.sessions.sessions)}):\n"
     for due_ms, ids in by_due:

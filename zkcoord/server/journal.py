@@ -16,9 +16,9 @@ from pathlib import Path
 from zkcoord.errors import ConfigError
 from zkcoord.server.data_folder import (
     LastLog,
-    file_mark,
+    file_identity,
     load,
-    numbered,
+    numbered_files,
     open_folder,
     purge,
     sync_file,
@@ -26,8 +26,8 @@ from zkcoord.server.data_folder import (
     write_snapshot,
 )
 from zkcoord.server.log import as_event, log
-from zkcoord.server.state import State
-from zkcoord.server.transactions import Change, JournalError, Transaction, needs_room
+from zkcoord.server.state import ServerState
+from zkcoord.server.transactions import Change, JournalError, Transaction, needs_space
 from zkcoord.server.txn_log import encode_entry, encode_file_header
 
 # Replaying a transaction takes about 25 µs, so this many add half a second to a start.
@@ -74,7 +74,7 @@ class Journal:
         self._folder, self._lock = open_folder(root)
         self._path = self._folder  # `load` sets the log's path
 
-    def load(self, zxid: int = 0) -> State:
+    def load(self, zxid: int = 0) -> ServerState:
         """
         Return the data in the folder, and open the log for the next transaction.
 
@@ -85,13 +85,13 @@ class Journal:
             ConfigError: a file is damaged, or there is no space for a log.
         """
         loaded = load(self._folder)
-        if not numbered(self._folder, "snapshot"):
+        if not numbered_files(self._folder, "snapshot"):
             loaded.state.tree.last_zxid = zxid
-            for _, empty in numbered(self._folder, "log"):  # of a first start that was killed
+            for _, empty in numbered_files(self._folder, "log"):  # of a first start that was killed
                 empty.unlink()
             (self._folder / f"log.{zxid + 1:x}").touch(0o600)  # `load` rejects a snapshot without a log
             write_snapshot(self._folder, loaded.state)  # a real server rejects logs without a snapshot
-        purge(self._folder, loaded.base)
+        purge(self._folder, loaded.snapshot_zxid)
         self._zxid = loaded.state.tree.last_zxid
         self._count = loaded.replayed
         if loaded.last_log is not None:
@@ -102,7 +102,7 @@ class Journal:
 
     # --- for the engine --------------------------------------------------------------------------------------------
 
-    def has_room(self, change: Change) -> bool:
+    def has_space(self, change: Change) -> bool:
         """Whether there is space for a change. If the disk is full, only deletes and ends of sessions are accepted."""
         if self._room() < self._reserve and time.monotonic() >= self._retry_at:
             self.sync()
@@ -114,7 +114,7 @@ class Journal:
         elif was_full and not self._is_full:
             event = as_event("disk.has_room", directory=str(self._folder))
             log.warning("the disk of %s has room again", self._folder, extra=event)
-        return self._room() >= (self._reserve if needs_room(change) else LAST_BYTES)
+        return self._room() >= (self._reserve if needs_space(change) else LAST_BYTES)
 
     def append(self, transaction: Transaction) -> None:
         """Buffer the next transaction. Next: ``sync``, before any client learns of it."""
@@ -185,7 +185,7 @@ class Journal:
         path = self._folder / f"log.{self._zxid + 1:x}"
         was_there = path.exists()
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600)
-        header = encode_file_header(file_mark(os.fstat(fd)))
+        header = encode_file_header(file_identity(os.fstat(fd)))
         is_ready = False
         try:
             if not self._extend(fd, header + bytes(self._step), 0):

@@ -1,4 +1,4 @@
-"""`Link`: the socket and the buffers of one client connection."""
+"""`ClientSocket`: the socket and the buffers of one client connection."""
 
 import errno
 import selectors
@@ -12,9 +12,9 @@ from zkcoord.server.requests import Accepted, Reply, encode_reply
 from zkcoord.server.wire import encode, frame
 
 #: The socket would block. With TLS, a read may have to wait for a write, and the other way round.
-NOT_NOW = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
+WOULD_BLOCK_ERRORS = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 #: The system has no resources for another connection.
-EXHAUSTED = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
+OUT_OF_RESOURCES_ERRNOS = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 
 
 def accept(listener: socket.socket, tls: ssl.SSLContext | None) -> tuple[socket.socket, Any]:
@@ -32,7 +32,7 @@ def accept(listener: socket.socket, tls: ssl.SSLContext | None) -> tuple[socket.
 
 
 @dataclass(slots=True, eq=False)
-class Link:
+class ClientSocket:
     """The socket and the buffers of one client connection."""
 
     number: int
@@ -43,31 +43,31 @@ class Link:
     received_at: float = 0.0  # when the latest bytes of the inbox arrived
     mask: int = selectors.EVENT_READ
     is_connected: bool = False  # the connect request has arrived
-    is_modern: bool = True  # the client expects readOnly in the reply
+    expects_read_only_flag: bool = True  # the client expects readOnly in the reply
     is_closing: bool = False  # close once the outbox is empty
     is_paused: bool = False  # do not handle requests until the client has read its replies
     is_silenced: bool = False  # by a fault rule for whole connections
-    held_by: Rule | None = None  # this fault delays or stalls the next request
-    held_until: float = 0.0  # for a delay
+    delayed_by: Rule | None = None  # this fault delays or stalls the next request
+    delayed_until: float = 0.0  # for a delay
     skip_rules: bool = False  # the first frame was delayed already: handle it now
     sliced_by: Rule | None = None
 
     @property
-    def is_held(self) -> bool:
+    def is_delayed(self) -> bool:
         """Whether the next request has to wait for a fault."""
-        return self.held_by is not None
+        return self.delayed_by is not None
 
     @property
     def is_mute(self) -> bool:
         """Whether a fault stops all output."""
-        return self.is_silenced or (self.held_by is not None and self.held_by.action is Action.STALL)
+        return self.is_silenced or (self.delayed_by is not None and self.delayed_by.action is Action.STALL)
 
     def encode(self, output: Accepted | Reply) -> bytes:
         """Return an output of the engine as a frame for this client."""
         if isinstance(output, Reply):
             return encode_reply(output.xid, output.zxid, output.error, output.record)
         answer = encode(output.response)
-        return frame(answer + b"\0" if self.is_modern else answer)  # readOnly = false
+        return frame(answer + b"\0" if self.expects_read_only_flag else answer)  # readOnly = false
 
     def drain(self) -> None:
         """Send the outbox. If this raises one of NOT_NOW, the rest stays there; other errors are a lost connection."""

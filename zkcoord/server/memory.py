@@ -10,21 +10,21 @@ WATCH_BYTES = 400
 ID_BYTES = 100
 
 #: The most that one request may make the server build: a reply, or the ACLs of a transaction.
-REQUEST_BYTES = 64 * 1024 * 1024
+MAX_REQUEST_BYTES = 64 * 1024 * 1024
 
 
-def of_text(text: str) -> int:
+def text_bytes(text: str) -> int:
     """One character beyond ASCII can make Python use four bytes for each."""
     return len(text) if text.isascii() else 4 * len(text)
 
 
-def of_id(id_: Id) -> int:
-    return ID_BYTES + of_text(id_.id or "")
+def id_bytes(id_: Id) -> int:
+    return ID_BYTES + text_bytes(id_.id or "")
 
 
-def of_acl(acl: Iterable[ACL]) -> int:
-    return sum(of_id(entry.id) for entry in acl)
+def acl_bytes(acl: Iterable[ACL]) -> int:
+    return sum(id_bytes(entry.id) for entry in acl)
 
 
-def of_watch(path: str) -> int:
-    return WATCH_BYTES + of_text(path)
+def watch_bytes(path: str) -> int:
+    return WATCH_BYTES + text_bytes(path)

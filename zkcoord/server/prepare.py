@@ -22,7 +22,7 @@ from zkcoord.server.records import (
     SetDataRequest,
 )
 from zkcoord.server.requests import READ_OPS, TRANSACTION_OPS, MultiRequest, Record, SubRequest
-from zkcoord.server.sessions import Connection
+from zkcoord.server.sessions import ServerConnection
 from zkcoord.server.transactions import (
     CONTAINER_OWNER,
     MAX_TTL_MS,
@@ -94,7 +94,7 @@ class Overlay:
         return found
 
 
-def prepare(tree: DataTree, op: int, body: Record | None, client: Connection) -> Change:
+def prepare(tree: DataTree, op: int, body: Record | None, client: ServerConnection) -> Change:
     """Check a write of a client whose session is alive. Return the change to apply; `Failed` if it is rejected."""
     if isinstance(body, MultiRequest):
         return _prepare_multi(tree, body, client)
@@ -114,7 +114,7 @@ def prepare_reap(tree: DataTree, path: str) -> Change:
     return Failed(Code.NOT_EMPTY) if node.children else DeleteNode(path)
 
 
-def _prepare_multi(tree: DataTree, request: MultiRequest, client: Connection) -> Change:
+def _prepare_multi(tree: DataTree, request: MultiRequest, client: ServerConnection) -> Change:
     overlay = Overlay(tree)
     changes: list[NodeChange] = []
     failed_at: int | None = None
@@ -129,8 +129,8 @@ def _prepare_multi(tree: DataTree, request: MultiRequest, client: Connection) ->
             op, body = _as_in_multi(operation)
             change = _check(overlay, op, body, client)
             if isinstance(change, CreateNode):
-                acl_bytes += memory.of_acl(change.acl)
-                if acl_bytes > memory.REQUEST_BYTES:
+                acl_bytes += memory.acl_bytes(change.acl)
+                if acl_bytes > memory.MAX_REQUEST_BYTES:
                     raise OperationError(Code.INVALID_ACL)
             changes.append(change)
         except OperationError as error:
@@ -163,7 +163,7 @@ def _as_in_multi(operation: SubRequest) -> tuple[int, Record]:
     return op, body
 
 
-def _check(overlay: Overlay, op: int, body: Record, client: Connection) -> NodeChange:
+def _check(overlay: Overlay, op: int, body: Record, client: ServerConnection) -> NodeChange:
     """Check one operation and apply it to the overlay; raises OperationError if it is rejected."""
     match op, body:
         case _, CreateRequest() | CreateTTLRequest():
@@ -206,7 +206,7 @@ def _check(overlay: Overlay, op: int, body: Record, client: Connection) -> NodeC
 
 
 def _check_create(
-    overlay: Overlay, op: int, body: CreateRequest | CreateTTLRequest, client: Connection
+    overlay: Overlay, op: int, body: CreateRequest | CreateTTLRequest, client: ServerConnection
 ) -> NodeChange:
     flags = body.flags
     if not 0 <= flags <= TTL_SEQUENTIAL:

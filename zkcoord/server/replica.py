@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from enum import IntEnum
 
 from zkcoord.server import memory
-from zkcoord.server.acl import check_acl, client_infos, masked, may
+from zkcoord.server.acl import check_acl, client_infos, has_permission, masked
 from zkcoord.server.codes import Code, Op, OperationError, Perm, WatcherType
 from zkcoord.server.records import (
     Create2Response,
@@ -38,10 +38,10 @@ from zkcoord.server.requests import (
     error_result,
     ok_result,
 )
-from zkcoord.server.sessions import Connection
-from zkcoord.server.transactions import Result, Transaction
-from zkcoord.server.tree import DataTree, Node
-from zkcoord.server.watches import Mode, Watches, WatchEvent
+from zkcoord.server.sessions import ServerConnection
+from zkcoord.server.transactions import ChangeResult, Transaction
+from zkcoord.server.tree import DataNode, DataTree
+from zkcoord.server.watches import WatchEvent, WatchManager, WatchMode
 
 
 class Replica:
@@ -52,14 +52,14 @@ class Replica:
 
     def __init__(self, tree: DataTree | None = None) -> None:
         self.tree: DataTree = tree or DataTree()
-        self.watches: Watches = Watches()
+        self.watches: WatchManager = WatchManager()
 
-    def apply(self, transaction: Transaction) -> tuple[Result, list[WatchEvent]]:
+    def apply(self, transaction: Transaction) -> tuple[ChangeResult, list[WatchEvent]]:
         """Apply the next transaction; return its result, and the watch events to send before the reply."""
         result, events = self.tree.apply(transaction)
         return result, self.watches.fire(events)
 
-    def read(self, op: int, body: Record | None, client: Connection) -> Record | None:
+    def read(self, op: int, body: Record | None, client: ServerConnection) -> Record | None:
         """
         Return the record of the reply to a read; None if the reply is only a header.
 
@@ -109,12 +109,12 @@ class Replica:
                 return IntResponse(tree.all_children_number(path))
             case Op.GET_ACL, PathRequest(path):
                 node = self._readable(path, client, Perm.READ | Perm.ADMIN)
-                acl = node.acl if may(node.acl, Perm.ADMIN, client.auth) else masked(node.acl)
+                acl = node.acl if has_permission(node.acl, Perm.ADMIN, client.auth) else masked(node.acl)
                 return GetACLResponse(acl, node.stat())
             case Op.WHO_AM_I, _:
                 return WhoAmIResponse(client_infos(client.auth))
             case Op.ADD_WATCH, PathTypeRequest(path, type_):
-                watches.add(path, watcher, _member(Mode, type_))
+                watches.add(path, watcher, _member(WatchMode, type_))
                 return IntResponse(Code.OK)
             case Op.CHECK_WATCHES, PathTypeRequest(path, type_):
                 kind = _member(WatcherType, type_)
@@ -129,7 +129,7 @@ class Replica:
                 return None
         raise OperationError(Code.UNIMPLEMENTED)
 
-    def _read_parts(self, parts: Iterable[SubRequest], client: Connection) -> MultiResponse:
+    def _read_parts(self, parts: Iterable[SubRequest], client: ServerConnection) -> MultiResponse:
         """Handle a multiRead. A small one can name a large znode many times, so the reply is measured as it grows."""
         results: list[SubResult] = []
         size = 0
@@ -139,12 +139,12 @@ class Replica:
                 case GetDataResponse(data):
                     size += len(data or b"")
                 case TextsResponse(names):
-                    size += sum(4 + memory.of_text(name) for name in names)
-            if size > memory.REQUEST_BYTES:
+                    size += sum(4 + memory.text_bytes(name) for name in names)
+            if size > memory.MAX_REQUEST_BYTES:
                 raise OperationError(Code.MARSHALLING_ERROR)
         return MultiResponse(tuple(results))
 
-    def _read_part(self, part: SubRequest, client: Connection) -> SubResult:
+    def _read_part(self, part: SubRequest, client: ServerConnection) -> SubResult:
         """Handle one part of a multiRead, which ignores its watch flag."""
         if part.op not in READ_OPS:
             raise OperationError(Code.MARSHALLING_ERROR)
@@ -153,13 +153,13 @@ class Replica:
         except OperationError as error:
             return error_result(error.code)
 
-    def _node(self, path: str) -> Node:
+    def _node(self, path: str) -> DataNode:
         node = self.tree.find(path)
         if node is None:
             raise OperationError(Code.NO_NODE)
         return node
 
-    def _readable(self, path: str, client: Connection, perm: int = Perm.READ) -> Node:
+    def _readable(self, path: str, client: ServerConnection, perm: int = Perm.READ) -> DataNode:
         node = self._node(path)
         check_acl(node.acl, perm, client.auth)
         return node
@@ -173,7 +173,7 @@ def _member[E: IntEnum](kind: type[E], number: int) -> E:
         raise OperationError(Code.MARSHALLING_ERROR) from None
 
 
-def write_record(result: Result) -> Record | None:
+def write_reply_record(result: ChangeResult) -> Record | None:
     """Return the record of the reply to a write."""
     match result.op:
         case Op.CREATE:
@@ -191,9 +191,9 @@ def write_record(result: Result) -> Record | None:
             return None
 
 
-def _sub_result(result: Result) -> SubResult:
+def _sub_result(result: ChangeResult) -> SubResult:
     if result.op == Op.ERROR:
         return error_result(result.error)
     # In a multi, all creates whose reply has a Stat use the type create2.
     op = Op.CREATE2 if result.op in (Op.CREATE_CONTAINER, Op.CREATE_TTL) else result.op
-    return ok_result(op, write_record(result))
+    return ok_result(op, write_reply_record(result))

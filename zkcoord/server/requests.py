@@ -30,7 +30,7 @@ from zkcoord.server.records import (
     SetWatches2Request,
     SetWatchesRequest,
 )
-from zkcoord.server.wire import MalformedError, Reader, decode, encode, frame
+from zkcoord.server.wire import JuteReader, MalformedError, decode, encode, frame
 
 Record = tuple[Any, ...]
 
@@ -141,7 +141,7 @@ Output = Accepted | Reply | Close
 
 def decode_request(payload: bytes) -> Request:
     """Decode a request; raises MalformedError if the connection must be closed."""
-    reader = Reader(payload)
+    reader = JuteReader(payload)
     xid, op = decode(RequestHeader, reader)
     kind = BODIES.get(op)
     try:
@@ -162,12 +162,12 @@ def decode_connect(payload: bytes) -> tuple[ConnectRequest, bool]:
 
     Also returns whether the client expects ``readOnly`` in the reply, as all but very old ones do.
     """
-    reader = Reader(payload)
+    reader = JuteReader(payload)
     request = decode(ConnectRequest, reader)
-    return request, reader.at < reader.end
+    return request, reader.offset < reader.end
 
 
-def _decode_multi(reader: Reader) -> MultiRequest:
+def _decode_multi(reader: JuteReader) -> MultiRequest:
     operations: list[SubRequest] = []
     while True:
         header = decode(MultiHeader, reader)

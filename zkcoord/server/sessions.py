@@ -17,7 +17,7 @@ NO_PASSWORD = bytes(PASSWORD_BYTES)
 
 
 @dataclass(slots=True)
-class Connection:
+class ServerConnection:
     """
     One client connection.
 
@@ -47,7 +47,7 @@ class Connection:
 
 
 @dataclass(slots=True)
-class Session:
+class LiveSession:
     """
     A live session.
 
@@ -87,7 +87,7 @@ class SessionTracker:
     """
 
     def __init__(self, tick_ms: int, first_id: int) -> None:
-        self.sessions: dict[int, Session] = {}
+        self.sessions: dict[int, LiveSession] = {}
         self._tick_ms = tick_ms
         self._next_id = first_id
         self._due: dict[int, dict[int, None]] = {}
@@ -96,7 +96,7 @@ class SessionTracker:
         """Whether this is the password for that id. The session may have ended."""
         return password is not None and hmac.compare_digest(password, password_of(session_id))
 
-    def take_id(self) -> int:
+    def next_id(self) -> int:
         """Return an id for a new session."""
         session_id = self._next_id
         self._next_id += 1
@@ -104,7 +104,7 @@ class SessionTracker:
 
     def open(self, session_id: int, timeout_ms: int, now_ms: int) -> None:
         """Add a session."""
-        self.sessions[session_id] = Session(session_id, timeout_ms, 0)
+        self.sessions[session_id] = LiveSession(session_id, timeout_ms, 0)
         self.touch(session_id, timeout_ms, now_ms)
 
     def touch(self, session_id: int, timeout_ms: int, now_ms: int) -> bool:
@@ -126,7 +126,7 @@ class SessionTracker:
         if session is not None:
             self._forget_due(session)
 
-    def due(self, now_ms: int) -> list[int]:
+    def expired_ids(self, now_ms: int) -> list[int]:
         """Return the ids of expired sessions, the oldest expiry first."""
         ticks = sorted(due_ms for due_ms in self._due if due_ms <= now_ms)
         return [session_id for due_ms in ticks for session_id in self._due[due_ms]]
@@ -135,11 +135,11 @@ class SessionTracker:
         """When the next session expires; None if there are no sessions."""
         return min(self._due, default=None)
 
-    def by_due(self) -> list[tuple[int, list[int]]]:
+    def ids_by_expiry(self) -> list[tuple[int, list[int]]]:
         """Return the ids of all sessions, grouped by the time at which they expire, earliest first."""
         return [(due_ms, list(self._due[due_ms])) for due_ms in sorted(self._due)]
 
-    def _forget_due(self, session: Session) -> None:
+    def _forget_due(self, session: LiveSession) -> None:
         ids = self._due.get(session.due_ms)
         if ids is not None and session.id in ids:
             del ids[session.id]

@@ -1,8 +1,8 @@
 """
-`State`: the znodes and sessions of a server, loaded from a snapshot and the transactions after it.
+`ServerState`: the znodes and sessions of a server, loaded from a snapshot and the transactions after it.
 
 A real server writes snapshots while transactions go on. So a snapshot may already contain the effect of some later
-transactions. `State.replay` can apply those again, with the same result.
+transactions. `ServerState.replay` can apply those again, with the same result.
 
 Source: ZooKeeper 3.8, ``FileTxnSnapLog``, ``DataTree.processTxn``, ``FileSnap``, ``SerializeUtils``.
 """
@@ -23,9 +23,9 @@ from zkcoord.server.transactions import (
     OpenSession,
     Transaction,
 )
-from zkcoord.server.tree import DataTree, Node
+from zkcoord.server.tree import DataNode, DataTree
 from zkcoord.server.txn_log import ACLS, PATH
-from zkcoord.server.wire import BUFFER, INT, LONG, MalformedError, Reader
+from zkcoord.server.wire import BUFFER, INT, LONG, JuteReader, MalformedError
 
 _FILE_HEADER = Struct(">4siq")  # magic, version, an unused number
 _MAGIC = b"ZKSN"
@@ -39,7 +39,7 @@ _SEAL = "/"
 
 
 @dataclass(slots=True)
-class State:
+class ServerState:
     """
     A server's data after its latest transaction.
 
@@ -92,7 +92,7 @@ class State:
             tree.apply(Transaction(zxid, transaction.session, transaction.time_ms, change))
 
 
-def encode_snapshot(state: State) -> bytearray:
+def encode_snapshot(state: ServerState) -> bytearray:
     """Return the content of a snapshot file."""
     out = bytearray(_FILE_HEADER.pack(_MAGIC, _VERSION, -1))
     INT.write(out, len(state.sessions))
@@ -133,14 +133,14 @@ def encode_snapshot(state: State) -> bytearray:
     return out
 
 
-def decode_snapshot(data: bytes, zxid: int) -> State:
+def decode_snapshot(data: bytes, zxid: int) -> ServerState:
     """
     Read the uncompressed content of a snapshot file; raises MalformedError if it is damaged.
 
     ``zxid`` is the last transaction that it contains for sure, from the file's name.
     """
-    reader = Reader(data)
-    magic, version, _ = _FILE_HEADER.unpack_from(data, reader.take(_FILE_HEADER.size))
+    reader = JuteReader(data)
+    magic, version, _ = _FILE_HEADER.unpack_from(data, reader.advance(_FILE_HEADER.size))
     if (magic, version) != (_MAGIC, _VERSION):
         raise MalformedError("not a snapshot")
     sessions = {LONG.read(reader): INT.read(reader) for _ in range(INT.read(reader))}
@@ -149,20 +149,20 @@ def decode_snapshot(data: bytes, zxid: int) -> State:
         number = LONG.read(reader)
         acls[number] = ACLS.read(reader)
     tree = _read_nodes(reader, acls)
-    end = reader.at
+    end = reader.offset
     if LONG.read(reader) != zlib.adler32(memoryview(data)[:end]):
         raise MalformedError("wrong checksum")
     tree.last_zxid = zxid
-    return State(tree, sessions, max(sessions, default=0))
+    return ServerState(tree, sessions, max(sessions, default=0))
 
 
-def _read_nodes(reader: Reader, acls: dict[int, tuple[ACL, ...]]) -> DataTree:
+def _read_nodes(reader: JuteReader, acls: dict[int, tuple[ACL, ...]]) -> DataTree:
     tree = DataTree()
     tree.count = -1  # the root is not counted
     parent = tree.root
     parent_path = ""
     while (path := PATH.read(reader)) != _SEAL:
-        node = Node(BUFFER.read(reader))
+        node = DataNode(BUFFER.read(reader))
         (
             acl,
             node.czxid,
@@ -174,7 +174,7 @@ def _read_nodes(reader: Reader, acls: dict[int, tuple[ACL, ...]]) -> DataTree:
             node.aversion,
             node.owner,
             node.pzxid,
-        ) = _STAT.unpack_from(reader.data, reader.take(_STAT.size))
+        ) = _STAT.unpack_from(reader.data, reader.advance(_STAT.size))
         node.acl = acls.get(acl, _UNKNOWN_ACL)
         tree.count += 1
         tree.bytes += node.memory(path)
@@ -192,5 +192,5 @@ def _read_nodes(reader: Reader, acls: dict[int, tuple[ACL, ...]]) -> DataTree:
         if parent.children is None:
             parent.children = {}
         parent.children[name] = node
-        tree.note_owner(path, node.owner)
+        tree.register_owner(path, node.owner)
     return tree

@@ -98,10 +98,10 @@ class Multi(NamedTuple):
 Change = NodeChange | OpenSession | EndSession | Multi
 
 
-def needs_room(change: Change) -> bool:
+def needs_space(change: Change) -> bool:
     """Whether a change needs more space for data. Deletes and ends of sessions do not."""
     if isinstance(change, Multi):
-        return any(needs_room(part) for part in change.changes)
+        return any(needs_space(part) for part in change.changes)
     return isinstance(change, CreateNode | SetNodeData | SetNodeACL)
 
 
@@ -129,14 +129,14 @@ class Transaction(NamedTuple):
     change: Change
 
 
-class Result(NamedTuple):
+class ChangeResult(NamedTuple):
     """The result of one change, from which the reply is built."""
 
     op: int
     error: int = 0
     path: str | None = None
     stat: Stat | None = None
-    results: tuple["Result", ...] = ()
+    results: tuple["ChangeResult", ...] = ()
 
 
 class JournalError(Exception):

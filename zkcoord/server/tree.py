@@ -3,8 +3,8 @@
 
 Only :meth:`DataTree.apply` changes it. This never fails for a transaction that was prepared for the same data.
 
-``Node.cversion`` counts the children ever created, which numbers sequential nodes. Clients see the number of creates
-and deletes instead: twice the count, minus the current children. The count never wraps; it stops at 2147483647.
+``DataNode.cversion`` counts the children ever created, which numbers sequential nodes. Clients see the number of
+creates and deletes instead: twice the count, minus the current children. The count never wraps; it stops at 2147483647.
 
 Source: ZooKeeper 3.8, ``DataTree``, ``DataNode``.
 """
@@ -22,6 +22,7 @@ from zkcoord.server.transactions import (
     CONTAINER_OWNER,
     MAX_TTL_MS,
     TTL_OWNER,
+    ChangeResult,
     CheckNode,
     CreateNode,
     DeleteNode,
@@ -30,7 +31,6 @@ from zkcoord.server.transactions import (
     Multi,
     NodeChange,
     OpenSession,
-    Result,
     SetNodeACL,
     SetNodeData,
     Transaction,
@@ -53,7 +53,7 @@ class TreeEvent(NamedTuple):
 
 
 @dataclass(slots=True, eq=False)
-class Node:
+class DataNode:
     """One znode. To save memory, ``children`` is None until the first child is created."""
 
     data: bytes | None = b""
@@ -67,12 +67,12 @@ class Node:
     version: int = 0
     cversion: int = 0
     aversion: int = 0
-    children: "dict[str, Node] | None" = None
+    children: "dict[str, DataNode] | None" = None
 
     def memory(self, path: str) -> int:
         """Return the approximate memory of this node, in bytes. With an owner, its whole path is kept too."""
-        names = memory.of_text(path.rpartition("/")[2]) + (memory.of_text(path) if self.owner else 0)
-        return memory.NODE_BYTES + names + len(self.data or b"") + memory.of_acl(self.acl)
+        names = memory.text_bytes(path.rpartition("/")[2]) + (memory.text_bytes(path) if self.owner else 0)
+        return memory.NODE_BYTES + names + len(self.data or b"") + memory.acl_bytes(self.acl)
 
     def child_count(self) -> int:
         """Return the current number of children."""
@@ -116,9 +116,9 @@ class DataTree:
     """
 
     def __init__(self, last_zxid: int = 0) -> None:
-        config = Node(acl=READ_ONLY_ACL, aversion=-1)
-        system = Node(children={"quota": Node(), "config": config})
-        self.root: Node = Node(children={"zookeeper": system})
+        config = DataNode(acl=READ_ONLY_ACL, aversion=-1)
+        system = DataNode(children={"quota": DataNode(), "config": config})
+        self.root: DataNode = DataNode(children={"zookeeper": system})
         #: The number of nodes, without the root.
         self.count: int = 3
         #: The approximate memory of all nodes, in bytes.
@@ -129,9 +129,9 @@ class DataTree:
         self.containers: dict[str, None] = {}
         self.ttl_nodes: dict[str, None] = {}
 
-    def find(self, path: str) -> Node | None:
+    def find(self, path: str) -> DataNode | None:
         """Return a node, or None. Both "/" and "" are the root; "" is what precedes the slash of "/a"."""
-        node: Node | None = self.root
+        node: DataNode | None = self.root
         if path in ("", "/"):
             return node
         if path[0] != "/":
@@ -142,20 +142,20 @@ class DataTree:
             node = node.children.get(name)
         return node
 
-    def apply(self, transaction: Transaction) -> tuple[Result, list[TreeEvent]]:
+    def apply(self, transaction: Transaction) -> tuple[ChangeResult, list[TreeEvent]]:
         """Apply a transaction; return its result, and the events for the watches, in order."""
         events: list[TreeEvent] = []
         change = transaction.change
         match change:
             case OpenSession():
-                result = Result(Op.CREATE_SESSION)
+                result = ChangeResult(Op.CREATE_SESSION)
             case EndSession():
                 for path in self.ephemerals.pop(transaction.session, {}):
                     self._delete(path, transaction.zxid, events)
-                result = Result(Op.CLOSE_SESSION)
+                result = ChangeResult(Op.CLOSE_SESSION)
             case Multi(changes):
                 results = tuple([self._apply_node(part, transaction, events) for part in changes])
-                result = Result(Op.MULTI, results=results)
+                result = ChangeResult(Op.MULTI, results=results)
             case _:
                 result = self._apply_node(change, transaction, events)
         self.last_zxid = max(self.last_zxid, transaction.zxid)
@@ -167,7 +167,7 @@ class DataTree:
             return self.count + (path == "")
         return sum(1 for _ in self._below(self._must_find(path)))
 
-    def _below(self, top: Node) -> Iterator[tuple[str, Node]]:
+    def _below(self, top: DataNode) -> Iterator[tuple[str, DataNode]]:
         waiting = [top]
         while waiting:
             children = waiting.pop().children
@@ -175,7 +175,7 @@ class DataTree:
                 yield from children.items()
                 waiting += children.values()
 
-    def _must_find(self, path: str) -> Node:
+    def _must_find(self, path: str) -> DataNode:
         node = self.find(path)
         assert node is not None, path
         return node
@@ -195,7 +195,9 @@ class DataTree:
         """Return the total length of all names and data."""
         return sum(len(name) + len(node.data or b"") for name, node in self._below(self.root))
 
-    def _apply_node(self, change: NodeChange, transaction: Transaction, events: list[TreeEvent]) -> Result:
+    def _apply_node(
+        self, change: NodeChange, transaction: Transaction, events: list[TreeEvent]
+    ) -> ChangeResult:
         match change:
             case CreateNode():
                 return self._create(change, transaction, events)
@@ -204,7 +206,7 @@ class DataTree:
                 self._delete(path, transaction.zxid, events)
                 if is_session(owner):
                     del self.ephemerals[owner][path]
-                return Result(Op.DELETE, path=path)
+                return ChangeResult(Op.DELETE, path=path)
             case SetNodeData(path, data, version):
                 node = self._must_find(path)
                 self.bytes -= node.memory(path)
@@ -214,21 +216,21 @@ class DataTree:
                 node.mzxid = transaction.zxid
                 node.mtime_ms = transaction.time_ms
                 events.append(TreeEvent(EventType.DATA_CHANGED, path, node.acl, ()))
-                return Result(Op.SET_DATA, path=path, stat=node.stat())
+                return ChangeResult(Op.SET_DATA, path=path, stat=node.stat())
             case SetNodeACL(path, acl, aversion):
                 node = self._must_find(path)
                 self.bytes -= node.memory(path)
                 node.acl = acl
                 node.aversion = aversion
                 self.bytes += node.memory(path)
-                return Result(Op.SET_ACL, path=path, stat=node.stat())
+                return ChangeResult(Op.SET_ACL, path=path, stat=node.stat())
             case CheckNode(path):
-                return Result(Op.CHECK, path=path)
+                return ChangeResult(Op.CHECK, path=path)
             case Failed(code):
-                return Result(Op.ERROR, code)
+                return ChangeResult(Op.ERROR, code)
         assert_never(change)
 
-    def _create(self, change: CreateNode, transaction: Transaction, events: list[TreeEvent]) -> Result:
+    def _create(self, change: CreateNode, transaction: Transaction, events: list[TreeEvent]) -> ChangeResult:
         parent_path, _, name = change.path.rpartition("/")
         parent = self._must_find(parent_path)
         # After 2147483647, the new value is negative, so the count stays as it is.
@@ -238,17 +240,17 @@ class DataTree:
         acl = parent.acl if parent.acl == change.acl else change.acl
         zxid = transaction.zxid
         time_ms = transaction.time_ms
-        node = Node(change.data, acl, change.owner, zxid, zxid, zxid, time_ms, time_ms)
+        node = DataNode(change.data, acl, change.owner, zxid, zxid, zxid, time_ms, time_ms)
         if parent.children is None:
             parent.children = {}
         parent.children[name] = node
         self.count += 1
         self.bytes += node.memory(change.path)
-        self.note_owner(change.path, change.owner)
+        self.register_owner(change.path, change.owner)
         events.append(TreeEvent(EventType.CREATED, change.path, acl, parent.acl))
-        return Result(change.op, path=change.path, stat=node.stat())
+        return ChangeResult(change.op, path=change.path, stat=node.stat())
 
-    def note_owner(self, path: str, owner: int) -> None:
+    def register_owner(self, path: str, owner: int) -> None:
         """Register an ephemeral node, container or TTL node."""
         if owner == CONTAINER_OWNER:
             self.containers[path] = None

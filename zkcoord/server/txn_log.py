@@ -36,7 +36,18 @@ from zkcoord.server.transactions import (
     SetNodeData,
     Transaction,
 )
-from zkcoord.server.wire import BOOL, BUFFER, INT, LONG, TEXT, Field, MalformedError, Reader, nested, vector
+from zkcoord.server.wire import (
+    BOOL,
+    BUFFER,
+    INT,
+    LONG,
+    TEXT,
+    JuteField,
+    JuteReader,
+    MalformedError,
+    nested,
+    vector,
+)
 
 # Magic, version, and a number that ZooKeeper writes as 0 and never reads; here it identifies the file.
 FILE_HEADER = Struct(">4siq")
@@ -56,9 +67,9 @@ def _write_text(out: bytearray, text: str | None) -> None:
     BUFFER.write(out, None if text is None else text.encode("utf-8", "surrogatepass"))
 
 
-def _read_acl(reader: Reader) -> tuple[ACL, ...]:
-    if reader.data.startswith(_OPEN_ACL, reader.at):  # fast path for most nodes
-        reader.take(len(_OPEN_ACL))
+def _read_acl(reader: JuteReader) -> tuple[ACL, ...]:
+    if reader.data.startswith(_OPEN_ACL, reader.offset):  # fast path for most nodes
+        reader.advance(len(_OPEN_ACL))
         return OPEN_ACL
     acl: tuple[ACL, ...] = _ACL.read(reader)
     return acl
@@ -78,10 +89,10 @@ def _write_acl(out: bytearray, acl: tuple[ACL, ...]) -> None:
 _open_acl = bytearray()
 _ACL.write(_open_acl, OPEN_ACL)
 _OPEN_ACL = bytes(_open_acl)
-PATH = Field(TEXT.read, _write_text)
-ACLS = Field(_read_acl, _write_acl)
+PATH = JuteField(TEXT.read, _write_text)
+ACLS = JuteField(_read_acl, _write_acl)
 
-_FIELDS: dict[int, tuple[Field, ...]] = {
+_FIELDS: dict[int, tuple[JuteField, ...]] = {
     Op.CREATE: (PATH, BUFFER, ACLS, BOOL, INT),
     Op.CREATE2: (PATH, BUFFER, ACLS, BOOL, INT),
     Op.CREATE_CONTAINER: (PATH, BUFFER, ACLS, INT),
@@ -163,12 +174,12 @@ def _values(change: Change) -> tuple[int, tuple[Any, ...]]:
 # --- reading -----------------------------------------------------------------------------------------------------
 
 
-def _read_change(type_: int, reader: Reader, session: int) -> Change:
+def _read_change(type_: int, reader: JuteReader, session: int) -> Change:
     if type_ == Op.MULTI:
         parts: list[Any] = []
         for _ in range(INT.read(reader)):
             part = INT.read(reader)
-            parts.append(_read_change(part, Reader(BUFFER.read(reader) or b""), session))
+            parts.append(_read_change(part, JuteReader(BUFFER.read(reader) or b""), session))
         if any(isinstance(part, Failed) for part in parts):
             # A real server also logs the operations before the one that failed, and does not apply them.
             parts = [part if isinstance(part, Failed) else Failed(Code.OK) for part in parts]
@@ -221,7 +232,7 @@ class LogReader:
     def __init__(self, data: bytes) -> None:
         if len(data) < FILE_HEADER.size or data[:4] != _MAGIC:
             raise MalformedError("not a transaction log")
-        self.mark: int = FILE_HEADER.unpack_from(data)[2]
+        self.file_identity: int = FILE_HEADER.unpack_from(data)[2]
         self.end: int = FILE_HEADER.size
         self.batch: Any = 0
         self._data = data
@@ -236,20 +247,20 @@ class LogReader:
         while (body := self._entry(self.end)) is not None:
             session, batch, zxid, time_ms, type_ = _HEADER.unpack_from(body)
             if zxid > after:
-                change = _read_change(type_, Reader(body, _HEADER.size), session)
+                change = _read_change(type_, JuteReader(body, _HEADER.size), session)
                 yield Transaction(zxid, session, time_ms, change)
             self.end += _ENTRY.size + len(body) + len(_END)
             self.batch = batch >> 1
             self._zxid = zxid
 
-    def rest(self) -> int:
+    def trailing_bytes(self) -> int:
         """Return the number of bytes after ``end``, without reserved space; 0 if the log is intact."""
         return len(self._data[self.end :].rstrip(b"\0"))
 
-    def is_rest_damaged(self) -> bool:
+    def is_tail_damaged(self) -> bool:
         """Whether later entries prove that the unreadable bytes are damage to acknowledged transactions."""
         at = self.end + 1
-        stop = self.end + self.rest()
+        stop = self.end + self.trailing_bytes()
         while at < stop:
             body = self._entry(at)
             if body is None:
@@ -260,7 +271,7 @@ class LogReader:
             is_first = number & 1
             # The data of an incomplete entry may itself look like an entry, but has other numbers.
             if self._zxid < zxid <= self._zxid + stop // _ENTRY.size and (
-                not self.mark or batch > self.batch + 1 or (batch == self.batch + 1 and is_first)
+                not self.file_identity or batch > self.batch + 1 or (batch == self.batch + 1 and is_first)
             ):
                 return True
             at += _ENTRY.size + len(body) + len(_END)

@@ -20,7 +20,7 @@ from zkcoord.server.records import ACL, SetWatches2Request, SetWatchesRequest
 from zkcoord.server.tree import DataTree, TreeEvent
 
 
-class Mode(IntEnum):
+class WatchMode(IntEnum):
     """The modes of addWatch. Other watches have none, and end when they fire. RECURSIVE covers all descendants, too."""
 
     PERSISTENT = 0
@@ -43,17 +43,17 @@ class WatchTable:
         self.by_path: dict[str, dict[int, None]] = {}
         # A watcher stays here until its connection ends, even if all its watches have fired: wchs counts it.
         self.by_watcher: dict[int, set[str]] = {}
-        self._modes: dict[tuple[int, str], Mode] = {}
+        self._modes: dict[tuple[int, str], WatchMode] = {}
         self._recursive = 0
         #: The approximate memory of all watches, and of those of each watcher.
         self.bytes: int = 0
         self.bytes_by_watcher: Counter[int] = Counter()
 
-    def add(self, path: str, watcher: int, mode: Mode | None = None) -> None:
+    def add(self, path: str, watcher: int, mode: WatchMode | None = None) -> None:
         """Add a watch, or change the mode of an existing one."""
         watchers = self.by_path.setdefault(path, {})
         if watcher not in watchers:
-            self._charge(watcher, memory.of_watch(path))
+            self._charge(watcher, memory.watch_bytes(path))
         watchers[watcher] = None
         self.by_watcher.setdefault(watcher, set()).add(path)
         self._set_mode(watcher, path, mode)
@@ -85,7 +85,7 @@ class WatchTable:
         for watched in _self_and_parents(path) if self._recursive else (path,):
             for watcher in list(self.by_path.get(watched, ())):
                 mode = self._modes.get((watcher, watched))
-                if mode is Mode.RECURSIVE:
+                if mode is WatchMode.RECURSIVE:
                     if type_ != EventType.CHILDREN_CHANGED:
                         notified[watcher] = None
                 elif watched == path:
@@ -104,17 +104,17 @@ class WatchTable:
         del watchers[watcher]
         if not watchers:
             del self.by_path[path]
-        self._charge(watcher, -memory.of_watch(path))
+        self._charge(watcher, -memory.watch_bytes(path))
 
     def _charge(self, watcher: int, size: int) -> None:
         self.bytes += size
         self.bytes_by_watcher[watcher] += size
 
-    def _set_mode(self, watcher: int, path: str, mode: Mode | None) -> None:
+    def _set_mode(self, watcher: int, path: str, mode: WatchMode | None) -> None:
         old = self._modes.pop((watcher, path), None)
         if mode is not None:
             self._modes[watcher, path] = mode
-        self._recursive += (mode is Mode.RECURSIVE) - (old is Mode.RECURSIVE)
+        self._recursive += (mode is WatchMode.RECURSIVE) - (old is WatchMode.RECURSIVE)
 
 
 def _self_and_parents(path: str) -> Iterator[str]:
@@ -124,14 +124,14 @@ def _self_and_parents(path: str) -> Iterator[str]:
         yield path
 
 
-class Watches:
+class WatchManager:
     """The two watch tables of a server."""
 
     def __init__(self) -> None:
         self.data: WatchTable = WatchTable()
         self.children: WatchTable = WatchTable()
 
-    def add(self, path: str, watcher: int, mode: Mode) -> None:
+    def add(self, path: str, watcher: int, mode: WatchMode) -> None:
         """Handle addWatch: add the watch to both tables."""
         self.children.add(path, watcher, mode)
         self.data.add(path, watcher, mode)
@@ -207,7 +207,7 @@ class Watches:
                 self.children.add(path, watcher)
         if isinstance(request, SetWatches2Request):
             for path in request.persistent:
-                self.add(path, watcher, Mode.PERSISTENT)
+                self.add(path, watcher, WatchMode.PERSISTENT)
             for path in request.recursive:
-                self.add(path, watcher, Mode.RECURSIVE)
+                self.add(path, watcher, WatchMode.RECURSIVE)
         return missed

@@ -29,35 +29,35 @@ class MalformedError(ValueError):
     """The bytes are not a valid record."""
 
 
-class Reader:
+class JuteReader:
     """A position in bytes. It checks lengths before it copies, so that a wrong length cannot use up the memory."""
 
-    __slots__ = ("at", "data", "end")
+    __slots__ = ("data", "end", "offset")
 
     def __init__(self, data: bytes, at: int = 0) -> None:
         self.data: bytes = data
-        self.at: int = at
+        self.offset: int = at
         self.end: int = len(data)
 
-    def take(self, count: int) -> int:
+    def advance(self, count: int) -> int:
         """Skip ``count`` bytes; return the offset of the first one."""
-        at = self.at
+        at = self.offset
         if count < 0 or count > self.end - at:
             raise MalformedError(f"expected {count} bytes, but only {self.end - at} are left")
-        self.at = at + count
+        self.offset = at + count
         return at
 
 
-class Field(NamedTuple):
+class JuteField(NamedTuple):
     """How one item of a record is read and written."""
 
-    read: Callable[[Reader], Any]
+    read: Callable[[JuteReader], Any]
     write: Callable[[bytearray, Any], object]
     number: str = ""  # the format character of a number of fixed size
 
 
 @cache
-def _layout(kind: type[Any]) -> Struct | tuple[Field, ...]:
+def _layout(kind: type[Any]) -> Struct | tuple[JuteField, ...]:
     """Return a record's fields; a Struct if all are numbers, since each reply has such records (headers, Stat)."""
     fields = tuple([_field(hint) for hint in get_type_hints(kind, include_extras=True).values()])
     if all(field.number for field in fields):
@@ -65,20 +65,20 @@ def _layout(kind: type[Any]) -> Struct | tuple[Field, ...]:
     return fields
 
 
-def _field(hint: Any) -> Field:
+def _field(hint: Any) -> JuteField:
     if get_origin(hint) is Annotated:
-        field: Field = get_args(hint)[1]
+        field: JuteField = get_args(hint)[1]
         return field
     if get_origin(hint) is tuple:
         return vector(_field(get_args(hint)[0]))
     return nested(hint)
 
 
-def decode[R: tuple[Any, ...]](kind: type[R], reader: Reader) -> R:
+def decode[R: tuple[Any, ...]](kind: type[R], reader: JuteReader) -> R:
     """Read a record; raises MalformedError if the bytes are not a valid one."""
     layout = _layout(kind)
     if isinstance(layout, Struct):
-        return kind(*layout.unpack_from(reader.data, reader.take(layout.size)))
+        return kind(*layout.unpack_from(reader.data, reader.advance(layout.size)))
     return kind(*[field.read(reader) for field in layout])
 
 
@@ -104,17 +104,17 @@ def wrap_int(value: int) -> int:
     return (value + 0x80000000) % 0x100000000 - 0x80000000
 
 
-def _number(code: str) -> Field:
+def _number(code: str) -> JuteField:
     """Return the field for a number, by its format character."""
     number = Struct(">" + code)
 
-    def read(reader: Reader) -> Any:
-        return number.unpack_from(reader.data, reader.take(number.size))[0]
+    def read(reader: JuteReader) -> Any:
+        return number.unpack_from(reader.data, reader.advance(number.size))[0]
 
     def write(out: bytearray, value: Any) -> None:
         out += number.pack(value)
 
-    return Field(read, write, code)
+    return JuteField(read, write, code)
 
 
 INT = _number("i")
@@ -122,11 +122,11 @@ LONG = _number("q")
 BOOL = _number("?")
 
 
-def _read_buffer(reader: Reader) -> bytes | None:
+def _read_buffer(reader: JuteReader) -> bytes | None:
     length: int = INT.read(reader)
     if length == -1:
         return None
-    at = reader.take(length)
+    at = reader.advance(length)
     return bytes(reader.data[at : at + length])
 
 
@@ -138,7 +138,7 @@ def _write_buffer(out: bytearray, value: bytes | None) -> None:
         out += value
 
 
-def _read_nullable_text(reader: Reader) -> str | None:
+def _read_nullable_text(reader: JuteReader) -> str | None:
     data = _read_buffer(reader)
     if data is None:
         return None
@@ -164,15 +164,15 @@ def _surrogates(match: re.Match[str]) -> str:
     return chr(0xD800 + (offset >> 10)) + chr(0xDC00 + (offset & 0x3FF))
 
 
-def _read_text(reader: Reader) -> str:
+def _read_text(reader: JuteReader) -> str:
     text = _read_nullable_text(reader)
     if text is None:
         raise MalformedError("a string is null")
     return text
 
 
-BUFFER = Field(_read_buffer, _write_buffer)
-TEXT = Field(_read_text, _write_text)
+BUFFER = JuteField(_read_buffer, _write_buffer)
+TEXT = JuteField(_read_text, _write_text)
 
 #: The types of a record's items.
 Int = Annotated[int, INT]
@@ -180,24 +180,24 @@ Long = Annotated[int, LONG]
 Bool = Annotated[bool, BOOL]
 Buffer = Annotated[bytes | None, BUFFER]
 Text = Annotated[str, TEXT]
-NullableText = Annotated[str | None, Field(_read_nullable_text, _write_text)]
+NullableText = Annotated[str | None, JuteField(_read_nullable_text, _write_text)]
 
 
-def nested(kind: type[tuple[Any, ...]]) -> Field:
+def nested(kind: type[tuple[Any, ...]]) -> JuteField:
     """Return the field for a record inside a record."""
-    return Field(lambda reader: decode(kind, reader), lambda out, value: encode(value, out))
+    return JuteField(lambda reader: decode(kind, reader), lambda out, value: encode(value, out))
 
 
-def vector(item: Field) -> Field:
+def vector(item: JuteField) -> JuteField:
     """Return the field for a tuple of items of one kind. A negative length (null) reads as an empty tuple."""
 
-    def read(reader: Reader) -> tuple[Any, ...]:
+    def read(reader: JuteReader) -> tuple[Any, ...]:
         count: int = INT.read(reader)
         if count <= 0:
             return ()
         # Each item has at least one byte. Check, so that a wrong count cannot use up the memory.
-        if count > reader.end - reader.at:
-            raise MalformedError(f"{count} items in {reader.end - reader.at} bytes")
+        if count > reader.end - reader.offset:
+            raise MalformedError(f"{count} items in {reader.end - reader.offset} bytes")
         return tuple([item.read(reader) for _ in range(count)])
 
     def write(out: bytearray, values: tuple[Any, ...]) -> None:
@@ -205,4 +205,4 @@ def vector(item: Field) -> Field:
         for value in values:
             item.write(out, value)
 
-    return Field(read, write)
+    return JuteField(read, write)

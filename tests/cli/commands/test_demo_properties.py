@@ -1,12 +1,12 @@
 """The demo's properties are found to hold, and found to be broken."""
 
-from zkcoord.cli.commands.demo import Kill, Order, do_tokens_grow, judge
+from zkcoord.cli.commands.demo import KilledHolder, OrderNumber, do_tokens_grow, judge
 
-KILL = Kill(pid=1, token=102, moved_on_s=4.2)
+KILL = KilledHolder(pid=1, token=102, moved_on_s=4.2)
 
 
 def order(value, token=None):
-    return Order(value, token, 0.5, worker=0, thread=0)
+    return OrderNumber(value, token, 0.5, worker=0, thread=0)
 
 
 def good(count=5):
@@ -47,7 +47,7 @@ def test_tokens_that_do_not_grow_fail():
 
 
 def test_kill_that_did_not_happen_or_did_not_move_on_fails():
-    stuck = Kill(pid=1, token=102, moved_on_s=None)
+    stuck = KilledHolder(pid=1, token=102, moved_on_s=None)
 
     assert judge(good(), 5, with_lock=True, kill=None, wants_kill=True).failures
     assert judge(good(), 5, with_lock=True, kill=stuck, wants_kill=True).failures

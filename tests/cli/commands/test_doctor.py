@@ -21,7 +21,7 @@ from zkcoord._stores.zookeeper.monitoring.requests import walk_batches
 from zkcoord._stores.zookeeper.monitoring.work_queues import ITEM_DIRECTORIES
 from zkcoord.cli.commands.doctor import measure_latency
 from zkcoord.cli.common import exit_codes
-from zkcoord.cli.common.liveness import ask
+from zkcoord.cli.common.liveness import send_four_letter_word
 from zkcoord.server import EmbeddedServer
 
 
@@ -72,7 +72,8 @@ def test_what_is_wrong_with_locks_is_found(zkcoord, zk, root):
 def default_words(monkeypatch):
     """Of the four-letter words, a server allows only ``srvr`` by default."""
     monkeypatch.setattr(
-        "zkcoord.cli.commands.doctor.ask", lambda *words: ask(*words) if words[-1] == b"srvr" else None
+        "zkcoord.cli.commands.doctor.send_four_letter_word",
+        lambda *words: send_four_letter_word(*words) if words[-1] == b"srvr" else None,
     )
 
 

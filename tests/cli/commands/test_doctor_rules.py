@@ -6,15 +6,15 @@ import pytest
 from kazoo.security import make_acl
 
 from zkcoord.cli.commands.doctor_rules import (
-    Directory,
-    Server,
+    LockDirectory,
+    ServerFacts,
     check_directories,
     check_membership,
     check_servers,
     forbids_reading,
 )
 
-LEADER = Server("zk1:2181", None, 0.001, 15.0, "leader", "3.8.4", 2.0, 5)
+LEADER = ServerFacts("zk1:2181", None, 0.001, 15.0, "leader", "3.8.4", 2.0, 5)
 FOLLOWER = replace(LEADER, address="zk2:2181", mode="follower")
 HEALTHY = [LEADER, FOLLOWER, replace(FOLLOWER, address="zk3:2181")]
 
@@ -36,7 +36,7 @@ def test_healthy_ensemble_has_nothing_but_ok():
 
 
 def test_server_that_does_not_answer_is_a_fault():
-    servers = [*HEALTHY[:2], Server("zk3:2181", "refused")]
+    servers = [*HEALTHY[:2], ServerFacts("zk3:2181", "refused")]
 
     found = list(check_servers(servers, 15.0, 3))
 
@@ -46,11 +46,13 @@ def test_server_that_does_not_answer_is_a_fault():
 
 
 def test_servers_that_all_are_down_say_nothing_else():
-    assert ["server"] == [one.check for one in check_servers([Server("zk1:2181", "refused")], 15.0, None)]
+    assert ["server"] == [
+        one.check for one in check_servers([ServerFacts("zk1:2181", "refused")], 15.0, None)
+    ]
 
 
 def test_permits_of_curators_semaphores_are_no_strangers():
-    assert {"acl"} == set(tree(Directory("/a/leases", ("_c_x-lease-0000000001",))))
+    assert {"acl"} == set(tree(LockDirectory("/a/leases", ("_c_x-lease-0000000001",))))
 
 
 @pytest.mark.parametrize(
@@ -124,7 +126,7 @@ def test_each_server_that_hides_its_tick_is_named_in_a_note(tick_s, others):
 
 def test_slow_and_silent_servers():
     assert "warning" == levels([replace(LEADER, latency_s=0.2)])["server"]
-    silent = Server("zk1:2181", None, 0.001, 15.0)
+    silent = ServerFacts("zk1:2181", None, 0.001, 15.0)
     assert "note" == levels([silent])["server"]
     assert "4lw.commands.whitelist" in text([silent], "server")
     both = [replace(silent, latency_s=0.2)]
@@ -132,11 +134,11 @@ def test_slow_and_silent_servers():
 
 
 def test_queues_that_do_not_see_each_other():
-    level, said = tree(Directory("/a", ("x-lock-0000000000", "y__lock__0000000001")))["mixed queue"]
+    level, said = tree(LockDirectory("/a", ("x-lock-0000000000", "y__lock__0000000001")))["mixed queue"]
 
     assert "fault" == level
     assert "kazoo and mutex" in said
-    assert "mixed queue" not in tree(Directory("/a", ("x-__READ__0000000000", "x-__WRIT__0000000001")))
+    assert "mixed queue" not in tree(LockDirectory("/a", ("x-__READ__0000000000", "x-__WRIT__0000000001")))
 
 
 @pytest.mark.parametrize(
@@ -144,14 +146,14 @@ def test_queues_that_do_not_see_each_other():
     [("config", "note"), ("0", "warning"), ("-1", "warning"), ("0000000007", "warning"), ("9", "note")],
 )
 def test_foreign_children_say_whom_they_block(child, level):
-    found, said = tree(Directory("/a", ("x-lock-0000000012", child)))["foreign child"]
+    found, said = tree(LockDirectory("/a", ("x-lock-0000000012", child)))["foreign child"]
 
     assert level == found
     assert ("Curator waits for it forever" in said) is (level == "warning")
 
 
 def test_many_foreign_children_are_summed_up():
-    found = list(check_directories([Directory("/a", ("x-lock-0000000012", *"abcdef"))]))
+    found = list(check_directories([LockDirectory("/a", ("x-lock-0000000012", *"abcdef"))]))
 
     assert 4 == len([one for one in found if one.check == "foreign child"])
     assert any("and 3 more" in one.text for one in found)
@@ -161,20 +163,20 @@ def test_many_foreign_children_are_summed_up():
     ("sequence", "level"), [(10, None), (1_200_000_000, "warning"), (2_000_000_000, "fault"), (-5, "fault")]
 )
 def test_sequence_numbers_left(sequence, level):
-    found = tree(Directory("/a", (f"x-lock-{sequence:010d}",)))
+    found = tree(LockDirectory("/a", (f"x-lock-{sequence:010d}",)))
 
     assert level == found.get("sequence", (None, ""))[0]
 
 
 def test_clocks_and_acls_are_told_once():
     found = tree(
-        Directory("/a", ("x-lock-0000000000",), (("web-1", -42.4), ("web-2", 0.3)), True),
-        Directory("/b", ("x-lock-0000000000",), (("web-1", -40.0),), False),
+        LockDirectory("/a", ("x-lock-0000000000",), (("web-1", -42.4), ("web-2", 0.3)), True),
+        LockDirectory("/b", ("x-lock-0000000000",), (("web-1", -40.0),), False),
     )
 
     assert ("warning", "42 s behind the servers'") == (found["clock"][0], found["clock"][1].partition(":")[0])
     assert "1 of 2 lock directories" in found["acl"][1]
-    assert "ok" == tree(Directory("/a", ("x-lock-0000000000",), (), False))["acl"][0]
+    assert "ok" == tree(LockDirectory("/a", ("x-lock-0000000000",), (), False))["acl"][0]
     assert {} == tree()
 
 
@@ -193,7 +195,7 @@ def config(*numbers):
         (HEALTHY, (1, 2, 3, 4, 5), []),
         (HEALTHY, (), []),
         (HEALTHY, (1, 2, 4), ["zk3:2181"]),
-        ([LEADER, FOLLOWER, Server("zk3:2181", error="no answer")], (1, 2, 4), ["zk3:2181"]),
+        ([LEADER, FOLLOWER, ServerFacts("zk3:2181", error="no answer")], (1, 2, 4), ["zk3:2181"]),
         ([replace(LEADER, address="balancer:2181")], (1, 2, 3), []),
         ([replace(LEADER, address="10.0.0.1:2181", id=1)], (1, 2, 3), []),
         ([replace(LEADER, id=1), replace(FOLLOWER, id=2)], (4, 5, 6), ["zk1:2181", "zk2:2181"]),
@@ -285,7 +287,7 @@ def test_acl_forbids_reading_only_if_no_entry_can_match(entries, logins, expecte
 
 @pytest.mark.parametrize(("has_login", "level"), [(False, "warning"), (True, "note")])
 def test_directory_that_was_read_against_its_acl_is_not_ok(has_login, level):
-    directories = [Directory("/a", (), is_forbidden=True), Directory("/b", ())]
+    directories = [LockDirectory("/a", (), is_forbidden=True), LockDirectory("/b", ())]
 
     (found,) = check_directories(directories, has_login=has_login)
 

@@ -20,7 +20,7 @@ from tests.support.faults.sessions import Background
 from tests.support.samples.members import add_member, tree
 from zkcoord import Coordinator, ZkLock, ZkMultiLock, ZkReadWriteLock, ZkSemaphore
 from zkcoord._runtime.deadline import Deadline
-from zkcoord.cli.commands.gc import Parent, delete_parents
+from zkcoord.cli.commands.gc import GarbageCandidate, delete_parents
 from zkcoord.cli.common import exit_codes
 from zkcoord.recipes import WorkQueue
 
@@ -138,7 +138,7 @@ def test_parent_that_is_used_again_is_kept(zk, root):
     for name in ("a", "b", "c", "d"):
         desert(zk, f"{root}/{name}")
         stat = zk.exists(f"{root}/{name}")
-        parents.append(Parent(f"{root}/{name}", stat.version, stat.pzxid, stat.ctime))
+        parents.append(GarbageCandidate(f"{root}/{name}", stat.version, stat.pzxid, stat.ctime))
     add_member(zk, f"{root}/a")
     zk.set(f"{root}/b", b"x")
     zk.delete(f"{root}/c")

@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from zkcoord.cli.commands.gc import Parent, Sweep, sweep_view
+from zkcoord.cli.commands.gc import GarbageCandidate, GarbageSelector, sweep_view
 
 HOUR_MS = 3_600_000
 NOW_MS = 1_800_000_000_000
@@ -26,7 +26,7 @@ class Stat:
 
 
 def swept(*stats, seen=(), older_than_s=3600.0, now_ms=NOW_MS):
-    sweep = Sweep(now_ms, older_than_s)
+    sweep = GarbageSelector(now_ms, older_than_s)
     for stat in seen:
         sweep.see(stat)
     for number, stat in enumerate(stats):
@@ -79,10 +79,10 @@ def test_time_is_that_of_the_servers_as_far_as_it_was_seen():
 
 
 def test_outcomes_are_shown():
-    parent = Parent("/locks/\x1b", 0, 1, NOW_MS - 2 * HOUR_MS)
+    parent = GarbageCandidate("/locks/\x1b", 0, 1, NOW_MS - 2 * HOUR_MS)
 
     view = sweep_view([(parent, "deleted")], "/locks", datetime.fromtimestamp(NOW_MS / 1000, UTC))
-    (entry,) = view.entries
+    (entry,) = view.rows
 
-    assert ["deleted", "/locks/\\x1b", "2h00m"] == view.row(entry)[:3]
+    assert ["deleted", "/locks/\\x1b", "2h00m"] == view.plain_fields(entry)[:3]
     assert {"outcome": "deleted", "path": "/locks/\x1b", "created": "2027-01-15T06:00:00Z"} == entry.data

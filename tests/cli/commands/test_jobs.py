@@ -43,9 +43,9 @@ def test_did_the_backup_run_where_and_how_long(zkcoord, coordinator, zk, root):
         backup.run(fail, slot="day")
     yesterday = datetime.now(UTC) - timedelta(hours=30)
     late = Job(f"{root}/late", coordinator)
-    late.make()
+    late.ensure_record()
     with late.lock().acquire() as grant:
-        late.begin(grant, slot_at("day", yesterday))
+        late.begin_attempt(grant, slot_at("day", yesterday))
         assert "running" == json.loads(zkcoord("jobs", f"{root}/late", "--json"))[0]["runs"][0]["state"]
     before = tree(zk, root)
 
@@ -65,11 +65,11 @@ def test_did_the_backup_run_where_and_how_long(zkcoord, coordinator, zk, root):
 @pytest.mark.timing
 def test_many_jobs_are_read_in_batches(zkcoord, coordinator, zk, root, proxy):
     job = Job(f"{root}/one", coordinator)
-    job.make()
+    job.ensure_record()
     with job.lock().acquire() as grant:
         for number in range(LONGEST_HISTORY):
-            turn = job.begin(grant, slot_at(str(number), datetime.now(UTC)))
-            job.finish(grant, turn)
+            turn = job.begin_attempt(grant, slot_at(str(number), datetime.now(UTC)))
+            job.record_finish(grant, turn)
     data = zk.get(job.path)[0]
     made = [
         zk.create_async(f"{root}/{number:04}{below}", data)

@@ -5,32 +5,34 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from zkcoord.cli.commands.jobs import Job, job_of, jobs_view, runs_view
-from zkcoord.recipes._jobs.slots import Attempt, History, State, slot_at
+from zkcoord.cli.commands.jobs import JobStatus, job_of, jobs_view, runs_view
+from zkcoord.recipes._jobs.slots import JobAttempt, JobHistory, SlotState, slot_at
 
 BEGAN = datetime(2026, 12, 1, 1, 30, tzinfo=UTC)
 
 
 def job(path, *runs, every="day", is_held=False):
-    history = History()
+    history = JobHistory()
     for number, (state, error) in enumerate(runs, 1):
         slot = slot_at(every or "v1", BEGAN)
-        run = Attempt(slot.name, slot.due, slot.asked, number, State.RUNNING, "host-1", BEGAN.timestamp())
-        history = history.add(run, slot.every)
-        if state is not State.RUNNING:
-            history = history.end(state, 75.0, error)
-    return Job(path, history, is_held)
+        run = JobAttempt(
+            slot.name, slot.due, slot.asked, number, SlotState.RUNNING, "host-1", BEGAN.timestamp()
+        )
+        history = history.add(run, slot.schedule)
+        if state is not SlotState.RUNNING:
+            history = history.with_last_ended(state, 75.0, error)
+    return JobStatus(path, history, is_held)
 
 
 def rows(view):
-    return [tuple(view.row(entry)) for entry in view.entries]
+    return [tuple(view.plain_fields(entry)) for entry in view.rows]
 
 
 def test_missing_jobs_come_first_then_those_that_failed():
     done, failed, running = (
-        (State.DONE, None),
-        (State.FAILED, "exit code 2\nfull\x1b disk\n \n"),
-        (State.RUNNING, None),
+        (SlotState.DONE, None),
+        (SlotState.FAILED, "exit code 2\nfull\x1b disk\n \n"),
+        (SlotState.RUNNING, None),
     )
     jobs = [
         job("/a", done, every=None),
@@ -52,14 +54,14 @@ def test_missing_jobs_come_first_then_those_that_failed():
 
 
 def test_runs_of_one_job_come_newest_first():
-    one = job("/a", (State.FAILED, "exit code 2"), (State.DONE, None))
+    one = job("/a", (SlotState.FAILED, "exit code 2"), (SlotState.DONE, None))
     assert [("done", "2"), ("failed", "1")] == [(row[1], row[5]) for row in rows(runs_view(one, BEGAN))]
 
 
 def test_only_jobs_that_have_run_are_jobs():
-    history = job("/a", (State.DONE, None)).history
+    history = job("/a", (SlotState.DONE, None)).history
     text = json.dumps({"v": 1, "recipe": "run-once", **history.fields()}).encode()
-    assert Job("/a", history) == job_of("/a", text)
+    assert JobStatus("/a", history) == job_of("/a", text)
     for other in (b"", b"{", b'{"v":1,"recipe":"run-once"}', text.replace(b"run-once", b"counter")):
         assert None is job_of("/a", other)
 
@@ -80,14 +82,12 @@ def test_only_jobs_that_have_run_are_jobs():
 )
 def test_one_strange_znode_does_not_hide_all_jobs(wrong):
     """Nor does it end the scrapes of the exporter."""
-    fields = job("/a", (State.DONE, None), (State.FAILED, "exit code 2")).history.fields()
+    fields = job("/a", (SlotState.DONE, None), (SlotState.FAILED, "exit code 2")).history.fields()
     fields["runs"][1] |= wrong
 
     found = job_of("/a", json.dumps({"v": 1, "recipe": "run-once", **fields}).encode())
 
-    assert ["done"] == [
-        one["state"] for one in (entry.data for entry in jobs_view([found], "/", BEGAN).entries)
-    ]
+    assert ["done"] == [one["state"] for one in (entry.data for entry in jobs_view([found], "/", BEGAN).rows)]
 
 
 @pytest.mark.parametrize("wrong", [{"runs": 5}, {"runs": [5]}, {"every": []}], ids=str)

@@ -8,8 +8,8 @@ from kazoo.security import OPEN_ACL_UNSAFE, make_acl
 from tests.support.waiting import PATIENCE_S
 from zkcoord import ZkLock
 from zkcoord.cli.common import exit_codes
-from zkcoord.cli.common.look import Look
-from zkcoord.cli.common.options import Settings
+from zkcoord.cli.common.admin import ZkAdmin
+from zkcoord.cli.common.options import CliSettings
 from zkcoord.cli.exporter.metrics import LockCollector
 from zkcoord.cli.exporter.scrape import Scraper
 from zkcoord.recipes import RunOnce, once
@@ -51,7 +51,9 @@ def test_check_and_exporter_report_a_damaged_record(zkcoord, coordinator, zk, ro
     code, _, err = zkcoord("jobs", "--check", root)
     assert exit_codes.FAILED == code
     assert f"the record of {path} is damaged" in err
-    metrics = LockCollector(Scraper(Look(Settings(), coordinator), root, PATIENCE_S), root, None).collect()
+    metrics = LockCollector(
+        Scraper(ZkAdmin(CliSettings(), coordinator), root, PATIENCE_S), root, None
+    ).collect()
     (failing,) = (metric.samples for metric in metrics if metric.name == "zkcoord_job_failing")
     assert {path: 1, f"{root}/fine": 0} == {one.labels["path"]: one.value for one in failing}
 

@@ -11,7 +11,7 @@ from tests.support.waiting import wait_until
 from zkcoord import ConfigError, ZkLock
 from zkcoord.recipes import RunOnce, SlotFailedError, SlotName, SlotWarning, once
 from zkcoord.recipes._jobs.jobs import Job
-from zkcoord.recipes._jobs.slots import State, slot_at
+from zkcoord.recipes._jobs.slots import SlotState, slot_at
 
 pytestmark = pytest.mark.servers("embedded")
 
@@ -153,11 +153,11 @@ def test_a_run_that_is_made_up_for_by_its_name_is_not_missing(start, shown, slot
 def test_starts_that_waited_out_an_outage_may_run_in_any_order(at, shown, coordinator, path):
     at("08 07:31")
     job = Job(path, coordinator)
-    job.make()
+    job.ensure_record()
     with job.lock() as grant:
         for minute in (20, 30, 25, 10):
             slot = slot_at("*/5 * * * *", datetime(2027, 1, 8, 7, minute, tzinfo=ZoneInfo("UTC")))
-            job.finish(grant, job.begin(grant, slot))
+            job.record_finish(grant, job.begin_attempt(grant, slot))
     assert ["done", "missing"] == [shown(when)["state"] for when in ("08 07:32", "08 07:40")]
 
 
@@ -247,7 +247,7 @@ def test_the_command_says_so_without_a_terminal_and_runs_again(hosts, coordinato
     def run(*options):
         return cli.finish(cli.start(hosts, "run", *options, path, "--", "printenv", "ZKCOORD_ATTEMPT"))
 
-    Job(path, coordinator).make()
+    Job(path, coordinator).ensure_record()
     for name, outcome in (("nightly", "done"), ("payday", "done"), ("1", "failed")):
         fields = {"v": 1, "recipe": "run-once", "outcome": outcome, "attempt": 3, "at": 0}
         zk.create(f"{path}/slot-{name}", json.dumps(fields).encode())
@@ -282,7 +282,7 @@ def test_forget_deletes_only_an_idle_job(zkcoord, coordinator, zk, path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("end", [State.DONE, State.FAILED, State.DIED, State.ASKED])
+@pytest.mark.parametrize("end", [SlotState.DONE, SlotState.FAILED, SlotState.DIED, SlotState.ASKED])
 def test_a_job_of_each_minute_stays_small_however_it_ends(coordinator, zk, path, monkeypatch, end):
     monkeypatch.setattr("zkcoord.recipes._jobs.slots._KEPT", 0)
     monkeypatch.setattr("zkcoord.recipes._jobs.slots._KEPT_S", 0)
@@ -292,10 +292,10 @@ def test_a_job_of_each_minute_stays_small_however_it_ends(coordinator, zk, path,
     with job.lock() as grant:
         for minute in range(40):
             slot = slot_at("* * * * *", datetime(2027, 1, 8, 0, minute, tzinfo=ZoneInfo("UTC")))
-            job.ask(slot)
-            turn = None if end is State.ASKED else job.begin(grant, slot)
-            if end in (State.DONE, State.FAILED):
-                (job.finish if end is State.DONE else job.fail)(grant, turn)
+            job.request_slot(slot)
+            turn = None if end is SlotState.ASKED else job.begin_attempt(grant, slot)
+            if end in (SlotState.DONE, SlotState.FAILED):
+                (job.record_finish if end is SlotState.DONE else job.record_failure)(grant, turn)
     assert len(zk.get_children(path)) < 15
     assert zk.exists(f"{path}/slot-kept")
 
@@ -308,7 +308,7 @@ def test_the_path_of_a_job_shows_its_runner(zkcoord, coordinator, path, command)
 
 def test_the_runner_is_asked_and_broken_by_the_path_of_its_job(zkcoord, coordinator, path):
     job = Job(path, coordinator)
-    job.make()
+    job.ensure_record()
     assert 1 == zkcoord("revoke", path)[0]
     grant = job.lock().acquire()
     assert "asked" in zkcoord("revoke", path)[1]

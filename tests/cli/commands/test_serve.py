@@ -19,7 +19,7 @@ from tests.support.waiting import PATIENCE_S
 from zkcoord.cli.app import run
 from zkcoord.cli.commands.serve import _banner
 from zkcoord.cli.common import exit_codes
-from zkcoord.cli.common.signals import Mailbox
+from zkcoord.cli.common.signals import SignalWaiter
 from zkcoord.server import EmbeddedServer
 from zkcoord.server.codes import Code, Op
 
@@ -50,9 +50,9 @@ def test_it_ends_though_a_second_signal_strikes_while_the_first_is_noted() -> No
     """As with Ctrl-C in a terminal, which a program around it passes on as well."""
     script = """
 import signal, sys
-from zkcoord.cli.common.signals import Mailbox
+from zkcoord.cli.common.signals import SignalWaiter
 
-with Mailbox() as mailbox:
+with SignalWaiter() as mailbox:
     sys.setprofile(lambda *_: signal.raise_signal(signal.SIGTERM))
     signal.raise_signal(signal.SIGINT)
     sys.setprofile(None)
@@ -157,7 +157,7 @@ def test_it_suggests_only_what_works(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(signal, "signal", lambda *_: None)  # Ctrl-C is for the tests
-    monkeypatch.setattr(Mailbox, "wait", lambda *_: ([signal.SIGTERM], []))
+    monkeypatch.setattr(SignalWaiter, "wait", lambda *_: ([signal.SIGTERM], []))
     file = tmp_path / "both.pem"
     file.write_text(KEY + CERTIFICATE)
     tls = [text for option in ("--certfile", "--keyfile", "--ca") for text in (option, str(file))]

@@ -9,9 +9,16 @@ import pytest
 from zkcoord._lock.members import Member
 from zkcoord.cli.commands.elections import election, elections_view, is_election, term_since
 from zkcoord.cli.commands.sessions import gather, sessions_view
-from zkcoord.cli.commands.tree import Node, tree_view
+from zkcoord.cli.commands.tree import TreeNode, tree_view
 from zkcoord.cli.common import views
-from zkcoord.cli.common.liveness import Connection, Connections, _newest, _timed, ensemble_size, parse_cons
+from zkcoord.cli.common.liveness import (
+    ClientConnection,
+    ClientConnections,
+    _newest,
+    _timed,
+    ensemble_size,
+    parse_cons,
+)
 
 NOW = datetime(2026, 11, 30, 12, 0, 0, tzinfo=UTC)
 UUID = "01234567-89ab-4cde-8f01-23456789abcd"
@@ -24,11 +31,11 @@ WAITER = replace(HOLDER, holds=False, token=21, session=8, pid=124)
 
 
 def rows(view):
-    return [tuple(view.row(entry)) for entry in view.entries]
+    return [tuple(view.plain_fields(entry)) for entry in view.rows]
 
 
 def objects(view):
-    return [entry.data for entry in view.entries]
+    return [entry.data for entry in view.rows]
 
 
 # --- tree
@@ -36,15 +43,15 @@ def objects(view):
 
 def test_tree_indents_and_cuts_long_queues():
     nodes = [
-        Node("/a", 0, False, 0, b"", 1),
-        Node("/a/b", 1, False, 0, b"", 5, (HOLDER, WAITER), 5, ("curator exclusive",)),
-        Node("/a/c", 1, False, 30, b'{"v":1,"recipe":"counter"}', 3, is_end=True),
-        Node("/a/\x1b[2J", 1, True),
+        TreeNode("/a", 0, False, 0, b"", 1),
+        TreeNode("/a/b", 1, False, 0, b"", 5, (HOLDER, WAITER), 5, ("curator exclusive",)),
+        TreeNode("/a/c", 1, False, 30, b'{"v":1,"recipe":"counter"}', 3, is_end=True),
+        TreeNode("/a/\x1b[2J", 1, True),
     ]
 
     view = tree_view(nodes, "/a", NOW)
 
-    shown = rows(replace(view, entries=list(view.entries)))
+    shown = rows(replace(view, rows=list(view.rows)))
     assert [
         ("/a", "-"),
         ("  b", "curator exclusive, 5 in the queue"),
@@ -57,7 +64,7 @@ def test_tree_indents_and_cuts_long_queues():
 
 
 def test_tree_objects_tell_what_they_are():
-    view = tree_view([Node("/a", 0, False, 0, b"", 3, (HOLDER,), 3, ("curator exclusive",))], "/", NOW)
+    view = tree_view([TreeNode("/a", 0, False, 0, b"", 3, (HOLDER,), 3, ("curator exclusive",))], "/", NOW)
 
     found = objects(view)
     assert [("lock", 3, None), ("member", 3, 20), ("more", 2, None)] == [
@@ -78,13 +85,13 @@ garbage(sid=zz)
 
 def test_cons_is_taken_apart():
     assert [
-        Connection(7, "10.0.0.1:46834", 10.0, 1796140177450),
-        Connection(-1, "[0:0:0:0:0:0:0:1]:46836", None, None),
+        ClientConnection(7, "10.0.0.1:46834", 10.0, 1796140177450),
+        ClientConnection(-1, "[0:0:0:0:0:0:0:1]:46836", None, None),
     ] == parse_cons(CONS)
 
 
 def test_sessions_hold_wait_and_are_connected():
-    connections = Connections(
+    connections = ClientConnections(
         {one.session: ("zk1:2181", replace(one, silent_s=7.0)) for one in parse_cons(CONS)}, (), True
     )
 
@@ -112,36 +119,36 @@ def test_sessions_hold_wait_and_are_connected():
     ) == first
     assert ("no", "?") == (
         second[6],
-        rows(sessions_view(gather([WAITER], Connections()), "/", NOW))[0][6],
+        rows(sessions_view(gather([WAITER], ClientConnections()), "/", NOW))[0][6],
     )
     assert ("0xffffffffffffffff", "-", "-", "-", "-", "-", "[0:0:0:0:0:0:0:1]:46836") == third[:7]
     assert "2026-12-01T" in objects(sessions_view(found, "/", NOW))[0]["connected_since"]
 
 
 def test_persistent_members_have_no_session():
-    found = gather([replace(HOLDER, session=0)], Connections(is_complete=True))
+    found = gather([replace(HOLDER, session=0)], ClientConnections(is_complete=True))
 
     assert [(0, None)] == [(session.number, session.client.is_connected) for session in found]
     assert ("none", "-") == rows(sessions_view(found, "/", NOW))[0][::10]
-    (member,) = Connections().seen([replace(HOLDER, session=0)])
+    (member,) = ClientConnections().with_client_states([replace(HOLDER, session=0)])
     assert "no session" == views.member_cells(member, NOW)["SILENT"]
 
 
 def test_client_that_has_just_connected_again_is_not_frozen():
     """A server counts from 0 until it has answered the client's next request or ping."""
     own, mute, silent = (
-        Connection(at, "", 10.0, None, heard) for at, heard in ((1, 90_000), (7, 0), (8, 82_000))
+        ClientConnection(at, "", 10.0, None, heard) for at, heard in ((1, 90_000), (7, 0), (8, 82_000))
     )
 
-    found = Connections(_newest(("zk1:2181", one) for one in _timed([own, mute, silent], 1)))
+    found = ClientConnections(_newest(("zk1:2181", one) for one in _timed([own, mute, silent], 1)))
 
-    assert ["unknown", "frozen"] == [found.client(session).state for session in (7, 8)]
+    assert ["unknown", "frozen"] == [found.client_state(session).state for session in (7, 8)]
 
 
 @pytest.mark.parametrize("silent_s", [1.0, None])
 def test_connection_that_a_client_has_left_does_not_count(silent_s):
     """A server that is cut off from a client lists it until the session timeout, wherever the client is by then."""
-    left, new = (Connection(7, "", 10.0, None, None, silence) for silence in (8.0, silent_s))
+    left, new = (ClientConnection(7, "", 10.0, None, None, silence) for silence in (8.0, silent_s))
 
     for told in ([("zk1:2181", left), ("zk2:2181", new)], [("zk2:2181", new), ("zk1:2181", left)]):
         assert {7: ("zk2:2181", new)} == _newest(told)
@@ -149,20 +156,20 @@ def test_connection_that_a_client_has_left_does_not_count(silent_s):
 
 def test_client_that_came_after_the_question_is_not_cut_off():
     """`top` asks the servers every few seconds, and looks at the locks each second."""
-    connections = Connections(is_complete=True, newest=20)
+    connections = ClientConnections(is_complete=True, newest_zxid=20)
 
-    before, after = connections.seen([HOLDER, replace(HOLDER, token=21)])
+    before, after = connections.with_client_states([HOLDER, replace(HOLDER, token=21)])
 
     assert ["cut off", "unknown"] == [before.client.state, after.client.state]
 
 
 def test_server_that_is_down_is_not_told_to_allow_cons():
     """Its settings are not what is wrong."""
-    assert Connections().hint() is None
-    hint = Connections(silent=("zk2:2181",), down=("zk3:2181",)).hint()
+    assert ClientConnections().hint() is None
+    hint = ClientConnections(unlisting_servers=("zk2:2181",), unreachable_servers=("zk3:2181",)).hint()
     assert hint.startswith("zk3:2181 cannot be reached, ")
     assert "; zk2:2181 does not list its clients" in hint
-    assert Connections(unasked=2).hint().startswith("--hosts leaves out 2 of the servers, ")
+    assert ClientConnections(unasked=2).hint().startswith("--hosts leaves out 2 of the servers, ")
 
 
 def test_size_of_an_ensemble():
@@ -216,7 +223,7 @@ def test_elections_are_shown():
     foreign = replace(HOLDER, kind="latch", raw=b"x", name="x-latch-0000000001")
     view = elections_view([election((CANDIDATE, WAITER), RECORD), election((foreign,), b"")], "/", NOW)
 
-    first, second = rows(replace(view, entries=list(view.entries)))
+    first, second = rows(replace(view, rows=list(view.rows)))
     assert (
         "/a",
         "one",

@@ -11,8 +11,8 @@ from tests.support.samples.members import add_member, identity
 from tests.support.waiting import wait_until
 from zkcoord._stores.zookeeper.monitoring.requests import MultiRead
 from zkcoord.cli.common import exit_codes
-from zkcoord.cli.common.look import Look
-from zkcoord.cli.common.options import Settings
+from zkcoord.cli.common.admin import ZkAdmin
+from zkcoord.cli.common.options import CliSettings
 from zkcoord.cli.exporter.metrics import LockCollector
 from zkcoord.cli.exporter.scrape import Scraper
 from zkcoord.recipes import Barrier, DoubleBarrier, WorkQueue, once
@@ -46,7 +46,7 @@ def items_read(queue, zk, proxy):
 
 def scraper_of(coordinator, root):
     coordinator.connect(30)
-    return Scraper(Look(Settings(), coordinator), root, 30.0)
+    return Scraper(ZkAdmin(CliSettings(), coordinator), root, 30.0)
 
 
 def gauges(scraper, root, depth=None):

@@ -14,8 +14,8 @@ import pytest
 from tests.support.servers.tls import CERTIFICATE, KEY
 from zkcoord.cli.common import liveness
 from zkcoord.cli.common.connect import connected
-from zkcoord.cli.common.liveness import Connection, ask
-from zkcoord.cli.common.options import Settings
+from zkcoord.cli.common.liveness import ClientConnection, send_four_letter_word
+from zkcoord.cli.common.options import CliSettings
 from zkcoord.server import EmbeddedServer
 
 #: Longer than kazoo reads.
@@ -49,14 +49,14 @@ def suppress_refusal() -> Iterator[None]:
 
 def test_long_answers_are_read_to_the_end() -> None:
     with answering(LONG) as port:
-        assert LONG == ask(Settings(), "127.0.0.1", port, b"cons")
+        assert LONG == send_four_letter_word(CliSettings(), "127.0.0.1", port, b"cons")
 
 
 @pytest.mark.timing
 def test_refusal_and_silence_are_no_answers() -> None:
     with answering("cons is not executed because it is not in the whitelist.\n") as port:
-        assert ask(Settings(), "127.0.0.1", port, b"cons") is None
-    assert ask(Settings(timeout=5.0), "127.0.0.1", 1, b"cons") is None
+        assert send_four_letter_word(CliSettings(), "127.0.0.1", port, b"cons") is None
+    assert send_four_letter_word(CliSettings(timeout=5.0), "127.0.0.1", 1, b"cons") is None
 
 
 @pytest.mark.parametrize(("host", "expected"), [("localhost", LONG), ("127.0.0.1", None)])
@@ -66,10 +66,10 @@ def test_over_tls_the_name_is_checked(tmp_path: Path, host: str, expected: str |
     key.write_text(KEY)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(certificate, key)
-    settings = Settings(tls=True, ca=str(certificate))
+    settings = CliSettings(tls=True, ca=str(certificate))
 
     with answering(LONG, lambda link: context.wrap_socket(link, server_side=True)) as port:
-        assert expected == ask(settings, host, port, b"cons")
+        assert expected == send_four_letter_word(settings, host, port, b"cons")
 
 
 def test_admin_server_tells_where_cons_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -106,16 +106,16 @@ def test_admin_server_tells_where_cons_is_refused(monkeypatch: pytest.MonkeyPatc
         monkeypatch.setattr(liveness, "_ADMIN_PORT", server.server_port)
         thread = threading.Thread(target=lambda: [server.handle_request() for _ in range(2)])
         thread.start()
-        assert [Connection(-7, "127.0.0.1:51714", 10.0, 1797533864375, 13515448)] == liveness._ask_admin(
-            "127.0.0.1"
-        )
+        assert [
+            ClientConnection(-7, "127.0.0.1:51714", 10.0, 1797533864375, 13515448)
+        ] == liveness._ask_admin("127.0.0.1")
         told["connections"] = [{}]
         assert liveness._ask_admin("127.0.0.1") is None
         thread.join(30)
     assert liveness._ask_admin("127.0.0.1") is None
 
 
-OWN, OTHER = Connection(1, "", 10.0, 0, 9_000), Connection(7, "", 10.0, 0, 8_000)
+OWN, OTHER = ClientConnection(1, "", 10.0, 0, 9_000), ClientConnection(7, "", 10.0, 0, 8_000)
 BOTH_PORTS = "clientPort=2181\nsecureClientPort=2281\n"
 
 
@@ -136,9 +136,9 @@ BOTH_PORTS = "clientPort=2181\nsecureClientPort=2281\n"
 )
 def test_clients_are_only_all_there_if_the_right_server_tells_of_both_its_ports(
     monkeypatch: pytest.MonkeyPatch,
-    cons: tuple[Connection, ...] | None,
+    cons: tuple[ClientConnection, ...] | None,
     conf: str | None,
-    admin: tuple[Connection, ...],
+    admin: tuple[ClientConnection, ...],
     expected: tuple[list[int], bool],
 ) -> None:
     lines = (
@@ -146,10 +146,12 @@ def test_clients_are_only_all_there_if_the_right_server_tells_of_both_its_ports(
         if cons is None
         else "".join(f" /[1](sid={one.session:#x},lresp={one.heard_ms})\n" for one in cons)
     )
-    monkeypatch.setattr(liveness, "ask", lambda *asked: {b"cons": lines, b"conf": conf}[asked[-1]])
+    monkeypatch.setattr(
+        liveness, "send_four_letter_word", lambda *asked: {b"cons": lines, b"conf": conf}[asked[-1]]
+    )
     monkeypatch.setattr(liveness, "_ask_admin", lambda host: list(admin) or None)
 
-    told, is_all = liveness._ask_connections(Settings(), "zk1", 2181, OWN.session)
+    told, is_all = liveness._ask_connections(CliSettings(), "zk1", 2181, OWN.session)
 
     assert expected == ([one.session for one in told], is_all)
 
@@ -159,7 +161,7 @@ def test_a_leader_that_names_no_servers_is_not_taken_for_the_only_one(
     mode: str, unasked: int | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An ensemble that was started on the data of one server has such a leader."""
-    monkeypatch.setattr(liveness, "ask", lambda *_: f"Mode: {mode}\n")
-    with EmbeddedServer() as server, connected(Settings(hosts=server.hosts)) as coordinator:
+    monkeypatch.setattr(liveness, "send_four_letter_word", lambda *_: f"Mode: {mode}\n")
+    with EmbeddedServer() as server, connected(CliSettings(hosts=server.hosts)) as coordinator:
         asked = [("127.0.0.1", server.port)]
-        assert unasked == liveness._count_unasked(Settings(), coordinator.client, asked)
+        assert unasked == liveness._count_unasked(CliSettings(), coordinator.client, asked)

@@ -47,7 +47,7 @@ def test_password_in_a_variable_is_not_repeated(zkcoord, monkeypatch):
 
 def test_password_is_not_in_the_json_log(zkcoord, monkeypatch):
     lines = []
-    monkeypatch.setattr("zkcoord.cli.cron.json_log.write", lambda _, line: lines.append(line))
+    monkeypatch.setattr("zkcoord.cli.cron.json_log.write_lines", lambda _, line: lines.append(line))
     zkcoord("cron", "--log-format", "json", URLS[0])
     assert "shop:***@" in json.loads(lines[0])["text"]
 

@@ -16,7 +16,7 @@ from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord.cli.app import cli as cli_command
 from zkcoord.cli.app import run
 from zkcoord.cli.common import exit_codes
-from zkcoord.cli.common.options import Settings
+from zkcoord.cli.common.options import CliSettings
 
 pytestmark = pytest.mark.servers("embedded")
 
@@ -210,7 +210,7 @@ def test_command_line_wins_over_the_variable_of_another_option_for_the_same(monk
         ("ZKCOORD_JSON", "1", ("-o", "table"), "table"),
         ("ZKCOORD_OUTPUT", "table", ("--json",), "json"),
     ):
-        settings = Settings()
+        settings = CliSettings()
         with monkeypatch.context() as patch:
             patch.setenv(variable, value)
             cli_command.make_context("zkcoord", [*arguments, "locks"], obj=settings)
@@ -271,7 +271,7 @@ def test_acls_that_nobody_meant_are_refused_without_being_shown(zkcoord, acl):
 
 
 def test_acls_are_read_as_zookeepers_own_command_line_writes_them():
-    settings = Settings()
+    settings = CliSettings()
     acls = ("digest:app:8RherDWkbNF7euIUssjzZr2OWWE=:cdrwa", "ip:10.0.0.0/8:r", "auth::rc")
     arguments = [word for acl in acls for word in ("--acl", acl)]
     cli_command.make_context("zkcoord", [*arguments, "locks"], obj=settings)

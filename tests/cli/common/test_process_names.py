@@ -9,16 +9,16 @@ from rich.console import Console
 
 from tests.support.samples.members import HOLDER, NOW
 from zkcoord._lock.members import Client, LeaseClient, LockView
-from zkcoord._stores.zookeeper.monitoring.deadlocks import Step
-from zkcoord.cli.commands.elections import Election, elections_view
+from zkcoord._stores.zookeeper.monitoring.deadlocks import DeadlockEdge
+from zkcoord.cli.commands.break_revoke import outcomes_view
+from zkcoord.cli.commands.elections import ElectionInfo, elections_view
 from zkcoord.cli.commands.history import entry_of, history_view
-from zkcoord.cli.commands.sessions import Session, sessions_view
-from zkcoord.cli.commands.take_back import outcomes_view
-from zkcoord.cli.commands.tree import Node, tree_view
+from zkcoord.cli.commands.sessions import SessionInfo, sessions_view
+from zkcoord.cli.commands.tree import TreeNode, tree_view
 from zkcoord.cli.commands.why import deadlocks_view, why_view
-from zkcoord.cli.commands.why_chain import Link
+from zkcoord.cli.commands.why_chain import WaitLink
 from zkcoord.cli.common import render, views
-from zkcoord.cli.common.columns import Column, Kind, Process
+from zkcoord.cli.common.columns import Column, ColumnKind, ProcessCell
 from zkcoord.cli.top.screen import top_view
 
 PODS = [f"checkout-worker-7d9f8b6c5d-{end}" for end in ("x2kqp", "m8vtz")]
@@ -42,13 +42,13 @@ LISTINGS = {
     "top": lambda held: top_view(locks(held), "/", NOW),
     "top --once": lambda held: top_view(locks(held), "/", NOW, each_holder=True),
     "holders": lambda held: views.queue_view(held, "/a", NOW),
-    "why": lambda held: why_view([Link(1, one, (one.path,)) for one in held], "/a", NOW),
+    "why": lambda held: why_view([WaitLink(1, one, (one.path,)) for one in held], "/a", NOW),
     "deadlocks": lambda held: replace(
-        deadlocks_view([(Step(one, one, True),) for one in held], "/", NOW), answer=None
+        deadlocks_view([(DeadlockEdge(one, one, True),) for one in held], "/", NOW), summary=None
     ),
-    "elections": lambda held: elections_view([Election(one.path, (one,)) for one in held], "/", NOW),
-    "sessions": lambda held: sessions_view([Session(1, (one,), one.client) for one in held], "/", NOW),
-    "tree": lambda held: tree_view([Node("/a", 0, members=tuple(held))], "/", NOW),
+    "elections": lambda held: elections_view([ElectionInfo(one.path, (one,)) for one in held], "/", NOW),
+    "sessions": lambda held: sessions_view([SessionInfo(1, (one,), one.client) for one in held], "/", NOW),
+    "tree": lambda held: tree_view([TreeNode("/a", 0, members=tuple(held))], "/", NOW),
     "break": lambda held: outcomes_view([(one, "broken") for one in held], "/a", NOW),
     "history": lambda held: history_view(events(held), "/"),
 }
@@ -116,9 +116,9 @@ def test_wide_table_is_aligned_and_has_all_columns(table, listing):
     ],
 )
 def test_domain_goes_first_and_then_the_middle(table, hosts, width, cells):
-    entries = [views.Entry({"P": Process(host, 7)}, {}) for host in hosts]
+    entries = [views.ViewRow({"P": ProcessCell(host, 7)}, {}) for host in hosts]
 
-    assert cells == table(views.View("", (Column("P", Kind.PROCESS),), entries), width)[1:]
+    assert cells == table(views.View("", (Column("P", ColumnKind.PROCESS),), entries), width)[1:]
 
 
 @pytest.mark.parametrize(("width", "operator"), [(80, "ops-laptop.fritz.box"), (120, PODS[1])])
@@ -223,7 +223,10 @@ def test_deadlock_has_a_row_for_each_owner(table):
     north, south = (
         replace(POD, path=path, host=path[1:], token=at) for at, path in enumerate(("/n", "/s"), 1)
     )
-    cycle = Step(replace(north, path="/s"), south, True), Step(replace(south, path="/n"), north, True)
+    cycle = (
+        DeadlockEdge(replace(north, path="/s"), south, True),
+        DeadlockEdge(replace(south, path="/n"), north, True),
+    )
 
     _, *rows = table(deadlocks_view([cycle], "/", NOW), 60)
 

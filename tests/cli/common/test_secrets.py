@@ -44,10 +44,12 @@ def test_password_in_place_of_its_hash_is_refused_and_not_repeated(capsys, passw
 def test_command_does_not_get_our_credentials(monkeypatch):
     monkeypatch.setenv("ZKCOORD_AUTH", "digest:app:s3cret")
     monkeypatch.setenv("ZKCOORD_AUTH_FILE", "/etc/zkcoord/auth")
-    access = SimpleNamespace(session_id=1, qualified=str, node_of=str)
+    access = SimpleNamespace(session_id=1, qualified_path=str, node_of=str)
     grant = SimpleNamespace(path="/a", name="b", token=5)
 
-    found = child_environment(grant, SimpleNamespace(access=access, plan=SimpleNamespace(mode="lock")))
+    found = child_environment(
+        grant, SimpleNamespace(store_client=access, lock_options=SimpleNamespace(mode="lock"))
+    )
 
     assert "s3cret" not in str(found)
     assert "/etc/zkcoord/auth" == found["ZKCOORD_AUTH_FILE"]

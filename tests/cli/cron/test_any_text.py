@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from zkcoord.cli.cron.overlaps import Times
+from zkcoord.cli.cron.overlaps import PlannedTimes
 from zkcoord.recipes._jobs.timetable import timetable_of
 
 TIMES = ["* * * * *", "30 2 * * *", "0 3 * * sun", "*/7\t1-5 L * *", "0 0 29 2 1#5", "@daily", "@WEEKLY"]
@@ -104,13 +104,15 @@ def test_overlap_of_two_lines_is_that_of_their_planned_times(virtual):
     planned = {}
     for table in tables:
         moment, planned[table] = virtual.wall() - 2 * 86_400, set()
-        while (moment := table.around(moment)[1]) < virtual.wall() + 1_400 * 86_400:
+        while (moment := table.planned_times_around(moment)[1]) < virtual.wall() + 1_400 * 86_400:
             planned[table].add(moment)
     shared = [(one, other) for one in tables for other in tables if planned[one] & planned[other]]
-    found = [(one, other) for one in tables for other in tables if Times(one).overlaps(Times(other))]
+    found = [
+        (one, other) for one in tables for other in tables if PlannedTimes(one).overlaps(PlannedTimes(other))
+    ]
     assert any(one.zone != other.zone for one, other in shared)
     assert set(shared) <= set(found)
     for one, other in set(found) - set(shared):  # These meet in a later year.
         moment = virtual.wall() - 5 * 86_400
-        while other.around(moment := one.around(moment)[1])[0] != moment:
+        while other.planned_times_around(moment := one.planned_times_around(moment)[1])[0] != moment:
             assert moment < virtual.wall() + 28 * 366 * 86_400

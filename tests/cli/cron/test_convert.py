@@ -12,9 +12,9 @@ import pytest
 
 from tests.support.subprocesses import cli, programs
 from tests.support.waiting import wait_until
-from zkcoord.cli.common.options import Settings
-from zkcoord.cli.cron.crontab import MOST_BYTES
-from zkcoord.cli.cron.orders import comment_parser, order_of
+from zkcoord.cli.common.options import CliSettings
+from zkcoord.cli.cron.crontab import MAX_FILE_BYTES
+from zkcoord.cli.cron.run_arguments import comment_parser, run_arguments_for
 
 ORDINARY = """\
 # m h dom mon dow command
@@ -196,7 +196,7 @@ def test_all_that_cannot_be_converted_is_reported_by_its_line_in_the_original(co
 
 @pytest.mark.slow
 def test_file_that_would_outgrow_the_limit_is_refused(convert):
-    code, out, err = convert("#" * (MOST_BYTES - 20) + "\n@daily a")
+    code, out, err = convert("#" * (MAX_FILE_BYTES - 20) + "\n@daily a")
     assert (64, "") == (code, out)
     assert "split the file" in err
 
@@ -234,8 +234,8 @@ def test_name_has_no_directory(convert, prefix):
 def test_lines_start_in_the_home_of_their_file_unless_it_has_names(convert, parse, text, directories):
     code, out, err = convert(text, "/shop")
     jobs = parse(out).jobs.values()
-    orders = [order_of(comment_parser(), job, job.lines[0], Settings()) for job in jobs]
-    assert (0, directories) == (code, [order.plan.directory for order in orders])
+    orders = [run_arguments_for(comment_parser(), job, job.lines[0], CliSettings()) for job in jobs]
+    assert (0, directories) == (code, [order.lock_options.directory for order in orders])
     assert ("/running" in text) == ("HOME is only passed" in err)
 
 

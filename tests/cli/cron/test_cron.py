@@ -64,7 +64,7 @@ def test_json_log_has_an_object_for_each_line_and_output_stays_a_string(cron):
     process = cron.start("--log-format", "json")
     wait_until(lambda: ["failed", "done"] == cron.states())
     _, out, err = cron.end(process)
-    run = {"job": "/0", "slot": cron.job(0).read(Deadline(30)).runs[0].slot}
+    run = {"job": "/0", "slot": cron.job(0).read_history(Deadline(30)).runs[0].slot}
     output = {"level": "info", "event": "job.output", **run}
     assert [{**output, "stream": "stdout", "text": '{"a": 1}'}] * 2 == json_lines(out)
     lines = json_lines(err)
@@ -237,7 +237,7 @@ def test_failing_job_is_tried_again_keeps_its_output_and_ends_nothing(cron):
     cron.write(("--attempts 2 --retry-delay 0 --keep-output", "echo try $ZKCOORD_ATTEMPT >&2; exit 3"))
     process = cron.start()
     wait_until(lambda: ["failed", "failed"] == cron.states())
-    assert "exit code 3\ntry 2" == cron.job(0).read(Deadline(30)).runs[-1].error
+    assert "exit code 3\ntry 2" == cron.job(0).read_history(Deadline(30)).runs[-1].error
     code, _, err = cron.end(process)
     assert 0 == code
     assert "/0: try 1\nzkcoord: /0: attempt 1 of 2 at" in err

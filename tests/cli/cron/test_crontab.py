@@ -7,9 +7,9 @@ from collections import Counter
 import pytest
 
 from zkcoord.cli.app import run
-from zkcoord.cli.common.options import Settings
-from zkcoord.cli.cron.crontab import LONGEST_LINE, MOST_BYTES, MOST_COMMANDS, read_crontab
-from zkcoord.cli.cron.orders import comment_parser, order_of
+from zkcoord.cli.common.options import CliSettings
+from zkcoord.cli.cron.crontab import MAX_FILE_BYTES, MAX_LINE_LENGTH, MOST_COMMANDS, read_crontab
+from zkcoord.cli.cron.run_arguments import comment_parser, run_arguments_for
 from zkcoord.recipes._jobs.timetable import Timetable
 
 CRONTAB = """\
@@ -43,19 +43,21 @@ def test_check_prints_the_next_runs_of_each_job(check):
 
 def test_each_line_has_its_command_and_the_variables_above_it(virtual, parse):
     job = parse(CRONTAB).jobs["/cron/backup"]
-    tuesday, saturday = (job.line_at(line.timetable.around(virtual.wall())[1]) for line in job.lines)
+    tuesday, saturday = (
+        job.line_at(line.timetable.planned_times_around(virtual.wall())[1]) for line in job.lines
+    )
     assert ("backup --since $(date +%F)", "backup --full") == (tuesday.command, saturday.command)
     assert {"MAILTO": "", "CRON_TZ": "Europe/Berlin", "WORD": " a b "} == tuesday.variables
-    order = order_of(comment_parser(), job, saturday, Settings(), 60.0)
+    order = run_arguments_for(comment_parser(), job, saturday, CliSettings(), 60.0)
     assert ["/bin/sh", "-c", "backup --full"] == order.argv
     assert (2, 'echo "# ended"', 60.0) == (order.options.attempts, order.options.on_end, order.catch_up)
-    assert ("/cron/backup/lock", "backup") == (order.plan.path, order.plan.label)
+    assert ("/cron/backup/lock", "backup") == (order.lock_options.path, order.lock_options.label)
 
 
 def test_variables_of_zkcoord_count_but_their_secrets_reach_no_command(parse):
     text = "ZKCOORD_HOSTS=redis://:secret@db\nZKCOORD_RUN_ATTEMPTS=7\n# job: /a --catch-up 5m\n@daily true"
     job = parse(text).jobs["/a"]
-    order = order_of(comment_parser(), job, job.lines[0], Settings(), 60.0)
+    order = run_arguments_for(comment_parser(), job, job.lines[0], CliSettings(), 60.0)
     assert ("redis://:secret@db", 7, 300) == (order.settings.hosts, order.options.attempts, order.catch_up)
     assert {"ZKCOORD_HOSTS": "redis://db"} == order.variables
 
@@ -112,7 +114,7 @@ NAMED = "# job: /a\n"
         (NAMED + "@every 5m true", 2, "is not a schedule"),
         (NAMED + "@daily date +%F", 2, "write \\%"),
         (NAMED + "@daily true \\", 2, "join the lines"),
-        (NAMED + "@daily " + "x" * LONGEST_LINE, 2, "into a script"),
+        (NAMED + "@daily " + "x" * MAX_LINE_LENGTH, 2, "into a script"),
         (NAMED.encode() + "@daily echo Größe".encode("cp1252"), 2, "save the file as UTF-8"),
         (NAMED + "@daily /opt/bin/zkcoord run --slot @daily /a -- true", 2, "only the command after --"),
         (NAMED + "@daily cd / && zkcoord --hosts zk run '/a' true", 2, "only the command after --"),
@@ -158,7 +160,11 @@ def test_all_bad_lines_are_told_at_once(check):
 
 @pytest.mark.parametrize(
     ("content", "problem"),
-    [("", "has no job"), ("#" * (MOST_BYTES + 1), "the limit"), (CRONTAB.encode("utf-16-le"), "as UTF-8")],
+    [
+        ("", "has no job"),
+        ("#" * (MAX_FILE_BYTES + 1), "the limit"),
+        (CRONTAB.encode("utf-16-le"), "as UTF-8"),
+    ],
     ids=["empty", "large", "no byte order mark"],
 )
 def test_file_that_is_no_crontab_is_refused(check, content, problem):
@@ -347,7 +353,7 @@ def test_work_of_check_grows_with_the_lines_and_not_with_their_pairs_or_variable
         function = getattr(owner, name)
         monkeypatch.setattr(owner, name, lambda *arguments: calls.update([name]) or function(*arguments))
 
-    counted(Timetable, "around")
+    counted(Timetable, "planned_times_around")
     counted(os, "putenv")
     variables = "".join(f"V{number}=1\n" for number in range(1_000))
     assert (

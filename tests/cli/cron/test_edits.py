@@ -22,8 +22,8 @@ def hosts_of(cron):  # noqa: F811
         named = (f"# job: {cron.path}/0\n{line}\n" for line in lines)
         (cron.folder / "crontab").write_text("CRON_TZ=UTC\n" + "".join(named))
 
-    cron.job(0).announce(planned_slot(f"CRON_TZ=UTC {OLD}", time.time() - 800 * 86_400))
-    cron.edit, cron.every = edit, lambda: cron.job(0).read(Deadline(30)).every
+    cron.job(0).register_schedule(planned_slot(f"CRON_TZ=UTC {OLD}", time.time() - 800 * 86_400))
+    cron.edit, cron.schedule = edit, lambda: cron.job(0).read_history(Deadline(30)).schedule
     return cron
 
 
@@ -38,7 +38,7 @@ def test_edit_is_stored_and_logged_and_an_old_host_that_restarts_only_warns(host
     old.stderr.readline()
     assert f"keeps the schedule {NEW} (UTC) of other hosts" in old.stderr.readline()
     assert [(0, "")] * 2 == [hosts_of.end(process)[:2] for process in (old, new)]
-    assert (NEW, []) == (hosts_of.every(), hosts_of.states())
+    assert (NEW, []) == (hosts_of.schedule(), hosts_of.states())
 
 
 @pytest.mark.parametrize(("second_command", "states"), [("true", ["failed", "done"]), ("false", ["failed"])])

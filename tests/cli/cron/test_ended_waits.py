@@ -8,11 +8,11 @@ from unittest.mock import Mock
 import pytest
 
 from tests.support.waiting import PATIENCE_S
-from zkcoord.cli.common.options import Settings
+from zkcoord.cli.common.options import CliSettings
 from zkcoord.cli.common.signals import Terminated
-from zkcoord.cli.common.stores import access_to
-from zkcoord.cli.cron.runs import RunMailbox
-from zkcoord.cli.run.loop import Holding, Plan
+from zkcoord.cli.common.stores import store_client_for
+from zkcoord.cli.cron.runs import RunSignalWaiter
+from zkcoord.cli.run.loop import LockHolder, LockOptions
 from zkcoord.cli.run.slots import SlotOptions, SlotRun, slot_now
 
 pytestmark = pytest.mark.servers("embedded")
@@ -20,8 +20,8 @@ pytestmark = pytest.mark.servers("embedded")
 
 @pytest.fixture(params=["zookeeper", "sqlite"])
 def access(request, hosts, tmp_path):
-    settings = Settings(hosts=hosts if request.param == "zookeeper" else f"sqlite:///{tmp_path}/jobs.db")
-    with closing(access_to(settings, session_s=30.0, lease_s=30.0)) as access:
+    settings = CliSettings(hosts=hosts if request.param == "zookeeper" else f"sqlite:///{tmp_path}/jobs.db")
+    with closing(store_client_for(settings, session_s=30.0, lease_s=30.0)) as access:
         yield access
 
 
@@ -49,8 +49,8 @@ def test_lock_that_is_granted_around_the_signal_is_released(access, path, monkey
             threads[0].join(PATIENCE_S)
         lock.cancel()
 
-    with closing(RunMailbox()) as mailbox:
-        holding = Holding(Plan(f"{path}/lock", wait=wait, quiet=True), access, mailbox, PATIENCE_S)
+    with closing(RunSignalWaiter()) as mailbox:
+        holding = LockHolder(LockOptions(f"{path}/lock", wait=wait, quiet=True), access, mailbox, PATIENCE_S)
         run = SlotRun(holding, None, ["true"], slot_now("yearly"), SlotOptions(), Mock())
         lock = run.job.lock()
         meeting = Mock(wraps=lock, acquire=acquire, try_acquire=acquire, cancel=cancel)

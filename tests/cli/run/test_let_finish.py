@@ -91,8 +91,8 @@ def test_first_term_spares_the_hook(start, waits, tmp_path):
 TERM_DURING_BEGIN = """\
 import os, sys, time, zkcoord.cli
 from zkcoord.recipes._jobs.jobs import Job
-begin = Job.begin
-Job.begin = lambda *args, **kwargs: os.kill(os.getpid(), 15) or time.sleep(0.1) or begin(*args, **kwargs)
+begin = Job.begin_attempt
+Job.begin_attempt = lambda *args, **kwargs: os.kill(os.getpid(), 15) or time.sleep(0.1) or begin(*args, **kwargs)
 sys.exit(zkcoord.cli.main())
 """
 

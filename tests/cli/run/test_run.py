@@ -19,7 +19,7 @@ from tests.support.subprocesses import cli, programs
 from tests.support.subprocesses.processes import is_alive
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import ZkLock, ZkReadWriteLock, ZkSemaphore
-from zkcoord._lock.identity import RUNS_VARIABLE
+from zkcoord._lock.identity import RUN_PIDS_VARIABLE
 from zkcoord.cli.common import exit_codes
 from zkcoord.cli.run.loop import NAMES_VARIABLE, inherited_environment
 
@@ -454,7 +454,7 @@ def test_nested_run_of_the_same_lock_is_refused(zkcoord, path):
 
 
 def test_daemon_that_outlives_its_run_can_take_the_lock(zkcoord, path):
-    names = NAMES_VARIABLE, RUNS_VARIABLE
+    names = NAMES_VARIABLE, RUN_PIDS_VARIABLE
     code, out, _err = zkcoord("run", path, "printenv", *names)
     assert 0 == code
 
@@ -727,7 +727,7 @@ def test_ctrl_c_ends_the_script_around_a_command_that_dies_of_it(hosts, path, pr
 
 def test_script_around_it_goes_on_if_only_the_command_was_to_end(hosts, path):
     """As in a script with ``timeout --foreground -s INT``."""
-    kill = f"kill -INT ${{{RUNS_VARIABLE}##* }}; exec sleep 100"
+    kill = f"kill -INT ${{{RUN_PIDS_VARIABLE}##* }}; exec sleep 100"
     command = f"{' '.join(cli.PROGRAM)} run {path} -- sh -c '{kill}'; echo went on $?"
 
     code, shown = cli.on_terminal(hosts, command=["/bin/sh", "-c", command]).finish()
@@ -754,7 +754,7 @@ def test_job_control_in_a_shell(hosts, path, line):
 
 def test_signal_of_ctrl_z_stops_only_its_receiver(hosts, path):
     """Ctrl-Z itself reaches all, and if one stops the others once more, `fg` has to be typed twice."""
-    stop = f"kill -TSTP ${{{RUNS_VARIABLE}##* }}; exec sleep 0.1"
+    stop = f"kill -TSTP ${{{RUN_PIDS_VARIABLE}##* }}; exec sleep 0.1"
     command = f"{' '.join(cli.PROGRAM)} run {path} -- sh -c '{stop}' &"
     script = f"{command} until grep -q State:.T /proc/$!/status; do sleep 0.05; done; kill -CONT $!; wait $!"
     terminal = cli.on_terminal(hosts, command=["/bin/bash", "--norc", "-i"], PS1="$ ")

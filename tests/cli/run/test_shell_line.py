@@ -60,7 +60,7 @@ def supervised(preamble="", wrapper=()):
     command = [*wrapper, sys.executable, "-c", preamble + SUPERVISOR, str(theirs.fileno())]
     options = {"stdin": subprocess.DEVNULL, "pass_fds": [theirs.fileno()], "env": programs.environment()}
     with theirs, subprocess.Popen(command, **options), ours:
-        yield supervisor._Link(ours)
+        yield supervisor._MessageSocket(ours)
 
 
 class Line:
@@ -78,7 +78,7 @@ class Line:
         argv = [self.shell, "-c", f"cd {self.folder}; {text}"]
         env = {"PATH": os.environ["PATH"]}
         until = clock.now() + 600
-        self.link.tell(do="spawn", argv=argv, is_shell=True, env=env, until=until, grace=0.05, **more)
+        self.link.send(do="spawn", argv=argv, is_shell=True, env=env, until=until, grace=0.05, **more)
         self.pid = self.event("started")["pid"]
         wait_until((self.folder / "ready").exists)
 
@@ -88,12 +88,12 @@ class Line:
         return found[0]
 
     def send(self, number=signal.SIGTERM):
-        self.link.tell(do="signal", number=number)
+        self.link.send(do="signal", number=number)
 
     def end(self):
         """Return the exit code, and the words of the log."""
         self.ended = self.event("ended")
-        assert not processes.group_lives(self.pid)
+        assert not processes.is_group_alive(self.pid)
         return cli.as_in_shell(os.waitstatus_to_exitcode(self.ended["status"])), self.log()
 
     def log(self):
@@ -183,7 +183,7 @@ def test_command_that_takes_too_long_is_still_killed(line, text, cause):
     line.send()
     wait_until(line.log)
     if cause == "deadline":
-        line.link.tell(do="until", at=clock.now())
+        line.link.send(do="until", at=clock.now())
     else:
         line.send(signal.SIGKILL)
     code, log = line.end()
@@ -246,8 +246,8 @@ shell_line.descendants = lambda pid: time.sleep(0.05) or scan(pid)
 NO_STOP = """\
 import signal
 from zkcoord.cli.run import shell_line
-send, shell_line._SUSPEND_S = shell_line.send, 0.01
-shell_line.send = lambda pid, number: number == signal.SIGSTOP or send(pid, number)
+send, shell_line._SUSPEND_S = shell_line.send_signal, 0.01
+shell_line.send_signal = lambda pid, number: number == signal.SIGSTOP or send(pid, number)
 """
 
 

@@ -17,7 +17,7 @@ from tests.support.waiting import wait_until
 from zkcoord import Coordinator, ZkLock
 from zkcoord.cli.app import run
 from zkcoord.cli.common import exit_codes
-from zkcoord.cli.run.output import HeldOutput
+from zkcoord.cli.run.output import BufferedOutput
 from zkcoord.recipes._jobs.jobs import Job
 from zkcoord.recipes._jobs.slots import slot_at
 
@@ -214,7 +214,7 @@ def test_a_signal_ends_the_command_and_the_next_host_does_the_slot(cron):
 
 def test_slot_of_the_clock_is_taken_when_the_command_starts(cron, coordinator, path):
     job = Job(path, coordinator)
-    job.make()
+    job.ensure_record()
     before = datetime.now().astimezone()
     with job.lock().acquire():
         process = cron.start("true", slot="minute")
@@ -284,7 +284,7 @@ def test_wrong_use(hosts, path, wrong):
 
 @pytest.mark.parametrize("command", [["run", "--wait", "0"], ["lock-hold"]])
 def test_path_of_a_job_is_not_taken_for_its_lock(hosts, coordinator, path, command):
-    Job(path, coordinator).make()
+    Job(path, coordinator).ensure_record()
 
     code, out, err = cli.finish(cli.start(hosts, *command, path, *["true"][: command[0] == "run"]))
 
@@ -299,7 +299,7 @@ def test_wrong_grace_is_no_attempt(cron):
 
 
 def test_one_try_of_a_slot_that_another_host_is_at(cron, coordinator, path):
-    Job(path, coordinator).make()
+    Job(path, coordinator).ensure_record()
     with ZkLock(f"{path}/lock", client=coordinator):
         code, _, err = cli.finish(cron.start("true", "--wait", "0"))
     assert exit_codes.BUSY == code
@@ -363,7 +363,7 @@ def test_no_place_for_temporary_files_is_no_reason_not_to_run(monkeypatch):
         raise FileNotFoundError
 
     monkeypatch.setattr(tempfile, "TemporaryFile", refuse)
-    with HeldOutput(is_held=True, is_kept=True) as output:
+    with BufferedOutput(is_held=True, is_kept=True) as output:
         assert output.last_lines() is None
 
 
@@ -432,7 +432,7 @@ def test_closed_output_is_no_reason_not_to_run(hosts, path, tmp_path):
 
 
 def test_tells_a_person_at_a_terminal_what_it_waits_for_and_why_nothing_ran(coordinator, hosts, path):
-    Job(path, coordinator).make()
+    Job(path, coordinator).ensure_record()
     command = [*cli.patched(common__waiting__REPORT_S=0.1), "run", "--slot", "1", path, "true"]
     with ZkLock(f"{path}/lock", client=coordinator, label="yesterday"):
         terminal = cli.on_terminal(hosts, command=command)

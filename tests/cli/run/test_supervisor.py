@@ -18,10 +18,12 @@ pytestmark = pytest.mark.skipif(os.name != "posix", reason="the command needs PO
 
 def test_group_that_is_gone_gets_no_more_signals_while_strays_live(monkeypatch):
     """Its number may be another group's by then."""
-    lives, signals, left = [True, False, True], [], [supervisor.Process(17, "S", 1, 17, 17)]
-    monkeypatch.setattr(supervisor, "group_lives", lambda group: lives.pop(0))
+    lives, signals, left = [True, False, True], [], [supervisor.ProcessInfo(17, "S", 1, 17, 17)]
+    monkeypatch.setattr(supervisor, "is_group_alive", lambda group: lives.pop(0))
     monkeypatch.setattr(supervisor, "descendants", lambda pid: left)
-    monkeypatch.setattr(supervisor, "send", lambda *_: None)  # it belongs to somebody else, as behind sudo
+    monkeypatch.setattr(
+        supervisor, "send_signal", lambda *_: None
+    )  # it belongs to somebody else, as behind sudo
     monkeypatch.setattr(os, "killpg", lambda group, number: signals.append(group))
     ours, theirs = socket.socketpair()
     with ours, theirs:

@@ -13,12 +13,12 @@ import pytest
 from tests.support.samples.members import HOLDER
 from zkcoord.cli.app import run
 from zkcoord.cli.common import exit_codes
-from zkcoord.cli.common.connect import ZooKeeperAccess
-from zkcoord.cli.common.options import Settings
-from zkcoord.cli.common.signals import Mailbox
+from zkcoord.cli.common.connect import ZkStoreClient
+from zkcoord.cli.common.options import CliSettings
+from zkcoord.cli.common.signals import SignalWaiter
 from zkcoord.cli.common.waiting import holder_line
 from zkcoord.cli.run.labels import label_of
-from zkcoord.cli.run.loop import Command, Holding, Plan
+from zkcoord.cli.run.loop import CommandRun, LockHolder, LockOptions
 from zkcoord.errors import ConnectionLostError
 
 
@@ -95,8 +95,8 @@ def test_signal_that_comes_twice_at_once_does_not_kill(monkeypatch):
     """``timeout`` sends it to its child, and then to the whole group."""
     now, sent = [100.0], []
     monkeypatch.setattr("zkcoord._runtime.clock.now", lambda: now[0])
-    holding = Holding(Plan("/a"), None, None, 1.0)
-    command = Command(holding, SimpleNamespace(tell=lambda **message: sent.append(message["number"])), [])
+    holding = LockHolder(LockOptions("/a"), None, None, 1.0)
+    command = CommandRun(holding, SimpleNamespace(send=lambda **message: sent.append(message["number"])), [])
 
     for moment in (100.0, 100.01, 103.0):
         now[0] = moment
@@ -114,10 +114,10 @@ def test_wait_limits_the_time_to_connect_too(monkeypatch, wait, longest):
     asked = []
     monkeypatch.setattr("zkcoord.cli.common.connect.connect", refuse)
     with (
-        closing(ZooKeeperAccess(Settings(hosts="127.0.0.1:1"), 10)) as access,
+        closing(ZkStoreClient(CliSettings(hosts="127.0.0.1:1"), 10)) as access,
         pytest.raises(ConnectionLostError),
     ):
-        Holding(Plan("/a", wait=wait, quiet=True), access, Mailbox(), 10).held().__enter__()
+        LockHolder(LockOptions("/a", wait=wait, quiet=True), access, SignalWaiter(), 10).held().__enter__()
 
     assert [longest] == asked
 

@@ -14,7 +14,7 @@ def test_refreshes_keep_their_interval_and_take_at_most_a_fifth_of_a_core(
     virtual, monkeypatch, cpu_s, expected
 ):
     began, starts = virtual.now, []
-    live = command.Live(Mock(), Mock(), "/app", Mock(), interval=1.0)
+    live = command.LiveView(Mock(), Mock(), "/app", Mock(), interval=1.0)
 
     def refresh():
         starts.append(virtual.now - began)

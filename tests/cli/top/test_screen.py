@@ -11,11 +11,11 @@ from rich.console import Console
 
 from zkcoord._lock.members import Member
 from zkcoord._stores.zookeeper.monitoring.deadlocks import WaitGraph
-from zkcoord._stores.zookeeper.monitoring.table import Row
+from zkcoord._stores.zookeeper.monitoring.table import LockRow
 from zkcoord.cli.commands.history import entry_of
-from zkcoord.cli.common.liveness import Connection, Connections
-from zkcoord.cli.top.keys import HELP, Controls, Intent, Page, ordered
-from zkcoord.cli.top.screen import Line, Seen, compose
+from zkcoord.cli.common.liveness import ClientConnection, ClientConnections
+from zkcoord.cli.top.keys import HELP, Controls, Page, PendingAction, ordered
+from zkcoord.cli.top.screen import ScreenData, ScreenLine, compose
 from zkcoord.cli.top.terminal import Terminal, keys
 
 NOW = datetime(2026, 11, 30, 12, 0, 0, tzinfo=UTC)
@@ -27,8 +27,8 @@ HOLDER = Member(
 WAITER = replace(
     HOLDER, name="x-lock-0000000002", token=21, holds=False, session=8, host="node-2", label="在庫"
 )
-ALIVE = Connections(
-    {session: ("zk1:2181", Connection(session, "", 10.0, None, None, 2.0)) for session in (7, 8, 9)},
+ALIVE = ClientConnections(
+    {session: ("zk1:2181", ClientConnection(session, "", 10.0, None, None, 2.0)) for session in (7, 8, 9)},
     is_complete=True,
 )
 
@@ -39,15 +39,15 @@ def lock(path="/a", waiters=0, hours=1.0):
     members += [
         replace(WAITER, path=path, name=f"x-lock-{at:010}", token=20 + at) for at in range(2, 2 + waiters)
     ]
-    return Row(path, "curator", 1, waiters, since, NOW if waiters else None, 9, tuple(members))
+    return LockRow(path, "curator", 1, waiters, since, NOW if waiters else None, 9, tuple(members))
 
 
 def free(path="/a"):
-    return Row(path, "curator", 0, 0, None, None, 9)
+    return LockRow(path, "curator", 0, 0, None, None, 9)
 
 
 def seen(*rows, **more):
-    return Seen("/locks", NOW, rows, **{"took_s": 0.012, "connections": ALIVE, **more})
+    return ScreenData("/locks", NOW, rows, **{"took_s": 0.012, "connections": ALIVE, **more})
 
 
 def console(*pressed, rows=(), width=80, height=24, controls=None, **more):
@@ -167,7 +167,7 @@ def test_locks_in_a_deadlock_are_marked_also_without_colours():
 
 
 def test_locks_of_frozen_holders_are_marked_too():
-    frozen = Connections({7: ("zk1:2181", Connection(7, "", 10.0, None, None, 8.0))})
+    frozen = ClientConnections({7: ("zk1:2181", ClientConnection(7, "", 10.0, None, None, 8.0))})
 
     _, lines = console(rows=[lock("/a", 3), lock("/b", 2)], connections=frozen)
 
@@ -183,7 +183,7 @@ def test_enter_opens_the_queue_with_its_chain_and_escape_leaves_it():
     behind = replace(
         HOLDER, path="/b", name=WAITER.name, holds=False, token=51
     )  # the holder of /a waits for /b
-    a, b = lock("/a", 1), Row("/b", "curator", 1, 1, NOW, NOW, 9, (there, behind))
+    a, b = lock("/a", 1), LockRow("/b", "curator", 1, 1, NOW, NOW, 9, (there, behind))
     graph = WaitGraph([(a.members, None), (b.members, None)])
 
     controls, lines = console("/", "/", "a", "enter", "enter", rows=[a, b], graph=graph)
@@ -235,16 +235,16 @@ def test_nothing_is_broken_before_the_user_has_seen_whether_the_holder_lives():
     ] == lines[-5:]
     for key in ("enter", "x", " "):
         controls.press(key)
-    assert (None, None) == (controls.agreed, controls.typing)
+    assert (None, None) == (controls.confirmed_action, controls.input_text)
 
     console("y", *"hangs", controls=controls, rows=[lock("/a", 1)])
-    assert controls.agreed is None
+    assert controls.confirmed_action is None
     controls.press("enter")
-    assert Intent("break", lock("/a").members[0], "hangs") == controls.agreed
+    assert PendingAction("break", lock("/a").members[0], "hangs") == controls.confirmed_action
 
 
 def test_holder_that_is_cut_off_is_told_although_nobody_else_is_connected():
-    lines = console("x", rows=[lock()], connections=Connections(is_complete=True))[1]
+    lines = console("x", rows=[lock()], connections=ClientConnections(is_complete=True))[1]
 
     assert "nightly is cut off: it has no connection, and loses the lock when its session ends" in " ".join(
         lines
@@ -252,8 +252,8 @@ def test_holder_that_is_cut_off_is_told_although_nobody_else_is_connected():
 
 
 def test_next_in_line_is_said_to_be_dead_as_well():
-    silent = {8: ("zk1:2181", Connection(8, "", 10.0, None, None, 7.0))}
-    lines = console("x", rows=[lock("/a", 1)], connections=Connections(silent, is_complete=True))[1]
+    silent = {8: ("zk1:2181", ClientConnection(8, "", 10.0, None, None, 7.0))}
+    lines = console("x", rows=[lock("/a", 1)], connections=ClientConnections(silent, is_complete=True))[1]
 
     assert "next waiter: 在庫 on node-2, pid 123, which is frozen" in lines
 
@@ -270,7 +270,12 @@ def test_state_of_a_holder_with_a_long_name_is_not_cut_off(label):
 def test_every_way_out_of_the_question_does_nothing(pressed):
     controls, lines = console(*pressed, rows=[lock()])
 
-    assert (None, None, None, False) == (controls.agreed, controls.intent, controls.typing, controls.is_over)
+    assert (None, None, None, False) == (
+        controls.confirmed_action,
+        controls.pending_action,
+        controls.input_text,
+        controls.has_quit,
+    )
     assert "nothing was done" == lines[-2]
 
 
@@ -296,7 +301,7 @@ def test_question_about_a_holder_that_has_gone_says_so():
         == console(controls=controls, rows=[free()])[1][-1]
     )
     controls.press("y")
-    assert controls.intent is not None
+    assert controls.pending_action is not None
 
 
 # --- any terminal
@@ -351,8 +356,8 @@ def test_full_lines_are_shown_to_their_last_character(style):
     out = io.StringIO()
     terminal = Terminal(Console(file=out, width=10, height=3, force_terminal=True, no_color=False))
 
-    terminal.draw([Line("0123456789", style), Line("longer"), Line("x")])
-    terminal.draw([Line("exclusive!", style), Line("short"), Line("x")])
+    terminal.draw([ScreenLine("0123456789", style), ScreenLine("longer"), ScreenLine("x")])
+    terminal.draw([ScreenLine("exclusive!", style), ScreenLine("short"), ScreenLine("x")])
 
     assert ["exclusive!", "short", "x"] == xterm(out.getvalue(), 10, 3)
 
@@ -360,7 +365,7 @@ def test_full_lines_are_shown_to_their_last_character(style):
 @pytest.mark.parametrize("pressed", [(), ("enter",)], ids=["locks", "queue"])
 def test_narrow_screen_keeps_read_or_write_and_drops_empty_columns(pressed):
     row = replace(lock(), members=(replace(HOLDER, kind="write"),))
-    _, lines = console(*pressed, rows=[row], connections=Connections())
+    _, lines = console(*pressed, rows=[row], connections=ClientConnections())
 
     headings, cells = lines[-3].split(), lines[-2].split()
     assert "write" in cells

@@ -206,17 +206,17 @@ class Work:
         tables = coordinator.client._data_watchers
         left = in_use(coordinator) | {"watchers of kazoo": sum(map(len, tables.copy().values()))}
         watches = 0
-        for one in tuple(session.tables.acquires):  # all but those on its own members
-            own = tuple(one.places.names)
-            watches += sum(not path.startswith(own) for path in tuple(one.places.watched))
+        for one in tuple(session.state.acquires):  # all but those on its own members
+            own = tuple(one.queue_requests.member_prefixes)
+            watches += sum(not path.startswith(own) for path in tuple(one.queue_requests.watch_callbacks))
         remaining_s = (
             grant.remaining() if grant else 0.0
         )  # first: it must not seem longer than the status is true
         return Look(
             session.id or None,
             identity[1].hex() if identity and identity[1] else "",
-            session.is_up,
-            session.is_up and session.oldest_sent() is None,
+            session.is_connected,
+            session.is_connected and session.oldest_sent() is None,
             watches,
             grant.status.value if grant else "",
             remaining_s,

@@ -27,8 +27,8 @@ from tests.promises.network.probe import FRONTS, LEASE_S, OPERATIONS, PATIENT_S
 from tests.promises.network.report import Cell
 from tests.promises.network.stores import Postgres
 from tests.support.waiting import PATIENCE_S, ROOM_S
-from zkcoord._stores.leases.connections import MOST_CONNECTIONS
-from zkcoord._stores.leases.dead_hosts import DEAD_S
+from zkcoord._stores.leases.connections import MAX_CONNECTIONS
+from zkcoord._stores.leases.dead_hosts import DEAD_HOST_TIMEOUT_S
 
 #: Longer than it takes to give a dead connection up and to try another, and shorter than a lease.
 SLOW_S = 5.0
@@ -109,7 +109,7 @@ class Situation(NamedTuple):
     Attributes:
         most_s: the limit for an operation, from when the store is usable.
         blocking_s: the same if the driver blocks gevent. Each caller's dead connection and each connect to a dead host
-            then takes its `DEAD_S` in turn.
+            then takes its `DEAD_HOST_TIMEOUT_S` in turn.
     """
 
     strike: Callable[[Stage], None]
@@ -118,10 +118,10 @@ class Situation(NamedTuple):
 
 
 SITUATIONS = {
-    "dead_host": Situation(dead_host, 3 * DEAD_S, 8 * DEAD_S),
-    "forgotten_connection": Situation(forgotten_connection, 2 * DEAD_S, 4 * DEAD_S),
-    "blip": Situation(blip, 2 * DEAD_S, 2 * DEAD_S),
-    "slow_server": Situation(slow_server, DEAD_S, DEAD_S),
+    "dead_host": Situation(dead_host, 3 * DEAD_HOST_TIMEOUT_S, 8 * DEAD_HOST_TIMEOUT_S),
+    "forgotten_connection": Situation(forgotten_connection, 2 * DEAD_HOST_TIMEOUT_S, 4 * DEAD_HOST_TIMEOUT_S),
+    "blip": Situation(blip, 2 * DEAD_HOST_TIMEOUT_S, 2 * DEAD_HOST_TIMEOUT_S),
+    "slow_server": Situation(slow_server, DEAD_HOST_TIMEOUT_S, DEAD_HOST_TIMEOUT_S),
 }
 
 
@@ -137,7 +137,7 @@ def cell_of(situation, name, ended, usable_at, sessions):
         most_frozen_s=math.inf if blocks else ROOM_S,
         sessions=sessions,
         # Only the kernel can end such a driver's wait, and it then sends no close.
-        most_sessions=MOST_CONNECTIONS if blocks and situation.strike is blip else 0,
+        most_sessions=MAX_CONNECTIONS if blocks and situation.strike is blip else 0,
         error=ended["error"],
     )
 

@@ -67,7 +67,7 @@ def begin(call: Callable[[], object]) -> object:
 
 def acquire(hosts: str, path: str, is_borrowed: bool) -> None:
     if is_borrowed:
-        _platform.thread_started = lambda: None  # so that the first grant waits for a proof
+        _platform.thread_started_at = lambda: None  # so that the first grant waits for a proof
         client = KazooClient(hosts, timeout=6.0)
         client.start(timeout=20)
         coordinator = Coordinator(kazoo=client)
@@ -131,7 +131,7 @@ def storm(hosts: str, path: str, way: str) -> None:
     with lock.acquire(timeout=10.0) as grant:
         say(grant.token)
     say("ended")
-    tracked = coordinator.session().tables.holds  # one too many would take a live member's heartbeats
+    tracked = coordinator.session().state.holds  # one too many would take a live member's heartbeats
     until = time.monotonic() + 10.0
     while tracked and time.monotonic() < until:
         time.sleep(0.01)

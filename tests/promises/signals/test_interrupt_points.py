@@ -28,7 +28,7 @@ from tests.support.faults.unguarded import is_unguarded
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import Coordinator, ZkLock, ZkMultiLock, ZkReadWriteLock, hold_until_commit, locked
 from zkcoord._lock.lock import BaseLock
-from zkcoord._stores.zookeeper.kazoo.handler import Handler
+from zkcoord._stores.zookeeper.kazoo.handler import OwnedClientHandler
 from zkcoord.server import EmbeddedServer
 
 pytestmark = pytest.mark.timing
@@ -196,9 +196,9 @@ def left_behind(
 ) -> dict[str, list[str]]:
     """What is left of whom, by when it was struck."""
     session = coordinator.session()
-    tracked = [path.rpartition("/")[0] for path in (*session.tables.holds, *session.clean_up.leaving)]
-    registered = [path for path, _, _ in session.tables.owners]
-    registered += [path for one in tuple(session.tables.acquires) for path, _, _ in one.keys]
+    tracked = [path.rpartition("/")[0] for path in (*session.state.holds, *session.clean_up.pending_deletes)]
+    registered = [path for path, _, _ in session.state.owners]
+    registered += [path for one in tuple(session.state.acquires) for path, _, _ in one.keys]
     members = [root for root in struck if zk.get_children(root)]
     return {
         f"{path} {struck[path].struck}": sorted(
@@ -250,7 +250,7 @@ def test_ctrl_c_at_each_moment_leaves_nothing(
 
 def test_ctrl_c_while_waiting_for_the_client_does_not_stop_its_thread() -> None:
     """Which answers everybody: with kazoo's own answers, it waits for ever for a lock that nobody gives back."""
-    handler = Handler(1.0)
+    handler = OwnedClientHandler(1.0)
     handler.start()
     for first in range(1, MANY):
         answer, strike, told = handler.async_result(), Strike(first), threading.Event()

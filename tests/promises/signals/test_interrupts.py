@@ -23,8 +23,8 @@ from zkcoord import AcquireCancelledError, ConfigError, Coordinator, ZkLock
 from zkcoord._stores.zookeeper.coordinator.waiting import session_of
 from zkcoord._stores.zookeeper.locks import queue_lock
 from zkcoord._stores.zookeeper.session.connection import Request
-from zkcoord._stores.zookeeper.session.reader import Reader
-from zkcoord._stores.zookeeper.session.session import Session
+from zkcoord._stores.zookeeper.session.reader import OwnedSession
+from zkcoord._stores.zookeeper.session.session import ZkSession
 
 pytestmark = pytest.mark.timing
 
@@ -158,7 +158,7 @@ ALL_POINTS = [
 
 @pytest.fixture(autouse=True)
 def _borrowed_clients_wait_for_a_proof(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zkcoord._platform.thread_started", lambda: None)
+    monkeypatch.setattr("zkcoord._platform.thread_started_at", lambda: None)
 
 
 @contextmanager
@@ -343,7 +343,7 @@ def test_cancel_ends_an_acquire_that_has_only_begun_to_connect(
 ) -> None:
     lock = ZkLock(f"{root}/lock", client=direct)
 
-    def connect(coordinator: Coordinator) -> Session:
+    def connect(coordinator: Coordinator) -> ZkSession:
         lock.cancel()
         return session_of(coordinator)
 
@@ -399,7 +399,9 @@ def test_a_finalizer_that_interrupts_a_request_gives_back_without_waiting(
         assert held.release()
         yield from ()
 
-    interrupted = threading.Thread(target=lambda: session.ask(SimpleQueue(), collect()), daemon=True)
+    interrupted = threading.Thread(
+        target=lambda: session.send_requests(SimpleQueue(), collect()), daemon=True
+    )
     interrupted.start()
     interrupted.join(PATIENCE_S)
     assert not interrupted.is_alive()
@@ -412,10 +414,10 @@ def test_a_signal_handler_that_interrupts_a_request_gives_back_without_waiting(
 ) -> None:
     """What the interrupted request has locked is free only once the handler has returned."""
     held = ZkLock(f"{root}/held", client=direct).acquire(timeout=5.0)
-    flush = Reader._flush
+    flush = OwnedSession._flush
     handled: list[bool] = []
 
-    def interrupted(session: Reader) -> None:
+    def interrupted(session: OwnedSession) -> None:
         if threading.current_thread() is threading.main_thread() and not handled:
             handled.append(True)
             with pytest.raises(ConfigError, match="signal handler"):
@@ -428,7 +430,7 @@ def test_a_signal_handler_that_interrupts_a_request_gives_back_without_waiting(
                 assert held.release()
         flush(session)
 
-    monkeypatch.setattr(Reader, "_flush", interrupted)
+    monkeypatch.setattr(OwnedSession, "_flush", interrupted)
     with suppress(AcquireCancelledError):
         ZkLock(f"{root}/other", client=direct).acquire(timeout=5.0).release()
     assert handled

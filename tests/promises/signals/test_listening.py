@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from zkcoord._stores.zookeeper.session.reader import Reader
+from zkcoord._stores.zookeeper.session.reader import OwnedSession
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only epoll silences a socket")
 
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only epoll sile
 def listen(modify):
     reader = SimpleNamespace(_is_silenced=True, _reading=threading.Lock(), is_starved=False, _fd=0)
     reader._listening = SimpleNamespace(modify=modify)
-    Reader._listen(reader)
+    OwnedSession._listen(reader)
 
 
 @pytest.mark.parametrize("kind", [TimeoutError, ValueError])

@@ -101,8 +101,8 @@ def test_heartbeats_go_on_while_a_handler_interrupts_the_wait_for_a_reply(door, 
 
     def handler(*_):
         reply.release()
-        deadline = client._session.lease.deadline
-        wait_until(lambda: client._session.lease.deadline > deadline + 0.5)
+        deadline = client._session.session_deadline.deadline
+        wait_until(lambda: client._session.session_deadline.deadline > deadline + 0.5)
         seen.append(held.loss_reason)
 
     def send():

@@ -20,8 +20,8 @@ from tests.promises.simulation.wasteful_rules import WASTEFUL
 from tests.promises.simulation.weaker_rules import WEAKER, FromTheCreateAlone
 from tests.support.samples.seeds import SEED
 from zkcoord._core.deadline import SessionDeadline
-from zkcoord._stores.zookeeper.session import acquire, mirrors, session, turnstile
-from zkcoord._stores.zookeeper.session.mirrors import Mirrors
+from zkcoord._stores.zookeeper.session import acquire, join_limit, queue_caches, session
+from zkcoord._stores.zookeeper.session.queue_caches import QueueCaches
 
 #: The same ones in each ordinary run, so that a red run is the fault of the change; mutants get more.
 COUNT = int(os.environ.get("ZKCOORD_SIMULATION_SEEDS", "1000"))
@@ -119,12 +119,12 @@ def test_no_schedule_breaks_a_promise_if_each_queue_counts_as_long(monkeypatch: 
         def __lt__(self, acquires):
             return True
 
-    asked, ask = [], Mirrors.ask
-    monkeypatch.setattr(Mirrors, "ask", lambda *arguments: asked.append(ask(*arguments)))
-    monkeypatch.setattr(acquire, "MOST_THREADS", AlwaysCrowded(acquire.MOST_THREADS))
-    monkeypatch.setattr(turnstile, "LONG_QUEUE", -1)
-    monkeypatch.setattr(turnstile.Joining, "is_long", True)
-    monkeypatch.setattr(mirrors, "_NAMES_FOR_A_WATCH", 0)
+    asked, ask = [], QueueCaches.request_list
+    monkeypatch.setattr(QueueCaches, "request_list", lambda *arguments: asked.append(ask(*arguments)))
+    monkeypatch.setattr(acquire, "MAX_JOINING_THREADS", AlwaysCrowded(acquire.MAX_JOINING_THREADS))
+    monkeypatch.setattr(join_limit, "LONG_QUEUE", -1)
+    monkeypatch.setattr(join_limit.LocalContenders, "is_queue_long", True)
+    monkeypatch.setattr(queue_caches, "_NAMES_FOR_A_WATCH", 0)
 
     for plan in map(plan_of, range(SEED, SEED + COUNT // 2)):
         if plan.kind in ("semaphore", "read/write") and fault_of(plan):

@@ -1,14 +1,16 @@
 """Rules that never allow two holders, but give locks up without need. The simulation must find that of each."""
 
 from zkcoord._core import deadline as lease
-from zkcoord._stores.zookeeper.rules.silence import Silence
+from zkcoord._stores.zookeeper.rules.pings import PingPolicy
 
 
 def stays_with_a_silent_server(patch):
     """For two thirds of the session timeout, as other clients do."""
-    due = Silence.due
+    due = PingPolicy.next_action_at
     patch.setattr(
-        Silence, "due", lambda self, answered_at, heard_at, _: due(self, answered_at, heard_at, False)
+        PingPolicy,
+        "next_action_at",
+        lambda self, answered_at, heard_at, _: due(self, answered_at, heard_at, False),
     )
 
 

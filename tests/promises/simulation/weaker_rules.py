@@ -11,7 +11,7 @@ from collections.abc import Callable
 from tests.promises.model import rules
 from tests.promises.simulation.simulated.draw import draw_deserted, draw_late_ping, draw_shortened, draw_worst
 from tests.promises.simulation.simulated.plan import Plan
-from zkcoord._core.deadline import CATCH_UP_S, Proof, SessionDeadline, least_grant_s, report_gap_s
+from zkcoord._core.deadline import CATCH_UP_S, Proof, SessionDeadline, min_grant_s, report_gap_s
 
 NEVER = float("-inf")
 
@@ -92,7 +92,7 @@ class LessBoth(FromTheCreateAlone):
 
     def __init__(self, timeout_s: float, tick_s: float | None = None) -> None:
         super().__init__(timeout_s, tick_s)
-        self.less_s = least_grant_s(timeout_s) + timeout_s / 4
+        self.less_s = min_grant_s(timeout_s) + timeout_s / 4
 
 
 class ReadsAreEnough(SessionDeadline):

@@ -18,7 +18,7 @@ from tests.support.front_ends.recipe_helpers import in_tasks, on_threads
 from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from zkcoord import ConfigError, Coordinator
 from zkcoord.recipes import AsyncDoubleBarrier, BarrierBrokenError, DoubleBarrier, WaitTimeoutError
-from zkcoord.recipes._double_barrier.roll_call import RollCallMember
+from zkcoord.recipes._double_barrier.record_protocol import RecordProtocolMember
 from zkcoord.recipes._double_barrier.rounds import REMEMBERED
 from zkcoord.server import EmbeddedServer
 
@@ -39,7 +39,7 @@ class EarlierRelease(DoubleBarrier):
     """Uses the roll call at any count, as the releases up to 1.1.0 do."""
 
     def _in_protocol(self):
-        return RollCallMember(self._record, self.count, self._node, self._client)
+        return RecordProtocolMember(self._record, self.count, self._node, self._client)
 
 
 class Host:

@@ -6,84 +6,84 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from zkcoord.recipes._double_barrier.rounds import REMEMBERED, State
+from zkcoord.recipes._double_barrier.rounds import REMEMBERED, BarrierState
 
 
 def test_the_last_one_to_come_begins_and_the_last_one_to_leave_ends():
     alive = {"a", "b"}
-    state = State(2).entered("a", alive)
-    assert state.entered("a", alive) is None
+    state = BarrierState(2).after_enter("a", alive)
+    assert state.after_enter("a", alive) is None
     assert not state.round_of("a")
-    state = state.entered("b", alive)
+    state = state.after_enter("b", alive)
     assert state.round_of("a")
     assert state.round_of("b")
-    assert state.entered("c", {"a", "c"}) is None
-    assert state.withdrawn("a") is None
+    assert state.after_enter("c", {"a", "c"}) is None
+    assert state.after_withdraw("a") is None
 
-    state = state.left_by("a", alive)
-    assert state.left_by("a", alive) is None
+    state = state.after_leave("a", alive)
+    assert state.after_leave("a", alive) is None
     assert state.outcome(1, "a") is None
-    state = state.left_by("b", alive)
+    state = state.after_leave("b", alive)
 
     assert () == state.outcome(1, "a").missing
     assert (2, False, ()) == (state.round, state.inside, state.members)
 
 
 def test_who_died_while_the_others_gathered_is_left_out():
-    state = State(2).entered("a", {"a"})
-    state = state.entered("b", {"b"})
+    state = BarrierState(2).after_enter("a", {"a"})
+    state = state.after_enter("b", {"b"})
     assert not state.inside
     assert ("b",) == state.members
-    assert state.entered("c", {"b", "c"}).round_of("b")
+    assert state.after_enter("c", {"b", "c"}).round_of("b")
 
 
 def test_who_dies_inside_breaks_the_round_for_all():
-    state = State(3, inside=True, members=("a", "b", "c"))
-    assert ("b", "c") == state.left_by("a", {"a"}).outcome(1, "a").missing
-    state = state.left_by("a", {"a", "b", "c"})
+    state = BarrierState(3, inside=True, members=("a", "b", "c"))
+    assert ("b", "c") == state.after_leave("a", {"a"}).outcome(1, "a").missing
+    state = state.after_leave("a", {"a", "b", "c"})
     # Who has come to leave may go.
-    assert state.left_by("b", {"b", "c"}).outcome(1, "a") is None
-    assert ("c",) == state.left_by("b", {"b"}).outcome(1, "a").missing
-    assert ("b", "c") == state.broken_by("a").outcome(1, "a").missing
+    assert state.after_leave("b", {"b", "c"}).outcome(1, "a") is None
+    assert ("c",) == state.after_leave("b", {"b"}).outcome(1, "a").missing
+    assert ("b", "c") == state.after_break("a").outcome(1, "a").missing
 
 
 def test_a_round_whose_members_all_died_is_ended_by_the_next_one_to_come():
     """Nobody ever ended it, and all who came later waited for ever."""
-    state = State(2, inside=True, members=("a", "b"), left=("a",))
-    assert state.entered("c", {"a", "c"}) is None
-    state = state.entered("c", {"c"})
+    state = BarrierState(2, inside=True, members=("a", "b"), left=("a",))
+    assert state.after_enter("c", {"a", "c"}) is None
+    state = state.after_enter("c", {"c"})
     assert ("b",) == state.outcome(1, "a").missing
-    assert ("c",) == state.entered("c", {"c"}).members
+    assert ("c",) == state.after_enter("c", {"c"}).members
 
 
 def test_who_looks_only_when_its_round_is_broken_learns_of_it():
-    state = State(2).entered("a", {"a"}).entered("b", {"a", "b"})
-    state = state.left_by("a", {"a"})
-    assert ("b",) == state.broken_with("a").missing
-    assert state.broken_with("c") is None
+    state = BarrierState(2).after_enter("a", {"a"}).after_enter("b", {"a", "b"})
+    state = state.after_leave("a", {"a"})
+    assert ("b",) == state.broken_round_of("a").missing
+    assert state.broken_round_of("c") is None
 
 
 def test_outcomes_are_kept_for_a_while_and_a_forgotten_one_is_no_success():
-    state = State(1)
+    state = BarrierState(1)
     for number in range(1, REMEMBERED + 2):
-        state = state.entered("a", {"a"}).left_by("a", {"a"})
+        state = state.after_enter("a", {"a"}).after_leave("a", {"a"})
         assert () == state.outcome(number, "a").missing
 
     assert state.outcome(1, "a").missing
-    assert state == State.of(json.loads(json.dumps(vars(state))))
+    assert state == BarrierState.from_fields(json.loads(json.dumps(vars(state))))
 
 
 @settings(deadline=None)
 @given(st.integers(1, 4), st.lists(st.tuples(st.integers(0, 5), st.integers(0, 3)), max_size=60))
 def test_all_members_of_a_round_learn_one_outcome(count, steps):
-    state = State(count)
+    state = BarrierState(count)
     alive, inside, learned = set(), {}, {}
     for who, what in steps:
         me = str(who)
         if me in inside:
             past = state.outcome(inside[me], me)
             if past is None:
-                new = state.broken_by(me) if what == 3 else state.left_by(me, alive)
+                new = state.after_break(me) if what == 3 else state.after_leave(me, alive)
                 if what == 2 and me not in state.left:
                     alive.discard(me)  # dies
                     del inside[me]
@@ -96,11 +96,11 @@ def test_all_members_of_a_round_learn_one_outcome(count, steps):
             continue
         alive.add(me)
         if what == 3:
-            state = state.withdrawn(me) or state
+            state = state.after_withdraw(me) or state
             if not state.round_of(me):
                 alive.discard(me)
         else:
-            state = state.entered(me, alive) or state
+            state = state.after_enter(me, alive) or state
         for member in state.members if state.inside else ():
             if member in alive and member not in inside:
                 inside[member] = state.round
@@ -111,25 +111,25 @@ def test_all_members_of_a_round_learn_one_outcome(count, steps):
 
 
 def test_tickets_begin_a_round_only_when_enough_of_their_owners_are_alive():
-    assert State(3).entered_by_ticket("a", {*"abc"}, {*"ab"}) is None
-    assert State(3).entered_by_ticket("a", {*"ab"}, {*"abc"}) is None
-    assert {*"abc"} == {*State(3).entered_by_ticket("a", {*"abcd"}, {*"bc"}).members}
+    assert BarrierState(3).after_enter_by_node("a", {*"abc"}, {*"ab"}) is None
+    assert BarrierState(3).after_enter_by_node("a", {*"ab"}, {*"abc"}) is None
+    assert {*"abc"} == {*BarrierState(3).after_enter_by_node("a", {*"abcd"}, {*"bc"}).members}
 
 
 def test_no_surplus_member_is_always_left_out():
     everyone = {*"abcdefghi"}
-    rounds = [State(3, number).entered_by_ticket("a", everyone, everyone) for number in range(1, 41)]
+    rounds = [BarrierState(3, number).after_enter_by_node("a", everyone, everyone) for number in range(1, 41)]
     assert everyone == {member for state in rounds for member in state.members}
 
 
 def test_a_leaver_that_times_out_blames_only_members_without_a_ticket():
-    state = State(3, inside=True, members=("a", "b", "c"))
-    assert ("c",) == state.broken_by_ticket("a", {*"abx"}).outcome(1, "a").missing
-    assert () == state.broken_by_ticket("a", {*"abc"}).outcome(1, "a").missing
+    state = BarrierState(3, inside=True, members=("a", "b", "c"))
+    assert ("c",) == state.after_break_by_node("a", {*"abx"}).outcome(1, "a").missing
+    assert () == state.after_break_by_node("a", {*"abc"}).outcome(1, "a").missing
 
 
 def test_living_leavers_of_the_round_form_a_chain():
-    state = State(5, inside=True, members=(*"fedcb",))
+    state = BarrierState(5, inside=True, members=(*"fedcb",))
     assert [None, "b", "e"] == [state.leaver_before(me, {*"abdef"}, {*"abcef"}) for me in "bef"]
 
 
@@ -137,7 +137,7 @@ class Model:
     """The record and the children of a barrier. Each step of a member is atomic, as the version check makes it."""
 
     def __init__(self, count):
-        self.state = State(count)
+        self.state = BarrierState(count)
         self.alive, self.entering, self.leaving = set(), set(), set()
         self.round_of, self.outcomes = {}, {}
         self.done, self.failed = set(), set()  # have asked to leave; have died or timed out
@@ -149,24 +149,24 @@ class Model:
             assert past.missing in (self.outcomes[number], ("?",))
             self.alive.remove(me)
         elif act == "die" or (act == "time out" and not number):
-            self.write(state.withdrawn(me) if act == "time out" else None)
+            self.write(state.after_withdraw(me) if act == "time out" else None)
             self.failed.add(me)
             self.alive.remove(me)
             self.entering.discard(me)
         elif act == "time out":
             self.failed.add(me)
-            self.write(state.broken_by_ticket(me, self.leaving) if has_tickets else state.broken_by(me))
+            self.write(state.after_break_by_node(me, self.leaving) if has_tickets else state.after_break(me))
         elif not has_tickets:
             self.done |= {me} if number else set()
-            self.write(state.left_by(me, self.alive) if number else state.entered(me, self.alive))
+            self.write(state.after_leave(me, self.alive) if number else state.after_enter(me, self.alive))
         elif number:
             self.done.add(me)
             self.leaving.add(me)
-            self.write(state.left_by_ticket(me, self.alive, self.leaving))
+            self.write(state.after_leave_by_node(me, self.alive, self.leaving))
             assert not (self.state.inside and {*state.members} <= self.done)
         else:
             self.entering.add(me)
-            self.write(state.with_leavers(self.leaving).entered_by_ticket(me, self.alive, self.entering))
+            self.write(state.with_leavers(self.leaving).after_enter_by_node(me, self.alive, self.entering))
             waiters = self.alive & {*self.entering, *state.members}
             assert state.inside or self.state.inside or len(waiters) < state.count
 

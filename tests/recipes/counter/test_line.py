@@ -9,7 +9,7 @@ from tests.support.faults.proxy import Op
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import ConnectionLostError
 from zkcoord.recipes import AsyncCounter, Counter, NumberLimitError, WaitTimeoutError, counter
-from zkcoord.recipes import _counter_line as line
+from zkcoord.recipes import _counter_queue as line
 
 pytestmark = pytest.mark.servers("embedded")
 
@@ -30,10 +30,10 @@ def count(client, path):
 
 def line_up(count, *deltas, timeout=PATIENCE_S):
     """Begin adds in this order, while a request is held back."""
-    waiting, calls = line.line_for(count._client, count.path, "json", None), []
-    for size, delta in enumerate(deltas, len(waiting.calls) + 1):
+    waiting, calls = line.update_queue_for(count._client, count.path, "json", None), []
+    for size, delta in enumerate(deltas, len(waiting.updates) + 1):
         calls.append(in_thread(lambda delta=delta: count.add(delta, timeout=timeout)))
-        wait_until(lambda size=size: len(waiting.calls) == size or calls[-1].done())
+        wait_until(lambda size=size: len(waiting.updates) == size or calls[-1].done())
     return calls
 
 

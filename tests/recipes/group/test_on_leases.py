@@ -33,7 +33,7 @@ def test_of_members_that_join_with_one_id_at_once_one_succeeds(group, virtual):
 def test_a_join_waits_for_an_older_reader_to_say_who_it_is(group, virtual, memory):
     first, second = group("a"), group("a")
     first.join("first")
-    descriptions = memory.entry("/g").descriptions
+    descriptions = memory.lock_state("/g").descriptions
     hidden = {**descriptions}
     descriptions.clear()  # SQL writes them after the roster
 
@@ -188,7 +188,7 @@ def test_a_member_of_the_fake_store_ends_with_it():
         running = in_thread(partitioner.run, lambda shard: has_begun.set() or shard.lost.wait())
         assert has_begun.wait(PATIENCE_S)
 
-    wait_until(lambda: member._joined.keeper.ended == "closed")
+    wait_until(lambda: member._joined.persistent_entry.ended == "closed")
     assert isinstance(running.exception(PATIENCE_S), AcquireCancelledError)
-    assert (None, {}, False) == (configured.stand_in, member.members(), member.leave())
-    assert not any(entry.token for entry in real.entries.values())
+    assert (None, {}, False) == (configured.fake_server, member.members(), member.leave())
+    assert not any(entry.token for entry in real.lock_states.values())

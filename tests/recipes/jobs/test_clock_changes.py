@@ -101,7 +101,11 @@ def check(name, change, lines):
         ]
         for moment in (change, *moments):
             if 0 < (after := bisect_right(times, moment)) < len(times):
-                assert (times[after - 1], times[after]) == table.around(moment), (name, text, moment)
+                assert (times[after - 1], times[after]) == table.planned_times_around(moment), (
+                    name,
+                    text,
+                    moment,
+                )
 
 
 @pytest.mark.parametrize("name", NAMED)
@@ -131,4 +135,6 @@ def test_the_search_crosses_a_day_that_a_zone_has_left_out():
 @pytest.mark.parametrize("text", ["*/30 2 * 3 0L", "Sun *-03-25..31 02:30"])
 def test_a_schedule_whose_times_are_all_skipped_is_refused(text):
     with pytest.raises(ConfigError, match="never due in Europe/Berlin"):
-        timetable_of(f"CRON_TZ=Europe/Berlin {text}").around(datetime(2027, 1, 1, tzinfo=UTC).timestamp())
+        timetable_of(f"CRON_TZ=Europe/Berlin {text}").planned_times_around(
+            datetime(2027, 1, 1, tzinfo=UTC).timestamp()
+        )

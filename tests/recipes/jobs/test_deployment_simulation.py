@@ -106,9 +106,9 @@ class Simulation:
         self.virtual.sleep(SETTLE_S)
         since, table = self.virtual.wall(), timetable_of(schedule)
         self.virtual.sleep_until(since // 60 * 60 + 8 * 60 + 30)
-        planned = [table.around(since)[1]]
+        planned = [table.planned_times_around(since)[1]]
         while planned[-1] < self.virtual.wall():
-            planned.append(table.around(planned[-1])[1])
+            planned.append(table.planned_times_around(planned[-1])[1])
         runs = [(moment(name), at) for _, name, _, at in self.fleet.runs if moment(name) > since]
         if planned[:-1] != [due for due, at in runs if at - due < 2]:
             self.problems.append(f"the job does not follow {schedule}: {runs}")

@@ -3,7 +3,7 @@
 import asyncio
 
 from zkcoord.recipes import AsyncScheduler, once
-from zkcoord.recipes._jobs.pacing import Pace
+from zkcoord.recipes._jobs.pacing import StartThrottle
 
 
 def test_each_job_reports_the_end_of_its_ticker(memory, monkeypatch, caplog):
@@ -16,6 +16,6 @@ def test_each_job_reports_the_end_of_its_ticker(memory, monkeypatch, caplog):
             await asyncio.sleep(1)
             return sorted((record.levelname, record.args[0], record.exc_info[0]) for record in caplog.records)
 
-    monkeypatch.setattr(Pace, "admit", lambda *_: 1 / 0)
+    monkeypatch.setattr(StartThrottle, "admit", lambda *_: 1 / 0)
 
     assert [("ERROR", path, ZeroDivisionError) for path in ("/plain", "/task")] == asyncio.run(main())

@@ -6,8 +6,8 @@ from tests.support.virtual_time import timer_hosts
 from tests.support.virtual_time.faulty_store import MemoryLock
 from tests.support.virtual_time.virtual_hosts import CALLERS, LEASE_S, Fleet, prepare
 from zkcoord import ZkCoordError
-from zkcoord._stores.leases.backend import Busy
-from zkcoord._stores.leases.refusals import BlockedError
+from zkcoord._stores.leases.backend import BusyReply
+from zkcoord._stores.leases.error_kinds import BlockedError
 from zkcoord.recipes import SlotName
 
 pytestmark = [
@@ -125,7 +125,7 @@ def test_short_timeout_of_another_lock_is_no_outage(fleet, virtual, memory):
     assert fleet.works[1].began < began + 1
 
 
-@pytest.mark.parametrize("answer", [Busy(0.1, blocked="a fence"), BlockedError("a fence")])
+@pytest.mark.parametrize("answer", [BusyReply(0.1, blocked_reason="a fence"), BlockedError("a fence")])
 def test_locked_row_of_another_lock_is_no_outage(fleet, virtual, memory, monkeypatch, answer):
     def take(*_, **__):
         if isinstance(answer, Exception):
@@ -135,7 +135,7 @@ def test_locked_row_of_another_lock_is_no_outage(fleet, virtual, memory, monkeyp
     die_in_first_attempt(fleet)
     host, began = virtual.new_host(), virtual.now
     with monkeypatch.context() as patch:
-        patch.setattr("zkcoord._stores.leases.lease.Lease._store_take", lambda *_: take)
+        patch.setattr("zkcoord._stores.leases.lease.Lease._backend_acquire", lambda *_: take)
         with pytest.raises(ZkCoordError):
             host.run(lambda: MemoryLock("/other", client=memory.url_of()).acquire(timeout=0.3)).result(100)
 

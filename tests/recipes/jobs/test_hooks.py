@@ -104,7 +104,7 @@ def test_text_of_an_error_is_stored_only_if_asked_for(call, memory, error, plain
     with pytest.raises(type(error)):
         call(raising(error), keep_output=is_kept)
 
-    (run,) = json.loads(memory.entries["/a/lock"].records["/a"].data)["runs"]
+    (run,) = json.loads(memory.lock_states["/a/lock"].records["/a"].data)["runs"]
     assert (kept if is_kept else plain) == run["error"]
 
 

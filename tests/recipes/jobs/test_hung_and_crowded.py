@@ -11,7 +11,7 @@ from zkcoord._runtime import clock
 from zkcoord._runtime.deadline import Deadline
 from zkcoord.recipes import Scheduler, once
 from zkcoord.recipes._jobs.jobs import Job
-from zkcoord.recipes._jobs.pacing import MOST_STARTING, STALLED_S, Pace
+from zkcoord.recipes._jobs.pacing import MOST_STARTING, STALLED_S, StartThrottle
 from zkcoord.recipes._jobs.timer import MOST_HUNG
 
 pytestmark = pytest.mark.filterwarnings("ignore::ResourceWarning")  # Hosts end with their grants.
@@ -95,7 +95,7 @@ def test_hung_function_is_left_behind_as_another_host_would(
     assert [*calls, ("12:02", 1), ("12:03", 1)] == job.calls
     assert [outcome, "done", "done"] == [end.outcome for end in job.ends]
     assert 1 == len(told(caplog, "12:01Z still runs after max_hold=5")) == len(told(caplog, "has returned"))
-    assert "12:03Z" == Job("/a", memory.url).read(Deadline(1)).runs[-1].slot[11:]
+    assert "12:03Z" == Job("/a", memory.url).read_history(Deadline(1)).runs[-1].slot[11:]
 
 
 def test_job_leaves_only_a_few_threads_and_goes_on_when_they_return(virtual, memory, caplog):
@@ -166,18 +166,18 @@ def test_time_that_is_lost_to_overload_is_logged_and_no_job_starves(fleet, memor
 
 
 def test_starts_that_get_no_answer_hold_up_the_others_only_briefly():
-    pace = Pace()
+    pace = StartThrottle()
     for number in range(3 * MOST_STARTING):
         pace.add(number, is_poll=False)
     assert MOST_STARTING == len([*iter(lambda: pace.admit(0.0), None)])
-    pace.answered(0, 0.5)
+    pace.mark_replied(0, 0.5)
     assert [MOST_STARTING] == [*iter(lambda: pace.admit(0.5), None)]
     assert 0.5 + STALLED_S == pace.next_at
     assert MOST_STARTING == len([*iter(lambda: pace.admit(0.5 + STALLED_S), None)])
 
 
 def test_runs_and_polls_take_turns():
-    pace = Pace()
+    pace = StartThrottle()
     for start in ("run 1", "run 2", "run 3", "poll 1", "poll 2"):
         pace.add(start, is_poll="poll" in start)
     assert ["poll 1", "run 1", "poll 2", "run 2", "run 3"] == [*iter(lambda: pace.admit(0.0), None)]

@@ -23,7 +23,7 @@ if sys.argv[1:]:
 name = zones.local_zone()
 moments = range(start, start + 365 * 86_400, 1_800)
 print(name, sum(zones.offset_at(name, at) != time.localtime(at).tm_gmtoff for at in moments))
-print(zones.written_zone("Etc/UTC") if name == "Etc/UTC" else "")
+print(zones.checked_zone_name("Etc/UTC") if name == "Etc/UTC" else "")
 """
 
 

@@ -348,7 +348,7 @@ def test_lone_host_records_each_attempt_that_max_hold_ends(fleet, memory, caller
     )
     assert 0 not in codes([fleet.start(caller, attempts=attempts, max_hold=12, retry_delay=30)])
 
-    runs = Job(PATH, client=memory.url).read(Deadline(None)).runs
+    runs = Job(PATH, client=memory.url).read_history(Deadline(None)).runs
     error = "exit code 75 (max_hold)" if caller == "command" else "GrantLostError (max_hold)"
     made = attempts if caller in RETRYING else 1
     assert [("failed", error)] * made == [(run.state, run.error) for run in runs]

@@ -13,17 +13,17 @@ import pytest
 from tests.support.samples.zone_files import mounted
 from zkcoord._runtime import clock
 from zkcoord.recipes._jobs import zones
-from zkcoord.recipes._jobs.readings import plan_of_run, taken_as
 from zkcoord.recipes._jobs.slots import (
-    Attempt,
-    History,
-    State,
+    JobAttempt,
+    JobHistory,
+    SlotState,
     check_schedule,
     history_of,
     rescheduled,
     slot_at,
 )
-from zkcoord.recipes._jobs.timetable import parse
+from zkcoord.recipes._jobs.timetable import parse_schedule
+from zkcoord.recipes._jobs.zone_differences import equivalent_slot, plan_of_run
 
 #: Their clocks change at 02:00, at midnight, by half an hour, for Ramadan, or never.
 ZONES = (
@@ -61,10 +61,10 @@ def mount(tmp_path, monkeypatch):
     def call(zone):
         zoneinfo.reset_tzpath([mounted(tmp_path, zone)["PYTHONTZPATH"]])
         zoneinfo.ZoneInfo.clear_cache()
-        parse.cache_clear()
+        parse_schedule.cache_clear()
 
     yield call
-    parse.cache_clear()
+    parse_schedule.cache_clear()
     zoneinfo.reset_tzpath()
     zoneinfo.ZoneInfo.clear_cache()
 
@@ -83,13 +83,13 @@ def slot_of(schedule, at, zone="Etc/UTC"):
 
 def is_left_alone(slot, history):
     check_schedule("/job", slot, history)
-    return taken_as(slot, history) is None and plan_of_run(slot, history) == slot.plan
+    return equivalent_slot(slot, history) is None and plan_of_run(slot, history) == slot.plan
 
 
 def after_run(history, slot, *, is_old=False):
     """Return the history that the next host reads. Releases before 2.0 store no offset."""
-    run = Attempt(slot.name, slot.due, slot.asked, 1, State.DONE, "host", slot.asked)
-    fields = history.add(run, slot.every, plan_of_run(slot, history)).fields()
+    run = JobAttempt(slot.name, slot.due, slot.asked, 1, SlotState.DONE, "host", slot.asked)
+    fields = history.add(run, slot.schedule, plan_of_run(slot, history)).fields()
     if is_old:
         del fields["plan"]["offset_s"]
     return history_of(json.loads(json.dumps(fields)))
@@ -110,7 +110,7 @@ def test_hosts_that_are_alike_are_left_alone(mount, kind, seed):
                 text.format(**fields, other=random.choice(ZONES)),
             )
             for middle in (*clock_changes(zone), NEW_YEAR + random.uniform(0, 365 * DAY_S)):
-                history = History()
+                history = JobHistory()
                 for _ in range(6):
                     span_s = random.choice([2 * 3_600, 2 * 3_600, DAY_S, 40 * DAY_S])
                     slot = slot_of(schedule, middle + random.uniform(-span_s, span_s), name)
@@ -127,7 +127,7 @@ def test_another_spelling_is_left_alone_after_a_night_in_which_it_differs(is_old
     skipped = slot_of("CRON_TZ=Europe/Berlin 30 2 * * *", datetime(2027, 3, 28, 1, tzinfo=UTC).timestamp())
     slots = [slot_of("*-*-* 02:30 Europe/Berlin", skipped.asked + days * DAY_S) for days in (3, 4)]
 
-    assert all(is_left_alone(slot, after_run(History(), skipped, is_old=is_old)) for slot in slots)
+    assert all(is_left_alone(slot, after_run(JobHistory(), skipped, is_old=is_old)) for slot in slots)
 
 
 @pytest.fixture
@@ -142,14 +142,14 @@ def runs_of(mount):
         random, starts = Random(seed), []
         for zone, (since_h, until_h) in hosts.items():
             mount(zone)
-            table, at = replace(parse(schedule), zone="Etc/UTC"), NEW_YEAR + since_h * 3_600 - 1
-            while (at := table.around(at)[1]) < NEW_YEAR + until_h * 3_600:
+            table, at = replace(parse_schedule(schedule), zone="Etc/UTC"), NEW_YEAR + since_h * 3_600 - 1
+            while (at := table.planned_times_around(at)[1]) < NEW_YEAR + until_h * 3_600:
                 starts.append((at + random.uniform(-2, 2), zone, at))
-        history, done, runs = History(), set(), []
+        history, done, runs = JobHistory(), set(), []
         for asked, zone, at in sorted(starts):
             mount(zone)
             check_schedule("/job", slot := slot_of(schedule, asked), history)
-            if (slot := taken_as(slot, history) or slot).name not in done:
+            if (slot := equivalent_slot(slot, history) or slot).name not in done:
                 done.add(slot.name)
                 history = after_run(history, slot, is_old=is_old)
                 runs.append((zone, at))
@@ -209,10 +209,10 @@ def test_times_that_the_host_ahead_has_missed_run_on_the_other(runs_of):
 
 def test_a_moment_that_both_readings_plan_keeps_its_name_behind_a_newer_run(mount):
     mount("Europe/Berlin")
-    history = after_run(History(), slot_of("0 * * * *", NEW_YEAR + 12 * 3_600))
+    history = after_run(JobHistory(), slot_of("0 * * * *", NEW_YEAR + 12 * 3_600))
     mount("UTC")
 
-    assert taken_as(slot_of("0 * * * *", NEW_YEAR + 11 * 3_600), history) is None
+    assert equivalent_slot(slot_of("0 * * * *", NEW_YEAR + 11 * 3_600), history) is None
 
 
 def test_a_repetition_by_hand_is_of_the_newest_run(mount):
@@ -220,19 +220,19 @@ def test_a_repetition_by_hand_is_of_the_newest_run(mount):
     last = slot_of("30 1 * * *", NEW_YEAR + 7 * 3_600)
     by_hand = slot_of("CRON_TZ=Etc/UTC 30 1 * * *", NEW_YEAR + 27 * 3_600)
 
-    assert last.name == taken_as(replace(by_hand, is_forced=True), after_run(History(), last)).name
+    assert last.name == equivalent_slot(replace(by_hand, is_forced=True), after_run(JobHistory(), last)).name
 
 
 @pytest.mark.parametrize("schedule", ["CRON_TZ=Etc/UTC 30 1 * * *", "*-*-* 01:30 Etc/UTC"])
 @pytest.mark.parametrize("zone", ["Asia/Shanghai", "Europe/Berlin"])
 def test_etc_utc_is_utc_on_a_mounted_host_and_repeats_no_run_of_an_earlier_release(mount, zone, schedule):
     mount(zone)
-    local = slot_of(parse(schedule).text, NEW_YEAR + 3_600)
-    history = after_run(History(), local, is_old=True)
+    local = slot_of(parse_schedule(schedule).text, NEW_YEAR + 3_600)
+    history = after_run(JobHistory(), local, is_old=True)
     today, tomorrow = (slot_of(schedule, NEW_YEAR + hours * 3_600) for hours in (1.5, 25.5))
 
     assert ["2027-01-01T01:30Z", "2027-01-02T01:30Z"] == [today.name, tomorrow.name]
-    assert (local.name, None) == (taken_as(today, history).name, taken_as(tomorrow, history))
+    assert (local.name, None) == (equivalent_slot(today, history).name, equivalent_slot(tomorrow, history))
     assert "Etc/UTC" == after_run(history, tomorrow).plan.zone  # which that release requires
 
 
@@ -241,10 +241,10 @@ def test_etc_utc_is_utc_on_a_mounted_host_and_repeats_no_run_of_an_earlier_relea
 @pytest.mark.parametrize("schedule", ["@daily", "daily", "2026..2199-*-* 00:00", "1d"])
 def test_planned_time_from_a_wrong_clock_stops_no_job(schedule, due, offset_s):
     slot = slot_of(f"CRON_TZ=UTC {schedule}", NEW_YEAR)
-    fields = after_run(History(), replace(slot, name="wrong")).fields()
+    fields = after_run(JobHistory(), replace(slot, name="wrong")).fields()
     fields["plan"] |= {"slot": "wrong", "due": due, "asked": due, "next_at": due + 1, "offset_s": offset_s}
 
-    assert taken_as(slot, history_of(fields)) is None
+    assert equivalent_slot(slot, history_of(fields)) is None
 
 
 @pytest.mark.parametrize(
@@ -257,7 +257,7 @@ def test_mounted_host_leaves_a_job_the_name_of_a_zone_with_its_clock(mount, monk
     monkeypatch.setattr(clock, "wall", lambda: NEW_YEAR + DAY_S / 2)
     zones._has_same_clock.cache_clear()
     mount("Europe/Athens")
-    history = after_run(History(), slot_of("0 12 * * *", NEW_YEAR, stored))
+    history = after_run(JobHistory(), slot_of("0 12 * * *", NEW_YEAR, stored))
     slot = slot_of("0 12 * * *", NEW_YEAR + DAY_S)
 
     check_schedule("/job", slot, history)

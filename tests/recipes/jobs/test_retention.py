@@ -31,7 +31,7 @@ def store(virtual, memory):
 def add_names(virtual, store, names):
     """Write finished slots as 1.5.4 does."""
     done = json.dumps({"v": 1, "recipe": "run-once", "outcome": "done", "attempt": 1}).encode()
-    Job(PATH, store._server).make()
+    Job(PATH, store._server).ensure_record()
     for name in names:
         virtual.sleep(0.002)
         store.put(f"{PATH}/slot-{quote(name)}", None, done, Deadline(None))

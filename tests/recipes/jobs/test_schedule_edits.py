@@ -32,7 +32,7 @@ class Deployments(Fleet):
         return [f"{datetime.fromtimestamp(at, UTC):%H:%M}" for *_, at in self.runs]
 
     def stored(self):
-        return Job("/a", self.memory.url).read(Deadline(1)).every
+        return Job("/a", self.memory.url).read_history(Deadline(1)).schedule
 
 
 @pytest.fixture(params=["threads", "asyncio"])
@@ -250,7 +250,7 @@ def test_run_that_the_deployment_has_interrupted_is_retried(fleet, memory, end):
     if end == "killed":
         host.kill()
     fleet.until("13:31")
-    runs = Job("/a", memory.url).read(Deadline(1)).runs
+    runs = Job("/a", memory.url).read_history(Deadline(1)).runs
     assert [("13:00", 2, "done"), ("13:30", 1, "done")] == [
         (r.slot[11:16], r.number, r.state) for r in runs[1:]
     ]
@@ -299,7 +299,9 @@ def test_edit_keeps_the_history_and_a_pause(fleet, memory):
     host.stop()
     fleet.host("10m")
     fleet.until("12:21")
-    assert ["12:05", "12:20"] == [one.slot[11:16] for one in Job("/a", memory.url).read(Deadline(1)).runs]
+    assert ["12:05", "12:20"] == [
+        one.slot[11:16] for one in Job("/a", memory.url).read_history(Deadline(1)).runs
+    ]
 
 
 @pytest.mark.slow
@@ -346,7 +348,7 @@ def test_timer_is_idle_again_after_the_dispute(fleet, memory):
     steps = memory.steps.total()
     fleet.until("23:00")
     assert steps == memory.steps.total()
-    assert ["/a"] == [*memory.entries["/a/lock"].records]
+    assert ["/a"] == [*memory.lock_states["/a/lock"].records]
 
 
 @pytest.mark.parametrize("fields", [{"beat_at": "now"}, {"beat_s": 0}, {"rival_beat_s": None}, {"new": 1}])
@@ -356,7 +358,7 @@ def test_unreadable_dispute_is_over(fields):
 
 def test_rival_that_is_first_after_an_outage_waits_for_the_heartbeat():
     dispute = disputes.Dispute(holder="2m", beat_at=1000.0, beat_s=25.0)
-    rival = disputes.Rival(is_starting=True)
+    rival = disputes.ConflictingSchedule(is_starting=True)
     polls = [rival.may_replace("5m", "2m", dispute, None, now) for now in (1001.0, 2000.0, 2025.0, 2050.0)]
     assert [False, False, False, True] == polls
 

@@ -136,13 +136,13 @@ def test_error_of_the_function_is_not_hidden_by_the_loss_of_the_lock(schedulers,
 def test_work_that_no_server_can_note_is_no_failure(proxy, monkeypatch, caplog, path):
     with Coordinator(proxy.hosts) as coordinator:
         job = Job(path, coordinator)
-        job.make()
+        job.ensure_record()
         with job.lock().acquire() as grant:
-            turn = job.begin(grant, slot_at("batch-1", datetime.now(UTC)))
+            turn = job.begin_attempt(grant, slot_at("batch-1", datetime.now(UTC)))
         proxy.black_hole()
         monkeypatch.setattr("zkcoord.recipes._jobs.jobs.DEFAULT_TIMEOUT_S", 0.2)
 
-        job.end_late(turn, 0)
+        job.record_after_loss(turn, 0)
 
         assert "may run again" in caplog.text
         proxy.restore()
@@ -151,9 +151,9 @@ def test_work_that_no_server_can_note_is_no_failure(proxy, monkeypatch, caplog, 
 def test_the_process_of_the_last_attempt_has_died(schedulers, make_coordinator, path):
     slot = slot_at("batch-1", datetime.now(UTC))
     job = Job(path, make_coordinator(), attempts=1)
-    job.make()
+    job.ensure_record()
     with job.lock().acquire() as grant:
-        job.begin(grant, slot)
+        job.begin_attempt(grant, slot)
 
     with pytest.raises(ZkCoordError, match="has died"):
         schedulers(lambda: "again", 1, attempts=1)[0]()

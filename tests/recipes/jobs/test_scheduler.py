@@ -57,7 +57,7 @@ def test_job_is_known_from_its_first_start_and_a_restart_does_not_run_it(fleet, 
     host = fleet.start(fleet.job())
     fleet.until("12:59:50")
     host.stop()
-    history = Job("/a", memory.url).read(Deadline(1))
+    history = Job("/a", memory.url).read_history(Deadline(1))
     assert ((), "13:00") == (history.runs, f"{datetime.fromtimestamp(history.next_at(), UTC):%H:%M}")
     fleet.start(fleet.job())
     fleet.until("13:30")
@@ -169,10 +169,10 @@ def test_stop_lets_the_work_finish_but_does_not_wait_for_another_host(fleet, vir
     working = fleet.runs[0][2]
     next(host for host in hosts if host is not working).stop()
     assert virtual.wall() % 3600 < 10.5
-    assert not memory.entries["/a/lock"].line
+    assert not memory.lock_states["/a/lock"].waiters
     working.stop()
     assert 60 < virtual.wall() % 3600 < 60.5
-    assert ["done"] == [run.state for run in Job("/a", memory.url).read(Deadline(1)).runs]
+    assert ["done"] == [run.state for run in Job("/a", memory.url).read_history(Deadline(1)).runs]
     fleet.until("15:00")
     assert 1 == len(fleet.runs)
 
@@ -322,7 +322,7 @@ def test_partials_methods_and_outer_decorators_are_notified_as_they_are(virtual,
         virtual.sleep(3601)
     assert {shop, "a", "b", "traced"} == set(calls)
     assert {"/shop/lock", "/bill/a/lock", "/bill/b/lock"} == {
-        name for name, entry in memory.entries.items() if entry.records
+        name for name, entry in memory.lock_states.items() if entry.records
     }
 
 
@@ -370,7 +370,7 @@ def test_client_that_is_closed_after_the_stop_is_not_reported(virtual, memory, m
         clock.sleep(30)
         raise ConfigError("closed")
 
-    monkeypatch.setattr(Job, "announce", announce)
+    monkeypatch.setattr(Job, "register_schedule", announce)
     with Scheduler(once("/a", slot="5m", client=memory.url)(lambda: None)):
         virtual.sleep(1)
     virtual.sleep(60)
@@ -403,7 +403,7 @@ def test_async_scheduler_runs_plain_functions_on_threads_and_cancels_tasks_after
 
     assert (False, 1) == asyncio.run(main())
     assert [thread is not threading.current_thread() for thread in seen] == [True]
-    assert ["failed"] == [run.state for run in Job("/task", memory.url).read(Deadline(1)).runs]
+    assert ["failed"] == [run.state for run in Job("/task", memory.url).read_history(Deadline(1)).runs]
 
 
 @pytest.mark.servers("embedded")
@@ -522,4 +522,4 @@ def test_wait_after_a_stop_that_timed_out_names_its_job_once(virtual, memory, ca
     assert [("scheduler.stop_overdue", path) for path in named] == [
         (record.zkcoord_event, record.zkcoord_fields["path"]) for record in caplog.records
     ]
-    assert ["done"] == [one.state for one in Job("/long", memory.url).read(Deadline(1)).runs]
+    assert ["done"] == [one.state for one in Job("/long", memory.url).read_history(Deadline(1)).runs]

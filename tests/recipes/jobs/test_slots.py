@@ -7,7 +7,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from zkcoord.recipes._jobs import slots as rules
-from zkcoord.recipes._jobs.slots import LONGEST_HISTORY, Attempt, History, Slot, State, slot_at
+from zkcoord.recipes._jobs.slots import LONGEST_HISTORY, JobAttempt, JobHistory, Slot, SlotState, slot_at
 
 YEAR = [datetime(2026, 1, 1, 0, 30, tzinfo=UTC) + timedelta(hours=hour) for hour in range(366 * 24)]
 
@@ -41,13 +41,13 @@ def test_names_and_order_of_slots_are_the_same_in_all_zones():
 def test_a_slot_is_done_once_and_given_up_after_its_attempts():
     def after(state, attempt=1, attempts=3):
         fields = {"outcome": state, "attempt": attempt}
-        return rules.settled(fields, attempts) or rules.next_attempt(fields, attempts)
+        return rules.final_state_of(fields, attempts) or rules.next_attempt(fields, attempts)
 
     assert 1 == rules.next_attempt(None, 3) == rules.next_attempt({"outcome": "asked"}, 3)
-    assert State.DONE == after("done")
-    assert State.SKIPPED == after("skipped", 0)
+    assert SlotState.DONE == after("done")
+    assert SlotState.SKIPPED == after("skipped", 0)
     assert 2 == after("failed") == after("running")
-    assert State.FAILED == after("failed", 3)
+    assert SlotState.FAILED == after("failed", 3)
     assert None is after("running", 3)  # the host of the last attempt has died
     assert 4 == after("failed", 3, None) == after("running", 3, None)
 
@@ -55,55 +55,63 @@ def test_a_slot_is_done_once_and_given_up_after_its_attempts():
 HOURS = [slot_at("hour", datetime(2026, 12, 1, hour, tzinfo=UTC)) for hour in range(4)]
 
 
-def attempt(slot, state=State.RUNNING, number=1):
-    return Attempt(slot.name, slot.due, slot.asked, number, state, "host-1", slot.asked)
+def attempt(slot, state=SlotState.RUNNING, number=1):
+    return JobAttempt(slot.name, slot.due, slot.asked, number, state, "host-1", slot.asked)
 
 
 def test_of_slots_that_wait_for_a_long_run_only_the_newest_runs():
-    owners = [None, "somebody else", *(rules.owner_of(slot, "0" * 32) for slot in HOURS[1:3])]
-    began = History().add(attempt(HOURS[0]), "hour")
-    asked = {"outcome": "asked", "behind": rules.running(began)}
-    history = began.end(State.DONE, 9_000)
+    owners = [None, "somebody else", *(rules.lock_owner_for(slot, "0" * 32) for slot in HOURS[1:3])]
+    began = JobHistory().add(attempt(HOURS[0]), "hour")
+    asked = {"outcome": "asked", "behind": rules.running_attempt(began)}
+    history = began.with_last_ended(SlotState.DONE, 9_000)
 
-    assert rules.is_blocked(HOURS[1], asked, history)
+    assert rules.waited_for_long_run(HOURS[1], asked, history)
     assert [True, False] == [rules.is_newer_waiting(slot, owners) for slot in HOURS[1:3]]
-    assert rules.is_blocked(HOURS[2], asked, history.add(attempt(HOURS[1], State.SKIPPED, 0), "hour"))
-    first = rules.owner_of(HOURS[0], "0" * 32)
-    assert [True, False] == [rules.is_needless(slot, first, owners) for slot in HOURS[1:3]]
-    assert not rules.is_needless(HOURS[1], rules.owner_of(HOURS[1], "0" * 32), owners)
+    assert rules.waited_for_long_run(
+        HOURS[2], asked, history.add(attempt(HOURS[1], SlotState.SKIPPED, 0), "hour")
+    )
+    first = rules.lock_owner_for(HOURS[0], "0" * 32)
+    assert [True, False] == [rules.is_skippable(slot, first, owners) for slot in HOURS[1:3]]
+    assert not rules.is_skippable(HOURS[1], rules.lock_owner_for(HOURS[1], "0" * 32), owners)
 
 
 def test_all_other_slots_are_done():
-    began = History().add(attempt(HOURS[0]), "hour")
-    asked = {"outcome": "asked", "behind": rules.running(began)}
-    taken_over = began.add(attempt(HOURS[0], number=2), "hour").end(State.DONE, 9_000)
-    of_a_late_host = History().add(attempt(HOURS[2]), "hour").end(State.DONE, 9_000)
+    began = JobHistory().add(attempt(HOURS[0]), "hour")
+    asked = {"outcome": "asked", "behind": rules.running_attempt(began)}
+    taken_over = began.add(attempt(HOURS[0], number=2), "hour").with_last_ended(SlotState.DONE, 9_000)
+    of_a_late_host = JobHistory().add(attempt(HOURS[2]), "hour").with_last_ended(SlotState.DONE, 9_000)
 
-    assert not rules.is_blocked(HOURS[1], asked, taken_over)
-    assert not rules.is_blocked(HOURS[1], asked, began.end(State.DONE, 60))
-    assert not rules.is_blocked(HOURS[1], asked, of_a_late_host)
-    assert not rules.is_blocked(HOURS[1], {"outcome": "asked", "behind": None}, began.end(State.DONE, 9_000))
-    assert not rules.is_blocked(HOURS[1], {"outcome": "running", "attempt": 1}, began.end(State.DONE, 9_000))
-    assert None is rules.running(taken_over)
+    assert not rules.waited_for_long_run(HOURS[1], asked, taken_over)
+    assert not rules.waited_for_long_run(HOURS[1], asked, began.with_last_ended(SlotState.DONE, 60))
+    assert not rules.waited_for_long_run(HOURS[1], asked, of_a_late_host)
+    assert not rules.waited_for_long_run(
+        HOURS[1], {"outcome": "asked", "behind": None}, began.with_last_ended(SlotState.DONE, 9_000)
+    )
+    assert not rules.waited_for_long_run(
+        HOURS[1], {"outcome": "running", "attempt": 1}, began.with_last_ended(SlotState.DONE, 9_000)
+    )
+    assert None is rules.running_attempt(taken_over)
 
 
 def test_names_with_any_characters_are_told_apart_in_the_queue():
     first, second = (Slot(name, due, due) for name, due in (("a/b-c 1", 1.0), ("ü%", 2.0)))
-    assert rules.is_newer_waiting(first, [rules.owner_of(second, "f" * 32)])
-    assert not rules.is_newer_waiting(first, [rules.owner_of(replace(first, due=3.0), "f" * 32)])
+    assert rules.is_newer_waiting(first, [rules.lock_owner_for(second, "f" * 32)])
+    assert not rules.is_newer_waiting(first, [rules.lock_owner_for(replace(first, due=3.0), "f" * 32)])
 
 
 def test_history_is_bounded_and_survives_json():
-    history = History()
+    history = JobHistory()
     for number in range(1, LONGEST_HISTORY + 5):
         history = history.add(attempt(HOURS[1], number=number), "hour")
-    history = history.end(State.FAILED, 1.5, "x" * 5_000 + "the end")
+    history = history.with_last_ended(SlotState.FAILED, 1.5, "x" * 5_000 + "the end")
 
-    assert [State.DIED] * (LONGEST_HISTORY - 1) + [State.FAILED] == [run.state for run in history.runs]
-    assert rules.LONGEST_ERROR == len(history.runs[-1].error)
+    assert [SlotState.DIED] * (LONGEST_HISTORY - 1) + [SlotState.FAILED] == [
+        run.state for run in history.runs
+    ]
+    assert rules.MAX_ERROR_LENGTH == len(history.runs[-1].error)
     assert history == rules.history_of(history.fields())
     assert (
-        History()
+        JobHistory()
         == rules.history_of({"runs": [{"slot": "x"}, 3, {"state": "new"}]})
         == rules.history_of(None)
     )
@@ -111,15 +119,17 @@ def test_history_is_bounded_and_survives_json():
 
 @pytest.mark.parametrize(("every", "late_s"), [("minute", 180), ("hour", 4_050), ("day", 97_200)])
 def test_a_run_is_missing_when_the_next_one_is_late(every, late_s):
-    history = History().add(attempt(HOURS[0]), every).add(attempt(HOURS[0], number=2), every)
+    history = JobHistory().add(attempt(HOURS[0]), every).add(attempt(HOURS[0], number=2), every)
     assert HOURS[0].asked + late_s == history.overdue_at()
-    assert None is History().add(attempt(HOURS[0]), None).overdue_at() is History((), every).overdue_at()
+    assert (
+        None is JobHistory().add(attempt(HOURS[0]), None).overdue_at() is JobHistory((), every).overdue_at()
+    )
 
 
 def test_run_by_hand_does_not_hide_that_the_next_one_is_missing():
     by_hand = Slot("test", HOURS[0].asked + 60, HOURS[0].asked + 60)
     weeks_later = Slot("2027-W01", HOURS[0].asked + 1e6, HOURS[0].asked + 1e6)
-    history = History().add(attempt(HOURS[0]), "hour").add(attempt(by_hand), None)
+    history = JobHistory().add(attempt(HOURS[0]), "hour").add(attempt(by_hand), None)
 
     assert by_hand.asked + 4_050 == history.overdue_at()
     assert None is history.add(attempt(weeks_later), None).overdue_at()

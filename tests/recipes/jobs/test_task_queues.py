@@ -107,7 +107,7 @@ def test_returned_retry_leaves_the_slot_to_the_next_delivery(job_of, client, cal
     job = job_of(lambda: retry, lambda: "imported", caller=caller)
 
     assert retry is job.call()
-    assert ["Retry"] == [run.error for run in Job(PATH, client).read(Deadline(5)).runs]
+    assert ["Retry"] == [run.error for run in Job(PATH, client).read_history(Deadline(5)).runs]
     assert ("imported", None) == (job.call(), job.call())
     assert (2, ["done"]) == (job.attempts, job.ends)
 

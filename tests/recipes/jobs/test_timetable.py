@@ -14,7 +14,7 @@ from zkcoord import ConfigError
 from zkcoord.recipes import SlotName, SlotWarning
 from zkcoord.recipes._jobs.slot_names import check_slot
 from zkcoord.recipes._jobs.slots import slot_at
-from zkcoord.recipes._jobs.timetable import parse, timetable_of
+from zkcoord.recipes._jobs.timetable import parse_schedule, timetable_of
 
 IS_FULL = "ZKCOORD_JOB_SLOTS" in os.environ
 ZONES = "UTC Europe/Berlin Europe/London America/New_York America/Santiago Asia/Kolkata Africa/Cairo".split()
@@ -207,7 +207,7 @@ def test_an_on_calendar_text_has_the_times_of_the_library_around_clock_changes(t
         times = BaseIterator(text, datetime.fromisoformat(start).replace(tzinfo=ZoneInfo("Europe/Berlin")))
         for last, following in pairwise([next(times).timestamp() for _ in range(30)]):
             for moment in (last, last + 0.5, random.uniform(last, following), following - 0.5):
-                assert (last, following) == table.around(moment)
+                assert (last, following) == table.planned_times_around(moment)
 
 
 @pytest.mark.parametrize("zone", ["", " UTC"])
@@ -223,13 +223,15 @@ def test_each_word_of_systemd_is_a_schedule(zone):
 def test_several_schedules_are_one_text_in_any_order(zone):
     texts = [f"{zone}{hour} {hour} * * *" for hour in range(24)] + ["CRON_TZ=Asia/Tokyo daily"]
     text = check_slot(texts)
-    assert text == check_slot(texts[::-1] + texts) == check_slot(text) == parse(text).written()
-    assert len(texts) == len(parse(text).parts)
+    assert (
+        text == check_slot(texts[::-1] + texts) == check_slot(text) == parse_schedule(text).text_with_zone()
+    )
+    assert len(texts) == len(parse_schedule(text).parts)
 
 
 def test_the_timetable_of_day_begins_at_local_midnight():
     noon = datetime(2027, 1, 8, 3, tzinfo=UTC).timestamp()
-    assert (noon - 43_200, noon + 43_200) == timetable_of("CRON_TZ=Asia/Tokyo day").around(noon)
+    assert (noon - 43_200, noon + 43_200) == timetable_of("CRON_TZ=Asia/Tokyo day").planned_times_around(noon)
 
 
 @pytest.mark.system

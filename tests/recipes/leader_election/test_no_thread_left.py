@@ -9,7 +9,7 @@ from tests.stores.every_store.conftest import hosts_of as hosts_of
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import GrantLostError
 from zkcoord._core.status import LossReason
-from zkcoord._runtime.callbacks import Callbacks
+from zkcoord._runtime.callbacks import CallbackExecutor
 from zkcoord.recipes import LeaderElection
 
 pytestmark = pytest.mark.servers("embedded")
@@ -60,7 +60,7 @@ def test_waiting_leader_is_woken_by_a_loss_without_a_new_thread(election, monkey
         )  # the deadline would end the wait, too
         waiting = in_thread(term.lost.wait)
         wait_until(lambda: term.lost._waiting)
-        patch.setattr(Callbacks, "run", refuse)
+        patch.setattr(CallbackExecutor, "run", refuse)
         term.grant._hold.lose(LossReason.DELETED)
         assert waiting.result(PATIENCE_S)
 

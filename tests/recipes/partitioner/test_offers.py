@@ -9,7 +9,7 @@ import pytest
 from tests.support.waiting import in_thread
 from zkcoord import ConfigError
 from zkcoord.recipes import AsyncPartitioner, CountMismatchError, Partitioner
-from zkcoord.recipes._partitioner.offers import data_for, offered_to
+from zkcoord.recipes._partitioner.offers import encode_offer, shards_offered_to
 from zkcoord.recipes.partitioner import assign
 
 pytestmark = pytest.mark.usefixtures("own_background")
@@ -67,9 +67,9 @@ def offers(caplog):
 )
 def test_each_failing_shard_has_one_helper_unless_most_members_fail(failing, helped):
     owners = assign(12, list("abcd"))
-    data = {id: data_for(n for n in owners if owners[n] == id and id in failing) for id in "abcd"}
+    data = {id: encode_offer(n for n in owners if owners[n] == id and id in failing) for id in "abcd"}
 
-    helpers = {id: offered_to(id, owners, data) for id in data}
+    helpers = {id: shards_offered_to(id, owners, data) for id in data}
 
     assert helped == sum(map(len, helpers.values())) == len(set().union(*helpers.values()))
     assert all(owners[number] in failing and id not in failing for id in helpers for number in helpers[id])
@@ -77,9 +77,9 @@ def test_each_failing_shard_has_one_helper_unless_most_members_fail(failing, hel
 
 def test_only_the_named_shards_of_their_owner_are_offered():
     owners = {0: "a", 1: "a", 2: "b", 3: "c"}
-    members = {"a": data_for([1, 3]), "b": "other data", "c": ""}
+    members = {"a": encode_offer([1, 3]), "b": "other data", "c": ""}
 
-    assert {1} == offered_to("b", owners, members) | offered_to("c", owners, members)
+    assert {1} == shards_offered_to("b", owners, members) | shards_offered_to("c", owners, members)
 
 
 @pytest.mark.parametrize(
@@ -94,9 +94,11 @@ def test_only_the_named_shards_of_their_owner_are_offered():
 def test_if_most_members_have_failing_shards_only_the_sick_ones_are_helped(failing, helped):
     """Each member owns four shards. The tables give the number of shards by member."""
     owners = dict(enumerate("aaaabbbbccccdddd"))
-    data = {id: data_for(range(4 * index, 4 * index + failing.get(id, 0))) for index, id in enumerate("abcd")}
+    data = {
+        id: encode_offer(range(4 * index, 4 * index + failing.get(id, 0))) for index, id in enumerate("abcd")
+    }
 
-    assert Counter(helped) == Counter({id: len(offered_to(id, owners, data)) for id in data})
+    assert Counter(helped) == Counter({id: len(shards_offered_to(id, owners, data)) for id in data})
 
 
 def test_a_bad_shard_stops_no_help_for_a_sick_member(fleet, virtual):

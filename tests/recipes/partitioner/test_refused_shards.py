@@ -8,7 +8,7 @@ import pytest
 from kazoo.security import OPEN_ACL_UNSAFE, make_acl
 
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
-from zkcoord._runtime.retries import Retries
+from zkcoord._runtime.retries import RetryPolicy
 from zkcoord.recipes import AsyncPartitioner, Partitioner, partitioner, partitioner_async
 from zkcoord.znodes import Record
 
@@ -23,7 +23,7 @@ def pauses(monkeypatch):
     """The pauses that each refused shard has chosen. It waits only a hundredth of each."""
     chosen = defaultdict(list)
 
-    class Hurried(Retries):
+    class Hurried(RetryPolicy):
         def lengthen_pause(self, loops=1):
             self.pause_s *= 100
             super().lengthen_pause(loops)
@@ -31,7 +31,7 @@ def pauses(monkeypatch):
             self.pause_s /= 100
 
     for module in (partitioner, partitioner_async):
-        monkeypatch.setattr(module, "Retries", Hurried)
+        monkeypatch.setattr(module, "RetryPolicy", Hurried)
     return lambda: [list(one) for one in list(chosen.values())]
 
 
@@ -93,7 +93,7 @@ def test_a_wrong_function_does_not_flood_the_log(start, pauses, caplog):
 
 
 def test_no_number_of_shards_pauses_for_more_than_30_seconds():
-    retries = Retries(partitioner.log, "partitioner", "/p")
+    retries = RetryPolicy(partitioner.log, "partitioner", "/p")
     for _ in range(20):
         retries.lengthen_pause(partitioner.MOST_SHARDS)
 

@@ -15,7 +15,7 @@ from tests.recipes.reservation.conftest import (  # noqa: F401
 from tests.support.front_ends.fronts import FRONTS, Tasks
 from tests.support.front_ends.recipe_helpers import in_tasks
 from zkcoord._runtime.deadline import Deadline
-from zkcoord._stores.choose import places_for
+from zkcoord._stores.choose import reservation_store_for
 from zkcoord.recipes import RateLimit
 from zkcoord.recipes._rate_limit.usage import usage_of
 
@@ -31,12 +31,12 @@ def make(request, store, path):  # noqa: F811
 
 def records(at):
     """Also the expired ones."""
-    return places_for(None, at).survey("give back", Deadline(None)).records
+    return reservation_store_for(None, at).read_records("give back", Deadline(None)).records
 
 
 def used(at, client=None):
     """Return the weight that each window has."""
-    survey = places_for(client, at).survey("show", Deadline(None))
+    survey = reservation_store_for(client, at).read_records("show", Deadline(None))
     return {window.name: window.used for window in usage_of(survey).windows}
 
 

@@ -16,17 +16,17 @@ from tests.recipes.reservation.conftest import names, on, take
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import AcquireCancelledError, Lock, QueueConflictError
 from zkcoord._core.paths import parent
-from zkcoord._lock.reserved import LINE
+from zkcoord._lock.reservation_records import QUEUE_LOCK_SUFFIX
 from zkcoord._runtime.deadline import Deadline
-from zkcoord._stores.choose import places_for
+from zkcoord._stores.choose import reservation_store_for
 from zkcoord.cli.common import exit_codes
-from zkcoord.cli.common.looking import watching
-from zkcoord.cli.common.options import Settings
+from zkcoord.cli.common.open_admin import open_for_monitoring
+from zkcoord.cli.common.options import CliSettings
 from zkcoord.cli.exporter.metrics import LockCollector
 from zkcoord.cli.exporter.scrape import Scraper
 from zkcoord.recipes import RateLimit, RateLimitError, Reservation, Window
 from zkcoord.recipes._rate_limit.record import QUIET_REQUEST
-from zkcoord.recipes._reservation.places import encode, new_start
+from zkcoord.recipes._reservation.places import encode_place, new_start
 
 #: The commands need a server, or a file.
 pytestmark = on(
@@ -91,7 +91,7 @@ def usage(json_of, path):
 def scrape(hosts, root, depth=None):
     """Return the samples that have a path, by their name and the values of their labels."""
     registry = CollectorRegistry()
-    with watching(Settings(hosts=hosts), 15.0) as look:
+    with open_for_monitoring(CliSettings(hosts=hosts), 15.0) as look:
         registry.register(LockCollector(Scraper(look, root, PATIENCE_S), root, depth))
         wait_until(lambda: registry.get_sample_value("zkcoord_up"))
         return {
@@ -109,8 +109,8 @@ def start_as_2_3_0(path):
 
 def request_quiet(path):
     record = f"{path}{QUIET_REQUEST}0123"
-    data = encode(record, 600_000, new_start(), token=1, places=1)
-    assert places_for(None, path).put(record, None, data, Deadline(PATIENCE_S))
+    data = encode_place(record, 600_000, new_start(), token=1, places=1)
+    assert reservation_store_for(None, path).put(record, None, data, Deadline(PATIENCE_S))
 
 
 def test_why_gives_used_and_allowed_of_each_window(llm, path, text_of, usage):
@@ -157,7 +157,7 @@ def test_waiters_are_shown(llm, path, text_of, usage, json_of):
         stop.set()
         waiter.result(PATIENCE_S)
 
-    with Lock(path + LINE, label=new_start()):
+    with Lock(path + QUEUE_LOCK_SUFFIX, label=new_start()):
         assert f"pid {os.getpid()} waits in the queue. If it has zkcoord 2.3.0" in text_of("why", path)
 
 
@@ -258,7 +258,9 @@ def test_a_damaged_record_is_named_with_its_remedy(llm, store, path, text_of, js
     root = parent(path)
     llm_limit(f"{root}/sound")
     ((record, stored),) = records(path).items()
-    assert places_for(None, path).put(record, stored, DAMAGES[damage](stored.data), Deadline(PATIENCE_S))
+    assert reservation_store_for(None, path).put(
+        record, stored, DAMAGES[damage](stored.data), Deadline(PATIENCE_S)
+    )
     with pytest.raises(QueueConflictError) as raised:
         llm.try_acquire()
 
@@ -280,7 +282,7 @@ def test_gc_removes_only_an_expired_record(llm, path, text_of):
     ((record, stored),) = records(brief_path).items()
     # A record lives for at least three seconds.
     expired = re.sub(rb'"ttl_ms":\d+', b'"ttl_ms":1', stored.data)
-    assert places_for(None, brief_path).put(record, stored, expired, Deadline(PATIENCE_S))
+    assert reservation_store_for(None, brief_path).put(record, stored, expired, Deadline(PATIENCE_S))
     wait_until(lambda: not names(Reservation(brief_path)))
 
     text_of("gc", parent(path), "--delete")

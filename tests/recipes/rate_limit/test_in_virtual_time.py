@@ -19,7 +19,7 @@ def events(caplog):
 
 
 def stored_records(memory):
-    return memory.entries["/rate/%line"].records
+    return memory.lock_states["/rate/%line"].records
 
 
 def limit_of(memory, count=1, per=10, kind=RateLimit):
@@ -46,7 +46,7 @@ def test_waiters_start_in_order_and_just_when_the_oldest_start_ends(virtual, mem
     assert sorted(times) == times
     assert all(59.99 < later - at < 60.03 for at, later in zip(times, times[2:], strict=False))
     assert 0 == memory.steps["paths"]
-    assert {"/rate/%line"} == {name for name, entry in memory.entries.items() if entry.token}
+    assert {"/rate/%line"} == {name for name, entry in memory.lock_states.items() if entry.token}
 
 
 def test_there_is_room_after_retry_after_and_not_before(virtual, memory):

@@ -14,10 +14,10 @@ from tests.recipes.rate_limit.conftest import worst_window
 from tests.recipes.reservation.test_in_virtual_time import hang_up
 from tests.support.samples.seeds import SEED
 from zkcoord import AcquireCancelledError, ConnectionLostError
-from zkcoord._lock.records import Stored
-from zkcoord._lock.reserved import Survey
+from zkcoord._lock.records import StoredRecord
+from zkcoord._lock.reservation_records import RecordsSnapshot
 from zkcoord._runtime.deadline import Deadline
-from zkcoord._stores.choose import places_for
+from zkcoord._stores.choose import reservation_store_for
 from zkcoord.recipes import AsyncRateLimit, RateLimit, RateLimitError, Window
 from zkcoord.recipes._rate_limit.record import RATE_RECORD, Need, Snapshot, WindowRule, is_rate_record
 from zkcoord.recipes._rate_limit.rule import Plan
@@ -140,7 +140,7 @@ class Fleet:
         self.outcomes["started"] += 1
 
     def _record_write(self):
-        for path, stored in self.memory.entries["/rate/%line"].records.items():
+        for path, stored in self.memory.lock_states["/rate/%line"].records.items():
             if is_rate_record(path) and stored.version not in self._versions:
                 self._versions.add(stored.version)
                 for name, _, starts in json.loads(stored.data)["new"]:
@@ -149,10 +149,10 @@ class Fleet:
                     ]
 
     def _sweep(self):
-        store = places_for(self.memory.url_of(), "/rate")
+        store = reservation_store_for(self.memory.url_of(), "/rate")
         while self._is_running():
             with suppress(ConnectionLostError):
-                for path, stored in store.survey("renew", Deadline(5)).expired().items():
+                for path, stored in store.read_records("renew", Deadline(5)).expired().items():
                     self.virtual.sleep(self.random.choice([0, 3]))
                     store.remove(path, stored, Deadline(5))
             self.virtual.sleep(1)
@@ -213,14 +213,14 @@ def test_merged_rows_and_slow_planning_keep_the_rule(seed):
     records = {}
     starts = []
     for version in range(300):
-        plan = Plan(Snapshot(Survey(records, now_ms)), draw.choice("abc"), None)
+        plan = Plan(Snapshot(RecordsSnapshot(records, now_ms)), draw.choice("abc"), None)
         weights = [draw.randint(1, 60) for _ in range(draw.randrange(9))]
         delays_ms = [plan.book((Need(window, weight),), latest_ms=499) for weight in weights]
         planning_ms = draw.randrange(30)
         moved_ms = plan.advance(planning_ms)
         now_ms += planning_ms + draw.randrange(4)
         if data := plan.data():
-            records = {path: Stored(data, version, now_ms)}
+            records = {path: StoredRecord(data, version, now_ms)}
         for delay_ms, weight in zip(delays_ms, weights, strict=True):
             if delay_ms is not None:
                 starts.append((now_ms + delay_ms - moved_ms, weight))

@@ -13,14 +13,14 @@ from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import AcquireCancelledError, AcquireTimeoutError, ConfigError, Lock, QueueConflictError
 from zkcoord._runtime import clock
 from zkcoord._runtime.deadline import Deadline
-from zkcoord._stores.choose import places_for
+from zkcoord._stores.choose import reservation_store_for
 from zkcoord.recipes import AsyncRateLimit, RateLimit, RateLimitError, Reservation, Window
 from zkcoord.recipes._rate_limit.usage import usage_of
 from zkcoord.recipes._reservation.places import new_start
 
 
 def usage(path):
-    return usage_of(places_for(None, path).survey("show", Deadline(None)))
+    return usage_of(reservation_store_for(None, path).read_records("show", Deadline(None)))
 
 
 def test_a_full_window_refuses_and_says_for_how_long(make, path):
@@ -127,7 +127,7 @@ def test_a_damaged_record_names_a_remedy_that_works(make, path, zkcoord):
     limit.acquire(timeout=PATIENCE_S)
     ((record_path, stored),) = records(path).items()
     damaged = stored.data.replace(b"[[0,1]]", b"[[0,-1]]")
-    assert places_for(None, path).put(record_path, stored, damaged, Deadline(None))
+    assert reservation_store_for(None, path).put(record_path, stored, damaged, Deadline(None))
     name = record_path.rpartition("/")[2]
 
     with pytest.raises(QueueConflictError, match=f"damaged: run zkcoord unreserve {path} {name},"):

@@ -5,8 +5,8 @@ import json
 import pytest
 
 from zkcoord import QueueConflictError
-from zkcoord._lock.records import Stored
-from zkcoord._lock.reserved import Survey
+from zkcoord._lock.records import StoredRecord
+from zkcoord._lock.reservation_records import RecordsSnapshot
 from zkcoord.recipes._rate_limit.usage import is_rate_limit, usage_of
 
 WRITTEN_MS = 1_800_000_000_000
@@ -31,7 +31,7 @@ RECORD = {
 
 def survey_of(fields, age_ms=0):
     data = fields if isinstance(fields, bytes) else json.dumps(fields, separators=(",", ":")).encode()
-    return Survey({"/rate/%place-rate-7": Stored(data, 1, WRITTEN_MS)}, WRITTEN_MS + age_ms)
+    return RecordsSnapshot({"/rate/%place-rate-7": StoredRecord(data, 1, WRITTEN_MS)}, WRITTEN_MS + age_ms)
 
 
 def with_each_value_replaced(value, replacement):

@@ -11,15 +11,15 @@ from tests.support.servers.zookeeper import first_address
 from tests.support.waiting import PATIENCE_S
 from zkcoord import Coordinator
 from zkcoord._runtime.deadline import Deadline
-from zkcoord._stores.choose import places_for
-from zkcoord._stores.choose_async import places_for_async
+from zkcoord._stores.choose import reservation_store_for
+from zkcoord._stores.choose_async import reservation_store_for_async
 from zkcoord._stores.zookeeper.monitoring import requests
 from zkcoord.recipes import AsyncReservation, Reservation
 from zkcoord.znodes import Record
 
 
 def test_places_are_read_in_batches(zookeeper, root, monkeypatch):
-    monkeypatch.setattr(requests, "SMALL_DATA", 20)
+    monkeypatch.setattr(requests, "MAX_SMALL_READS", 20)
     names = [f"order-{number}" for number in range(50)]
     with (
         TripProxy(*first_address(zookeeper.hosts)) as proxy,
@@ -54,7 +54,7 @@ def test_a_record_is_decoded_once_until_it_changes(store, path):
 @pytest.mark.parametrize(("before", "ttl"), [(60, 600), (None, 600), (60, None), (None, None)])
 def test_a_crowd_of_renewals_makes_a_few_writes_each(store, path, before, ttl):
     async def crowd():
-        key, kind = AsyncReservation(path), type(places_for_async(None, path))
+        key, kind = AsyncReservation(path), type(reservation_store_for_async(None, path))
         with patch.object(kind, "put", autospec=True, side_effect=kind.put) as put:
             answers = await asyncio.gather(*(key.renew("a", ttl=ttl, timeout=PATIENCE_S) for _ in range(40)))
         return answers, put.call_count
@@ -71,13 +71,13 @@ def test_a_crowd_of_renewals_makes_a_few_writes_each(store, path, before, ttl):
 @on("memory")
 @pytest.mark.parametrize("now_ms", [0, 2**60], ids=["unknown", "later"])
 def test_a_renewal_accepts_no_write_that_may_be_older_than_the_call(store, path, now_ms):
-    key, kind = Reservation(path), type(places_for(None, path))
+    key, kind = Reservation(path), type(reservation_store_for(None, path))
     take(key, "a")
     key.renew("a", ttl=600)
-    found = places_for(None, path).survey("renew", Deadline(None))
+    found = reservation_store_for(None, path).read_records("renew", Deadline(None))
     stale = found._replace(now_ms=min(now_ms, found.now_ms + 5000))
     with (
-        patch.object(kind, "survey", return_value=stale),
+        patch.object(kind, "read_records", return_value=stale),
         patch.object(kind, "put", side_effect=[False, True]) as put,
     ):
         assert key.renew("a", ttl=600)

@@ -9,17 +9,17 @@ from tests.support.servers.databases import Redis
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import Lock, QueueConflictError
 from zkcoord._runtime.deadline import Deadline
-from zkcoord._stores.choose import places_for
+from zkcoord._stores.choose import reservation_store_for
 from zkcoord.recipes import Reservation, once
-from zkcoord.recipes._reservation import taking
-from zkcoord.recipes._reservation.places import encode
-from zkcoord.recipes._reservation.records import Records
+from zkcoord.recipes._reservation import acquire
+from zkcoord.recipes._reservation.places import encode_place
+from zkcoord.recipes._reservation.records import ReservationRecords
 
 where_it_works = on("redis", "memory")
 
 
 def add_first(path, holder="a", client=None, ttl=600):
-    found, added = Records(client, path).add_first(holder, ttl, PATIENCE_S)
+    found, added = ReservationRecords(client, path).add_first_place(holder, ttl, PATIENCE_S)
     return [one.holder for one in found], added
 
 
@@ -31,7 +31,7 @@ def test_a_store_adds_an_ordinary_place_or_only_reads(store, path, request):
     found, added = add_first(path, holder)
 
     if request.node.callspec.params["store"] in ("redis", "memory", "sentinel"):
-        assert encode(path, 600_000, holder, added.token, 1) == added.stored.data
+        assert encode_place(path, 600_000, holder, added.token, 1) == added.stored.data
         assert ([holder], added.token) == (found, take(key, holder))
     else:
         assert ([], None) == (found, added)
@@ -50,7 +50,9 @@ def test_nothing_is_added_while_a_caller_has_the_line(store, path):
 @where_it_works
 def test_nothing_is_added_in_a_pause(store, path):
     pause = f"{path}/%pause-1"
-    places_for(None, path).put(pause, None, encode(pause, 600_000, "anna", 0, 0), Deadline(PATIENCE_S))
+    reservation_store_for(None, path).put(
+        pause, None, encode_place(pause, 600_000, "anna", 0, 0), Deadline(PATIENCE_S)
+    )
 
     assert (["anna"], None) == add_first(path)
 
@@ -71,7 +73,7 @@ def test_a_renewal_by_a_stale_place_reads_again(store, path):
     _, added = add_first(path)
     Reservation(path).renew("a", ttl=60)
 
-    assert Records(None, path).renew("a", 5, PATIENCE_S, if_ttl_ms=600_000, seen=added) is None
+    assert ReservationRecords(None, path).renew("a", 5, PATIENCE_S, if_ttl_ms=600_000, seen=added) is None
     assert 5 < Reservation(path).holders()[0].remaining
 
 
@@ -81,7 +83,7 @@ def test_on_redis_it_sweeps_and_a_full_server_or_a_reader_still_finds_the_holder
         url = f"redis://127.0.0.1:{server.port}"
         add_first("/abandoned", client=url, ttl=0.001)
         wait_until(lambda: not names(Reservation("/abandoned", client=url)))
-        with patch.object(taking._random, "randrange", return_value=0):
+        with patch.object(acquire._random, "randrange", return_value=0):
             wait_until(
                 lambda: add_first(f"/more/{admin.incr('n')}", client=url) and not admin.keys("*places:/ab*")
             )

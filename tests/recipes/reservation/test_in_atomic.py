@@ -15,7 +15,7 @@ from tests.recipes.reservation.conftest import names, on, take
 from tests.support.servers.django_site import database, execute, in_stock  # noqa: F401
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import AcquireCancelledError, ConfigError, ConnectionLostError, Coordinator
-from zkcoord._stores.choose import places_for
+from zkcoord._stores.choose import reservation_store_for
 from zkcoord.recipes import AsyncReservation, Reservation
 
 
@@ -148,7 +148,7 @@ def test_a_testcase_releases_as_production_does(store, path):
 def test_an_outage_at_the_end_is_logged_and_leaves_the_blocks_outcome(
     store, path, monkeypatch, caplog, fails
 ):
-    key, kind = Reservation(path, places=3), type(places_for(None, path))
+    key, kind = Reservation(path, places=3), type(reservation_store_for(None, path))
     tokens, remove = [take(key, name) for name in "abc"], kind.remove
 
     def remove_but_b(self, record, *more):

@@ -17,21 +17,21 @@ from tests.support.waiting import wait_until
 from zkcoord import ConfigError, Coordinator, znodes
 from zkcoord._core.paths import parent
 from zkcoord._runtime.deadline import Deadline
-from zkcoord._stores.choose import places_for
+from zkcoord._stores.choose import reservation_store_for
 from zkcoord._stores.redis.errors import COMMANDS
-from zkcoord._stores.zookeeper.locks import reserved
+from zkcoord._stores.zookeeper.locks import reservation_store
 from zkcoord.recipes import Reservation
-from zkcoord.recipes._reservation import taking
+from zkcoord.recipes._reservation import acquire
 
 
 def records(path):
     """Also the expired ones."""
-    return len(places_for(None, path).survey("give back", Deadline(None)).records)
+    return len(reservation_store_for(None, path).read_records("give back", Deadline(None)).records)
 
 
 @pytest.fixture
 def sweeping(monkeypatch):
-    monkeypatch.setattr(taking, "_SWEEP_EVERY", 1)
+    monkeypatch.setattr(acquire, "_SWEEP_EVERY", 1)
 
 
 @on(
@@ -51,7 +51,7 @@ def test_other_calls_sweep_abandoned_keys(store, path, sweeping):
 
 @on("zookeeper")
 def test_a_sweep_lists_no_large_directory(store, path, sweeping, monkeypatch):
-    monkeypatch.setattr(reserved, "_MOST_LISTED", 3)
+    monkeypatch.setattr(reservation_store, "_MOST_LISTED", 3)
     for number in range(4):
         znodes.create(f"{path}/{number}")
     kazoo, listed = type(Coordinator.of().client), []
@@ -78,7 +78,11 @@ def test_a_sweep_reads_few_rows_of_many(store, path):
             [f"{path}/%line"],
         )
         try:
-            assert 0 < len(places_for(None, f"{path}-25").sample(Deadline(None)).records) <= 64
+            assert (
+                0
+                < len(reservation_store_for(None, f"{path}-25").sample_nearby_records(Deadline(None)).records)
+                <= 64
+            )
         finally:
             connection.execute("DELETE FROM zkcoord_records WHERE lock_path = %s", [f"{path}/%line"])
 
@@ -150,7 +154,7 @@ def test_a_full_redis_evicts_no_place_and_renews_it(hosts_of):
 @on("redis")
 @pytest.mark.timing
 def test_taking_and_giving_back_are_six_requests_on_redis(store, path, monkeypatch):
-    monkeypatch.setattr(taking, "_SWEEP_EVERY", 2**60)
+    monkeypatch.setattr(acquire, "_SWEEP_EVERY", 2**60)
     with Distant(int(re.search(r":(\d+)$", store)[1]), 0.001) as proxy:
         counts = []
         for number in range(5):

@@ -25,14 +25,14 @@ from zkcoord import (
     RedisSemaphore,
     quote,
 )
-from zkcoord._lock.reserved import name_lock
+from zkcoord._lock.reservation_records import name_lock_path
 from zkcoord._runtime.deadline import Deadline
-from zkcoord._stores.choose import places_for
-from zkcoord._stores.redis.client import KINDS
+from zkcoord._stores.choose import reservation_store_for
+from zkcoord._stores.redis.client import KEY_KINDS
 from zkcoord.recipes import AsyncReservation, LeaderElection, Reservation, RunOnce
-from zkcoord.recipes._reservation.places import encode
-from zkcoord.recipes._reservation.taking import Taking
-from zkcoord.recipes._reservation.taking_async import AsyncTaking
+from zkcoord.recipes._reservation.acquire import PlaceAcquisition
+from zkcoord.recipes._reservation.acquire_async import AsyncPlaceAcquisition
+from zkcoord.recipes._reservation.places import encode_place
 from zkcoord.testing import fake_store
 
 
@@ -101,25 +101,25 @@ def test_calls_of_one_name_share_one_wait(make, path):
     key, line = make(), Lock(f"{path}/%line")
     take(key, "a")
     calls = [in_thread(take, key, "b")]
-    wait_until(Lock(name_lock(path, "b")).queue)
+    wait_until(Lock(name_lock_path(path, "b")).queue)
     other = in_thread(take, key, "c")
     wait_until(
-        lambda: Lock(name_lock(path, "c")).queue() and ["b", "c"] == [one.label for one in line.queue()]
+        lambda: Lock(name_lock_path(path, "c")).queue() and ["b", "c"] == [one.label for one in line.queue()]
     )
     calls.append(in_thread(take, key, "b"))
-    wait_until(lambda: 2 == len(Lock(name_lock(path, "b")).queue()))
+    wait_until(lambda: 2 == len(Lock(name_lock_path(path, "b")).queue()))
 
     key.release("a")
     assert 1 == len({one.result(PATIENCE_S) for one in calls})
     assert ["b"] == names(key)
     key.release("b")
     other.result(PATIENCE_S)
-    assert [(), ()] == [Lock(name_lock(path, name)).queue() for name in "bc"]
+    assert [(), ()] == [Lock(name_lock_path(path, name)).queue() for name in "bc"]
 
 
 def test_a_write_that_is_on_its_way_does_not_land_after_a_release(store, path):
-    places, name = places_for(None, path), "x" * 150  # a member's label is cut short
-    data = encode(path, 0, f"{name}a", 1, 1)
+    places, name = reservation_store_for(None, path), "x" * 150  # a member's label is cut short
+    data = encode_place(path, 0, f"{name}a", 1, 1)
     grant = places.lock(label=f"{name}a").acquire(timeout=PATIENCE_S)
 
     assert Reservation(path).release(f"{name}b") is False
@@ -165,11 +165,11 @@ def test_waiters_go_in_order_and_block_no_renewal(make, path, monkeypatch):
     key, line, waiters = make(), Lock(f"{path}/%line"), {}
     # A caller first tries the line, and shows there for a moment. It has its place only after it has read the records.
     has_read = set()
-    for cls in (Taking, AsyncTaking):
+    for cls in (PlaceAcquisition, AsyncPlaceAcquisition):
         monkeypatch.setattr(
             cls,
-            "_settle",
-            lambda self, grant, read=cls._settle: has_read.add(self._holder) or read(self, grant),
+            "_renew_or_add",
+            lambda self, grant, read=cls._renew_or_add: has_read.add(self._holder) or read(self, grant),
         )
     tokens = [take(key, "a")]
     for name in "bcd":
@@ -269,7 +269,7 @@ def test_on_one_redis_locks_semaphores_and_elections_refuse_too(store, path, pre
 
 @on("redis")
 def test_locks_and_jobs_need_no_right_to_the_keys_of_reservations(store, path):
-    keys = [f"~zkcoord:{kind}/*" for kind in (*KINDS, "records:")]
+    keys = [f"~zkcoord:{kind}/*" for kind in (*KEY_KINDS, "records:")]
     with redis.Redis.from_url(store) as admin:
         admin.execute_command("ACL", "SETUSER", "narrow", "on", ">a", "+@all", *keys)
     for timeout in (0, PATIENCE_S):

@@ -10,7 +10,7 @@ from kazoo.security import OPEN_ACL_UNSAFE, make_acl
 
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import ConfigError, ConnectionLostError, Coordinator, znodes
-from zkcoord._stores.zookeeper.znodes import upkeep as _keeping
+from zkcoord._stores.zookeeper.znodes import persistent_znode as _keeping
 from zkcoord.recipes import ServiceInstance, ServiceRegistry
 from zkcoord.recipes.service_registry import encode
 from zkcoord.server import EmbeddedServer

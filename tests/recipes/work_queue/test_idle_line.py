@@ -8,7 +8,7 @@ from kazoo.security import READ_ACL_UNSAFE
 from tests.support.checks.telemetry import Telemetry
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import ZkLock, ZkReadWriteLock, ZkSemaphore, znodes
-from zkcoord.recipes._work_queue import items, items_async, line, line_async, pool, pool_async
+from zkcoord.recipes._work_queue import idle_pools, idle_pools_async, items, items_async, pool, pool_async
 
 LINE = "/q/consumers/idle"
 
@@ -18,7 +18,7 @@ def no_polls(monkeypatch):
     for module in (pool, pool_async):
         monkeypatch.setattr(module, "OWN_LOOK_S", (3600.0, 3600.0))
     for module in (items, items_async):
-        monkeypatch.setattr(module, "LOOK_AGAIN_S", 3600.0)
+        monkeypatch.setattr(module, "RELIST_INTERVAL_S", 3600.0)
 
 
 def members(producer):
@@ -27,7 +27,7 @@ def members(producer):
 
 @pytest.mark.slow
 def test_an_item_wakes_few_pools_and_a_burst_reaches_all(start_pool, producer, gate, server, monkeypatch):
-    for module in (line, line_async):
+    for module in (idle_pools, idle_pools_async):
         monkeypatch.setattr(module, "TURN_S", 3600.0)
     producer.put(b"later", delay=3600)
     pools = [start_pool(gate) for _ in range(8)]
@@ -77,7 +77,7 @@ def test_a_pool_does_without_a_line_that_is_refused(start_pool, producer, server
 
 
 def test_a_permit_is_given_up_now_and_then(start_pool, producer, monkeypatch):
-    for module in (line, line_async):
+    for module in (idle_pools, idle_pools_async):
         monkeypatch.setattr(module, "TURN_S", 0.1)
     start_pool(print)
     first = wait_until(lambda: members(producer))
@@ -115,7 +115,7 @@ def test_an_operators_write_lock_works_beside_the_line(start_pool, producer, gat
 
 @pytest.mark.slow
 def test_idle_pools_are_not_reported_as_users_of_a_lock(start_pool, producer, monkeypatch, request):
-    for module in (line, line_async):
+    for module in (idle_pools, idle_pools_async):
         monkeypatch.setattr(module, "TURN_S", 0.05)
     telemetry, seen = Telemetry(None), set()
     request.addfinalizer(telemetry.instrumentation.uninstrument)

@@ -37,7 +37,7 @@ from zkcoord import (
 )
 from zkcoord._stores.zookeeper.znodes import calls as for_threads
 from zkcoord.recipes import AsyncWorkQueue, Counter, WaitTimeoutError, WorkQueue
-from zkcoord.recipes._work_queue.items import LOOK_AGAIN_S, SMALL, prefix
+from zkcoord.recipes._work_queue.items import RELIST_INTERVAL_S, SMALL, item_prefix
 
 pytestmark = pytest.mark.servers("embedded", "real")
 
@@ -176,7 +176,7 @@ def test_an_alarm_of_the_program_ends_a_claim(queue, monkeypatch):
     def strike(*_):
         raise TimeoutError("alarm")
 
-    monkeypatch.setattr(queue._own_parts.layout, "make", strike)
+    monkeypatch.setattr(queue._own_parts.layout, "ensure_directories", strike)
     with pytest.raises(TimeoutError, match="alarm"):
         queue.claim(timeout=0.1)
 
@@ -295,7 +295,7 @@ def test_a_place_that_somebody_deletes_frees_the_items_of_a_living_session(queue
 
 def test_no_claim_is_made_from_a_place_that_was_just_deleted(queue, zk, path):
     queue.put(b"work")
-    enter, deleted = queue._own_parts.claims.enter, []
+    enter, deleted = queue._own_parts.claims.acquire_read_lock, []
 
     def strike(deadline):
         lost = enter(deadline)
@@ -304,7 +304,7 @@ def test_no_claim_is_made_from_a_place_that_was_just_deleted(queue, zk, path):
             zk.delete(f"{path}/consumers/{lost.grant.name}")
         return lost
 
-    queue._own_parts.claims.enter = strike
+    queue._own_parts.claims.acquire_read_lock = strike
     with queue.claim(timeout=PATIENCE_S) as item:
         assert [item._claimed.grant.name] == zk.get_children(f"{path}/consumers") != deleted
         assert 1 == len(deleted) == item.attempt
@@ -317,7 +317,7 @@ def test_who_waits_is_told_at_once_that_an_item_was_given_back(queue, other):
 
     item.nack(delay=0)
 
-    assert 2 == waiting.result(LOOK_AGAIN_S / 2).attempt
+    assert 2 == waiting.result(RELIST_INTERVAL_S / 2).attempt
 
 
 def test_a_claim_that_somebody_deletes_is_found_at_its_end(queue, other, zk, path):
@@ -632,14 +632,14 @@ def test_a_queue_that_is_deleted_is_made_again(queue, other, zk, path):
 def test_a_directory_that_is_deleted_while_a_consumer_works_is_made_again(coordinator, zk, path):
     """As by ``zkcoord gc``, which deletes empty directories. The item used to stay in the queue for good."""
     with WorkQueue(path, client=coordinator, max_attempts=1) as queue:
-        item_id, enter = queue.put(b"work"), queue._own_parts.claims.enter
+        item_id, enter = queue.put(b"work"), queue._own_parts.claims.acquire_read_lock
 
         def strike(deadline):
-            place, queue._own_parts.claims.enter = enter(deadline), enter
+            place, queue._own_parts.claims.acquire_read_lock = enter(deadline), enter
             zk.delete(f"{path}/claims")
             return place
 
-        queue._own_parts.claims.enter = strike
+        queue._own_parts.claims.acquire_read_lock = strike
         item = queue.claim(timeout=PATIENCE_S)
         zk.delete(f"{path}/dead")
         item.nack()
@@ -709,7 +709,7 @@ def test_a_session_keeps_nothing_of_a_queue_whose_calls_were_interrupted(queue, 
         raise StrikeError
 
     with monkeypatch.context() as struck:
-        struck.setattr("zkcoord._stores.zookeeper.locks.grant.answer_to", strike)
+        struck.setattr("zkcoord._stores.zookeeper.locks.grant.wait_for_reply", strike)
         with pytest.raises(StrikeError):
             queue.claim(timeout=PATIENCE_S)
 
@@ -725,7 +725,8 @@ def test_an_urgent_item_is_found_without_a_listing_of_all_that_wait(queue, other
     queue.put(b"waits")
     for start in range(0, WAITING, 500):
         prefixes = [
-            f"{path}/items/0100/{prefix(100, 0, 0, f'{number:024x}')}" for number in range(start, start + 500)
+            f"{path}/items/0100/{item_prefix(100, 0, 0, f'{number:024x}')}"
+            for number in range(start, start + 500)
         ]
         for answer in [zk.create_async(each, b"waits", sequence=True) for each in prefixes]:
             answer.get(timeout=PATIENCE_S)
@@ -768,7 +769,7 @@ def test_a_waiting_consumer_seldom_lists_many_delayed_items(queue, other, monkey
     listed = listing._seen
     for _ in range(3):
         other.put(b"later", delay=3600)
-        listing.change()  # as its watch does
+        listing.mark_changed()  # as its watch does
     other.put(b"urgent", priority=1)
     assert b"urgent" == waiting.result(PATIENCE_S).data
     assert listed == listing._seen

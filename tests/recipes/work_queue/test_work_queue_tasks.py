@@ -11,7 +11,7 @@ from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import Coordinator, GrantLostError
 from zkcoord._core.status import LossReason
 from zkcoord.recipes import AsyncWorkQueue, WaitTimeoutError
-from zkcoord.recipes._work_queue.claims_async import AsyncClaims
+from zkcoord.recipes._work_queue.claims_async import AsyncClaimManager
 from zkcoord.znodes import Deadline
 
 pytestmark = pytest.mark.servers("embedded", "real")
@@ -51,23 +51,23 @@ def test_tasks_of_one_consumer_get_the_oldest_items(coordinator, path):
 
 def test_a_late_task_does_not_compete_for_an_item_of_its_own_consumer(coordinator, path, monkeypatch):
     """It has chosen the item, and waits for the read lock while another task claims that."""
-    enter, take, tried = AsyncClaims.enter, AsyncClaims._write_claim, []
+    enter, take, tried = AsyncClaimManager.acquire_read_lock, AsyncClaimManager._write_claim, []
 
     async def overtaken(claims, deadline):
-        monkeypatch.setattr(AsyncClaims, "enter", enter)
+        monkeypatch.setattr(AsyncClaimManager, "acquire_read_lock", enter)
         items.append(await queue.claim(timeout=PATIENCE_S))
         return await enter(claims, deadline)
 
     async def counted(claims, claimed, deadline, is_race):
-        tried.append(claimed.entry.name)
+        tried.append(claimed.item_name.name)
         return await take(claims, claimed, deadline, is_race)
 
     async def work():
         async with queue:
             for data in (b"a", b"b", b"c"):
                 await queue.put(data)
-            monkeypatch.setattr(AsyncClaims, "enter", overtaken)
-            monkeypatch.setattr(AsyncClaims, "_write_claim", counted)
+            monkeypatch.setattr(AsyncClaimManager, "acquire_read_lock", overtaken)
+            monkeypatch.setattr(AsyncClaimManager, "_write_claim", counted)
             items.append(await queue.claim(timeout=PATIENCE_S))
 
     queue, items = AsyncWorkQueue(path, client=coordinator), []
@@ -127,7 +127,9 @@ def test_a_thousand_tasks_may_claim_at_once(coordinator, zk, path):
     async def work():
         async with AsyncWorkQueue(path, client=coordinator) as queue:
             await queue.size()
-            await asyncio.gather(*(queue._own_parts.claims.enter(Deadline(PATIENCE_S)) for _ in range(1000)))
+            await asyncio.gather(
+                *(queue._own_parts.claims.acquire_read_lock(Deadline(PATIENCE_S)) for _ in range(1000))
+            )
 
     asyncio.run(work())
     assert [] == zk.get_children(f"{path}/consumers")
@@ -268,7 +270,7 @@ def test_an_item_is_not_lost_with_the_event_loop_of_an_earlier_one(make_coordina
         async with await queue.claim(timeout=PATIENCE_S) as item:
             while is_second and any(is_closed() for is_closed in list(finalizers.values())):
                 await asyncio.sleep(0.01)
-            await asyncio.to_thread(coordinator.session().wait_served)
+            await asyncio.to_thread(coordinator.session().wait_for_service_thread)
             item.check()
         if is_second:
             assert await queue.try_claim() is None

@@ -108,5 +108,5 @@ def spawn():
 @pytest.fixture
 def quick_polls(monkeypatch):
     """Followers on Redis and SQL see a change ten times as soon."""
-    for module in ("store", "store_async", "shared.presence"):
-        monkeypatch.setattr(f"zkcoord._stores.leases.{module}.POLL_S", 0.05)
+    for module in ("store", "store_async", "shared.group_member"):
+        monkeypatch.setattr(f"zkcoord._stores.leases.{module}.POLL_INTERVAL_S", 0.05)

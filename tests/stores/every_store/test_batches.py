@@ -11,8 +11,8 @@ from tests.support.faults.distant import Distant
 from tests.tools.bench.listings import COMMANDS, filled
 from zkcoord._stores.redis import listing
 from zkcoord._stores.zookeeper.kazoo import private as kazoo_private
-from zkcoord.cli.common import exit_codes, lease_locks
-from zkcoord.cli.common.look import Look
+from zkcoord.cli.common import exit_codes, lease_admin
+from zkcoord.cli.common.admin import ZkAdmin
 
 COUNT = 500
 
@@ -64,7 +64,7 @@ def test_a_listing_takes_three_round_trips_for_a_hundred(hosts_of, store, kind, 
 def test_batches_are_complete_without_a_single_server(hosts_of, store, kind, path, zkcoord, monkeypatch):
     single, run = [], listing._run
     monkeypatch.setattr(listing, "_run", lambda *given, **named: single.append(1) or run(*given, **named))
-    monkeypatch.setattr(lease_locks, "_BATCH", 8)
+    monkeypatch.setattr(lease_admin, "_BATCH", 8)
 
     with filled(hosts_of(store), path, kind, 20):
         single.clear()  # each new job has read whether its path is reserved
@@ -82,12 +82,14 @@ def test_running_out_of_time_does_not_blame_the_server(anywhere, path, zkcoord, 
         def call(look, *given, **named):
             time.sleep(look.deadline.remaining())
             # On ZooKeeper a late listing is still sent, and its answer could come before the caller looks for it.
-            monkeypatch.setattr(kazoo_private, "ask", lambda client, _: client.handler.async_result())
+            monkeypatch.setattr(
+                kazoo_private, "send_request", lambda client, _: client.handler.async_result()
+            )
             return method(look, *given, **named)
 
         return call
 
-    for kind in (Look, lease_locks.LeaseLook):
+    for kind in (ZkAdmin, lease_admin.LeaseAdmin):
         for name in ("locks", "refresh", "job_paths"):
             monkeypatch.setattr(kind, name, too_late(getattr(kind, name)))
 

@@ -25,9 +25,9 @@ from zkcoord import (
     ZkReadWriteLock,
     znodes,
 )
-from zkcoord._core.conflicts import foreign_children
-from zkcoord._lock.blame import process_of
-from zkcoord._stores.leases.refusals import unanswered
+from zkcoord._core.conflicts import foreign_children_error
+from zkcoord._lock.timeout_messages import describe_process
+from zkcoord._stores.leases.error_kinds import connection_lost_error
 from zkcoord._stores.sql import url as sql_url
 from zkcoord.cli.common import mistyped_path
 from zkcoord.errors import explain
@@ -157,7 +157,7 @@ def test_a_multi_lock_names_the_path_that_is_held(zookeeper, path):
     ],
 )
 def test_data_of_other_programs_is_escaped(data, process):
-    assert process == process_of(data)
+    assert process == describe_process(data)
 
 
 # --- another kind of lock, and another limit
@@ -181,7 +181,7 @@ def test_a_conflict_names_the_kind_and_no_znode(anywhere, path, held, asked):
 def test_a_conflict_names_only_unknown_znodes():
     children = "_c_1-__READ__0000000000", "_c_2-permit-0000000001", "0\n", "lock--000000001"
 
-    error = foreign_children("/a", children)
+    error = foreign_children_error("/a", children)
 
     assert ["/a is a read/write lock and a semaphore", r"/a has '0\n', 'lock--000000001'"] == error.__notes__[
         :2
@@ -252,7 +252,7 @@ def test_a_closed_port_is_named_first(form, closed_port, use, zkcoord, on_termin
 def test_each_drivers_words_for_a_closed_port_are_known(problem, is_closed):
     text = "connection refused: the server was unavailable" if is_closed else "no answer"
 
-    assert text == str(unanswered("no answer", problem))
+    assert text == str(connection_lost_error("no answer", problem))
 
 
 def test_a_refusal_before_the_last_connect_is_not_the_cause(zookeeper, monkeypatch):

@@ -18,9 +18,9 @@ import pytest
 import zkcoord
 from tests.support.waiting import PATIENCE_S, in_thread
 from zkcoord._runtime import clock
-from zkcoord._stores.leases.dead_hosts import DEAD_S
-from zkcoord._stores.leases.shared.stored_roster import StoredRoster
-from zkcoord._stores.sql.client import SqlClient
+from zkcoord._stores.leases.dead_hosts import DEAD_HOST_TIMEOUT_S
+from zkcoord._stores.leases.shared.stored_participants import StoredParticipants
+from zkcoord._stores.sql.client import SqlConnector
 
 pytestmark = [
     pytest.mark.skipif(sys.platform != "linux", reason="other systems do not tell what is acknowledged"),
@@ -71,8 +71,8 @@ def sessions(monkeypatch):
         opened.on_connect(session)
         return session
 
-    opened, connect = Sessions(), SqlClient.connect
-    monkeypatch.setattr(SqlClient, "connect", connect_and_note)
+    opened, connect = Sessions(), SqlConnector.connect
+    monkeypatch.setattr(SqlConnector, "connect", connect_and_note)
     return opened
 
 
@@ -90,8 +90,8 @@ def test_listings_replace_dead_connections(prefix, url, sessions, path, deafen):
     expected = [answer_of(*call) for call in calls]
     # Each caller needs a dead connection of its own: one of them may run its step itself, and gives up early.
     pool = lock._renewer().pool
-    pool.connections.free += [(pool._store.connect(), clock.now()) for _ in calls]
-    for session, _ in pool.connections.free:
+    pool.connections.idle += [(pool._store.connect(), clock.now()) for _ in calls]
+    for session, _ in pool.connections.idle:
         deafen(session)
 
     callers = [in_thread(answer_of, *call) for call in calls]
@@ -125,16 +125,18 @@ def test_a_resize_waits_for_its_write(url, sessions, path, monkeypatch, deafen):
     def swap_in_a_blip(stored, session, *arguments):
         deafen(session)
         with socket.socket(fileno=socket.dup(session.raw.fileno())) as end:
-            blip = threading.Timer(DEAD_S + 0.8, end.setsockopt, (socket.SOL_SOCKET, SO_DETACH_FILTER, 0))
+            blip = threading.Timer(
+                DEAD_HOST_TIMEOUT_S + 0.8, end.setsockopt, (socket.SOL_SOCKET, SO_DETACH_FILTER, 0)
+            )
             blip.start()
             try:
                 return swap(stored, session, *arguments)
             finally:
                 blip.join()
 
-    permits, swap = zkcoord.AsyncSqlSemaphore(path, permits=None, client=url), StoredRoster.swap
+    permits, swap = zkcoord.AsyncSqlSemaphore(path, permits=None, client=url), StoredParticipants.apply_edits
     answer_of(permits.resize, 2)
-    monkeypatch.setattr(StoredRoster, "swap", swap_in_a_blip)
+    monkeypatch.setattr(StoredParticipants, "apply_edits", swap_in_a_blip)
 
     answer_of(permits.resize, 5)
 
@@ -144,7 +146,7 @@ def test_a_resize_waits_for_its_write(url, sessions, path, monkeypatch, deafen):
 def test_a_slow_server_keeps_its_connection(url, sessions, path, monkeypatch):
     lock = zkcoord.AsyncSqlLock(path, client=url)
     answer_of(lock.queue)
-    slow = f"SELECT pg_sleep({DEAD_S + 1})"
+    slow = f"SELECT pg_sleep({DEAD_HOST_TIMEOUT_S + 1})"
     monkeypatch.setattr(lock._renewer().store, "holder", lambda session, name: session.rows(slow) and None)
 
     assert () == answer_of(lock.queue)

@@ -21,14 +21,14 @@ from tests.support.servers.databases import Sentinel
 from tests.support.servers.zookeeper import free_port
 from tests.support.waiting import PATIENCE_S, in_thread
 from zkcoord import ConfigError, ConnectionLostError, RedisLock, SqlLock
-from zkcoord._stores.redis.client import RedisClient
+from zkcoord._stores.redis.client import RedisConnector
 from zkcoord._stores.redis.discovery import with_own_sentinels
 from zkcoord._stores.redis.settings import settings_of
 from zkcoord._stores.sql import django as sql_django
-from zkcoord._stores.sql.client import SqlClient
-from zkcoord._stores.sql.engines import from_engine
+from zkcoord._stores.sql.client import SqlConnector
+from zkcoord._stores.sql.engines import connect_from_engine
 from zkcoord._stores.sql.notifications import notifications
-from zkcoord._stores.sql.session import Session
+from zkcoord._stores.sql.session import SqlSession
 from zkcoord._stores.sql.url import engine_of
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="other systems refuse such a connect")
@@ -161,14 +161,14 @@ def test_only_our_limit_ends_with_the_set_up(kind, options, when_open, postgres,
         pytest.importorskip(kind.removesuffix("_async"))
         url = f"postgresql+{kind}://postgres@127.0.0.1:{postgres}/postgres"
         client = sqlalchemy.make_url(url).set(query=options)
-    in_set_up, rows = {}, Session.rows
+    in_set_up, rows = {}, SqlSession.rows
 
     def note_limit(session, text):
         in_set_up[session] = current_limit_ms(session.raw)
         return rows(session, text)
 
-    monkeypatch.setattr(Session, "rows", note_limit)
-    session = SqlClient(client).connect()
+    monkeypatch.setattr(SqlSession, "rows", note_limit)
+    session = SqlConnector(client).connect()
     assert (2000, when_open) == (in_set_up.pop(session), current_limit_ms(session.raw))
     with closing(notifications(session, "channel")) as calls:  # Nor can it abort a LISTEN.
         next(calls)
@@ -181,14 +181,14 @@ WAIT_CALLBACK = "import psycopg2.extras; psycopg2.extensions.set_wait_callback(p
 LIMITS_UNDER_GEVENT = """
 import os, socket, django.conf, django.db
 from contextlib import closing
-from zkcoord._stores.sql.client import SqlClient
+from zkcoord._stores.sql.client import SqlConnector
 from zkcoord._stores.sql.notifications import notifications
 
 database = {"HOST": "127.0.0.1", "PORT": os.environ["PORT"], "NAME": "postgres", "USER": "postgres"}
 django.conf.settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.postgresql", **database}})
 for kind in os.environ["KINDS"].split():
     url = f"postgresql+{kind}://postgres@127.0.0.1:{os.environ['PORT']}/postgres"
-    with closing(SqlClient(django.db.connection if kind == "django" else url).connect()) as session:
+    with closing(SqlConnector(django.db.connection if kind == "django" else url).connect()) as session:
         with closing(notifications(session, "channel")) as calls:
             next(calls)
         descriptor = getattr(session.raw, "driver_connection", session.raw).fileno()
@@ -241,18 +241,18 @@ def test_the_users_timeouts_win(
     for name, value in (variables | where).items():
         monkeypatch.setenv(name, str(value))
     url = sqlalchemy.make_url(f"postgresql://postgres@127.0.0.1:{postgres}/postgres").set(query=options)
-    assert expected == limit_ms(from_engine(engine_of(url)))
+    assert expected == limit_ms(connect_from_engine(engine_of(url)))
     assert expected == limit_ms(sql_django.connect(in_django("127.0.0.1", postgres, **options).alias))
 
 
 def test_an_engine_keeps_its_settings(postgres):
     engine = create_engine(f"postgresql+psycopg://postgres@127.0.0.1:{postgres}/postgres")
-    assert 0 == limit_ms(from_engine(engine))
+    assert 0 == limit_ms(connect_from_engine(engine))
 
 
 def test_an_old_libpq_gets_no_option_that_it_rejects(hosts_of, monkeypatch):
     monkeypatch.setattr(psycopg.pq, "version", lambda: 110022)
-    assert 0 == limit_ms(from_engine(engine_of(hosts_of("postgres"))))
+    assert 0 == limit_ms(connect_from_engine(engine_of(hosts_of("postgres"))))
 
 
 # --- Sentinel
@@ -348,10 +348,10 @@ def test_a_sentinel_that_finds_its_master_in_another_way_is_used(is_subclass, ho
 
 
 def advice_for(client):
-    store = SqlClient(client)
+    store = SqlConnector(client)
     with suppress(Exception):  # nobody listens
         store.connect()
-    return store.connect_advice()
+    return store.connect_timeout_hint()
 
 
 @pytest.mark.parametrize(
@@ -389,7 +389,7 @@ def test_the_environment_and_djangos_options_count(in_django, monkeypatch):
 
 def test_only_sentinels_that_are_used_unchanged_need_advice():
     def advice(kind, **options):
-        return RedisClient(kind([("127.0.0.1", 1)], **options).master_for("shop")).connect_advice()
+        return RedisConnector(kind([("127.0.0.1", 1)], **options).master_for("shop")).connect_timeout_hint()
 
     own = type("Own", (redis.Sentinel,), {})
     assert "socket_connect_timeout" in advice(own, **NO_TIMEOUTS)

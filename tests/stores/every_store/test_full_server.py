@@ -14,9 +14,9 @@ from tests.support.checks.guest import ask
 from tests.support.servers.databases import MariaDb, Postgres, Redis
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import ConnectionLostError, RedisLock, RedisReadWriteLock, RedisSemaphore, SqlLock, SqlSemaphore
-from zkcoord._stores.leases import refusals
-from zkcoord._stores.redis.client import RedisClient
-from zkcoord._stores.sql.client import SqlClient
+from zkcoord._stores.leases import error_kinds
+from zkcoord._stores.redis.client import RedisConnector
+from zkcoord._stores.sql.client import SqlConnector
 from zkcoord.errors import explain
 from zkcoord.recipes import LeaderElection, RunOnce
 
@@ -99,7 +99,7 @@ def sqlite_without_space(servers, stack, tmp_path):
 )
 def full(request, servers, tmp_path, monkeypatch):
     """A store's URL, and a function that makes room. Unknown errors would become refusals at their third time."""
-    monkeypatch.setattr(refusals, "_LASTS_S", 0.0)
+    monkeypatch.setattr(error_kinds, "_LASTS_S", 0.0)
     with ExitStack() as stack:
         url, make_room = request.param(servers, stack, tmp_path)
         stack.callback(make_room)
@@ -112,7 +112,7 @@ def full(request, servers, tmp_path, monkeypatch):
 def refused(monkeypatch):
     """Set once the servers have refused five requests."""
     errors, often = [], threading.Event()
-    for kind in (RedisClient, SqlClient):
+    for kind in (RedisConnector, SqlConnector):
 
         def classify(self, error, real=kind.classify):
             errors.append(error)
@@ -177,7 +177,8 @@ def test_command_waits_until_there_is_room(full, servers, spawn, path, command):
     url, make_room = full
     admin = servers[Redis].client()
     admin.config_resetstat()
-    code = "import sys, zkcoord.cli, zkcoord._stores.leases.refusals as r; r._LASTS_S = 0; sys.exit(zkcoord.cli.main())"
+    code = "import sys, zkcoord.cli, zkcoord._stores.leases.error_kinds as r; r._LASTS_S = 0;"
+    code += " sys.exit(zkcoord.cli.main())"
     words = *command.split(), "--timeout", str(PATIENCE_S), path, "--", "echo", "ran"
     process = spawn(url, *words, program=[sys.executable, "-c", code])
 
@@ -194,7 +195,7 @@ def test_command_waits_until_there_is_room(full, servers, spawn, path, command):
 @pytest.mark.timing
 @pytest.mark.parametrize("count", [1, 3], ids=["one", "Redlock"])
 def test_timeout_quotes_the_server(started, monkeypatch, count):
-    monkeypatch.setattr(refusals, "_LASTS_S", 0.0)
+    monkeypatch.setattr(error_kinds, "_LASTS_S", 0.0)
     urls = [f"redis://127.0.0.1:{started(Redis, '--maxmemory', '1').port}" for _ in range(count)]
     with pytest.raises(ConnectionLostError) as caught:
         RedisLock("/a", client=urls if count > 1 else urls[0]).acquire(timeout=1.5)

@@ -131,7 +131,7 @@ def attempt(anywhere, path, tmp_path):
 
 def outcome(attempt, path):
     code = attempt.call.result(PATIENCE_S)
-    (run,) = Job(path).read(Deadline(PATIENCE_S)).runs
+    (run,) = Job(path).read_history(Deadline(PATIENCE_S)).runs
     return code, run.state, attempt.heard.read_text(), run.error
 
 
@@ -201,7 +201,7 @@ def test_max_hold_is_recorded_as_the_reason_of_each_attempt(anywhere, path, call
             asyncio.run(call()) if "sync" in caller else call()
 
     error = "exit code 75 (max_hold)" if caller == "command" else "GrantLostError (max_hold)"
-    runs = Job(path).read(Deadline(PATIENCE_S)).runs
+    runs = Job(path).read_history(Deadline(PATIENCE_S)).runs
     assert [("failed", error)] * (1 if "RunOnce" in caller else 2) == [(run.state, run.error) for run in runs]
 
 
@@ -236,7 +236,7 @@ def test_function_that_returns_when_it_is_asked_to_is_not_done(anywhere, path, z
         asked = []
         grant.on_revoke(asked.append)
         zkcoord("revoke", path)
-        wait_until(lambda: asked and grant._hold.is_over)
+        wait_until(lambda: asked and grant._hold.is_released_or_lost)
 
     with pytest.raises(SlotFailedError, match="lost its lock"):
         work()

@@ -446,7 +446,7 @@ from zkcoord.cli.run import loop
 def look(lock):
     return not any(call.first_position for call in list(lock._waiting)) or loop.say("standing by")
 
-loop.reporting = lambda lock: loop.repeating(lambda: look(lock), 0.01)
+loop.reporting_holder = lambda lock: loop.polling_in_background(lambda: look(lock), 0.01)
 sys.exit(app.run(sys.argv[1:]))
 """
 

@@ -9,10 +9,10 @@ import zkcoord as package
 from tests.support.servers.sites import lock_at, members
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import ConfigError, znodes
-from zkcoord._stores.leases.store import ask
+from zkcoord._stores.leases.store import run_with_retries
 from zkcoord.cli.common import exit_codes
 from zkcoord.cli.common.access import make_server
-from zkcoord.cli.common.options import Settings
+from zkcoord.cli.common.options import CliSettings
 
 
 def semaphore(hosts, path, permits=None):
@@ -25,9 +25,13 @@ def lose(hosts, path):
     if "://" not in hosts:
         assert znodes.delete(path)
         return
-    server = make_server(Settings(hosts=hosts))
-    rosters = server.renewer().rosters
-    assert ask(server, lambda link: rosters.close(link, path, rosters.read(link, path).text, ()), PATIENCE_S)
+    server = make_server(CliSettings(hosts=hosts))
+    rosters = server.renewer().participant_backend
+    assert run_with_retries(
+        server,
+        lambda link: rosters.delete_if_unchanged(link, path, rosters.read(link, path).text, ()),
+        PATIENCE_S,
+    )
 
 
 def column(out, heading="PERMITS"):

@@ -91,7 +91,7 @@ def test_steps_for_a_planned_window(zkcoord, url, window):
 def test_refused_writes_are_an_outage_that_run_waits_through(url, window, spawn, path):
     lock = lock_for(path, client=url)
     lock.acquire(timeout=PATIENCE_S).release()
-    failed_at = store_for(url, path).failed_at
+    failed_at = store_for(url, path).last_outage_at
     with window:
         patient = spawn(url, "run", "--timeout", "2", path, "--", "true")
         limited = spawn(url, "run", "--wait", "3", path, "--", "true")
@@ -100,5 +100,5 @@ def test_refused_writes_are_an_outage_that_run_waits_through(url, window, spawn,
         assert (69, None) == (cli.finish(limited)[0], patient.poll())
 
     assert not caught.value.is_passing_refusal
-    assert failed_at < store_for(url, path).failed_at
+    assert failed_at < store_for(url, path).last_outage_at
     assert 0 == cli.finish(patient)[0]

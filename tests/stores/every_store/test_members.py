@@ -105,7 +105,9 @@ def test_a_second_member_with_an_id_waits_until_the_first_has_left(make, path):
     first.join("first")
 
     joining = in_thread(second.join, "second")
-    wait_until(lambda: second._joined and isinstance(second._joined.keeper._refused, AlreadyHeldError))
+    wait_until(
+        lambda: second._joined and isinstance(second._joined.persistent_entry._refused, AlreadyHeldError)
+    )
     first.update("still the first")
     assert {"a": "still the first"} == data_of(first)
     first.leave()

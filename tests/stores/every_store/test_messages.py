@@ -11,7 +11,7 @@ import zkcoord as package
 from tests.support.servers.sites import lock_at, look_at, members
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import AcquireTimeoutError, ConfigError, Coordinator, ZkLock, ZkMultiLock, znodes
-from zkcoord.cli.common.advice import PHRASES, for_commands
+from zkcoord.cli.common.hints import PHRASES, with_cli_hints
 from zkcoord.errors import explain
 from zkcoord.recipes import RunOnce
 from zkcoord.server import EmbeddedServer
@@ -123,7 +123,7 @@ def test_warning_about_a_slot_advises_options(anywhere, path, spawn):
 
 
 def test_each_rewritten_phrase_still_exists():
-    files = [file for file in Path(package.__file__).parent.rglob("*.py") if file.name != "advice.py"]
+    files = [file for file in Path(package.__file__).parent.rglob("*.py") if file.name != "hints.py"]
     source = re.sub(r'"\s*\n\s*f?"', "", "".join(file.read_text("utf-8") for file in files))
 
     assert [] == [phrase for phrase in PHRASES if phrase not in source]
@@ -131,7 +131,7 @@ def test_each_rewritten_phrase_still_exists():
 
 def test_a_path_or_url_is_not_taken_for_advice():
     text = "/locks/auth=1 at redis://host?ca=x&permits=2"
-    assert text == for_commands(text)
+    assert text == with_cli_hints(text)
 
 
 @pytest.mark.parametrize(

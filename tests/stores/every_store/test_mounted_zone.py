@@ -11,7 +11,7 @@ from tests.support.subprocesses import cli
 from tests.support.waiting import wait_until
 from zkcoord._runtime.deadline import Deadline
 from zkcoord.recipes._jobs.jobs import Job
-from zkcoord.recipes._jobs.slots import State
+from zkcoord.recipes._jobs.slots import SlotState
 
 pytestmark = pytest.mark.skipif(os.name != "posix", reason="TZ is a variable of POSIX")
 
@@ -52,14 +52,14 @@ def test_host_in_utc_takes_the_run_of_a_container_for_its_own(anywhere, path, sp
     process = spawn(hosts, *words, program=program, env=mounted(tmp_path / "b", "UTC"))
 
     def runs():
-        return [(run.slot[5:], run.number, run.state) for run in job.read(Deadline(30)).runs]
+        return [(run.slot[5:], run.number, run.state) for run in job.read_history(Deadline(30)).runs]
 
     if caller == "cron" or "Scheduler" in caller:
-        wait_until(lambda: process.poll() is not None or runs()[-1][2] is State.DONE, timeout=cli.END_S)
+        wait_until(lambda: process.poll() is not None or runs()[-1][2] is SlotState.DONE, timeout=cli.END_S)
         process.terminate()
     _, _, err = cli.finish(process)
 
-    assert [("12-31T23:00Z", 1, State.FAILED), ("12-31T23:00Z", 2, State.DONE)] == runs(), err
+    assert [("12-31T23:00Z", 1, SlotState.FAILED), ("12-31T23:00Z", 2, SlotState.DONE)] == runs(), err
 
 
 def test_advice_of_the_manual_works(hosts_of, path, spawn, tmp_path):

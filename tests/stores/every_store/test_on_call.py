@@ -18,12 +18,12 @@ from zkcoord import (
     RedisReadWriteLock,
 )
 from zkcoord._lock.members import LeaseClient
-from zkcoord._stores.leases.backend import Standing
+from zkcoord._stores.leases.backend import QueueEntry
 from zkcoord._stores.leases.listing import members_with_leases
 from zkcoord.cli.common.access import make_server
-from zkcoord.cli.common.lease_locks import LeaseLook
-from zkcoord.cli.common.looking import watching
-from zkcoord.cli.common.options import Settings
+from zkcoord.cli.common.lease_admin import LeaseAdmin
+from zkcoord.cli.common.open_admin import open_for_monitoring
+from zkcoord.cli.common.options import CliSettings
 from zkcoord.cli.exporter.metrics import LockCollector
 from zkcoord.cli.exporter.scrape import Scraper
 from zkcoord.recipes import LeaderElection, RunOnce
@@ -144,7 +144,7 @@ def test_a_holder_is_silent_once_a_renewal_is_overdue(fields, left_s, state, sil
     data = json.dumps({"v": 1, **fields}).encode()
 
     holder, waiter = members_with_leases(
-        "/a", [Standing("a", data, 7, 0, left_s=left_s), Standing("b", data, 0, 9)]
+        "/a", [QueueEntry("a", data, 7, 0, remaining_s=left_s), QueueEntry("b", data, 0, 9)]
     )
 
     assert (state, silent_s, left_s) == (holder.client.state, holder.client.silent_s, holder.client.left_s)
@@ -152,8 +152,8 @@ def test_a_holder_is_silent_once_a_renewal_is_overdue(fields, left_s, state, sil
 
 
 def test_exporter_has_the_metrics_of_locks(url, path):
-    server, registry = make_server(Settings(hosts=url)), CollectorRegistry()
-    with closing(LeaseLook(Settings(timeout=PATIENCE_S), server)) as look:
+    server, registry = make_server(CliSettings(hosts=url)), CollectorRegistry()
+    with closing(LeaseAdmin(CliSettings(timeout=PATIENCE_S), server)) as look:
         registry.register(LockCollector(Scraper(look, path, PATIENCE_S), path, None))
         before = generate_latest(registry).decode()
         with deadlock(url, path):
@@ -196,7 +196,7 @@ def test_live_view_shows_a_lock_on_a_url_and_breaks_it(hosts_of, path):
 
 
 def metrics_of(hosts, root):
-    with watching(Settings(hosts=hosts, timeout=PATIENCE_S), 15.0) as look:
+    with open_for_monitoring(CliSettings(hosts=hosts, timeout=PATIENCE_S), 15.0) as look:
         registry = CollectorRegistry()
         registry.register(LockCollector(Scraper(look, root, PATIENCE_S), root, None))
         return generate_latest(registry).decode()

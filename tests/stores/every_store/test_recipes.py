@@ -89,7 +89,7 @@ def test_failure_is_taken_over_by_another_task(anywhere, path):
         return await asyncio.gather(work(), work())
 
     assert {2, None} == set(asyncio.run(both()))
-    assert ["failed", "done"] == [run.state for run in Job(path).read(Deadline(PATIENCE_S)).runs]
+    assert ["failed", "done"] == [run.state for run in Job(path).read_history(Deadline(PATIENCE_S)).runs]
 
 
 def test_old_slots_are_forgotten(anywhere, path):
@@ -123,16 +123,16 @@ def test_only_the_newest_slot_runs_after_a_long_run(anywhere, path):
 def test_slot_that_was_passed_is_skipped_only_behind_a_long_run(hosts_of, path, first, state):
     job = Job(path, hosts_of("sqlite"), is_newest_only=True)
     slots = [Slot(f"n{number}", number, number, "1s", gap_s=3600 * (first == "short")) for number in range(3)]
-    job.ask(slots[0])
+    job.request_slot(slots[0])
     with job.lock() as grant:
-        turn = job.begin(grant, slots[0])
-        job.ask(slots[1])
-        job.ask(slots[2])
+        turn = job.begin_attempt(grant, slots[0])
+        job.request_slot(slots[1])
+        job.request_slot(slots[2])
         if first != "dead":
-            job.finish(grant, turn)
-        job.finish(grant, job.begin(grant, slots[2]))
+            job.record_finish(grant, turn)
+        job.record_finish(grant, job.begin_attempt(grant, slots[2]))
 
-        assert state == job.begin(grant, slots[1]).state
+        assert state == job.begin_attempt(grant, slots[1]).state
 
 
 def test_leaders_follow_each_other(anywhere, path):
@@ -209,7 +209,7 @@ def test_default_lease_of_a_job_has_room_for_an_outage(hosts_of, path):
     def work(grant):
         lease = grant._lease
         assert lease.deadline - lease.lease_began_at > 50
-        assert lease.tend(lease.lease_began_at + 5), "no renewal is due"
+        assert lease.maintain(lease.lease_began_at + 5), "no renewal is due"
 
     assert RunOnce(path, client=hosts_of("sqlite")).run(work).ran
 
@@ -250,7 +250,7 @@ def test_several_urls_are_refused(urls):
 
 def test_repeated_write_is_no_conflict(url, path, monkeypatch):
     store, limit = Job(path).store, Deadline(PATIENCE_S)
-    put, answers = store._records.put, []
+    put, answers = store._record_backend.put, []
 
     def lose_every_other_answer(*given, **named):
         answers.append(put(*given, **named))
@@ -258,7 +258,7 @@ def test_repeated_write_is_no_conflict(url, path, monkeypatch):
             raise ConnectionResetError
         return answers[-1]
 
-    monkeypatch.setattr(store._records, "put", lose_every_other_answer)
+    monkeypatch.setattr(store._record_backend, "put", lose_every_other_answer)
     assert store.put(path, None, b"1", limit)
     (first,) = store.read([path], limit)
     assert store.put(path, first, bytes(range(256)), limit)
@@ -275,10 +275,10 @@ def test_late_work_is_recorded_until_another_has_had_the_lock(url, path):
     assert grant.lost.wait(PATIENCE_S)
     with pytest.raises(GrantLostError):
         store.write(grant, {path: b"0"}, (), None)
-    assert store.write_late(grant, {path: b"1"})
+    assert store.write_after_deadline(grant, {path: b"1"})
     grant.release()
     with store.lock(timeout=PATIENCE_S):
-        assert not store.write_late(grant, {path: b"2"})
+        assert not store.write_after_deadline(grant, {path: b"2"})
 
     assert b"1" == store.read([path], Deadline(PATIENCE_S))[0].data
 

@@ -97,7 +97,10 @@ def test_a_doubtful_url_is_refused(url, words):
 def test_tls_is_for_the_sentinels_too():
     settings = settings_of("rediss+sentinel://[::1],b:1/shop?ssl_ca_certs=ca.pem")
     pools = [one.connection_pool for one in settings.options["connection_pool"].sentinel_manager.sentinels]
-    assert (redis.SentinelManagedSSLConnection, "ca.pem") == (settings.kind, settings.options["ssl_ca_certs"])
+    assert (redis.SentinelManagedSSLConnection, "ca.pem") == (
+        settings.connection_class,
+        settings.options["ssl_ca_certs"],
+    )
     assert {(redis.SSLConnection, "ca.pem")} == {
         (pool.connection_class, pool.connection_kwargs["ssl_ca_certs"]) for pool in pools
     }

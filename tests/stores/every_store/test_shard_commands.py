@@ -14,7 +14,7 @@ from tests.support.subprocesses import programs
 from tests.support.subprocesses.terminals import Terminal
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import ConfigError, configure, znodes
-from zkcoord._lock.records import job_lock
+from zkcoord._lock.records import job_lock_path
 from zkcoord._stores.choose import store_for
 from zkcoord.cli.commands import forget_shards
 from zkcoord.recipes import CountMismatchError, Group
@@ -122,10 +122,10 @@ def test_forget_tells_a_member_that_joins_before_the_delete_from_one_after_it(
         return target
 
     if code:
-        store = join_before(store_for(None, job_lock(path)), "children")
+        store = join_before(store_for(None, job_lock_path(path)), "children")
         monkeypatch.setattr(forget_shards, "store_for", lambda *_: store)
     else:
-        join_before(forget_shards, "ownerships")
+        join_before(forget_shards, "read_shard_ownerships")
 
     assert code == zkcoord("forget", path, "--yes")[0]
     assert f"{shards} of {shards} shards owned" in zkcoord("why", path)[2]
@@ -206,7 +206,7 @@ def test_a_user_without_access_to_records_can_list_elections_and_join(
         raise ConfigError("no permission")
 
     use(hosts_of("redis"))
-    for name in ("read_many", "with_records", "surveys"):
+    for name in ("read_many", "list_with_records", "read_reservations"):
         monkeypatch.setattr(f"zkcoord._stores.redis.records.RedisRecords.{name}", refuse)
 
     with Group(path, "a") as group:

@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.waiting import PATIENCE_S
 from zkcoord import RedisLock, SqlLock
-from zkcoord._stores.leases.pool import Pool
+from zkcoord._stores.leases.pool import OperationPool
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="requests never run in the caller's thread")
 
@@ -46,7 +46,7 @@ def handle():
 @pytest.fixture
 def after_next_step(monkeypatch):
     """``after_next_step(action)`` calls the action at the end of the next step that runs in this thread."""
-    actions, run_here = [], Pool._run_here
+    actions, run_here = [], OperationPool._run_here
 
     def patched(pool, step, *more):
         def longer_step(connection):
@@ -57,7 +57,7 @@ def after_next_step(monkeypatch):
 
         return run_here(pool, longer_step, *more)
 
-    monkeypatch.setattr(Pool, "_run_here", patched)
+    monkeypatch.setattr(OperationPool, "_run_here", patched)
     return actions.append
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.subprocesses import cli
 from tests.support.waiting import PATIENCE_S, wait_until
-from zkcoord.cli.run.processes import descendants, send
+from zkcoord.cli.run.processes import descendants, send_signal
 from zkcoord.recipes import AsyncRunOnce, RunOnce, SlotFailedError
 from zkcoord.recipes._jobs.jobs import Job
 from zkcoord.znodes import Deadline
@@ -22,7 +22,7 @@ def with_processes(test):
 
 
 def attempts_of(path):
-    return [(run.number, run.state) for run in Job(path).read(Deadline(PATIENCE_S)).runs]
+    return [(run.number, run.state) for run in Job(path).read_history(Deadline(PATIENCE_S)).runs]
 
 
 def check_is_final(path, why):
@@ -98,7 +98,7 @@ def test_signal_that_the_command_ignores_does_not_count(start, path, zkcoord, co
 def test_signal_of_a_service_manager_passes_let_finish(start):
     process = start("trap 'exit 0' TERM", "--let-finish", "--", "sh", "WORK")
     for pid in [process.pid, *(one.pid for one in descendants(process.pid))]:
-        send(pid, signal.SIGTERM)
+        send_signal(pid, signal.SIGTERM)
 
     code, out, err = cli.finish(process)
     assert (143, "failed 1 143\n", True) == (code, out, "KillMode=mixed" in err)
@@ -128,7 +128,7 @@ def run_revoked(path, zkcoord, is_async, *, listens=True, error=None, **options)
     asked = []
 
     def is_asked(grant):
-        return asked if listens else grant._hold.is_asked
+        return asked if listens else grant._hold.is_revoke_requested
 
     def begin(grant):
         if listens:

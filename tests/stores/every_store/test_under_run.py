@@ -181,7 +181,7 @@ def test_the_command_means_the_same_slot_in_a_shell_with_another_zone(slot, zone
     zone(words[0].removeprefix("TZ=") if words[0] != "zkcoord" else "America/Lima")
     found = slot_at(check_slot(words[-5]), now.astimezone())
     assert meant.plan == found.plan
-    assert (meant.name, meant.every) == (found.name, found.every)
+    assert (meant.name, meant.schedule) == (found.name, found.schedule)
 
 
 LOCKS = """

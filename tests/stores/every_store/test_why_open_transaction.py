@@ -10,7 +10,7 @@ import sqlalchemy
 from tests.support.servers.databases import Postgres
 from tests.support.waiting import wait_until
 from zkcoord._stores.sql.backend import SqlBackend
-from zkcoord._stores.sql.open_transactions import open_transaction
+from zkcoord._stores.sql.open_transactions import find_open_transaction
 from zkcoord._stores.sql.url import engine_of
 
 on_postgres = pytest.mark.parametrize("url", ["postgres"], indirect=True)
@@ -25,7 +25,7 @@ class Holder:
     def __init__(self, store, own, db, path):
         self.store, self.own, self.db, self.path, self.id = store, own, db, path, uuid.uuid4().hex
         data = json.dumps({"v": 1, "host": "web-1", "pid": 7})
-        wait_until(lambda: isinstance(store.take(own, path, self.id, 600, data, False), int))
+        wait_until(lambda: isinstance(store.acquire(own, path, self.id, 600, data, False), int))
         self.token = store.holder(own, path)[0]
 
     def fence(self):
@@ -75,7 +75,7 @@ def test_it_is_found_whatever_has_followed_the_fence(holder, why, path, then, is
         holder.db.begin_nested()
     holder.fence()
     if then == "released":
-        assert holder.store.drop(holder.own, path, holder.id)
+        assert holder.store.release(holder.own, path, holder.id)
     elif then == "renewed":
         assert holder.store.renew(holder.own, path, holder.id, 600)
     else:
@@ -83,7 +83,7 @@ def test_it_is_found_whatever_has_followed_the_fence(holder, why, path, then, is
     holder.expire()
     assert [("web-1", True)] == why()
     if then == "renewed with others":  # a multixact's id is no proof
-        assert open_transaction(holder.own, path).backend_pid is None
+        assert find_open_transaction(holder.own, path).backend_pid is None
     holder.db.commit()
     assert [] == why()
 
@@ -104,7 +104,7 @@ def test_a_multixact_with_the_id_of_an_old_fence_blames_no_session(table):
             innocent.execute(f"SELECT {row}")
             db.autocommit = True
             db.execute(f"DO $$ BEGIN FOR i IN 0..{old_id} LOOP PERFORM {row}; COMMIT; END LOOP; END $$")
-            assert open_transaction(own, "/dead") is None
+            assert find_open_transaction(own, "/dead") is None
 
 
 @on_postgres

@@ -10,7 +10,7 @@ from tests.support.virtual_time.faulty_store import EXCLUSIVE_KINDS, MemoryLock,
 from tests.support.waiting import in_thread
 from zkcoord import AcquireTimeoutError, ConnectionLostError
 from zkcoord._runtime import clock
-from zkcoord._stores.leases.backend import Priority
+from zkcoord._stores.leases.backend import RequestPriority
 from zkcoord._stores.leases.pool import MOST
 
 # Hosts end with the test, and need not release what they hold.
@@ -110,14 +110,16 @@ def renewer(virtual, memory):
     """A renewer all of whose threads for callers are busy for the next 0.1 s."""
     renewer = MemoryLock("/a", client=memory.url)._renewer()
     for _ in range(MOST):
-        renewer.pool.start(lambda _: virtual.sleep(0.1), virtual.now + 2)
+        renewer.pool.start_operation(lambda _: virtual.sleep(0.1), virtual.now + 2)
     virtual.sleep(0.01)
     return renewer
 
 
 def poll(renewer, step):
     mailbox = SimpleQueue()
-    call = renewer.call(mailbox, step, clock.now() + 2, latest=float("inf"), priority=Priority.POLL)
+    call = renewer.run_operation(
+        mailbox, step, clock.now() + 2, latest=float("inf"), priority=RequestPriority.POLL
+    )
     return renewer.pool.run(mailbox, call)
 
 
@@ -127,7 +129,7 @@ def test_other_requests_go_before_the_polls_that_were_there_first(virtual, renew
         in_thread(poll, renewer, lambda _: order.append("poll") or virtual.sleep(0.1)) for _ in range(20)
     ]
     virtual.sleep(0.01)
-    renewer.pool.start(lambda _: order.append("other"), virtual.now + 2)
+    renewer.pool.start_operation(lambda _: order.append("other"), virtual.now + 2)
 
     for call in polls:
         call.result()
@@ -137,7 +139,7 @@ def test_other_requests_go_before_the_polls_that_were_there_first(virtual, renew
 @pytest.mark.slow
 def test_polls_are_not_starved_by_a_process_that_is_always_busy(virtual, renewer):
     def go_on(_=None):
-        renewer.pool.start(lambda _: virtual.sleep(0.02), virtual.now + 2, go_on)
+        renewer.pool.start_operation(lambda _: virtual.sleep(0.02), virtual.now + 2, go_on)
 
     for _ in range(20):
         go_on()
@@ -147,9 +149,9 @@ def test_polls_are_not_starved_by_a_process_that_is_always_busy(virtual, renewer
 def test_release_in_the_background_is_sent_once_however_long_it_waits(virtual, renewer):
     sent = []
     for _ in range(300):
-        renewer.pool.start(lambda _: virtual.sleep(0.1), virtual.now + 2)
+        renewer.pool.start_operation(lambda _: virtual.sleep(0.1), virtual.now + 2)
     for _ in range(3):  # as the renewer does when no answer has come
-        renewer.pool.start(sent.append, virtual.now + 2, subject="lease")
+        renewer.pool.start_operation(sent.append, virtual.now + 2, subject="lease")
         virtual.sleep(2)
     assert not sent
 

@@ -11,10 +11,10 @@ from tests.support.servers.lease_places import make_due, on
 from tests.support.virtual_time.faulty_store import MemoryLock
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import RedisLock, ZkCoordError, close_connections
-from zkcoord._stores.leases.backend import Writer
-from zkcoord._stores.leases.pace import LONG
+from zkcoord._stores.leases.backend import WritingHold
+from zkcoord._stores.leases.renewal_policy import LONG_HOLD_POLICY
 from zkcoord._stores.memory.backend import MemoryBackend
-from zkcoord._stores.sql.session import Session
+from zkcoord._stores.sql.session import SqlSession
 
 place = lease_places.place
 
@@ -28,7 +28,7 @@ def test_one_silent_connection_takes_the_idle_ones_with_it(virtual, memory, monk
     for thread in [in_thread(lambda lock=lock: lock.acquire().release()) for lock in locks * 3]:
         thread.result()
     grant, travel = locks[0].acquire(), memory._travel
-    silent = [connection for connection, _ in grant._renewer.pool.connections.free]
+    silent = [connection for connection, _ in grant._renewer.pool.connections.idle]
     assert len(silent) >= 3
 
     def swallow(connection):
@@ -68,11 +68,11 @@ def test_server_that_has_only_taken_connections_for_long_is_used_again(virtual, 
         hang(connection)
         return [None] * len(aborted)
 
-    take = MemoryBackend.take
-    monkeypatch.setattr(MemoryBackend, "statements_wait", True)
+    take = MemoryBackend.acquire
+    monkeypatch.setattr(MemoryBackend, "statements_can_block", True)
     monkeypatch.setattr(MemoryBackend, "end_statements", end_statements)
     monkeypatch.setattr(
-        MemoryBackend, "take", lambda self, link, **more: hang(link) or take(self, link, **more)
+        MemoryBackend, "acquire", lambda self, link, **more: hang(link) or take(self, link, **more)
     )
     waiting = in_thread(MemoryLock("/a", client=memory.url).acquire)
     virtual.sleep(30)
@@ -84,11 +84,11 @@ def test_server_that_has_only_taken_connections_for_long_is_used_again(virtual, 
 def test_slow_clean_up_of_aborted_statements_ends(is_postgres, virtual, memory, monkeypatch):
     """On a starved CPU, each statement of the clean-up is in time, but not all of them together."""
 
-    class SlowSession(Session):
+    class SlowSession(SqlSession):
         tag, server_id = "/* aborted */", 1
 
         def __init__(self, link):
-            self.link, self.on_answer, self.is_postgres = link, link.on_answer, is_postgres
+            self.link, self.on_reply, self.is_postgres = link, link.on_reply, is_postgres
 
         def rows(self, text):
             virtual.sleep(1.6)
@@ -100,7 +100,7 @@ def test_slow_clean_up_of_aborted_statements_ends(is_postgres, virtual, memory, 
         SlowSession(connection).end_statements([SlowSession(one) for one in aborted])
         return [None] * len(aborted)
 
-    monkeypatch.setattr(MemoryBackend, "statements_wait", True)
+    monkeypatch.setattr(MemoryBackend, "statements_can_block", True)
     monkeypatch.setattr(MemoryBackend, "end_statements", end_statements)
     lock, delays = MemoryLock("/a", client=memory.url), [3.0]
     memory.before = lambda kind: kind == "take" and delays and virtual.sleep(delays.pop())
@@ -153,7 +153,7 @@ def test_waiters_that_are_about_to_give_up_keep_nobody_out(virtual, memory):
 def test_restart_of_five_seconds_leaves_a_leader_its_grace(virtual, memory, begins_s):
     """`elect` has a lease of 15 s. It sends TERM when 5 s are left, and learns of a renewal within half a second."""
     lock = MemoryLock("/a", client=memory.url, lease=15)
-    lock._pace = LONG
+    lock._pace = LONG_HOLD_POLICY
     with lock as grant:
         virtual.sleep(begins_s)
         memory.go_down(5.0)
@@ -166,7 +166,7 @@ def test_restart_of_five_seconds_leaves_a_leader_its_grace(virtual, memory, begi
 def test_repeated_steps_give_the_result_of_the_first(place):
     lock, name, owner = place.lock(), place.path, uuid.uuid4().hex
     lock.acquire().release()
-    store, records = lock._renewer().store, lock._driver.records(place.client)
+    store, records = lock._renewer().store, lock._driver.record_backend(place.client)
     connection = store.connect()
 
     def twice(step, *arguments):
@@ -174,16 +174,18 @@ def test_repeated_steps_give_the_result_of_the_first(place):
         assert first == step(connection, name, *arguments)
         return first
 
-    token = twice(store.take, owner, 600.0, "{}", True)
+    token = twice(store.acquire, owner, 600.0, "{}", True)
     assert twice(store.renew, owner, 600.0)
     assert twice(records.put, "/a", 0, 7, b"new")
     assert twice(records.put, "/a", 7, 8, b"changed")
     assert not twice(records.remove, "/a", 7)
     assert twice(records.remove, "/a", 8)
-    assert twice(records.write, Writer(owner, token, 9), {"/b": b"done"}, ["/a"])
-    assert twice(records.disown, token, "b" * 32)
-    assert twice(records.write, Writer(owner, token, 9), {"/b": b"done"}, ["/a"])  # it had worked before that
-    assert not twice(records.write, Writer(owner, token, 10), {"/b": b"late"}, [])
+    assert twice(records.write, WritingHold(owner, token, 9), {"/b": b"done"}, ["/a"])
+    assert twice(records.break_hold, token, "b" * 32)
+    assert twice(
+        records.write, WritingHold(owner, token, 9), {"/b": b"done"}, ["/a"]
+    )  # it had worked before that
+    assert not twice(records.write, WritingHold(owner, token, 10), {"/b": b"late"}, [])
     store.close(connection)
 
 

@@ -36,15 +36,15 @@ from zkcoord import ConnectionLostError, close_connections
 from zkcoord._runtime.clock import now
 from zkcoord._runtime.tasks import Mailbox
 from zkcoord._stores.leases import batch
-from zkcoord._stores.leases.backend import Pooled
-from zkcoord._stores.leases.backlog import Request
-from zkcoord._stores.leases.pool import Pool
-from zkcoord._stores.leases.refusals import Verdict
+from zkcoord._stores.leases.backend import PoolBackend
+from zkcoord._stores.leases.backlog import PoolRequest
+from zkcoord._stores.leases.error_kinds import ErrorKind
+from zkcoord._stores.leases.pool import OperationPool
 
 # --- on a store that echoes
 
 
-class EchoStore(Pooled):
+class EchoStore(PoolBackend):
     """Answers each command with itself. A round trip breaks its connection with the probability `faults`."""
 
     def __init__(self, chance, faults):
@@ -64,7 +64,7 @@ class EchoStore(Pooled):
 
     def ask(self, connection, command, is_last):
         if connection.zkcoord_batch is not None and "direct" not in command:
-            return connection.zkcoord_batch.ask(self.send, command, is_last=is_last)
+            return connection.zkcoord_batch.send_command(self.send, command, is_last=is_last)
         (answer,) = self.send(connection, [command])
         if isinstance(answer, Exception):
             raise answer
@@ -74,7 +74,7 @@ class EchoStore(Pooled):
         return True
 
     def classify(self, error):
-        return Verdict.OUTAGE
+        return ErrorKind.OUTAGE
 
     @staticmethod
     def close(connection):
@@ -89,7 +89,7 @@ def test_each_step_gets_its_own_answers_once(seed, faults, has_threads, monkeypa
         monkeypatch.setattr(batch, "_run_in_thread", lambda _: False)
     chance, answers = random.Random(seed), SimpleQueue()
     store = EchoStore(chance, faults)
-    pool, ways = Pool(store), ["shared"] * 20 + ["direct", "refused"]
+    pool, ways = OperationPool(store), ["shared"] * 20 + ["direct", "refused"]
     plans = [
         [f"{chance.choice(ways)} {step} {at}" for at in range(chance.randrange(4))] for step in range(300)
     ]
@@ -99,7 +99,7 @@ def test_each_step_gets_its_own_answers_once(seed, faults, has_threads, monkeypa
 
     for plan in plans:
         callback = partial(lambda plan, answer: answers.put((plan, answer)), plan)
-        pool.start(partial(step, plan, chance.random() < 0.5), now() + PATIENCE_S, callback)
+        pool.start_operation(partial(step, plan, chance.random() < 0.5), now() + PATIENCE_S, callback)
 
     found = [answers.get(timeout=PATIENCE_S) for _ in plans]
     wait_until(lambda: not pool.is_running)
@@ -119,7 +119,7 @@ def test_a_batch_interrupts_the_event_loop_once():
         loop, mailboxes = asyncio.get_running_loop(), [Mailbox() for _ in range(20)]
         steps = [partial(store.ask, command=str(number), is_last=True) for number in range(20)]
         requests = [
-            Request(step, box.put, None, 0.0, 0.0) for step, box in zip(steps, mailboxes, strict=True)
+            PoolRequest(step, box.put, None, 0.0, 0.0) for step, box in zip(steps, mailboxes, strict=True)
         ]
         waiting = asyncio.gather(*(mailbox.next(None) for mailbox in mailboxes))
         await asyncio.sleep(0)
@@ -187,7 +187,7 @@ def test_batches_go_on_after_their_prepared_statements_are_gone(server_of):
     for _ in range(3):
         assert [()] * 5 == steps_as_one_batch(renewer.pool, [partial(renewer.store.holder, name="/free")] * 5)
         wait_until(lambda: not renewer.pool.is_running)
-        for session, _ in renewer.pool.connections.free:
+        for session, _ in renewer.pool.connections.idle:
             session.rows("DEALLOCATE ALL")
 
 

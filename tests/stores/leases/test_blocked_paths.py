@@ -9,10 +9,10 @@ from tests.support.virtual_time.faulty_store import EXCLUSIVE_KINDS, memory_lock
 from tests.support.waiting import PATIENCE_S, in_thread
 from zkcoord import AcquireTimeoutError, ConnectionLostError, SqlLock, Status
 from zkcoord._runtime import clock
-from zkcoord._stores.leases.backend import Busy
-from zkcoord._stores.leases.refusals import BlockedError
+from zkcoord._stores.leases.backend import BusyReply
+from zkcoord._stores.leases.error_kinds import BlockedError
 from zkcoord._stores.memory.backend import MemoryBackend
-from zkcoord._stores.memory.rosters import MemoryRosters
+from zkcoord._stores.memory.participants import MemoryParticipantBackend
 
 CAUSE = "an open transaction blocks it"
 
@@ -29,13 +29,16 @@ def locked_rows(virtual, monkeypatch):
         def step(store, connection, name, *given, **named):
             if virtual.wait(lambda: name not in paths, virtual.now + 1.0):
                 return write(store, connection, name, *given, **named)
-            if write.__name__ == "take":
-                return Busy(0.05, blocked=CAUSE)
+            if write.__name__ == "acquire":
+                return BusyReply(0.05, blocked_reason=CAUSE)
             raise BlockedError(CAUSE)
 
         return step
 
-    for kind, names in ((MemoryBackend, ("take", "drop")), (MemoryRosters, ("join", "swap", "close"))):
+    for kind, names in (
+        (MemoryBackend, ("acquire", "release")),
+        (MemoryParticipantBackend, ("join", "apply_edits", "delete_if_unchanged")),
+    ):
         for name in names:
             monkeypatch.setattr(kind, name, blocking(getattr(kind, name)))
     return paths
@@ -113,7 +116,7 @@ def test_release_is_sent_when_its_row_is_free_again_beside_locked_ones(virtual, 
     virtual.sleep(1.6)
     locked_rows.remove("/freed")
     assert grant.release()
-    assert None is memory.entry("/freed").holder
+    assert None is memory.lock_state("/freed").holder
     locked_rows.clear()
     assert all(call.result(5) for call in waiters)
 
@@ -126,12 +129,14 @@ def test_no_path_is_skipped_after_a_writer_has_blocked_a_sqlite_file(tmp_path):
     def blocked(connection):
         raise BlockedError(CAUSE)
 
-    pool.start(blocked, clock.now() + PATIENCE_S, answers.put, path="/a")
+    pool.start_operation(blocked, clock.now() + PATIENCE_S, answers.put, path="/a")
     assert isinstance(answers.get(timeout=PATIENCE_S), BlockedError)
     sent, may_end = Event(), Event()
-    pool.start(lambda _: sent.set() or may_end.wait(PATIENCE_S), clock.now() + PATIENCE_S, path="/a")
+    pool.start_operation(
+        lambda _: sent.set() or may_end.wait(PATIENCE_S), clock.now() + PATIENCE_S, path="/a"
+    )
     assert sent.wait(PATIENCE_S)
-    pool.start(lambda _: "sent", clock.now() + PATIENCE_S, answers.put, path="/a")
+    pool.start_operation(lambda _: "sent", clock.now() + PATIENCE_S, answers.put, path="/a")
     answer = answers.get(timeout=PATIENCE_S)
     may_end.set()
     assert ("sent", True) == (answer, grant.release())

@@ -170,7 +170,7 @@ def test_a_failed_call_keeps_no_variable(request, stack, store, fault, front):
             )  # it may be "busy"
             await program(grant.release, must_fail=False)
             stack.close()
-            wait_until(lambda: not pool.connections.running)
+            wait_until(lambda: not pool.connections.checkouts)
             assert not cursors
 
     asyncio.run(main())
@@ -213,7 +213,9 @@ def test_a_failed_batch_leaves_no_cycle(redis):
     with no_cycle_in(renewer.pool):
         faults["refused"]()
         for _ in range(50):
-            renewer.pool.start(step, clock.now() + PATIENCE_S, lambda error: answers.append(type(error)))
+            renewer.pool.start_operation(
+                step, clock.now() + PATIENCE_S, lambda error: answers.append(type(error))
+            )
         wait_until(lambda: len(answers) == 50 and not renewer.pool.is_running)
 
     assert any(batches)

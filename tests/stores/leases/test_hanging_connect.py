@@ -20,7 +20,7 @@ def test_a_hanging_connect_is_named_once(connect_s, advice, count, memory, monke
 
     backend = type(DRIVER.backend(memory.url))
     monkeypatch.setattr(backend, "connect", connect)
-    monkeypatch.setattr(backend, "connect_advice", lambda _: advice)
+    monkeypatch.setattr(backend, "connect_timeout_hint", lambda _: advice)
     for _ in range(100):
         with suppress(ConnectionLostError):
             MemoryLock("/a", client=memory.url).acquire(timeout=2)

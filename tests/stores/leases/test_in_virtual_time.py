@@ -10,7 +10,7 @@ from tests.support.virtual_time.faulty_store import EXCLUSIVE_KINDS, memory_lock
 from tests.support.virtual_time.memory_wire import add_wires, lock_on_the_loop
 from tests.support.waiting import in_thread
 from zkcoord import AcquireTimeoutError, ConnectionLostError, GrantLostError, Status
-from zkcoord._stores.leases.backend import NEWCOMER, TURN_S
+from zkcoord._stores.leases.backend import HEAD_WAITER_GRACE_S, NEW_WAITER_ENTRY
 
 LEASE_S = 10.0
 
@@ -120,7 +120,7 @@ def test_holder_that_is_cut_off_is_told_before_the_next_one_starts(
     virtual.sleep(after_s)
     host.cut(3600.0)
     assert grant.lost.wait(LEASE_S)
-    assert memory.entries["/a"].holder.ends - virtual.now > 0.1
+    assert memory.lock_states["/a"].holder.expires_at - virtual.now > 0.1
     assert ("deadline", False) == (grant.loss_reason, grant.release())
     assert elsewhere()[1].result(LEASE_S).token > grant.token
 
@@ -157,7 +157,10 @@ def test_dead_waiter_blocks_for_one_turn(virtual, lock, elsewhere, kind):
         _, following = elsewhere()
         virtual.sleep(1.0)
         host.kill()
-    assert following.result((TURN_S if kind == "plain" else NEWCOMER.keep_s) + 0.2).status is Status.HELD
+    assert (
+        following.result((HEAD_WAITER_GRACE_S if kind == "plain" else NEW_WAITER_ENTRY.ttl_s) + 0.2).status
+        is Status.HELD
+    )
 
 
 @pytest.mark.slow
@@ -182,7 +185,7 @@ def test_waiters_keep_their_order_however_long_they_wait(virtual, lock):
 def test_deleted_lock_is_noticed_and_does_not_come_back(virtual, memory, lock, others):
     """Eviction, a flushed cache, a failover that forgot it, or a clock that made it expire."""
     grant, kept = lock().acquire(), [lock(f"/{number}").acquire() for number in range(others)]
-    del memory.entries["/a"]
+    del memory.lock_states["/a"]
     assert grant.lost.wait(LEASE_S / 3 + 0.2)
     assert "deleted" == grant.loss_reason
     virtual.sleep(2 * LEASE_S)

@@ -20,12 +20,12 @@ from tests.support.virtual_time.late_network import LateNetwork
 from tests.support.virtual_time.memory_wire import add_wires
 from tests.support.virtual_time.virtual import VirtualTime
 from zkcoord import ConnectionLostError, GrantLostError
-from zkcoord._stores.leases.backend import LATER_WRITES, SHARED, Writer
+from zkcoord._stores.leases.backend import MAX_LATER_WRITES, SHARED_OWNER, WritingHold
 from zkcoord._stores.leases.server import LeaseServer
-from zkcoord._stores.leases.shared.roster import Roster
-from zkcoord._stores.leases.store_async import ask_async
+from zkcoord._stores.leases.shared.participants import Participants
+from zkcoord._stores.leases.store_async import run_with_retries_async
 from zkcoord._stores.memory import DRIVER
-from zkcoord._stores.memory.rosters import _snapshot
+from zkcoord._stores.memory.participants import _snapshot
 from zkcoord.recipes import AsyncRunOnce, Outcome, RunOnce, SlotName
 
 SEEDS = int(os.environ.get("ZKCOORD_LATE_SEEDS", "3"))
@@ -50,11 +50,11 @@ def once(value):
 
 def stored(memory, grant):
     """Return the token that the store has for a grant, and for how long it keeps it; None if it has none."""
-    entry, owner = memory.entry(grant.path), grant._lease.id
-    if entry.holder is not None and entry.holder.owner == SHARED:
-        roster = Roster(grant.path, _snapshot(memory, grant.path))
-        return (me := roster.find(owner)) and (int(me.token), roster.left_s(me))
-    return (entry.token, entry.holder.ends - memory._time.now) if entry.is_held_by(owner) else None
+    entry, owner = memory.lock_state(grant.path), grant._lease.id
+    if entry.holder is not None and entry.holder.owner == SHARED_OWNER:
+        roster = Participants(grant.path, _snapshot(memory, grant.path))
+        return (me := roster.find(owner)) and (int(me.token), roster.remaining_s(me))
+    return (entry.token, entry.holder.expires_at - memory._time.now) if entry.is_held_by(owner) else None
 
 
 def is_backed(memory, grant):
@@ -86,7 +86,7 @@ def test_acquire_that_was_asked_again_is_not_sent_after_its_slow_connect(
 @pytest.mark.parametrize("way", ["timeout", "cancel"])
 def test_step_is_not_sent_once_its_caller_has_left(virtual, memory, network, way):
     async def ask():
-        task = asyncio.create_task(ask_async(server, sent.append, 1.0))
+        task = asyncio.create_task(run_with_retries_async(server, sent.append, 1.0))
         await asyncio.sleep(0.1)
         if way == "cancel":
             task.cancel()
@@ -121,7 +121,9 @@ def test_finished_job_is_recorded_if_its_caller_is_cancelled_during_a_connect(vi
 def test_connection_of_a_step_that_was_not_sent_serves_the_next(virtual, memory, network):
     network.connect_s = lambda: 5.0
     renewer, mailbox = MemoryLock("/a", client=memory.url)._renewer(), SimpleQueue()
-    assert isinstance(renewer.pool.run(mailbox, renewer.call(mailbox, id, virtual.now + 1)), TimeoutError)
+    assert isinstance(
+        renewer.pool.run(mailbox, renewer.run_operation(mailbox, id, virtual.now + 1)), TimeoutError
+    )
     virtual.sleep(5)
     assert MemoryLock("/a", client=memory.url).try_acquire().release()
 
@@ -132,7 +134,7 @@ def test_take_that_begins_after_a_later_one_does_nothing(memory, kind):
     with memory_lock(kind, "/a", client=memory.url) as grant:
         connection = grant._renewer.store.connect()
         memory.steps.clear()
-        assert None is grant._lease.take("{}", True, None, 0.0, [])(connection)
+        assert None is grant._lease.acquire_operation("{}", True, None, 0.0, [])(connection)
         assert not memory.steps
 
 
@@ -143,26 +145,26 @@ def test_take_that_begins_after_a_later_one_does_nothing(memory, kind):
 def test_late_write_leaves_what_a_later_one_has_written(place):
     lock, name, owner = place.lock(), place.path, uuid.uuid4().hex
     lock.acquire().release()
-    store, records = lock._renewer().store, lock._driver.records(place.client)
+    store, records = lock._renewer().store, lock._driver.record_backend(place.client)
     connection, first = store.connect(), 2**52 - 1
-    token = store.take(connection, name, owner, 600.0, "{}", True)
+    token = store.acquire(connection, name, owner, 600.0, "{}", True)
 
     def write(version, **values):
         values = {f"/{path}": data for path, data in values.items()}
-        assert records.write(connection, name, Writer(owner, token, version), values, [])
+        assert records.write(connection, name, WritingHold(owner, token, version), values, [])
         return [found.data for found in records.read(connection, name, ["/a", "/b"])]
 
     assert [b"running", b"running"] == write(first, a=b"running", b=b"running")
     assert [b"done", b"running"] == write(first + 1, a=b"done")
     assert [b"done", b"running"] == write(first, a=b"running", b=b"running")
     assert [b"done", b"running"] == write(first, a=b"running")
-    assert [b"another hold", b"running"] == write(first - LATER_WRITES, a=b"another hold")
+    assert [b"another hold", b"running"] == write(first - MAX_LATER_WRITES, a=b"another hold")
     store.close(connection)
 
 
 def test_late_start_of_an_attempt_does_not_undo_its_end(virtual, memory, network):
     def delay_s(name):
-        if name == "drop":  # so the late write finds the lock still held
+        if name == "release":  # so the late write finds the lock still held
             virtual.sleep(1.5)
         return name == "write" and first_write()
 
@@ -226,7 +228,7 @@ def play(virtual, network, kinds, tasks=1):
     for call in [virtual.new_host().run(asyncio.run, work(number < tasks)) for number in range(3)]:
         call.result(200.0)
     virtual.sleep(30)
-    assert (None, {}) == (memory.entry("/a").holder, memory.entry("/a").line)
+    assert (None, {}) == (memory.lock_state("/a").holder, memory.lock_state("/a").waiters)
     assert len(grants) >= 5
     assert network.late
     return wrong

@@ -39,14 +39,14 @@ from zkcoord import (
 )
 from zkcoord._runtime.callbacks import wait_logged
 from zkcoord._runtime.clock import now
-from zkcoord._runtime.mail import Steps
+from zkcoord._runtime.mail import Procedure
 from zkcoord._stores import sql
-from zkcoord._stores.leases.acquire import Acquire
-from zkcoord._stores.leases.backend import Busy, Lane
+from zkcoord._stores.leases.acquire import LeaseAcquire
+from zkcoord._stores.leases.backend import BusyReply, WorkerGroup
 from zkcoord._stores.leases.lease import Renewer
-from zkcoord._stores.leases.pace import USUAL
-from zkcoord._stores.leases.polling import Rank
+from zkcoord._stores.leases.polling import QueuePosition
 from zkcoord._stores.leases.pool import MOST
+from zkcoord._stores.leases.renewal_policy import DEFAULT_POLICY
 from zkcoord._stores.redis.backend import RedisBackend
 from zkcoord._stores.sql.backend import SqlBackend
 from zkcoord.cli.app import run
@@ -171,7 +171,7 @@ def test_server_with_too_few_connections_does_not_fill_the_log(
 
     renewer, answers, done = SqlLock("/a", client=connect)._renewer(), list[object](), SimpleQueue[object]()
     for step in [fail, str] * 3:
-        renewer.pool.start(step, now() + PATIENCE_S, done.put)
+        renewer.pool.start_operation(step, now() + PATIENCE_S, done.put)
         answers.append(done.get(timeout=PATIENCE_S))
     assert [True, False] * 3 == [isinstance(answer, OSError) for answer in answers]
     wait_logged(PATIENCE_S)
@@ -308,7 +308,7 @@ def test_connections_may_make_bytes_of_text(connect: Any) -> None:
 def test_question_of_a_given_up_waiter_that_is_answered_late_leaves_nothing(
     connect: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    is_asked, has_given_up, take = threading.Event(), threading.Event(), SqlBackend.take
+    is_asked, has_given_up, take = threading.Event(), threading.Event(), SqlBackend.acquire
 
     def late(store: SqlBackend, connection: Any, **values: Any) -> Any:
         if "another" in values["data"]:
@@ -316,7 +316,7 @@ def test_question_of_a_given_up_waiter_that_is_answered_late_leaves_nothing(
             assert has_given_up.wait(PATIENCE_S)
         return take(store, connection, **values)
 
-    monkeypatch.setattr(SqlBackend, "take", late)
+    monkeypatch.setattr(SqlBackend, "acquire", late)
     with pytest.raises(ConnectionLostError):
         SqlLock("/a", client=connect, lease=3_600.0, owner="another").acquire(timeout=ANSWER_S)
     assert is_asked.wait(PATIENCE_S)
@@ -329,7 +329,7 @@ def test_question_that_arrives_after_the_release_leaves_nothing(
     connect: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A packet that was lost is sent again by the system, even when its connection was given up long ago."""
-    late, take = list[dict[str, Any]](), SqlBackend.take
+    late, take = list[dict[str, Any]](), SqlBackend.acquire
 
     def lose_first(store: SqlBackend, connection: Any, **values: Any) -> Any:
         if not late:
@@ -337,7 +337,7 @@ def test_question_that_arrives_after_the_release_leaves_nothing(
             raise ConnectionResetError("cut")
         return take(store, connection, **values)
 
-    monkeypatch.setattr(SqlBackend, "take", lose_first)
+    monkeypatch.setattr(SqlBackend, "acquire", lose_first)
     grant = SqlLock("/a", client=connect, lease=3_600.0).acquire()
     assert grant.release()
     store = grant._renewer.store
@@ -348,19 +348,19 @@ def test_question_that_arrives_after_the_release_leaves_nothing(
 
 def test_who_becomes_next_in_line_asks_often_again(connect: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """Else a lock that is held for milliseconds would be free for half a second after each holder."""
-    answers = iter([Busy(9.0, "other"), Busy(9.0, "other", is_next=True)])
+    answers = iter([BusyReply(9.0, "other"), BusyReply(9.0, "other", is_next=True)])
 
-    def answer(*_: object, **__: object) -> Steps[Busy]:
+    def answer(*_: object, **__: object) -> Procedure[BusyReply]:
         return next(answers)
         yield
 
     lock = SqlLock("/a", client=connect)
     renewer = lock._renewer()
-    monkeypatch.setattr(renewer, "call", answer)
-    for module in ("zkcoord._stores.leases.acquire", "zkcoord._lock.attempt"):
+    monkeypatch.setattr(renewer, "run_operation", answer)
+    for module in ("zkcoord._stores.leases.acquire", "zkcoord._lock.acquire"):
         monkeypatch.setattr(f"{module}.clock", SimpleNamespace(now=lambda: 60.0))
-    call = Acquire(renewer, SimpleQueue(), lock._spec, lock._owner(), 10.0, USUAL, None)
-    call._rank = Rank(since=0.0)
+    call = LeaseAcquire(renewer, SimpleQueue(), lock._spec, lock._owner(), 10.0, DEFAULT_POLICY, None)
+    call._rank = QueuePosition(since=0.0)
     steps = call.run()
     assert [(60.5, 1), (60.005, 1)] == [next(steps), next(steps)]
     steps.close()
@@ -371,11 +371,11 @@ def test_interrupt_before_a_release_is_sent_frees_the_lock_at_once(
     connect: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
-        "zkcoord._stores.leases.lease.ASK_S", 10 * PATIENCE_S
+        "zkcoord._stores.leases.lease.REQUEST_TIMEOUT_S", 10 * PATIENCE_S
     )  # the renewer would look again after it
     grant = SqlLock("/a", client=connect, lease=3_600.0).acquire()
     with monkeypatch.context() as patched:
-        patched.setattr(grant._renewer, "call", interrupt)
+        patched.setattr(grant._renewer, "run_operation", interrupt)
         with pytest.raises(KeyboardInterrupt):
             grant.release()
     assert SqlLock("/a", client=connect, owner="another").acquire(timeout=PATIENCE_S).release()
@@ -471,10 +471,10 @@ def test_conflict_under_a_strict_isolation_level_is_no_outage(
 
     monkeypatch.setattr("zkcoord._stores.sql.backend._run", conflict)
     with contextlib.closing(connect()) as connection:
-        answer = SqlBackend(connect).take(
+        answer = SqlBackend(connect).acquire(
             connection, waits=True, name="/a", owner="me", lease_s=1.0, data="{}"
         )
-    assert isinstance(answer, Busy)
+    assert isinstance(answer, BusyReply)
 
 
 @pytest.mark.timing
@@ -500,20 +500,20 @@ def test_release_that_its_own_repetition_overtakes_reports_no_loss(connect, monk
     """As after a pause of the process, when the renewer takes the release for lost."""
     grant = SqlLock("/a", client=connect).acquire(timeout=PATIENCE_S)
     store, repeated, calls = grant._renewer.store, threading.Event(), []
-    drop = store.drop
+    drop = store.release
 
     def overtaken(*arguments, **named):
         calls.append(None)
         if len(calls) == 1:
             grant._lease.due = now()
-            grant._renewer.urgent.add(grant._lease.id)
+            grant._renewer.urgent_lease_ids.add(grant._lease.id)
             assert repeated.wait(PATIENCE_S)
             return drop(*arguments, **named)
         assert drop(*arguments, **named)
         repeated.set()
         return True
 
-    monkeypatch.setattr(store, "drop", overtaken)
+    monkeypatch.setattr(store, "release", overtaken)
 
     assert (True, None) == (grant.release(), grant.loss_reason)
     assert repeated.wait(PATIENCE_S)
@@ -524,7 +524,7 @@ def test_new_path_is_taken_in_one_step(connect: Any) -> None:
     SqlLock("/a", client=connect).acquire().release()
     store = SqlBackend(connect)
     with contextlib.closing(store.connect()) as connection:
-        assert isinstance(store.take(connection, "/new", "me", 1.0, "{}", False), int)
+        assert isinstance(store.acquire(connection, "/new", "me", 1.0, "{}", False), int)
 
 
 def test_table_that_somebody_drops_is_made_again(connect: Any) -> None:
@@ -560,7 +560,7 @@ def test_connections_that_were_idle_for_long_are_not_used_again(
     before = len(made)
     lock.acquire().release()
     assert before == len(made)
-    monkeypatch.setattr("zkcoord._stores.leases.connections.IDLE_S", 0.0)
+    monkeypatch.setattr("zkcoord._stores.leases.connections.IDLE_TIMEOUT_S", 0.0)
     lock.acquire().release()
     assert before < len(made)
 
@@ -594,7 +594,7 @@ def test_threads_that_are_stuck_in_a_driver_are_replaced(
 
     lock = SqlLock("/a", client=connect_to_silent_server_first)
     for _ in range(MOST):
-        lock._renewer().pool.start(lambda _: None, now() + ANSWER_S, id)
+        lock._renewer().pool.start_operation(lambda _: None, now() + ANSWER_S, id)
     wait_until(lambda: not silent)
     assert lock.acquire(timeout=PATIENCE_S).release()
     gate.set()
@@ -603,9 +603,9 @@ def test_threads_that_are_stuck_in_a_driver_are_replaced(
 def test_what_is_held_is_renewed_while_others_wait_to_be_served(connect: Any) -> None:
     renewer, done, gate = Renewer(sql.DRIVER, SqlBackend(connect)), list[str](), threading.Event()
     for _ in range(MOST + 1):
-        renewer.pool.start(lambda _: gate.wait(PATIENCE_S), float("inf"), done.append)
-    wait_until(lambda: len(renewer.pool.connections.running) == MOST)
-    renewer.pool.start(lambda _: done.append("renewal"), float("inf"), lane=Lane.RENEWALS)
+        renewer.pool.start_operation(lambda _: gate.wait(PATIENCE_S), float("inf"), done.append)
+    wait_until(lambda: len(renewer.pool.connections.checkouts) == MOST)
+    renewer.pool.start_operation(lambda _: done.append("renewal"), float("inf"), lane=WorkerGroup.RENEWALS)
     wait_until(lambda: ["renewal"] == done)
     gate.set()
     wait_until(lambda: len(done) == MOST + 2)
@@ -751,7 +751,7 @@ def test_logging_handler_that_blocks_delays_no_lock(connect: Any, monkeypatch: p
     logger.addHandler(handler)
     lock = SqlLock("/a", client=connect)
     for _ in range(MOST):
-        lock._renewer().pool.start(lambda _: 1 / 0, now() + PATIENCE_S, failed.put)
+        lock._renewer().pool.start_operation(lambda _: 1 / 0, now() + PATIENCE_S, failed.put)
         assert isinstance(failed.get(timeout=PATIENCE_S), ZeroDivisionError)
     try:
         assert lock.acquire(timeout=PATIENCE_S / 2).release()

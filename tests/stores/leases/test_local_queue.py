@@ -22,7 +22,7 @@ from zkcoord import (
     RedisLock,
     UpgradeError,
 )
-from zkcoord._stores.leases.acquire import Acquire
+from zkcoord._stores.leases.acquire import LeaseAcquire
 from zkcoord._stores.leases.local_queue import FEW
 
 CROWD = FEW + 6
@@ -65,8 +65,8 @@ def crowd(virtual, lock):
 
 def on_store(memory):
     """Return how many holders and waiters the store knows."""
-    entry = memory.entry("/a")
-    return len(entry.descriptions) or len(entry.line) + bool(entry.holder)
+    entry = memory.lock_state("/a")
+    return len(entry.descriptions) or len(entry.waiters) + bool(entry.holder)
 
 
 # --- cost and order
@@ -80,7 +80,7 @@ def test_threads_are_granted_in_order_and_only_a_few_wait_on_the_store(virtual, 
         assert 1 + FEW == on_store(memory)
     for call in calls:
         call.result(1.0)
-    assert ([*range(CROWD)], {}) == (granted, grant._renewer.queues)
+    assert ([*range(CROWD)], {}) == (granted, grant._renewer.local_queues)
 
 
 @each_kind
@@ -135,7 +135,7 @@ def test_free_permits_and_readers_let_many_ask_at_once(memory, lock, kind, optio
         return await asyncio.gather(*(one.acquire() for one in locks))
 
     renewer, front_sizes = lock(kind, **options)._renewer(), []
-    memory.before = lambda _: front_sizes.extend(len(queue.front) for queue in renewer.queues.values())
+    memory.before = lambda _: front_sizes.extend(len(queue.active) for queue in renewer.local_queues.values())
     assert 200 == len(asyncio.run(main()))
     assert max(front_sizes) > 100
 
@@ -265,7 +265,7 @@ def test_cancelled_tasks_make_room(lock, kind):
         for task in doomed:
             task.cancel()
         await (await asyncio.wait_for(last, 1.0)).release()
-        return grant._renewer.queues
+        return grant._renewer.local_queues
 
     assert {} == asyncio.run(main())
 
@@ -321,8 +321,8 @@ def test_waiter_whose_admission_is_interrupted_keeps_nobody_waiting(
     interrupted = in_thread(first.acquire)
     virtual.sleep(0.01)
     _, granted = crowd(kind)
-    (queue,) = first._renewer().queues.values()
-    following = next(iter(queue.rest))
+    (queue,) = first._renewer().local_queues.values()
+    following = next(iter(queue.parked))
 
     def interrupt(event):
         del following.post
@@ -426,7 +426,7 @@ def test_random_faults_make_no_second_holder_and_leave_no_waiter_behind(virtual,
         side = kind if kind != "read/write" else "write" if weight == 3 else "read"
         made = lock(side, is_async=True, lease=lease_s, **({"permits": 3} if kind == "permit" else {}))
         renewers.add(renewer := made._renewer())
-        queued.extend(len(queue.rest) for queue in renewer.queues.values())
+        queued.extend(len(queue.parked) for queue in renewer.local_queues.values())
         options = {"permits": weight} if kind == "permit" else {}
         if grant := await made.try_acquire(timeout=random.choice([0, 0.3, 3, 600]), **options):
             async with grant:
@@ -458,7 +458,7 @@ def test_random_faults_make_no_second_holder_and_leave_no_waiter_behind(virtual,
         random.choice([host.pause, host.cut, memory.go_down])(random.uniform(0, 2 * lease_s))
     for call in calls:
         call.result(60.0)
-    assert ([], [{}, {}]) == (wrong, [renewer.queues for renewer in renewers])
+    assert ([], [{}, {}]) == (wrong, [renewer.local_queues for renewer in renewers])
     assert (True, True) == (len(held) > 10, max(queued) > 0)
 
 
@@ -489,13 +489,16 @@ def test_order_and_number_of_waiters_on_each_store(place, kind):
             calls.append(in_thread(turn, number, make[kind]()))
             wait_until(
                 lambda: (
-                    len(calls) == sum(len(one.front) + len(one.rest) for one in [*renewer.queues.values()])
+                    len(calls)
+                    == sum(len(one.active) + len(one.parked) for one in [*renewer.local_queues.values()])
                 )
             )
         wait_until(
-            lambda: FEW == sum(bool(waiter._place.ticket) for _, waiter in [*renewer.waiters.all.values()])
+            lambda: (
+                FEW == sum(bool(waiter._place.sequence) for _, waiter in [*renewer.waiters.by_id.values()])
+            )
         )
-        assert FEW == len(renewer.waiters.all)
+        assert FEW == len(renewer.waiters.by_id)
     for call in calls:
         call.result(PATIENCE_S)
     assert [*range(FEW + 4)] == granted
@@ -509,7 +512,9 @@ def test_forked_child_does_not_wait_for_its_parents_local_queue(place):
     lock = RedisLock(place.path, client=place.client, timeout=PATIENCE_S)
     with lock as grant:
         calls = [in_thread(lambda: lock.acquire().release()) for _ in range(CROWD)]
-        wait_until(lambda: [CROWD - FEW] == [len(queue.rest) for queue in grant._renewer.queues.values()])
+        wait_until(
+            lambda: [CROWD - FEW] == [len(queue.parked) for queue in grant._renewer.local_queues.values()]
+        )
         if (child := os.fork()) == 0:
             try:
                 os._exit(int(not lock.acquire().release()))
@@ -542,7 +547,7 @@ def test_each_timeout_of_a_crowd_costs_the_same(virtual, memory, lock, held_else
 
     looks, _held = [], held_elsewhere(kind)
     counted = property(until, lambda acquire, value: vars(acquire).update(until=value))
-    monkeypatch.setattr(Acquire, "until", counted, raising=False)
+    monkeypatch.setattr(LeaseAcquire, "until", counted, raising=False)
     assert looks_for_each(1000) < 1.5 * looks_for_each(200)
 
 
@@ -557,7 +562,7 @@ def test_dead_waiters_of_many_paths_block_nobody_for_more_than_a_lease(virtual, 
     for path in paths * FEW:
         crawler.run(lambda path: memory_lock(kind, path, client=memory.url_of()).acquire(), path)
     virtual.sleep(30)
-    waiting = [len(entry.line) or len(entry.descriptions) - 1 for entry in map(memory.entry, paths)]
+    waiting = [len(entry.waiters) or len(entry.descriptions) - 1 for entry in map(memory.lock_state, paths)]
     assert [FEW] * len(paths) == waiting  # a living waiter keeps its place
     crawler.kill()
     for grant in held:

@@ -17,7 +17,7 @@ from tests.support.virtual_time.faulty_store import EXCLUSIVE_KINDS, MemoryLock,
 from tests.support.virtual_time.memory_wire import add_wires
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import ConnectionLostError, close_connections
-from zkcoord._stores.leases.backend import Lane
+from zkcoord._stores.leases.backend import WorkerGroup
 from zkcoord._stores.leases.pool import MOST
 from zkcoord._stores.memory.backend import MemoryBackend
 from zkcoord.errors import explain
@@ -89,13 +89,13 @@ def test_busy_process_keeps_its_lock_and_rarely_logs_in(virtual, memory, limit, 
 
 def test_renewal_passes_the_steps_that_wait(virtual, memory, limit):
     def start(name, lane):
-        pool.start(lambda _: (order.append(name), virtual.sleep(0.2)), virtual.now + 2, lane=lane)
+        pool.start_operation(lambda _: (order.append(name), virtual.sleep(0.2)), virtual.now + 2, lane=lane)
         virtual.sleep(0.03)
 
     pool, order = MemoryLock("/a", client=memory.url)._renewer().pool, []
     for name in ("first", "second", "third"):
-        start(name, Lane.CALLERS)
-    start("renewal", Lane.RENEWALS)
+        start(name, WorkerGroup.CALLERS)
+    start("renewal", WorkerGroup.RENEWALS)
     virtual.sleep(1)
 
     assert ["first", "renewal", "second", "third"] == order
@@ -131,19 +131,19 @@ def test_restart_is_reported_with_the_error_of_the_connect(virtual, memory, limi
     pool, answers = MemoryLock("/a", client=memory.url)._renewer().pool, []
     limit.most = 100
     for _ in range(MOST):
-        pool.start(lambda _: virtual.sleep(0.1), virtual.now + 2)
+        pool.start_operation(lambda _: virtual.sleep(0.1), virtual.now + 2)
         virtual.sleep(0.03)
     virtual.sleep(0.2)
-    assert len(pool.connections.free) > 1
+    assert len(pool.connections.idle) > 1
     limit.most = 0
     for connection in limit.open():
         connection.is_broken = True
 
     def write(connection):
-        with memory.step(connection, "take"):
+        with memory.atomic_operation(connection, "take"):
             pass
 
-    pool.start(write, virtual.now + 2, answers.append)
+    pool.start_operation(write, virtual.now + 2, answers.append)
     virtual.sleep(1)
 
     assert ["too many clients"] == list(map(str, answers))
@@ -151,7 +151,7 @@ def test_restart_is_reported_with_the_error_of_the_connect(virtual, memory, limi
 
 def test_one_failed_connect_hardly_delays_a_request(virtual, memory, limit):
     lock = MemoryLock("/a", client=memory.url)
-    lock._renewer().pool.start(lambda _: virtual.sleep(1), virtual.now + 2)
+    lock._renewer().pool.start_operation(lambda _: virtual.sleep(1), virtual.now + 2)
     virtual.sleep(0.1)
     running = virtual.host.run(lambda: lock.acquire().release())
     while limit.logins < 2:
@@ -165,7 +165,7 @@ def test_one_failed_connect_hardly_delays_a_request(virtual, memory, limit):
 def test_timeout_quotes_the_refusal(virtual, memory, limit):
     lock = MemoryLock("/a", client=memory.url)
     lock.acquire().release()
-    lock._renewer().pool.start(lambda _: virtual.sleep(3), virtual.now + 5)
+    lock._renewer().pool.start_operation(lambda _: virtual.sleep(3), virtual.now + 5)
     virtual.sleep(1)
     with pytest.raises(ConnectionLostError) as caught:
         lock.acquire(timeout=1)

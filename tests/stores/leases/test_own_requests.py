@@ -8,8 +8,8 @@ import pytest
 from tests.support.virtual_time.faulty_store import EXCLUSIVE_KINDS, MemoryLock, memory_lock
 from tests.support.waiting import in_thread
 from zkcoord import AcquireCancelledError, ConnectionLostError
-from zkcoord._stores.leases.backend import Lane
-from zkcoord._stores.leases.connections import MOST_CONNECTIONS, SEATS
+from zkcoord._stores.leases.backend import WorkerGroup
+from zkcoord._stores.leases.connections import MAX_CONNECTIONS, SEATS
 from zkcoord._stores.memory.backend import MemoryBackend
 
 # Hosts end with the test, and need not release what they hold.
@@ -22,12 +22,12 @@ def pool(virtual, memory):
     memory.latency_s = 0.01
     lock = MemoryLock("/first", client=memory.url)
     pool = lock._renewer().pool
-    for lane in [Lane.CALLERS] * 3 + [Lane.RENEWALS] * 2 + [Lane.RETRIES]:
-        pool.start(lambda _: virtual.sleep(0.1), virtual.now + 1, lane=lane)
+    for lane in [WorkerGroup.CALLERS] * 3 + [WorkerGroup.RENEWALS] * 2 + [WorkerGroup.RETRIES]:
+        pool.start_operation(lambda _: virtual.sleep(0.1), virtual.now + 1, lane=lane)
     virtual.sleep(0.2)
     lock.acquire().release()
     virtual.sleep(1)
-    assert MOST_CONNECTIONS == len(pool.connections.free)
+    assert MAX_CONNECTIONS == len(pool.connections.idle)
     return pool
 
 
@@ -66,9 +66,9 @@ def test_four_threads_need_no_other(memory, pool, start, kind, timeout):
 
 
 def test_on_a_database_only_one_thread_sends_its_own(memory, pool, start, monkeypatch):
-    monkeypatch.setattr(MemoryBackend, "statements_wait", True)
+    monkeypatch.setattr(MemoryBackend, "statements_can_block", True)
     here = []
-    memory.before = lambda _: here.append(sum(use.lane is None for use in pool.connections.running))
+    memory.before = lambda _: here.append(sum(use.worker_group is None for use in pool.connections.checkouts))
     finish(start(4, rounds=3))
     assert 1 == max(here)
 
@@ -78,7 +78,7 @@ def test_callers_leave_two_connections_for_renewals(memory, pool, start, count):
     used = []
     memory.before = lambda _: used.append(len(pool.connections.in_use()))
     finish(start(count, rounds=3))
-    assert SEATS == max(used) == MOST_CONNECTIONS - 2
+    assert SEATS == max(used) == MAX_CONNECTIONS - 2
 
 
 def test_fifth_thread_waits_for_one_round_trip(virtual, memory, pool, start):
@@ -146,7 +146,7 @@ def test_dead_connection_is_not_taken_for_a_busy_process(virtual, memory, pool, 
     calls = start(4, timeout=1)
     while not all(call.done() for call in calls.values()):
         virtual.sleep(0.05)
-        pool.start(lambda _: None, virtual.now + 1)
+        pool.start_operation(lambda _: None, virtual.now + 1)
     errors = Counter(type(call.exception()) for call in calls.values())
     assert {type(None): 1, ConnectionLostError: 3} == errors
     virtual.sleep(0.1)

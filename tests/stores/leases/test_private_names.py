@@ -15,7 +15,7 @@ from zkcoord import ConfigError, RedisLock, SqlLock
 from zkcoord._runtime import private_names
 from zkcoord._stores.redis.settings import settings_of
 from zkcoord._stores.sql import engines, sources
-from zkcoord._stores.sql.session import Session
+from zkcoord._stores.sql.session import SqlSession
 
 
 @pytest.fixture(autouse=True)
@@ -69,17 +69,17 @@ def test_pool_of_psycopg_marks_its_connections_otherwise(monkeypatch, caplog):
     def refuse(*_):
         raise ValueError("it doesn't come from any pool")
 
-    sources.own_connection(object, None, None, None)
+    sources.connect_unshared(object, None, None, None)
     assert not warnings(caplog)
     monkeypatch.setattr(psycopg_pool.ConnectionPool, "putconn", refuse)
-    sources.own_connection(object, None, None, None)
+    sources.connect_unshared(object, None, None, None)
     assert f"psycopg_pool {psycopg_pool.__version__}" in warnings(caplog)[0]
 
 
 def test_pool_of_psycopg2_lists_its_connections_otherwise(caplog):
     pool = pytest.importorskip("psycopg2.pool").SimpleConnectionPool(0, 1)
     del pool._rused
-    sources.own_connection(object, lambda: pool, None, None)
+    sources.connect_unshared(object, lambda: pool, None, None)
     assert "psycopg2 2." in warnings(caplog)[0]
 
 
@@ -87,13 +87,13 @@ def test_pool_of_asyncpg_marks_its_connections_otherwise():
     lent = asyncpg.pool.PoolConnectionProxy.__new__(asyncpg.pool.PoolConnectionProxy)
     lent._con = SimpleNamespace()
     with pytest.raises(ConfigError, match=f"asyncpg {asyncpg.__version__}"):
-        sources.own_connection(lambda: lent, None, None, None)
+        sources.connect_unshared(lambda: lent, None, None, None)
 
 
 def test_pymysql_hides_its_socket(caplog):
     cursor = SimpleNamespace(execute=lambda *_: None, fetchone=[None, (1, "shop")].pop, fetchall=None)
     members = {"__module__": "pymysql.connections", "cursor": lambda _: cursor, "thread_id": lambda _: 1}
-    Session(type("Connection", (), {**members, "client_flag": 0})())
+    SqlSession(type("Connection", (), {**members, "client_flag": 0})())
     assert "Connection._sock" in warnings(caplog)[0]
 
 

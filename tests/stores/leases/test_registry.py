@@ -16,7 +16,7 @@ from zkcoord import RedisLock, SqlLock, close_connections
 from zkcoord._stores import redis as redis_store
 from zkcoord._stores.memory.backend import MemoryBackend
 from zkcoord._stores.sql import url as sql_url
-from zkcoord._stores.sql.client import SqlClient
+from zkcoord._stores.sql.client import SqlConnector
 
 
 def open_connections(memory):
@@ -50,7 +50,7 @@ def test_connections_close_after_a_minute_without_use(virtual, memory, keeps_loc
 def test_connections_to_a_database_close_soon_after_the_last_lock_object(
     virtual, memory, keeps_lock, monkeypatch
 ):
-    monkeypatch.setattr(MemoryBackend, "kept_s", SqlClient.kept_s)
+    monkeypatch.setattr(MemoryBackend, "keep_alive_s", SqlConnector.keep_alive_s)
     for _ in range(5):
         locks = [MemoryLock("/a", client=memory.url)]
         locks[0].acquire().release()
@@ -66,7 +66,7 @@ def test_connections_to_a_database_close_soon_after_the_last_lock_object(
 
 
 def test_connection_that_is_opened_after_a_pause_closes_soon_too(virtual, memory, monkeypatch):
-    monkeypatch.setattr(MemoryBackend, "kept_s", SqlClient.kept_s)
+    monkeypatch.setattr(MemoryBackend, "keep_alive_s", SqlConnector.keep_alive_s)
     with MemoryLock("/outer", client=memory.url, lease=60):
         virtual.sleep(5)
         memory.latency_s = 0.02
@@ -194,9 +194,9 @@ from tests.support.subprocesses.processes import fork_without_hooks
 from tests.support.waiting import wait_until
 from zkcoord import SqlLock
 from zkcoord._stores.leases.registry import kept
-from zkcoord._stores.sql.client import SqlClient
+from zkcoord._stores.sql.client import SqlConnector
 
-SqlClient.kept_s = 600  # on a busy machine, the children can take longer than a connection is kept
+SqlConnector.keep_alive_s = 600  # on a busy machine, the children can take longer than a connection is kept
 url = "postgresql://postgres@127.0.0.1:{port}/postgres?application_name=parent"
 
 def sessions_after_a_lock():
@@ -227,9 +227,9 @@ IDLE = """
 from tests.support.waiting import wait_until
 from zkcoord import SqlLock
 from zkcoord._stores.leases.registry import kept
-from zkcoord._stores.sql.client import SqlClient
+from zkcoord._stores.sql.client import SqlConnector
 
-SqlClient.kept_s = 0.1
+SqlConnector.keep_alive_s = 0.1
 lock = SqlLock("/idle", client="postgresql+psycopg://postgres@127.0.0.1:{port}/postgres")
 lock.acquire().release()
 wait_until(lambda: not kept._servers)

@@ -36,9 +36,9 @@ from zkcoord import (
     Status,
 )
 from zkcoord._runtime.clock import now
-from zkcoord._stores.leases.connections import MOST_CONNECTIONS
-from zkcoord._stores.leases.lease import ASK_S
-from zkcoord._stores.leases.shared.membership import Membership
+from zkcoord._stores.leases.connections import MAX_CONNECTIONS
+from zkcoord._stores.leases.lease import REQUEST_TIMEOUT_S
+from zkcoord._stores.leases.shared.participation import Participation
 
 pytestmark = pytest.mark.system
 
@@ -151,7 +151,9 @@ def test_silent_server_keeps_nobody_waiting_beyond_a_timeout(store: Store) -> No
         began = time.monotonic()
         with pytest.raises(ConnectionLostError):
             store.lock("/other").acquire(timeout=0.3)
-        assert time.monotonic() - began < ASK_S  # not only when the question to the server is given up
+        assert (
+            time.monotonic() - began < REQUEST_TIMEOUT_S
+        )  # not only when the question to the server is given up
         with pytest.raises(ConnectionLostError):
             store.lock("/other").try_acquire()
         assert Status.HELD is grant.status
@@ -186,13 +188,13 @@ def test_redis_remembers_the_token_for_as_long_as_the_lock_is_held(store: Store)
         assert [grant.token] == [member.token for member in store.beside().queue()]
 
 
-@pytest.mark.parametrize("step", ["take", "drop"])
+@pytest.mark.parametrize("step", ["acquire", "release"])
 @pytest.mark.parametrize("is_applied", [False, True], ids=["not applied", "answer lost"])
 def test_step_that_breaks_once_is_made_up_for(
     store: Store, monkeypatch: pytest.MonkeyPatch, step: str, is_applied: bool
 ) -> None:
     lock = store.lock(lease=30.0)
-    steps = lock._renewer().store if store.kind == "Lock" else Membership
+    steps = lock._renewer().store if store.kind == "Lock" else Participation
     real, broken = getattr(steps, step), []
 
     def breaking(connection: Any, *arguments: Any, **keywords: Any) -> Any:
@@ -212,18 +214,18 @@ def test_given_up_acquire_whose_answer_was_lost_leaves_nothing(
     store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lock = store.lock(lease=30.0)
-    steps = lock._renewer().store if store.kind == "Lock" else Membership
-    take = steps.take
+    steps = lock._renewer().store if store.kind == "Lock" else Participation
+    take = steps.acquire
 
     def mute(*arguments: Any, **values: Any) -> Any:
         take(*arguments, **values)
         raise ConnectionResetError("cut")
 
-    monkeypatch.setattr(steps, "take", mute)
+    monkeypatch.setattr(steps, "acquire", mute)
     with pytest.raises(ConnectionLostError) as caught:
         lock.acquire(timeout=0.1)
     assert caught.value.maybe_applied
-    monkeypatch.setattr(steps, "take", take)
+    monkeypatch.setattr(steps, "acquire", take)
     assert store.beside(timeout=10.0).acquire().release()
 
 
@@ -264,7 +266,7 @@ def test_many_holds_and_waiters_need_few_threads_and_connections(store: Store) -
     wait_until(lambda: all(one._waiting for one in waiting))
 
     assert threading.active_count() - before <= len(threads) + 20  # other tests' threads come and go
-    assert store.link.connections <= MOST_CONNECTIONS + 1  # and the listener
+    assert store.link.connections <= MAX_CONNECTIONS + 1  # and the listener
     proven = [grant._lease.lease_began_at for grant in grants]
     wait_until(
         lambda: all(grant._lease.lease_began_at > sent for grant, sent in zip(grants, proven, strict=True))

@@ -10,7 +10,7 @@ from tests.support.servers import lease_places
 from tests.support.servers.lease_places import on
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import Prefixed, RedisLock
-from zkcoord._stores.leases.backend import RELEASED_S
+from zkcoord._stores.leases.backend import RELEASED_TOKEN_TTL_S
 
 place = lease_places.place
 
@@ -26,8 +26,8 @@ def ttls(place):
 @on("redis", "redlock")
 def test_floor_takes_over_the_token_of_a_released_lock(place):
     with place.lock() as grant:
-        wait_until(lambda: ttls(place)[0] > RELEASED_S)
-    wait_until(lambda: ttls(place)[-1] <= RELEASED_S)
+        wait_until(lambda: ttls(place)[0] > RELEASED_TOKEN_TTL_S)
+    wait_until(lambda: ttls(place)[-1] <= RELEASED_TOKEN_TTL_S)
     for server in servers_of(place):
         assert int(server.get("zkcoord:token:")) >= grant.token
         assert [f"zkcoord:token:{place.path}".encode()] == server.keys(f"*{place.path}")
@@ -42,7 +42,8 @@ def test_token_rises_above_the_floor_after_the_clock_was_set_back(place):
         assert grant.token > floor
     # Earlier releases would not find it in the floor.
     assert (
-        max(server.ttl(f"{prefix}:zkcoord:token:{place.path}") for server in servers_of(place)) > RELEASED_S
+        max(server.ttl(f"{prefix}:zkcoord:token:{place.path}") for server in servers_of(place))
+        > RELEASED_TOKEN_TTL_S
     )
 
 
@@ -59,7 +60,7 @@ def test_user_who_may_not_use_the_floor_keeps_its_tokens_for_a_day(place):
     place.client.execute_command(*f"ACL SETUSER narrow on nopass ~zkcoord:*{place.path} +@all".split())
     url = f"redis://narrow:any@127.0.0.1:{place.client.get_connection_kwargs()['port']}"
     assert RedisLock(place.path, client=url).acquire(timeout=PATIENCE_S).release()
-    assert ttls(place)[0] > RELEASED_S
+    assert ttls(place)[0] > RELEASED_TOKEN_TTL_S
 
 
 @on("redis", "postgres", "sqlite", "mariadb")
@@ -69,7 +70,7 @@ def test_token_of_an_overdue_hold_stays_for_its_record(place):
     assert not grant.release()
     wait_until(place.is_free)
     if place.kind == "redis":
-        assert ttls(place)[0] > RELEASED_S
+        assert ttls(place)[0] > RELEASED_TOKEN_TTL_S
     else:
         assert [(0,)] == run(place.client, f"SELECT until FROM zkcoord_locks WHERE name = '{place.path}'")
 

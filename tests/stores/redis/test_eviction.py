@@ -14,7 +14,7 @@ from zkcoord import ConfigError, ConnectionLostError, RedisLock
 from zkcoord._stores.redis import eviction
 from zkcoord._stores.redis.cluster import slot_of
 from zkcoord.recipes import once
-from zkcoord.recipes._reservation.records import Records
+from zkcoord.recipes._reservation.records import ReservationRecords
 
 pytestmark = pytest.mark.system
 
@@ -234,7 +234,7 @@ def test_a_policy_that_evicts_is_reported_once_for_each_server_long_before_a_ref
 
 
 def test_first_place_of_a_unique_task_is_not_added_to_a_full_cache(cache):
-    assert Records(cache.url(), "/a").add_first("a", 600, PATIENCE_S)[1]
+    assert ReservationRecords(cache.url(), "/a").add_first_place("a", 600, PATIENCE_S)[1]
     cache.fill()
 
-    assert ([], None) == Records(cache.url(), "/b").add_first("b", 600, PATIENCE_S)
+    assert ([], None) == ReservationRecords(cache.url(), "/b").add_first_place("b", 600, PATIENCE_S)

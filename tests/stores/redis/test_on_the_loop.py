@@ -20,8 +20,8 @@ from tests.support.servers.zookeeper import free_port
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import AsyncRedisLock, ConfigError, ConnectionLostError, RedisLock, close_connections
 from zkcoord._stores.leases import pipeline, pool
-from zkcoord._stores.leases.connections import MOST_CONNECTIONS
-from zkcoord._stores.redis.wire import RedisWire
+from zkcoord._stores.leases.connections import MAX_CONNECTIONS
+from zkcoord._stores.redis.loop_connection import RedisLoopConnection
 
 pytestmark = pytest.mark.system
 
@@ -61,9 +61,11 @@ def run(request):
 @pytest.fixture(autouse=True)
 def sent(monkeypatch):
     """The names in the questions that event loops have sent. A pause of the machine sends none to the threads."""
-    names, send = [], RedisWire.send
+    names, send = [], RedisLoopConnection.send
     monkeypatch.setattr(
-        RedisWire, "send", lambda self, asked, sent: (send(self, asked, sent), names.append(asked.name))
+        RedisLoopConnection,
+        "send",
+        lambda self, asked, sent: (send(self, asked, sent), names.append(asked.name)),
     )
     monkeypatch.setattr(pipeline, "_DOUBT_S", PATIENCE_S)
     return names
@@ -73,7 +75,7 @@ def sent(monkeypatch):
 def patient(monkeypatch):
     """No request is given up while a test holds it back."""
     monkeypatch.setattr(pool, "_PATIENCE_S", PATIENCE_S)
-    monkeypatch.setattr("zkcoord._stores.leases.acquire.ASK_S", PATIENCE_S)
+    monkeypatch.setattr("zkcoord._stores.leases.acquire.REQUEST_TIMEOUT_S", PATIENCE_S)
 
 
 class Client:
@@ -214,7 +216,7 @@ def test_answers_that_come_byte_by_byte_block_nothing(run):
 
     async def main():
         loop = asyncio.get_running_loop()
-        wire = RedisWire(connection, lambda _, asked: asked)
+        wire = RedisLoopConnection(connection, lambda _, asked: asked)
         assert wire.open(loop, lambda: None)
         for number in range(len(answers)):
             wire.send(Echo(), number)
@@ -227,7 +229,7 @@ def test_answers_that_come_byte_by_byte_block_nothing(run):
         return found
 
     class Echo:
-        name, meaning = "", staticmethod(lambda answer: answer)
+        name, parse_reply = "", staticmethod(lambda answer: answer)
 
         def packed(self, *_):
             return b"?"
@@ -368,7 +370,7 @@ def test_loops_and_threads_exclude_each_other_within_the_limit_of_connections(se
     assert sent
     section.check()
     assert sorted(tokens) == tokens
-    assert most <= MOST_CONNECTIONS + 2
+    assert most <= MAX_CONNECTIONS + 2
 
 
 def test_forked_child_leaves_the_parents_answer_alone(server, run_script):

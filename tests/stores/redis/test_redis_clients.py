@@ -106,7 +106,7 @@ def test_connections_can_be_closed_and_locks_go_on(server):
 def test_timeout_holds_where_a_step_cannot_be_aborted(server, monkeypatch):
     """As on Windows."""
     monkeypatch.setattr("zkcoord._platform.IS_WINDOWS", True)
-    monkeypatch.setattr("zkcoord._stores.redis.client.shut_down", id)
+    monkeypatch.setattr("zkcoord._stores.redis.client.shut_down_socket", id)
     monkeypatch.setattr("zkcoord._stores.redis.client._SILENT_S", 600)
     link = Link(server.port)
     try:

@@ -187,7 +187,7 @@ def test_requests_that_arrive_late_leave_the_holder_alone(servers, lock, path):
     with lock() as grant:
         until_on_all(servers, grant)
         mine, earlier = grant._lease.id, ("a" * 32, "{}", 600_000, grant.token - 1)
-        store = grant._renewer.store.announcers[0]
+        store = grant._renewer.store.notifiers[0]
         link = store.connect()
         before = store.holder(link, path)
         for script, *values in [
@@ -196,14 +196,14 @@ def test_requests_that_arrive_late_leave_the_holder_alone(servers, lock, path):
             (redlock._VOTE, mine, 0, 0, 3000),
             (redlock._WITHDRAW, mine),
         ]:
-            redlock._run(link, script, path, *values)
+            redlock._run_script(link, script, path, *values)
             assert before == store.holder(link, path)
         store.close(link)
         assert servers[0].client().ttl(f"zkcoord:{path}") > 300
 
 
 def test_step_that_hangs_delays_and_aborts_no_other(servers, lock, path, monkeypatch):
-    client, gate, run, hanging = urls(servers), threading.Event(), redlock._run, []
+    client, gate, run, hanging = urls(servers), threading.Event(), redlock._run_script, []
 
     def hang(link, script, name, *values):
         if name.endswith("/slow") and script is redlock._VOTE:
@@ -211,7 +211,7 @@ def test_step_that_hangs_delays_and_aborts_no_other(servers, lock, path, monkeyp
             gate.wait(PATIENCE_S)
         return run(link, script, name, *values)
 
-    monkeypatch.setattr(redlock, "_run", hang)
+    monkeypatch.setattr(redlock, "_run_script", hang)
     with lock(client=client) as grant:
         try:
             with pytest.raises(ConnectionLostError):
@@ -225,7 +225,7 @@ def test_step_that_hangs_delays_and_aborts_no_other(servers, lock, path, monkeyp
 
 
 def test_release_whose_answers_are_lost_has_worked(servers, lock, monkeypatch):
-    grant, run, cut = lock().acquire(), redlock._run, set()
+    grant, run, cut = lock().acquire(), redlock._run_script, set()
     until_on_all(servers, grant)
 
     def lose_first_answer(link, script, *values):
@@ -235,7 +235,7 @@ def test_release_whose_answers_are_lost_has_worked(servers, lock, monkeypatch):
             raise ConnectionResetError("cut")
         return answer
 
-    monkeypatch.setattr(redlock, "_run", lose_first_answer)
+    monkeypatch.setattr(redlock, "_run_script", lose_first_answer)
     assert grant.release()
 
 

@@ -56,11 +56,11 @@ def lock(request, engine, servers, root, coordinator):
 
 @pytest.fixture
 def impatient(monkeypatch):
-    monkeypatch.setattr("zkcoord._lock.database.waits.WAIT_S", 0.5)
+    monkeypatch.setattr("zkcoord._lock.database.waits.MAX_WAIT_S", 0.5)
 
 
 def lose(grant):
-    grant._hold.until = 0.0  # as at the end of `max_hold`
+    grant._hold.max_hold_until = 0.0  # as at the end of `max_hold`
 
 
 def calls_of(work):

@@ -90,7 +90,7 @@ def test_abandoned_statements_are_ended(postgres, started, way):
     with missing_standby(postgres):
         with pytest.raises(ConnectionLostError):
             lock.acquire(timeout=3)
-        assert "standby" in lock._renewer().pool.diagnosis.blocked
+        assert "standby" in lock._renewer().pool.diagnosis.blocked_reason
         wait_until(lambda: not lock._renewer().pool.is_running and [(0,)] == ask(postgres, waiting))
 
 

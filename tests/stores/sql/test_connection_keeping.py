@@ -84,7 +84,7 @@ def test_a_prepared_transaction_commits_and_frees_its_lock(engine, connection, l
 def test_a_cancelled_request_of_zkcoord_drops_the_connection(connection, lock, monkeypatch):
     with lock():
         connection.execute(DEPOSIT)
-    monkeypatch.setattr(waits.RowLimit, "set", Mock(side_effect=asyncio.CancelledError))
+    monkeypatch.setattr(waits.RowLockTimeout, "set", Mock(side_effect=asyncio.CancelledError))
 
     with pytest.raises(asyncio.CancelledError):
         connection.execute(DEPOSIT)

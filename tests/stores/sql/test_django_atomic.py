@@ -144,7 +144,7 @@ def test_under_wal_another_writer_is_not_taken_for_the_own_transaction(tmp_path)
     with transaction.atomic(), closing(sqlite3.connect(tmp_path / "stock.db")) as other:
         execute("SELECT * FROM stock")
         other.execute("BEGIN IMMEDIATE")
-        assert not atomic.is_in_the_way(connection)
+        assert not atomic.blocks_other_writers(connection)
 
 
 @pytest.mark.parametrize("kind", ["job", "coroutine job"])

@@ -43,7 +43,7 @@ from zkcoord import recipes
 from zkcoord._lock.database.sqlalchemy import rollbacks
 from zkcoord.recipes import Partitioner, RunOnce
 from zkcoord.recipes._jobs.jobs import Job
-from zkcoord.recipes._work_queue.claims import Claims
+from zkcoord.recipes._work_queue.claims import ClaimManager
 
 pytestmark = [pytest.mark.system, pytest.mark.servers("embedded")]
 
@@ -191,8 +191,10 @@ def test_the_rollback_comes_before_the_record_of_a_failure(loops, session, monke
         return real(*arguments, **keywords)
 
     seen = []
-    monkeypatch.setattr(Job, "fail", lambda *more, real=Job.fail, **named: spy(real, *more, **named))
-    monkeypatch.setattr(Claims, "nack", lambda *more, real=Claims.nack: spy(real, *more))
+    monkeypatch.setattr(
+        Job, "record_failure", lambda *more, real=Job.record_failure, **named: spy(real, *more, **named)
+    )
+    monkeypatch.setattr(ClaimManager, "nack", lambda *more, real=ClaimManager.nack: spy(real, *more))
 
     for loop in "job", "queue":
         loops.run(loop, lambda number: failing_once()(session, number))
@@ -654,7 +656,7 @@ def test_a_session_that_another_job_is_using_is_not_rolled_back(loops, session, 
 
 
 def test_a_row_from_between_two_attempts_is_not_the_jobs(loops, session, rows, monkeypatch):
-    def fail(*arguments, real=Job.fail, **keywords):
+    def fail(*arguments, real=Job.record_failure, **keywords):
         if not session.info.setdefault("failures", []):
             session.info["failures"].append(in_thread(write, session, "request").result(PATIENCE_S))
         return real(*arguments, **keywords)
@@ -663,7 +665,7 @@ def test_a_row_from_between_two_attempts_is_not_the_jobs(loops, session, rows, m
         read(session) if number == 1 else write(session, "job")
         raise OutageError
 
-    monkeypatch.setattr(Job, "fail", fail)
+    monkeypatch.setattr(Job, "record_failure", fail)
     with pytest.raises(OutageError):
         loops.run("job", work)
     session.commit()
@@ -847,14 +849,14 @@ def test_a_plain_job_cannot_roll_back_an_async_session(loops, engine, events):
 
 WITHOUT_SQLALCHEMY = """
 import sys
-from zkcoord._lock.database.sqlalchemy.marks import latest
+from zkcoord._lock.database.sqlalchemy.acquire_ids import latest_acquire_id
 from zkcoord.recipes import once
 from zkcoord.testing import fake_store
 
 @once("/job", slot="day", retry_delay=0, attempt="number")
 def job(number):
     assert number == 2
-    return latest.get(), "sqlalchemy" in sys.modules
+    return latest_acquire_id.get(), "sqlalchemy" in sys.modules
 
 with fake_store():
     print(job())

@@ -278,7 +278,9 @@ def test_another_request_keeps_a_row_from_before_the_first_write(loops, connecti
     requests = []
     if when == "between two":
         monkeypatch.setattr(
-            Job, "fail", lambda *more, real=Job.fail, **named: (request(), real(*more, **named))[1]
+            Job,
+            "record_failure",
+            lambda *more, real=Job.record_failure, **named: (request(), real(*more, **named))[1],
         )
     with pytest.raises(OutageError):
         loops.run("job", work)

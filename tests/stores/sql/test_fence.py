@@ -20,7 +20,7 @@ from tests.support.waiting import PATIENCE_S, in_thread
 from zkcoord import ConfigError, GrantLostError, NotHeldError, hold_until_commit
 from zkcoord._stores.leases.lease import Renewer
 from zkcoord._stores.sql.backend import _LOCKS
-from zkcoord._stores.sql.client import kind_of
+from zkcoord._stores.sql.client import driver_name_of
 
 SQL = [kind for kind in stores.KINDS if kind not in (*stores.ZOOKEEPERS, "redis", "redlock", "memory")]
 pytestmark = pytest.mark.parametrize("place", SQL, indirect=True)
@@ -100,7 +100,7 @@ def test_old_locks_are_found_without_reading_all(place: Place) -> None:
         if place.kind != "sqlite":
             run(mine, "SET enable_seqscan = off")  # as for a large table
         explain = "EXPLAIN QUERY PLAN" if place.kind == "sqlite" else "EXPLAIN"
-        plan = run(mine, f"{explain} {_LOCKS.text(kind_of(mine), 'forget', True)}").fetchall()
+        plan = run(mine, f"{explain} {_LOCKS.text(driver_name_of(mine), 'forget', True)}").fetchall()
     assert re.search(r"\(token\s?<", str(plan))
 
 

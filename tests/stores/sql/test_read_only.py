@@ -20,11 +20,11 @@ from zkcoord import (
     close_connections,
 )
 from zkcoord._runtime import process
-from zkcoord._stores.leases.backend import Lane
-from zkcoord._stores.leases.read_only import ReadOnly
-from zkcoord._stores.leases.shared.stored_roster import StoredRoster
+from zkcoord._stores.leases.backend import WorkerGroup
+from zkcoord._stores.leases.read_only import ReadOnlyReconnectPolicy
+from zkcoord._stores.leases.shared.stored_participants import StoredParticipants
 from zkcoord._stores.memory.backend import MemoryBackend
-from zkcoord._stores.sql.client import SqlClient
+from zkcoord._stores.sql.client import SqlConnector
 
 pytestmark = pytest.mark.slow
 
@@ -33,7 +33,7 @@ class Switchover:
     """Connections that were opened before `moves_at` refuse writes from `begin` on, and for good."""
 
     def __init__(self, virtual, memory):
-        self._time, self._memory, self._step = virtual, memory, memory.step
+        self._time, self._memory, self._step = virtual, memory, memory.atomic_operation
         self._old, self.moves_at = set(), float("-inf")
 
     def begin(self, seconds):
@@ -53,7 +53,7 @@ class Switchover:
 @pytest.fixture
 def switchover(virtual, memory, monkeypatch):
     made = Switchover(virtual, memory)
-    monkeypatch.setattr(memory, "step", made.step)
+    monkeypatch.setattr(memory, "atomic_operation", made.step)
     monkeypatch.setattr(MemoryBackend, "refuses_writes", lambda _, error: isinstance(error, PermissionError))
     return made
 
@@ -164,13 +164,13 @@ def test_refused_resize_fails_at_once(virtual, memory, switchover, is_async):
 
 def test_reads_follow_a_moved_name_after_a_refused_write(virtual, memory, switchover):
     def write(connection):
-        with memory.step(connection, "take"):
+        with memory.atomic_operation(connection, "take"):
             pass
 
     pool, read_on = MemoryLock("/a", client=memory.url)._renewer().pool, []
     switchover.begin(0.1)
     for step in [write] + [read_on.append] * 8:
-        pool.start(step, virtual.now + 2)
+        pool.start_operation(step, virtual.now + 2)
         virtual.sleep(0.2)
 
     assert 8 == len(read_on)
@@ -181,7 +181,9 @@ def test_idle_connections_to_a_former_primary_are_replaced_too(virtual, memory, 
     def read_side_by_side():
         used = set()
         for _ in range(3):
-            lock._renewer().pool.start(lambda one: (used.add(one), virtual.sleep(0.2)), virtual.now + 2)
+            lock._renewer().pool.start_operation(
+                lambda one: (used.add(one), virtual.sleep(0.2)), virtual.now + 2
+            )
             virtual.sleep(0.03)
         virtual.sleep(0.3)
         assert 3 == len(used)
@@ -198,7 +200,7 @@ def test_idle_connections_to_a_former_primary_are_replaced_too(virtual, memory, 
 def test_one_refused_write_on_a_full_server_spares_the_other_connections(virtual, memory, switchover):
     lock = MemoryLock("/a", client=memory.url, lease=4)
     for _ in range(3):
-        lock._renewer().pool.start(lambda _: virtual.sleep(0.2), virtual.now + 2)
+        lock._renewer().pool.start_operation(lambda _: virtual.sleep(0.2), virtual.now + 2)
         virtual.sleep(0.03)
     virtual.sleep(0.3)
     lock.acquire().release()  # after a quick answer, the calling thread sends by itself
@@ -218,17 +220,19 @@ def test_one_refused_write_on_a_full_server_spares_the_other_connections(virtual
 
 @pytest.mark.parametrize(("left_s", "keeps"), [(2.0, True), (0.3, False)])
 def test_request_with_little_time_reconnects_sooner(virtual, left_s, keeps):
-    read_only = ReadOnly()
-    assert read_only.keeps(Lane.CALLERS, virtual.now + 2, is_new=True)
+    read_only = ReadOnlyReconnectPolicy()
+    assert read_only.should_keep_connection(WorkerGroup.CALLERS, virtual.now + 2, is_new=True)
     virtual.sleep(0.1)
 
-    assert keeps == read_only.keeps(Lane.CALLERS, virtual.now + left_s, is_new=False)
+    assert keeps == read_only.should_keep_connection(WorkerGroup.CALLERS, virtual.now + left_s, is_new=False)
 
 
 def test_all_requests_reconnect_until_a_new_connection_is_refused(virtual):
-    read_only = ReadOnly()
+    read_only = ReadOnlyReconnectPolicy()
 
-    assert not any(read_only.keeps(Lane.CALLERS, virtual.now + 2, is_new=False) for _ in range(3))
+    assert not any(
+        read_only.should_keep_connection(WorkerGroup.CALLERS, virtual.now + 2, is_new=False) for _ in range(3)
+    )
 
 
 #: The server and the module of each driver.
@@ -268,8 +272,8 @@ def test_each_driver_keeps_its_connections(server_of, monkeypatch, driver):
         await asyncio.gather(*(cycle() for _ in range(30)))
 
     def calls_of(name):
-        calls, real = [], getattr(SqlClient, name)
-        monkeypatch.setattr(SqlClient, name, lambda *given: calls.append(None) or real(*given))
+        calls, real = [], getattr(SqlConnector, name)
+        monkeypatch.setattr(SqlConnector, name, lambda *given: calls.append(None) or real(*given))
         return calls
 
     kind, module = DRIVERS[driver]
@@ -302,9 +306,9 @@ def test_resize_does_not_trust_the_limit_on_a_former_primary(server_of, monkeypa
         return SqlSemaphore(path, permits=None, client=url).resize(permits)
 
     server, path = server_of(Postgres), f"/{uuid.uuid4()}"
-    url, used, read = url_of(server, "psycopg", "postgres"), [], StoredRoster.read
+    url, used, read = url_of(server, "psycopg", "postgres"), [], StoredParticipants.read
     set_limit(2)
-    monkeypatch.setattr(StoredRoster, "read", lambda one, on: used.append(on) or read(one, on))
+    monkeypatch.setattr(StoredParticipants, "read", lambda one, on: used.append(on) or read(one, on))
     set_read_only(server, "on")
     try:
         close_connections(PATIENCE_S)

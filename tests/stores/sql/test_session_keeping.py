@@ -27,7 +27,7 @@ from tests.support.checks.kept_by_sessions import session as session
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import AcquireTimeoutError, ConfigError, GrantLostError, compat, hold_until_commit
 from zkcoord._lock.database.sqlalchemy import hooks
-from zkcoord._lock.shared_thread import Request
+from zkcoord._lock.shared_thread import AppRequest
 from zkcoord._runtime import clock, private_names
 from zkcoord.recipes import LeaderElection, RunOnce
 
@@ -189,7 +189,7 @@ def test_only_a_lock_that_guards_rows_is_kept(session, lock):
 def test_recipes_and_compat_keep_nothing(session, lock, coordinator, hosts, root):
     def is_unkept(work):
         work()
-        return not zkcoord._lock.database.kept.keepers
+        return not zkcoord._lock.database.kept.keeping_transactions
 
     def lead():
         with LeaderElection(f"{root}/leader", client=coordinator).lead(timeout=PATIENCE_S):
@@ -345,7 +345,7 @@ def test_a_waiter_is_told_which_session_keeps_the_lock(session, lock, impatient)
 
 @each_server
 def test_a_wait_for_a_row_ends_and_names_the_lock(engine, session, lock, monkeypatch):
-    monkeypatch.setattr("zkcoord._lock.database.waits.WAIT_S", 1.0)
+    monkeypatch.setattr("zkcoord._lock.database.waits.MAX_WAIT_S", 1.0)
     setting = text(
         "SHOW lock_timeout" if engine.name == "postgresql" else "SELECT @@innodb_lock_wait_timeout"
     )
@@ -531,4 +531,4 @@ def test_a_reader_that_never_ends_forgets_its_tasks(session, lock):
     with lock():
         asyncio.run(main())
 
-    assert sum(type(one) is Request for one in gc.get_objects()) < 200
+    assert sum(type(one) is AppRequest for one in gc.get_objects()) < 200

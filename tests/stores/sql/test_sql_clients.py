@@ -28,7 +28,7 @@ from zkcoord import (
     hold_until_commit_async,
 )
 from zkcoord._core.status import LossReason
-from zkcoord._stores.sql.errors import Verdict, classify
+from zkcoord._stores.sql.errors import ErrorKind, classify
 
 pytestmark = pytest.mark.system
 
@@ -136,7 +136,7 @@ def test_missing_socket_is_an_outage():
     with pytest.raises(psycopg.OperationalError, match="connection is bad") as caught:
         psycopg.connect("host=/no/such/directory")
 
-    assert Verdict.OUTAGE is classify(caught.value)
+    assert ErrorKind.OUTAGE is classify(caught.value)
 
 
 @pytest.mark.parametrize("start", ["postgresql+psycopg://a:{}", "postgres://a:{}%zz", "postgres://a:{} %"])

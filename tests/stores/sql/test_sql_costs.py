@@ -21,7 +21,7 @@ from tests.support.checks.new_paths import (
 from tests.support.servers.databases import MariaDb, PgBouncer, Postgres
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import AsyncSqlLock, SqlLock, close_connections
-from zkcoord._stores.leases.backend import Place
+from zkcoord._stores.leases.backend import WaiterEntry
 from zkcoord._stores.sql.backend import SqlBackend
 
 pytestmark = pytest.mark.system
@@ -114,9 +114,15 @@ def test_only_waiters_behind_the_second_may_rest(postgres):
     backend, path = SqlBackend(url := url_of(postgres, "psycopg", "postgres")), f"/{uuid.uuid4().hex}"
     with SqlLock(path, client=url, timeout=PATIENCE_S, lease=600), closing(backend.connect()) as connection:
         wait = partial(
-            backend.take, connection, path, lease_s=600.0, data="{}", waits=True, place=Place(0, 600.0)
+            backend.acquire,
+            connection,
+            path,
+            lease_s=600.0,
+            data="{}",
+            waits=True,
+            place=WaiterEntry(0, 600.0),
         )
-        assert [False, False, True, True] == [wait(owner=letter * 32).may_rest for letter in "abcd"]
+        assert [False, False, True, True] == [wait(owner=letter * 32).may_poll_slowly for letter in "abcd"]
 
 
 @pytest.mark.parametrize("step", ["take", "renew", "renew_many"])
@@ -126,11 +132,11 @@ def test_late_statement_does_not_shorten_a_lease_on_mysql(mysql, step):
     use(url, "/a")
     backend, read = SqlBackend(url), f"SELECT until FROM {table} WHERE name = '/a'"
     with closing(backend.connect()) as late:
-        token = backend.take(late, "/a", OWNER, 600.0, "{}", False)
+        token = backend.acquire(late, "/a", OWNER, 600.0, "{}", False)
         before = ask(mysql, read)
         late.raw.cursor().execute("SET timestamp = unix_timestamp() - 60")
         if step == "take":
-            assert token == backend.take(late, "/a", OWNER, 600.0, "{}", False)
+            assert token == backend.acquire(late, "/a", OWNER, 600.0, "{}", False)
         elif step == "renew":
             assert backend.renew(late, "/a", OWNER, 600.0)
         else:

@@ -11,7 +11,7 @@ from zkcoord._stores.sql.records import SqlRecords
 OWNER = "o" * 32
 
 STEPS = {
-    "release": lambda backend, link: backend.drop(link, "/a", OWNER),
+    "release": lambda backend, link: backend.release(link, "/a", OWNER),
     "renew": lambda backend, link: backend.renew(link, "/a", OWNER, 600.0),
     "holder": lambda backend, link: backend.holder(link, "/a"),
     "record": lambda _, link: SqlRecords().read(link, "/a", ["/a/done"])[0],
@@ -25,7 +25,7 @@ def test_locked_file_is_not_taken_for_a_missing_table(tmp_path, step):
     with closing(backend.connect()) as early, closing(backend.connect()) as other:
         assert not step(backend, early)
         for _ in range(2):  # the first makes the table
-            backend.take(other, "/a", OWNER, 600.0, "{}", False)
+            backend.acquire(other, "/a", OWNER, 600.0, "{}", False)
         assert SqlRecords().put(other, "/a", "/a/done", 0, 1, b"{}")
 
         other.execute("BEGIN EXCLUSIVE")

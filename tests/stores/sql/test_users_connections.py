@@ -199,7 +199,7 @@ def test_url_gets_the_listeners_of_classes_except_those_for_checkouts(tmp_path, 
         listen_to_all(sqlalchemy.Pool, name, lambda *_, name=name: seen.append(name))
 
     assert use(url := f"sqlite:///{tmp_path}/shop.db")
-    assert "" == DRIVER.doubt(url)
+    assert "" == DRIVER.wrong_store_warning(url)
     assert {str(tmp_path / "chosen.db")} == set(seen)
     assert not (tmp_path / "shop.db").exists()
 

@@ -18,8 +18,8 @@ from tests.support.samples.seeds import SEED
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import GrantLostError, close_connections
 from zkcoord._runtime.clock import now
-from zkcoord._stores.leases.backend import Lane, Writer
-from zkcoord._stores.leases.connections import MOST_CONNECTIONS
+from zkcoord._stores.leases.backend import WorkerGroup, WritingHold
+from zkcoord._stores.leases.connections import MAX_CONNECTIONS
 from zkcoord._stores.leases.pool import MOST
 
 KINDS = ("plain", "permit", "read", "write")
@@ -66,7 +66,9 @@ def held_back(pool):
     gates = [threading.Event() for _ in range(MOST)]
     for gate in gates:
         entered = threading.Event()
-        pool.start(lambda _, gate=gate, entered=entered: entered.set() or gate.wait(), now() + 2 * PATIENCE_S)
+        pool.start_operation(
+            lambda _, gate=gate, entered=entered: entered.set() or gate.wait(), now() + 2 * PATIENCE_S
+        )
         assert entered.wait(PATIENCE_S)
     try:
         yield gates[0].set
@@ -85,7 +87,7 @@ def closing_link(store):
 async def as_one_batch(pool, calls):
     with held_back(pool) as let_one_go:
         tasks = [asyncio.ensure_future(call) for call in calls]
-        while len(pool._backlogs[Lane.CALLERS]) < len(tasks):
+        while len(pool._backlogs[WorkerGroup.CALLERS]) < len(tasks):
             await asyncio.sleep(0.001)
         let_one_go()
         return await asyncio.wait_for(asyncio.gather(*tasks), PATIENCE_S)
@@ -96,7 +98,7 @@ def steps_as_one_batch(pool, steps):
     done = SimpleQueue()
     with held_back(pool) as let_one_go:
         for step in steps:
-            pool.start(step, now() + PATIENCE_S, done.put)
+            pool.start_operation(step, now() + PATIENCE_S, done.put)
         let_one_go()
         return [done.get(timeout=PATIENCE_S) for _ in steps]
 
@@ -115,7 +117,7 @@ def check_locks_share_round_trips(site, kind):
         before = proxy.counts().packets
         asyncio.run(cycle(range(30)))
         assert proxy.counts().packets - before <= 30  # alone, they need at least 60
-        assert proxy.counts().open <= MOST_CONNECTIONS
+        assert proxy.counts().open <= MAX_CONNECTIONS
 
 
 def check_records_share_round_trips(site):
@@ -123,16 +125,16 @@ def check_records_share_round_trips(site):
         name, data = f"{site.root}/{number}", f"{number}: 100% 'odd' \\ \"ü\" $1; --".encode()
         token = tokens[number]
         assert records.put(connection, name, f"{name}/a", 0, 2**55 + 1, data)
-        assert records.write(connection, name, Writer("o" * 32, token, 7), {f"{name}/b": data}, ())
+        assert records.write(connection, name, WritingHold("o" * 32, token, 7), {f"{name}/b": data}, ())
         found = records.read(connection, name, [f"{name}/a", f"{name}/b", f"{name}/c"], is_fresh=True)
         return [(data, 2**55 + 1), (data, 7), None] == [stored and stored[:2] for stored in found]
 
     with Distant(site.server.port, 0.0) as proxy:
         renewer = site.renewer(proxy.port)
-        records = renewer._driver.records(site.url())
+        records = renewer._driver.record_backend(site.url())
         with closing_link(renewer.store) as link:
             tokens = [
-                renewer.store.take(link, f"{site.root}/{number}", "o" * 32, 60.0, "{}", False)
+                renewer.store.acquire(link, f"{site.root}/{number}", "o" * 32, 60.0, "{}", False)
                 for number in range(32)
             ]
         for numbers in (range(2), range(2, 32)):  # the first batch finds no table, or no script
@@ -149,14 +151,14 @@ def check_blocked_row(site):
     store, done = renewer.store, SimpleQueue()
     steps_as_one_batch(
         renewer.pool,
-        [lambda link, name=name: store.take(link, name, "o", 60.0, "{}", False) for name in names],
+        [lambda link, name=name: store.acquire(link, name, "o", 60.0, "{}", False) for name in names],
     )
 
     with site.server.connect() as other, held_back(renewer.pool) as let_one_go:
         other.cursor().execute("SELECT 1 FROM zkcoord_locks WHERE name = %s FOR UPDATE", [names[4]])
         for name in names:
-            renewer.pool.start(
-                lambda link, name=name: store.drop(link, name, "o") and name, now() + PATIENCE_S, done.put
+            renewer.pool.start_operation(
+                lambda link, name=name: store.release(link, name, "o") and name, now() + PATIENCE_S, done.put
             )
         let_one_go()
         assert {*names} - {names[4]} == {done.get(timeout=PATIENCE_S) for _ in range(9)}

@@ -9,10 +9,10 @@ def in_use(coordinator: Coordinator) -> dict[str, int]:
     """Return how many of each kind there are, without those of which there is none."""
     session: Any = coordinator.session()
     counts = {
-        "acquires": len(session.tables.acquires),
-        "claims": len(session.tables.owners),
-        "members": len(session.tables.holds),
-        "deletes": len(session.clean_up.leaving),
+        "acquires": len(session.state.acquires),
+        "claims": len(session.state.owners),
+        "members": len(session.state.holds),
+        "deletes": len(session.clean_up.pending_deletes),
         "watches": len(session.watches),
         "for closed loops": len(session.service.finalizers),
     }

@@ -25,8 +25,8 @@ def use(url, path):
 
 def cycle(backend, connection, path):
     """As `use`, but on one connection and without deadlines, so that nothing is repeated."""
-    token = backend.take(connection, path, OWNER, 600.0, "{}", False)
-    assert backend.drop(connection, path, OWNER)
+    token = backend.acquire(connection, path, OWNER, 600.0, "{}", False)
+    assert backend.release(connection, path, OWNER)
     return token
 
 

@@ -108,7 +108,7 @@ class Checks:
     def test_a_load_is_not_followed_by_a_question(self, engine, session, lock, tmp_path, monkeypatch):
         """With mysqlclient, that would replace the load's warnings."""
         (file := tmp_path / "wallets").write_text("2\t5\n")
-        monkeypatch.setattr(results, "has_ended", Mock(side_effect=AssertionError))
+        monkeypatch.setattr(results, "reports_no_transaction", Mock(side_effect=AssertionError))
         loader = create_engine(engine.url, connect_args={"local_infile": 1}, poolclass=NullPool)
         with loader.connect() as connection:
             connection.execute(text("SET GLOBAL local_infile = 1"))

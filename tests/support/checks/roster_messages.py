@@ -12,12 +12,12 @@ import pytest
 from tests.support.checks import batches, used_paths
 from tests.support.checks.used_paths import CLIENTS, LONG_S, Client, Table
 from tests.support.faults.distant import Distant
-from zkcoord._core.names import READ, WRITE, permits
-from zkcoord._stores.leases.shared.membership import Membership, renew_members
-from zkcoord._stores.leases.shared.stored_roster import StoredRoster
-from zkcoord._stores.sql.rosters import SqlRosters
+from zkcoord._core.names import READ, WRITE, semaphore_rule
+from zkcoord._stores.leases.shared.participation import Participation, renew_participants
+from zkcoord._stores.leases.shared.stored_participants import StoredParticipants
+from zkcoord._stores.sql.participants import SqlParticipantBackend
 
-PERMIT, READER, WRITER = permits(1, 3), READ["curator"], WRITE["curator"]
+PERMIT, READER, WRITER = semaphore_rule(1, 3), READ["curator"], WRITE["curator"]
 DATA = '{"label":"it\'s 100%; \\\\ #"}'
 
 
@@ -26,18 +26,20 @@ class Member:
 
     def __init__(self, client, rule=PERMIT, path="/shared"):
         self.owner, self.session = os.urandom(16).hex(), client.session
-        nobody = SimpleNamespace(all={})  # waits in this process
-        self.steps = Membership(StoredRoster(SqlRosters(client.backend), nobody, path), rule, self.owner)
+        nobody = SimpleNamespace(by_id={})  # waits in this process
+        self.steps = Participation(
+            StoredParticipants(SqlParticipantBackend(client.backend), nobody, path), rule, self.owner
+        )
 
     def take(self):
-        assert isinstance(self.steps.take(self.session, "", "", LONG_S, DATA, True), int)
+        assert isinstance(self.steps.acquire(self.session, "", "", LONG_S, DATA, True), int)
         return self
 
     def renew(self):
         return self.steps.renew(self.session, "", "", LONG_S)
 
     def drop(self, session=None):
-        return self.steps.drop(session or self.session, "", "")
+        return self.steps.release(session or self.session, "", "")
 
 
 def described(table):
@@ -90,8 +92,8 @@ class Checks:
         assert 3 == len(table.ours.sent)
 
     def test_semaphore_without_a_limit_writes_nothing(self, table):
-        member = Member(table.ours, permits(1, None))
-        assert member.steps.take(member.session, "", "", LONG_S, DATA, True).error
+        member = Member(table.ours, semaphore_rule(1, None))
+        assert member.steps.acquire(member.session, "", "", LONG_S, DATA, True).error
         assert [(b"/a",)] == table.run("SELECT name FROM {}")
 
     # --- collisions
@@ -173,7 +175,7 @@ class Checks:
             return run(text, values)
 
         table.ours.session.run = release_before_the_write
-        renewed = renew_members(table.ours.session, [one.steps for one in members], LONG_S)
+        renewed = renew_participants(table.ours.session, [one.steps for one in members], LONG_S)
         assert {first.owner, last.owner} == renewed == described(table)
 
     def test_binary_log_of_statements_gives_a_replica_the_same_rows(self, mysql):
@@ -181,5 +183,5 @@ class Checks:
             members = [Member(table.ours).take() for _ in range(3)]
             assert Member(table.ours, WRITER, "/gone").take().drop()
             assert members.pop().drop()
-            assert 2 == len(renew_members(table.ours.session, [one.steps for one in members], LONG_S))
+            assert 2 == len(renew_participants(table.ours.session, [one.steps for one in members], LONG_S))
             assert 2 == len(described(table))

@@ -10,7 +10,7 @@ from tests.support.checks.guest import ask, new_user, url_of
 from tests.support.servers.databases import MariaDb, MySql, Postgres
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import SqlLock, SqlSemaphore, close_connections
-from zkcoord._stores.sql.backend import SqlBackend, _run, _waiter
+from zkcoord._stores.sql.backend import SqlBackend, _run, _waiter_values
 from zkcoord._stores.sql.records import SqlRecords
 from zkcoord._stores.sql.session import next_row
 from zkcoord.recipes import RunOnce
@@ -123,7 +123,7 @@ def check_turns(lock):
         assert None is in_thread(lock.try_acquire).result(PATIENCE_S)
         assert [_LABEL] == [one.label for one in lock.queue()]
         waiters = [in_thread(turn) for _ in range(2)]
-        wait_until(lambda: 2 == sum(bool(one._place.ticket) for one in list(lock._waiting)))
+        wait_until(lambda: 2 == sum(bool(one._place.sequence) for one in list(lock._waiting)))
     assert 3 == len({first.token, *(one.result(PATIENCE_S) for one in waiters)})
     wait_until(lambda: not lock.queue())
 
@@ -134,17 +134,17 @@ def check_steps(client):
     data = b"it's \\ \xff"
     with closing(backend.connect()) as connection:
         for owner, name in names.items():
-            assert isinstance(backend.take(connection, name, owner, 600.0, "{}", False), int)
+            assert isinstance(backend.acquire(connection, name, owner, 600.0, "{}", False), int)
             assert backend.renew(connection, name, owner, 700.0)
             assert records.put(connection, "/a", name, 0, 1, data)
         assert set(names) == backend.renew_many(connection, names, 800.0)
-        assert 700 < records.queues(connection, ["/a"])["/a"][0][0].left_s <= 800
-        first, second = (backend.take(connection, "/b", one * 32, 600.0, "{}", True) for one in "cd")
-        assert first.ticket < second.ticket
+        assert 700 < records.read_queues(connection, ["/a"])["/a"][0][0].remaining_s <= 800
+        first, second = (backend.acquire(connection, "/b", one * 32, 600.0, "{}", True) for one in "cd")
+        assert first.sequence < second.sequence
         if connection.can_batch and not connection.is_postgres:  # `take` would hide a refusal
-            values = {**_waiter("/a", "e" * 32), "lease_s": 600.0, "data": "{}"}
+            values = {**_waiter_values("/a", "e" * 32), "lease_s": 600.0, "data": "{}"}
             assert "a" * 32 == next_row(_run(connection, "survey_and_take", values))[0]
-        assert {"/a", "/b"} <= records.held(connection, "/")
+        assert {"/a", "/b"} <= records.list_held(connection, "/")
         assert [data, data] == [one.data for one in records.read(connection, "/a", ["/a", "/b"])]
 
 

@@ -6,12 +6,12 @@ from typing import Any
 
 from zkcoord.server import EmbeddedServer
 from zkcoord.server.data_folder import SUBFOLDER, load, write_snapshot
-from zkcoord.server.state import State
+from zkcoord.server.state import ServerState
 
 FIELDS = "data acl aversion ctime_ms cversion czxid mtime_ms mzxid owner pzxid version".split()
 
 
-def plain(state: State) -> dict[str, Any]:
+def plain(state: ServerState) -> dict[str, Any]:
     """Return a state as plain values; the keys are paths, and a few words for everything else."""
     tree = state.tree
     found: dict[str, Any] = {
@@ -35,10 +35,10 @@ def live(server: EmbeddedServer) -> dict[str, Any]:
     server.sessions()  # a turn of its thread ends with a sync
     server.sessions()
     engine = server._engine
-    return plain(State(engine.replica.tree, dict.fromkeys(engine.sessions.sessions, 0)))
+    return plain(ServerState(engine.replica.tree, dict.fromkeys(engine.sessions.sessions, 0)))
 
 
-def stored(data: Path, copy: Path) -> State:
+def stored(data: Path, copy: Path) -> ServerState:
     """Return what a restart would find, without touching the folder."""
     shutil.rmtree(copy, ignore_errors=True)
     shutil.copytree(data / SUBFOLDER, copy)

@@ -7,7 +7,7 @@ from functools import partial
 from tests.support.servers.stores import Apart
 from tests.support.waiting import PATIENCE_S
 from zkcoord import Prefixed, SqlLock
-from zkcoord._stores.leases.backend import RELEASED_S
+from zkcoord._stores.leases.backend import RELEASED_TOKEN_TTL_S
 
 HOUR_US = 3_600_000_000
 
@@ -28,7 +28,10 @@ def check_released_rows(connect):
     with lock("/held", client=one):
         for name in ("/old", "/young"):
             lock(name, client=one).acquire().release()
-        run(connect, f"UPDATE {table} SET token = token - {2 * RELEASED_S}000000 WHERE name <> '/young'")
+        run(
+            connect,
+            f"UPDATE {table} SET token = token - {2 * RELEASED_TOKEN_TTL_S}000000 WHERE name <> '/young'",
+        )
         ((old,),) = run(connect, f"SELECT token FROM {table} WHERE name = '/old'")
         lock("/new", client=another).acquire().release()  # the first new row of a process
         rows = run(connect, f"SELECT name, token FROM {table}")

@@ -21,9 +21,9 @@ from tests.support.faults.distant import Distant
 from tests.support.servers.databases import find_program
 from tests.support.waiting import PATIENCE_S
 from zkcoord import AcquireTimeoutError, SqlLock, close_connections
-from zkcoord._stores.leases.backend import Busy, Place
+from zkcoord._stores.leases.backend import BusyReply, WaiterEntry
 from zkcoord._stores.sql import backend as sql
-from zkcoord._stores.sql import together_mysql
+from zkcoord._stores.sql import batch_mysql
 from zkcoord._stores.sql.errors import refuses_writes
 
 LONG_S = 600.0
@@ -43,10 +43,12 @@ class Client:
 
     def take(self, owner, path="/a", ticket=0, waits=True):
         self.sent.clear()
-        return self.backend.take(self.session, path, owner, LONG_S, "{}", waits, Place(ticket, LONG_S))
+        return self.backend.acquire(
+            self.session, path, owner, LONG_S, "{}", waits, WaiterEntry(ticket, LONG_S)
+        )
 
     def drop(self, owner, path="/a"):
-        assert self.backend.drop(self.session, path, owner)
+        assert self.backend.release(self.session, path, owner)
 
     def cycle(self, owner, path="/a", **options):
         token = self.take(owner, path, **options)
@@ -55,7 +57,7 @@ class Client:
 
     def send_message(self, owner):
         """Return whether the message alone takes the lock. It raises if it has waited for a row."""
-        values = {**sql._waiter("/a", owner), "lease_s": LONG_S, "data": "{}"}
+        values = {**sql._waiter_values("/a", owner), "lease_s": LONG_S, "data": "{}"}
         return bool(sql._run(self.session, "survey_and_take", values).rowcount)
 
     def interrupt(self, gap, action):
@@ -122,7 +124,7 @@ class Table:
         """Return the answer for each path, whose owner is `owner` and the path."""
 
         def take(path, session):
-            return path, renewer.store.take(session, path, owner + path, LONG_S, "{}", True)
+            return path, renewer.store.acquire(session, path, owner + path, LONG_S, "{}", True)
 
         renewer = self._lock._renewer()
         return dict(batches.steps_as_one_batch(renewer.pool, [partial(take, path) for path in paths]))
@@ -130,7 +132,7 @@ class Table:
     def leave_a_waiter(self, path="/a"):
         """Leave the lock free with a waiter that only the line shows, not the lock's row. Return its ticket."""
         self.theirs.take("holder", path)
-        first, second = (self.theirs.take(owner, path).ticket for owner in ("gone", "waiter"))
+        first, second = (self.theirs.take(owner, path).sequence for owner in ("gone", "waiter"))
         self.theirs.drop("holder", path)
         self.theirs.cycle("gone", path, ticket=first)
         return second
@@ -277,18 +279,16 @@ class Checks:
             answers = table.take_as_one_batch("me", paths)
         busy = {path: answers.pop(f"/{path}") for path in states[:3]}
         assert ["holder", "holder", ""] == [answer.owner for answer in busy.values()]
-        assert [""] * 3 == [answer.blocked for answer in busy.values()]
+        assert [""] * 3 == [answer.blocked_reason for answer in busy.values()]
         assert {path: (f"me{path}", token) for path, token in answers.items()} == {
             path: table.row(path) for path in answers
         }
 
     def test_batch_of_free_locks_is_one_message(self, table, monkeypatch):
-        paths, sizes, send = [f"/{number}" for number in range(30)], [], together_mysql._send
+        paths, sizes, send = [f"/{number}" for number in range(30)], [], batch_mysql._send
         table.take_as_one_batch("first", paths)
         table.run("UPDATE {} SET until = -1")
-        monkeypatch.setattr(
-            together_mysql, "_send", lambda *given: sizes.append(len(given[1])) or send(*given)
-        )
+        monkeypatch.setattr(batch_mysql, "_send", lambda *given: sizes.append(len(given[1])) or send(*given))
         answers = table.take_as_one_batch("me", paths)
         assert ([30], [int] * 30) == (sizes, [type(answer) for answer in answers.values()])
 
@@ -298,13 +298,13 @@ class Checks:
     def test_tries_and_polls_only_read(self, table, obstacle):
         """So an idle standby costs one survey for each poll."""
         table.theirs.take("holder")
-        ticket = table.ours.take("me").ticket
+        ticket = table.ours.take("me").sequence
         table.change("next_until = 1e18")
         table.change("until = 1e18", "~me")
         with obstacle(table):
             for request in {"owner": "try", "waits": False}, {"owner": "me", "ticket": ticket}:
                 answer = table.ours.take(**request)
-                assert ("holder", "") == (answer.owner, answer.blocked)
+                assert ("holder", "") == (answer.owner, answer.blocked_reason)
                 assert [_survey_of(table.ours)] == table.ours.sent
 
     @pytest.mark.parametrize("holder", ["holder", ""])
@@ -315,12 +315,12 @@ class Checks:
         with table.dumped():
             answer = table.ours.take("me")
         assert (holder, 1) == (answer.owner, len(table.ours.sent))
-        assert "mysqldump" in answer.blocked
+        assert "mysqldump" in answer.blocked_reason
         assert holder == table.row()[0]
 
         table.theirs.take("holder")
         table.theirs.take("later")
-        assert 0 == table.ours.take("me", ticket=answer.ticket).ahead
+        assert 0 == table.ours.take("me", ticket=answer.sequence).waiters_ahead
         assert (_survey_of(table.ours), ["me", "later"]) == (table.ours.sent[0], table.waiters())
 
     @pytest.mark.timing
@@ -334,7 +334,7 @@ class Checks:
 
     def test_table_that_cannot_be_read_is_waited_for_once(self, table):
         with table.during("LOCK TABLES {} WRITE"):
-            assert "mysqldump" in table.ours.take("me").blocked
+            assert "mysqldump" in table.ours.take("me").blocked_reason
         assert 1 == len(table.ours.sent)
         assert table.ours.take("me") == table.row()[1]
 
@@ -342,7 +342,7 @@ class Checks:
     def test_refused_message_is_answered_by_a_survey(self, table, number):
         """A server that only speaks MySQL's protocol, or a firewall, may refuse any of its statements."""
         table.ours.cycle("me")
-        texts, key = table.ours.session.texts, (sql._LOCKS, "survey_and_take", 0)
+        texts, key = table.ours.session.statement_texts, (sql._LOCKS, "survey_and_take", 0)
         statements = texts[key].split(";")
         statements[number] += " AND NOT UNDERSTOOD"
         texts[key] = ";".join(statements)
@@ -375,7 +375,7 @@ class Checks:
         ticket = table.leave_a_waiter()
         with table.during("SELECT owner FROM {} WHERE name = '~waiter' FOR UPDATE"):
             answer = table.ours.take("me")
-        assert (1, "", ["waiter", "me"]) == (answer.ahead, answer.blocked, table.waiters())
+        assert (1, "", ["waiter", "me"]) == (answer.waiters_ahead, answer.blocked_reason, table.waiters())
         assert ("waiter", table.theirs.take("waiter", ticket=ticket)) == table.row()
 
     def test_waiter_whose_place_has_expired_is_passed(self, table):
@@ -386,7 +386,7 @@ class Checks:
     def test_waiter_of_the_first_release_is_not_passed(self, table):
         """It has no place in the line."""
         table.change("next_owner = 'old', next_until = 1e18")
-        assert isinstance(table.ours.take("me"), Busy)
+        assert isinstance(table.ours.take("me"), BusyReply)
         assert ("", table.token) == table.row()
 
     @pytest.mark.parametrize("until", [1e18, 1], ids=["held", "expired"])
@@ -412,7 +412,7 @@ class Checks:
         table.theirs.take("holder")
         table.change("until = 1")
         with table.fenced():
-            assert "open transaction" in table.ours.take("me").blocked
+            assert "open transaction" in table.ours.take("me").blocked_reason
 
     def test_token_rises_although_the_clock_is_behind(self, table):
         table.change(f"token = {2**60}")
@@ -458,13 +458,13 @@ class Checks:
     def test_rival_that_is_faster_keeps_the_lock(self, table, gap):
         tokens = []
         table.ours.interrupt(gap, lambda: tokens.append(table.theirs.take("rival")))
-        assert isinstance(table.ours.take("me"), Busy)
+        assert isinstance(table.ours.take("me"), BusyReply)
         assert ("rival", *tokens) == table.row()
 
     @BEFORE_EACH
     def test_waiter_of_a_rival_that_has_come_and_gone_is_not_passed(self, table, gap):
         table.ours.interrupt(gap, table.leave_a_waiter)
-        assert isinstance(table.ours.take("me"), Busy)
+        assert isinstance(table.ours.take("me"), BusyReply)
         assert "" == table.row()[0]
 
     @BEFORE_EACH
@@ -474,21 +474,21 @@ class Checks:
         token = table.theirs.take("holder")
         table.change("until = 1")
         table.ours.interrupt(gap, partial(table.change, change))
-        assert isinstance(table.ours.take("me"), Busy)
+        assert isinstance(table.ours.take("me"), BusyReply)
         assert ("holder", token) == table.row()
 
     @BEFORE_EACH
     def test_own_late_request_keeps_its_token(self, table, gap):
         tokens = []
         table.ours.interrupt(gap, lambda: tokens.append(table.theirs.take("me")))
-        ticket = table.ours.take("me").ticket
+        ticket = table.ours.take("me").sequence
         assert [table.ours.take("me", ticket=ticket)] == tokens
         assert [] == table.waiters()
 
     @BEFORE_EACH
     def test_row_that_is_swept_away_is_no_grant(self, table, gap):
         table.ours.interrupt(gap, partial(table.run, "DELETE FROM {}"))
-        ticket = table.ours.take("me").ticket
+        ticket = table.ours.take("me").sequence
         assert ("me", table.ours.take("me", ticket=ticket)) == table.row()
 
     def test_fence_after_the_survey_is_not_waited_for(self, table):
@@ -500,7 +500,7 @@ class Checks:
         table.leave_a_waiter()
         table.change("owner = 'holder', until = 1e18")
         table.ours.interrupt(1, partial(table.theirs.drop, "holder"))
-        assert 1 == table.ours.take("me").ahead
+        assert 1 == table.ours.take("me").waiters_ahead
         assert "" == table.row()[0]
 
     @pytest.mark.parametrize("has_row", [True, False])
@@ -512,7 +512,7 @@ class Checks:
         if not has_row:
             table.change("name = '/b'")
             table.ours.interrupt(1, partial(table.change, "name = '/a'", "/b"))
-        assert 1 == table.ours.take("me").ahead
+        assert 1 == table.ours.take("me").waiters_ahead
         assert ("", 5) == table.row()
 
     def test_binary_log_of_statements_gives_a_replica_the_same_row(self, mysql):
@@ -547,4 +547,4 @@ def replayed(mysql):
 
 
 def _survey_of(client):
-    return client.session.texts[sql._LOCKS, "survey", 0]
+    return client.session.statement_texts[sql._LOCKS, "survey", 0]

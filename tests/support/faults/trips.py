@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from tests.support.faults.proxy import LENGTH, XID_OPCODE, FaultProxy, Op, _Link, _Pipe
-from zkcoord._stores.zookeeper.session import wire
+from zkcoord._stores.zookeeper.session import protocol
 
 LISTINGS = {Op.GET_CHILDREN, Op.GET_CHILDREN2}
 READS = {Op.EXISTS, Op.GET_DATA, *LISTINGS}
@@ -66,8 +66,8 @@ class TripProxy(FaultProxy):
 
 def _is_heartbeat(opcode: int, body: bytes) -> bool:
     if opcode == Op.MULTI:  # a lone check has 13 bytes on each side of its path
-        return body == wire.check(body[13:-13].decode(errors="replace"))
-    return opcode == Op.PING or (opcode == Op.SYNC and body == wire.text("/"))
+        return body == protocol.pack_check(body[13:-13].decode(errors="replace"))
+    return opcode == Op.PING or (opcode == Op.SYNC and body == protocol.pack_text("/"))
 
 
 class ListingProxy(FaultProxy):

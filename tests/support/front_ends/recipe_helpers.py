@@ -33,9 +33,9 @@ def in_tasks(tasks: Tasks) -> Callable[..., Any]:
 def lapse(client):
     """Let the deadline of a client's grants pass, and wait until it has deleted what it deletes then."""
     session = client._session
-    for hold in list(session.tables.holds.values()):
+    for hold in list(session.state.holds.values()):
         hold.lose(LossReason.DEADLINE)
-    session.wait_served()
+    session.wait_for_service_thread()
     wait_until(lambda: not session.clean_up.is_busy() and not session.service.callbacks.is_busy)
 
 

@@ -7,7 +7,7 @@ import pytest
 
 from zkcoord._runtime import process
 from zkcoord._stores.zookeeper.coordinator import default as _default
-from zkcoord.cli.common.signals import FORWARDED
+from zkcoord.cli.common.signals import FORWARDED_SIGNALS
 
 _failures = []
 
@@ -20,7 +20,7 @@ def pytest_exception_interact(call):
 @pytest.fixture(autouse=True)
 def _same_signal_handlers():
     """A command that runs in this process keeps its handlers, as it should. Later tests would get no Ctrl-C."""
-    before = {number: signal.getsignal(number) for number in FORWARDED}
+    before = {number: signal.getsignal(number) for number in FORWARDED_SIGNALS}
     yield
     for number, handler in before.items():
         if handler is not None and signal.getsignal(number) is not handler:

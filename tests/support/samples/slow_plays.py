@@ -119,7 +119,7 @@ def once(path, client, timeout):
 def forget(path, client, timeout):
     if timeout is None:  # the command's time is for each answer
         job = Job(path, client)
-        job.make(timeout=None)
+        job.ensure_record(timeout=None)
         job.forget(PATIENCE_S)
     yield
 

@@ -18,8 +18,8 @@ class Ended:
     position = first_position = 3
     blocker = "host h"
     cause = "/a is held by h"
-    was_held_up_here = False
-    session = SimpleNamespace(lease=SimpleNamespace(unproven_s=0.0))
+    was_delayed_locally = False
+    session = SimpleNamespace(session_deadline=SimpleNamespace(unproven_s=0.0))
     paired_hold = SimpleNamespace(token=5, loss=lambda: None)
 
     def __init__(self, spec, is_try=False, has_waited=False):

@@ -4,5 +4,5 @@ from zkcoord._stores.leases import server
 
 
 def forget_servers():
-    """Drop the servers that `server_at` keeps."""
+    """Drop the servers that `cached_server` keeps."""
     server._kept.cache_clear()

@@ -18,10 +18,10 @@ from zkcoord import (
     ZkLock,
     ZkSemaphore,
 )
-from zkcoord._stores.leases.store import queue
+from zkcoord._stores.leases.store import read_queue
 from zkcoord.cli.common.access import make_server
-from zkcoord.cli.common.looking import looking
-from zkcoord.cli.common.options import Settings
+from zkcoord.cli.common.open_admin import open_for_reading
+from zkcoord.cli.common.options import CliSettings
 
 
 def lock_at(hosts, path, *, permits=None, **options):
@@ -63,12 +63,12 @@ def members(hosts, lock):
     if "://" not in hosts:
         return lock.queue()
 
-    listed = queue(make_server(Settings(hosts=hosts)), lock.path, PATIENCE_S)
+    listed = read_queue(make_server(CliSettings(hosts=hosts)), lock.path, PATIENCE_S)
     return tuple(member for member in listed if member.raw)  # SQL writes the description afterwards
 
 
 def look_at(hosts, path):
-    with looking(Settings(hosts=hosts, timeout=PATIENCE_S)) as look:
+    with open_for_reading(CliSettings(hosts=hosts, timeout=PATIENCE_S)) as look:
         return look.members(path)
 
 

@@ -23,7 +23,7 @@ from zkcoord.server.requests import (
     SubResult,
     error_result,
 )
-from zkcoord.server.wire import Reader, decode, encode, frame
+from zkcoord.server.wire import JuteReader, decode, encode, frame
 
 NO_PASSWORD = bytes(16)
 OPEN = (r.ACL(31, r.Id("world", "anyone")),)
@@ -102,7 +102,7 @@ class RawClient:
         except ClosedError, OSError:
             self.sock.close()
             raise
-        self.response = decode(r.ConnectResponse, Reader(self.connect_frame))
+        self.response = decode(r.ConnectResponse, JuteReader(self.connect_frame))
 
     def call(self, op: int, body: Record | None = None, raw: bytes = b"", xid: int | None = None) -> Answer:
         """Send a request and wait for the next reply."""
@@ -124,7 +124,7 @@ class RawClient:
         """Wait for the next reply; watch events before it go to ``events``."""
         while True:
             payload = self.receive_frame()
-            reader = Reader(payload)
+            reader = JuteReader(payload)
             header = decode(r.ReplyHeader, reader)
             if header.xid == NOTIFICATION:
                 self.events.append(decode(r.WatcherEvent, reader))
@@ -135,11 +135,11 @@ class RawClient:
                     record = decode_multi(reader)
                 elif op in RESPONSES:
                     record = decode(RESPONSES[op], reader)
-            return Answer(header.xid, header.zxid, header.error, record, payload[reader.at :])
+            return Answer(header.xid, header.zxid, header.error, record, payload[reader.offset :])
 
     def receive_event(self) -> r.WatcherEvent:
         """Wait for the next watch event, when no reply is due."""
-        reader = Reader(self.receive_frame())
+        reader = JuteReader(self.receive_frame())
         header = decode(r.ReplyHeader, reader)
         assert (NOTIFICATION, 0) == (header.xid, header.error)  # from 3.9 on, it has a zxid
         return decode(r.WatcherEvent, reader)
@@ -205,7 +205,7 @@ def encode_multi(request: MultiRequest) -> bytes:
     return bytes(out)
 
 
-def decode_multi(reader: Reader) -> MultiResponse:
+def decode_multi(reader: JuteReader) -> MultiResponse:
     results: list[SubResult] = []
     while True:
         header = decode(r.MultiHeader, reader)

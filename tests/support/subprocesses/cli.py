@@ -140,8 +140,8 @@ def parse(*words: str):
     parent would change them for all later tests.
     """
     from zkcoord.cli.app import cli
-    from zkcoord.cli.common.options import Settings
+    from zkcoord.cli.common.options import CliSettings
 
     name, *arguments = words
-    root = cli.make_context("zkcoord", [name], obj=Settings())
+    root = cli.make_context("zkcoord", [name], obj=CliSettings())
     return cli.get_command(root, name).make_context(name, arguments, root)

@@ -27,7 +27,7 @@ class Hosts:
         for number, job in enumerate(jobs):
             options, command = ("", job) if isinstance(job, str) else job
             text += f"# job: {self.path}/{number} {options}\n@yearly cd {self.folder}; {command}\n"
-            self.job(number).announce(planned_slot("CRON_TZ=UTC @yearly", new_year_before_last))
+            self.job(number).register_schedule(planned_slot("CRON_TZ=UTC @yearly", new_year_before_last))
         (self.folder / "crontab").write_text(text, "utf-8")
 
     def start(self, *options, **more):
@@ -40,7 +40,7 @@ class Hosts:
         return Job(f"{self.path}/{number}", self.client)
 
     def states(self, number=0):
-        return [run.state for run in self.job(number).read(Deadline(30)).runs]
+        return [run.state for run in self.job(number).read_history(Deadline(30)).runs]
 
     def lines(self, name):
         file = self.folder / name

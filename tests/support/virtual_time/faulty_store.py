@@ -25,7 +25,7 @@ class MemorySemaphore(shared.LeaseSemaphore):
 
 
 class MemoryReadWriteLock(shared.LeaseReadWriteLock):
-    class _side(shared.RosterLock):
+    class _side(shared.ParticipantLock):
         _driver = memory.DRIVER
 
 
@@ -34,7 +34,7 @@ class AsyncMemorySemaphore(shared_async.AsyncLeaseSemaphore):
 
 
 class AsyncMemoryReadWriteLock(shared_async.AsyncLeaseReadWriteLock):
-    class _side(shared_async.AsyncRosterLock):
+    class _side(shared_async.AsyncParticipantLock):
         _driver = memory.DRIVER
 
 
@@ -44,7 +44,7 @@ class FaultyStore(MemoryStore):
 
     Attributes:
         latency_s: of each request, and of each answer.
-        lag_s: reads that are not `is_fresh` see records as they were so long ago, as on a standby.
+        lag_s: reads that are not `has_time_for_grant` see records as they were so long ago, as on a standby.
         before, after: called with the kind of each step ("take", "renew", "drop", "read", "write", …) on the asking
             thread, before and after the step is applied. They may raise, sleep, or pause or kill `time.host`.
         steps: how many of each kind were applied.
@@ -72,23 +72,23 @@ class FaultyStore(MemoryStore):
         self._deserted |= self.connections
 
     def lose_records(self):
-        for entry in self.entries.values():
+        for entry in self.lock_states.values():
             entry.records.clear()
         self._past.clear()
 
     def lose_all(self):
         """As FLUSHALL, or a restart without persistence."""
-        self.entries.clear()
+        self.lock_states.clear()
         self._past.clear()
 
     def wall(self):
         return self._time.wall()
 
     @contextmanager
-    def step(self, connection, kind):
+    def atomic_operation(self, connection, kind):
         self.before(kind)
         self._travel(connection)
-        with super().step(connection, kind):
+        with super().atomic_operation(connection, kind):
             self.steps[kind] += 1
             yield
             if kind in ("put", "remove", "write", "add_first"):
@@ -108,15 +108,15 @@ class FaultyStore(MemoryStore):
             raise ConnectionResetError("the store is out of reach")
 
     def _note_changes(self):
-        for name, entry in self.entries.items():
+        for name, entry in self.lock_states.items():
             past = self._past.setdefault(name, [(0.0, {})])
             if past[-1][1] != entry.records:
                 past.append((self._time.now, dict(entry.records)))
                 del past[1:-50]
 
-    def readable(self, name):
+    def visible_records(self, name):
         if not self.lag_s:
-            return super().readable(name)
+            return super().visible_records(name)
         seen = [
             records for since, records in self._past.get(name, ()) if since <= self._time.now - self.lag_s
         ]

@@ -3,14 +3,14 @@
 import pytest
 
 from zkcoord._stores.memory.backend import MemoryBackend
+from zkcoord._stores.memory.participants import MemoryParticipantBackend
 from zkcoord._stores.memory.records import MemoryRecords
-from zkcoord._stores.memory.rosters import MemoryRosters
 from zkcoord._stores.memory.store import MemoryConnection
 
 #: The requests that change something.
 WRITES = {
-    MemoryBackend: ("take", "renew", "renew_many", "drop"),
-    MemoryRosters: ("join", "swap", "close"),
+    MemoryBackend: ("acquire", "renew", "renew_many", "release"),
+    MemoryParticipantBackend: ("join", "apply_edits", "delete_if_unchanged"),
     MemoryRecords: ("put", "remove", "write"),
 }
 

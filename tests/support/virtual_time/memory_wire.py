@@ -6,13 +6,14 @@ from collections import deque
 
 from tests.support.front_ends.fronts import Face, Tasks
 from tests.support.virtual_time.faulty_store import AsyncMemoryLock
-from zkcoord._runtime.loops import tell
+from zkcoord._runtime.loops import call_soon
 from zkcoord._stores.memory.backend import MemoryBackend
 from zkcoord._stores.memory.store import MemoryConnection
 
 
 class MemoryWire:
-    """A `Wire`. A thread stands in for the network: it takes the requests in order to the store and its faults."""
+    """A `LoopConnection`. A thread stands in for the network: it takes the requests in order to the store and its
+    faults."""
 
     def __init__(self, connection, answered):
         self._connection, self._answered = connection, answered
@@ -36,12 +37,12 @@ class MemoryWire:
         while self._questions:
             question, tag = self._questions[0]
             try:
-                answer = question.ask(self._connection)
+                answer = question.execute(self._connection)
             except ConnectionError as error:
                 answer = error
             self._questions.popleft()
             self._answers.append((tag, answer))
-            tell(self._loop, lambda: self._is_open and self._on_readable())
+            call_soon(self._loop, lambda: self._is_open and self._on_readable())
 
     def receive(self):
         assert self._is_open
@@ -60,7 +61,9 @@ class MemoryWire:
 def add_wires(monkeypatch):
     """Give all stores in memory wires. Return the list of the answers that have come through them."""
     answered = []
-    monkeypatch.setattr(MemoryBackend, "wire", lambda _, connection: MemoryWire(connection, answered))
+    monkeypatch.setattr(
+        MemoryBackend, "loop_connection", lambda _, connection: MemoryWire(connection, answered)
+    )
     return answered
 
 
@@ -82,5 +85,5 @@ def lock_on_the_loop(memory, path, **options):
     pool = lock._renewer().pool
     if not pool._has_wires:
         pool._has_wires = True
-        pool.connections.free.append((MemoryConnection(memory, options["client"]), memory._time.now))
+        pool.connections.idle.append((MemoryConnection(memory, options["client"]), memory._time.now))
     return Face(tasks, lock)

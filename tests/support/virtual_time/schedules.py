@@ -5,41 +5,41 @@ from dataclasses import dataclass, field, replace
 
 from zkcoord._core.messages import (
     Abandon,
-    CatchUp,
-    Changed,
-    Confirm,
-    Confirmed,
+    Acquired,
+    ChildrenChanged,
+    ChildrenListed,
+    ConfirmDeadline,
+    Connected,
     Create,
     Created,
-    Find,
+    DeadlineConfirmed,
     Finish,
-    Fired,
-    Found,
-    List,
-    Listed,
-    Look,
+    ListAgain,
+    ListChildren,
     MakeParents,
-    Node,
-    OwnGone,
+    MemberNode,
+    NotifySuccessor,
+    OwnMemberGone,
+    OwnStatRead,
     ParentMissing,
     ParentsMade,
+    PermitsAvailable,
+    ReadOwnStat,
     RecordLimit,
-    Remind,
-    Reminded,
     Start,
     Stop,
-    Tell,
+    SyncWithLeader,
+    TrackStalledWaiter,
     Unwatch,
-    Up,
     Watch,
-    Watched,
+    WatchFired,
+    WatchReply,
     Withdraw,
     Withdrawn,
-    Won,
 )
 from zkcoord._core.names import Rule, parse
 from zkcoord._stores.zookeeper.rules.contender import Contender
-from zkcoord._stores.zookeeper.rules.queue import Wait, decide, decide_permits
+from zkcoord._stores.zookeeper.rules.queue import Blocked, decide, decide_permits
 
 # Rounds in which everything runs to its end; a fair run of five contenders needs some tens.
 ROUNDS = 400
@@ -77,7 +77,7 @@ class Server:
             number = self.counters[directory]
             self.counters[directory] += 1
             self.directories[directory][f"{prefix}{number:010}"] = (self.zxid, session)
-            nodes.append(Node(directory, f"{prefix}{number:010}", self.zxid, session))
+            nodes.append(MemberNode(directory, f"{prefix}{number:010}", self.zxid, session))
             self.fire(directory, CHILDREN, False)
         return tuple(nodes)
 
@@ -138,11 +138,20 @@ class Client:
     def carry_out(self, command):
         assert not self.outcomes, f"{command} after the end"
         match command:
-            case Create() | List() | Find() | CatchUp() | MakeParents() | RecordLimit() | Look() | Tell():
+            case (
+                Create()
+                | ListChildren()
+                | ReadOwnStat()
+                | SyncWithLeader()
+                | MakeParents()
+                | RecordLimit()
+                | ListAgain()
+                | NotifySuccessor()
+            ):
                 self.send(command)
             case Withdraw():
                 self.send(command)
-            case Remind():
+            case TrackStalledWaiter():
                 pass  # see `run_out`
             case Watch(place, name):
                 old = self.subscriptions.get((place, name))
@@ -151,7 +160,7 @@ class Client:
                 self.send((command, self.subscriptions[place, name]))
             case Unwatch(place, name):
                 self.subscriptions.pop((place, name)).is_active = False
-            case Confirm(prefix):
+            case ConfirmDeadline(prefix):
                 self.confirms.append(prefix)
             case Abandon(place, prefix, node):
                 self.abandoned.append(command)
@@ -163,7 +172,7 @@ class Client:
                 assert not any(each.is_active for each in self.subscriptions.values()), (
                     "a watch outlives the acquire"
                 )
-                if isinstance(outcome, Won):
+                if isinstance(outcome, Acquired):
                     self.world.won(self, outcome)
 
     def clean(self, directory, start):
@@ -185,24 +194,24 @@ class Client:
                 self.made += nodes or ()
                 server.silent.update(node.name for node in nodes or () if not self.tells)
                 if nodes and len(nodes) > 1:  # a transaction answers with names only
-                    nodes = tuple(Node(node.directory, node.name) for node in nodes)
+                    nodes = tuple(MemberNode(node.directory, node.name) for node in nodes)
                 self.answers.append(ParentMissing(prefix) if nodes is None else Created(prefix, nodes))
-            case List(prefix, place):
+            case ListChildren(prefix, place):
                 self.answers.append(self.listed(prefix, place))
-            case Look(prefix, is_watched):
+            case ListAgain(prefix, is_watched):
                 self.answers.append(replace(self.listed(prefix, 0), is_watched=is_watched))
                 watchers = server.watches.setdefault((self.directories[0], CHILDREN), [])
                 if is_watched and all(client is not self for client, _ in watchers):
                     watchers.append((self, Subscription(0, self.directories[0], CHILDREN)))
-            case Tell(name):
+            case NotifySuccessor(name):
                 if name not in server.silent:
                     self.world.touch((self.directories[0], name))
             case RecordLimit(prefix, place, limit):
                 if server.limits.setdefault(self.directories[place], limit) == limit:
                     server.fire(self.directories[place], "", False)
                 self.answers.append(self.listed(prefix, place))
-            case Find(place, name):
-                self.answers.append(Found(place, name, self.stat(place, name)))
+            case ReadOwnStat(place, name):
+                self.answers.append(OwnStatRead(place, name, self.stat(place, name)))
             case Withdraw(prefix, nodes, place, blockers):
                 wanted = [(place, name) for name in blockers] + [
                     (at, node.name) for at, node in enumerate(nodes)
@@ -213,7 +222,7 @@ class Client:
                     self.withdrawn.append(node.name)
                     server.delete(node.directory, node.name)
                 self.answers.append(Withdrawn(prefix, is_done))
-            case CatchUp():
+            case SyncWithLeader():
                 pass
             case MakeParents():
                 for directory, rule in self.places:
@@ -228,7 +237,7 @@ class Client:
                     watchers.append((self, subscription))
                 limit = None if name else server.limits.get(self.directories[place])
                 self.answers.append(
-                    (Watched(place, name, exists, limit, name in server.silent), subscription)
+                    (WatchReply(place, name, exists, limit, name in server.silent), subscription)
                 )
             case ("clean", directory, start):
                 for name in [
@@ -240,7 +249,7 @@ class Client:
     def listed(self, prefix, place):
         directory = self.directories[place]
         members = self.world.server.directories.get(directory)
-        return Listed(
+        return ChildrenListed(
             prefix,
             place,
             None if members is None else list(members),
@@ -250,14 +259,14 @@ class Client:
     def stat(self, place, name):
         directory = self.directories[place]
         found = self.world.server.directories.get(directory, {}).get(name)
-        return Node(directory, name, *found) if found else None
+        return MemberNode(directory, name, *found) if found else None
 
     # --- the client's side
 
     def receive(self):
         self.answered += 1
         match self.answers.popleft():
-            case (Watched() as watched, subscription):
+            case (WatchReply() as watched, subscription):
                 if not watched.exists:
                     subscription.is_active = False
                 self.tell(watched)
@@ -277,17 +286,17 @@ class Client:
         self.events.remove(event)
         _, subscription, is_deleted = event
         if subscription.name == CHILDREN:
-            self.tell(Changed())
+            self.tell(ChildrenChanged())
         elif subscription.is_active:
             subscription.is_active = False
-            self.tell(Fired(subscription.place, subscription.name, is_deleted))
+            self.tell(WatchFired(subscription.place, subscription.name, is_deleted))
 
     def confirm(self):
         """The leader's quorum has answered: the session is open, for some time to come."""
         assert self.session in self.world.server.sessions
         confirms, self.confirms = self.confirms, []
         for prefix in confirms:
-            self.tell(Confirmed(prefix))
+            self.tell(DeadlineConfirmed(prefix))
 
     def missing(self):
         """An own member of which the next heartbeat will say that it is gone."""
@@ -299,10 +308,10 @@ class Client:
     def heartbeat(self):
         node = self.missing()
         del self.tracked[node.path]
-        self.tell(OwnGone(node.name))
+        self.tell(OwnMemberGone(node.name))
 
     def disconnect(self):
-        self.world.needs_reminders |= any(isinstance(request, Tell) for request in self.requests)
+        self.world.needs_reminders |= any(isinstance(request, NotifySuccessor) for request in self.requests)
         self.is_up = False
         self.requests.clear()
         self.answers.clear()
@@ -320,7 +329,7 @@ class Client:
             self.session = self.world.new_session()
         for directory, start in self.open_deletes:
             self.send(("clean", directory, start))
-        self.tell(Up(self.session))
+        self.tell(Connected(self.session))
 
 
 class World:
@@ -353,7 +362,7 @@ class World:
             client.session = self.new_session()
         client.tell(Start(client.session, plan.list_first))
         if plan.is_up and plan.is_told_twice:
-            client.tell(Up(client.session))
+            client.tell(Connected(client.session))
 
     # --- what is promised
 
@@ -396,7 +405,7 @@ class World:
 
     def check_ended(self, client):
         (outcome,) = client.outcomes
-        kept = outcome.nodes if isinstance(outcome, Won) else ()
+        kept = outcome.nodes if isinstance(outcome, Acquired) else ()
         for node in client.made:
             named = node.name in client.withdrawn or any(
                 gone.node.name == node.name if gone.node else node.name.startswith(gone.prefix)
@@ -484,7 +493,7 @@ class World:
                 decision = decide_permits(members, me, rule, self.server.limits[directory])
             else:
                 decision = decide(members, me, rule)
-            if isinstance(decision, Wait):
+            if isinstance(decision, Blocked):
                 return True
         return False
 
@@ -513,8 +522,8 @@ class World:
             steps = [step for step in self.steps() if step[0] != self.release]
             if not steps and self.needs_reminders:
                 for client in self.clients:
-                    client.tell(Reminded())
-                    while client.requests and isinstance(client.requests[0], Look):
+                    client.tell(PermitsAvailable())
+                    while client.requests and isinstance(client.requests[0], ListAgain):
                         client.serve()
                         client.receive()
                 steps = [step for step in self.steps() if step[0] != self.release]

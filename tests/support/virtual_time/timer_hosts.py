@@ -7,8 +7,8 @@ from zkcoord._runtime import clock
 from zkcoord._stores.leases.server import LeaseServer
 from zkcoord._stores.memory import DRIVER
 from zkcoord.cli.commands.jobs import MISSING, read_jobs
-from zkcoord.cli.common.lease_locks import LeaseLook
-from zkcoord.cli.common.options import Settings
+from zkcoord.cli.common.lease_admin import LeaseAdmin
+from zkcoord.cli.common.options import CliSettings
 from zkcoord.recipes import AsyncScheduler, Scheduler, once
 
 HOURLY = "CRON_TZ=UTC 0 * * * *"
@@ -77,9 +77,9 @@ class Fleet:
         alarms = []
 
         def check():
-            look = LeaseLook(Settings(), LeaseServer(DRIVER, self.memory.url_of(), 30.0))
+            look = LeaseAdmin(CliSettings(), LeaseServer(DRIVER, self.memory.url_of(), 30.0))
             while True:
-                look.restart()
+                look.reset_deadline()
                 for job in read_jobs(look, ["/a"]):
                     if job.state(now := clock.utc()) == MISSING or job.is_failing(now):
                         alarms.append(f"{now:%d %H:%M:%S}")

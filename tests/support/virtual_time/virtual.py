@@ -182,7 +182,7 @@ class VirtualTime:
             (clock, "wall", lambda _: self.wall() + self.host.ahead_s),
             (clock, "wall_ns", lambda _: int(clock.wall() * 1e9)),
             (clock, "thread_cpu_s", lambda _: 0.0),  # computing takes no virtual time
-            (clock, "get", self._get),
+            (clock, "get_until", self._get),
             (clock, "sleep", lambda _, seconds: self.sleep(seconds)),
             (time, "sleep", lambda _, seconds: self.sleep(seconds)),
             (threading.Thread, "start", self._start),
@@ -191,7 +191,11 @@ class VirtualTime:
             (threading.Condition, "wait", self._notified),
             (asyncio, "new_event_loop", lambda _: _Loop(self)),
             (asyncio.events, "new_event_loop", lambda _: _Loop(self)),
-            (callbacks.Writer, "write", lambda _, writer, write: write()),  # its thread belongs to no host
+            (
+                callbacks.RecordWriter,
+                "write",
+                lambda _, writer, write: write(),
+            ),  # its thread belongs to no host
         ):
             self._undo.enter_context(patch.object(owner, name, self._either(getattr(owner, name), virtual)))
         return self

@@ -29,8 +29,8 @@ from tests.tools.bench.cases import Case, Size, _summed_up
 from tests.tools.bench.report import table
 from zkcoord._stores.choose import store_for
 from zkcoord.recipes import WorkQueue, once
-from zkcoord.recipes._jobs.slots import RECIPE, Attempt, History, State, slot_at
-from zkcoord.recipes._work_queue.items import prefix as item_prefix
+from zkcoord.recipes._jobs.slots import RECIPE, JobAttempt, JobHistory, SlotState, slot_at
+from zkcoord.recipes._work_queue.items import item_prefix
 from zkcoord.server import EmbeddedServer
 from zkcoord.znodes import Deadline, Record
 
@@ -87,8 +87,8 @@ def filled(hosts, root, kind, count):
 
 def _record_a_run(path, client):
     slot = slot_at("day", datetime.now(UTC))
-    run = Attempt(slot.name, slot.due, slot.asked, 1, State.RUNNING, "host", slot.asked)
-    data = Record(path, RECIPE).encode(**History().add(run, slot.every, slot.plan).fields())
+    run = JobAttempt(slot.name, slot.due, slot.asked, 1, SlotState.RUNNING, "host", slot.asked)
+    data = Record(path, RECIPE).encode(**JobHistory().add(run, slot.schedule, slot.plan).fields())
     assert store_for(client, f"{path}/lock", is_job=True).put(path, None, data, Deadline(60))
 
 

@@ -27,7 +27,9 @@ import zkcoord
 from tests.promises.many_tasks import Watchdog
 from tests.support.servers.databases import find_program
 from tests.support.servers.transports import pem_file
-from zkcoord._stores.zookeeper.session import wire
+
+# Lazy, since older revisions run this file too, and lack the module.
+lazy from zkcoord._stores.zookeeper.session import protocol
 
 
 class Subject:
@@ -302,20 +304,20 @@ class Requests:
 
     def __init__(self, path: str) -> None:
         self._path = path
-        self._acl = wire.pack_acl(tuple(OPEN_ACL_UNSAFE))
-        self.make_parent = self._pack(wire.CREATE2, wire.create(path, b"", self._acl, 0))
-        self._list = self._pack(wire.GET_CHILDREN, wire.read(path))
+        self._acl = protocol.pack_acl(tuple(OPEN_ACL_UNSAFE))
+        self.make_parent = self._pack(protocol.CREATE2, protocol.pack_create(path, b"", self._acl, 0))
+        self._list = self._pack(protocol.GET_CHILDREN, protocol.pack_read(path))
 
     def take(self) -> tuple[bytes, bytes]:
         """Create a member and list the queue."""
         name = f"{self._path}/_c_{uuid.uuid4()}-lock-"
-        create = wire.create(name, bytes(250), self._acl, wire.EPHEMERAL_SEQUENTIAL)
-        return self._pack(wire.CREATE2, create), self._list
+        create = protocol.pack_create(name, bytes(250), self._acl, protocol.EPHEMERAL_SEQUENTIAL)
+        return self._pack(protocol.CREATE2, create), self._list
 
     def give_back(self, made: bytes) -> bytes:
         """Delete the member that this answer tells of."""
-        member, _, _ = wire.created(made, 20)
-        return self._pack(wire.DELETE, wire.delete(member))
+        member, _, _ = protocol.unpack_created(made, 20)
+        return self._pack(protocol.DELETE, protocol.pack_delete(member))
 
     def _pack(self, operation: int, body: bytes) -> bytes:
         return struct.pack(">ii", 1, operation) + body

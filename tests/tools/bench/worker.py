@@ -143,8 +143,8 @@ class Worker:
         return least_s
 
     def share(self, permits: str, threads: str, seconds: str) -> Any:
-        from zkcoord._stores.redis import rosters as redis
-        from zkcoord._stores.sql import rosters as sql
+        from zkcoord._stores.redis import participants as redis
+        from zkcoord._stores.sql import participants as sql
 
         subject: Any = self._subject
         subject.lock, sent = subject.make(subject.path, int(permits)), []

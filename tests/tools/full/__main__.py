@@ -360,7 +360,7 @@ RUNS = {
         "tests/lock/test_any_store.py tests/stores/sql/test_fence.py tests/stores/leases/test_stores.py"
         " tests/stores/redis/test_redis_clients.py tests/stores/sql/test_sql_clients.py"
         " tests/stores/leases/test_line.py tests/stores/sql/test_blocked.py tests/stores/leases/test_tokens.py"
-        " tests/stores/leases/test_refusals.py tests/stores/leases/test_store_failover.py"
+        " tests/stores/leases/test_error_kinds.py tests/stores/leases/test_store_failover.py"
         " tests/stores/every_store tests/lock/test_commit_django.py"
         " tests/lock/test_any_semaphore.py tests/lock/test_any_read_write_lock.py"
         " tests/runtime/test_imports.py",

@@ -10,7 +10,7 @@ from tests.tools.mutants.faults import Mutant
 _QUEUE = "zkcoord/_stores/zookeeper/rules/queue.py"
 _LEASE = "zkcoord/_stores/leases/lease.py"
 _FINDER = "zkcoord/recipes/_work_queue/finder_async.py"
-_ROSTER = "zkcoord/_stores/leases/shared/roster.py"
+_ROSTER = "zkcoord/_stores/leases/shared/participants.py"
 
 _ON_ZOOKEEPER = (
     (_QUEUE, "    return ahead\n", "    return []\n"),
@@ -21,9 +21,8 @@ _PLAIN_LEASES = (
     (
         _LEASE,
         "            self.take_s = clock.now() - began\n",
-        """            if type(self) is Lease and isinstance(answer, Busy) and answer.left_s:
-                answer = __import__("time").time_ns() // 1000
-""",
+        "            if type(self) is Lease and isinstance(answer, BusyReply) and answer.remaining_s:\n"
+        '                answer = __import__("time").time_ns() // 1000\n',
     ),
     (_LEASE, "owner=self.id, lease_s=self.lease_s):", "owner=self.id, lease_s=self.lease_s) or True:"),
     (_LEASE, "return was_ours or self._is_dropped_again", "return True"),
@@ -31,7 +30,7 @@ _PLAIN_LEASES = (
 )
 _SHARED_LEASES = (
     (_ROSTER, "if not (taken <= limit if limit else ahead.isdisjoint(rule.blockers)):", "if False:"),
-    (_ROSTER, "    return ANY_ROOM if seen and", "    return ANY_ROOM if True or seen and"),
+    (_ROSTER, "    return ANY_CAPACITY if seen and", "    return ANY_CAPACITY if True or seen and"),
 )
 _RECORDS_OF_HOLDERS = (
     ("zkcoord/_stores/memory/records.py", "if not (entry.is_held_by(", "if False and (entry.is_held_by("),
@@ -90,7 +89,11 @@ VERSION_AND_TURNS = Mutant(
     "counters",
     (
         *VERSION.edits,
-        ("zkcoord/recipes/_counter_line.py", "_lines.setdefault((os.getpid(), *key), Line())", "Line()"),
+        (
+            "zkcoord/recipes/_counter_queue.py",
+            "_lines.setdefault((os.getpid(), *key), UpdateQueue())",
+            "UpdateQueue()",
+        ),
         ("zkcoord/recipes/counter_async.py", "self._fetcher = self._fetcher or me", "self._fetcher = me"),
     ),
 )
@@ -100,8 +103,8 @@ CLAIM = Mutant(
     (
         (
             "zkcoord/recipes/_work_queue/claims_async.py",
-            "/claims/{claimed.entry.name}",
-            "/claims/{claimed.mark.hex()}",
+            "/claims/{claimed.item_name.name}",
+            "/claims/{claimed.claim_data.hex()}",
         ),
         ("zkcoord/recipes/_work_queue/items_async.py", "not in done and one.name not in busy", "not in done"),
         (_FINDER, "if entry.name in self._taken.names:", "if False:"),
@@ -126,18 +129,18 @@ OWN_LIMITS = Mutant(
     "resources",
     (
         ("zkcoord/_stores/zookeeper/session/budget.py", "if ledger.spend(size) <= self.limit:", "if True:"),
-        ("zkcoord/_stores/zookeeper/session/turnstile.py", "self._most = most", "self._most = 10**6"),
+        ("zkcoord/_stores/zookeeper/session/join_limit.py", "self._most = most", "self._most = 10**6"),
         (
             "zkcoord/_stores/leases/local_queue.py",
-            "if len(running) >= FEW + min(self._free, MOST_FREE):",
+            "if len(running) >= FEW + min(self._free, MAX_EXTRA_ACTIVE):",
             "if False:",
         ),
         (
             "zkcoord/_stores/leases/connections.py",
-            "self.count() < MOST_CONNECTIONS + bool(self.abandoned)",
+            "self.count() < MAX_CONNECTIONS + bool(self.abandoned)",
             "True",
         ),
-        ("zkcoord/_stores/leases/pool.py", "{Lane.CALLERS: MOST,", "{Lane.CALLERS: 100,"),
+        ("zkcoord/_stores/leases/pool.py", "{WorkerGroup.CALLERS: MOST,", "{WorkerGroup.CALLERS: 100,"),
         ("zkcoord/recipes/_jobs/pacing.py", "len(self._starting) >= MOST_STARTING or ", ""),
     ),
 )

@@ -27,7 +27,7 @@ _SQLALCHEMY = "tests/stores/sql/test_session_keeping.py"
 _FAILED = "tests/stores/sql/test_failed_{}.py".format
 _LATE_IMPORT = "tests/stores/sql/test_late_import.py"
 _WORKERS = "tests/celery/test_workers.py"
-_SIGNALS = "tests/cli/run/test_judge.py"
+_SIGNALS = "tests/cli/run/test_stop_signals.py"
 
 #: For mutants whose killer is not in the test file that is named like the changed one: a file, and pytest's ``-k``.
 ELSEWHERE = {
@@ -69,8 +69,8 @@ ELSEWHERE = {
     ),
     "what is bounded takes up what is not": (_LINGER, "bounded_hold"),
     "several places linger as one": (_LINGER, "another_kind"),
-    "an exit gives back what another thread has entered": ("tests/lock/test_entered.py", "test"),
-    "two exits give back the same grant": ("tests/lock/test_entered.py", "test"),
+    "an exit gives back what another thread has entered": ("tests/lock/test_with_blocks.py", "test"),
+    "two exits give back the same grant": ("tests/lock/test_with_blocks.py", "test"),
     "a delete by hand goes unnoticed": (_OWN_NODE, "round_trip"),
     "clean-up searches without catching up": (_SERVICE, "searched"),
     "a delete is forgotten with its connection": (_SERVICE, "sent_again"),
@@ -85,7 +85,7 @@ ELSEWHERE = {
     "a cancellation cuts an earlier cleanup short": (_BLOCKS_END, "lock and nested"),
     "a generator's lock belongs to its thread": ("tests/stores/test_locked_generators.py", "pool and memory"),
     "a session that is not served is resumed for ever": (
-        "tests/stores/zookeeper/coordinator/test_refusals.py",
+        "tests/stores/zookeeper/coordinator/test_acquire_errors.py",
         "cannot_work",
     ),
     "a child task inherits": (_AIO, "children_do_not"),
@@ -322,7 +322,8 @@ def likely(mutant: Mutant) -> list[str]:
         return [_EDITS]
     if mutant.edits[0][0].startswith("zkcoord/_stores/leases/shared/"):
         ordered = [
-            f"tests/stores/leases/shared/test_{name}.py" for name in ("roster", "membership", "over_time")
+            f"tests/stores/leases/shared/test_{name}.py"
+            for name in ("participants", "participation", "over_time")
         ]
         return [*ordered, "-k", "not redis and not postgres and not sqlite"]
     if mutant.edits[0][0].startswith(tuple(f"zkcoord/_stores/{name}/" for name in WITH_LEASES)):

@@ -10,7 +10,7 @@ from contextlib import suppress
 from zkcoord import _platform
 
 #: Seconds without an acknowledgement after which a host is left. Linux repeats a lost first packet after one.
-DEAD_S = 2
+DEAD_HOST_TIMEOUT_S = 2
 
 #: Of Linux's ``tcp_info``: ``tcpi_retransmits``, ``tcpi_last_data_recv`` and ``tcpi_last_ack_recv``.
 _TCP_INFO = struct.Struct("=2xB49xII")
@@ -20,25 +20,26 @@ def has_tcp_user_timeout() -> bool:
     """Whether the kernel can limit that time. If not, the option would fail each connect."""
     if _platform.IS_LINUX:
         with suppress(OSError, AttributeError), socket.socket() as probe:
-            probe.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 1000 * DEAD_S)  # type: ignore[attr-defined, unused-ignore]
+            probe.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 1000 * DEAD_HOST_TIMEOUT_S)  # type: ignore[attr-defined, unused-ignore]
             return True
     return False
 
 
 def is_unacknowledged(descriptor: int) -> bool:
-    """Whether the kernel repeats a packet of this socket, and has heard nothing for `DEAD_S`. Only for Linux."""
+    """Whether the kernel repeats a packet of this socket, and has heard nothing for `DEAD_HOST_TIMEOUT_S`. Only for
+    Linux."""
     with socket.socket(fileno=socket.dup(descriptor)) as end:
         info = end.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)  # type: ignore[attr-defined, unused-ignore]
     repeats, *silent_ms = _TCP_INFO.unpack(info)
-    return bool(repeats and min(silent_ms) >= 1000 * DEAD_S)
+    return bool(repeats and min(silent_ms) >= 1000 * DEAD_HOST_TIMEOUT_S)
 
 
-def host_left_error() -> OSError:
+def dead_host_error() -> OSError:
     """Return the error with which the kernel would have given such a connection up."""
     return OSError(errno.ETIMEDOUT, os.strerror(errno.ETIMEDOUT))
 
 
-def was_host_left(answer: object) -> bool:
+def is_dead_host_error(answer: object) -> bool:
     """Whether a request has failed because a database host or sentinel was unresponsive. Drivers give no code."""
     if not isinstance(answer, Exception):
         return False

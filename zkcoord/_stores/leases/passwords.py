@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from urllib.parse import unquote
 
-from zkcoord._stores.leases.refusals import Verdict, rejected
+from zkcoord._stores.leases.error_kinds import ErrorKind, rejection_error
 from zkcoord.errors import ConfigError
 
 _IN_URL = re.compile(r"://[^:/]*:(.*)@", re.DOTALL)
@@ -26,7 +26,7 @@ def passwords_in(text: str) -> list[str]:
     return [*found, *map(unquote, found), *parts]
 
 
-def hide(text: str, passwords: Iterable[str]) -> str:
+def mask_passwords(text: str, passwords: Iterable[str]) -> str:
     """Return the string with stars in place of passwords."""
     text = _QUOTED.sub(lambda found: f"{found[found.lastindex or 0]}***", text)
     for password in sorted(filter(None, passwords), key=len, reverse=True):
@@ -35,18 +35,22 @@ def hide(text: str, passwords: Iterable[str]) -> str:
 
 
 @contextmanager
-def connecting(passwords: list[str], classify: Callable[[Exception], Verdict]) -> Iterator[None]:
+def translating_connect_errors(
+    passwords: list[str], classify: Callable[[Exception], ErrorKind]
+) -> Iterator[None]:
     """Take passwords out of the body's error and its causes, and turn a refusal into a `ConfigError`."""
     try:
         yield
     except Exception as error:
-        is_refusal = classify(error) is Verdict.REFUSED  # first, since the password may be one of the words
+        is_refusal = classify(error) is ErrorKind.REFUSED  # first, since the password may be one of the words
         chain: list[BaseException] = [error]
         for one in chain:
             chain += [cause for cause in (one.__cause__, one.__context__) if cause and cause not in chain]
-            one.args = tuple(hide(part, passwords) if isinstance(part, str) else part for part in one.args)
+            one.args = tuple(
+                mask_passwords(part, passwords) if isinstance(part, str) else part for part in one.args
+            )
             if isinstance(one, OSError) and isinstance(one.strerror, str):
-                one.strerror = hide(one.strerror, passwords)
+                one.strerror = mask_passwords(one.strerror, passwords)
         if is_refusal and not isinstance(error, ConfigError):
-            raise rejected(error) from error
+            raise rejection_error(error) from error
         raise

@@ -9,7 +9,7 @@ from zkcoord._runtime.urls import clean
 from zkcoord.errors import ConfigError
 
 #: Its name in a URL. No URL from before it existed has this option, so an upgrade moves no lock.
-OPTION = "zkcoord_prefix"
+PREFIX_OPTION = "zkcoord_prefix"
 
 _OWN_OPTIONS = re.compile(r"(?i)(?<=[?&])(zkcoord[\w-]*)=([^&#]*)&?")
 
@@ -47,9 +47,9 @@ class Prefixed:
             raise ConfigError(f"prefix must be a string such as 'shop', not {self.prefix!r:.40}")
 
 
-def unwrapped(client: object) -> object:
+def unwrap_prefixed(client: object) -> object:
     """Return the client inside a `Prefixed`, or else the client itself."""
-    return unwrapped(client.client) if isinstance(client, Prefixed) else client
+    return unwrap_prefixed(client.client) if isinstance(client, Prefixed) else client
 
 
 def split_prefix(client: Any) -> tuple[Any, str]:
@@ -66,20 +66,20 @@ def split_prefix(client: Any) -> tuple[Any, str]:
     if isinstance(client, str) and _OWN_OPTIONS.search(client):
         url = clean(client)
         for name, value in _OWN_OPTIONS.findall(url):
-            if name != OPTION:
-                raise ConfigError(f"the URL has the option {name}: write {OPTION}")
+            if name != PREFIX_OPTION:
+                raise ConfigError(f"the URL has the option {name}: write {PREFIX_OPTION}")
             found.append(unquote(value))
         client = _OWN_OPTIONS.sub("", url).rstrip("?&")
-    elif hasattr(client, "drivername") and OPTION in client.query:  # SQLAlchemy's object for a URL
-        found += client.normalized_query[OPTION]
-        client = client.difference_update_query([OPTION])
-    return client, one_prefix(*found)
+    elif hasattr(client, "drivername") and PREFIX_OPTION in client.query:  # SQLAlchemy's object for a URL
+        found += client.normalized_query[PREFIX_OPTION]
+        client = client.difference_update_query([PREFIX_OPTION])
+    return client, single_prefix(*found)
 
 
-def one_prefix(*given: str) -> str:
+def single_prefix(*given: str) -> str:
     """Return the prefix that is given, perhaps in several places; "" for none."""
     if "" in given:
-        raise ConfigError(f"{OPTION} is empty: give it a value, or leave it out")
+        raise ConfigError(f"{PREFIX_OPTION} is empty: give it a value, or leave it out")
     if len({*given}) > 1:
         raise ConfigError(f"client has two prefixes, {' and '.join(sorted({*given}))}: give one")
     return given[0] if given else ""

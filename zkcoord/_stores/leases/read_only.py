@@ -1,5 +1,5 @@
 """
-`ReadOnly`: decides whether to keep a connection on which the server has refused a write.
+`ReadOnlyReconnectPolicy`: decides whether to keep a connection on which the server has refused a write.
 
 Only a new connection shows whether the server's name has moved to a new primary. But one for each refusal would flood
 a database with logins during its maintenance. So once a new connection was refused too, requests keep their
@@ -14,19 +14,19 @@ from collections import deque
 from math import inf
 
 from zkcoord._runtime import clock, process
-from zkcoord._stores.leases.backend import Lane
+from zkcoord._stores.leases.backend import WorkerGroup
 
 #: Longest time between two reconnects, in seconds.
 _LONGEST_S = 0.5
 
 #: The same as a share of the time that a request has left. A renewal is repeated at that interval.
-_SHARE = {Lane.CALLERS: 1 / 4, Lane.RENEWALS: 1 / 8, Lane.RETRIES: 1 / 8}
+_SHARE = {WorkerGroup.CALLERS: 1 / 4, WorkerGroup.RENEWALS: 1 / 8, WorkerGroup.RETRIES: 1 / 8}
 
 #: After so many releases have reconnected in vain within a second, further ones are treated like other requests.
 _RELEASES = 3
 
 
-class ReadOnly:
+class ReadOnlyReconnectPolicy:
     """Needs no lock: a race costs one more login."""
 
     def __init__(self) -> None:
@@ -35,7 +35,9 @@ class ReadOnly:
         self._releases = deque([-inf] * _RELEASES, _RELEASES)  # when they were refused on new connections
         self._releases_at_exit = self._releases.copy()  # counted apart, since nothing repeats them
 
-    def keeps(self, lane: Lane, ends_at: float, *, is_new: bool, is_release: bool = False) -> bool:
+    def should_keep_connection(
+        self, lane: WorkerGroup, ends_at: float, *, is_new: bool, is_release: bool = False
+    ) -> bool:
         """Note a refusal. Return False if the request, which fails at `ends_at`, should try a new connection."""
         now = clock.now()
         releases = self._releases_at_exit if process.is_exiting() else self._releases

@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from functools import lru_cache
 
 from zkcoord._runtime.log import EventLog, get_logger
-from zkcoord._stores.leases.prefix import OPTION
+from zkcoord._stores.leases.prefix import PREFIX_OPTION
 
 log: EventLog = get_logger("lease")
 
@@ -19,5 +19,5 @@ def warn_of_options(names: Iterable[str], driver: str) -> None:
 def _warn(name: str, driver: str) -> None:
     advice = f"{driver} does not know it, so it has no effect"
     if "prefix" in name.lower() or "namespace" in name.lower():
-        advice += f"; to keep the locks and jobs of applications apart, use {OPTION}"
+        advice += f"; to keep the locks and jobs of applications apart, use {PREFIX_OPTION}"
     log.warning("lease.unknown_option", option=name, advice=advice)

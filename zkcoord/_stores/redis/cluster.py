@@ -1,5 +1,5 @@
 """
-`Cluster`: sends each command to the node of a Redis Cluster that has its keys.
+`ClusterConnection`: sends each command to the node of a Redis Cluster that has its keys.
 
 redis-py's client of clusters would not do: it retries and sleeps past any deadline, and cannot be aborted.
 """
@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from typing import Any
 
 from zkcoord._runtime import clock
-from zkcoord._stores.leases.backend import describe, do_nothing
+from zkcoord._stores.leases.backend import describe_error, do_nothing
 from zkcoord._stores.redis.settings import Address
 
 _SLOTS = 16384
@@ -26,7 +26,7 @@ _HOPS = 4
 _PROBE_S = 0.25
 
 
-class Nodes:
+class ClusterNodes:
     """
     What all connections of a client know about its servers. None stands for the address in its settings. Thread-safe.
 
@@ -44,7 +44,7 @@ class Nodes:
         self.suspects: set[Address | None] = set()
         self._probes: dict[Address | None, list[float]] = {}  # since when a thread tries a suspect
 
-    def best(self) -> Address | None:
+    def preferred_node(self) -> Address | None:
         """Return the node whose last failure is longest ago."""
         return min(self._failures.copy().items(), key=lambda item: item[1])[0]
 
@@ -54,7 +54,7 @@ class Nodes:
         self._failures.setdefault(address, 0)
         return address
 
-    def failed(self, address: Address | None) -> None:
+    def mark_failed(self, address: Address | None) -> None:
         """Ask other nodes from now on: one of them may have taken over."""
         address = self.aliases.get(address, address)
         for one in [*(alias for alias, node in self.aliases.copy().items() if node == address), address]:
@@ -77,7 +77,7 @@ class Nodes:
                 del self._probes[address]
 
 
-class Cluster:
+class ClusterConnection:
     """
     Connections to the nodes of a cluster, for one thread at a time.
 
@@ -89,7 +89,11 @@ class Cluster:
     _has_asked_for_slots = False
 
     def __init__(
-        self, first: Any, address: Address | None, nodes: Nodes, connect: Callable[[Address | None], Any]
+        self,
+        first: Any,
+        address: Address | None,
+        nodes: ClusterNodes,
+        connect: Callable[[Address | None], Any],
     ) -> None:
         import redis
 
@@ -130,14 +134,14 @@ class Cluster:
             self.current = self._open[address]
             yield self.current
 
-    def learn_slots(self) -> None:
+    def load_slots(self) -> None:
         """Ask which node has each slot, unless that is known. Otherwise, each slot would cost a redirect."""
         if len(self._nodes.owners) < _SLOTS:
             for first, last, (host, port, *_), *_ in self._tell("SLOTS") or ():
                 address = self._nodes.add(host.decode() if host else self.current.host, port)
                 self._nodes.owners |= dict.fromkeys(range(first, last + 1), address)
 
-    def by_node(self, keys: Iterable[str]) -> list[list[str]]:
+    def group_by_node(self, keys: Iterable[str]) -> list[list[str]]:
         """Group keys by the node that had them last. Leaves out those of nodes that have failed lately."""
         groups: dict[Address | None, list[str]] = {}
         for key in keys:
@@ -155,7 +159,7 @@ class Cluster:
         address = nodes.owners.get(slot)
         is_moving = False
         if slot not in nodes.owners or address in nodes.suspects:
-            address = nodes.best() if self._home in nodes.suspects else self._home
+            address = nodes.preferred_node() if self._home in nodes.suspects else self._home
         for _ in range(_HOPS):
             try:
                 with nodes.using(address):
@@ -174,9 +178,9 @@ class Cluster:
                     nodes.owners[slot] = address
                 return answer
             except self._errors.ResponseError as error:
-                if re.search("(?i)clusterdown", describe(error)):
-                    nodes.failed(address)
-                redirect = _REDIRECT.fullmatch(describe(error))
+                if re.search("(?i)clusterdown", describe_error(error)):
+                    nodes.mark_failed(address)
+                redirect = _REDIRECT.fullmatch(describe_error(error))
                 if redirect is None:
                     raise
                 address = nodes.add(redirect["host"] or self.current.host, int(redirect["port"]))
@@ -184,7 +188,7 @@ class Cluster:
                 if not is_moving:
                     self._note_moved(slot, address)
             except self._errors.ConnectionError, self._errors.TimeoutError:
-                nodes.failed(address)
+                nodes.mark_failed(address)
                 self._open.pop(address, None)  # redis-py has closed it
                 raise
         raise ConnectionError("the nodes of the cluster disagree on which of them has the lock")
@@ -193,10 +197,10 @@ class Cluster:
         """Note a redirect. In a batch, many more would follow, each with a round trip of its own."""
         if self.zkcoord_batch is not None and not self._has_asked_for_slots:
             self._has_asked_for_slots = True
-            self.learn_slots()
+            self.load_slots()
         self._nodes.owners[slot] = address
 
-    def send_together(self, commands: list[tuple[Any, bytes]]) -> list[Any]:
+    def send_batch(self, commands: list[tuple[Any, bytes]]) -> list[Any]:
         """Send each packed command over its connection, and only then read the answers. Errors of Redis are answers."""
         packets: dict[Any, list[bytes]] = {}
         for node, command in commands:
@@ -209,7 +213,7 @@ class Cluster:
         except self._errors.ConnectionError, self._errors.TimeoutError:
             for address, node in self._open.items():
                 if node is self.current:
-                    self._nodes.failed(address)
+                    self._nodes.mark_failed(address)
             raise
 
     def _read_answer(self, node: Any) -> Any:

@@ -11,8 +11,8 @@ from weakref import WeakKeyDictionary
 
 from zkcoord._runtime import clock
 from zkcoord._runtime.signatures import signature_of
-from zkcoord._stores.leases.dead_hosts import DEAD_S, has_tcp_user_timeout
-from zkcoord._stores.redis.settings import SENTINEL_S, Address, settings_of
+from zkcoord._stores.leases.dead_hosts import DEAD_HOST_TIMEOUT_S, has_tcp_user_timeout
+from zkcoord._stores.redis.settings import SENTINEL_TIMEOUT_S, Address, settings_of
 
 _TIMEOUTS = ("socket_timeout", "socket_connect_timeout")
 
@@ -90,16 +90,20 @@ def _copy(client: Any, given: dict[str, Any]) -> Any:
         theirs.get(name) if name in given or theirs.get(name) != usual[name].default else None
         for name in _TIMEOUTS
     )
-    connect_s = connect_s or min(answer_s or SENTINEL_S, theirs.get("socket_connect_timeout") or inf)
+    connect_s = connect_s or min(answer_s or SENTINEL_TIMEOUT_S, theirs.get("socket_connect_timeout") or inf)
     options = settings.options | {name: theirs[name] for name in ("host", "port") if name in theirs}
     options |= {"socket_timeout": theirs.get("socket_timeout"), "socket_connect_timeout": connect_s}
     if not answer_s and "path" not in options and has_tcp_user_timeout():
         # A slow sentinel's host acknowledges packets, and a dead one does not. The limit also applies to a connect.
-        limit_ms = int(1000 * max(DEAD_S, connect_s))
-        probes = {socket.TCP_USER_TIMEOUT: limit_ms, socket.TCP_KEEPIDLE: DEAD_S, socket.TCP_KEEPINTVL: 1}  # type: ignore[attr-defined, unused-ignore]
+        limit_ms = int(1000 * max(DEAD_HOST_TIMEOUT_S, connect_s))
+        probes = {
+            socket.TCP_USER_TIMEOUT: limit_ms,
+            socket.TCP_KEEPIDLE: DEAD_HOST_TIMEOUT_S,
+            socket.TCP_KEEPINTVL: 1,
+        }  # type: ignore[attr-defined, unused-ignore]
         options["socket_keepalive"] = True
         options["socket_keepalive_options"] = probes | (given.get("socket_keepalive_options") or {})
     # An idle connection may have been closed, as by a lost probe.
     options["retry"] = redis.retry.Retry(redis.backoff.NoBackoff(), 1, (redis.ConnectionError,))
     options["retry_on_error"] = [redis.ConnectionError]
-    return redis.Redis(connection_pool=redis.ConnectionPool(settings.kind, **options))
+    return redis.Redis(connection_pool=redis.ConnectionPool(settings.connection_class, **options))

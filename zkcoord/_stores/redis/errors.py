@@ -2,7 +2,7 @@
 
 import re
 
-from zkcoord._stores.leases.refusals import Verdict, describe
+from zkcoord._stores.leases.error_kinds import ErrorKind, describe_error
 
 #: All commands that zkcoord and its scripts send. Its keys and channels all begin with the namespace.
 COMMANDS = (
@@ -14,13 +14,13 @@ COMMANDS = (
 #: redis-py turns the codes that it knows into classes, and leaves the others at the start of the text. Redis 6 has the
 #: code of an error in a script after a dash.
 _CODES = {
-    Verdict.STARTING: "LOADING BusyLoadingError",
-    Verdict.BLOCKED: "EvictingError",  # ours; it leaves the connection sound
-    Verdict.NO_RIGHT: "NOPERM NoPermissionError",
-    Verdict.REFUSED: "NOAUTH WRONGPASS NOPROTO DENIED CROSSSLOT AuthenticationError InvalidResponse"
+    ErrorKind.STARTING: "LOADING BusyLoadingError",
+    ErrorKind.BLOCKED: "EvictingError",  # ours; it leaves the connection sound
+    ErrorKind.NO_PERMISSION: "NOPERM NoPermissionError",
+    ErrorKind.REFUSED: "NOAUTH WRONGPASS NOPROTO DENIED CROSSSLOT AuthenticationError InvalidResponse"
     " AuthenticationWrongNumberOfArgsError ClusterCrossSlotError",
     # A failover, a script of another client, slots that move, or no memory (OOM) or disk space (MISCONF).
-    Verdict.OUTAGE: "READONLY MASTERDOWN NOREPLICAS CLUSTERDOWN TRYAGAIN BUSY MOVED ASK ReadOnlyError MasterDownError"
+    ErrorKind.OUTAGE: "READONLY MASTERDOWN NOREPLICAS CLUSTERDOWN TRYAGAIN BUSY MOVED ASK ReadOnlyError MasterDownError"
     " ClusterDownError TryAgainError MovedError AskError OOM OutOfMemoryError MISCONF",
 }
 _VERDICTS = {code: verdict for verdict, codes in _CODES.items() for code in codes.split()}
@@ -35,21 +35,21 @@ _REFUSED = re.compile(
 _PASSES = re.compile("(?i)max number of clients|max concurrent|too many connections|try again")
 
 
-def classify(error: Exception) -> Verdict:
+def classify(error: Exception) -> ErrorKind:
     """As `Backend.classify`."""
     kinds = [kind.__name__ for kind in type(error).__mro__]
-    text = describe(error)
+    text = describe_error(error)
     for code in (*kinds, *re.findall(r"(?:^| -)([A-Z]{3,})\b", str(error))):
         if code in _VERDICTS:
             return _VERDICTS[code]
     if _NO_RIGHT.search(text):
-        return Verdict.NO_RIGHT
+        return ErrorKind.NO_PERMISSION
     if _REFUSED.search(text):
-        return Verdict.REFUSED
-    return Verdict.UNKNOWN if "ResponseError" in kinds and not _PASSES.search(text) else Verdict.OUTAGE
+        return ErrorKind.REFUSED
+    return ErrorKind.UNKNOWN if "ResponseError" in kinds and not _PASSES.search(text) else ErrorKind.OUTAGE
 
 
-def missing_rights(user: str, namespace: str) -> str:
+def grant_commands(user: str, namespace: str) -> str:
     """Return the commands that give a user all that zkcoord needs, and take nothing away."""
     rules = (" ".join(f"+{command}" for command in COMMANDS), f"~{namespace}*", f"&{namespace}*")
     return (

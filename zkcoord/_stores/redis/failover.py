@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any
 
 from zkcoord._runtime import clock, signals
-from zkcoord._runtime.callbacks import Callbacks
+from zkcoord._runtime.callbacks import CallbackExecutor
 from zkcoord._stores.redis.settings import Address
 
 #: While requests are sent, the sentinels are asked for the master at least this often, in seconds.
@@ -33,7 +33,7 @@ class MasterWatch:
     """Serves all connections of one client. Thread-safe."""
 
     def __init__(self) -> None:
-        self._thread = Callbacks("zkcoord-lease-sentinel", 1)
+        self._thread = CallbackExecutor("zkcoord-lease-sentinel", 1)
         self._master: Address | None = None
         self._asked_at = float("-inf")
         self._answered = threading.Event()

@@ -4,11 +4,11 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
-from zkcoord._stores.leases.backend import SHARED, Listing, Standing
-from zkcoord._stores.redis.backend import _evaluate, _head, _pack, _send_together
+from zkcoord._stores.leases.backend import SHARED_OWNER, LockListing, QueueEntry
+from zkcoord._stores.redis.backend import _command_header, _evaluate, _pack, _send_pipeline
 from zkcoord._stores.redis.client import key_names
-from zkcoord._stores.redis.cluster import Cluster
-from zkcoord._stores.redis.search import PLACES
+from zkcoord._stores.redis.cluster import ClusterConnection
+from zkcoord._stores.redis.search import PLACES_KEY_KIND
 
 #: The keys and the arguments of a script for one lock.
 type _Request = tuple[list[str], list[str | int]]
@@ -41,7 +41,7 @@ for at = 1, #KEYS, 5 do
     if expires and tonumber(expires) > now then queue[#queue + 1] = {{ids[i], data, 0, tonumber(ids[i + 1]), 0}} end
   end
   local descriptions = {{}}
-  for _, id in ipairs(owner == '{SHARED}' and redis.call('hkeys', members) or {{}}) do
+  for _, id in ipairs(owner == '{SHARED_OWNER}' and redis.call('hkeys', members) or {{}}) do
     descriptions[#descriptions + 1] = {{id, redis.call('hget', members, id)}}
   end
   found[#found + 1] = {{now, queue, descriptions}}
@@ -60,7 +60,7 @@ return found
 """
 
 
-def records(connection: Any, wanted: Mapping[str, Sequence[str]]) -> dict[str, bytes]:
+def read_records(connection: Any, wanted: Mapping[str, Sequence[str]]) -> dict[str, bytes]:
     """Return the raw values of records by path, without missing ones. `wanted` has their paths by lock."""
 
     def request(name: str, keys: list[str]) -> _Request:
@@ -75,7 +75,7 @@ def records(connection: Any, wanted: Mapping[str, Sequence[str]]) -> dict[str, b
     }
 
 
-def places(
+def read_reservations(
     connection: Any, lines: Sequence[str], others: Mapping[str, Sequence[str]]
 ) -> tuple[dict[str, bytes], int, bool]:
     """
@@ -86,7 +86,9 @@ def places(
 
     def request(name: str, keys: list[str]) -> _Request:
         kinds = others.get(name, ())
-        return [keys[0].replace("zkcoord:", f"zkcoord:{kind}", 1) for kind in kinds or [PLACES]], [len(kinds)]
+        return [keys[0].replace("zkcoord:", f"zkcoord:{kind}", 1) for kind in kinds or [PLACES_KEY_KIND]], [
+            len(kinds)
+        ]
 
     answers = _run_for_each(connection, _PLACES, [*lines, *others], request)
     words = [word for line in lines for word in answers[line][1]]
@@ -95,17 +97,19 @@ def places(
     return values, now_us // 1000, any(answers[name][1] for name in others)
 
 
-def queues(connection: Any, names: Sequence[str]) -> dict[str, Listing]:
-    """As `Records.queues`."""
+def read_queues(connection: Any, names: Sequence[str]) -> dict[str, LockListing]:
+    """As `RecordBackend.read_queues`."""
 
     def request(name: str, keys: list[str]) -> _Request:
         lock, last_token, _, line, waiters = keys
         return [lock, last_token, line, waiters, _of_kind(lock, "members")], []
 
     return {
-        name: Listing(
+        name: LockListing(
             [
-                Standing(owner.decode(), data, token, ticket, left_s=left_ms / 1000 if left_ms >= 0 else None)
+                QueueEntry(
+                    owner.decode(), data, token, ticket, remaining_s=left_ms / 1000 if left_ms >= 0 else None
+                )
                 for owner, data, token, ticket, left_ms in queue
             ],
             now_us,
@@ -123,7 +127,7 @@ def _run_for_each(
     connection: Any, script: str, names: Sequence[str], request: Callable[[str, list[str]], _Request]
 ) -> dict[str, Any]:
     """Run a script that has an answer for each lock. `request` gets a lock's name and keys."""
-    if isinstance(connection, Cluster):
+    if isinstance(connection, ClusterConnection):
         requests = [request(name, key_names(connection, f"{{{name}}}")) for name in names]
         answers = _run_in_cluster(connection, script, requests)
     else:
@@ -138,13 +142,13 @@ def _run(node: Any, script: str, requests: Sequence[_Request]) -> Any:
     )
 
 
-def _run_in_cluster(cluster: Cluster, script: str, requests: Sequence[_Request]) -> list[Any]:
+def _run_in_cluster(cluster: ClusterConnection, script: str, requests: Sequence[_Request]) -> list[Any]:
     """The keys of a script must be in one slot, so each lock gets its own, in a pipeline to its node."""
     by_key = {request[0][0]: request for request in requests}
     answers: dict[str, Any] = {}
     if len(requests) > 1:
-        cluster.learn_slots()
-        for keys in cluster.by_node(by_key):
+        cluster.load_slots()
+        for keys in cluster.group_by_node(by_key):
             found = cluster.on_node(keys[0], partial(_pipeline, script, [by_key[key] for key in keys]))
             answers |= {key: answer for key, answer in zip(keys, found, strict=True) if answer is not None}
     # Keys without an answer are read one by one, which follows a moved hash slot and raises any other error.
@@ -157,11 +161,11 @@ def _pipeline(script: str, requests: Sequence[_Request], node: Any) -> list[Any]
     """Return the answer to each request; None for an error, unless it is the first."""
     commands = [
         # The first command loads the script.
-        _head("EVALSHA" if number else "EVAL", script, len(keys), 3 + len(keys) + len(values))
+        _command_header("EVALSHA" if number else "EVAL", script, len(keys), 3 + len(keys) + len(values))
         + _pack(*keys, *values)
         for number, (keys, values) in enumerate(requests)
     ]
-    answers = _send_together(node, commands)
+    answers = _send_pipeline(node, commands)
     if isinstance(answers[0], Exception):
         raise answers[0]  # `on_node` takes an answer as proof that the node has the first key.
     return [None if isinstance(answer, Exception) else answer for answer in answers]

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from urllib.parse import parse_qsl, unquote, urlencode
 
 from zkcoord._runtime.settings import check_servers
-from zkcoord._runtime.urls import ESCAPE, NEXT_SENTINEL
+from zkcoord._runtime.urls import ESCAPE_HINT, NEXT_SENTINEL
 from zkcoord.errors import ConfigError
 
 _PORT = 26379
@@ -35,8 +35,8 @@ class SentinelUrl(NamedTuple):
 
     sentinels: list[tuple[str, int]]
     master: str
-    of_master: str
-    of_sentinels: str
+    master_url: str
+    sentinels_url: str
 
 
 def is_sentinel(url: str) -> bool:
@@ -44,7 +44,7 @@ def is_sentinel(url: str) -> bool:
     return url.partition("://")[0].endswith("+sentinel")
 
 
-def parse(url: str) -> SentinelUrl:
+def parse_sentinel_url(url: str) -> SentinelUrl:
     """Read a clean URL. No error shows a part of it, which may be a password."""
     scheme = url.partition("+")[0]
     sentinels = list[tuple[str, int]]()
@@ -55,7 +55,7 @@ def parse(url: str) -> SentinelUrl:
     for part in re.sub(NEXT_SENTINEL, f"\n{scheme}+sentinel://", url).split("\n"):
         found = _URL.fullmatch(part)
         if found is None or "@" in found[4] + (found[6] or "") + re.sub("=[^&]*", "", found[5] or ""):
-            raise ConfigError(f"client is not a URL of Sentinel such as {_FORM}: {ESCAPE}")
+            raise ConfigError(f"client is not a URL of Sentinel such as {_FORM}: {ESCAPE_HINT}")
         _, login, hosts, path, query, fragment = found.groups("")
         sentinels += map(_address, hosts.split(","))
         options.update(parse_qsl(query))
@@ -92,7 +92,7 @@ def parse(url: str) -> SentinelUrl:
     )
 
 
-def no_master(pool: Any) -> Exception:
+def no_master_error(pool: Any) -> Exception:
     """
     Ask each sentinel of redis-py's pool why it has named no master, and return the error to raise.
 
@@ -127,5 +127,5 @@ def no_master(pool: Any) -> Exception:
 def _address(text: str) -> tuple[str, int]:
     found = _HOST.fullmatch(text)
     if found is None or not 0 < int(found[3] or _PORT) < 65536:
-        raise ConfigError(f"the host or port of a sentinel is invalid: write {_FORM}; {ESCAPE}")
+        raise ConfigError(f"the host or port of a sentinel is invalid: write {_FORM}; {ESCAPE_HINT}")
     return found[1] or found[2], int(found[3] or _PORT)

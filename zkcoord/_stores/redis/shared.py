@@ -4,7 +4,7 @@
 from zkcoord._stores.leases.shared.locks import (
     LeaseReadWriteLock,
     LeaseSemaphore,
-    RosterLock,
+    ParticipantLock,
 )
 from zkcoord._stores.redis import DRIVER
 
@@ -35,7 +35,7 @@ class RedisSemaphore(LeaseSemaphore):
     _driver = DRIVER
 
 
-class RedisSide(RosterLock):
+class RedisSide(ParticipantLock):
     """`read` or `write` of a `RedisReadWriteLock`."""
 
     _driver = DRIVER

@@ -3,7 +3,7 @@
 from zkcoord._stores.leases.shared.locks_async import (
     AsyncLeaseReadWriteLock,
     AsyncLeaseSemaphore,
-    AsyncRosterLock,
+    AsyncParticipantLock,
 )
 from zkcoord._stores.redis import DRIVER
 
@@ -34,7 +34,7 @@ class AsyncRedisSemaphore(AsyncLeaseSemaphore):
     _driver = DRIVER
 
 
-class AsyncRedisSide(AsyncRosterLock):
+class AsyncRedisSide(AsyncParticipantLock):
     """`read` or `write` of an `AsyncRedisReadWriteLock`."""
 
     _driver = DRIVER

@@ -1,5 +1,5 @@
 """
-`Bridge`: lets a lock's threads use a driver for asyncio.
+`AsyncioBridge`: lets a lock's threads use a driver for asyncio.
 
 The driver runs on an event loop of its own. The user's would not do: if it is blocked, locks must still be renewed.
 """
@@ -15,8 +15,8 @@ from typing import Any
 
 from zkcoord import _platform
 from zkcoord._runtime import process
-from zkcoord._stores.leases.backend import LISTEN_S, shut_down
-from zkcoord._stores.sql.engines import from_engine
+from zkcoord._stores.leases.backend import LISTEN_TIMEOUT_S, shut_down_socket
+from zkcoord._stores.sql.engines import connect_from_engine
 
 #: The number of changed rows, the result, and MySQL's ``lastrowid``.
 type Answer = tuple[int, list[Any], int]
@@ -39,7 +39,7 @@ _loops: dict[int, asyncio.AbstractEventLoop] = {}
 _starting: dict[int, threading.Lock] = {}
 
 
-class Bridge:
+class AsyncioBridge:
     """
     A new connection with the settings of an engine for asyncio. It commits each statement.
 
@@ -50,7 +50,7 @@ class Bridge:
             they would not be found again.
     """
 
-    prepares: bool = False
+    prepares_statements: bool = False
 
     def __init__(self, engine: Any) -> None:
         from sqlalchemy.util import greenlet_spawn
@@ -65,9 +65,9 @@ class Bridge:
         self.driver_connection: Any = self._adapted.driver_connection
         self._heard: SimpleQueue[str | None] = SimpleQueue()  # None ends `listen`
 
-    def cursor(self) -> Cursor:
+    def cursor(self) -> BridgeCursor:
         """Return a cursor, as in DB-API."""
-        return Cursor(self)
+        return BridgeCursor(self)
 
     def run(self, text: str, values: Mapping[str, object]) -> Answer:
         """Run a statement with ``%(name)s`` for values."""
@@ -81,13 +81,13 @@ class Bridge:
         return self._wait(self._run_script(text))
 
     def listen(self, channel: str) -> Iterator[str]:
-        """As `Announcer.listen`, with asyncpg."""
+        """As `Notifier.listen`, with asyncpg."""
         self._wait(self.driver_connection.add_listener(channel, lambda *event: self._heard.put(event[-1])))
         heard: str | None = ""
         while heard is not None and not self.driver_connection.is_closed():
             yield heard
             try:
-                heard = self._heard.get(timeout=LISTEN_S)
+                heard = self._heard.get(timeout=LISTEN_TIMEOUT_S)
             except Empty:
                 heard = ""
         raise ConnectionError("the connection was closed")
@@ -96,7 +96,7 @@ class Bridge:
         """Make the call fail that another thread waits for."""
         if self._driver == "psycopg" and not _platform.IS_WINDOWS:
             # If its task were cancelled, it would cancel the statement, and nobody could see what that has waited for.
-            shut_down(self.driver_connection.fileno())
+            shut_down_socket(self.driver_connection.fileno())
             return
         self._call.cancel()
         self._heard.put(None)
@@ -116,7 +116,7 @@ class Bridge:
             raise TimeoutError("no answer in time") from None
 
     def _connect(self, engine: Any) -> Any:
-        adapted = from_engine(engine)
+        adapted = connect_from_engine(engine)
         engine.dialect.set_isolation_level(adapted, "AUTOCOMMIT")
         if self._driver == "psycopg":
             adapted.driver_connection.prepare_threshold = None
@@ -131,7 +131,7 @@ class Bridge:
     async def _run_with_asyncpg(self, text: str, values: Mapping[str, object]) -> Answer:
         names = list(dict.fromkeys(re.findall(r"%\((\w+)\)s", text)))
         places = {name: f"${n}{_TYPES.get(type(values[name]), '')}" for n, name in enumerate(names, 1)}
-        if self.prepares and values:
+        if self.prepares_statements and values:
             statement = await self._prepare(text % places)
         else:
             statement = await self.driver_connection.prepare(text % places if values else text, name="")
@@ -173,10 +173,10 @@ class Bridge:
         await (closing or asyncio.sleep(0))  # a transport closes its socket in the loop's next turn
 
 
-class Cursor:
+class BridgeCursor:
     """As much of a DB-API cursor as the store uses."""
 
-    def __init__(self, bridge: Bridge) -> None:
+    def __init__(self, bridge: AsyncioBridge) -> None:
         self._bridge = bridge
         self._rows: list[Any] = []
         self.rowcount: int = -1

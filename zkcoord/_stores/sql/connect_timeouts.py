@@ -5,10 +5,10 @@ By default, libpq waits two minutes for such a host before it tries the next one
 threads. ``tcp_user_timeout`` ends only a connect that gets no packet back; ``connect_timeout`` would also end a slow
 login.
 
-The limit ends with the session's set-up, since the pool aborts a statement that is late, or `is_over_limit`. On an open
-connection, it would make the kernel give up a close during a short outage, and the server would keep that session for
-hours. Under gevent, a driver that waits in C keeps the limit all the same: it also stops the greenlet that would abort
-it.
+The limit ends with the session's set-up, since the pool aborts a statement that is late, or `is_past_tcp_timeout`. On
+an open connection, it would make the kernel give up a close during a short outage, and the server would keep that
+session for hours. Under gevent, a driver that waits in C keeps the limit all the same: it also stops the greenlet that
+would abort it.
 
 No limit is added if the user's options, environment or service file set either of the two. Nor is one added for a
 system-wide service, unless ``PGSYSCONFDIR`` says where its file is.
@@ -25,24 +25,24 @@ from typing import Any
 from weakref import WeakSet
 
 from zkcoord._runtime import green, signals
-from zkcoord._stores.leases.dead_hosts import DEAD_S, has_tcp_user_timeout, is_unacknowledged
+from zkcoord._stores.leases.dead_hosts import DEAD_HOST_TIMEOUT_S, has_tcp_user_timeout, is_unacknowledged
 
 _FOR_ASYNCPG = (
     "give asyncpg a shorter timeout, with connect_args={'timeout': 2} for an engine, or ?timeout=2 if the client is a"
     " URL; with several hosts, give the locks a postgresql+psycopg:// URL instead"
 )
 
-_LIMIT_MS = 1000 * DEAD_S
+_LIMIT_MS = 1000 * DEAD_HOST_TIMEOUT_S
 
 #: The drivers' connections whose ``tcp_user_timeout`` is ours to lift: not the user's, and not needed for good.
 _limited: WeakSet[Any] = WeakSet()
 
 
-def connect_with_limit(
+def connect_with_tcp_timeout(
     connect: Callable[[Mapping[str, Any]], Any], driver: str, options: Mapping[str, Any]
 ) -> Any:
-    """Return a connection that is made `with_dead_host_limit`. Call `lift_limit` once it is set up."""
-    limited = with_dead_host_limit(driver, options)
+    """Return a connection that is made `with_tcp_timeout`. Call `remove_tcp_timeout` once it is set up."""
+    limited = with_tcp_timeout(driver, options)
     connection = connect(limited)
     is_async = hasattr(connection, "driver_connection")  # SQLAlchemy's adapter; it waits on an event loop
     if limited is not options and (is_async or not _blocks_gevent(driver)):
@@ -53,7 +53,7 @@ def connect_with_limit(
 
 def _blocks_gevent(driver: str) -> bool:
     """Whether a statement of psycopg or psycopg2 stops all greenlets."""
-    if not green.is_on():
+    if not green.threads_are_greenlets():
         return False
     if driver == "psycopg2":
         return sys.modules[driver].extensions.get_wait_callback() is None  # psycogreen sets one
@@ -62,20 +62,20 @@ def _blocks_gevent(driver: str) -> bool:
     return getattr(wait, "__name__", "wait_c") == "wait_c"
 
 
-def lift_limit(connection: Any) -> None:
-    """Remove the limit of `connect_with_limit`, if the connection has it and can do without."""
+def remove_tcp_timeout(connection: Any) -> None:
+    """Remove the limit of `connect_with_tcp_timeout`, if the connection has it and can do without."""
     _set_limit(connection, 0)
 
 
 @contextmanager
-def limit_restored(connection: Any) -> Iterator[None]:
+def tcp_timeout_restored(connection: Any) -> Iterator[None]:
     """Restore the limit for a statement outside the pool, which nothing else would abort."""
     _set_limit(connection, _LIMIT_MS)
     yield  # After an error, the caller closes the connection.
-    lift_limit(connection)
+    remove_tcp_timeout(connection)
 
 
-def is_over_limit(connection: Any) -> bool:
+def is_past_tcp_timeout(connection: Any) -> bool:
     """
     Whether the limit would end a connection by now, had it not been lifted.
 
@@ -95,7 +95,7 @@ def _set_limit(connection: Any, limit_ms: int) -> None:
                 end.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, limit_ms)  # type: ignore[attr-defined, unused-ignore]
 
 
-def with_dead_host_limit(driver: str, options: Mapping[str, Any]) -> Mapping[str, Any]:
+def with_tcp_timeout(driver: str, options: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return a driver's keyword arguments with ``tcp_user_timeout``, unless the user may have set a timeout."""
     if not _has_user_timeout(driver):
         return options
@@ -105,8 +105,9 @@ def with_dead_host_limit(driver: str, options: Mapping[str, Any]) -> Mapping[str
     return options
 
 
-def advice_for(driver: str, options: Mapping[str, Any]) -> str:
-    """As `Pooled.connect_advice`. `driver` is empty for a function; all drivers for threads have the same setting."""
+def timeout_hint_for(driver: str, options: Mapping[str, Any]) -> str:
+    """As `PoolBackend.connect_timeout_hint`. `driver` is empty for a function; all drivers for threads have the same
+    setting."""
     given = {name: value for name, value in options.items() if value not in (None, 0, "0")}
     if driver == "asyncpg":
         return "" if "timeout" in given else _FOR_ASYNCPG
@@ -119,7 +120,7 @@ def advice_for(driver: str, options: Mapping[str, Any]) -> str:
 
 
 def options_in(uses: Iterable[Any]) -> dict[str, Any]:
-    """Return the options that a function seems to pass to its driver. `uses` is the result of `uses_of`."""
+    """Return the options that a function seems to pass to its driver. `uses` is the result of `dependencies_of`."""
     found: dict[str, Any] = {}
     for one in uses:
         kind = type(one)  # `isinstance` wakes lazy objects

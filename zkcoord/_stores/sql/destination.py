@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from zkcoord._stores.sql.sources import uses_of
+from zkcoord._stores.sql.sources import dependencies_of
 
 #: The drivers' options that choose a server, database or schema, each with its usual spelling.
 _CHOOSING = {
@@ -26,19 +26,19 @@ def destination_of(engine: Any) -> object:
     }
     own_creator = []
     if getattr(creator, "__qualname__", "") == "create_engine.<locals>.connect":
-        for one in uses_of(creator):
+        for one in dependencies_of(creator):
             if isinstance(one, dict):
                 options |= one  # these have ``connect_args``
             elif isinstance(one, list | tuple) and engine.name == "sqlite":
                 options["database"] = one[0]  # the absolute path
     else:
-        own_creator = uses_of(creator)
+        own_creator = dependencies_of(creator)
     chosen = {_CHOOSING[name]: str(value) for name, value in options.items() if name in _CHOOSING and value}
     events = engine.pool.dispatch
     listeners = [*engine.dialect.dispatch.do_connect, *events.connect, *events.checkout]
     kind = "mysql" if engine.name == "mariadb" else engine.name
     # A listener may take the schema from any object that it uses.
-    return kind, chosen, own_creator, [uses_of(one) for one in listeners if not _is_sqlalchemys(one)]
+    return kind, chosen, own_creator, [dependencies_of(one) for one in listeners if not _is_sqlalchemys(one)]
 
 
 def _is_sqlalchemys(function: object) -> bool:

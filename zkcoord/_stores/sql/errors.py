@@ -7,21 +7,21 @@ their errors, and drivers have none for the settings that they refuse themselves
 
 import re
 
-from zkcoord._stores.leases.refusals import Verdict, describe
+from zkcoord._stores.leases.error_kinds import ErrorKind, describe_error
 
 #: By SQLSTATE, or by its class of two characters. The names are those of PostgreSQL's errcodes.txt.
 _POSTGRES = {
-    Verdict.STARTING: (
+    ErrorKind.STARTING: (
         "57P03",  # cannot_connect_now
     ),
-    Verdict.BLOCKED: (
+    ErrorKind.BLOCKED: (
         "55P03",  # lock_not_available
     ),
-    Verdict.NO_RIGHT: (
+    ErrorKind.NO_PERMISSION: (
         "42501",  # insufficient_privilege
         "3F000",  # invalid_schema_name: the user may use no schema of the search path
     ),
-    Verdict.REFUSED: (
+    ErrorKind.REFUSED: (
         # A wrong login, database or option.
         "28",  # invalid_authorization_specification
         "3D000",  # invalid_catalog_name
@@ -30,7 +30,7 @@ _POSTGRES = {
         # Another program has created the table.
         "42703",  # undefined_column
     ),
-    Verdict.OUTAGE: (
+    ErrorKind.OUTAGE: (
         # Lost connections, conflicts, shutdowns and timeouts.
         "08",  # connection_exception
         "40",  # transaction_rollback
@@ -41,23 +41,23 @@ _POSTGRES = {
         "53",  # insufficient_resources
         "58030",  # io_error
     ),
-    Verdict.UNKNOWN: (
+    ErrorKind.UNKNOWN: (
         "08P01",  # protocol_violation: pgbouncer's code for everything
     ),
 }
 
 #: MySQL and MariaDB, by number. One that is marked is unused on the other server, or means what zkcoord never causes.
 _MYSQL = {
-    Verdict.BLOCKED: (
+    ErrorKind.BLOCKED: (
         "1205",  # ER_LOCK_WAIT_TIMEOUT
         "3572",  # ER_LOCK_NOWAIT (MySQL)
     ),
-    Verdict.NO_RIGHT: (
+    ErrorKind.NO_PERMISSION: (
         "1044",  # ER_DBACCESS_DENIED_ERROR
         "1142",  # ER_TABLEACCESS_DENIED_ERROR
         "1143",  # ER_COLUMNACCESS_DENIED_ERROR
     ),
-    Verdict.REFUSED: (
+    ErrorKind.REFUSED: (
         # A wrong login.
         "1045",  # ER_ACCESS_DENIED_ERROR
         "1130",  # ER_HOST_NOT_PRIVILEGED
@@ -77,7 +77,7 @@ _MYSQL = {
         # Another program has created the table.
         "1054",  # ER_BAD_FIELD_ERROR
     ),
-    Verdict.OUTAGE: (
+    ErrorKind.OUTAGE: (
         # Lost connections.
         "1152",  # ER_ABORTING_CONNECTION
         "1158",  # ER_NET_READ_ERROR
@@ -134,7 +134,7 @@ _MYSQL = {
 
 #: ProxySQL's numbers have messages, but no names.
 _PROXYSQL = {
-    Verdict.OUTAGE: (
+    ErrorKind.OUTAGE: (
         "9001",  # Max connect timeout reached while reaching hostgroup
         "9002",  # Max connect failure while reaching hostgroup
         "9006",  # connection is locked to hostgroup
@@ -142,9 +142,9 @@ _PROXYSQL = {
 }
 
 _SQLITE = {
-    Verdict.BLOCKED: ("SQLITE_BUSY", "SQLITE_LOCKED"),
-    Verdict.REFUSED: ("SQLITE_READONLY", "SQLITE_CANTOPEN", "SQLITE_NOTADB"),
-    Verdict.OUTAGE: ("SQLITE_FULL", "SQLITE_IOERR", "SQLITE_NOMEM"),
+    ErrorKind.BLOCKED: ("SQLITE_BUSY", "SQLITE_LOCKED"),
+    ErrorKind.REFUSED: ("SQLITE_READONLY", "SQLITE_CANTOPEN", "SQLITE_NOTADB"),
+    ErrorKind.OUTAGE: ("SQLITE_FULL", "SQLITE_IOERR", "SQLITE_NOMEM"),
 }
 
 _VERDICTS = {
@@ -282,32 +282,32 @@ def code_of(error: BaseException) -> str:
     return str(getattr(error, "sqlstate", None) or getattr(error, "pgcode", None) or "")
 
 
-def classify(error: Exception) -> Verdict:
+def classify(error: Exception) -> ErrorKind:
     """As `Backend.classify`."""
     # SQLAlchemy's adapter for asyncpg raises errors of its own from the driver's.
     errors = [one for one in (error, error.__cause__) if one is not None]
     code = next(filter(None, map(code_of, errors)), "")
-    text = "\n".join(map(describe, errors))
-    verdict = _VERDICTS.get(code) or (len(code) == 5 and _VERDICTS.get(code[:2])) or Verdict.UNKNOWN
-    if verdict is not Verdict.UNKNOWN and code not in (_CANNOT_CONNECT, _CONNECT_REJECTED):
+    text = "\n".join(map(describe_error, errors))
+    verdict = _VERDICTS.get(code) or (len(code) == 5 and _VERDICTS.get(code[:2])) or ErrorKind.UNKNOWN
+    if verdict is not ErrorKind.UNKNOWN and code not in (_CANNOT_CONNECT, _CONNECT_REJECTED):
         return verdict
     if _EXHAUSTED.search(text) or refuses_writes(error):
-        return Verdict.OUTAGE
+        return ErrorKind.OUTAGE
     if _REFUSED.search(text):
-        return Verdict.REFUSED
+        return ErrorKind.REFUSED
     if _STARTING.search(text):
-        return Verdict.STARTING
+        return ErrorKind.STARTING
     said = _OF_SERVER.search(text)
     has_answered = said or (code and code != _CANNOT_CONNECT and not _OF_CLIENTS.fullmatch(code))
     # A code that is not listed says more than its text, unless it is one that poolers use for all their errors.
     is_vague = not code or code[:2] in _VAGUE or code in _VAGUE
     if has_answered and not (is_vague and _PASSES.search(said[1] if said else text)):
-        return Verdict.UNKNOWN
-    return Verdict.OUTAGE
+        return ErrorKind.UNKNOWN
+    return ErrorKind.OUTAGE
 
 
 def refuses_writes(error: Exception) -> bool:
-    """As `Pooled.refuses_writes`."""
+    """As `PoolBackend.refuses_writes`."""
     errors = (one for one in (error, error.__cause__) if one is not None)
     return any(code_of(one) in _REFUSES_WRITES or _READ_ONLY_ENGINE.search(str(one)) for one in errors)
 
@@ -325,4 +325,4 @@ def is_duplicate_table(error: Exception) -> bool:
 
 def is_locked(error: Exception) -> bool:
     """Whether a transaction blocks the table, row or file, or has just changed the row under strict isolation."""
-    return classify(error) is Verdict.BLOCKED or code_of(error) in _CONFLICTS
+    return classify(error) is ErrorKind.BLOCKED or code_of(error) in _CONFLICTS

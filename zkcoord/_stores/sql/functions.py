@@ -27,9 +27,9 @@ from weakref import WeakKeyDictionary, WeakValueDictionary, ref
 
 from zkcoord._runtime import signals
 from zkcoord._runtime.settings import warn_once
-from zkcoord._stores.sql.session import Session
-from zkcoord._stores.sql.sources import from_function
-from zkcoord._stores.sql.variables import copied_uses, mark
+from zkcoord._stores.sql.session import SqlSession
+from zkcoord._stores.sql.sources import connect_from_function
+from zkcoord._stores.sql.variables import copy_dependencies, fingerprint
 from zkcoord.errors import ConfigError
 
 type Marks = Sequence[object]
@@ -45,7 +45,7 @@ _DOUBT = (
 )
 
 
-class Place(NamedTuple):
+class DatabaseLocation(NamedTuple):
     """Where a connection leads. On SQLite, `database` is the file."""
 
     server: object
@@ -54,14 +54,14 @@ class Place(NamedTuple):
 
 
 @dataclass
-class _Made:
+class _FunctionHistory:
     """What is known of the functions of one code. `loop_variables` are indexes into their marks."""
 
     newest: Callable[[], FunctionType | None]
     loop_variables: frozenset[int] = frozenset()
 
 
-_made: WeakKeyDictionary[CodeType, _Made] = WeakKeyDictionary()
+_made: WeakKeyDictionary[CodeType, _FunctionHistory] = WeakKeyDictionary()
 
 #: The marks of each function when a lock first got it.
 _first_marks: WeakKeyDictionary[FunctionType, Marks] = WeakKeyDictionary()
@@ -75,40 +75,40 @@ class ConnectFunction:
     One client's function. Needs no lock: each change is one assignment.
 
     Args:
-        uses: its `copied_uses`.
-        marks: the `mark` of each.
+        uses: its `copy_dependencies`.
+        marks: the `fingerprint` of each.
     """
 
     def __init__(self, function: Any, uses: list[Any], marks: Marks) -> None:
         self._function = function
         self._uses = uses
         self._marks = marks
-        self._place: Place | None = None
+        self._place: DatabaseLocation | None = None
         self._alike = _alike.get(marks) or _alike.setdefault(marks, WeakValueDictionary())
         if type(function) is FunctionType:
             _note(function, marks)
             self._alike[id(function)] = function
 
     def connect(self, key: object) -> tuple[Any, Any]:
-        """Return the function that has connected, and its new connection. `key` is as for `from_function`."""
+        """Return the function that has connected, and its new connection. `key` is as for `connect_from_function`."""
         own = self._function
         if changed := _changed(self._marks, _marks_of(own)):
             others = (reference() for reference in self._alike.valuerefs())
             if other := next((one for one in others if one and _marks_of(one) == self._marks), None):
                 try:
-                    return other, from_function(other, key)
+                    return other, connect_from_function(other, key)
                 except Exception as error:  # unless the change is a loop's, it may have missed a new password
-                    signals.pass_on(error)
+                    signals.reraise_if_from_handler(error)
                     if changed & _loop_variables(own):
                         raise
-        return own, from_function(own, key)
+        return own, connect_from_function(own, key)
 
     def check(self, function: Any, connection: Any) -> None:
-        """Raise unless a new `Session` or `SqliteFile` of that function may keep this client's locks."""
+        """Raise unless a new `SqlSession` or `SqliteFile` of that function may keep this client's locks."""
         before = self._place
         now = _place_of(connection)
-        uses = copied_uses(function)
-        changed = _changed(self._marks, [*map(mark, uses)])
+        uses = copy_dependencies(function)
+        changed = _changed(self._marks, [*map(fingerprint, uses)])
         if before is not None and (
             now.database != before.database or (changed and now.schemas != before.schemas)
         ):
@@ -129,7 +129,9 @@ def _note(function: FunctionType, marks: Marks) -> None:
     A job reads its client at each run, and so does a lock after a fork.
     """
     first = _first_marks.setdefault(function, marks)
-    made = _made.get(function.__code__) or _made.setdefault(function.__code__, _Made(ref(function)))
+    made = _made.get(function.__code__) or _made.setdefault(
+        function.__code__, _FunctionHistory(ref(function))
+    )
     if first is not marks:
         if _changed(first, marks) & made.loop_variables:
             raise ConfigError(_IN_LOOP.format(_where(function)))
@@ -160,14 +162,14 @@ def _loop_variables(function: Any) -> frozenset[int]:
 
 
 def _marks_of(function: Any) -> Marks:
-    return tuple(map(mark, copied_uses(function)))
+    return tuple(map(fingerprint, copy_dependencies(function)))
 
 
 def _changed(old: Marks, new: Marks) -> set[int]:
     return {at for at, (one, other) in enumerate(zip(old, new, strict=False)) if one != other}
 
 
-def _brings_in(old: object, new: object, place: Place) -> bool:
+def _brings_in(old: object, new: object, place: DatabaseLocation) -> bool:
     """Return whether a setting names a database or file that it did not name before. One that was unset names none."""
     path = PurePath(place.database)
     names = [rf"(?<!\w){re.escape(name)}(?!\w)" for name in (*path.parts[1:], path.name, path.stem) if name]
@@ -182,19 +184,19 @@ def _texts(old: Any, new: Any) -> Iterator[tuple[str, str]]:
     """Yield the old and the new text of a setting, or of each one in a dictionary."""
     are_dicts = type(old) is type(new) is dict
     for pair in [(old[name], new[name]) for name in old if name in new] if are_dicts else [(old, new)]:
-        before, after = map(mark, pair)
+        before, after = map(fingerprint, pair)
         if before and isinstance(before, str) and isinstance(after, str):
             yield before, after
 
 
-def _place_of(connection: Any) -> Place:
-    if not isinstance(connection, Session):
-        return Place(None, connection.path, "")
+def _place_of(connection: Any) -> DatabaseLocation:
+    if not isinstance(connection, SqlSession):
+        return DatabaseLocation(None, connection.path, "")
     raw = connection.raw
     server = None
     with suppress(AttributeError):  # a tracer's proxy may hide them
         server = (raw.info.host, raw.info.port) if connection.is_postgres else (raw.get_host_info(), raw.port)
-    return Place(server, connection.database, connection.schemas)
+    return DatabaseLocation(server, connection.database, connection.schemas)
 
 
 def _where(function: Any) -> str:

@@ -9,11 +9,11 @@ from typing import Any
 from zkcoord import _platform
 from zkcoord._runtime import signals
 from zkcoord._stores.leases.backend import Backend
+from zkcoord._stores.leases.error_kinds import ErrorKind, describe_error
 from zkcoord._stores.leases.health import Finding
-from zkcoord._stores.leases.refusals import Verdict, describe
 from zkcoord._stores.sql.client import prefix_of
 from zkcoord._stores.sql.errors import classify, code_of, is_missing_table, refuses_writes
-from zkcoord._stores.sql.session import WHEN_FULL, Session
+from zkcoord._stores.sql.session import POOLER_FULL_HINT, SqlSession
 from zkcoord._stores.sql.tables import TABLES, prefixed
 
 #: Each needs one right, and touches no row.
@@ -52,9 +52,9 @@ _EXT4_SHARE = 0.03
 _EXT4_BYTES = 16 * 2**20
 
 
-def examine(connection: Any, backend: Backend[Any]) -> Iterator[Finding]:
-    """As `LeaseDriver.examine`."""
-    if not isinstance(connection, Session):
+def check_health(connection: Any, backend: Backend[Any]) -> Iterator[Finding]:
+    """As `LeaseDriver.check_health`."""
+    if not isinstance(connection, SqlSession):
         yield Finding("note", "server", "SQLite excludes only the processes of one machine, on a local disk")
         yield from _of_sqlite(connection)
     elif connection.is_postgres:
@@ -100,7 +100,7 @@ def _free_bytes(directory: str) -> int | None:
     return free if disk.total > 0 else None
 
 
-def _of_postgres(connection: Session) -> Iterator[Finding]:
+def _of_postgres(connection: SqlSession) -> Iterator[Finding]:
     ((is_read_only, fsync, commit, standbys, replicas, most, used, unlogged),) = connection.rows(
         prefixed(_OF_POSTGRES, prefix_of(connection))
     )
@@ -122,19 +122,19 @@ def _of_postgres(connection: Session) -> Iterator[Finding]:
             "commits do not wait for a standby, so after a failover two clients can hold a lock for a moment;"
             " synchronous_standby_names prevents that",
         )
-    if connection.is_pooled:
+    if connection.is_behind_pooler:
         yield Finding(
             "note",
             "pooler",
             "the connection goes through a pooler: locks are safe, but slower, and waiters poll instead of being woken."
-            f" It must never be full. {WHEN_FULL}",
+            f" It must never be full. {POOLER_FULL_HINT}",
         )
     else:
         yield Finding("ok", "pooler", "none: a release wakes the next waiter")
     yield _connections(int(used or 0), int(most))
 
 
-def _check_standbys(connection: Session, names: str) -> Iterator[Finding]:
+def _check_standbys(connection: SqlSession, names: str) -> Iterator[Finding]:
     """Check that commits get their confirmations. `names` is such as ``a, b`` or ``ANY 2 (a, b, c)``."""
     number = re.match(r"(?i)\s*(?:any|first)?\s*(\d+)\s*\(", names)
     needed = int(number[1]) if number else 1
@@ -156,7 +156,7 @@ def _check_standbys(connection: Session, names: str) -> Iterator[Finding]:
         yield Finding("note", "writes", text)
 
 
-def _of_mysql(connection: Session) -> Iterator[Finding]:
+def _of_mysql(connection: SqlSession) -> Iterator[Finding]:
     ((is_read_only, flush, most, session),) = connection.rows(
         "SELECT @@read_only, @@innodb_flush_log_at_trx_commit, @@max_connections, connection_id()"
     )
@@ -202,14 +202,14 @@ def _connections(used: int, most: int) -> Finding:
     return Finding("ok", "connections", text)
 
 
-def _may_create_in_mysql(connection: Session, table: str) -> bool:
+def _may_create_in_mysql(connection: SqlSession, table: str) -> bool:
     """Return False if the privilege is known to be missing. PREPARE checks it, and does not run the statement."""
     try:
         connection.rows(f"PREPARE zkcoord_trial FROM 'CREATE TABLE {table} (name INT PRIMARY KEY)'")
         connection.rows("DEALLOCATE PREPARE zkcoord_trial")
     except Exception as error:
-        signals.pass_on(error)
-        return classify(error) is not Verdict.NO_RIGHT
+        signals.reraise_if_from_handler(error)
+        return classify(error) is not ErrorKind.NO_PERMISSION
     return True
 
 
@@ -224,11 +224,13 @@ def _check_rights(connection: Any, backend: Backend[Any]) -> Iterator[Finding]:
                 if is_missing_table(error):
                     missing.append(table)
                     break
-                if (verdict := classify(error)) is not Verdict.NO_RIGHT:
+                if (verdict := classify(error)) is not ErrorKind.NO_PERMISSION:
                     cannot_write = refuses_writes(error) or code_of(error) in _DISK_ERRORS
-                    advice = "" if cannot_write else backend.advice(verdict, connection)
+                    advice = "" if cannot_write else backend.hint_for(verdict, connection)
                     yield Finding(
-                        "fault", "tables", f"{right} on {table} fails: {describe(error)}. {advice}".strip()
+                        "fault",
+                        "tables",
+                        f"{right} on {table} fails: {describe_error(error)}. {advice}".strip(),
                     )
                     return
                 denied.append(f"{right} on {table}")
@@ -236,12 +238,12 @@ def _check_rights(connection: Any, backend: Backend[Any]) -> Iterator[Finding]:
         ((may_create,),) = connection.rows("SELECT has_schema_privilege(current_schema(), 'CREATE')")
         if not may_create:
             denied += [f"CREATE TABLE {table}" for table in missing]
-    elif isinstance(connection, Session):
+    elif isinstance(connection, SqlSession):
         locks = prefixed("zkcoord_locks", prefix_of(connection))
         if locks in missing and not _may_create_in_mysql(connection, locks):
             denied.append(f"CREATE TABLE {locks}")
     if denied:
-        advice = " ".join(backend.advice(Verdict.NO_RIGHT, connection).split())
+        advice = " ".join(backend.hint_for(ErrorKind.NO_PERMISSION, connection).split())
         yield Finding("fault", "rights", f"this user may not {', '.join(denied)}. {advice}")
     elif missing:
         yield Finding(

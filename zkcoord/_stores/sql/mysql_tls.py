@@ -25,7 +25,7 @@ _NO_TLS = (
 )
 
 
-def needs_guard(driver: str, options: Mapping[str, Any]) -> bool:
+def needs_tls_check(driver: str, options: Mapping[str, Any]) -> bool:
     """Return whether a driver's keyword arguments demand TLS, and the driver may not insist on it."""
     if driver == "pymysql" and sys.modules["pymysql"].VERSION >= (1, 2):
         return False
@@ -39,7 +39,7 @@ def needs_guard(driver: str, options: Mapping[str, Any]) -> bool:
     return driver in ("mysqldb", "pymysql", "aiomysql") and is_demanded and not options.get("ssl_disabled")
 
 
-class TlsGuard:
+class TlsCheck:
     """For one URL. Needs no lock: a race costs one more greeting."""
 
     def __init__(self, driver: str, options: Mapping[str, Any]) -> None:

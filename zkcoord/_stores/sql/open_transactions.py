@@ -13,16 +13,16 @@ from functools import partial
 from typing import Any
 
 from zkcoord._runtime import clock, signals
-from zkcoord._stores.leases.backend import SHARED, OpenTransaction
-from zkcoord._stores.sql.backend import _KINDS, _stored
-from zkcoord._stores.sql.session import Session
-from zkcoord._stores.sql.statements import Statements, all_rows, if_found, if_made
+from zkcoord._stores.leases.backend import SHARED_OWNER, OpenTransaction
+from zkcoord._stores.sql.backend import _KINDS, _stored_name
+from zkcoord._stores.sql.session import SqlSession
+from zkcoord._stores.sql.statements import Statements, all_rows, read_if_table_in_catalog, run_if_table_exists
 
 #: A row that is still locked after so many seconds is not merely being written by an acquire.
 _LASTS_S = 0.1
 
 _STATEMENTS = {
-    "unheld": f"name = :name AND until <= {{now}} AND owner <> '{SHARED}'",
+    "unheld": f"name = :name AND until <= {{now}} AND owner <> '{SHARED_OWNER}'",
     # MySQL. A release waits for the fence there, so a released lock needs no probe.
     "expired": "SELECT token, data FROM zkcoord_locks WHERE {unheld} AND owner <> ''",
     "unlocked": "SELECT 1 FROM zkcoord_locks WHERE name = :name FOR UPDATE SKIP LOCKED",
@@ -38,9 +38,9 @@ _STATEMENTS = {
 }
 
 
-def open_transaction(connection: Any, name: str) -> OpenTransaction | None:
-    """As `LeaseDriver.open_transaction`."""
-    if isinstance(connection, Session):  # SQLite locks its whole file
+def find_open_transaction(connection: Any, name: str) -> OpenTransaction | None:
+    """As `LeaseDriver.find_open_transaction`."""
+    if isinstance(connection, SqlSession):  # SQLite locks its whole file
         with signals.ignoring_errors():  # this user or server may only read, or lacks a function
             if found := _look(connection, name):
                 clock.sleep(_LASTS_S)
@@ -48,10 +48,10 @@ def open_transaction(connection: Any, name: str) -> OpenTransaction | None:
     return None
 
 
-def _look(connection: Session, name: str) -> OpenTransaction | None:
+def _look(connection: SqlSession, name: str) -> OpenTransaction | None:
     def rows(what: str) -> list[Any]:
-        read = partial(if_made, _PROBES.run, connection, what, {"name": _stored(name)})
-        return all_rows(if_found(connection, "zkcoord_locks", read))
+        read = partial(run_if_table_exists, _PROBES.run, connection, what, {"name": _stored_name(name)})
+        return all_rows(read_if_table_in_catalog(connection, "zkcoord_locks", read))
 
     found = rows("locked" if connection.is_postgres else "expired")
     is_locked = found and (connection.is_postgres or not rows("unlocked"))

@@ -4,7 +4,7 @@
 from zkcoord._stores.leases.shared.locks import (
     LeaseReadWriteLock,
     LeaseSemaphore,
-    RosterLock,
+    ParticipantLock,
 )
 from zkcoord._stores.sql import DRIVER
 
@@ -32,7 +32,7 @@ class SqlSemaphore(LeaseSemaphore):
     _driver = DRIVER
 
 
-class SqlSide(RosterLock):
+class SqlSide(ParticipantLock):
     """`read` or `write` of a `SqlReadWriteLock`."""
 
     _driver = DRIVER

@@ -3,7 +3,7 @@
 from zkcoord._stores.leases.shared.locks_async import (
     AsyncLeaseReadWriteLock,
     AsyncLeaseSemaphore,
-    AsyncRosterLock,
+    AsyncParticipantLock,
 )
 from zkcoord._stores.sql import DRIVER
 
@@ -31,7 +31,7 @@ class AsyncSqlSemaphore(AsyncLeaseSemaphore):
     _driver = DRIVER
 
 
-class AsyncSqlSide(AsyncRosterLock):
+class AsyncSqlSide(AsyncParticipantLock):
     """`read` or `write` of an `AsyncSqlReadWriteLock`."""
 
     _driver = DRIVER

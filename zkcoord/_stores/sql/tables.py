@@ -5,13 +5,13 @@ from functools import lru_cache
 from typing import Any
 
 from zkcoord._runtime import signals
-from zkcoord._stores.leases.refusals import mark_untried
+from zkcoord._stores.leases.error_kinds import mark_never_succeeded
 from zkcoord._stores.sql.errors import code_of, is_duplicate_table
-from zkcoord._stores.sql.session import Session
+from zkcoord._stores.sql.session import SqlSession
 
 #: Longest name in a table, in bytes. Longer paths are stored as a hash. So are paths that are not ASCII, which
 #: connections with different character sets would store differently.
-MAX_NAME = 250
+MAX_NAME_BYTES = 250
 
 #: All tables, with their columns. A new one needs only a row here, and `make_table` where it is found missing.
 TABLES = {
@@ -59,7 +59,7 @@ def make_table(connection: Any, table: str, prefix: str) -> None:
         connection.cursor().execute(f"CREATE TABLE {name} ({_columns(table, is_postgres)}){engine}")
     except Exception as error:
         if not is_duplicate_table(error):
-            mark_untried(error)  # a job has read before, and that succeeds without a table
+            mark_never_succeeded(error)  # a job has read before, and that succeeds without a table
             raise
         return
     if is_postgres:
@@ -67,12 +67,12 @@ def make_table(connection: Any, table: str, prefix: str) -> None:
             connection.rows(statement)
 
 
-def missing_rights(connection: Session, prefix: str) -> str:
+def grant_statements(connection: SqlSession, prefix: str) -> str:
     """Return all statements that the user of a connection needs from the administrator."""
     try:
         user, schema = _user_and_schema(connection, prefix)
     except Exception as error:  # the connection has just broken
-        signals.pass_on(error)
+        signals.reraise_if_from_handler(error)
         return ""
     if not schema:
         return "No schema of the search_path exists"
@@ -83,8 +83,8 @@ def missing_rights(connection: Session, prefix: str) -> str:
     return _ask_for(statements)
 
 
-def rights_at_login(error: Exception, prefix: str) -> str:
-    """As `missing_rights`, from the error of a user that may not even open the database."""
+def grant_statements_for_login(error: Exception, prefix: str) -> str:
+    """As `grant_statements`, from the error of a user that may not even open the database."""
     # MySQL's error 1044 names the account and the database.
     found = (
         re.search(r"'([^']*)'@'([^']*)'[^']*'([^']*)'", str(error.args[-1]))
@@ -114,11 +114,11 @@ def _ask_for(statements: list[str]) -> str:
 def _columns(table: str, is_postgres: bool | None) -> str:
     """`is_postgres` is None for SQLite."""
     if is_postgres is False:  # MySQL would compare text without regard to case
-        return TABLES[table].format(name=f"VARBINARY({MAX_NAME})", text="MEDIUMTEXT")
-    return TABLES[table].format(name=f"VARCHAR({MAX_NAME})" if is_postgres else "TEXT", text="TEXT")
+        return TABLES[table].format(name=f"VARBINARY({MAX_NAME_BYTES})", text="MEDIUMTEXT")
+    return TABLES[table].format(name=f"VARCHAR({MAX_NAME_BYTES})" if is_postgres else "TEXT", text="TEXT")
 
 
-def _engine_option(connection: Session) -> str:
+def _engine_option(connection: SqlSession) -> str:
     """Return the end of MySQL's ``CREATE TABLE``; empty if the default engine will do."""
     with signals.ignoring_errors():  # this server only speaks MySQL's protocol
         if connection.rows(_BETTER_ENGINE):
@@ -126,7 +126,7 @@ def _engine_option(connection: Session) -> str:
     return ""
 
 
-def _user_and_schema(connection: Session, prefix: str) -> tuple[str, str]:
+def _user_and_schema(connection: SqlSession, prefix: str) -> tuple[str, str]:
     """Return both as a statement has to spell them."""
     if connection.is_postgres:
         ((user, schema),) = connection.rows(
@@ -138,7 +138,7 @@ def _user_and_schema(connection: Session, prefix: str) -> tuple[str, str]:
     return f"`{user}`@`{host}`", f"`{database}`"
 
 
-def _hide_from_web(connection: Session, name: str) -> list[str]:
+def _hide_from_web(connection: SqlSession, name: str) -> list[str]:
     """Return the statement, if one is needed, that keeps a table out of the API that PostgREST makes of a schema."""
     with signals.ignoring_errors():  # this server only speaks PostgreSQL's protocol
         ((roles,),) = connection.rows(_OF_WEB_API)

@@ -8,8 +8,8 @@ from zkcoord._runtime import signals
 from zkcoord._stores.sql import sources
 
 
-def copied_uses(client: Any) -> list[Any]:
-    return [_copied(one) for one in sources.uses_of(client)]
+def copy_dependencies(client: Any) -> list[Any]:
+    return [_copied(one) for one in sources.dependencies_of(client)]
 
 
 def _copied(one: Any) -> Any:
@@ -17,24 +17,24 @@ def _copied(one: Any) -> Any:
     try:
         return {**one} if isinstance(one, dict) else one
     except Exception as error:  # a lazy object that cannot be loaded here
-        signals.pass_on(error)
+        signals.reraise_if_from_handler(error)
         return one
 
 
-def mark(one: object) -> object:
+def fingerprint(one: object) -> object:
     """Return what tells a setting apart from others. Not the text of an object, which may hide a password or URL."""
     if type(one) is dict:
         return _as_json(one) or tuple(_as_json({name: value}) or id(value) for name, value in one.items())
     try:
         return str(one) if isinstance(one, str | int | os.PathLike) else id(one)
     except Exception as error:  # a lazy object that cannot be loaded here
-        signals.pass_on(error)
+        signals.reraise_if_from_handler(error)
         return id(one)
 
 
 def _as_json(settings: dict[Any, Any]) -> str:
     try:
-        return json.dumps(settings, default=mark, skipkeys=True)
+        return json.dumps(settings, default=fingerprint, skipkeys=True)
     except Exception as error:  # it contains itself, or another thread is changing it
-        signals.pass_on(error)
+        signals.reraise_if_from_handler(error)
         return ""

@@ -10,7 +10,7 @@ Each part imports only those in later lines:
 - `kazoo` sets kazoo up, and `rules` has the lock recipe, without I/O.
 """
 
-from zkcoord._lock.driver import Driver, comes_from
+from zkcoord._lock.driver import Driver, is_from_package
 
 
 class ZooKeeperDriver(Driver):
@@ -22,10 +22,10 @@ class ZooKeeperDriver(Driver):
     is_fair = True
     has_znodes = True
 
-    def takes(self, client: object) -> bool:
+    def accepts(self, client: object) -> bool:
         if isinstance(client, str):
             return "://" not in client
-        return client is None or comes_from(client, "kazoo", "zkcoord._stores.zookeeper.coordinator")
+        return client is None or is_from_package(client, "kazoo", "zkcoord._stores.zookeeper.coordinator")
 
 
 DRIVER = ZooKeeperDriver()

@@ -15,27 +15,27 @@ from kazoo.exceptions import NoAuthError, NoNodeError
 
 from zkcoord import znodes
 from zkcoord._core.paths import normalize
-from zkcoord._lock.members import TEXT_LIMIT, printable
-from zkcoord._runtime.settings import shown
-from zkcoord._stores.zookeeper.monitoring.requests import answer_of, get_data, read_each
+from zkcoord._lock.members import MAX_TEXT_LENGTH, printable
+from zkcoord._runtime.settings import redact
+from zkcoord._stores.zookeeper.monitoring.requests import get_data, read_each, reply_of
 from zkcoord._stores.zookeeper.monitoring.work_queues import RECIPE, is_work_queue
 from zkcoord.cli.common import exit_codes, views
-from zkcoord.cli.common.asking import confirm
-from zkcoord.cli.common.columns import Column, Kind, Priority
-from zkcoord.cli.common.look import Look, reading
-from zkcoord.cli.common.options import Decorator, Settings, common_options
+from zkcoord.cli.common.admin import ZkAdmin, open_zk_admin
+from zkcoord.cli.common.columns import Column, ColumnKind, ColumnPriority
+from zkcoord.cli.common.confirm import confirm
+from zkcoord.cli.common.options import CliSettings, OptionDecorator, common_options
 from zkcoord.cli.common.stderr import say
 from zkcoord.cli.common.views import Json, View, path_text
 from zkcoord.errors import ConfigError
 from zkcoord.recipes._work_queue.dead import DeadLetters
-from zkcoord.recipes._work_queue.items import Entry
-from zkcoord.recipes._work_queue.layout import Layout
+from zkcoord.recipes._work_queue.items import ItemName
+from zkcoord.recipes._work_queue.layout import QueueLayout
 
 #: So many dead letters are read or changed together. Each can have a megabyte.
 _BATCH = 50
 
 
-def _flag(*names: str, help: str) -> Decorator:
+def _flag(*names: str, help: str) -> OptionDecorator:
     """Return a flag without an environment variable: a forgotten one must not delete anything."""
     return click.option(*names, is_flag=True, allow_from_autoenv=False, help=help)
 
@@ -53,7 +53,7 @@ def _flag(*names: str, help: str) -> Decorator:
 @common_options
 @click.pass_obj
 def dead(
-    settings: Settings,
+    settings: CliSettings,
     /,
     path: str,
     ids: tuple[str, ...],
@@ -97,54 +97,54 @@ def dead(
         if is_wrong:
             raise click.UsageError(text)
     path = normalize(path)
-    with reading(settings) as look:
+    with open_zk_admin(settings) as look:
         letters = _open(look, path)
         entries = _chosen(letters.entries(look.deadline), ids, path)
         if not (changes and entries):
             _list(look, path, entries, len(entries) if is_all else limit)
             return exit_codes.OK
-        look.begin()
+        look.before_output()
         question = f"{'Revive' if revive else 'Discard'} {_counted(len(entries))} of {path_text(path)}?"
         if not (yes or confirm(question)):
             return exit_codes.FAILED
         return _change(look, letters, path, {entry.id for entry in entries}, revives=revive)
 
 
-def _open(look: Look, path: str) -> DeadLetters:
+def _open(look: ZkAdmin, path: str) -> DeadLetters:
     """Refuse a path that is no work queue: the recipe would create one there."""
     node = znodes.get(path, client=look.coordinator, timeout=look.deadline)
     if node is None or not is_work_queue(node.data):
         raise ConfigError(f"there is no work queue at {path_text(path)}: `zkcoord queues` lists them")
     if (record := znodes.Record(path, RECIPE, 2)).is_newer(node.data):
         record.decode(node.data)  # raises the error that asks for an upgrade
-    return DeadLetters(Layout(path, look.coordinator))
+    return DeadLetters(QueueLayout(path, look.coordinator))
 
 
-def _chosen(entries: list[Entry], ids: tuple[str, ...], path: str) -> list[Entry]:
+def _chosen(entries: list[ItemName], ids: tuple[str, ...], path: str) -> list[ItemName]:
     """Return the entries with these ids; without ids, all."""
     wanted = set(ids)
     if unknown := wanted - {entry.id for entry in entries}:
         first = min(unknown)
-        named = repr(first) if re.fullmatch("[0-9a-f]{1,24}", first) else shown(first)  # which hides secrets
+        named = repr(first) if re.fullmatch("[0-9a-f]{1,24}", first) else redact(first)  # which hides secrets
         more = f", nor with {len(unknown) - 1} more of the ids" * (len(unknown) > 1)
         raise ConfigError(f"{path_text(path)} has no dead letter with the id {named}{more}: nothing was done")
     return [entry for entry in entries if entry.id in wanted] if ids else entries
 
 
-def _batches(look: Look, entries: list[Entry]) -> Iterator[list[Entry]]:
+def _batches(look: ZkAdmin, entries: list[ItemName]) -> Iterator[list[ItemName]]:
     """Yield the entries in batches, and give each the whole of ``--timeout``."""
     for first in range(0, len(entries), _BATCH):
-        look.restart()
+        look.reset_deadline()
         yield entries[first : first + _BATCH]
 
 
-def _with_data(look: Look, path: str, entries: list[Entry]) -> Iterator[tuple[Entry, bytes | None]]:
+def _with_data(look: ZkAdmin, path: str, entries: list[ItemName]) -> Iterator[tuple[ItemName, bytes | None]]:
     """Yield the dead letters that are still there, with their data; None if these credentials may not read it."""
     for some in _batches(look, entries):
         by_path = {f"{path}/dead/{entry.name}": entry for entry in some}
         for letter, answer in read_each(look.client, get_data, by_path):
             try:
-                yield by_path[letter], answer_of(answer, look.deadline)[0]
+                yield by_path[letter], reply_of(answer, look.deadline)[0]
             except NoNodeError:
                 continue
             except NoAuthError:
@@ -152,15 +152,15 @@ def _with_data(look: Look, path: str, entries: list[Entry]) -> Iterator[tuple[En
                 yield by_path[letter], None
 
 
-def _list(look: Look, path: str, entries: list[Entry], limit: int) -> None:
+def _list(look: ZkAdmin, path: str, entries: list[ItemName], limit: int) -> None:
     look.show(dead_view(_with_data(look, path, entries[:limit]), path))
     if len(entries) > limit:
         click.echo(f"{len(entries) - limit} more not shown: use --limit or --all", err=True)
 
 
-def _change(look: Look, letters: DeadLetters, path: str, ids: set[str], *, revives: bool) -> int:
+def _change(look: ZkAdmin, letters: DeadLetters, path: str, ids: set[str], *, revives: bool) -> int:
     """Revive or discard the dead letters with these ids, and so none that the user was not asked about."""
-    look.restart()
+    look.reset_deadline()
     entries = [entry for entry in letters.converted_entries(look.deadline) if entry.id in ids]
     outcome = "revived" if revives else "discarded"
     done: list[str] = []
@@ -183,39 +183,39 @@ def _counted(count: int) -> str:
     return f"{count} dead letter{'s' * (count != 1)}"
 
 
-def dead_view(letters: Iterable[tuple[Entry, bytes | None]], path: str) -> View:
-    def line(entry: Entry, data: bytes | None) -> views.Entry:
-        start = (data or b"")[: 4 * (TEXT_LIMIT + 1)]  # a character has up to four bytes
+def dead_view(letters: Iterable[tuple[ItemName, bytes | None]], path: str) -> View:
+    def line(entry: ItemName, data: bytes | None) -> views.ViewRow:
+        start = (data or b"")[: 4 * (MAX_TEXT_LENGTH + 1)]  # a character has up to four bytes
         fields: dict[str, Json] = {
             "id": entry.id,
             "priority": entry.priority,
-            "attempts": entry.before,
+            "attempts": entry.earlier_attempts,
             "data_bytes": None if data is None else len(data),
             "data": None if data is None else printable(start.decode("utf-8", "backslashreplace")),
         }
-        return views.Entry(dict(zip((one.heading for one in columns), fields.values(), strict=True)), fields)
+        return views.ViewRow(
+            dict(zip((one.heading for one in columns), fields.values(), strict=True)), fields
+        )
 
     columns = (
-        Column("ID", Kind.WHOLE),
-        Column("PRIORITY", Kind.WHOLE, Priority.USEFUL),
-        Column("ATTEMPTS", Kind.WHOLE),
-        Column("BYTES", Kind.WHOLE, Priority.USEFUL),
+        Column("ID", ColumnKind.WHOLE),
+        Column("PRIORITY", ColumnKind.WHOLE, ColumnPriority.USEFUL),
+        Column("ATTEMPTS", ColumnKind.WHOLE),
+        Column("BYTES", ColumnKind.WHOLE, ColumnPriority.USEFUL),
         Column("DATA"),
     )
     return View(
         title=f"dead letters of {path_text(path)}",
         columns=columns,
-        entries=(line(*each) for each in letters),
-        empty=f"no dead letters in {path_text(path)}",
+        rows=(line(*each) for each in letters),
+        empty_text=f"no dead letters in {path_text(path)}",
     )
 
 
 def changes_view(ids: Iterable[str], outcome: str, path: str) -> View:
     return View(
         title=f"dead letters of {path_text(path)}",
-        columns=(Column("OUTCOME"), Column("ID", Kind.WHOLE)),
-        entries=(
-            views.Entry({"OUTCOME": outcome, "ID": one}, {"outcome": outcome, "id": one}) for one in ids
-        ),
-        empty=f"no dead letter is known to be {outcome}",
+        columns=(Column("OUTCOME"), Column("ID", ColumnKind.WHOLE)),
+        rows=(views.ViewRow({"OUTCOME": outcome, "ID": one}, {"outcome": outcome, "id": one}) for one in ids),
+        empty_text=f"no dead letter is known to be {outcome}",
     )

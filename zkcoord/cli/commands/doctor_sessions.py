@@ -14,9 +14,9 @@ from kazoo.protocol.paths import join
 from zkcoord._stores.zookeeper.kazoo.records import full_path
 from zkcoord._stores.zookeeper.monitoring.requests import read_stats
 from zkcoord._stores.zookeeper.monitoring.work_queues import may_have_items
-from zkcoord._stores.zookeeper.session.budget import RECORD_BYTES, size_of
+from zkcoord._stores.zookeeper.session.budget import MAX_LOG_RECORD_BYTES, size_of
 from zkcoord.cli.commands.doctor_rules import Finding
-from zkcoord.cli.common.look import Look
+from zkcoord.cli.common.admin import ZkAdmin
 from zkcoord.cli.common.views import session_text
 
 #: Less than the default of ``max_ephemeral_bytes``, so that the warning comes before acquires are refused.
@@ -39,10 +39,10 @@ def sizes_in_dump(text: str) -> dict[int, int] | None:
     }
 
 
-class Sample:
+class SessionSizeEstimator:
     """Estimates each session's bytes from a walk through the tree, for servers that do not allow ``dump``."""
 
-    def __init__(self, look: Look, root: str) -> None:
+    def __init__(self, look: ZkAdmin, root: str) -> None:
         self._look = look
         self._is_partial = root != "/" or bool(look.client.chroot)
         self._total = 0
@@ -88,9 +88,9 @@ def check_sessions(sizes: Mapping[int, int]) -> Iterator[Finding]:
             yield Finding(
                 "warning",
                 "session size",
-                f"the paths of its ephemeral znodes take {size / RECORD_BYTES:.0%} of the 2 MiB that a server with the"
-                " default jute.maxbuffer can read. If a session ends above 100%, the servers stop and do not start"
-                " again. Do not kill its process: let it release locks, and spread them over several sessions, or raise"
-                " jute.maxbuffer on all servers",
+                f"the paths of its ephemeral znodes take {size / MAX_LOG_RECORD_BYTES:.0%} of the 2 MiB that"
+                " a server with the default jute.maxbuffer can read. If a session ends above 100%, the"
+                " servers stop and do not start again. Do not kill its process: let it release locks, and"
+                " spread them over several sessions, or raise jute.maxbuffer on all servers",
                 session_text(session),
             )

@@ -8,7 +8,7 @@ from zkcoord._core.paths import parent
 from zkcoord._lock.members import printable
 from zkcoord._stores.zookeeper.monitoring.requests import read_stats
 from zkcoord.cli.commands.doctor_rules import Finding
-from zkcoord.cli.common.look import Look
+from zkcoord.cli.common.admin import ZkAdmin
 
 #: The default of ``znode.container.maxPerMinute``. The leader looks for empty containers once a minute, so this many
 #: can wait even while it keeps up.
@@ -24,10 +24,10 @@ _STEP = 17
 _NAMED = 3
 
 
-class Unused:
+class UnusedDirectoryCounter:
     """Estimates the unused directories from a walk through the tree: they have had children, and have no data."""
 
-    def __init__(self, look: Look, root: str) -> None:
+    def __init__(self, look: ZkAdmin, root: str) -> None:
         self._look = look
         self._depth = len(root.rstrip("/").split("/"))
         self._leaves = 0

@@ -8,16 +8,16 @@ from kazoo.handlers.threading import KazooTimeoutError
 from kazoo.security import Permissions
 
 from zkcoord._core.paths import parent
-from zkcoord._stores.zookeeper.monitoring.requests import answer_if_any
+from zkcoord._stores.zookeeper.monitoring.requests import reply_if_readable
 from zkcoord.cli.commands.doctor_rules import Finding
-from zkcoord.cli.common.look import Look
+from zkcoord.cli.common.admin import ZkAdmin
 from zkcoord.cli.common.views import path_text
 
 #: A lock's znode has at least so much data. Quotas can count bytes.
 _MEMBER_BYTES = 200
 
 
-def check_writes(look: Look, root: str) -> Iterator[Finding]:
+def check_writes(look: ZkAdmin, root: str) -> Iterator[Finding]:
     """Report why no znode can be created in `root`, or in its closest ancestor that exists."""
     path = root
     refusal = _try_create(look, path)
@@ -37,9 +37,9 @@ def check_writes(look: Look, root: str) -> Iterator[Finding]:
         yield Finding("note", "writes", text, path_text(path))
 
 
-def _is_closed(look: Look, path: str, root: str) -> bool:
+def _is_closed(look: ZkAdmin, path: str, root: str) -> bool:
     """Whether no client at all can lock in `root`. A monitor may have fewer permissions than the application."""
-    answer = answer_if_any(look.client.get_acls_async(path), look.deadline)
+    answer = reply_if_readable(look.client.get_acls_async(path), look.deadline)
     if answer is None:
         return False
     acls, stat = answer
@@ -48,7 +48,7 @@ def _is_closed(look: Look, path: str, root: str) -> bool:
     return not has_children and not any(acl.perms & Permissions.CREATE for acl in acls)
 
 
-def _try_create(look: Look, directory: str) -> object:
+def _try_create(look: ZkAdmin, directory: str) -> object:
     """Return the error for a new child of `directory`; `RolledBackError` if the server would have created it."""
     child = f"{directory.rstrip('/')}/zkcoord-doctor-{uuid.uuid4()}"
     transaction = look.client.transaction()

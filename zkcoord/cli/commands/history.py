@@ -10,12 +10,12 @@ from kazoo.exceptions import NoAuthError, NoNodeError
 from zkcoord._lock.members import json_object, printable, text_of, time_of
 from zkcoord._runtime.deadline import Deadline
 from zkcoord._stores.zookeeper.monitoring.notes import state_path
-from zkcoord._stores.zookeeper.monitoring.requests import answer_of, get_data, read_each
+from zkcoord._stores.zookeeper.monitoring.requests import get_data, read_each, reply_of
 from zkcoord.cli.common import views
-from zkcoord.cli.common.columns import Column, Kind, Priority, Process
-from zkcoord.cli.common.look import reading
-from zkcoord.cli.common.options import Settings, common_options, root_argument
-from zkcoord.cli.common.views import Entry, Json, View, path_text
+from zkcoord.cli.common.admin import open_zk_admin
+from zkcoord.cli.common.columns import Column, ColumnKind, ColumnPriority, ProcessCell
+from zkcoord.cli.common.options import CliSettings, common_options, root_argument
+from zkcoord.cli.common.views import Json, View, ViewRow, path_text
 from zkcoord.errors import ConfigError
 
 
@@ -23,7 +23,7 @@ from zkcoord.errors import ConfigError
 @root_argument
 @common_options
 @click.pass_obj
-def history(settings: Settings, root: str) -> None:
+def history(settings: CliSettings, root: str) -> None:
     """
     Show which locks were broken, revoked or lost.
 
@@ -40,28 +40,28 @@ def history(settings: Settings, root: str) -> None:
     Events and the notes of holders are stored inside the chroot, with the ACL of their locks. So programs with
     different ACLs each need their own ZKCOORD_STATE. Locks and jobs do not depend on this data.
     """
-    with reading(settings) as look:
+    with open_zk_admin(settings) as look:
         look.show(history_view(read_events(look.client, root, look.deadline, look.unreadable), root))
 
 
-def history_view(events: Iterable[Entry], root: str) -> View:
+def history_view(events: Iterable[ViewRow], root: str) -> View:
     return View(
         title=f"history of the locks under {path_text(root)}",
         columns=(
-            Column("WHEN", Kind.WHOLE),
+            Column("WHEN", ColumnKind.WHOLE),
             Column("WHAT"),
-            Column("LOCK", Kind.PATH),
-            Column("HOLDER", Kind.PROCESS),
-            Column("LABEL", priority=Priority.DETAIL),
-            Column("BY", Kind.PROCESS, Priority.IMPORTANT),
-            Column("USER", priority=Priority.USEFUL),
-            Column("REASON", priority=Priority.IMPORTANT),
-            Column("TAKEN OVER BY", Kind.PROCESS, Priority.DETAIL),
-            Column("TOKEN", Kind.WHOLE, Priority.DETAIL),
+            Column("LOCK", ColumnKind.PATH),
+            Column("HOLDER", ColumnKind.PROCESS),
+            Column("LABEL", priority=ColumnPriority.DETAIL),
+            Column("BY", ColumnKind.PROCESS, ColumnPriority.IMPORTANT),
+            Column("USER", priority=ColumnPriority.USEFUL),
+            Column("REASON", priority=ColumnPriority.IMPORTANT),
+            Column("TAKEN OVER BY", ColumnKind.PROCESS, ColumnPriority.DETAIL),
+            Column("TOKEN", ColumnKind.WHOLE, ColumnPriority.DETAIL),
         ),
-        plain=("WHEN", "WHAT", "LOCK", "HOLDER", "BY", "REASON", "TAKEN OVER BY", "TOKEN"),
-        entries=events,
-        empty=f"no events of locks under {path_text(root)}",
+        plain_columns=("WHEN", "WHAT", "LOCK", "HOLDER", "BY", "REASON", "TAKEN OVER BY", "TOKEN"),
+        rows=events,
+        empty_text=f"no events of locks under {path_text(root)}",
     )
 
 
@@ -69,12 +69,14 @@ def is_below(path: object, root: str) -> TypeGuard[str]:
     return isinstance(path, str) and f"{path}/".startswith(f"{root.rstrip('/')}/")
 
 
-def read_events(client: KazooClient, root: str, deadline: Deadline, unreadable: list[str]) -> Iterator[Entry]:
+def read_events(
+    client: KazooClient, root: str, deadline: Deadline, unreadable: list[str]
+) -> Iterator[ViewRow]:
     """Yield the events of locks under a path, newest first. `unreadable` gets the paths that may not be read."""
     directory = f"{state_path()}/history"
     client.sync_async(directory)
     try:
-        names = answer_of(client.get_children_async(directory), deadline)
+        names = reply_of(client.get_children_async(directory), deadline)
     except NoNodeError:
         return
     except NoAuthError as error:
@@ -82,7 +84,7 @@ def read_events(client: KazooClient, root: str, deadline: Deadline, unreadable: 
     paths = [f"{directory}/{name}" for name in sorted(names, reverse=True)]
     for name, answer in read_each(client, get_data, paths):
         try:
-            data, _ = answer_of(answer, deadline)
+            data, _ = reply_of(answer, deadline)
         except NoNodeError:  # the oldest events are deleted when new ones arrive
             continue
         except NoAuthError:
@@ -94,7 +96,7 @@ def read_events(client: KazooClient, root: str, deadline: Deadline, unreadable: 
             yield entry_of(path, fields)
 
 
-def entry_of(path: str, fields: dict[str, object]) -> Entry:
+def entry_of(path: str, fields: dict[str, object]) -> ViewRow:
     at = time_of(fields.get("at"))
     token = fields.get("token")
     holder, by, successor = (_described(fields.get(key)) for key in ("holder", "by", "taken_over_by"))
@@ -104,7 +106,7 @@ def entry_of(path: str, fields: dict[str, object]) -> Entry:
     if is_same_process and _who(successor) == _who(holder) and fields.get("what") != "died":
         successor = {}
     known: dict[str, Json] = {
-        "at": views.iso(at),
+        "at": views.iso_time(at),
         "what": text_of(fields.get("what")),
         "path": path,
         "holder": _who(fields.get("holder")),
@@ -125,17 +127,17 @@ def entry_of(path: str, fields: dict[str, object]) -> Entry:
         "BY": None if _process(by) == _process(holder) else _process(by),  # a holder reports its own loss
         "TAKEN OVER BY": next_label or _process(successor),
     }
-    return Entry(cells, known, shown, views.short_times(cells, "WHEN"))
+    return ViewRow(cells, known, shown, views.short_times(cells, "WHEN"))
 
 
 def _described(value: object) -> dict[str, object]:
     return value if isinstance(value, dict) else {}
 
 
-def _process(who: dict[str, object]) -> Process | str | None:
+def _process(who: dict[str, object]) -> ProcessCell | str | None:
     host = text_of(who.get("host"))
     pid = who.get("pid")
-    return Process(host, pid if isinstance(pid, int) else None) if host else _who(who)
+    return ProcessCell(host, pid if isinstance(pid, int) else None) if host else _who(who)
 
 
 def _who(value: object) -> str | None:

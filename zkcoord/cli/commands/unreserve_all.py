@@ -7,25 +7,25 @@ from itertools import groupby
 import click
 
 from zkcoord._core.paths import parent
-from zkcoord._lock.reserved import Survey, has_ended
-from zkcoord._stores.choose import places_for
+from zkcoord._lock.reservation_records import RecordsSnapshot, is_expired
+from zkcoord._stores.choose import reservation_store_for
 from zkcoord.cli.common import exit_codes, render
-from zkcoord.cli.common.asking import confirm
-from zkcoord.cli.common.columns import Column, Kind
-from zkcoord.cli.common.look import BaseLook
-from zkcoord.cli.common.looking import acting
-from zkcoord.cli.common.options import Settings
+from zkcoord.cli.common.admin import BaseAdmin
+from zkcoord.cli.common.columns import Column, ColumnKind
+from zkcoord.cli.common.confirm import confirm
+from zkcoord.cli.common.open_admin import open_for_action
+from zkcoord.cli.common.options import CliSettings
 from zkcoord.cli.common.stderr import say
-from zkcoord.cli.common.views import Entry, View, path_text
+from zkcoord.cli.common.views import View, ViewRow, path_text
 from zkcoord.recipes._rate_limit.record import is_rate_record
-from zkcoord.recipes._reservation.places import Place, living, starter_of
+from zkcoord.recipes._reservation.places import PlaceRecord, starter_of, unexpired_places
 
-_COLUMNS = Column("OUTCOME", Kind.WHOLE), Column("PATH", Kind.PATH), Column("HOLDER")
+_COLUMNS = Column("OUTCOME", ColumnKind.WHOLE), Column("PATH", ColumnKind.PATH), Column("HOLDER")
 
 
-def free_all(settings: Settings, root: str, *, is_agreed: bool) -> int:
+def free_all(settings: CliSettings, root: str, *, is_agreed: bool) -> int:
     """Return the exit code. Also after an error, the output has each place that was freed."""
-    with acting(settings) as look:
+    with open_for_action(settings) as look:
         places = _places_under(look, root)
         if places and not is_agreed:
             for one in places:
@@ -34,8 +34,8 @@ def free_all(settings: Settings, root: str, *, is_agreed: bool) -> int:
                 f"Free these places, {len(places)} in all? Their holders are not told, and may still run."
             ):
                 return exit_codes.FAILED
-        freed: list[Entry] = []
-        view = View(f"places under {path_text(root)}", _COLUMNS, freed, empty="no place was freed")
+        freed: list[ViewRow] = []
+        view = View(f"places under {path_text(root)}", _COLUMNS, freed, empty_text="no place was freed")
         try:
             for path, of_path in groupby(places, lambda one: parent(one.path)):
                 freed.extend(map(_entry, _free(look, path, list(of_path))))
@@ -44,44 +44,44 @@ def free_all(settings: Settings, root: str, *, is_agreed: bool) -> int:
             raise
         finally:
             render.show(view, settings.output)
-        look.report_left_out()
+        look.report_unreadable()
         return look.report_partial() or (
-            exit_codes.FAILED if look.unreadable or look.left_out else exit_codes.OK
+            exit_codes.FAILED if look.unreadable or look.unreadable_znodes else exit_codes.OK
         )
 
 
-def _places_under(look: BaseLook, root: str) -> list[Place]:
+def _places_under(look: BaseAdmin, root: str) -> list[PlaceRecord]:
     """A listing may judge by this host's clock, so ask the server which places still count."""
     deque(look.locks(root, with_waiters=False), maxlen=0)
     look.check_readable(root)
-    found: list[Place] = []
-    for path in sorted(set(map(parent, look.places(root).records))):
-        look.restart()
-        survey = places_for(look.store, path).survey("renew", look.deadline)
+    found: list[PlaceRecord] = []
+    for path in sorted(set(map(parent, look.read_reservations(root).records))):
+        look.reset_deadline()
+        survey = reservation_store_for(look.store, path).read_records("renew", look.deadline)
         # The record of a rate limit stays, so it must not stop this command if it is damaged.
         records = {record: stored for record, stored in survey.records.items() if not is_rate_record(record)}
-        found += living(Survey(records, survey.now_ms))
+        found += unexpired_places(RecordsSnapshot(records, survey.now_ms))
     return [one for one in found if not one.is_pause and not starter_of(one.holder)]
 
 
-def _free(look: BaseLook, path: str, places: list[Place]) -> Iterator[Place]:
+def _free(look: BaseAdmin, path: str, places: list[PlaceRecord]) -> Iterator[PlaceRecord]:
     """Yield those of one path that this call has ended. A renewal keeps a record's name, which no later place has."""
-    store = places_for(look.store, path)
+    store = reservation_store_for(look.store, path)
     while places:
-        look.restart()
-        survey = store.survey("renew", look.deadline)
+        look.reset_deadline()
+        survey = store.read_records("renew", look.deadline)
         changed = []
         for one in places:
             if (stored := survey.records.get(one.path)) is not None:
-                look.restart()
+                look.reset_deadline()
                 if (now_ms := store.remove(one.path, stored, look.deadline)) is None:
                     changed.append(one)
-                elif not has_ended(stored, max(now_ms, survey.now_ms)):
+                elif not is_expired(stored, max(now_ms, survey.now_ms)):
                     yield one
         places = changed
 
 
-def _entry(place: Place) -> Entry:
+def _entry(place: PlaceRecord) -> ViewRow:
     path = parent(place.path)
     cells = {"OUTCOME": "given back", "PATH": path_text(path), "HOLDER": place.holder}
-    return Entry(cells, {"outcome": "given back", "path": path, "holder": place.holder, "token": None})
+    return ViewRow(cells, {"outcome": "given back", "path": path, "holder": place.holder, "token": None})

@@ -36,7 +36,7 @@ def masked(text: str) -> str:
     return stream.mask(text) if isinstance(stream, _Masked) else text
 
 
-def exact_stdout() -> TextIO:
+def unmasked_stdout() -> TextIO:
     """Return stdout without the mask, for names that a program may pass to another command."""
     stream: object = sys.stdout
     return stream.exact if isinstance(stream, _Masked) else sys.stdout

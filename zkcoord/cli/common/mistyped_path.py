@@ -9,9 +9,9 @@ import click
 from kazoo.client import KazooClient
 
 from zkcoord._runtime.deadline import Deadline
-from zkcoord._stores.zookeeper.monitoring.requests import answer_if_any
-from zkcoord.cli.common.look import BaseLook, Look
-from zkcoord.cli.common.options import Settings
+from zkcoord._stores.zookeeper.monitoring.requests import reply_if_readable
+from zkcoord.cli.common.admin import BaseAdmin, ZkAdmin
+from zkcoord.cli.common.options import CliSettings
 from zkcoord.cli.common.views import path_text
 from zkcoord.errors import ConnectionLostError
 
@@ -22,9 +22,9 @@ _LIMIT_S = 0.5
 _SIMILAR = 0.75
 
 
-def suggest_spelling(settings: Settings, look: BaseLook, path: str) -> None:
+def suggest_spelling(settings: CliSettings, look: BaseAdmin, path: str) -> None:
     """Name on stderr a znode that resembles a missing one. Scripts get no suggestion, and pay for none."""
-    if not isinstance(look, Look) or settings.is_json or not (sys.stdout.isatty() and sys.stderr.isatty()):
+    if not isinstance(look, ZkAdmin) or settings.is_json or not (sys.stdout.isatty() and sys.stderr.isatty()):
         return
     with suppress(ConnectionLostError):  # this is only a hint
         meant = _nearest(look.client, path, look.deadline.within(_LIMIT_S))
@@ -36,8 +36,8 @@ def _nearest(client: KazooClient, path: str, deadline: Deadline) -> str | None:
     """Return the path with the most similar name in place of each missing one; None if one resembles nothing."""
     found = ""
     for name in path.split("/")[1:]:
-        if answer_if_any(client.exists_async(f"{found}/{name}"), deadline) is None:
-            children = answer_if_any(client.get_children_async(found or "/"), deadline) or ()
+        if reply_if_readable(client.exists_async(f"{found}/{name}"), deadline) is None:
+            children = reply_if_readable(client.get_children_async(found or "/"), deadline) or ()
             by_lowercase = {child.lower(): child for child in children}
             in_time = takewhile(lambda _: not deadline.is_over, by_lowercase)
             similar = get_close_matches(name.lower(), in_time, n=1, cutoff=_SIMILAR)

@@ -46,8 +46,8 @@ def ended_with_parent() -> Iterator[Callable[[], None]]:
                 _platform.wake_main_thread()
 
     with ExitStack() as stack:
-        if _platform.WAKE and threading.current_thread() is threading.main_thread():
-            stack.callback(signal.signal, _platform.WAKE, signal.signal(_platform.WAKE, wake))
+        if _platform.WAKE_SIGNAL and threading.current_thread() is threading.main_thread():
+            stack.callback(signal.signal, _platform.WAKE_SIGNAL, signal.signal(_platform.WAKE_SIGNAL, wake))
             stack.callback(is_over.set)
             threading.Thread(target=watch, name="zkcoord-cli-parent", daemon=True).start()
         yield check

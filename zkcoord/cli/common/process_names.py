@@ -12,7 +12,7 @@ from itertools import accumulate, count
 
 from rich.cells import cell_len, set_cell_size
 
-from zkcoord.cli.common.columns import Process
+from zkcoord.cli.common.columns import ProcessCell
 
 #: The random end of a pod's name has so many characters.
 _END = 5
@@ -25,18 +25,18 @@ _ADDRESS = re.compile(r"[\d.]+|.*:.*")
 
 
 class ProcessNames:
-    """The names in one table. Call `learn` with each row's processes before the other methods."""
+    """The names in one table. Call `add_processes` with each row's processes before the other methods."""
 
     def __init__(self) -> None:
         self._hosts: set[str] = set()
         self._sharing: Counter[str] = Counter()  # how many hosts begin with these labels
 
-    def learn(self, processes: Iterable[Process]) -> None:
+    def add_processes(self, processes: Iterable[ProcessCell]) -> None:
         for host in {one.name for one in processes if one.is_host} - self._hosts:
             self._hosts.add(host)
             self._sharing.update(_beginnings(host))
 
-    def widths(self, processes: Iterable[Process], *, with_state: bool) -> tuple[int, int, int]:
+    def widths(self, processes: Iterable[ProcessCell], *, with_state: bool) -> tuple[int, int, int]:
         """Return the width of a column: with whole names, without domains, and the least that tells them apart."""
         whole = 0
         short = 0
@@ -49,19 +49,19 @@ class ProcessNames:
             if len({_cut_middle(name, room) for name in different}) == len(different)
         )
         for one, name in names.items():
-            tail = len(one.tail(with_state=with_state))
+            tail = len(one.suffix(with_state=with_state))
             whole = max(whole, cell_len(one.name) + tail)
             short = max(short, cell_len(name) + tail)
             least = max(least, min(cell_len(name), room) + tail)
         return whole, short, least
 
-    def fitted(self, processes: Sequence[Process], width: int, *, with_state: bool) -> list[str]:
+    def fitted_cells(self, processes: Sequence[ProcessCell], width: int, *, with_state: bool) -> list[str]:
         """Return the cells of a column. All names that lose their middle lose it at the same place."""
         parts = []
         room = width
         for one in processes:
             name = one.name
-            tail = one.tail(with_state=with_state)
+            tail = one.suffix(with_state=with_state)
             if cell_len(name) + len(tail) > width:
                 name = self._without_domain(one)
             if is_cut := cell_len(name) + len(tail) > width:
@@ -69,7 +69,7 @@ class ProcessNames:
             parts.append((name, tail, is_cut))
         return [(_cut_middle(name, room) if is_cut else name) + tail for name, tail, is_cut in parts]
 
-    def _without_domain(self, process: Process) -> str:
+    def _without_domain(self, process: ProcessCell) -> str:
         host = process.name
         if not process.is_host or "." not in host or _ADDRESS.fullmatch(host):
             return host

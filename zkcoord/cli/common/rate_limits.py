@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from math import inf
 
 from zkcoord._lock.members import LeaseClient, Member, printable
-from zkcoord._lock.reserved import PAUSE, Survey
+from zkcoord._lock.reservation_records import PAUSE_PREFIX, RecordsSnapshot
 from zkcoord.errors import QueueConflictError
 lazy from zkcoord.recipes._rate_limit.record import is_rate_record
 lazy from zkcoord.recipes._rate_limit.usage import WindowUsage, usage_of
@@ -43,11 +43,11 @@ def rate_limit_in(members: Iterable[Member]) -> RateLimitMember | None:
 
 def is_pause_of_a_program(record_path: str) -> bool:
     """Return whether ``RateLimit.pause`` has written a record. The id of an operator's pause has no hyphen."""
-    _, separator, pause_id = record_path.rpartition(PAUSE)
+    _, separator, pause_id = record_path.rpartition(PAUSE_PREFIX)
     return bool(separator) and "-" in pause_id and "/" not in pause_id
 
 
-def summed_up(holders: Sequence[Member], survey: Survey) -> RateLimitMember | None:
+def summed_up(holders: Sequence[Member], survey: RecordsSnapshot) -> RateLimitMember | None:
     """
     Return one member in place of the pauses and places of a rate limit; None for any other reservation.
 

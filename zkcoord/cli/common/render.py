@@ -11,10 +11,10 @@ from typing import NamedTuple
 from rich.cells import cell_len, chop_cells, set_cell_size
 
 from zkcoord._runtime import clock
-from zkcoord.cli.common.columns import Column, Kind, Priority, Process
-from zkcoord.cli.common.masking import exact_stdout
+from zkcoord.cli.common.columns import Column, ColumnKind, ColumnPriority, ProcessCell
+from zkcoord.cli.common.masking import unmasked_stdout
 from zkcoord.cli.common.process_names import ProcessNames
-from zkcoord.cli.common.views import PATH_LIMIT, Answer, Entry, View
+from zkcoord.cli.common.views import MAX_PATH_LENGTH, Summary, View, ViewRow
 
 #: Width of a table that is not printed to a terminal.
 _FILE_WIDTH = 160
@@ -27,7 +27,7 @@ _CHUNK_S = 0.5
 _GAP = 2
 
 
-class _Limits(NamedTuple):
+class _WidthLimits(NamedTuple):
     """To which widths cells may be cut."""
 
     text: int
@@ -35,17 +35,17 @@ class _Limits(NamedTuple):
     keeps_processes: bool = False  # otherwise, they are shortened as far as they can be told apart
 
 
-#: One long label or path does not cost a column: those of `Priority.DETAIL` must fit with the first limits, the more
-#: important ones with the second, and those of `Priority.NEEDED` with the last.
-_ROOMY = _Limits(30, 48, keeps_processes=True)
-_TIGHT = _Limits(14, 48)
-_LEAST = _Limits(0, 10)
+#: One long label or path does not cost a column: those of `ColumnPriority.DETAIL` must fit with the first limits, the
+#: more important ones with the second, and those of `ColumnPriority.NEEDED` with the last.
+_ROOMY = _WidthLimits(30, 48, keeps_processes=True)
+_TIGHT = _WidthLimits(14, 48)
+_LEAST = _WidthLimits(0, 10)
 
 #: The steps in which a table that is too wide shrinks.
-_STEPS = (_ROOMY, _TIGHT, _Limits(10, 48), _Limits(10, 10), _LEAST)
+_STEPS = (_ROOMY, _TIGHT, _WidthLimits(10, 48), _WidthLimits(10, 10), _LEAST)
 
 
-class _Size(NamedTuple):
+class _ColumnWidths(NamedTuple):
     """The widths that a column's cells need. They differ only for processes."""
 
     whole: int
@@ -54,7 +54,7 @@ class _Size(NamedTuple):
 
 
 class _Chunk(NamedTuple):
-    entries: list[Entry]
+    entries: list[ViewRow]
     is_last: bool = False
 
 
@@ -78,7 +78,7 @@ def show(
     """
 
     def chunks() -> Iterator[_Chunk]:
-        for chunk in _chunks(view.entries, is_quick=not is_table(output)):
+        for chunk in _chunks(view.rows, is_quick=not is_table(output)):
             begin()
             yield chunk
         begin()
@@ -88,7 +88,7 @@ def show(
     count = _table(view, chunks(), is_wide=output == "wide") if is_table(output) else _plain(view, chunks())
     if not count:
         missing = ": there is no such path now" if is_missing() else ""
-        print(f"{view.empty}{missing}", file=sys.stderr)
+        print(f"{view.empty_text}{missing}", file=sys.stderr)
     return count
 
 
@@ -104,7 +104,7 @@ def _json(chunks: Iterable[_Chunk]) -> int:
             for entry in chunk.entries:
                 # `default=dict` is for mappings of other types.
                 text = textwrap.indent(json.dumps(entry.data, indent=2, default=dict), "  ")
-                print(f"{',' if count else '['}\n{text}", end="", file=exact_stdout())
+                print(f"{',' if count else '['}\n{text}", end="", file=unmasked_stdout())
                 count += 1
             sys.stdout.flush()
     finally:
@@ -118,8 +118,8 @@ def _json(chunks: Iterable[_Chunk]) -> int:
 def _plain(view: View, chunks: Iterable[_Chunk]) -> int:
     count = 0
     for chunk in chunks:
-        rows = [view.row(entry) for entry in chunk.entries]
-        exact_stdout().writelines(
+        rows = [view.plain_fields(entry) for entry in chunk.entries]
+        unmasked_stdout().writelines(
             "\t".join(row) + "\n" for row in (rows if count else [view.plain_headings, *rows])
         )
         sys.stdout.flush()
@@ -134,14 +134,14 @@ def _table(view: View, chunks: Iterable[_Chunk], *, is_wide: bool) -> int:
     console = Console(file=sys.stdout, width=None if sys.stdout.isatty() else _FILE_WIDTH)
     width = sys.maxsize if is_wide else console.width
     count = 0
-    table = Table(view.columns, width)
+    table = TableLayout(view.columns, width)
     try:
         for entries, is_last in chunks:
             if not (count or is_wide):
                 table.choose_columns(entries, are_all=is_last)
             headings, *lines = (line.rstrip() for line in table.lines(entries))
             if not count:
-                console.print(Text(cut(view.title, width), style="italic"), soft_wrap=True)
+                console.print(Text(truncate(view.title, width), style="italic"), soft_wrap=True)
                 console.print(Text(headings, style="bold"), soft_wrap=True)
             # Not with rich, which needs a millisecond for each row.
             sys.stdout.writelines(line + "\n" for line in lines)
@@ -151,18 +151,18 @@ def _table(view: View, chunks: Iterable[_Chunk], *, is_wide: bool) -> int:
         sys.stdout.writelines(line + "\n" for line in table.details)
         sys.stdout.flush()
         sys.stderr.writelines(f"in full: {path}\n" for path in table.cut_paths)
-    if view.answer:
-        sys.stdout.writelines(line + "\n" for line in _answer_lines(view.answer, console.width))
+    if view.summary:
+        sys.stdout.writelines(line + "\n" for line in _answer_lines(view.summary, console.width))
         sys.stdout.flush()
     return count
 
 
-def _answer_lines(answer: Answer, width: int) -> Iterator[str]:
+def _answer_lines(answer: Summary, width: int) -> Iterator[str]:
     """Hosts, paths and the command stay on one line, for users to copy."""
     yield ""
     for sentence in answer.sentences:
         yield from wrap(sentence, width, breaks_words=False)
-    hint = f"hint: {answer.advice}{':' if answer.command else ''}"
+    hint = f"hint: {answer.hint}{':' if answer.command else ''}"
     if cell_len(f"{hint} {answer.command}") <= width:
         yield f"{hint} {answer.command}".rstrip()
     else:
@@ -171,12 +171,12 @@ def _answer_lines(answer: Answer, width: int) -> Iterator[str]:
             yield f"  {answer.command}"
 
 
-class Table:
+class TableLayout:
     """
     Lays out entries with one line for each. If that is too wide, it drops columns, and cuts cells.
 
     Attributes:
-        details: the lines of `Entry.details` of the entries that were cut.
+        details: the lines of `ViewRow.details` of the entries that were cut.
         cut_paths: the paths that were cut, as keys.
     """
 
@@ -185,111 +185,116 @@ class Table:
         self._width = width
         self._is_short = False
         self._names = ProcessNames()
-        self._sizes: dict[Column, _Size] = {}  # of all lines so far
+        self._sizes: dict[Column, _ColumnWidths] = {}  # of all lines so far
         self.details: list[str] = []
         self.cut_paths: dict[str, None] = {}
 
-    def choose_columns(self, entries: list[Entry], *, are_all: bool) -> None:
+    def choose_columns(self, entries: list[ViewRow], *, are_all: bool) -> None:
         """Keep the columns for which these entries leave room. If they `are_all`, drop the empty ones."""
-        offered = [column for column in self._columns if column.priority > Priority.WIDE]
+        offered = [column for column in self._columns if column.priority > ColumnPriority.WIDE]
         cells = self._cells(offered, entries)
         empty = {column for column in offered[1:] if set(cells[column]) == {"-"}}
         if are_all:
             offered = [column for column in offered if column not in empty]
         sizes = {with_state: self._measure(cells, with_state) for with_state in (False, True)}
 
-        def fits(columns: list[Column], limits: _Limits) -> bool:
+        def fits(columns: list[Column], limits: _WidthLimits) -> bool:
             known = sizes[_lacks_liveness(columns)]
             return _total([_within(column, known[column], limits) for column in columns]) <= self._width
 
-        main = [column for column in offered if column.priority > Priority.DETAIL]
-        if any(entry.short for entry in entries) and not fits(main, _ROOMY):
+        main = [column for column in offered if column.priority > ColumnPriority.DETAIL]
+        if any(entry.short_cells for entry in entries) and not fits(main, _ROOMY):
             self._is_short = True
             cells = self._cells(offered, entries)
             sizes = {with_state: self._measure(cells, with_state) for with_state in (False, True)}
-        chosen = [column for column in offered if column.priority is Priority.NEEDED]
+        chosen = [column for column in offered if column.priority is ColumnPriority.NEEDED]
         while len(chosen) > 1 and not fits(chosen, _LEAST):
-            chosen.remove(min(reversed(chosen), key=lambda column: column.kind is Kind.PROCESS))
-        others = (column for column in offered if column.priority < Priority.NEEDED)
+            chosen.remove(min(reversed(chosen), key=lambda column: column.kind is ColumnKind.PROCESS))
+        others = (column for column in offered if column.priority < ColumnPriority.NEEDED)
         for column in sorted(others, key=lambda column: (column in empty, -column.priority)):
-            is_detail = column.priority is Priority.DETAIL or column in empty
+            is_detail = column.priority is ColumnPriority.DETAIL or column in empty
             if fits([*chosen, column], _ROOMY if is_detail else _TIGHT):
                 chosen.append(column)
         self._columns = [column for column in offered if column in chosen]
 
-    def lines(self, entries: list[Entry]) -> list[str]:
+    def lines(self, entries: list[ViewRow]) -> list[str]:
         """Return the headings, and a line for each entry. Columns keep room for the cells of earlier calls."""
         cells = self._cells(self._columns, entries)
         with_state = _lacks_liveness(self._columns)
         for column, size in self._measure(cells, with_state).items():
-            self._sizes[column] = _Size(*map(max, size, self._sizes.get(column, size)))
+            self._sizes[column] = _ColumnWidths(*map(max, size, self._sizes.get(column, size)))
         laid_out = []
         cut_cells = dict[int, dict[Column, str]]()
         for column, width in _fit(self._sizes, self._width).items():
-            if column.kind is Kind.PROCESS:
-                texts = self._names.fitted(_processes(cells[column]), width, with_state=with_state)
+            if column.kind is ColumnKind.PROCESS:
+                texts = self._names.fitted_cells(_processes(cells[column]), width, with_state=with_state)
             else:
                 texts = [*map(str, cells[column])]
-            keeps_end = column.kind in (Kind.PATH, Kind.PROCESS)
+            keeps_end = column.kind in (ColumnKind.PATH, ColumnKind.PROCESS)
             for at, text in enumerate(texts):
                 if cell_len(text) > width:
                     cut_cells.setdefault(at, {})[column] = text
-                    texts[at] = cut(text, width, keeps_end=keeps_end)
-            laid_out.append([set_cell_size(text, width) for text in (cut(column.heading, width), *texts)])
+                    texts[at] = truncate(text, width, keeps_end=keeps_end)
+            laid_out.append(
+                [set_cell_size(text, width) for text in (truncate(column.heading, width), *texts)]
+            )
         for at in sorted(cut_cells):
             self._note(entries[at], cut_cells[at])
         return [(" " * _GAP).join(row) for row in zip(*laid_out, strict=True)]
 
-    def _note(self, entry: Entry, cut_cells: dict[Column, str]) -> None:
+    def _note(self, entry: ViewRow, cut_cells: dict[Column, str]) -> None:
         if entry.details:
             text, *places = entry.details.splitlines()
             self.details += ["", *wrap(text, self._width), *places]
         for column, cell in cut_cells.items():
-            # A cell of `PATH_LIMIT` characters was already truncated, so it has no full path to repeat.
-            if column.kind is Kind.PATH and len(cell) < PATH_LIMIT:
+            # A cell of `MAX_PATH_LENGTH` characters was already truncated, so it has no full path to repeat.
+            if column.kind is ColumnKind.PATH and len(cell) < MAX_PATH_LENGTH:
                 self.cut_paths[cell.strip()] = None
 
-    def _cells(self, columns: Sequence[Column], entries: list[Entry]) -> dict[Column, list[object]]:
+    def _cells(self, columns: Sequence[Column], entries: list[ViewRow]) -> dict[Column, list[object]]:
         rows = [
-            {**entry.cells, **entry.shown, **(entry.short if self._is_short else {})} for entry in entries
+            {**entry.cells, **entry.table_cells, **(entry.short_cells if self._is_short else {})}
+            for entry in entries
         ]
         cells: dict[Column, list[object]] = {}
         for column in columns:
             found = (row.get(column.heading) for row in rows)
             cells[column] = ["-" if cell in (None, "") else cell for cell in found]
-            if column.kind is Kind.PROCESS:
-                self._names.learn(_processes(cells[column]))
+            if column.kind is ColumnKind.PROCESS:
+                self._names.add_processes(_processes(cells[column]))
         return cells
 
-    def _measure(self, cells: dict[Column, list[object]], with_state: bool) -> dict[Column, _Size]:
+    def _measure(self, cells: dict[Column, list[object]], with_state: bool) -> dict[Column, _ColumnWidths]:
         sizes = {}
         for column, own in cells.items():
-            if column.kind is Kind.PROCESS:
-                sizes[column] = _Size(*self._names.widths(_processes(own), with_state=with_state))
+            if column.kind is ColumnKind.PROCESS:
+                sizes[column] = _ColumnWidths(*self._names.widths(_processes(own), with_state=with_state))
             else:
                 widest = max((cell_len(str(cell)) for cell in set(own)), default=0)
-                sizes[column] = _Size(widest, widest, widest)
+                sizes[column] = _ColumnWidths(widest, widest, widest)
         return sizes
 
 
-def _processes(cells: list[object]) -> list[Process]:
-    return [cell if isinstance(cell, Process) else Process(str(cell), is_host=False) for cell in cells]
+def _processes(cells: list[object]) -> list[ProcessCell]:
+    return [
+        cell if isinstance(cell, ProcessCell) else ProcessCell(str(cell), is_host=False) for cell in cells
+    ]
 
 
 def _lacks_liveness(columns: Iterable[Column]) -> bool:
-    return all(column.kind is not Kind.LIVENESS for column in columns)
+    return all(column.kind is not ColumnKind.LIVENESS for column in columns)
 
 
-def _within(column: Column, size: _Size, limits: _Limits) -> int:
+def _within(column: Column, size: _ColumnWidths, limits: _WidthLimits) -> int:
     """Return the width of a column whose cells are cut to these limits, but not below its heading."""
     process = size.whole if limits.keeps_processes else size.least
-    limit = {Kind.TEXT: limits.text, Kind.PATH: limits.path, Kind.PROCESS: process}.get(
+    limit = {ColumnKind.TEXT: limits.text, ColumnKind.PATH: limits.path, ColumnKind.PROCESS: process}.get(
         column.kind, size.whole
     )
     return max(len(column.heading), min(size.whole, limit))
 
 
-def _fit(sizes: dict[Column, _Size], width: int) -> dict[Column, int]:
+def _fit(sizes: dict[Column, _ColumnWidths], width: int) -> dict[Column, int]:
     """Return the width of each column: that of its longest cell, or less, so that the table fits into `width`."""
     keeps_domains = _total([_within(column, size, _ROOMY) for column, size in sizes.items()]) <= width
     widths = {
@@ -299,7 +304,7 @@ def _fit(sizes: dict[Column, _Size], width: int) -> dict[Column, int]:
     for limits in _STEPS:
         _shrink(widths, {column: _within(column, size, limits) for column, size in sizes.items()}, width)
     # Rows that come after the first chunk can need even that.
-    for kinds in ((Kind.TEXT, Kind.PATH), (Kind.PROCESS,)):
+    for kinds in ((ColumnKind.TEXT, ColumnKind.PATH), (ColumnKind.PROCESS,)):
         _shrink(widths, {column: 1 for column in sizes if column.kind in kinds}, width)
     return widths
 
@@ -312,7 +317,7 @@ def _shrink(widths: dict[Column, int], least: dict[Column, int], width: int) -> 
         widths[max(wide, key=widths.__getitem__)] -= 1
 
 
-def cut(text: str, width: int, *, keeps_end: bool = False) -> str:
+def truncate(text: str, width: int, *, keeps_end: bool = False) -> str:
     """Truncate a string that is too wide. `keeps_end` is for paths, whose end matters most."""
     if cell_len(text) <= width:
         return text
@@ -341,9 +346,9 @@ def wrap(text: str, width: int, *, breaks_words: bool = True) -> list[str]:
     return found
 
 
-def _chunks(entries: Iterable[Entry], *, is_quick: bool = False) -> Iterator[_Chunk]:
+def _chunks(entries: Iterable[ViewRow], *, is_quick: bool = False) -> Iterator[_Chunk]:
     """Group entries that are printed together; with `is_quick`, the first one is not delayed."""
-    chunk: list[Entry] = []
+    chunk: list[ViewRow] = []
     # A table's time runs from its first entry. Otherwise, that alone would choose the columns on a slow link.
     began = -math.inf if is_quick else None
     try:

@@ -5,8 +5,8 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from zkcoord._lock.members import json_object
-from zkcoord._lock.records import MOST_SHARDS, job_lock, shard_path
-from zkcoord.cli.common.look import BaseLook, recipe_of
+from zkcoord._lock.records import MAX_SHARDS, job_lock_path, shard_path
+from zkcoord.cli.common.admin import BaseAdmin, recipe_of
 from zkcoord.cli.common.views import Json, path_text
 from zkcoord.errors import ConfigError, shell_word
 
@@ -14,7 +14,7 @@ from zkcoord.errors import ConfigError, shell_word
 _NAMED = 5
 
 
-class Ownership(NamedTuple):
+class ShardOwnership(NamedTuple):
     """A partitioner at one moment. `unowned` has the paths of the shards without an owner, in their order."""
 
     path: str
@@ -47,17 +47,17 @@ def shard_paths(path: str, shards: int) -> list[str]:
     return [shard_path(path, number) for number in range(shards)]
 
 
-def ownerships(look: BaseLook, paths: Iterable[str]) -> list[Ownership]:
+def read_shard_ownerships(look: BaseAdmin, paths: Iterable[str]) -> list[ShardOwnership]:
     """Return the partitioners among some paths."""
     counts: dict[str, int] = {}
     with suppress(ConfigError):  # a user of plain locks may have no access to records
-        for path, data in look.records({job_lock(path): [path] for path in paths}).items():
+        for path, data in look.read_records({job_lock_path(path): [path] for path in paths}).items():
             count = (json_object(data) or {}).get("shards")
-            if recipe_of(data) == "partitioner" and isinstance(count, int) and 0 < count <= MOST_SHARDS:
+            if recipe_of(data) == "partitioner" and isinstance(count, int) and 0 < count <= MAX_SHARDS:
                 counts[path] = count
     shards = {path: shard_paths(path, counts[path]) for path in sorted(counts)}
-    owned = look.in_use([*own for own in shards.values()])
+    owned = look.locks_in_use([*own for own in shards.values()])
     return [
-        Ownership(path, len(own), tuple(one for one in own if one not in owned))
+        ShardOwnership(path, len(own), tuple(one for one in own if one not in owned))
         for path, own in shards.items()
     ]

@@ -9,9 +9,9 @@ import click
 import structlog
 
 from zkcoord.cli.common import exit_codes, stderr
-from zkcoord.cli.common.advice import explain
+from zkcoord.cli.common.hints import explain_for_cli
 from zkcoord.cli.common.masking import masked
-from zkcoord.cli.cron.output import write
+from zkcoord.cli.cron.output import write_lines
 from zkcoord.errors import ConfigError
 
 #: The first keys of each object, and their defaults.
@@ -42,16 +42,16 @@ class JsonLog(logging.Handler):
     @contextmanager
     def installed(self) -> Iterator[None]:
         """Take all that would be printed to stderr."""
-        before = stderr.structured, logging.lastResort
-        stderr.structured = self._say
+        before = stderr.structured_sink, logging.lastResort
+        stderr.structured_sink = self._say
         logging.lastResort = self
         try:
             yield
         except ConfigError as error:
-            self._say(explain(error), level="error", event="cron.invalid")
+            self._say(explain_for_cli(error), level="error", event="cron.invalid")
             raise click.exceptions.Exit(exit_codes.USAGE) from None
         finally:
-            stderr.structured, logging.lastResort = before
+            stderr.structured_sink, logging.lastResort = before
 
     def _say(self, text: str, /, **fields: object) -> None:
-        write(2, self.render(masked(text), **fields))
+        write_lines(2, self.render(masked(text), **fields))

@@ -14,8 +14,8 @@ from functools import cached_property
 from typing import NoReturn, Self
 
 from zkcoord.cli.common import exit_codes
-from zkcoord.cli.common.signals import FORWARDED
-from zkcoord.cli.cron.output import NamedOutput
+from zkcoord.cli.common.signals import FORWARDED_SIGNALS
+from zkcoord.cli.cron.output import PrefixedOutput
 from zkcoord.cli.run import supervisor
 
 
@@ -48,10 +48,10 @@ class Launcher:
             with suppress(ChildProcessError):
                 os.waitpid(self._pid, 0)
 
-    def launch(self, output: NamedOutput) -> socket.socket:
+    def launch(self, output: PrefixedOutput) -> socket.socket:
         """Start a supervisor, and return the link to it. If it cannot start, the link is closed from the other end."""
         mine, theirs = socket.socketpair()
-        with theirs, output.ends() as (stdout, stderr), suppress(ConnectionError):
+        with theirs, output.open_pipes() as (stdout, stderr), suppress(ConnectionError):
             socket.send_fds(self.socket, [b"."], [theirs.fileno(), stdout, stderr])
         return mine
 
@@ -59,7 +59,7 @@ class Launcher:
 class LaunchedLink(supervisor.SupervisorLink):
     """A supervisor that starts at its first use, since most hosts only wait for another one's run."""
 
-    def __init__(self, launcher: Launcher, output: NamedOutput) -> None:
+    def __init__(self, launcher: Launcher, output: PrefixedOutput) -> None:
         self._launcher = launcher
         self._output = output
         self._received = b""
@@ -72,7 +72,7 @@ class LaunchedLink(supervisor.SupervisorLink):
         if "socket" in vars(self):
             with self.socket, suppress(OSError):
                 self.socket.shutdown(socket.SHUT_WR)
-                self.socket.settimeout(supervisor.END_S)
+                self.socket.settimeout(supervisor.EXIT_TIMEOUT_S)
                 while self.socket.recv(65_536):  # until it has ended
                     pass
 
@@ -81,7 +81,7 @@ def _serve(requests: socket.socket, ignored: frozenset[int]) -> NoReturn:
     try:
         os.setsid()  # so that a terminal's signals reach only `cron`, which passes them on once
         os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
-        for number in (*FORWARDED, signal.SIGCHLD):  # the kernel then reaps the supervisors
+        for number in (*FORWARDED_SIGNALS, signal.SIGCHLD):  # the kernel then reaps the supervisors
             signal.signal(number, signal.SIG_IGN)
         while descriptors := socket.recv_fds(requests, 1, 3)[1]:
             with suppress(OSError):  # the system has no process left

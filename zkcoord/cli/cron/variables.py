@@ -4,7 +4,7 @@ from bisect import bisect_right
 from collections.abc import Iterator, Mapping
 
 
-class Variables(Mapping[str, str]):
+class CrontabVariables(Mapping[str, str]):
     """The variables that are set above one line. Only the newest instance of a file may be `updated`."""
 
     def __init__(self) -> None:
@@ -12,8 +12,8 @@ class Variables(Mapping[str, str]):
         self._version = 0
         self._digest = 0  # a hash of all names and values, independent of their order
 
-    def updated(self, name: str, value: str) -> Variables:
-        new = Variables()
+    def updated(self, name: str, value: str) -> CrontabVariables:
+        new = CrontabVariables()
         new._values = self._values
         new._version = self._version + 1
         new._digest = self._digest ^ hash((name, value)) ^ (hash((name, self[name])) if name in self else 0)
@@ -37,4 +37,4 @@ class Variables(Mapping[str, str]):
         return self._digest
 
     def __eq__(self, other: object) -> bool:
-        return self._digest == other._digest if isinstance(other, Variables) else super().__eq__(other)
+        return self._digest == other._digest if isinstance(other, CrontabVariables) else super().__eq__(other)

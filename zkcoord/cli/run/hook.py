@@ -7,8 +7,8 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from zkcoord._runtime import clock
-from zkcoord.cli.common.signals import ENDING
-from zkcoord.cli.run.loop import Holding, inherited_environment
+from zkcoord.cli.common.signals import TERMINATING_SIGNALS
+from zkcoord.cli.run.loop import LockHolder, inherited_environment
 
 #: Seconds from TERM to KILL, and between two looks at the process.
 _GRACE_S = 2.0
@@ -19,7 +19,7 @@ def run_hook(
     line: str,
     variables: dict[str, str],
     limit_s: float,
-    holding: Holding,
+    holding: LockHolder,
     streams: tuple[int, int],
     say: Callable[[str], None],
 ) -> None:
@@ -40,7 +40,12 @@ def run_hook(
     until = clock.deadline_in(limit_s)
     why = None
     while why is None and hook.poll() is None:
-        if not all(map(holding.spares, ENDING.intersection(holding.mailbox.wait(_LOOK_S)[0]))):
+        if not all(
+            map(
+                holding.defers_signal,
+                TERMINATING_SIGNALS.intersection(holding.signal_waiter.wait(_LOOK_S)[0]),
+            )
+        ):
             why = "zkcoord got a signal"
         elif clock.now() >= until:
             why = f"--on-end-timeout allows {limit_s:g} s"

@@ -6,11 +6,11 @@ from datetime import UTC, datetime
 from typing import Literal
 
 from zkcoord._lock.members import Member
-from zkcoord._stores.zookeeper.monitoring.table import Row
-from zkcoord.cli.common.reservations import instead_of_break, is_reservation
+from zkcoord._stores.zookeeper.monitoring.table import LockRow
+from zkcoord.cli.common.reservations import break_alternative_hint, is_reservation
 
 #: The values of ``--sort``.
-ORDERS = ("waiters", "age", "path")
+SORT_KEYS = ("waiters", "age", "path")
 
 #: The help page: keys and what they do.
 HELP = (
@@ -30,7 +30,7 @@ _NEVER = datetime.max.replace(tzinfo=UTC)
 
 
 @dataclass(frozen=True, slots=True)
-class Intent:
+class PendingAction:
     """A `revoke` or `break` that the user has started."""
 
     verb: Literal["revoke", "break"]
@@ -42,38 +42,45 @@ class Intent:
 class Page:
     kind: str  # "locks", "queue", "history" or "help"
     path: str  # the lock, or the path above all shown locks
-    text: str = ""  # only lines that contain it are shown
-    line: int = 0  # number of the selected line, from 0; `place` corrects it
-    chosen: Row | Member | None = None  # the selection follows it when lines move, except on the first line
-    first: int = 0  # number of the first line on the screen
+    search_text: str = ""  # only lines that contain it are shown
+    selected_line: int = 0  # number of the selected line, from 0; `scroll_to_selection` corrects it
+    chosen: LockRow | Member | None = (
+        None  # the selection follows it when lines move, except on the first line
+    )
+    first_visible_line: int = 0  # number of the first line on the screen
 
-    def place(self, lines: Sequence[object], height: int) -> range:
+    def scroll_to_selection(self, lines: Sequence[object], height: int) -> range:
         """Update the selection for new lines, and return the range of lines on the screen."""
-        if self.chosen is not None and self.line:  # a selection on the first line stays there
+        if self.chosen is not None and self.selected_line:  # a selection on the first line stays there
             wanted = _identity(self.chosen)
-            at = next((at for at, one in enumerate(lines) if _identity(one) == wanted), self.line)
-            self.line = at
-        self.line = max(0, min(self.line, len(lines) - 1))
-        chosen = lines[self.line] if lines else None
-        self.chosen = chosen if isinstance(chosen, Row | Member) else None
-        self.first = max(self.line - height + 1, min(self.first, self.line, max(0, len(lines) - height)))
-        return range(self.first, min(len(lines), self.first + height))
+            at = next((at for at, one in enumerate(lines) if _identity(one) == wanted), self.selected_line)
+            self.selected_line = at
+        self.selected_line = max(0, min(self.selected_line, len(lines) - 1))
+        chosen = lines[self.selected_line] if lines else None
+        self.chosen = chosen if isinstance(chosen, LockRow | Member) else None
+        self.first_visible_line = max(
+            self.selected_line - height + 1,
+            min(self.first_visible_line, self.selected_line, max(0, len(lines) - height)),
+        )
+        return range(self.first_visible_line, min(len(lines), self.first_visible_line + height))
 
 
 @dataclass
 class Controls:
-    order: str = "waiters"
+    sort_key: str = "waiters"
     is_reversed: bool = False
     only_held: bool = False
     only_contended: bool = False
     only_deadlocked: bool = False
     pages: list[Page] = field(default_factory=lambda: [Page("locks", "/")])  # the last one is visible
-    typing: str | None = None  # the search or reason that is being typed
-    intent: Intent | None = None  # the action that the user is asked to confirm
-    agreed: Intent | None = None  # the confirmed action; the main loop carries it out and resets this
+    input_text: str | None = None  # the search or reason that is being typed
+    pending_action: PendingAction | None = None  # the action that the user is asked to confirm
+    confirmed_action: PendingAction | None = (
+        None  # the confirmed action; the main loop carries it out and resets this
+    )
     message: str = ""  # for the user, until the next key
     height: int = field(default=10, compare=False)  # lines for rows, by which PgUp and PgDn scroll
-    is_over: bool = False  # whether the user has quit
+    has_quit: bool = False  # whether the user has quit
     can_revoke: bool = True  # whether the store can ask a holder
 
     @property
@@ -83,12 +90,12 @@ class Controls:
     def press(self, key: str) -> None:
         """Handle a key: a character, or a name as in `terminal`."""
         self.message = ""
-        if self.typing is not None:
-            self._type(key, self.typing)
-        elif self.intent is not None:
+        if self.input_text is not None:
+            self._type(key, self.input_text)
+        elif self.pending_action is not None:
             self._answer(key)
         elif key in ("q", "Q"):
-            self.is_over = True
+            self.has_quit = True
         elif not self._move(key):
             self._choose(key)
 
@@ -98,7 +105,7 @@ class Controls:
         by = {"up": -1, "k": -1, "down": 1, "j": 1, "pageup": -self.height, "pagedown": self.height}
         by |= {"home": -last, "g": -last, "end": last, "G": last}
         if key in by:
-            page.line = max(0, page.line + by[key])
+            page.selected_line = max(0, page.selected_line + by[key])
             page.chosen = None
         return key in by
 
@@ -106,8 +113,8 @@ class Controls:
         page = self.page
         orders = {"w": "waiters", "a": "age", "p": "path"}
         if key == "escape":
-            if page.text:
-                page.text = ""
+            if page.search_text:
+                page.search_text = ""
             elif len(self.pages) > 1:
                 self.pages.pop()
             else:
@@ -118,18 +125,18 @@ class Controls:
         elif key == "h":
             self._open("history", page.path)
         elif key == "/" and page.kind != "help":
-            self.typing = ""
-            page.text = ""
+            self.input_text = ""
+            page.search_text = ""
         elif key in ("r", "x"):
             self._ask("revoke" if key == "r" else "break")
         elif page.kind != "locks":
             return
-        elif key == "enter" and isinstance(page.chosen, Row):
+        elif key == "enter" and isinstance(page.chosen, LockRow):
             self._open("queue", page.chosen.path)
         elif key in orders:
-            self.is_reversed = self.order == orders[key] and not self.is_reversed
-            self.order = orders[key]
-            page.line = 0
+            self.is_reversed = self.sort_key == orders[key] and not self.is_reversed
+            self.sort_key = orders[key]
+            page.selected_line = 0
             page.chosen = None
         elif key == "c":
             self.only_contended = not self.only_contended
@@ -147,7 +154,7 @@ class Controls:
             self.message = "only ZooKeeper can ask a holder; x breaks the lock"
             return
         chosen = self.page.chosen
-        holders = [one for one in chosen.members if one.holds] if isinstance(chosen, Row) else [chosen]
+        holders = [one for one in chosen.members if one.holds] if isinstance(chosen, LockRow) else [chosen]
         if len(holders) > 1:
             self.message = f"the lock has {len(holders)} holders: open it with Enter, and choose one"
         elif not holders or not isinstance(holders[0], Member):
@@ -155,25 +162,25 @@ class Controls:
         elif not holders[0].holds:
             self.message = "this is a waiter: choose a holder"
         elif is_reservation([holders[0]]):
-            self.message = f"this is a reservation: {instead_of_break([holders[0]], None)}"
+            self.message = f"this is a reservation: {break_alternative_hint([holders[0]], None)}"
         else:
-            self.intent = Intent(verb, holders[0])
+            self.pending_action = PendingAction(verb, holders[0])
 
     def _answer(self, key: str) -> None:
         if key in ("y", "Y"):
-            self.typing = ""
+            self.input_text = ""
         elif key in ("n", "N", "q", "escape"):
-            self.intent = None
+            self.pending_action = None
             self.message = "nothing was done"
 
     def _type(self, key: str, typed: str) -> None:
         if key in ("enter", "escape"):
-            self.typing = None
-            if self.intent is None:
-                self.page.text = typed if key == "enter" else ""
+            self.input_text = None
+            if self.pending_action is None:
+                self.page.search_text = typed if key == "enter" else ""
             elif key == "enter":
-                self.agreed = replace(self.intent, reason=typed.strip() or None)
-                self.intent = None
+                self.confirmed_action = replace(self.pending_action, reason=typed.strip() or None)
+                self.pending_action = None
             else:
                 self._answer(key)
             return
@@ -181,12 +188,12 @@ class Controls:
             typed = typed[:-1]
         elif len(key) == 1 and key.isprintable():
             typed += key
-        self.typing = typed
-        if self.intent is None:
-            self.page.text = typed
+        self.input_text = typed
+        if self.pending_action is None:
+            self.page.search_text = typed
 
-    def takes(self, row: Row, deadlocked: frozenset[str] = frozenset()) -> bool:
-        text = self.pages[0].text
+    def passes_filters(self, row: LockRow, deadlocked: frozenset[str] = frozenset()) -> bool:
+        text = self.pages[0].search_text
         return (
             not (self.only_held and not row.holders)
             and not (self.only_contended and not row.waiters)
@@ -194,14 +201,16 @@ class Controls:
             and (not text or text.casefold() in row.text)
         )
 
-    def shown(self, rows: Iterable[Row], deadlocked: frozenset[str] = frozenset()) -> list[Row]:
-        found = (row for row in rows if self.takes(row, deadlocked))
-        return ordered(found, self.order, is_reversed=self.is_reversed)
+    def visible_rows(
+        self, rows: Iterable[LockRow], deadlocked: frozenset[str] = frozenset()
+    ) -> list[LockRow]:
+        found = (row for row in rows if self.passes_filters(row, deadlocked))
+        return ordered(found, self.sort_key, is_reversed=self.is_reversed)
 
 
-def ordered(rows: Iterable[Row], order: str, *, is_reversed: bool = False) -> list[Row]:
+def ordered(rows: Iterable[LockRow], order: str, *, is_reversed: bool = False) -> list[LockRow]:
     """
-    Return locks sorted by `order`, one of `ORDERS`.
+    Return locks sorted by `order`, one of `SORT_KEYS`.
 
     "waiters" puts the locks with the most waiters first, "age" those that have been held longest.
     """
@@ -214,6 +223,6 @@ def ordered(rows: Iterable[Row], order: str, *, is_reversed: bool = False) -> li
 
 
 def _identity(one: object) -> object:
-    if isinstance(one, Row):
+    if isinstance(one, LockRow):
         return one.path, one.dialect
     return (one.path, one.name) if isinstance(one, Member) else one

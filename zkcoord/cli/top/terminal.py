@@ -12,8 +12,8 @@ from typing import Any
 from rich.console import Console
 
 from zkcoord import _platform
-from zkcoord.cli.common.signals import ENDING, Mailbox, Terminated, suspend
-from zkcoord.cli.top.screen import Line
+from zkcoord.cli.common.signals import TERMINATING_SIGNALS, SignalWaiter, Terminated, suspend
+from zkcoord.cli.top.screen import ScreenLine
 
 if not _platform.IS_WINDOWS:
     import termios
@@ -59,13 +59,13 @@ class Terminal:
     def __init__(self, console: Console) -> None:
         self._console = console
         self._keys = [sys.stdin] if sys.stdin.isatty() else []
-        self._drawn: list[Line] = []
+        self._drawn: list[ScreenLine] = []
         self._size = (0, 0)
         self._modes: list[Any] | None = None
         self._decode = codecs.getincrementaldecoder("utf-8")("replace").decode
-        self._mailbox = Mailbox([*ENDING, signal.SIGWINCH, signal.SIGTSTP])
+        self._mailbox = SignalWaiter([*TERMINATING_SIGNALS, signal.SIGWINCH, signal.SIGTSTP])
         #: Makes `wait` return. Safe to call from any thread.
-        self.wake: Callable[[], None] = self._mailbox.poke
+        self.wake: Callable[[], None] = self._mailbox.wake
 
     @contextmanager
     def open(self) -> Iterator[None]:
@@ -95,7 +95,7 @@ class Terminal:
             Terminated: a signal such as SIGTERM came.
         """
         numbers, sources = self._mailbox.wait(None, *self._keys)
-        for number in ENDING.intersection(numbers):
+        for number in TERMINATING_SIGNALS.intersection(numbers):
             raise Terminated(number)
         if signal.SIGTSTP in numbers:
             self._leave()
@@ -109,7 +109,7 @@ class Terminal:
             self._keys = []  # the input is closed; the screen goes on
         return list(keys(self._decode(data)))
 
-    def draw(self, lines: list[Line]) -> None:
+    def draw(self, lines: list[ScreenLine]) -> None:
         """Show these lines; only those that differ from the last call are written."""
         size = self.size()
         if size != self._size:

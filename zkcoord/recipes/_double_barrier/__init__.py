@@ -10,7 +10,7 @@ The parts of `zkcoord.recipes.DoubleBarrier`. Begin with `rounds`, which has the
 6. Each member reads the outcome, and deletes its child.
 
 Steps 2 and 4 have two protocols. Up to 30 members, each writes itself into the record, and watches all the others
-(`roll_call_async`). Above that, each creates a child as its ticket, and watches the record and at most one other
-member; only the first leaver watches them all (`tickets_async`). Tickets need the permission DELETE; a member that
-lacks it uses the roll call at any count.
+(`record_protocol_async`). Above that, each creates a child as its ticket, and watches the record and at most one other
+member; only the first leaver watches them all (`node_protocol_async`). Tickets need the permission DELETE; a member
+that lacks it uses the roll call at any count.
 """

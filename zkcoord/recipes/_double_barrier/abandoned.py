@@ -12,11 +12,11 @@ from zkcoord import Coordinator, ZkCoordError, znodes
 from zkcoord._runtime import process
 from zkcoord.recipes import _all_znodes  # noqa: F401
 from zkcoord.recipes._double_barrier.member_async import ids_in
-from zkcoord.recipes._double_barrier.rounds import State
+from zkcoord.recipes._double_barrier.rounds import BarrierState
 from zkcoord.znodes import Client, Record
 
 
-def remove_ticket_later(record: Record, prefix: str, me: str, client: Client) -> None:
+def remove_leave_node_later(record: Record, prefix: str, me: str, client: Client) -> None:
     """Start to remove the child whose name is `prefix` and the id `me`. Does not block."""
 
     def remove() -> None:
@@ -26,7 +26,7 @@ def remove_ticket_later(record: Record, prefix: str, me: str, client: Client) ->
                 fields = record.found(found)
                 if not fields:
                     break
-                state = State.of(fields)
+                state = BarrierState.from_fields(fields)
                 if not state.round_of(me) or me in state.left:
                     break
                 leaving = ids_in(znodes.children(record.path, client=client) or (), prefix)

@@ -9,18 +9,18 @@ from kazoo.client import TransactionRequest
 
 from zkcoord import ConnectionLostError, Coordinator, LoginRefusedError, znodes
 from zkcoord._stores.zookeeper.znodes.clean_up import discard, discarded
-from zkcoord.recipes._double_barrier.rounds import Past, State
+from zkcoord.recipes._double_barrier.rounds import BarrierState, FinishedRound
 from zkcoord.recipes.errors import BarrierBrokenError, CountMismatchError
 from zkcoord.znodes import Client, Deadline, Record, Znode
 
 #: Seconds to wait for the answer to each request of a member that gives up.
-PATIENCE_S = 1.0
+GIVE_UP_TIMEOUT_S = 1.0
 
 #: Before a member's id, the name of the ephemeral child that exists while it is alive.
-ALIVE = "m-"
+ALIVE_PREFIX = "m-"
 
 
-class AsyncMember(ABC):
+class AsyncBarrierMember(ABC):
     """
     The requests of the member whose znode is `node`. Each subclass is a protocol.
 
@@ -34,24 +34,24 @@ class AsyncMember(ABC):
         self._node = node
         self._client = client
         self._path = record.path
-        self._me = node.removeprefix(f"{self._path}/{ALIVE}")
+        self._me = node.removeprefix(f"{self._path}/{ALIVE_PREFIX}")
         self.has_joined = False
 
     async def enter(self, deadline: Deadline) -> int:
         """Wait until a round begins with this member, and return its number; 0 if it has withdrawn instead."""
         # The znodes of this process's failed attempts may outlast them, until they are deleted in the background.
-        failed = ids_in(discarded.copy(), f"{self._path}/{ALIVE}")
+        failed = ids_in(discarded.copy(), f"{self._path}/{ALIVE_PREFIX}")
         number = await _retry_async(partial(self._wait_to_enter, failed), deadline)
         return number or await self._withdraw()
 
-    async def leave(self, number: int, deadline: Deadline) -> Past:
+    async def leave(self, number: int, deadline: Deadline) -> FinishedRound:
         """Wait until round `number` has ended, and return how. At the deadline, break it."""
         past = await _retry_async(partial(self._wait_to_leave, number), deadline)
         return past or await self._break(number)
 
     async def remove(self) -> None:
         """Delete this member's znodes, after it has withdrawn or its round has ended."""
-        await znodes.delete_async(self._node, client=self._client, timeout=PATIENCE_S)
+        await znodes.delete_async(self._node, client=self._client, timeout=GIVE_UP_TIMEOUT_S)
 
     def give_up(self) -> None:
         """Delete this member's ephemeral znodes in the background. The others see this as its death."""
@@ -66,18 +66,18 @@ class AsyncMember(ABC):
         """Make sure that no round begins with this member, and return 0. If one has begun, return its number."""
 
     @abstractmethod
-    async def _wait_to_leave(self, number: int, deadline: Deadline) -> Past | None:
+    async def _wait_to_leave(self, number: int, deadline: Deadline) -> FinishedRound | None:
         """Return how the round has ended, None at the deadline."""
 
     @abstractmethod
-    async def _break(self, number: int) -> Past:
+    async def _break(self, number: int) -> FinishedRound:
         """End the round now unless it has ended, and return its outcome."""
 
     async def _is_present(self, found: Znode | None, own: Znode | None, deadline: Deadline) -> bool:
         """Return whether this member has a znode in the current session. If not, create one; the caller reads again."""
         if own is None:
             if not (found and found.data):
-                await self._write(found, State(self._count), deadline)
+                await self._write(found, BarrierState(self._count), deadline)
             await znodes.create_async(self._node, ephemeral=True, client=self._client, timeout=deadline)
             return False
         if own.stat.ephemeralOwner == Coordinator.of(self._client).session_id:
@@ -91,19 +91,19 @@ class AsyncMember(ABC):
         await znodes.transaction_async(renew, client=self._client, timeout=deadline)
         return False
 
-    def _round_in(self, state: State) -> int:
+    def _round_in(self, state: BarrierState) -> int:
         """Return the number of the round that has begun with this member, else 0. Raise if it is broken already."""
-        if past := state.broken_with(self._me):
+        if past := state.broken_round_of(self._me):
             raise BarrierBrokenError(self._path, past.missing)
         return state.round_of(self._me)
 
-    def _decode(self, found: Znode | None) -> State:
-        state = State.of(self._record.found(found) or vars(State(self._count)))
+    def _decode(self, found: Znode | None) -> BarrierState:
+        state = BarrierState.from_fields(self._record.found(found) or vars(BarrierState(self._count)))
         if state.count != self._count:
             raise CountMismatchError(self._path, self._count, state.count, "members")
         return state
 
-    async def _write(self, found: Znode | None, state: State, deadline: Deadline) -> None:
+    async def _write(self, found: Znode | None, state: BarrierState, deadline: Deadline) -> None:
         data = self._record.encode(**vars(state))
         await znodes.replace_async(self._path, found, data, client=self._client, timeout=deadline)
 
@@ -123,7 +123,7 @@ async def _retry_async[T](wait: Callable[[Deadline], Awaitable[T]], deadline: De
 
 
 @contextmanager
-def ignoring_lost_answer() -> Iterator[None]:
+def ignoring_lost_reply() -> Iterator[None]:
     """Go on if a write gets no answer. The caller's next read shows whether it was applied, or fails, too."""
     try:
         yield

@@ -6,11 +6,11 @@ from random import Random
 from typing import Any, NamedTuple
 
 #: Limits of what one znode has to hold: members of a round, and earlier rounds that late members may ask for.
-MOST_MEMBERS = 500
+MAX_MEMBERS = 500
 REMEMBERED = 8
 
 
-class Past(NamedTuple):
+class FinishedRound(NamedTuple):
     """An earlier round. `missing` are the members that broke it; empty if all have left."""
 
     round: int
@@ -19,7 +19,7 @@ class Past(NamedTuple):
 
 
 @dataclass(frozen=True)
-class State:
+class BarrierState:
     """The data of a double barrier's znode. Each write checks the version, so all members read the same outcome."""
 
     count: int  # members of a round
@@ -27,12 +27,14 @@ class State:
     inside: bool = False  # whether all members have entered
     members: tuple[str, ...] = ()  # have come to enter
     left: tuple[str, ...] = ()  # want to leave
-    past: tuple[Past, ...] = ()  # earlier rounds, the newest first
+    past: tuple[FinishedRound, ...] = ()  # earlier rounds, the newest first
 
     @classmethod
-    def of(cls, fields: dict[str, Any]) -> State:
+    def from_fields(cls, fields: dict[str, Any]) -> BarrierState:
         """Return the state in a record's fields."""
-        past = tuple(Past(number, tuple(missing), tuple(all)) for number, missing, all in fields["past"])
+        past = tuple(
+            FinishedRound(number, tuple(missing), tuple(all)) for number, missing, all in fields["past"]
+        )
         members = tuple(fields["members"])
         left = tuple(fields["left"])
         return cls(fields["count"], fields["round"], fields["inside"], members, left, past)
@@ -41,55 +43,55 @@ class State:
         """Return the number of the round if this member has entered it, else 0."""
         return self.round if self.inside and me in self.members else 0
 
-    def outcome(self, number: int, me: str) -> Past | None:
+    def outcome(self, number: int, me: str) -> FinishedRound | None:
         """Return how this member's round ended, None if it has not. A round that is no longer listed is broken."""
         if self.round_of(me) == number:
             return None
-        return next((past for past in self.past if past.round == number), Past(number, ("?",)))
+        return next((past for past in self.past if past.round == number), FinishedRound(number, ("?",)))
 
-    def broken_with(self, me: str) -> Past | None:
+    def broken_round_of(self, me: str) -> FinishedRound | None:
         """Return the broken round that this member was in, None if there is none."""
         return next((past for past in self.past if me in past.members), None)
 
-    def ended(self, missing: tuple[str, ...]) -> State:
+    def after_round_end(self, missing: tuple[str, ...]) -> BarrierState:
         """End the round, and start the next one."""
-        past = (Past(self.round, missing, self.members if missing else ()), *self.past)[:REMEMBERED]
-        return State(self.count, self.round + 1, past=past)
+        past = (FinishedRound(self.round, missing, self.members if missing else ()), *self.past)[:REMEMBERED]
+        return BarrierState(self.count, self.round + 1, past=past)
 
-    def entered(self, me: str, alive: Set[str]) -> State | None:
+    def after_enter(self, me: str, alive: Set[str]) -> BarrierState | None:
         """Add this member, and drop dead ones; None = wait. If all have come, all are inside."""
         if self.inside and not alive & {*self.members}:  # all have died, so none would end this round
-            return self.ended(tuple(member for member in self.members if member not in self.left))
+            return self.after_round_end(tuple(member for member in self.members if member not in self.left))
         members = tuple(member for member in self.members if member in alive or member == me)
         members += (me,) * (me not in members)
         if self.inside or members == self.members:
             return None
         return replace(self, members=members, inside=len(members) == self.count)
 
-    def withdrawn(self, me: str) -> State | None:
+    def after_withdraw(self, me: str) -> BarrierState | None:
         """Remove this member; None if it is not listed, or all have entered."""
         members = tuple(member for member in self.members if member != me)
         return None if self.inside or members == self.members else replace(self, members=members)
 
-    def left_by(self, me: str, alive: Collection[str]) -> State | None:
+    def after_leave(self, me: str, alive: Collection[str]) -> BarrierState | None:
         """Let this member leave; None = wait. The last one ends the round; a member that died inside breaks it."""
         left = self.left if me in self.left else (*self.left, me)
         dead = tuple(member for member in self.members if member not in alive and member not in left)
         if dead or len(left) == len(self.members):
-            return self.ended(dead)
+            return self.after_round_end(dead)
         return None if me in self.left else replace(self, left=left)
 
-    def broken_by(self, me: str) -> State:
+    def after_break(self, me: str) -> BarrierState:
         """Break the round: this member has waited too long for those that have not left."""
         left = {*self.left, me}
-        return self.ended(tuple(member for member in self.members if member not in left) or (me,))
+        return self.after_round_end(tuple(member for member in self.members if member not in left) or (me,))
 
     # With tickets, the record changes only when a round begins or ends. `tickets` are the ids of their owners.
 
-    def entered_by_ticket(self, me: str, alive: Set[str], tickets: Set[str]) -> State | None:
-        """As `entered`, but None unless a round begins or ends. Members in the record come first, then this one."""
+    def after_enter_by_node(self, me: str, alive: Set[str], tickets: Set[str]) -> BarrierState | None:
+        """As `after_enter`, but None unless a round begins or ends. Members in the record come first, then this one."""
         if self.inside:
-            return self.entered(me, alive)
+            return self.after_enter(me, alive)
         members = (*(member for member in self.members if member in alive), me)
         others = (tickets & alive) - {*members}
         needed = self.count - len(members)
@@ -99,16 +101,16 @@ class State:
         drawn = Random(self.round).sample(sorted(others), needed)
         return replace(self, members=(*members, *drawn), inside=True)
 
-    def left_by_ticket(self, me: str, alive: Set[str], tickets: Set[str]) -> State | None:
-        """As `left_by`, but None unless the round ends."""
-        return self.with_leavers(tickets | {me}).left_by(me, alive)
+    def after_leave_by_node(self, me: str, alive: Set[str], tickets: Set[str]) -> BarrierState | None:
+        """As `after_leave`, but None unless the round ends."""
+        return self.with_leavers(tickets | {me}).after_leave(me, alive)
 
-    def broken_by_ticket(self, me: str, tickets: Set[str]) -> State:
-        """As `broken_by`. But if all have asked to leave, only the write was missing, and the round succeeds."""
+    def after_break_by_node(self, me: str, tickets: Set[str]) -> BarrierState:
+        """As `after_break`. But if all have asked to leave, only the write was missing, and the round succeeds."""
         state = self.with_leavers(tickets)
-        return state.ended(()) if len(state.left) == len(state.members) else state.broken_by(me)
+        return state.after_round_end(()) if len(state.left) == len(state.members) else state.after_break(me)
 
-    def with_leavers(self, tickets: Set[str]) -> State:
+    def with_leavers(self, tickets: Set[str]) -> BarrierState:
         """Add the members with a ticket to leave to `left`."""
         left = tickets | {*self.left}
         return replace(self, left=tuple(member for member in self.members if member in left))

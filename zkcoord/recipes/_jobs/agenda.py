@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
-from zkcoord.recipes._jobs.slots import History, Slot, State, slot_at
+from zkcoord.recipes._jobs.slots import JobHistory, Slot, SlotState, slot_at
 from zkcoord.recipes._jobs.timetable import Timetable
 
 #: A running timer may begin a run this many seconds late, however short `catch_up` is. No start is exact.
@@ -14,16 +14,16 @@ ON_TIME_S = 5.0
 
 
 @dataclass(slots=True)
-class Due:
+class PendingRun:
     """A slot that waits for its run."""
 
     slot: Slot
-    following: float  # the next planned time, in seconds since 1970
+    next_planned_at: float  # the next planned time, in seconds since 1970
     since: float  # when the run began to wait, by the monotonic clock
     is_retry: bool = False  # whether the run has had an attempt
     paced_s: float = 0.0  # for how long the timer itself has delayed the run
 
-    def note_wait(self, queued_at: float | None, now: float) -> None:
+    def add_queue_delay(self, queued_at: float | None, now: float) -> None:
         """Count the time for which its run, or the poll before that, has waited behind other jobs."""
         if queued_at is not None:
             self.paced_s += now - max(queued_at, self.since)
@@ -56,23 +56,27 @@ class Agenda:
         self._seen = now
         while self.next_at <= now:
             awaited, index = self._heap[0]
-            planned, following = self._tables[index].around(now)
+            planned, following = self._tables[index].planned_times_around(now)
             heapq.heapreplace(self._heap, (following, index))
             for number in self._jobs[self._tables[index]]:
                 yield number, awaited, planned, following
 
     def _plan(self, now: float) -> None:
-        self._heap = sorted((table.around(now)[1], index) for index, table in enumerate(self._tables))
+        self._heap = sorted(
+            (table.planned_times_around(now)[1], index) for index, table in enumerate(self._tables)
+        )
 
 
-def time_before(table: Timetable, planned: float) -> float:
+def planned_time_before(table: Timetable, planned: float) -> float:
     """Return the last planned time before a moment."""
-    return table.around(planned - 0.5)[0]
+    return table.planned_times_around(planned - 0.5)[0]
 
 
-def first_missed(table: Timetable, history: History) -> float:
+def first_missed_time(table: Timetable, history: JobHistory) -> float:
     """Return the first planned time after the newest one that the job has reached; infinity without a plan."""
-    return table.around(max(history.plan.asked, history.plan.due))[1] if history.plan else math.inf
+    return (
+        table.planned_times_around(max(history.plan.asked, history.plan.due))[1] if history.plan else math.inf
+    )
 
 
 def planned_slot(schedule: str, planned: float) -> Slot:
@@ -80,18 +84,18 @@ def planned_slot(schedule: str, planned: float) -> Slot:
     return slot_at(schedule, datetime.fromtimestamp(planned, UTC).astimezone())
 
 
-def latest_start(due: Due, catch_up_s: float | None) -> float:
+def latest_start(due: PendingRun, catch_up_s: float | None) -> float:
     """
     Return until when the first attempt at a slot may begin. From the next planned time on, that one is the newest.
 
     A run that has only waited behind other jobs is on time, however many there are.
     """
     if catch_up_s is None:
-        return due.following
-    return min(due.following, due.slot.asked + max(catch_up_s, ON_TIME_S + due.paced_s))
+        return due.next_planned_at
+    return min(due.next_planned_at, due.slot.asked + max(catch_up_s, ON_TIME_S + due.paced_s))
 
 
-def is_owed(slot: Slot, history: History) -> bool:
+def needs_catch_up(slot: Slot, history: JobHistory) -> bool:
     """
     Return whether the newest planned time may still need a run, when a timer starts.
 
@@ -100,4 +104,4 @@ def is_owed(slot: Slot, history: History) -> bool:
     if history.plan is None or slot.due > history.plan.due:
         return True
     attempts = [run for run in history.runs if run.slot == slot.name]
-    return bool(attempts) and attempts[-1].state not in (State.DONE, State.SKIPPED)
+    return bool(attempts) and attempts[-1].state not in (SlotState.DONE, SlotState.SKIPPED)

@@ -21,7 +21,7 @@ _YEARS = 50
 _EPOCH = datetime(1970, 1, 1)
 
 
-def around(cron: str, zone: tzinfo, moment: float) -> tuple[float, float]:
+def planned_times_around(cron: str, zone: tzinfo, moment: float) -> tuple[float, float]:
     """Return the last planned time up to a moment, and the first after it, in seconds since 1970."""
     return _nearest(cron, zone, math.floor(moment) + 1, -1), _nearest(cron, zone, math.floor(moment), 1)
 

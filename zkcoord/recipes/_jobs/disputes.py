@@ -21,13 +21,13 @@ from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 from zkcoord import ConfigError
-from zkcoord.recipes._jobs.agenda import first_missed
-from zkcoord.recipes._jobs.slots import SLOT_PREFIX, Attempt, History, Slot, State
-from zkcoord.recipes._jobs.timetable import Timetable, parse, timetable_of
+from zkcoord.recipes._jobs.agenda import first_missed_time
+from zkcoord.recipes._jobs.slots import SLOT_PREFIX, JobAttempt, JobHistory, Slot, SlotState
+from zkcoord.recipes._jobs.timetable import Timetable, parse_schedule, timetable_of
 from zkcoord.recipes._jobs.zones import zone_named
 
 #: The last segment of the record's path. As with the pauses, no slot has this name, and each release leaves it alone.
-NAME = f"{SLOT_PREFIX}%dispute"
+RECORD_NAME = f"{SLOT_PREFIX}%dispute"
 
 #: The hosts of a schedule are gone once they have missed so many heartbeats.
 MISSED_BEATS = 3
@@ -43,7 +43,7 @@ _LINGER_S = 3_600.0
 _MOST_STEPS = 100
 
 
-def beat_for(gap_s: float) -> float:
+def heartbeat_interval_s(gap_s: float) -> float:
     """Return the seconds between two heartbeats for a schedule whose runs are `gap_s` apart."""
     return min(LONGEST_BEAT_S, max(_SHORTEST_BEAT_S, gap_s / MISSED_BEATS))
 
@@ -59,15 +59,17 @@ class Dispute:
     rival_at: float = 0.0  # the next planned time of the rival
     rival_beat_s: float = LONGEST_BEAT_S  # the seconds between the heartbeats of the rival schedule
 
-    def is_over(self, now: float) -> bool:
+    def is_expired(self, now: float) -> bool:
         return now > self.rival_at + _LINGER_S
 
     def with_heartbeat(self, holder: str, gap_s: float, now: float) -> Dispute:
-        return replace(self, holder=holder, beat_at=now, beat_s=min(self.rival_beat_s, beat_for(gap_s)))
+        return replace(
+            self, holder=holder, beat_at=now, beat_s=min(self.rival_beat_s, heartbeat_interval_s(gap_s))
+        )
 
-    def with_rival(self, rival: str, next_at: float, gap_s: float) -> Dispute:
+    def with_conflicting_schedule(self, rival: str, next_at: float, gap_s: float) -> Dispute:
         """Note a rival. Several rivals do not overwrite each other in turn, and none shortens the dispute."""
-        beat_s = min(self.rival_beat_s, beat_for(gap_s))
+        beat_s = min(self.rival_beat_s, heartbeat_interval_s(gap_s))
         if next_at <= self.rival_at and beat_s == self.rival_beat_s and self.rival != self.holder:
             return self
         return replace(self, rival=rival, rival_at=max(next_at, self.rival_at), rival_beat_s=beat_s)
@@ -86,11 +88,11 @@ def dispute_of(fields: dict[str, Any] | None) -> Dispute:
     return dispute if _SHORTEST_BEAT_S <= min(beats) <= max(beats) <= LONGEST_BEAT_S else Dispute()
 
 
-class Rival:
+class ConflictingSchedule:
     """What one timer has seen of a schedule that is not its own."""
 
     def __init__(self, *, is_starting: bool) -> None:
-        self.stored = ""  # the job's schedule at the last poll
+        self.stored_schedule = ""  # the job's schedule at the last poll
         self._is_starting = is_starting
         self._beat_at = 0.0  # the time of the last heartbeat that this timer has seen
         self._polled_at = 0.0
@@ -106,13 +108,13 @@ class Rival:
         `expected` is when the job's next run is expected, and when that run is overdue.
         """
         next_at, overdue_at = expected or (0.0, 0.0)
-        self.stored = stored
+        self.stored_schedule = stored
         self._expected_at = next_at
         if dispute.holder == stored:
             self._is_starting = False
             return self._silence_s(dispute, now) >= MISSED_BEATS * dispute.beat_s
         self._beat_at = 0.0
-        if dispute.rival == own and not dispute.is_over(now):  # This is a restart, not a deployment.
+        if dispute.rival == own and not dispute.is_expired(now):  # This is a restart, not a deployment.
             self._is_starting = False
         return self._is_starting or now > (next_at + overdue_at) / 2
 
@@ -128,7 +130,7 @@ class Rival:
         self._polled_at = now
         return self._silent_s
 
-    def owes(self, planned: float, following: float, history: History, now: float) -> bool:
+    def should_catch_up(self, planned: float, following: float, history: JobHistory, now: float) -> bool:
         """
         Return whether to catch up a planned time that this timer has left to the hosts with the former schedule.
 
@@ -137,41 +139,45 @@ class Rival:
         """
         if not planned <= now < following:
             return False
-        if self._beat_at < planned and now - planned <= (MISSED_BEATS + 1) * beat_for(following - planned):
+        if self._beat_at < planned and now - planned <= (MISSED_BEATS + 1) * heartbeat_interval_s(
+            following - planned
+        ):
             return True
-        last_at = max((run.asked for run in history.counting()), default=0.0)
+        last_at = max((run.asked for run in history.counted_attempts()), default=0.0)
         return self._expected_at < following and last_at < planned - (following - planned) / 2
 
 
-def stored_table(history: History) -> Timetable | None:
+def stored_timetable(history: JobHistory) -> Timetable | None:
     """Return the times of the job's schedule; None if it has none that this host can read."""
-    if history.every and history.plan:
-        zone = None if history.every == "day" else history.plan.zone
+    if history.schedule and history.plan:
+        zone = None if history.schedule == "day" else history.plan.zone
         with suppress(ConfigError):
             if zone is None:
-                return timetable_of(history.every)
+                return timetable_of(history.schedule)
             zone_named(zone)
-            return (table := parse(history.every)) and replace(table, zone=zone)
+            return (table := parse_schedule(history.schedule)) and replace(table, zone=zone)
     return None
 
 
-def has_missed_shared_time(history: History, table: Timetable, now: float) -> bool:
+def has_missed_shared_time(history: JobHistory, table: Timetable, now: float) -> bool:
     """Return whether the job has missed a time that both its stored schedule and `table` plan."""
-    stored = stored_table(history)
+    stored = stored_timetable(history)
     if stored is None or now < (history.next_at() or 0.0):
         return False
     moment = now
-    first = first_missed(stored, history)
+    first = first_missed_time(stored, history)
     for _ in range(_MOST_STEPS):
-        moment, later = sorted((stored.around(moment)[0], table.around(moment)[0]))
+        moment, later = sorted(
+            (stored.planned_times_around(moment)[0], table.planned_times_around(moment)[0])
+        )
         if moment < first or moment == later:
             return moment >= first
     return False
 
 
-def changed(
-    history: History, last: Slot, upcoming: Slot, before: Slot | None = None
-) -> tuple[History, str | None]:
+def with_changed_schedule(
+    history: JobHistory, last: Slot, upcoming: Slot, before: Slot | None = None
+) -> tuple[JobHistory, str | None]:
     """
     Return a job with the schedule of two slots, the last planned one and the next, and the name of one that is done.
 
@@ -186,7 +192,7 @@ def changed(
     """
 
     def is_done(slot: Slot) -> bool:
-        done = (run for run in history.counting() if run.state is State.DONE)
+        done = (run for run in history.counted_attempts() if run.state is SlotState.DONE)
         return any(run.slot == slot.name or run.asked == slot.asked for run in done)
 
     slot = upcoming if is_done(upcoming) else last
@@ -195,12 +201,12 @@ def changed(
     assert slot.plan is not None, "a timer has a schedule"
     overdue_at = max(slot.plan.overdue_at, history.overdue_at() or 0.0)
     plan = replace(slot.plan, overdue_at=overdue_at, is_fixed=True)
-    after = replace(history.closed(), every=slot.every, plan=plan)
+    after = replace(history.with_running_as_died(), schedule=slot.schedule, plan=plan)
     return after, slot.name if is_done(slot) else None
 
 
-def unfinished(history: History, now: float) -> Attempt | None:
+def unfinished_attempt(history: JobHistory, now: float) -> JobAttempt | None:
     """Return the last attempt at the job's current slot if it has failed or died, so that it may need a retry."""
-    last = next(reversed(history.closed().counting()), None)
+    last = next(reversed(history.with_running_as_died().counted_attempts()), None)
     is_current = now < (history.next_at() or 0.0)
-    return last if last and is_current and last.state in (State.FAILED, State.DIED) else None
+    return last if last and is_current and last.state in (SlotState.FAILED, SlotState.DIED) else None

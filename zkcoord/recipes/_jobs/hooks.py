@@ -9,7 +9,7 @@ from typing import Any
 from zkcoord._runtime import clock, process, signals
 from zkcoord._runtime.threads import OneShotEvent, current
 from zkcoord._runtime.user_code import hook_caller, user_call
-from zkcoord.recipes._jobs.hooks_async import ON_END_S as ON_END_S
+from zkcoord.recipes._jobs.hooks_async import ON_END_TIMEOUT_S as ON_END_TIMEOUT_S
 from zkcoord.recipes._jobs.hooks_async import SlotEnd as SlotEnd
 from zkcoord.recipes._jobs.hooks_async import call_hook_async as call_hook_async
 from zkcoord.recipes._jobs.hooks_async import log as log
@@ -29,7 +29,7 @@ def call_hook(hook: Callable[[SlotEnd], object], end: SlotEnd, limit_s: float) -
                 results.append(hook(end))
                 run_to_end(results[0], limit_s)
         except BaseException as error:  # also `sys.exit`, which would only end this thread
-            signals.hand_over(error)
+            signals.forward_to_main_greenlet(error)
             log_failure(end, error)
         is_over.set()
 
@@ -37,9 +37,11 @@ def call_hook(hook: Callable[[SlotEnd], object], end: SlotEnd, limit_s: float) -
         context = copy_context()
         context.run(hook_caller.set, current())
         name = f"zkcoord-on-end {end.path}"
-        process.own(threading.Thread(target=context.run, args=(call,), name=name, daemon=True)).start()
+        process.mark_as_own(
+            threading.Thread(target=context.run, args=(call,), name=name, daemon=True)
+        ).start()
         if not is_over.wait_until(until):
             raise TimeoutError(f"it still runs after on_end_timeout={limit_s:g}")
     except (Exception, SystemExit) as error:
-        signals.pass_on(error)
+        signals.reraise_if_from_handler(error)
         log_failure(end, error)

@@ -17,7 +17,7 @@ from zkcoord._runtime.user_code import hook_caller, user_call, user_call_async
 log: logging.Logger = logging.getLogger("zkcoord.recipes.jobs")
 
 #: Seconds that a hook may take, unless the caller says otherwise.
-ON_END_S = 30.0
+ON_END_TIMEOUT_S = 30.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +57,7 @@ async def call_hook_async(hook: Callable[[SlotEnd], object], end: SlotEnd, limit
                 if not ASYNC:
                     run_to_end(results[0], limit_s)
         except BaseException as error:  # also `sys.exit`, which would only end this thread
-            signals.hand_over(error)
+            signals.forward_to_main_greenlet(error)
             log_failure(end, error)
         is_over.set()
 
@@ -69,14 +69,16 @@ async def call_hook_async(hook: Callable[[SlotEnd], object], end: SlotEnd, limit
             if not ASYNC:
                 context.run(hook_caller.set, current())
             name = f"zkcoord-on-end {end.path}"
-            process.own(threading.Thread(target=context.run, args=(call,), name=name, daemon=True)).start()
+            process.mark_as_own(
+                threading.Thread(target=context.run, args=(call,), name=name, daemon=True)
+            ).start()
         if not await is_over.wait_until(until):
             raise TimeoutError(f"it still runs after on_end_timeout={limit_s:g}")
         if ASYNC and results and inspect.isawaitable(results[0]):
             async with asyncio.timeout(until - clock.now()), user_call_async():
                 await results[0]
     except (Exception, SystemExit) as error:
-        signals.pass_on(error)
+        signals.reraise_if_from_handler(error)
         log_failure(end, error)
 
 

@@ -3,7 +3,7 @@
 import os
 from datetime import UTC, datetime
 
-from zkcoord.recipes._jobs.slots import Attempt, Slot, schedule_text
+from zkcoord.recipes._jobs.slots import JobAttempt, Slot, schedule_text
 
 #: Timers start within this many seconds of the planned time, by the clock of their own host.
 _PUNCTUAL_S = 120.0
@@ -12,7 +12,7 @@ _PUNCTUAL_S = 120.0
 _UNDER_A_MINUTE_S = 50.0
 
 
-def unexplained(path: str, slot: Slot, allowed_s: float, last: Attempt | None) -> str | None:
+def late_start_warning(path: str, slot: Slot, allowed_s: float, last: JobAttempt | None) -> str | None:
     """
     Return the warning for a start that has not run; None if it came in time, or at most `allowed_s` later.
 
@@ -23,7 +23,7 @@ def unexplained(path: str, slot: Slot, allowed_s: float, last: Attempt | None) -
         return None
     if last and abs(slot.asked - last.asked) <= punctual_s:
         return None
-    schedule = schedule_text(slot.every, slot.plan)
+    schedule = schedule_text(slot.schedule, slot.plan)
     zone = os.environ.get("CRON_TZ")
     doubt = "Does the timer use other times, another time zone, or other numbers for weekdays (here, 1 is Monday)?"
     if zone and slot.plan and zone != slot.plan.zone:

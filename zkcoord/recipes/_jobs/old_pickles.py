@@ -11,7 +11,7 @@ class Discarded:
 sys.modules["zkcoord._aliases.pickled"] = sys.modules[__name__]  # where those pickles have that class
 
 
-def migrated(state: dict[str, Any]) -> dict[str, Any]:
+def migrate_state(state: dict[str, Any]) -> dict[str, Any]:
     """Return the state with dicts in place of the job and the options."""
     if isinstance(state["_job"], dict):
         return state

@@ -6,7 +6,8 @@ Release ce55082 lists its last 64 finished slots in the job's znode. It reads an
 lock, and refuses a record without it. So one transaction under that lock replaces the list by a znode for each slot.
 Both forms have version 1, which release cdd79b4d requires.
 
-Release ba0aef4c takes some schedules for names (`Slot.former`). A run that it has stored under such a name counts.
+Release ba0aef4c takes some schedules for names (`Slot.legacy_names`). A run that it has stored under such a name
+counts.
 """
 
 from contextlib import suppress
@@ -15,16 +16,16 @@ from typing import Any, cast
 
 from zkcoord import ConfigError, Grant, ZkCoordError, quote, znodes
 from zkcoord.recipes._jobs.old_slots_async import _CONVERT_S
-from zkcoord.recipes._jobs.old_slots_async import CONVERTED as CONVERTED
-from zkcoord.recipes._jobs.old_slots_async import convert_async as convert_async
-from zkcoord.recipes._jobs.old_slots_async import listed as listed
+from zkcoord.recipes._jobs.old_slots_async import CONVERTED_SLOT_DATA as CONVERTED_SLOT_DATA
+from zkcoord.recipes._jobs.old_slots_async import convert_legacy_job_async as convert_legacy_job_async
+from zkcoord.recipes._jobs.old_slots_async import legacy_slot_names as legacy_slot_names
 from zkcoord.recipes._jobs.old_slots_async import with_former_run as with_former_run
 from zkcoord.recipes._jobs.slots import SLOT_PREFIX
 from zkcoord.znodes import Deadline, Record
 lazy from zkcoord import ZkGrant
 
 
-def convert(record: Record, grant: Grant, client: Any, deadline: Deadline) -> None:
+def convert_legacy_job(record: Record, grant: Grant, client: Any, deadline: Deadline) -> None:
     """Convert a job, unless that is done. `grant` is of its lock."""
     # Jobs on other stores load nothing of ZooKeeper.
     from kazoo.exceptions import BadVersionError, NodeExistsError, NoNodeError
@@ -35,7 +36,7 @@ def convert(record: Record, grant: Grant, client: Any, deadline: Deadline) -> No
     deadline = deadline.at_least(_CONVERT_S)
     for tries in count(1):
         job = get(record.path, client=client, timeout=deadline)
-        names = listed(record, job)
+        names = legacy_slot_names(record, job)
         if job is None or names is None:
             return
         paths = []
@@ -48,10 +49,10 @@ def convert(record: Record, grant: Grant, client: Any, deadline: Deadline) -> No
                 writes.set_data(record.path, record.encode(), job.stat.version)
                 for path, slot in zip(paths, found, strict=True):
                     if slot is None:
-                        writes.create(path, CONVERTED)
+                        writes.create(path, CONVERTED_SLOT_DATA)
                     else:
                         record.decode(slot.data)
-                        writes.set_data(path, CONVERTED, slot.stat.version)
+                        writes.set_data(path, CONVERTED_SLOT_DATA, slot.stat.version)
             return
         except ZkCoordError as error:
             # Hosts ask for slots without the lock.

@@ -16,7 +16,7 @@ MOST_STARTING = 16
 STALLED_S = 1.0
 
 
-class Pace[T]:
+class StartThrottle[T]:
     """Runs and polls wait in two queues that take turns, so neither kind starves the other."""
 
     def __init__(self) -> None:
@@ -47,7 +47,7 @@ class Pace[T]:
         self._moved_at = now
         return start
 
-    def answered(self, start: T, now: float) -> None:
+    def mark_replied(self, start: T, now: float) -> None:
         """Note that a start has had its first answer, or has ended."""
         if start in self._starting:
             self._starting.remove(start)

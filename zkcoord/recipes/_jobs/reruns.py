@@ -17,14 +17,14 @@ from zkcoord.recipes._jobs.slots import Slot
 from zkcoord.recipes._jobs.zones import intended_zone
 
 #: The id of the call that is the attempt of the surrounding ``zkcoord run --again``, and whether it has done the work.
-claims: dict[Rerun, str] = {}
-done: set[Rerun] = set()
+claiming_call_ids: dict[Rerun, str] = {}
+completed: set[Rerun] = set()
 
 
-def meant_for_another_job(path: str, slot: Slot) -> str | None:
+def wrong_job_warning(path: str, slot: Slot) -> str | None:
     """Return the warning for a skipped call under ``zkcoord run --again`` with another path, which reports success."""
     job = job_run_again()
-    if job in (None, path) or claims:
+    if job in (None, path) or claiming_call_ids:
         return None
     return (
         f"not run: slot {slot.name} of {path} is already recorded, and the `zkcoord run --again` around this process is"
@@ -35,7 +35,7 @@ def meant_for_another_job(path: str, slot: Slot) -> str | None:
 def how_to_rerun(path: str, slot: Slot) -> str:
     """Return the advice for a slot that has failed for good. It has the zone, since a shell may have another one."""
     if (
-        slot.every is None
+        slot.schedule is None
     ):  # Under `run --again`, a server that migrates at its start would keep the job's lock.
         command = shell_command(["zkcoord", "forget", path, "--slot-name", slot.name])
         return (
@@ -44,8 +44,8 @@ def how_to_rerun(path: str, slot: Slot) -> str:
     before = []
     text = slot.text
     zone = slot.plan.zone if slot.plan else None
-    if zone and slot.every != "day":
-        text = f"CRON_TZ={zone} {slot.every}"
+    if zone and slot.schedule != "day":
+        text = f"CRON_TZ={zone} {slot.schedule}"
     elif zone and os.environ.get("TZ"):  # The plan of a daily slot has only the offsets of its zone.
         before = [f"TZ={intended_zone() or os.environ['TZ']}"]
     command = shell_command([*before, "zkcoord", "run", "--slot", text, "--again", path, "--", "COMMAND"])

@@ -11,24 +11,24 @@ from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Any
 
-from zkcoord.recipes._jobs.slots import History, Slot
+from zkcoord.recipes._jobs.slots import JobHistory, Slot
 
 
-class _Default(float):
+class _DefaultSeconds(float):
     """Can be told from the same number given by the caller, which keeps no name for longer."""
 
 
 #: Seconds until a slot is forgotten, unless the caller says otherwise.
-REMEMBER_S: float = _Default(30 * 86_400.0)
+REMEMBER_S: float = _DefaultSeconds(30 * 86_400.0)
 
 KEPT_NAMES = 1_000
 
 #: A sweep reads so many slots in one request, and deletes at most so many.
-BATCH = 250
+SWEEP_BATCH_SIZE = 250
 
 #: Least and most runs from one sweep to the next.
-SOONEST = 16
-_LATEST = BATCH // 2
+MIN_RUNS_BETWEEN_SWEEPS = 16
+_LATEST = SWEEP_BATCH_SIZE // 2
 
 #: The names that schedules give to their slots.
 _OF_SCHEDULE = re.compile(r"\d{4}-(W\d\d|\d\d(-\d\d(T[\d:]+Z)?)?)")
@@ -48,25 +48,27 @@ def has_form_of_schedule(name: str) -> bool:
     return _OF_SCHEDULE.fullmatch(name) is not None
 
 
-def is_name(name: str, fields: dict[str, Any], slot: Slot, history: History) -> bool:
+def is_named_slot(name: str, fields: dict[str, Any], slot: Slot, history: JobHistory) -> bool:
     """Return whether a record of the job that runs `slot` is that of a name. Records of 1.5.4 do not say so."""
-    return bool(fields.get("named")) or not ((slot.every or history.every) and has_form_of_schedule(name))
+    return bool(fields.get("named")) or not (
+        (slot.schedule or history.schedule) and has_form_of_schedule(name)
+    )
 
 
-def is_sweep_due(history: History, now: float) -> bool:
+def is_sweep_due(history: JobHistory, now: float) -> bool:
     """Return whether a sweep may find enough to delete."""
     runs, at = history.sweep or (0, 0.0)
     return runs <= 0 and not now < at <= now + 2 * REMEMBER_S  # A wrong clock must not end all sweeps.
 
 
-def after_run(sweep: tuple[int, float] | None) -> tuple[int, float] | None:
-    """Return `History.sweep` after one more run."""
+def sweep_after_run(sweep: tuple[int, float] | None) -> tuple[int, float] | None:
+    """Return `JobHistory.sweep` after one more run."""
     return sweep and (max(0, sweep[0] - 1), sweep[1])
 
 
-def swept(changed: Mapping[str, float], count: int, now: float) -> tuple[list[str], tuple[int, float]]:
+def plan_sweep(changed: Mapping[str, float], count: int, now: float) -> tuple[list[str], tuple[int, float]]:
     """
-    Return the names that may be forgotten, and `History.sweep` after that.
+    Return the names that may be forgotten, and `JobHistory.sweep` after that.
 
     `changed` has the times of some or all of the job's `count` names. If enough of these are newer than a name, it is
     not among the newest of all.
@@ -76,13 +78,13 @@ def swept(changed: Mapping[str, float], count: int, now: float) -> tuple[list[st
     old = [path for path, at in changed.items() if at < limit]
     surplus = count - len(old) - KEPT_NAMES
     left = times[len(old) :]
-    runs = max(0, -surplus) + min(_LATEST, max(SOONEST, surplus // SOONEST))
-    return old, (runs, left[:SOONEST][-1] + REMEMBER_S if left else 0.0)
+    runs = max(0, -surplus) + min(_LATEST, max(MIN_RUNS_BETWEEN_SWEEPS, surplus // MIN_RUNS_BETWEEN_SWEEPS))
+    return old, (runs, left[:MIN_RUNS_BETWEEN_SWEEPS][-1] + REMEMBER_S if left else 0.0)
 
 
-def is_of_last_year(slot: Slot, ended: float, history: History) -> bool:
+def is_of_last_year(slot: Slot, ended: float, history: JobHistory) -> bool:
     """Return whether a name is a date without a year, which has come round again since its slot has ended."""
-    if slot.every is not None or slot.asked < ended + _LAST_YEAR_S:
+    if slot.schedule is not None or slot.asked < ended + _LAST_YEAR_S:
         return False
     if _YEARLESS.fullmatch(slot.name):
         return True

@@ -9,7 +9,7 @@ import sys
 from dataclasses import replace
 from traceback import walk_tb
 
-from zkcoord.recipes._jobs.endings import Ending
+from zkcoord.recipes._jobs.outcomes import AttemptOutcome
 
 #: Requests for a retry that a function may return.
 _RETURNED = {"celery.Retry", "rq.Retry"}
@@ -33,7 +33,7 @@ _IN_DOUBT = (
 )
 
 
-def for_queue(ending: Ending) -> Ending:
+def outcome_for_task_queue(ending: AttemptOutcome) -> AttemptOutcome:
     """Return what an ending means if it is addressed to a task queue, and any other as it is."""
     error = ending.error
     given = ending.value if error is None else error
@@ -47,10 +47,12 @@ def for_queue(ending: Ending) -> Ending:
         raisers = {_name(one.f_globals.get("__name__"), one.f_code.co_qualname): one for one in frames}
         # It has sent the task that does the work, unless it has replaced only a task that the function has called.
         if (call := raisers.get("celery.Task.replace")) and not call.f_locals["self"].request.called_directly:
-            return Ending(0, error=error, is_whole=ending.is_whole)
+            return AttemptOutcome(0, error=error, saw_no_loss=ending.saw_no_loss)
         if "taskiq.Context.requeue" not in raisers:
-            return replace(ending, text=f"{type(error).__name__}: {_IN_DOUBT}", is_final=True)
-    return replace(ending, code=1, text=ending.text or type(given).__name__, is_for_queue=True)
+            return replace(ending, error_text=f"{type(error).__name__}: {_IN_DOUBT}", is_final=True)
+    return replace(
+        ending, exit_code=1, error_text=ending.error_text or type(given).__name__, is_for_task_queue=True
+    )
 
 
 def _name(module: object, name: str) -> str:

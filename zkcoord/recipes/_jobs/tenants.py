@@ -19,7 +19,7 @@ from uuid import UUID
 
 from zkcoord._runtime import signals
 from zkcoord._runtime.signatures import signature_of
-from zkcoord.recipes._jobs.slots import Attempt, State
+from zkcoord.recipes._jobs.slots import JobAttempt, SlotState
 
 #: Seconds after the end of an attempt for which its digest counts. This is less than a day, so that a daily call with a
 #: new password or run id is not taken for another tenant.
@@ -60,9 +60,9 @@ class RequiredArguments:
         return sha256(ascii(identifiers).encode()).hexdigest()[:_DIGEST_LENGTH]
 
 
-def other_tenant_message(path: str, digest: str | None, last: Attempt | None, now: float) -> str | None:
+def other_tenant_message(path: str, digest: str | None, last: JobAttempt | None, now: float) -> str | None:
     """Return the message for a skipped call with `digest`, if the `last` attempt at its slot had other arguments."""
-    if digest is None or last is None or last.state is State.SKIPPED:
+    if digest is None or last is None or last.state is SlotState.SKIPPED:
         return None
     if last.arguments_digest in (None, digest):
         return None

@@ -3,7 +3,7 @@ The timer under `Scheduler` and ``zkcoord cron``: starts the loop of each job at
 
 Every host has one, and none leads: the loop decides which host does the work. One task, the ticker, sleeps until the
 next planned time of any job. It starts a worker for each run (`entries`), and for each poll of a job's schedule
-(`schedule_keeper`), at the pace that `pacing` allows. Only the ticker changes the state of the jobs; workers post their
+(`schedule_sync`), at the pace that `pacing` allows. Only the ticker changes the state of the jobs; workers post their
 results to it.
 """
 
@@ -19,17 +19,22 @@ from typing import Any
 
 from zkcoord import ZkCoordError
 from zkcoord._runtime import clock, signals
-from zkcoord._runtime.blocks import end_task
+from zkcoord._runtime.cancellation import end_task
 from zkcoord._runtime.tasks import ASYNC, OneShotEvent, current, spawn
 from zkcoord._runtime.user_code import hook_caller
 from zkcoord._stores.choose_async import import_store_async
 from zkcoord.errors import explain
-from zkcoord.recipes._jobs.agenda import Agenda, Due, first_missed, is_owed, planned_slot
-from zkcoord.recipes._jobs.disputes import Rival, stored_table
-from zkcoord.recipes._jobs.entries_async import AGAIN_S, AsyncEntry, AsyncRun, is_outage
-from zkcoord.recipes._jobs.pacing import Pace
-from zkcoord.recipes._jobs.schedule_keeper_async import AsyncScheduleKeeper, Standing
-from zkcoord.recipes._jobs.slots import History, Slot, schedule_text
+from zkcoord.recipes._jobs.agenda import Agenda, PendingRun, first_missed_time, needs_catch_up, planned_slot
+from zkcoord.recipes._jobs.disputes import ConflictingSchedule, stored_timetable
+from zkcoord.recipes._jobs.pacing import StartThrottle
+from zkcoord.recipes._jobs.schedule_sync_async import AsyncScheduleSync, PollResult
+from zkcoord.recipes._jobs.slots import JobHistory, Slot, schedule_text
+from zkcoord.recipes._jobs.timer_jobs_async import (
+    RETRY_PAUSE_S,
+    AsyncSlotParticipation,
+    AsyncTimerJob,
+    is_outage,
+)
 
 #: Longest sleep in seconds. A sleep neither counts a suspend nor notices a step of the time of day.
 LOOK_S = 5.0
@@ -49,17 +54,19 @@ _STALLED = (
 class _AsyncJobState:
     """What the timer knows of one job."""
 
-    def __init__(self, entry: AsyncEntry) -> None:
+    def __init__(self, entry: AsyncTimerJob) -> None:
         self.entry = entry
-        self.keeper = AsyncScheduleKeeper(entry.job, entry.schedule, entry.table, entry.warn)
+        self.keeper = AsyncScheduleSync(entry.job, entry.schedule, entry.timetable, entry.warn)
         self.is_known = False  # whether its first poll has ended
         self.may_run = False  # whether the job had this timer's schedule at the last poll
         self.is_in_outage = False
-        self.due: Due | None = None  # the newest planned time that waits
-        self.retry: Due | None = None  # an unfinished slot, which comes before `due`
-        self.left_to_others: Due | None = None  # the last planned time at which the job had another schedule
-        self.run: AsyncRun | None = None
-        self.hung: list[AsyncRun] = []
+        self.due: PendingRun | None = None  # the newest planned time that waits
+        self.retry: PendingRun | None = None  # an unfinished slot, which comes before `due`
+        self.left_to_others: PendingRun | None = (
+            None  # the last planned time at which the job had another schedule
+        )
+        self.run: AsyncSlotParticipation | None = None
+        self.hung: list[AsyncSlotParticipation] = []
         self.poller: Any = None
         self.poll_at = math.inf
         # These say since when the limit on concurrent starts has delayed a run and a poll; None = not delayed.
@@ -67,23 +74,23 @@ class _AsyncJobState:
         self.poll_queued_at: float | None = None
 
 
-class _AsyncStart:
-    """A run or a poll of a job, for the `Pace`."""
+class _AsyncPendingStart:
+    """A run or a poll of a job, for the `StartThrottle`."""
 
     def __init__(self, state: _AsyncJobState, *, is_poll: bool) -> None:
         self.state = state
         self.is_poll = is_poll
 
 
-class AsyncTimer:
+class AsyncJobTimer:
     """Runs from `start` until `stop`, once."""
 
-    def __init__(self, entries: list[AsyncEntry]) -> None:
+    def __init__(self, entries: list[AsyncTimerJob]) -> None:
         self._states = [_AsyncJobState(entry) for entry in entries]
         self._stopped = OneShotEvent()
         self._wakeup = OneShotEvent()
         self._inbox: deque[Callable[[], None]] = deque()
-        self._pace: Pace[_AsyncStart] = Pace()
+        self._pace: StartThrottle[_AsyncPendingStart] = StartThrottle()
         self._polls: list[tuple[float, int, _AsyncJobState]] = []  # a heap, by `poll_at`
         self._poll_numbers = count()
         self._next_hung_at = math.inf
@@ -99,29 +106,31 @@ class AsyncTimer:
         for client in {id(client): client for client in clients}.values():
             with suppress(ZkCoordError):  # The job's first poll reports it.
                 import_store_async(client)
-        self._ticker = spawn(self._tick, Agenda([state.entry.table for state in self._states], self._began))
+        self._ticker = spawn(
+            self._tick, Agenda([state.entry.timetable for state in self._states], self._began)
+        )
 
     # --- stopping, from any thread
 
-    def call_off(self) -> None:
+    def request_stop(self) -> None:
         """Begin no more work. Does not wait."""
         self._stopped.set()
         self._wakeup.set()
         for run in self._runs():
-            run.call_off()
+            run.cancel()
 
     @property
     def is_busy(self) -> bool:
         """Whether a job is working or recording its end, other than the one that asks."""
         return bool(self._busy_runs())
 
-    def _busy_runs(self) -> list[AsyncRun]:
+    def _busy_runs(self) -> list[AsyncSlotParticipation]:
         return [run for run in self._runs() if run.is_busy and run.worker not in self._callers()]
 
     async def stop(self, timeout: float | None = None) -> bool:
         """Begin no more work, and wait for that which has begun and is not hung. Return whether all has ended."""
         until = clock.deadline_in(timeout)
-        self.call_off()
+        self.request_stop()
         if ASYNC:
             self.cancel(is_work_spared=True)
         while self.is_busy:
@@ -141,12 +150,12 @@ class AsyncTimer:
     def _warn_overdue(self) -> None:
         self._has_warned = True
         for run in self._busy_runs():
-            name = run.due.slot.name
+            name = run.pending_run.slot.name
             text = (
                 f"{name} still runs after stop(timeout=…), and the scheduler now waits for it without a limit."
                 " To exit without it, use start() and stop(timeout=…) instead of run() or `with`"
             )
-            run.entry.warn("scheduler.stop_overdue", text, slot=name)
+            run.timer_job.warn("scheduler.stop_overdue", text, slot=name)
 
     if ASYNC:
 
@@ -162,7 +171,7 @@ class AsyncTimer:
         waiting = hook_caller.get()
         return [current()] if waiting is None else [current(), waiting]
 
-    def _runs(self) -> list[AsyncRun]:
+    def _runs(self) -> list[AsyncSlotParticipation]:
         return [run for state in self._states for run in (state.run, *state.hung) if run is not None]
 
     def _others(self) -> list[Any]:
@@ -189,20 +198,20 @@ class AsyncTimer:
         self._inbox.append(partial(action, *arguments))
         self._wakeup.set()
 
-    async def _take_part(self, start: _AsyncStart, run: AsyncRun) -> None:
-        self._name_worker(f"zkcoord-job {run.entry.job.path}")
+    async def _take_part(self, start: _AsyncPendingStart, run: AsyncSlotParticipation) -> None:
+        self._name_worker(f"zkcoord-job {run.timer_job.job.path}")
         try:
-            await run.take_part()
+            await run.run_slot()
         finally:
             self._post(self._on_run_ended, start, run)
 
-    async def _poll(self, start: _AsyncStart) -> None:
+    async def _poll(self, start: _AsyncPendingStart) -> None:
         state = start.state
         self._name_worker(f"zkcoord-schedule {state.entry.job.path}")
         try:
             standing = await state.keeper.poll(clock.wall() if state.is_known else self._began)
         except Exception as error:
-            signals.hand_over(error)
+            signals.forward_to_main_greenlet(error)
             self._post(self._on_poll_failed, start, error)
         else:
             self._post(self._on_polled, start, standing)
@@ -214,9 +223,9 @@ class AsyncTimer:
         try:
             await self._tick_until_stopped(agenda)
         except Exception as error:  # Nobody waits for the ticker's result.
-            signals.hand_over(error)
+            signals.forward_to_main_greenlet(error)
             for state in self._states:
-                state.entry.report("scheduler.not_scheduled", "is no longer scheduled on this host", error)
+                state.entry.log_error("scheduler.not_scheduled", "is no longer scheduled on this host", error)
 
     async def _tick_until_stopped(self, agenda: Agenda) -> None:
         for state in self._states:
@@ -247,15 +256,15 @@ class AsyncTimer:
             self._no_threads_until if clock.now() < self._no_threads_until else self._pace.next_at,
         )
 
-    def _begin(self, start: _AsyncStart) -> None:
+    def _begin(self, start: _AsyncPendingStart) -> None:
         """Give a run or a poll its worker."""
         state = start.state
         try:
             self._begin_poll(start) if start.is_poll else self._begin_run(start)
         except RuntimeError as error:
             state.entry.warn("scheduler.start_delayed", f"cannot start yet: {error}", reason=str(error))
-            self._no_threads_until = clock.now() + AGAIN_S
-            self._pace.answered(start, clock.now())
+            self._no_threads_until = clock.now() + RETRY_PAUSE_S
+            self._pace.mark_replied(start, clock.now())
             self._pace.add(start, is_poll=start.is_poll)
 
     # --- runs
@@ -265,13 +274,13 @@ class AsyncTimer:
         slots: dict[str, Slot] = {}
         for number, expected, planned, following in agenda.due(clock.wall()):
             state = self._states[number]
-            state.entry.warn_left_out(state.entry.table, expected, planned, _STALLED)
+            state.entry.warn_times_left_out(state.entry.timetable, expected, planned, _STALLED)
             schedule = state.entry.schedule
             if schedule not in slots:
                 slots[schedule] = planned_slot(schedule, planned)
-            self._on_due(state, Due(slots[schedule], following, clock.now()))
+            self._on_due(state, PendingRun(slots[schedule], following, clock.now()))
 
-    def _on_due(self, state: _AsyncJobState, due: Due) -> None:
+    def _on_due(self, state: _AsyncJobState, due: PendingRun) -> None:
         if state.due is not None and state.due.slot.name != due.slot.name:
             state.entry.warn_skipped(state.due.slot, self._obstacle(state))
         elif state.run is not None and state.run.is_working:
@@ -289,9 +298,9 @@ class AsyncTimer:
         """Return why a planned time of a job has not begun."""
         run = state.run
         if run is not None and run.is_working:
-            return f"the run of {run.due.slot.name} is still going on, on this host"
-        if run is not None and run.is_answered:
-            return f"this host is still waiting for the run of {run.due.slot.name} to end"
+            return f"the run of {run.pending_run.slot.name} is still going on, on this host"
+        if run is not None and run.has_first_reply:
+            return f"this host is still waiting for the run of {run.pending_run.slot.name} to end"
         if run is not None or state.poller is not None or state.is_in_outage:
             return "the store has not answered"
         return "more jobs are due than this host can start"
@@ -299,19 +308,21 @@ class AsyncTimer:
     def _queue_run(self, state: _AsyncJobState) -> None:
         if state.may_run and (state.retry or state.due) and state.run is None and state.run_queued_at is None:
             state.run_queued_at = clock.now()
-            self._pace.add(_AsyncStart(state, is_poll=False), is_poll=False)
+            self._pace.add(_AsyncPendingStart(state, is_poll=False), is_poll=False)
 
-    def _begin_run(self, start: _AsyncStart) -> None:
+    def _begin_run(self, start: _AsyncPendingStart) -> None:
         state = start.state
         due = state.retry or state.due
         if due is None or not state.may_run:  # A poll has found another schedule meanwhile.
             state.run_queued_at = None
-            self._pace.answered(start, clock.now())
+            self._pace.mark_replied(start, clock.now())
             return
-        due.note_wait(state.run_queued_at, clock.now())
+        due.add_queue_delay(state.run_queued_at, clock.now())
         if len(state.hung) < MOST_HUNG:
-            run = AsyncRun(state.entry, due, self._stopped, partial(self._post, self._on_progress, start))
-            state.run = run  # Set this before the worker starts, so that `call_off` finds the run.
+            run = AsyncSlotParticipation(
+                state.entry, due, self._stopped, partial(self._post, self._on_progress, start)
+            )
+            state.run = run  # Set this before the worker starts, so that `request_stop` finds the run.
             try:
                 run.worker = spawn(self._take_part, start, run)
             except RuntimeError:
@@ -320,8 +331,10 @@ class AsyncTimer:
         else:
             why = f"{MOST_HUNG} earlier calls still hang. Restart this process, and give the function's I/O timeouts"
             text = f"{due.slot.name} is skipped on this host: {why}"
-            state.entry.tell(logging.ERROR, "scheduler.run_skipped", text, slot=due.slot.name, reason=why)
-            self._pace.answered(start, clock.now())
+            state.entry.log_event(
+                logging.ERROR, "scheduler.run_skipped", text, slot=due.slot.name, reason=why
+            )
+            self._pace.mark_replied(start, clock.now())
         if due is state.retry:
             state.retry = None
         else:
@@ -329,23 +342,23 @@ class AsyncTimer:
         state.run_queued_at = None
         self._queue_run(state)
 
-    def _on_progress(self, start: _AsyncStart, run: AsyncRun) -> None:
-        self._pace.answered(start, clock.now())
+    def _on_progress(self, start: _AsyncPendingStart, run: AsyncSlotParticipation) -> None:
+        self._pace.mark_replied(start, clock.now())
         self._next_hung_at = min(self._next_hung_at, run.hung_at)
 
-    def _on_run_ended(self, start: _AsyncStart, run: AsyncRun) -> None:
+    def _on_run_ended(self, start: _AsyncPendingStart, run: AsyncSlotParticipation) -> None:
         state = start.state
-        self._pace.answered(start, clock.now())
+        self._pace.mark_replied(start, clock.now())
         if run is not state.run:
             state.hung.remove(run)
-            name = run.due.slot.name
+            name = run.pending_run.slot.name
             state.entry.warn("scheduler.call_returned", f"the hung call for {name} has returned", slot=name)
             return
         state.run = None
         if run.has_other_schedule:
             state.may_run = False
-            if state.due is None and not run.due.is_retry:
-                state.due = run.due
+            if state.due is None and not run.pending_run.is_retry:
+                state.due = run.pending_run
             self._queue_poll(state)
         self._queue_run(state)
 
@@ -359,16 +372,19 @@ class AsyncTimer:
             if not run.is_hung:
                 self._next_hung_at = min(self._next_hung_at, run.hung_at)
                 continue
-            run.call_off()
+            run.cancel()
             state.hung.append(run)
             state.run = None
-            state.retry = Due(run.due.slot, run.due.following, clock.now(), is_retry=True)
-            state.entry.tell(
+            state.retry = PendingRun(
+                run.pending_run.slot, run.pending_run.next_planned_at, clock.now(), is_retry=True
+            )
+            state.entry.log_event(
                 logging.ERROR,
                 "scheduler.call_hung",
-                f"the call for {run.due.slot.name} still runs after max_hold={state.entry.unstoppable_after_s:g}, and"
-                f" cannot be stopped: the job goes on without it (hung call {len(state.hung)} of at most {MOST_HUNG})",
-                slot=run.due.slot.name,
+                f"the call for {run.pending_run.slot.name} still runs after"
+                f" max_hold={state.entry.unstoppable_after_s:g}, and cannot be stopped: the job goes on"
+                f" without it (hung call {len(state.hung)} of at most {MOST_HUNG})",
+                slot=run.pending_run.slot.name,
                 hung=len(state.hung),
             )
             self._queue_run(state)
@@ -379,7 +395,7 @@ class AsyncTimer:
         if state.poller is None and state.poll_queued_at is None:
             state.poll_at = math.inf
             state.poll_queued_at = clock.now()
-            self._pace.add(_AsyncStart(state, is_poll=True), is_poll=True)
+            self._pace.add(_AsyncPendingStart(state, is_poll=True), is_poll=True)
 
     def _queue_due_polls(self) -> None:
         while self._polls and self._polls[0][0] <= clock.now():
@@ -387,32 +403,32 @@ class AsyncTimer:
             if poll_at == state.poll_at:  # Otherwise, a planned time has caused an earlier poll.
                 self._queue_poll(state)
 
-    def _begin_poll(self, start: _AsyncStart) -> None:
+    def _begin_poll(self, start: _AsyncPendingStart) -> None:
         state = start.state
         state.poller = spawn(self._poll, start)
         if state.due is not None and not state.may_run:
-            state.due.note_wait(state.poll_queued_at, clock.now())
+            state.due.add_queue_delay(state.poll_queued_at, clock.now())
         state.poll_queued_at = None
 
-    def _end_poll(self, start: _AsyncStart, again_s: float | None) -> None:
+    def _end_poll(self, start: _AsyncPendingStart, again_s: float | None) -> None:
         state = start.state
         state.poller = None
-        self._pace.answered(start, clock.now())
+        self._pace.mark_replied(start, clock.now())
         if again_s is not None:
             state.poll_at = clock.now() + again_s
             heapq.heappush(self._polls, (state.poll_at, next(self._poll_numbers), state))
 
-    def _on_poll_failed(self, start: _AsyncStart, error: Exception) -> None:
+    def _on_poll_failed(self, start: _AsyncPendingStart, error: Exception) -> None:
         state = start.state
         if is_outage(error):
             if not state.is_in_outage:
                 why = explain(error)
                 state.entry.warn("scheduler.store_unavailable", f"waits for its store: {why}", reason=why)
             state.is_in_outage = True
-            self._end_poll(start, AGAIN_S)
+            self._end_poll(start, RETRY_PAUSE_S)
             return
         # Another recipe may use the path, for example. Each planned time tries again, and reports its own error.
-        state.entry.report("scheduler.not_scheduled", "cannot be scheduled", error)
+        state.entry.log_error("scheduler.not_scheduled", "cannot be scheduled", error)
         self._end_poll(start, None)
         if state.is_known and not state.may_run:
             state.due = None  # Its run would be refused again, and cause the same poll.
@@ -420,62 +436,71 @@ class AsyncTimer:
         state.may_run = True
         self._queue_run(state)
 
-    def _on_polled(self, start: _AsyncStart, standing: Standing) -> None:
+    def _on_polled(self, start: _AsyncPendingStart, standing: PollResult) -> None:
         state = start.state
-        self._end_poll(start, standing.again_s)
-        if not standing.is_own:
+        self._end_poll(start, standing.next_poll_s)
+        if not standing.has_own_schedule:
             self._leave_to_others(state, standing.history)
-        elif standing.former is not None:
-            self._catch_up_after_change(state, standing, standing.former)
+        elif standing.former_schedule is not None:
+            self._catch_up_after_change(state, standing, standing.former_schedule)
         elif not state.is_known:
             self._catch_up(state, standing.history, self._began)
         state.is_known = True
         state.is_in_outage = False
-        state.may_run = standing.is_own
+        state.may_run = standing.has_own_schedule
         self._queue_run(state)
 
     @staticmethod
-    def _leave_to_others(state: _AsyncJobState, history: History) -> None:
+    def _leave_to_others(state: _AsyncJobState, history: JobHistory) -> None:
         if state.due is not None:
-            why = f"the job has the schedule {schedule_text(history.every, history.plan)} of other hosts"
+            why = f"the job has the schedule {schedule_text(history.schedule, history.plan)} of other hosts"
             name = state.due.slot.name
             state.entry.warn("scheduler.run_skipped", f"{name} is not run: {why}", slot=name, reason=why)
             state.left_to_others = state.due
         state.due = None
         state.retry = None
 
-    def _catch_up_after_change(self, state: _AsyncJobState, standing: Standing, former: Rival) -> None:
+    def _catch_up_after_change(
+        self, state: _AsyncJobState, standing: PollResult, former: ConflictingSchedule
+    ) -> None:
         """Queue what the hosts with the former schedule have left undone."""
         entry = state.entry
         now = clock.wall()
         missed, state.left_to_others = state.left_to_others, None
-        if missed and former.owes(missed.slot.asked, missed.following, standing.history, now):
+        if missed and former.should_catch_up(
+            missed.slot.asked, missed.next_planned_at, standing.history, now
+        ):
             state.due = state.due or missed
         if state.due is None:
             self._catch_up(state, standing.history, now)
-        if standing.replaced and (table := stored_table(standing.replaced)):
-            newest, following = table.around(now)
-            is_kept = newest == entry.table.around(now)[0]
+        if standing.replaced_history and (table := stored_timetable(standing.replaced_history)):
+            newest, following = table.planned_times_around(now)
+            is_kept = newest == entry.timetable.planned_times_around(now)[0]
             why = "the schedule has changed before any host has caught up"
-            entry.warn_left_out(
-                table, first_missed(table, standing.replaced), newest if is_kept else following, why
+            entry.warn_times_left_out(
+                table,
+                first_missed_time(table, standing.replaced_history),
+                newest if is_kept else following,
+                why,
             )
-        slot = standing.unfinished if entry.can_run_any_slot else None
+        slot = standing.unfinished_slot if entry.can_run_any_slot else None
         if slot and (entry.catch_up_s is None or now <= slot.asked + entry.catch_up_s):
-            state.retry = Due(slot, entry.table.around(now)[1], clock.now(), is_retry=True)
+            state.retry = PendingRun(
+                slot, entry.timetable.planned_times_around(now)[1], clock.now(), is_retry=True
+            )
 
     @staticmethod
-    def _catch_up(state: _AsyncJobState, history: History, moment: float) -> None:
+    def _catch_up(state: _AsyncJobState, history: JobHistory, moment: float) -> None:
         """Queue the last planned time up to a moment, if it has been missed."""
         entry = state.entry
-        planned, following = entry.table.around(moment)
+        planned, following = entry.timetable.planned_times_around(moment)
         slot = planned_slot(entry.schedule, planned)
-        if not is_owed(slot, history):
+        if not needs_catch_up(slot, history):
             return
         why = "no host has run the job then, and only the newest missed run is caught up"
-        entry.warn_left_out(entry.table, first_missed(entry.table, history), planned, why)
+        entry.warn_times_left_out(entry.timetable, first_missed_time(entry.timetable, history), planned, why)
         if entry.catch_up_s is not None and moment > planned + entry.catch_up_s:
             if not any(run.slot == slot.name for run in history.runs):
                 entry.warn_too_late(slot)
             return
-        state.due = state.due or Due(slot, following, clock.now())
+        state.due = state.due or PendingRun(slot, following, clock.now())

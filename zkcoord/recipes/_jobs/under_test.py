@@ -13,7 +13,7 @@ import threading
 _attempts: tuple[object, set[tuple[str, str]]] = None, set()
 
 
-def note_attempt(path: str, slot: str) -> None:
+def record_attempt(path: str, slot: str) -> None:
     """Remember that the running test, if there is one, has made an attempt."""
     global _attempts
     if (test := _running_test()) is not None:
@@ -22,7 +22,7 @@ def note_attempt(path: str, slot: str) -> None:
         _attempts[1].add((path, slot))
 
 
-def left_by_earlier_test(path: str, slot: str) -> str | None:
+def earlier_test_warning(path: str, slot: str) -> str | None:
     """Return the warning for a call that has found its slot ended; None outside of tests, or if this test ended it."""
     test = _running_test()
     if test is None or (_attempts[0] == test and (path, slot) in _attempts[1]):

@@ -10,8 +10,8 @@ from zkcoord import ZkCoordError
 from zkcoord._runtime import clock
 from zkcoord.recipes._partitioner.election_async import _LOOK_S
 from zkcoord.recipes._partitioner.election_async import AsyncShardElection as AsyncShardElection
-from zkcoord.recipes._partitioner.election_async import Offering as Offering
-from zkcoord.recipes._partitioner.offers import LONG_PAUSE_S, OFFERED_S
+from zkcoord.recipes._partitioner.election_async import OfferingMember as OfferingMember
+from zkcoord.recipes._partitioner.offers import LONG_PAUSE_S, OFFER_DURATION_S
 from zkcoord.recipes.leader_election import ERROR_PAUSE_S
 from zkcoord.recipes.leader_election import AsyncLeaderElection as AsyncLeaderElection
 from zkcoord.recipes.leader_election import AsyncTerm as AsyncTerm
@@ -26,7 +26,7 @@ class ShardElection(LeaderElection):
     _offered_until = -math.inf
     _last_call_s = 0.0  # how long the last call of the function took
 
-    def __init__(self, path: str, member: Offering, **options: Any) -> None:
+    def __init__(self, path: str, member: OfferingMember, **options: Any) -> None:
         super().__init__(path, **options)
         self._member = member
 
@@ -77,7 +77,7 @@ class ShardElection(LeaderElection):
     def _pause(self, seconds: float, has_failed: bool | None) -> None:
         was_offered = self.is_offered
         if has_failed and seconds > LONG_PAUSE_S:
-            self._offered_until = clock.now() + OFFERED_S
+            self._offered_until = clock.now() + OFFER_DURATION_S
         elif has_failed is False:
             self._offered_until = -math.inf
         if self.is_offered != was_offered:

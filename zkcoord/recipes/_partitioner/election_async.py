@@ -8,7 +8,7 @@ from typing import Any, Protocol
 from zkcoord import ZkCoordError
 from zkcoord._runtime import clock
 from zkcoord._runtime.tasks import ASYNC
-from zkcoord.recipes._partitioner.offers import LONG_PAUSE_S, OFFERED_S
+from zkcoord.recipes._partitioner.offers import LONG_PAUSE_S, OFFER_DURATION_S
 from zkcoord.recipes.leader_election_async import ERROR_PAUSE_S, AsyncLeaderElection, AsyncTerm
 from zkcoord.znodes import Deadline
 
@@ -16,7 +16,7 @@ from zkcoord.znodes import Deadline
 _LOOK_S = 1.0
 
 
-class Offering(Protocol):
+class OfferingMember(Protocol):
     """The member for which the election runs."""
 
     @property
@@ -30,7 +30,7 @@ class AsyncShardElection(AsyncLeaderElection):
     _offered_until = -math.inf
     _last_call_s = 0.0  # how long the last call of the function took
 
-    def __init__(self, path: str, member: Offering, **options: Any) -> None:
+    def __init__(self, path: str, member: OfferingMember, **options: Any) -> None:
         super().__init__(path, **options)
         self._member = member
 
@@ -86,7 +86,7 @@ class AsyncShardElection(AsyncLeaderElection):
     async def _pause(self, seconds: float, has_failed: bool | None) -> None:
         was_offered = self.is_offered
         if has_failed and seconds > LONG_PAUSE_S:
-            self._offered_until = clock.now() + OFFERED_S
+            self._offered_until = clock.now() + OFFER_DURATION_S
         elif has_failed is False:
             self._offered_until = -math.inf
         if self.is_offered != was_offered:

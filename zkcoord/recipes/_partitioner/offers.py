@@ -17,19 +17,19 @@ from collections.abc import Iterable, Mapping
 LONG_PAUSE_S = 1.0
 
 #: For so many seconds after such an error, the shard is offered, unless a call shows that it works.
-OFFERED_S = 300.0
+OFFER_DURATION_S = 300.0
 
 #: The data of a member with failing shards: one bit for each.
 _FAILING = re.compile(r"failing ([0-9a-f]+)")
 
 
-def data_for(failing: Iterable[int]) -> str:
+def encode_offer(failing: Iterable[int]) -> str:
     """Return the data of a member that offers these shards."""
     bits = sum(1 << number for number in failing)
     return f"failing {bits:x}" if bits else ""
 
 
-def offered_to(id: str, owners: Mapping[int, str], members: Mapping[str, str]) -> set[int]:
+def shards_offered_to(id: str, owners: Mapping[int, str], members: Mapping[str, str]) -> set[int]:
     """Return the shards of others for which a member also runs. `members` has the data of each."""
     failing = {one: int(found[1], 16) for one, data in members.items() if (found := _FAILING.fullmatch(data))}
     # Not always: a member without failing shards is the better helper, and the one that members of 2.3.0 choose.

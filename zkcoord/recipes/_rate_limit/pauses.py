@@ -5,18 +5,18 @@ import os
 from math import ceil
 
 from zkcoord import ConnectionLostError
-from zkcoord._lock.reserved import PAUSE
-from zkcoord._lock.store import PlaceStore
+from zkcoord._lock.reservation_records import PAUSE_PREFIX
+from zkcoord._lock.store import ReservationStore
 from zkcoord._runtime import clock
 from zkcoord._runtime.deadline import Deadline
 from zkcoord._stores.zookeeper.znodes.waits import wait_out
 from zkcoord.recipes._rate_limit.events import log_pause
 from zkcoord.recipes._rate_limit.pauses_async import _PROCESS_TAG, _STEP_MS
 from zkcoord.recipes._rate_limit.pauses_async import write_pause_async as write_pause_async
-from zkcoord.recipes._reservation.places import encode, new_start, starter_of
+from zkcoord.recipes._reservation.places import encode_place, new_start, starter_of
 
 
-def write_pause(store: PlaceStore, path: str, length_s: float, deadline: Deadline) -> None:
+def write_pause(store: ReservationStore, path: str, length_s: float, deadline: Deadline) -> None:
     """
     Pause the rate limit at `path`.
 
@@ -26,12 +26,12 @@ def write_pause(store: PlaceStore, path: str, length_s: float, deadline: Deadlin
     now_ms = clock.now() * 1000
     end_ms = ceil((now_ms + length_s * 1000) / _STEP_MS) * _STEP_MS
     ttl_ms = max(1, ceil(end_ms - now_ms))  # 0 would be for ever
-    record_path = f"{path}{PAUSE}{_PROCESS_TAG}-{os.getpid()}-{end_ms}"
-    data = encode(record_path, ttl_ms, starter_of(new_start()) or "", token=0, places=0)
+    record_path = f"{path}{PAUSE_PREFIX}{_PROCESS_TAG}-{os.getpid()}-{end_ms}"
+    data = encode_place(record_path, ttl_ms, starter_of(new_start()) or "", token=0, places=0)
     tries = 0
     while True:
         try:
-            store.survey("take", deadline)  # it refuses a path that has another use
+            store.read_records("take", deadline)  # it refuses a path that has another use
             is_new = store.put(record_path, None, data, deadline)
             break
         except ConnectionLostError as error:

@@ -4,13 +4,13 @@ import os
 from math import ceil
 
 from zkcoord import ConnectionLostError
-from zkcoord._lock.reserved import PAUSE
-from zkcoord._lock.store_async import AsyncPlaceStore
+from zkcoord._lock.reservation_records import PAUSE_PREFIX
+from zkcoord._lock.store_async import AsyncReservationStore
 from zkcoord._runtime import clock
 from zkcoord._runtime.deadline import Deadline
 from zkcoord._stores.zookeeper.znodes.waits_async import wait_out_async
 from zkcoord.recipes._rate_limit.events import log_pause
-from zkcoord.recipes._reservation.places import encode, new_start, starter_of
+from zkcoord.recipes._reservation.places import encode_place, new_start, starter_of
 
 #: A pause ends at a multiple of this many milliseconds.
 _STEP_MS = 100
@@ -19,7 +19,9 @@ _STEP_MS = 100
 _PROCESS_TAG = os.urandom(6).hex()
 
 
-async def write_pause_async(store: AsyncPlaceStore, path: str, length_s: float, deadline: Deadline) -> None:
+async def write_pause_async(
+    store: AsyncReservationStore, path: str, length_s: float, deadline: Deadline
+) -> None:
     """
     Pause the rate limit at `path`.
 
@@ -29,12 +31,12 @@ async def write_pause_async(store: AsyncPlaceStore, path: str, length_s: float, 
     now_ms = clock.now() * 1000
     end_ms = ceil((now_ms + length_s * 1000) / _STEP_MS) * _STEP_MS
     ttl_ms = max(1, ceil(end_ms - now_ms))  # 0 would be for ever
-    record_path = f"{path}{PAUSE}{_PROCESS_TAG}-{os.getpid()}-{end_ms}"
-    data = encode(record_path, ttl_ms, starter_of(new_start()) or "", token=0, places=0)
+    record_path = f"{path}{PAUSE_PREFIX}{_PROCESS_TAG}-{os.getpid()}-{end_ms}"
+    data = encode_place(record_path, ttl_ms, starter_of(new_start()) or "", token=0, places=0)
     tries = 0
     while True:
         try:
-            await store.survey("take", deadline)  # it refuses a path that has another use
+            await store.read_records("take", deadline)  # it refuses a path that has another use
             is_new = await store.put(record_path, None, data, deadline)
             break
         except ConnectionLostError as error:

@@ -25,17 +25,17 @@ from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 from zkcoord import QueueConflictError
-from zkcoord._lock.records import Stored
-from zkcoord._lock.reserved import PLACE, Survey, has_ended
+from zkcoord._lock.records import StoredRecord
+from zkcoord._lock.reservation_records import PLACE_PREFIX, RecordsSnapshot, is_expired
 from zkcoord._stores.zookeeper.znodes.values import Record
 from zkcoord.errors import shell_command
-from zkcoord.recipes._reservation.places import Place, encode, living, new_start
+from zkcoord.recipes._reservation.places import PlaceRecord, encode_place, new_start, unexpired_places
 
 #: How the name of the rate record begins.
-RATE_RECORD = f"{PLACE}rate-"
+RATE_RECORD = f"{PLACE_PREFIX}rate-"
 
 #: How the name of a quiet request begins.
-QUIET_REQUEST = f"{PLACE}quiet-"
+QUIET_REQUEST = f"{PLACE_PREFIX}quiet-"
 
 #: The name of the window that has a rate limit's own `count` and `per`.
 MAIN = "main"
@@ -115,7 +115,7 @@ class Snapshot:
         QueueConflictError: a record is damaged, or a newer release has written it.
     """
 
-    def __init__(self, survey: Survey) -> None:
+    def __init__(self, survey: RecordsSnapshot) -> None:
         self.path = next(filter(is_rate_record, survey.records), "")
         self.stored = survey.records.get(self.path)
         self.now_ms = survey.now_ms
@@ -126,14 +126,14 @@ class Snapshot:
             # The times of other records must not count: after the server's clock has stepped back, they would end each
             # new start at once.
             self.now_ms = max(survey.now_ms, self.stored.changed_ms)
-            if not has_ended(self.stored, self.now_ms):
+            if not is_expired(self.stored, self.now_ms):
                 self._decode(self.stored)
 
         other_records = {path: stored for path, stored in survey.records.items() if path != self.path}
-        self.old_starts: list[Place] = []
-        pauses: list[Place] = []
-        quiet_requests: list[Place] = []
-        for place in living(Survey(other_records, self.now_ms)):
+        self.old_starts: list[PlaceRecord] = []
+        pauses: list[PlaceRecord] = []
+        quiet_requests: list[PlaceRecord] = []
+        for place in unexpired_places(RecordsSnapshot(other_records, self.now_ms)):
             if place.is_pause:
                 pauses.append(place)
             elif is_quiet_request(place.path):
@@ -157,7 +157,7 @@ class Snapshot:
         names_in_use = {row.name for row in rows}
         last_windows = {name: window for name, window in self.windows.items() if name in names_in_use}
         last_windows.update((window.name, window) for window in windows)
-        return encode(
+        return encode_place(
             self.path,
             ttl_ms,
             new_start(),
@@ -170,7 +170,7 @@ class Snapshot:
             claims=[_encode_claim(claim) for claim in claims],
         )
 
-    def _decode(self, stored: Stored) -> None:
+    def _decode(self, stored: StoredRecord) -> None:
         outer_form = Record(self.path, "reservation", ttl_ms=int, holder=str, token=int, places=int)
         try:
             self._decode_fields(outer_form.decode(stored.data) or {}, stored.changed_ms)

@@ -5,8 +5,8 @@ import os
 from collections.abc import Hashable
 from typing import Any, Self
 
-from zkcoord._runtime.mail import remove
-from zkcoord._runtime.threads import OneShotEvent, home, name_current, spawn
+from zkcoord._runtime.mail import remove_if_same
+from zkcoord._runtime.threads import OneShotEvent, grant_scope, name_current, spawn
 from zkcoord.recipes._rate_limit.call import Call
 from zkcoord.recipes._rate_limit.shared_worker_async import AsyncSharedWorker as AsyncSharedWorker
 
@@ -27,7 +27,7 @@ class SharedWorker:
 
     def __init__(self, purpose: Hashable, name: str) -> None:
         self.has_ended = False
-        self._key = (os.getpid(), home(), purpose)
+        self._key = (os.getpid(), grant_scope(), purpose)
         self._name = name
         self._calls: dict[Call, bool] = {}  # in their order
         self._wakeup = OneShotEvent()
@@ -78,7 +78,7 @@ class SharedWorker:
             self._end()
 
     def _end(self) -> None:
-        remove(_workers, self._key, self)
+        remove_if_same(_workers, self._key, self)
         self.has_ended = True  # a call that joins after the next line has read the calls sees this
         for call in list(self._calls):
             call.wake()

@@ -4,8 +4,8 @@ import os
 from collections.abc import Hashable
 from typing import Any, Self
 
-from zkcoord._runtime.mail import remove
-from zkcoord._runtime.tasks import ASYNC, OneShotEvent, home, name_current, spawn
+from zkcoord._runtime.mail import remove_if_same
+from zkcoord._runtime.tasks import ASYNC, OneShotEvent, grant_scope, name_current, spawn
 from zkcoord.recipes._rate_limit.call import Call
 
 #: The running workers by their key. A forked child has other keys, as has each event loop.
@@ -26,7 +26,7 @@ class AsyncSharedWorker:
 
     def __init__(self, purpose: Hashable, name: str) -> None:
         self.has_ended = False
-        self._key = (os.getpid(), home(), purpose)
+        self._key = (os.getpid(), grant_scope(), purpose)
         self._name = name
         self._calls: dict[Call, bool] = {}  # in their order
         self._wakeup = OneShotEvent()
@@ -84,7 +84,7 @@ class AsyncSharedWorker:
             self._end()
 
     def _end(self) -> None:
-        remove(_workers_async, self._key, self)
+        remove_if_same(_workers_async, self._key, self)
         self.has_ended = True  # a call that joins after the next line has read the calls sees this
         for call in list(self._calls):
             call.wake()

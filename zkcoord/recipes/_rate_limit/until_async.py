@@ -33,5 +33,5 @@ def _must_wake(until: StopSignal) -> bool:
     try:
         return bool(until.is_set())
     except Exception as error:
-        signals.hand_over(error)
+        signals.forward_to_main_greenlet(error)
         return True  # the caller checks the event itself, and so gets the error

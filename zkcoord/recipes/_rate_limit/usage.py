@@ -3,9 +3,9 @@
 from typing import NamedTuple
 
 from zkcoord import QueueConflictError
-from zkcoord._lock.reserved import Survey, has_ended
+from zkcoord._lock.reservation_records import RecordsSnapshot, is_expired
 from zkcoord.recipes._rate_limit.record import MAIN, Snapshot, WindowRule, is_rate_record
-from zkcoord.recipes._reservation.places import Place, place_of, starter_of
+from zkcoord.recipes._reservation.places import PlaceRecord, place_of, starter_of
 
 
 class WindowUsage(NamedTuple):
@@ -21,14 +21,14 @@ class Usage(NamedTuple):
     """The windows, the main one first; the pause that ends last; and how many processes have a claim."""
 
     windows: tuple[WindowUsage, ...]
-    pause: Place | None
+    pause: PlaceRecord | None
     waiting_processes: int
 
 
-def is_rate_limit(survey: Survey) -> bool:
+def is_rate_limit(survey: RecordsSnapshot) -> bool:
     """Return whether the records of one path have a rate record or a start of release 2.3.0 that has not expired."""
     for path, stored in survey.records.items():
-        if has_ended(stored, survey.now_ms):
+        if is_expired(stored, survey.now_ms):
             continue
         if is_rate_record(path):
             return True
@@ -41,7 +41,7 @@ def is_rate_limit(survey: Survey) -> bool:
     return False
 
 
-def usage_of(survey: Survey) -> Usage:
+def usage_of(survey: RecordsSnapshot) -> Usage:
     """
     Sum up the records of one path.
 

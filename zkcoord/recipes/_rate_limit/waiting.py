@@ -4,7 +4,7 @@
 from math import inf
 
 from zkcoord import AcquireCancelledError, ConnectionLostError
-from zkcoord._lock.store import PlaceStore
+from zkcoord._lock.store import ReservationStore
 from zkcoord._runtime import clock
 from zkcoord._runtime.threads import OneShotEvent
 from zkcoord.recipes._rate_limit.call import Booking, Call
@@ -24,7 +24,7 @@ from zkcoord.recipes.errors import RateLimitError as RateLimitError
 class Waiter:
     """Takes one call to its start, or to its error."""
 
-    def __init__(self, store: PlaceStore, path: str, call: Call) -> None:
+    def __init__(self, store: ReservationStore, path: str, call: Call) -> None:
         self._store = store
         self._path = path
         self._call = call

@@ -4,7 +4,7 @@ import copy
 from math import inf
 
 from zkcoord import AcquireCancelledError, ConnectionLostError, ZkCoordError
-from zkcoord._lock.store_async import AsyncPlaceStore
+from zkcoord._lock.store_async import AsyncReservationStore
 from zkcoord._runtime import clock
 from zkcoord._runtime.tasks import OneShotEvent
 from zkcoord.recipes._rate_limit.call import Booking, Call
@@ -26,7 +26,7 @@ _MIN_LAST_ROUND_S = 1.0
 class AsyncWaiter:
     """Takes one call to its start, or to its error."""
 
-    def __init__(self, store: AsyncPlaceStore, path: str, call: Call) -> None:
+    def __init__(self, store: AsyncReservationStore, path: str, call: Call) -> None:
         self._store = store
         self._path = path
         self._call = call

@@ -11,8 +11,8 @@ from itertools import islice
 from math import ceil, inf
 
 from zkcoord import AcquireTimeoutError, ConfigError, ConnectionLostError, GrantLostError
-from zkcoord._lock.reserved import Survey
-from zkcoord._lock.store import PlaceStore
+from zkcoord._lock.reservation_records import RecordsSnapshot
+from zkcoord._lock.store import ReservationStore
 from zkcoord._runtime import clock, signals
 from zkcoord._runtime.deadline import Deadline
 from zkcoord._runtime.threads import OneShotEvent
@@ -35,8 +35,8 @@ from zkcoord.recipes._rate_limit.writer_async import (
 )
 from zkcoord.recipes._rate_limit.writer_async import MAX_SLEEP_S as MAX_SLEEP_S
 from zkcoord.recipes._rate_limit.writer_async import AsyncWriter as AsyncWriter
-from zkcoord.recipes._reservation.places import encode, new_owner, new_start
-from zkcoord.recipes._reservation.taking import sweep_sometimes
+from zkcoord.recipes._reservation.acquire import sweep_sometimes
+from zkcoord.recipes._reservation.places import encode_place, new_queue_owner, new_start
 from zkcoord.recipes.errors import RateLimitError as RateLimitError
 
 
@@ -48,9 +48,9 @@ class Writer(SharedWorker):
         answer_s: how long the store may take to answer.
     """
 
-    def __init__(self, store: PlaceStore, path: str) -> None:
+    def __init__(self, store: ReservationStore, path: str) -> None:
         super().__init__((store.destination, path), f"zkcoord-rate {path}")
-        self.answer_s = max(_MIN_ANSWER_S, store.try_s)
+        self.answer_s = max(_MIN_ANSWER_S, store.request_timeout_s)
         self._store = store
         self._path = path
         # The next writer has the same name, and so replaces this one's claim.
@@ -94,13 +94,13 @@ class Writer(SharedWorker):
             self._run_round(calls)
             self._outages = 0
         except Exception as error:
-            signals.hand_over(error)
+            signals.forward_to_main_greenlet(error)
             self._on_error(calls, error)
 
     def _run_round(self, calls: list[Call]) -> None:
         """Read, plan and write. Then sleep until the next round is due."""
         began_at = clock.now()
-        survey = self._store.survey("renew", self._request_deadline())
+        survey = self._store.read_records("renew", self._request_deadline())
         read_at = clock.now()
         snapshot = Snapshot(survey)
         if snapshot.stored is None:
@@ -163,7 +163,7 @@ class Writer(SharedWorker):
         Return ``-inf`` if the record no longer tells, or if a pause may have begun during the write.
         """
         asked_at = clock.now()
-        survey = self._store.survey("renew", self._request_deadline())
+        survey = self._store.read_records("renew", self._request_deadline())
         snapshot = Snapshot(survey)
         if snapshot.stored is None or snapshot.stored.data != data or snapshot.pause is not None:
             return -inf
@@ -192,7 +192,7 @@ class Writer(SharedWorker):
     def _on_error(self, calls: list[Call], error: Exception) -> None:
         """Wait out an outage; each call decides how long it bears one. End the calls with any other error."""
         is_outage = isinstance(error, ConnectionLostError) and not isinstance(error, ConfigError)
-        if not is_outage or self._store.has_ended:
+        if not is_outage or self._store.is_closed:
             for call in calls:
                 self._finish(call, error)
             return
@@ -215,11 +215,11 @@ class Writer(SharedWorker):
             1.5 * (clock.now() - began_at), MAX_SLEEP_S
         )  # for the reply to this write, and one round
         path = f"{self._path}{QUIET_REQUEST}{self._owner}-{os.urandom(6).hex()}"
-        data = encode(path, ceil(quiet_s * 1000) + 1, new_start(), token=2, places=1)
+        data = encode_place(path, ceil(quiet_s * 1000) + 1, new_start(), token=2, places=1)
         self._store.put(path, None, data, self._request_deadline())
         log_contention(self._path, self._lost_races)
 
-    def _delete_expired(self, survey: Survey, rate_record: str) -> None:
+    def _delete_expired(self, survey: RecordsSnapshot, rate_record: str) -> None:
         """Delete some expired pauses, quiet requests and starts of release 2.3.0."""
         for path in islice(survey.expired().keys() - {rate_record}, _MAX_DELETES):
             self._store.remove(path, survey.records[path], self._request_deadline())
@@ -237,8 +237,8 @@ class Writer(SharedWorker):
         )  # another process may add it meanwhile
         deadline = self._request_deadline()
         try:
-            with self._store.lock(answer_by=deadline, timeout=wait_s, owner=new_owner(1)) as grant:
-                snapshot = Snapshot(self._store.survey("take", self._request_deadline()))
+            with self._store.lock(answer_by=deadline, timeout=wait_s, owner=new_queue_owner(1)) as grant:
+                snapshot = Snapshot(self._store.read_records("take", self._request_deadline()))
                 if snapshot.stored is None:
                     path = f"{self._path}{RATE_RECORD}{grant.token}"
                     data = snapshot.encode([], [], calls[0].windows)

@@ -1,1 +1,1 @@
-"""The parts of `Reservation`: `places` has the records, and `taking` the algorithm."""
+"""The parts of `Reservation`: `places` has the records, and `acquire` the algorithm."""

@@ -4,12 +4,17 @@ from datetime import timedelta
 from math import ceil
 
 from zkcoord import ConfigError
-from zkcoord._lock.reserved import LINE, NAMES, PAUSE, PLACE
+from zkcoord._lock.reservation_records import (
+    NAME_LOCKS_SEGMENT,
+    PAUSE_PREFIX,
+    PLACE_PREFIX,
+    QUEUE_LOCK_SUFFIX,
+)
 from zkcoord._runtime.checks import optional_seconds
 from zkcoord._runtime.deadline import Deadline
 from zkcoord.znodes import check_path
 
-MOST_PLACES = 1_000
+MAX_PLACES = 1_000
 LONGEST_TTL_S = 3_660 * 86_400
 
 _LONGEST_NAME = 200
@@ -17,7 +22,10 @@ _LONGEST_NAME = 200
 
 def check_own_path(path: str) -> str:
     clean = check_path(path)
-    if any(name in f"{clean}/" for name in (f"{LINE}/", f"/{NAMES}/", PLACE, PAUSE, "/%now/")):
+    if any(
+        name in f"{clean}/"
+        for name in (f"{QUEUE_LOCK_SUFFIX}/", f"/{NAME_LOCKS_SEGMENT}/", PLACE_PREFIX, PAUSE_PREFIX, "/%now/")
+    ):
         raise ConfigError(
             f"path {path!r:.80} is a part of another reservation: encode it with zkcoord.quote()"
         )
@@ -40,6 +48,6 @@ def check_ttl_ms(ttl: object) -> int:
     return ceil(ttl_s * 1000)
 
 
-def limit_of(timeout: float | timedelta | None, try_s: float) -> Deadline:
+def request_deadline(timeout: float | timedelta | None, try_s: float) -> Deadline:
     limit = Deadline(timeout)
     return Deadline(try_s) if limit.limit_s == 0 else limit

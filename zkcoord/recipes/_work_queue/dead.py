@@ -12,8 +12,8 @@ from typing import Any
 from zkcoord import ConfigError, ConnectionLostError, LoginRefusedError, znodes
 from zkcoord.recipes._work_queue.dead_async import _TRANSACTION_BYTES, _by_id, _priorities
 from zkcoord.recipes._work_queue.dead_async import AsyncDeadLetters as AsyncDeadLetters
-from zkcoord.recipes._work_queue.items import Entry, parse, prefix
-from zkcoord.recipes._work_queue.layout import Layout
+from zkcoord.recipes._work_queue.items import ItemName, item_prefix, parse_item_name
+from zkcoord.recipes._work_queue.layout import QueueLayout
 from zkcoord.recipes._work_queue.old_items import move_old, parse_old
 from zkcoord.znodes import Deadline, Znode
 
@@ -21,13 +21,13 @@ from zkcoord.znodes import Deadline, Znode
 class DeadLetters:
     """Reads, revives and discards the children of ``PATH/dead``."""
 
-    def __init__(self, layout: Layout) -> None:
+    def __init__(self, layout: QueueLayout) -> None:
         self._layout = layout
         self._directory = f"{layout.path}/dead"
         # Of an earlier listing, so that calls for many ids need only one.
-        self._by_id: dict[str, list[Entry]] = {}
+        self._by_id: dict[str, list[ItemName]] = {}
 
-    def read(self, limit: int, deadline: Deadline) -> list[tuple[Entry, bytes]]:
+    def read(self, limit: int, deadline: Deadline) -> list[tuple[ItemName, bytes]]:
         """Return the first dead items, each with its data."""
         found = self._fetch((self.converted_entries(deadline))[:limit], deadline)
         return [(entry, node.data) for entry, node in found.items()]
@@ -40,33 +40,33 @@ class DeadLetters:
         """Delete a dead item; False if there is none with that id."""
         return self._remove_one(item_id, deadline, revives=False)
 
-    def entries(self, deadline: Deadline) -> list[Entry]:
+    def entries(self, deadline: Deadline) -> list[ItemName]:
         """Return all dead items, by priority and then oldest first. This writes nothing."""
-        names = znodes.children(self._directory, **self._layout.by(deadline)) or []
-        return sorted(entry for name in names if (entry := parse(name) or parse_old(name)))
+        names = znodes.children(self._directory, **self._layout.call_options(deadline)) or []
+        return sorted(entry for name in names if (entry := parse_item_name(name) or parse_old(name)))
 
-    def converted_entries(self, deadline: Deadline) -> list[Entry]:
+    def converted_entries(self, deadline: Deadline) -> list[ItemName]:
         """Return `entries`, after creating the queue or converting it from version 1."""
-        self._layout.make_for_reading(deadline)
+        self._layout.ensure_for_reading(deadline)
         entries = self.entries(deadline)
         names = (entry.name for entry in entries)
         if move_old(self._layout.path, "dead", names, self._layout.client, deadline):
             return self.entries(deadline)
         return entries
 
-    def _fetch(self, entries: Sequence[Entry], deadline: Deadline) -> dict[Entry, Znode]:
+    def _fetch(self, entries: Sequence[ItemName], deadline: Deadline) -> dict[ItemName, Znode]:
         """Return the znodes of those dead items that are still there, in the same order."""
         paths = [f"{self._directory}/{entry.name}" for entry in entries]
-        nodes = znodes.get_many(paths, **self._layout.by(deadline))
+        nodes = znodes.get_many(paths, **self._layout.call_options(deadline))
         return {entry: node for entry, node in zip(entries, nodes, strict=True) if node}
 
-    def remove(self, entries: Sequence[Entry], deadline: Deadline, *, revives: bool) -> list[Entry]:
+    def remove(self, entries: Sequence[ItemName], deadline: Deadline, *, revives: bool) -> list[ItemName]:
         """Revive or discard some of `converted_entries`. Return them, except those that another client has changed."""
-        done: list[Entry] = []
-        unsure: set[Entry] = set()  # the answer to their transaction was lost
+        done: list[ItemName] = []
+        unsure: set[ItemName] = set()  # the answer to their transaction was lost
         most = len(entries)  # in one transaction
         while entries:
-            some: dict[Entry, bytes] = {}
+            some: dict[ItemName, bytes] = {}
             try:
                 if revives:
                     nodes = self._fetch(entries, deadline)
@@ -115,9 +115,9 @@ class DeadLetters:
                     return True
         return False
 
-    def _fitting(self, entries: Sequence[Entry], found: dict[Entry, bytes]) -> dict[Entry, bytes]:
+    def _fitting(self, entries: Sequence[ItemName], found: dict[ItemName, bytes]) -> dict[ItemName, bytes]:
         """Return the first entries that fit into one transaction, with their data."""
-        some: dict[Entry, bytes] = {}
+        some: dict[ItemName, bytes] = {}
         size = 0
         for entry in entries:
             size += 2 * len(self._directory + entry.name) + len(found[entry])
@@ -126,18 +126,20 @@ class DeadLetters:
             some[entry] = found[entry]
         return some
 
-    def _commit(self, some: dict[Entry, bytes], deadline: Deadline, revives: bool) -> bool:
+    def _commit(self, some: dict[ItemName, bytes], deadline: Deadline, revives: bool) -> bool:
         """Remove all of these, or none. False if one of them, or the directory of a priority, was deleted."""
 
         def write(writes: Any) -> None:
             for entry, data in some.items():
                 writes.delete(f"{self._directory}/{entry.name}")
                 if revives:
-                    self._layout.write({prefix(entry.priority, 0, 0, entry.id): data}, writes)
+                    self._layout.add_to_transaction(
+                        {item_prefix(entry.priority, 0, 0, entry.id): data}, writes
+                    )
 
         for priority in _priorities(some) if revives else ():
-            self._layout.make(deadline, f"items/{priority}")
-        if znodes.transaction(write, **self._layout.by(deadline)):
+            self._layout.ensure_directories(deadline, f"items/{priority}")
+        if znodes.transaction(write, **self._layout.call_options(deadline)):
             return True
-        self._layout.forget()
+        self._layout.forget_directories()
         return False

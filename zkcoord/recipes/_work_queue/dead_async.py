@@ -9,8 +9,8 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from zkcoord import ConfigError, ConnectionLostError, LoginRefusedError, znodes
-from zkcoord.recipes._work_queue.items_async import Entry, parse, prefix
-from zkcoord.recipes._work_queue.layout_async import AsyncLayout
+from zkcoord.recipes._work_queue.items_async import ItemName, item_prefix, parse_item_name
+from zkcoord.recipes._work_queue.layout_async import AsyncQueueLayout
 from zkcoord.recipes._work_queue.old_items_async import move_old_async, parse_old
 from zkcoord.znodes import Deadline, Znode
 
@@ -21,13 +21,13 @@ _TRANSACTION_BYTES = 256_000
 class AsyncDeadLetters:
     """Reads, revives and discards the children of ``PATH/dead``."""
 
-    def __init__(self, layout: AsyncLayout) -> None:
+    def __init__(self, layout: AsyncQueueLayout) -> None:
         self._layout = layout
         self._directory = f"{layout.path}/dead"
         # Of an earlier listing, so that calls for many ids need only one.
-        self._by_id: dict[str, list[Entry]] = {}
+        self._by_id: dict[str, list[ItemName]] = {}
 
-    async def read(self, limit: int, deadline: Deadline) -> list[tuple[Entry, bytes]]:
+    async def read(self, limit: int, deadline: Deadline) -> list[tuple[ItemName, bytes]]:
         """Return the first dead items, each with its data."""
         found = await self._fetch((await self.converted_entries(deadline))[:limit], deadline)
         return [(entry, node.data) for entry, node in found.items()]
@@ -40,33 +40,35 @@ class AsyncDeadLetters:
         """Delete a dead item; False if there is none with that id."""
         return await self._remove_one(item_id, deadline, revives=False)
 
-    async def entries(self, deadline: Deadline) -> list[Entry]:
+    async def entries(self, deadline: Deadline) -> list[ItemName]:
         """Return all dead items, by priority and then oldest first. This writes nothing."""
-        names = await znodes.children_async(self._directory, **self._layout.by(deadline)) or []
-        return sorted(entry for name in names if (entry := parse(name) or parse_old(name)))
+        names = await znodes.children_async(self._directory, **self._layout.call_options(deadline)) or []
+        return sorted(entry for name in names if (entry := parse_item_name(name) or parse_old(name)))
 
-    async def converted_entries(self, deadline: Deadline) -> list[Entry]:
+    async def converted_entries(self, deadline: Deadline) -> list[ItemName]:
         """Return `entries`, after creating the queue or converting it from version 1."""
-        await self._layout.make_for_reading(deadline)
+        await self._layout.ensure_for_reading(deadline)
         entries = await self.entries(deadline)
         names = (entry.name for entry in entries)
         if await move_old_async(self._layout.path, "dead", names, self._layout.client, deadline):
             return await self.entries(deadline)
         return entries
 
-    async def _fetch(self, entries: Sequence[Entry], deadline: Deadline) -> dict[Entry, Znode]:
+    async def _fetch(self, entries: Sequence[ItemName], deadline: Deadline) -> dict[ItemName, Znode]:
         """Return the znodes of those dead items that are still there, in the same order."""
         paths = [f"{self._directory}/{entry.name}" for entry in entries]
-        nodes = await znodes.get_many_async(paths, **self._layout.by(deadline))
+        nodes = await znodes.get_many_async(paths, **self._layout.call_options(deadline))
         return {entry: node for entry, node in zip(entries, nodes, strict=True) if node}
 
-    async def remove(self, entries: Sequence[Entry], deadline: Deadline, *, revives: bool) -> list[Entry]:
+    async def remove(
+        self, entries: Sequence[ItemName], deadline: Deadline, *, revives: bool
+    ) -> list[ItemName]:
         """Revive or discard some of `converted_entries`. Return them, except those that another client has changed."""
-        done: list[Entry] = []
-        unsure: set[Entry] = set()  # the answer to their transaction was lost
+        done: list[ItemName] = []
+        unsure: set[ItemName] = set()  # the answer to their transaction was lost
         most = len(entries)  # in one transaction
         while entries:
-            some: dict[Entry, bytes] = {}
+            some: dict[ItemName, bytes] = {}
             try:
                 if revives:
                     nodes = await self._fetch(entries, deadline)
@@ -115,9 +117,9 @@ class AsyncDeadLetters:
                     return True
         return False
 
-    def _fitting(self, entries: Sequence[Entry], found: dict[Entry, bytes]) -> dict[Entry, bytes]:
+    def _fitting(self, entries: Sequence[ItemName], found: dict[ItemName, bytes]) -> dict[ItemName, bytes]:
         """Return the first entries that fit into one transaction, with their data."""
-        some: dict[Entry, bytes] = {}
+        some: dict[ItemName, bytes] = {}
         size = 0
         for entry in entries:
             size += 2 * len(self._directory + entry.name) + len(found[entry])
@@ -126,30 +128,32 @@ class AsyncDeadLetters:
             some[entry] = found[entry]
         return some
 
-    async def _commit(self, some: dict[Entry, bytes], deadline: Deadline, revives: bool) -> bool:
+    async def _commit(self, some: dict[ItemName, bytes], deadline: Deadline, revives: bool) -> bool:
         """Remove all of these, or none. False if one of them, or the directory of a priority, was deleted."""
 
         def write(writes: Any) -> None:
             for entry, data in some.items():
                 writes.delete(f"{self._directory}/{entry.name}")
                 if revives:
-                    self._layout.write({prefix(entry.priority, 0, 0, entry.id): data}, writes)
+                    self._layout.add_to_transaction(
+                        {item_prefix(entry.priority, 0, 0, entry.id): data}, writes
+                    )
 
         for priority in _priorities(some) if revives else ():
-            await self._layout.make(deadline, f"items/{priority}")
-        if await znodes.transaction_async(write, **self._layout.by(deadline)):
+            await self._layout.ensure_directories(deadline, f"items/{priority}")
+        if await znodes.transaction_async(write, **self._layout.call_options(deadline)):
             return True
-        self._layout.forget()
+        self._layout.forget_directories()
         return False
 
 
-def _priorities(entries: Iterable[Entry]) -> set[str]:
+def _priorities(entries: Iterable[ItemName]) -> set[str]:
     """Return the names of the directories for these items."""
     return {f"{entry.priority:04d}" for entry in entries}
 
 
-def _by_id(entries: Iterable[Entry]) -> dict[str, list[Entry]]:
-    found: dict[str, list[Entry]] = {}
+def _by_id(entries: Iterable[ItemName]) -> dict[str, list[ItemName]]:
+    found: dict[str, list[ItemName]] = {}
     for entry in entries:
         found.setdefault(entry.id, []).append(entry)
     return found

@@ -21,39 +21,44 @@ from zkcoord import (
 )
 from zkcoord._runtime import clock
 from zkcoord._runtime.log import as_event
-from zkcoord.recipes._work_queue.claims import Claimed, Claims
+from zkcoord.recipes._work_queue.claims import ClaimManager, ItemClaim
 from zkcoord.recipes._work_queue.finder_async import _NO_ITEM, _UNFINISHED, _is_about_item
 from zkcoord.recipes._work_queue.finder_async import CLAIM_S as CLAIM_S
 from zkcoord.recipes._work_queue.finder_async import MOST_AT_ONCE as MOST_AT_ONCE
 from zkcoord.recipes._work_queue.finder_async import WIDEST as WIDEST
-from zkcoord.recipes._work_queue.finder_async import AsyncFinder as AsyncFinder
+from zkcoord.recipes._work_queue.finder_async import AsyncItemFinder as AsyncItemFinder
 from zkcoord.recipes._work_queue.finder_async import log as log
-from zkcoord.recipes._work_queue.items import LOOK_AGAIN_S, MOMENT_S, Entry, Listing
-from zkcoord.recipes._work_queue.layout import Layout
+from zkcoord.recipes._work_queue.items import (
+    CLOSE_CHECK_INTERVAL_S,
+    RELIST_INTERVAL_S,
+    ChildrenCache,
+    ItemName,
+)
+from zkcoord.recipes._work_queue.layout import QueueLayout
 from zkcoord.recipes._work_queue.old_items import move_old, parse_old
-from zkcoord.recipes._work_queue.turns import Claimer, SharedRead, Waiters
+from zkcoord.recipes._work_queue.shared_reads import Claimer, ClaimerQueue, SharedRead
 from zkcoord.recipes.errors import WaitTimeoutError as WaitTimeoutError
 from zkcoord.znodes import DEFAULT_TIMEOUT_S, Deadline, Event
 
 
-class Finder:
+class ItemFinder:
     """The listings of one queue object, and the claimers that wait for them to change."""
 
-    def __init__(self, layout: Layout, claims: Claims) -> None:
+    def __init__(self, layout: QueueLayout, claims: ClaimManager) -> None:
         self._layout = layout
         self._path = layout.path
         self._claims = claims
-        self.waiters = Waiters()
+        self.waiters = ClaimerQueue()
         self.listeners: set[Callable[[], None]] = set()  # the pools, which have waiters of their own
         self._confirming = SharedRead()
-        self._trying: dict[str, Claimed] = {}  # the names of items that threads are claiming now
-        self._taken = Listing(f"{self._path}/claims", self.wake, small=0)
-        self._priorities = Listing(f"{self._path}/items", self.wake)
-        self._listings: dict[str, Listing] = {}  # of the items, by priority
+        self._trying: dict[str, ItemClaim] = {}  # the names of items that threads are claiming now
+        self._taken = ChildrenCache(f"{self._path}/claims", self.wake, small=0)
+        self._priorities = ChildrenCache(f"{self._path}/items", self.wake)
+        self._listings: dict[str, ChildrenCache] = {}  # of the items, by priority
         self._spread = 1
         self._alone_from = 0.0  # until then, other consumers are expected to take items
 
-    def claim(self, timeout: float | timedelta | None) -> Claimed:
+    def claim(self, timeout: float | timedelta | None) -> ItemClaim:
         """Wait for a free item, and claim it."""
         began = clock.now()
         deadline = Deadline(timeout)
@@ -67,11 +72,11 @@ class Finder:
                 claimer.join()
                 looked_at = clock.wall()
                 try:
-                    if claimed := self.look(claimer, first_by, 0.0):
+                    if claimed := self.claim_first_free(claimer, first_by, 0.0):
                         return claimed
                     first_by = looks
                     has_looked = True
-                    if claimed := self.look(claimer, looks, began):
+                    if claimed := self.claim_first_free(claimer, looks, began):
                         return claimed
                 except (AcquireTimeoutError, ConnectionLostError) as error:
                     if error.is_passing_refusal or isinstance(error, LoginRefusedError):  # else see below
@@ -81,21 +86,25 @@ class Finder:
                     busy = WaitTimeoutError(self._path, clock.now() - began, why)
                     raise Coordinator.of(self._layout.client).error_for(busy)
                 # The others look only in case the first one hangs.
-                wait_s = self.wait_s(looked_at) if self.waiters.is_first(claimer) else LOOK_AGAIN_S
+                wait_s = (
+                    self.next_check_in_s(looked_at) if self.waiters.is_first(claimer) else RELIST_INTERVAL_S
+                )
                 claimer.woken.wait(deadline.within(wait_s))
         finally:
             claimer.leave()
 
-    def try_claim(self) -> Claimed | None:
+    def try_claim(self) -> ItemClaim | None:
         """Claim a free item; return None if there is none."""
         began = clock.now()
         deadline = Deadline(DEFAULT_TIMEOUT_S)
         claimer = Claimer(self.waiters)
-        return self.look(claimer, deadline, 0.0) or self.look(claimer, deadline, began)
+        return self.claim_first_free(claimer, deadline, 0.0) or self.claim_first_free(
+            claimer, deadline, began
+        )
 
-    def wait_s(self, looked_at: float) -> float:
+    def next_check_in_s(self, looked_at: float) -> float:
         """Return the seconds until a listing is due, or an item that was not at `looked_at` (wall time)."""
-        return min(each.wait_s(looked_at) for each in self._all_listings())
+        return min(each.next_check_in_s(looked_at) for each in self._all_listings())
 
     def may_have_item(self) -> bool:
         """Return whether the listings show a free item, or have missed a change that may have brought one."""
@@ -105,26 +114,26 @@ class Finder:
             one is None or one.is_outdated or one.pick(taken, 1) for one in items
         )
 
-    def _all_listings(self) -> list[Listing]:
+    def _all_listings(self) -> list[ChildrenCache]:
         return [self._taken, self._priorities, *filter(None, map(self._listings.get, self._priorities.names))]
 
-    def look(self, claimer: Claimer, deadline: Deadline, since: float) -> Claimed | None:
+    def claim_first_free(self, claimer: Claimer, deadline: Deadline, since: float) -> ItemClaim | None:
         """
         Claim the first free item; None if listings made after `since` have none. Retries after a lost connection.
 
         With 0, listings that no watch has outdated are good enough, which saves their round trips.
         """
-        self._claims.give_back_own()
+        self._claims.nack_callers_lost_claims()
         refusals = 0
         while True:
             self._check(claimer)
             try:
-                self._layout.make(self._step(deadline))  # connects
+                self._layout.ensure_directories(self._step(deadline))  # connects
                 return self._find(claimer, deadline, since)
             except GrantLostError:
                 continue  # the next try acquires the read lock again
             except NoNodeError:
-                self._layout.forget()  # the queue was deleted
+                self._layout.forget_directories()  # the queue was deleted
             except LoginRefusedError:
                 raise
             except AcquireTimeoutError, ConnectionLostError:  # an operator may hold the write lock
@@ -137,7 +146,7 @@ class Finder:
             finally:
                 if self._claims.is_closed:
                     self.close()
-                    self._claims.leave()
+                    self._claims.release_read_lock()
 
     def _check(self, claimer: Claimer) -> None:
         """Raise `AcquireCancelledError` if the queue was closed, or the claimer's pool was stopped."""
@@ -148,36 +157,36 @@ class Finder:
     def _step(self, deadline: Deadline) -> Deadline:
         """Return how long to try before checking whether the queue was closed."""
         is_up = Coordinator.of(self._layout.client).client.connected
-        return deadline.within(self._step_s() if is_up else MOMENT_S)
+        return deadline.within(self._step_s() if is_up else CLOSE_CHECK_INTERVAL_S)
 
     def _step_s(self) -> float:
         """Return enough time for some round trips to any server on which the session can live."""
         return max(DEFAULT_TIMEOUT_S, Coordinator.of(self._layout.client).session_timeout or 0.0)
 
-    def _find(self, claimer: Claimer, deadline: Deadline, since: float) -> Claimed | None:
+    def _find(self, claimer: Claimer, deadline: Deadline, since: float) -> ItemClaim | None:
         """Claim the first free item, by listings made after `since`."""
-        by = self._layout.by(self._step(deadline))
-        is_entered = self._claims.is_entered
+        by = self._layout.call_options(self._step(deadline))
+        is_entered = self._claims.holds_read_lock
         began = clock.now()
         # Without competition, the changes are its own. If that is wrong, one claim fails.
         is_alone = not since and is_entered and began >= self._alone_from
-        Listing.confirm(self._all_listings(), since, self._confirming, **by)
+        ChildrenCache.revalidate(self._all_listings(), since, self._confirming, **by)
         if not is_entered:  # after a loss, its own claims have gone
-            Listing.confirm([self._taken], began, self._confirming, **by)
+            ChildrenCache.revalidate([self._taken], began, self._confirming, **by)
         if self._taken.names or not is_alone:
             self._taken.read(since if is_entered else began, **by)
         self._priorities.read(since, **by)
         if move_old(self._path, "items", self._priorities.names, self._layout.client, by["timeout"]):
             since = clock.now()
-            self._priorities.change()
+            self._priorities.mark_changed()
             self._priorities.read(since, **by)
         for name in filter(parse_old, {*self._listings} - self._priorities.names):
             self._listings.pop(name, None)
         for name in sorted(self._priorities.names):
             listing = self._listings.get(name) or self._listings.setdefault(
-                name, Listing(f"{self._path}/items/{name}", self.wake)
+                name, ChildrenCache(f"{self._path}/items/{name}", self.wake)
             )
-            if not (is_alone and listing.knows_next(self._taken.names | {*self._trying})):
+            if not (is_alone and listing.has_known_free_item(self._taken.names | {*self._trying})):
                 listing.read(since, **by)
             if not listing.names and parse_old(name):  # the listing of an old item watches its claim
                 self.wake()
@@ -187,33 +196,35 @@ class Finder:
                 listing.read(0.0, **by)
         return None
 
-    def _claim(self, claimer: Claimer, entry: Entry, listing: Listing, deadline: Deadline) -> Claimed | None:
+    def _claim(
+        self, claimer: Claimer, entry: ItemName, listing: ChildrenCache, deadline: Deadline
+    ) -> ItemClaim | None:
         """Claim an item; None if another consumer or thread has it, or it cannot be claimed."""
         self._check(claimer)
         if deadline.is_over:
             raise Coordinator.of(self._layout.client).error_for()
-        lost = self._claims.enter(self._step(deadline).within(self._step_s() / 2))
+        lost = self._claims.acquire_read_lock(self._step(deadline).within(self._step_s() / 2))
         if entry.name in self._taken.names:  # another thread has claimed it meanwhile
             return None
         deadline = self._step(deadline).at_least(CLAIM_S)
         client = Coordinator.of(self._layout.client)
         mark = os.urandom(16)
-        claimed = Claimed(entry, listing, lost.grant, lost, Event(), client, mark)
+        claimed = ItemClaim(entry, listing, lost.grant, lost, Event(), client, mark)
         claimed.is_pooled = claimer.pool_stopped is not None
         try:
             if self._trying.setdefault(entry.name, claimed) is not claimed:
                 return None
             if len(self._trying) < MOST_AT_ONCE:
                 claimer.leave()  # only now: the next one would pick the same item
-            if not self._claims.take(claimed, deadline, is_race=self._spread > 1):
+            if not self._claims.try_claim(claimed, deadline, is_race=self._spread > 1):
                 self._spread = min(2 * self._spread, WIDEST)  # other consumers try the same items
-                self._alone_from = clock.now() + LOOK_AGAIN_S
+                self._alone_from = clock.now() + RELIST_INTERVAL_S
                 return None
             self._spread = max(1, self._spread * 9 // 10)
-            return None if claimed.is_ended else claimed
+            return None if claimed.is_acked_or_nacked else claimed
         except BaseException as error:
             claimed.is_handed_back = True  # no work has begun
-            self._claims.give_back(claimed)
+            self._claims.nack_later(claimed)
             if not isinstance(error, (ConfigError, TransactionError)):
                 raise
             if claimed.is_pooled and isinstance(error, ConfigError) and not _is_about_item(error):
@@ -225,19 +236,19 @@ class Finder:
         finally:
             if self._trying.get(entry.name) is claimed:
                 try:
-                    self._taken.correct(entry.name, is_there=True)
+                    self._taken.set_present(entry.name, is_there=True)
                 finally:
                     del self._trying[entry.name]
-                if claimed.is_over:
+                if claimed.is_ended_or_lost:
                     self.wake()  # the others have passed this item over, and it may be free
 
-    def note_put(self, priority: str) -> None:
+    def on_item_added(self, priority: str) -> None:
         """Note that this object has added an item, before the watch says so."""
-        self._listings.get(priority, self._priorities).change()
+        self._listings.get(priority, self._priorities).mark_changed()
 
-    def note_end(self, name: str) -> None:
+    def on_claim_deleted(self, name: str) -> None:
         """Note that this object has deleted a claim, before the watch says so."""
-        self._taken.correct(name, is_there=False)
+        self._taken.set_present(name, is_there=False)
         self.wake()
 
     def wake(self) -> None:

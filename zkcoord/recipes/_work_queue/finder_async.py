@@ -21,19 +21,19 @@ from zkcoord import (
 )
 from zkcoord._runtime import clock
 from zkcoord._runtime.log import as_event
-from zkcoord.recipes._work_queue.claims_async import AsyncClaims, Claimed
+from zkcoord.recipes._work_queue.claims_async import AsyncClaimManager, ItemClaim
 from zkcoord.recipes._work_queue.items_async import (
-    LOOK_AGAIN_S,
-    MOMENT_S,
-    AsyncListing,
-    Entry,
+    CLOSE_CHECK_INTERVAL_S,
+    RELIST_INTERVAL_S,
+    AsyncChildrenCache,
+    ItemName,
 )
-from zkcoord.recipes._work_queue.layout_async import AsyncLayout
+from zkcoord.recipes._work_queue.layout_async import AsyncQueueLayout
 from zkcoord.recipes._work_queue.old_items_async import (
     move_old_async,
     parse_old,
 )
-from zkcoord.recipes._work_queue.turns_async import AsyncClaimer, AsyncSharedRead, AsyncWaiters
+from zkcoord.recipes._work_queue.shared_reads_async import AsyncClaimer, AsyncClaimerQueue, AsyncSharedRead
 from zkcoord.recipes.errors import WaitTimeoutError
 from zkcoord.znodes import DEFAULT_TIMEOUT_S, AsyncEvent, Deadline
 
@@ -59,24 +59,24 @@ def _is_about_item(error: ConfigError) -> bool:
     return not isinstance(cause, TransactionError) or bool(cause.index)
 
 
-class AsyncFinder:
+class AsyncItemFinder:
     """The listings of one queue object, and the claimers that wait for them to change."""
 
-    def __init__(self, layout: AsyncLayout, claims: AsyncClaims) -> None:
+    def __init__(self, layout: AsyncQueueLayout, claims: AsyncClaimManager) -> None:
         self._layout = layout
         self._path = layout.path
         self._claims = claims
-        self.waiters = AsyncWaiters()
+        self.waiters = AsyncClaimerQueue()
         self.listeners: set[Callable[[], None]] = set()  # the pools, which have waiters of their own
         self._confirming = AsyncSharedRead()
-        self._trying: dict[str, Claimed] = {}  # the names of items that tasks are claiming now
-        self._taken = AsyncListing(f"{self._path}/claims", self.wake, small=0)
-        self._priorities = AsyncListing(f"{self._path}/items", self.wake)
-        self._listings: dict[str, AsyncListing] = {}  # of the items, by priority
+        self._trying: dict[str, ItemClaim] = {}  # the names of items that tasks are claiming now
+        self._taken = AsyncChildrenCache(f"{self._path}/claims", self.wake, small=0)
+        self._priorities = AsyncChildrenCache(f"{self._path}/items", self.wake)
+        self._listings: dict[str, AsyncChildrenCache] = {}  # of the items, by priority
         self._spread = 1
         self._alone_from = 0.0  # until then, other consumers are expected to take items
 
-    async def claim(self, timeout: float | timedelta | None) -> Claimed:
+    async def claim(self, timeout: float | timedelta | None) -> ItemClaim:
         """Wait for a free item, and claim it."""
         began = clock.now()
         deadline = Deadline(timeout)
@@ -90,11 +90,11 @@ class AsyncFinder:
                 claimer.join()
                 looked_at = clock.wall()
                 try:
-                    if claimed := await self.look(claimer, first_by, 0.0):
+                    if claimed := await self.claim_first_free(claimer, first_by, 0.0):
                         return claimed
                     first_by = looks
                     has_looked = True
-                    if claimed := await self.look(claimer, looks, began):
+                    if claimed := await self.claim_first_free(claimer, looks, began):
                         return claimed
                 except (AcquireTimeoutError, ConnectionLostError) as error:
                     if error.is_passing_refusal or isinstance(error, LoginRefusedError):  # else see below
@@ -104,21 +104,25 @@ class AsyncFinder:
                     busy = WaitTimeoutError(self._path, clock.now() - began, why)
                     raise Coordinator.of(self._layout.client).error_for(busy)
                 # The others look only in case the first one hangs.
-                wait_s = self.wait_s(looked_at) if self.waiters.is_first(claimer) else LOOK_AGAIN_S
+                wait_s = (
+                    self.next_check_in_s(looked_at) if self.waiters.is_first(claimer) else RELIST_INTERVAL_S
+                )
                 await claimer.woken.wait(deadline.within(wait_s))
         finally:
             claimer.leave()
 
-    async def try_claim(self) -> Claimed | None:
+    async def try_claim(self) -> ItemClaim | None:
         """Claim a free item; return None if there is none."""
         began = clock.now()
         deadline = Deadline(DEFAULT_TIMEOUT_S)
         claimer = AsyncClaimer(self.waiters)
-        return await self.look(claimer, deadline, 0.0) or await self.look(claimer, deadline, began)
+        return await self.claim_first_free(claimer, deadline, 0.0) or await self.claim_first_free(
+            claimer, deadline, began
+        )
 
-    def wait_s(self, looked_at: float) -> float:
+    def next_check_in_s(self, looked_at: float) -> float:
         """Return the seconds until a listing is due, or an item that was not at `looked_at` (wall time)."""
-        return min(each.wait_s(looked_at) for each in self._all_listings())
+        return min(each.next_check_in_s(looked_at) for each in self._all_listings())
 
     def may_have_item(self) -> bool:
         """Return whether the listings show a free item, or have missed a change that may have brought one."""
@@ -128,26 +132,28 @@ class AsyncFinder:
             one is None or one.is_outdated or one.pick(taken, 1) for one in items
         )
 
-    def _all_listings(self) -> list[AsyncListing]:
+    def _all_listings(self) -> list[AsyncChildrenCache]:
         return [self._taken, self._priorities, *filter(None, map(self._listings.get, self._priorities.names))]
 
-    async def look(self, claimer: AsyncClaimer, deadline: Deadline, since: float) -> Claimed | None:
+    async def claim_first_free(
+        self, claimer: AsyncClaimer, deadline: Deadline, since: float
+    ) -> ItemClaim | None:
         """
         Claim the first free item; None if listings made after `since` have none. Retries after a lost connection.
 
         With 0, listings that no watch has outdated are good enough, which saves their round trips.
         """
-        self._claims.give_back_own()
+        self._claims.nack_callers_lost_claims()
         refusals = 0
         while True:
             self._check(claimer)
             try:
-                await self._layout.make(self._step(deadline))  # connects
+                await self._layout.ensure_directories(self._step(deadline))  # connects
                 return await self._find(claimer, deadline, since)
             except GrantLostError:
                 continue  # the next try acquires the read lock again
             except NoNodeError:
-                self._layout.forget()  # the queue was deleted
+                self._layout.forget_directories()  # the queue was deleted
             except LoginRefusedError:
                 raise
             except AcquireTimeoutError, ConnectionLostError:  # an operator may hold the write lock
@@ -160,7 +166,7 @@ class AsyncFinder:
             finally:
                 if self._claims.is_closed:
                     self.close()
-                    await self._claims.leave()
+                    await self._claims.release_read_lock()
 
     def _check(self, claimer: AsyncClaimer) -> None:
         """Raise `AcquireCancelledError` if the queue was closed, or the claimer's pool was stopped."""
@@ -171,22 +177,22 @@ class AsyncFinder:
     def _step(self, deadline: Deadline) -> Deadline:
         """Return how long to try before checking whether the queue was closed."""
         is_up = Coordinator.of(self._layout.client).client.connected
-        return deadline.within(self._step_s() if is_up else MOMENT_S)
+        return deadline.within(self._step_s() if is_up else CLOSE_CHECK_INTERVAL_S)
 
     def _step_s(self) -> float:
         """Return enough time for some round trips to any server on which the session can live."""
         return max(DEFAULT_TIMEOUT_S, Coordinator.of(self._layout.client).session_timeout or 0.0)
 
-    async def _find(self, claimer: AsyncClaimer, deadline: Deadline, since: float) -> Claimed | None:
+    async def _find(self, claimer: AsyncClaimer, deadline: Deadline, since: float) -> ItemClaim | None:
         """Claim the first free item, by listings made after `since`."""
-        by = self._layout.by(self._step(deadline))
-        is_entered = self._claims.is_entered
+        by = self._layout.call_options(self._step(deadline))
+        is_entered = self._claims.holds_read_lock
         began = clock.now()
         # Without competition, the changes are its own. If that is wrong, one claim fails.
         is_alone = not since and is_entered and began >= self._alone_from
-        await AsyncListing.confirm(self._all_listings(), since, self._confirming, **by)
+        await AsyncChildrenCache.revalidate(self._all_listings(), since, self._confirming, **by)
         if not is_entered:  # after a loss, its own claims have gone
-            await AsyncListing.confirm([self._taken], began, self._confirming, **by)
+            await AsyncChildrenCache.revalidate([self._taken], began, self._confirming, **by)
         if self._taken.names or not is_alone:
             await self._taken.read(since if is_entered else began, **by)
         await self._priorities.read(since, **by)
@@ -194,15 +200,15 @@ class AsyncFinder:
             self._path, "items", self._priorities.names, self._layout.client, by["timeout"]
         ):
             since = clock.now()
-            self._priorities.change()
+            self._priorities.mark_changed()
             await self._priorities.read(since, **by)
         for name in filter(parse_old, {*self._listings} - self._priorities.names):
             self._listings.pop(name, None)
         for name in sorted(self._priorities.names):
             listing = self._listings.get(name) or self._listings.setdefault(
-                name, AsyncListing(f"{self._path}/items/{name}", self.wake)
+                name, AsyncChildrenCache(f"{self._path}/items/{name}", self.wake)
             )
-            if not (is_alone and listing.knows_next(self._taken.names | {*self._trying})):
+            if not (is_alone and listing.has_known_free_item(self._taken.names | {*self._trying})):
                 await listing.read(since, **by)
             if not listing.names and parse_old(name):  # the listing of an old item watches its claim
                 self.wake()
@@ -213,34 +219,34 @@ class AsyncFinder:
         return None
 
     async def _claim(
-        self, claimer: AsyncClaimer, entry: Entry, listing: AsyncListing, deadline: Deadline
-    ) -> Claimed | None:
+        self, claimer: AsyncClaimer, entry: ItemName, listing: AsyncChildrenCache, deadline: Deadline
+    ) -> ItemClaim | None:
         """Claim an item; None if another consumer or task has it, or it cannot be claimed."""
         self._check(claimer)
         if deadline.is_over:
             raise Coordinator.of(self._layout.client).error_for()
-        lost = await self._claims.enter(self._step(deadline).within(self._step_s() / 2))
+        lost = await self._claims.acquire_read_lock(self._step(deadline).within(self._step_s() / 2))
         if entry.name in self._taken.names:  # another task has claimed it meanwhile
             return None
         deadline = self._step(deadline).at_least(CLAIM_S)
         client = Coordinator.of(self._layout.client)
         mark = os.urandom(16)
-        claimed = Claimed(entry, listing, lost.grant, lost, AsyncEvent(), client, mark)
+        claimed = ItemClaim(entry, listing, lost.grant, lost, AsyncEvent(), client, mark)
         claimed.is_pooled = claimer.pool_stopped is not None
         try:
             if self._trying.setdefault(entry.name, claimed) is not claimed:
                 return None
             if len(self._trying) < MOST_AT_ONCE:
                 claimer.leave()  # only now: the next one would pick the same item
-            if not await self._claims.take(claimed, deadline, is_race=self._spread > 1):
+            if not await self._claims.try_claim(claimed, deadline, is_race=self._spread > 1):
                 self._spread = min(2 * self._spread, WIDEST)  # other consumers try the same items
-                self._alone_from = clock.now() + LOOK_AGAIN_S
+                self._alone_from = clock.now() + RELIST_INTERVAL_S
                 return None
             self._spread = max(1, self._spread * 9 // 10)
-            return None if claimed.is_ended else claimed
+            return None if claimed.is_acked_or_nacked else claimed
         except BaseException as error:
             claimed.is_handed_back = True  # no work has begun
-            self._claims.give_back(claimed)
+            self._claims.nack_later(claimed)
             if not isinstance(error, (ConfigError, TransactionError)):
                 raise
             if claimed.is_pooled and isinstance(error, ConfigError) and not _is_about_item(error):
@@ -252,19 +258,19 @@ class AsyncFinder:
         finally:
             if self._trying.get(entry.name) is claimed:
                 try:
-                    self._taken.correct(entry.name, is_there=True)
+                    self._taken.set_present(entry.name, is_there=True)
                 finally:
                     del self._trying[entry.name]
-                if claimed.is_over:
+                if claimed.is_ended_or_lost:
                     self.wake()  # the others have passed this item over, and it may be free
 
-    def note_put(self, priority: str) -> None:
+    def on_item_added(self, priority: str) -> None:
         """Note that this object has added an item, before the watch says so."""
-        self._listings.get(priority, self._priorities).change()
+        self._listings.get(priority, self._priorities).mark_changed()
 
-    def note_end(self, name: str) -> None:
+    def on_claim_deleted(self, name: str) -> None:
         """Note that this object has deleted a claim, before the watch says so."""
-        self._taken.correct(name, is_there=False)
+        self._taken.set_present(name, is_there=False)
         self.wake()
 
     def wake(self) -> None:

@@ -19,22 +19,22 @@ from zkcoord import Coordinator
 from zkcoord._runtime import clock
 from zkcoord._stores.zookeeper.znodes.clean_up import unwatch
 from zkcoord._stores.zookeeper.znodes.stats import children_and_stat, stats
+from zkcoord.recipes._work_queue.items_async import CLOSE_CHECK_INTERVAL_S as CLOSE_CHECK_INTERVAL_S
 from zkcoord.recipes._work_queue.items_async import LISTING_SHARE as LISTING_SHARE
 from zkcoord.recipes._work_queue.items_async import LONGEST_PAUSE_S as LONGEST_PAUSE_S
-from zkcoord.recipes._work_queue.items_async import LOOK_AGAIN_S as LOOK_AGAIN_S
-from zkcoord.recipes._work_queue.items_async import MOMENT_S as MOMENT_S
+from zkcoord.recipes._work_queue.items_async import RELIST_INTERVAL_S as RELIST_INTERVAL_S
 from zkcoord.recipes._work_queue.items_async import SMALL as SMALL
-from zkcoord.recipes._work_queue.items_async import AsyncListing as AsyncListing
-from zkcoord.recipes._work_queue.items_async import Entry as Entry
+from zkcoord.recipes._work_queue.items_async import AsyncChildrenCache as AsyncChildrenCache
+from zkcoord.recipes._work_queue.items_async import ItemName as ItemName
 from zkcoord.recipes._work_queue.items_async import _stamp_of
 from zkcoord.recipes._work_queue.items_async import due_ms_after as due_ms_after
-from zkcoord.recipes._work_queue.items_async import parse as parse
-from zkcoord.recipes._work_queue.items_async import prefix as prefix
-from zkcoord.recipes._work_queue.items_async import prefix_of as prefix_of
-from zkcoord.recipes._work_queue.turns import SharedRead
+from zkcoord.recipes._work_queue.items_async import item_prefix as item_prefix
+from zkcoord.recipes._work_queue.items_async import item_prefix_of as item_prefix_of
+from zkcoord.recipes._work_queue.items_async import parse_item_name as parse_item_name
+from zkcoord.recipes._work_queue.shared_reads import SharedRead
 
 
-class Listing:
+class ChildrenCache:
     """The names of a znode's children. Up to `small` are listed again after each change, more of them less often."""
 
     def __init__(self, path: str, wake: Callable[[], None], small: int = SMALL) -> None:
@@ -48,16 +48,17 @@ class Listing:
         # start of the last listing; earliest next one of many names
         self._began = 0.0
         self._again_at = 0.0
-        self._entries: list[Entry] = []
+        self._entries: list[ItemName] = []
         self._stamp: object = None  # of the last listing; None once the names are known to differ
         self._shared = SharedRead()
         this = weakref.ref(self)
 
         def changed() -> None:
-            """Call `change`. The client keeps this until the names change, perhaps forever, so it is no method."""
+            """Call `mark_changed`. The client keeps this until the names change, perhaps forever, so it is no
+            method."""
             listing = this()
             if listing is not None:
-                listing.change()
+                listing.mark_changed()
 
         self._changed = changed
         self._watching: Coordinator | None = None
@@ -71,7 +72,7 @@ class Listing:
             self._watching = None
             unwatch(self.path, self._changed, client=client)
 
-    def change(self) -> None:
+    def mark_changed(self) -> None:
         """Note a change, and wake pending claims. From any thread."""
         self._changes += 1
         self._wake()
@@ -81,7 +82,7 @@ class Listing:
         """Whether a change has been noted since the last listing began."""
         return self._changes != self._seen
 
-    def correct(self, name: str, *, is_there: bool) -> None:
+    def set_present(self, name: str, *, is_there: bool) -> None:
         """Add or remove a name until the next listing."""
         names = self.names
         if is_there != (name in names):
@@ -107,7 +108,7 @@ class Listing:
         names = set(found[0])
         stamp = _stamp_of(found[1], client)
         known = {entry.name: entry for entry in self._entries}
-        entries = sorted(entry for name in found[0] if (entry := known.get(name) or parse(name)))
+        entries = sorted(entry for name in found[0] if (entry := known.get(name) or parse_item_name(name)))
         if began >= self._began:  # else this one has hung, and was overtaken
             self.names = names
             self._entries = entries
@@ -119,11 +120,11 @@ class Listing:
             self._began = began
 
     @staticmethod
-    def confirm(listings: list[Listing], since: float, shared: SharedRead, **by: Any) -> None:
+    def revalidate(listings: list[ChildrenCache], since: float, shared: SharedRead, **by: Any) -> None:
         """Renew the listings that are due only by their age, if their stats show no change. One round trip for all."""
         asked_at = clock.now()
 
-        def aged() -> dict[Listing, object]:
+        def aged() -> dict[ChildrenCache, object]:
             return {
                 one: one._stamp
                 for one in listings
@@ -150,10 +151,10 @@ class Listing:
     def _due_at(self) -> float:
         """Return when to list the names again; without a change, too, since a watch event can get lost."""
         if not self.is_outdated:
-            return self._again_at + LOOK_AGAIN_S
+            return self._again_at + RELIST_INTERVAL_S
         return self._again_at if len(self.names) > self._small else 0.0
 
-    def pick(self, busy: set[str], spread: int) -> Entry | None:
+    def pick(self, busy: set[str], spread: int) -> ItemName | None:
         """Return one of the first `spread` entries that are due and not `busy`, at random; None if there is none."""
         now_ms = clock.wall() * 1000
         done = self.done
@@ -164,12 +165,12 @@ class Listing:
         )
         return random.SystemRandom().choice(list(islice(free, spread)) or [None])
 
-    def knows_next(self, busy: set[str]) -> bool:
+    def has_known_free_item(self, busy: set[str]) -> bool:
         """Return whether a short and recent listing still has a free item. Newer items come behind that one."""
-        is_recent = clock.now() < self._began + LOOK_AGAIN_S
+        is_recent = clock.now() < self._began + RELIST_INTERVAL_S
         return is_recent and len(self.names) <= self._small and self.pick(busy, 1) is not None
 
-    def wait_s(self, looked_at: float) -> float:
+    def next_check_in_s(self, looked_at: float) -> float:
         """Return the seconds until the next listing, or the first item that is due after `looked_at` (wall time)."""
         delayed = (entry.due_ms for entry in self._entries if entry.due_ms > looked_at * 1000)
         due_s = min(delayed, default=math.inf) / 1000 - clock.wall()

@@ -21,7 +21,7 @@ from zkcoord._runtime import clock
 from zkcoord._runtime.checks import seconds as check_seconds
 from zkcoord._stores.zookeeper.znodes.clean_up import unwatch
 from zkcoord._stores.zookeeper.znodes.stats_async import children_and_stat_async, stats_async
-from zkcoord.recipes._work_queue.turns_async import AsyncSharedRead
+from zkcoord.recipes._work_queue.shared_reads_async import AsyncSharedRead
 
 #: Up to SMALL names are listed after each change; more names for at most 1/LISTING_SHARE of the time. The pause is
 #: limited, since an outage can make a listing take many seconds.
@@ -30,40 +30,40 @@ LISTING_SHARE = 20
 LONGEST_PAUSE_S = 10.0
 
 #: Longest wait for a watch event before listing again, and for a server before checking whether the queue was closed.
-LOOK_AGAIN_S = 5.0
-MOMENT_S = 0.5
+RELIST_INTERVAL_S = 5.0
+CLOSE_CHECK_INTERVAL_S = 0.5
 
 
-class Entry(NamedTuple):
+class ItemName(NamedTuple):
     """The parts of an item's name, ``PRIORITY-DUE-BEFORE-ID-SEQUENCE``. Entries sort in the order of the queue."""
 
     priority: int
     sequence: int
     name: str
     due_ms: int  # wall time before which it cannot be claimed; 0 = no delay
-    before: int  # attempts made under earlier names
+    earlier_attempts: int  # attempts made under earlier names
     id: str
 
 
 _NAME = re.compile(r"(\d{4})-(\d{1,15})-(\d{1,9})-([0-9a-f]{24})-(\d{10}|-\d{9,10})", re.ASCII)
 
 
-def parse(name: str) -> Entry | None:
+def parse_item_name(name: str) -> ItemName | None:
     """Return the parts of a name; None if it is not an item's."""
     match = _NAME.fullmatch(name)
     if match is None:
         return None
     priority, due_ms, before, item_id, sequence = match.groups()
-    return Entry(int(priority), int(sequence), name, int(due_ms), int(before), item_id)
+    return ItemName(int(priority), int(sequence), name, int(due_ms), int(before), item_id)
 
 
-def prefix(priority: int, due_ms: int, before: int, item_id: str) -> str:
+def item_prefix(priority: int, due_ms: int, before: int, item_id: str) -> str:
     """Return an item's name without the sequence number, which the server appends."""
     return f"{priority:04d}-{due_ms}-{before}-{item_id}-"
 
 
-def prefix_of(name: str) -> str:
-    """Return the `prefix` of an item's name."""
+def item_prefix_of(name: str) -> str:
+    """Return the `item_prefix` of an item's name."""
     return "-".join(name.split("-", 4)[:4]) + "-"
 
 
@@ -80,7 +80,7 @@ def _stamp_of(stat: ZnodeStat | None, client: Coordinator) -> object:
     return stat and (client.session_id, stat.czxid, stat.pzxid, stat.cversion)
 
 
-class AsyncListing:
+class AsyncChildrenCache:
     """The names of a znode's children. Up to `small` are listed again after each change, more of them less often."""
 
     def __init__(self, path: str, wake: Callable[[], None], small: int = SMALL) -> None:
@@ -94,16 +94,17 @@ class AsyncListing:
         # start of the last listing; earliest next one of many names
         self._began = 0.0
         self._again_at = 0.0
-        self._entries: list[Entry] = []
+        self._entries: list[ItemName] = []
         self._stamp: object = None  # of the last listing; None once the names are known to differ
         self._shared = AsyncSharedRead()
         this = weakref.ref(self)
 
         def changed() -> None:
-            """Call `change`. The client keeps this until the names change, perhaps forever, so it is no method."""
+            """Call `mark_changed`. The client keeps this until the names change, perhaps forever, so it is no
+            method."""
             listing = this()
             if listing is not None:
-                listing.change()
+                listing.mark_changed()
 
         self._changed = changed
         self._watching: Coordinator | None = None
@@ -117,7 +118,7 @@ class AsyncListing:
             self._watching = None
             unwatch(self.path, self._changed, client=client)
 
-    def change(self) -> None:
+    def mark_changed(self) -> None:
         """Note a change, and wake pending claims. From any thread."""
         self._changes += 1
         self._wake()
@@ -127,7 +128,7 @@ class AsyncListing:
         """Whether a change has been noted since the last listing began."""
         return self._changes != self._seen
 
-    def correct(self, name: str, *, is_there: bool) -> None:
+    def set_present(self, name: str, *, is_there: bool) -> None:
         """Add or remove a name until the next listing."""
         names = self.names
         if is_there != (name in names):
@@ -153,7 +154,7 @@ class AsyncListing:
         names = set(found[0])
         stamp = _stamp_of(found[1], client)
         known = {entry.name: entry for entry in self._entries}
-        entries = sorted(entry for name in found[0] if (entry := known.get(name) or parse(name)))
+        entries = sorted(entry for name in found[0] if (entry := known.get(name) or parse_item_name(name)))
         if began >= self._began:  # else this one has hung, and was overtaken
             self.names = names
             self._entries = entries
@@ -165,11 +166,13 @@ class AsyncListing:
             self._began = began
 
     @staticmethod
-    async def confirm(listings: list[AsyncListing], since: float, shared: AsyncSharedRead, **by: Any) -> None:
+    async def revalidate(
+        listings: list[AsyncChildrenCache], since: float, shared: AsyncSharedRead, **by: Any
+    ) -> None:
         """Renew the listings that are due only by their age, if their stats show no change. One round trip for all."""
         asked_at = clock.now()
 
-        def aged() -> dict[AsyncListing, object]:
+        def aged() -> dict[AsyncChildrenCache, object]:
             return {
                 one: one._stamp
                 for one in listings
@@ -196,10 +199,10 @@ class AsyncListing:
     def _due_at(self) -> float:
         """Return when to list the names again; without a change, too, since a watch event can get lost."""
         if not self.is_outdated:
-            return self._again_at + LOOK_AGAIN_S
+            return self._again_at + RELIST_INTERVAL_S
         return self._again_at if len(self.names) > self._small else 0.0
 
-    def pick(self, busy: set[str], spread: int) -> Entry | None:
+    def pick(self, busy: set[str], spread: int) -> ItemName | None:
         """Return one of the first `spread` entries that are due and not `busy`, at random; None if there is none."""
         now_ms = clock.wall() * 1000
         done = self.done
@@ -210,12 +213,12 @@ class AsyncListing:
         )
         return random.SystemRandom().choice(list(islice(free, spread)) or [None])
 
-    def knows_next(self, busy: set[str]) -> bool:
+    def has_known_free_item(self, busy: set[str]) -> bool:
         """Return whether a short and recent listing still has a free item. Newer items come behind that one."""
-        is_recent = clock.now() < self._began + LOOK_AGAIN_S
+        is_recent = clock.now() < self._began + RELIST_INTERVAL_S
         return is_recent and len(self.names) <= self._small and self.pick(busy, 1) is not None
 
-    def wait_s(self, looked_at: float) -> float:
+    def next_check_in_s(self, looked_at: float) -> float:
         """Return the seconds until the next listing, or the first item that is due after `looked_at` (wall time)."""
         delayed = (entry.due_ms for entry in self._entries if entry.due_ms > looked_at * 1000)
         due_s = min(delayed, default=math.inf) / 1000 - clock.wall()

@@ -13,13 +13,13 @@ from zkcoord import (
     znodes,
 )
 from zkcoord._stores.zookeeper.znodes.calls import check_transaction
-from zkcoord.recipes._work_queue.items import prefix_of
-from zkcoord.recipes._work_queue.layout_async import AsyncLayout as AsyncLayout
+from zkcoord.recipes._work_queue.items import item_prefix_of
+from zkcoord.recipes._work_queue.layout_async import AsyncQueueLayout as AsyncQueueLayout
 from zkcoord.recipes._work_queue.old_items import begin_conversion, finish_conversion
 from zkcoord.znodes import Client, Deadline, Record
 
 
-class Layout:
+class QueueLayout:
     """
     Where a queue is, and which of its directories are known to exist.
 
@@ -33,37 +33,37 @@ class Layout:
         self.on_put: Callable[[str], None] = lambda _: None
         self._made: set[str] = set()
 
-    def by(self, deadline: Deadline) -> dict[str, Any]:
+    def call_options(self, deadline: Deadline) -> dict[str, Any]:
         """Return the arguments for a call of `zkcoord.znodes`."""
         return {"client": self.client, "timeout": deadline}
 
-    def make(self, deadline: Deadline, directory: str = "items") -> None:
+    def ensure_directories(self, deadline: Deadline, directory: str = "items") -> None:
         """Create the queue's missing directories; `QueueConflictError` if the path is used for something else."""
         if directory in self._made:
             return
         record = Record(self.path, "work-queue", 2)
         own = ("items", "claims", "consumers", "dead", directory)
         try:
-            fields = znodes.make(record, *own, **self.by(deadline))
+            fields = znodes.make(record, *own, **self.call_options(deadline))
         except QueueConflictError:
             fields = None
         if fields is None:
             begin_conversion(record, self.client, deadline)
-            fields = znodes.make(record, *own, **self.by(deadline))
+            fields = znodes.make(record, *own, **self.call_options(deadline))
         if fields.get("converting"):
             finish_conversion(record, self.client, deadline)
         self._made.add(directory)
 
-    def make_for_reading(self, deadline: Deadline) -> None:
-        """As `make`, but a queue that does not exist stays so if this client may not create it."""
+    def ensure_for_reading(self, deadline: Deadline) -> None:
+        """As `ensure_directories`, but a queue that does not exist stays so if this client may not create it."""
         try:
-            self.make(deadline)
+            self.ensure_directories(deadline)
         except ConfigError:
-            if znodes.get(self.path, **self.by(deadline)) is not None:
+            if znodes.get(self.path, **self.call_options(deadline)) is not None:
                 raise
 
-    def forget(self) -> None:
-        """Note that a directory was deleted, so that `make` creates it again."""
+    def forget_directories(self) -> None:
+        """Note that a directory was deleted, so that `ensure_directories` creates it again."""
         self._made.clear()
 
     def put(self, name: str, data: bytes, deadline: Deadline) -> None:
@@ -74,11 +74,11 @@ class Layout:
         """Create items of one priority, by name, in one transaction. If that is too large, send nothing."""
         writes = Coordinator.of(self.client).client.transaction()
         # The server appends the sequence numbers before it logs the transaction.
-        self.write({f"{name}{0:010d}": data for name, data in items.items()}, writes)
+        self.add_to_transaction({f"{name}{0:010d}": data for name, data in items.items()}, writes)
         check_transaction(f"split this batch of {len(items)} items: with their paths, it", writes)
         self._add(items, deadline)
 
-    def write(self, items: dict[str, bytes], writes: Any) -> None:
+    def add_to_transaction(self, items: dict[str, bytes], writes: Any) -> None:
         """Add the creation of items, by name, to a transaction."""
         acl = list(Coordinator.of(self.client).acl)
         for name, data in items.items():
@@ -87,19 +87,19 @@ class Layout:
     def _add(self, items: dict[str, bytes], deadline: Deadline) -> None:
         """Send the transaction. After a lost reply, send it again unless one of its items is in the queue."""
         priority = next(iter(items))[:4]
-        by = self.by(deadline)
+        by = self.call_options(deadline)
         is_unsure = False
         directory = f"items/{priority}"
-        write = partial(self.write, items)
+        write = partial(self.add_to_transaction, items)
         while True:
-            self.make(deadline, directory)
+            self.ensure_directories(deadline, directory)
             try:
                 names = znodes.children(f"{self.path}/{directory}", **by) if is_unsure else None
-                if any(prefix_of(each) in items for each in names or ()):
+                if any(item_prefix_of(each) in items for each in names or ()):
                     break
                 if znodes.transaction(write, **by):
                     break
-                self.forget()  # the directory was deleted
+                self.forget_directories()  # the directory was deleted
             except ConnectionLostError as error:
                 is_unsure = is_unsure or error.maybe_applied
                 error.maybe_applied = is_unsure

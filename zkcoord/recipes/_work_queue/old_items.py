@@ -17,7 +17,7 @@ from contextlib import suppress
 from functools import partial
 
 from zkcoord import ConnectionLostError, znodes
-from zkcoord.recipes._work_queue.items import Entry, prefix
+from zkcoord.recipes._work_queue.items import ItemName, item_prefix
 from zkcoord.recipes._work_queue.old_items_async import _BATCH, _fitting, _unfinished, _write
 from zkcoord.recipes._work_queue.old_items_async import begin_conversion_async as begin_conversion_async
 from zkcoord.recipes._work_queue.old_items_async import finish_conversion_async as finish_conversion_async
@@ -65,7 +65,7 @@ def move_old(path: str, directory: str, names: Iterable[str], client: Client, de
     return claimed < len(entries)
 
 
-def _move(path: str, directory: str, entries: list[Entry], client: Client, deadline: Deadline) -> int:
+def _move(path: str, directory: str, entries: list[ItemName], client: Client, deadline: Deadline) -> int:
     """Move some items. Return how many of them stay, since they are claimed."""
     source = f"{path}/{directory}"
     claimed = 0
@@ -81,7 +81,9 @@ def _move(path: str, directory: str, entries: list[Entry], client: Client, deadl
                 claimed += 1
             elif node:
                 target = f"{source}/{entry.priority:04d}" if directory == "items" else source
-                name = prefix(entry.priority, entry.due_ms, entry.before + node.stat.cversion // 2, entry.id)
+                name = item_prefix(
+                    entry.priority, entry.due_ms, entry.earlier_attempts + node.stat.cversion // 2, entry.id
+                )
                 free.append(entry)
                 moves.append((old, f"{target}/{name}", node))
         try:

@@ -17,7 +17,7 @@ from functools import partial
 from typing import Any
 
 from zkcoord import ConnectionLostError, znodes
-from zkcoord.recipes._work_queue.items_async import Entry, parse, prefix
+from zkcoord.recipes._work_queue.items_async import ItemName, item_prefix, parse_item_name
 from zkcoord.znodes import Client, Deadline, Record
 
 #: Most items and bytes of one transaction. A larger item is moved alone.
@@ -25,9 +25,9 @@ _BATCH = 64
 _BATCH_BYTES = 256_000
 
 
-def parse_old(name: str) -> Entry | None:
+def parse_old(name: str) -> ItemName | None:
     """Return the parts of a name; None if it is not an old item's."""
-    entry = parse(name[2:]) if name.startswith("q-") else None
+    entry = parse_item_name(name[2:]) if name.startswith("q-") else None
     return entry and entry._replace(name=name)
 
 
@@ -73,7 +73,7 @@ async def move_old_async(
 
 
 async def _move_async(
-    path: str, directory: str, entries: list[Entry], client: Client, deadline: Deadline
+    path: str, directory: str, entries: list[ItemName], client: Client, deadline: Deadline
 ) -> int:
     """Move some items. Return how many of them stay, since they are claimed."""
     source = f"{path}/{directory}"
@@ -90,7 +90,9 @@ async def _move_async(
                 claimed += 1
             elif node:
                 target = f"{source}/{entry.priority:04d}" if directory == "items" else source
-                name = prefix(entry.priority, entry.due_ms, entry.before + node.stat.cversion // 2, entry.id)
+                name = item_prefix(
+                    entry.priority, entry.due_ms, entry.earlier_attempts + node.stat.cversion // 2, entry.id
+                )
                 free.append(entry)
                 moves.append((old, f"{target}/{name}", node))
         try:

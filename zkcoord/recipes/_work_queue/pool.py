@@ -5,7 +5,8 @@ One call of ``run``: its workers, how they get their items, and how they stop.
 1. A free worker looks for an item, so a backlog needs no line.
 2. If there is none, it joins the pool's idle workers. Only the first of these looks again, and wakes the next one when
    it has picked an item.
-3. While a worker is idle, the pool stands in line (`line_async`). When it is the pool's turn, each change of the queue
+3. While a worker is idle, the pool stands in line (`idle_pools_async`). When it is the pool's turn, each change of the
+queue
    wakes that first worker. At other times, it looks every few seconds.
 
 An error that ends ``run`` lets the running items finish first. Only ``stop`` and ``close`` are permanent.
@@ -18,27 +19,26 @@ from typing import Any
 
 from zkcoord import ZkCoordError
 from zkcoord._runtime import clock, signals
-from zkcoord._runtime.retries import Retries, log_end
-from zkcoord._runtime.threads import apart, name_current, spawn
+from zkcoord._runtime.retries import RetryPolicy, log_loop_failure
+from zkcoord._runtime.threads import call_isolated, name_current, spawn
 from zkcoord.recipes._work_queue.claimed_item import AsyncItem as AsyncItem
 from zkcoord.recipes._work_queue.claimed_item import Item as Item
-from zkcoord.recipes._work_queue.claims import Claimed, Claims
-from zkcoord.recipes._work_queue.finder import Finder
-from zkcoord.recipes._work_queue.layout import Layout
-from zkcoord.recipes._work_queue.line import Line
+from zkcoord.recipes._work_queue.claims import ClaimManager, ItemClaim
+from zkcoord.recipes._work_queue.finder import ItemFinder
+from zkcoord.recipes._work_queue.idle_pools import IdlePoolQueue
+from zkcoord.recipes._work_queue.layout import QueueLayout
 from zkcoord.recipes._work_queue.pool_async import HURRY_S as HURRY_S
 from zkcoord.recipes._work_queue.pool_async import OWN_LOOK_S as OWN_LOOK_S
 from zkcoord.recipes._work_queue.pool_async import STOP_LOOK_S as STOP_LOOK_S
-from zkcoord.recipes._work_queue.pool_async import AsyncPool as AsyncPool
+from zkcoord.recipes._work_queue.pool_async import AsyncConsumerPool as AsyncConsumerPool
 from zkcoord.recipes._work_queue.pool_async import _call, _calling_worker, _must_not_wait
 from zkcoord.recipes._work_queue.pool_async import log as log
-from zkcoord.recipes._work_queue.turns import Claimer, Waiters
-from zkcoord.recipes._work_queue.worker import AsyncWorker as AsyncWorker
-from zkcoord.recipes._work_queue.worker import Worker as Worker
+from zkcoord.recipes._work_queue.shared_reads import Claimer, ClaimerQueue
+from zkcoord.recipes._work_queue.worker import PoolWorker
 from zkcoord.znodes import DEFAULT_TIMEOUT_S, Deadline, Event
 
 
-class Pool:
+class ConsumerPool:
     """
     Runs once.
 
@@ -52,10 +52,10 @@ class Pool:
 
     def __init__(
         self,
-        layout: Layout,
-        finder: Finder,
-        claims: Claims,
-        item_of: Callable[[Claimed], Item],
+        layout: QueueLayout,
+        finder: ItemFinder,
+        claims: ClaimManager,
+        item_of: Callable[[ItemClaim], Item],
         name: str | None,
     ) -> None:
         self.is_abandoned = False
@@ -67,14 +67,14 @@ class Pool:
         self._stopped = Event()
         self._errors: list[BaseException] = []  # `run` raises the first
         self._spawned: list[Any] = []
-        self._workers: set[Worker] = set()
-        self._idle = Waiters()
-        self._line = Line(layout, name, self._idle.wake)
-        self._retries = Retries(log, "queue", layout.path)
+        self._workers: set[PoolWorker] = set()
+        self._idle = ClaimerQueue()
+        self._line = IdlePoolQueue(layout, name, self._idle.wake)
+        self._retries = RetryPolicy(log, "queue", layout.path)
 
     def run(self, function: Callable[[Item], object], count: int) -> None:
-        """Work until `call_off`, an interruption or an error that does not pass."""
-        apart(self._serve, function, count)
+        """Work until `request_stop`, an interruption or an error that does not pass."""
+        call_isolated(self._serve, function, count)
         if self._errors:
             raise self._errors[0]
 
@@ -87,14 +87,14 @@ class Pool:
             self._stopped.wait()
             self._join()
         except BaseException as error:
-            self.call_off()
+            self.request_stop()
             if not isinstance(error, GeneratorExit):
                 self._join_unless_interrupted()
             raise
 
     # --- stopping
 
-    def call_off(self) -> None:
+    def request_stop(self) -> None:
         """Begin no more items. From any thread; does not wait."""
         self._stopped.set()
         self._finder.listeners.discard(self._on_change)
@@ -104,12 +104,13 @@ class Pool:
     def _end(self, error: BaseException) -> None:
         """Stop, and have `run` raise an error."""
         self._errors.append(error)
-        self.call_off()
+        self.request_stop()
         if isinstance(error, Exception) and error is self._errors[0]:
-            log_end(log, "queue", self._path, error)
+            log_loop_failure(log, "queue", self._path, error)
 
     def wait(self, deadline: Deadline) -> bool:
-        """Wait for the workers, after `call_off`. Return whether their items have ended, apart from the caller's."""
+        """Wait for the workers, after `request_stop`. Return whether their items have ended, apart from the
+        caller's."""
         if _must_not_wait():
             deadline = Deadline(0)
         caller = _calling_worker()
@@ -120,13 +121,13 @@ class Pool:
                 Event().wait(deadline.within(STOP_LOOK_S))
             has_ended = not any(worker.claimed for worker in others)
             if not has_ended:
-                self._claims.excuse_pooled()
+                self._claims.mark_pooled_handed_back()
             return has_ended
         finally:
             if caller is not None:
                 caller.is_stopping = False
 
-    def _others(self) -> list[Worker]:
+    def _others(self) -> list[PoolWorker]:
         """Return the workers that the caller can wait for. Two functions must not wait for each other."""
         caller = _calling_worker()
         return [
@@ -148,7 +149,7 @@ class Pool:
             self._join()
         except BaseException:
             self.is_abandoned = True
-            self._claims.excuse_pooled()
+            self._claims.mark_pooled_handed_back()
             raise
 
     # --- the line and the workers
@@ -159,11 +160,11 @@ class Pool:
 
     def _stand_in_line(self) -> None:
         name_current(f"zkcoord-idle {self._path}")
-        self._line.stand()
+        self._line.queue_while_idle()
 
     def _work(self, function: Callable[[Item], object]) -> None:
         name_current(f"zkcoord-worker {self._path}")
-        worker = Worker(self._path, function, self._stopped, self._end)
+        worker = PoolWorker(self._path, function, self._stopped, self._end)
         try:
             self._workers.add(worker)
             is_new = True
@@ -174,22 +175,22 @@ class Pool:
                         is_new = False
                         self._do(worker, claimed)
                 except BaseException as error:
-                    if not signals.hand_over(error):
+                    if not signals.forward_to_main_greenlet(error):
                         self._end(error)
         finally:
             self._workers.discard(worker)
 
-    def _do(self, worker: Worker, claimed: Claimed) -> None:
+    def _do(self, worker: PoolWorker, claimed: ItemClaim) -> None:
         item = self._item_of(claimed)
         try:
             worker.claimed = claimed
-            _call.set((worker, claimed.mark))
-            apart(worker.do, item)
+            _call.set((worker, claimed.claim_data))
+            call_isolated(worker.process_item, item)
         finally:
-            self._claims.let_go(claimed, Deadline(DEFAULT_TIMEOUT_S))
+            self._claims.hand_back_if_open(claimed, Deadline(DEFAULT_TIMEOUT_S))
             worker.claimed = None
 
-    def _next(self, is_new: bool) -> Claimed | None:
+    def _next(self, is_new: bool) -> ItemClaim | None:
         """Wait for an item, and claim it. None once the pool is stopped."""
         claimer = Claimer(self._idle, self._stopped)
         began = clock.now()
@@ -201,32 +202,34 @@ class Pool:
                 claimer.join()
                 try:
                     if claimed := self._look_or_rest(claimer, began):
-                        self._line.note_item(claimer)
+                        self._line.on_worker_busy(claimer)
                         return claimed
                 except ZkCoordError as error:
                     if self._stopped.is_set():
                         return None
-                    if not self._retries.survives(error):
+                    if not self._retries.should_retry(error):
                         raise
                     self._stopped.wait(self._retries.pause_s)
         finally:
             claimer.leave()
 
-    def _look_or_rest(self, claimer: Claimer, began: float) -> Claimed | None:
+    def _look_or_rest(self, claimer: Claimer, began: float) -> ItemClaim | None:
         """Claim a free item, or else sleep until it is time for another look. A look waits out outages."""
         finder = self._finder
         looked_at = clock.wall()
         no_limit = Deadline(None)
-        if claimed := finder.look(claimer, no_limit, 0.0) or finder.look(claimer, no_limit, began):
-            self._retries.note_success()
+        if claimed := finder.claim_first_free(claimer, no_limit, 0.0) or finder.claim_first_free(
+            claimer, no_limit, began
+        ):
+            self._retries.record_success()
             return claimed
-        self._line.note_idle(claimer)
+        self._line.on_worker_idle(claimer)
         wait_s = None
         if self._idle.is_first(claimer):
             if not finder.may_have_item():  # else the server may be refusing its claim just now
-                self._retries.note_success()
+                self._retries.record_success()
             wait_s = (
-                finder.wait_s(looked_at)
+                finder.next_check_in_s(looked_at)
                 if self._line.is_watching
                 else random.SystemRandom().uniform(*OWN_LOOK_S)
             )

@@ -4,7 +4,8 @@ One call of ``run``: its workers, how they get their items, and how they stop.
 1. A free worker looks for an item, so a backlog needs no line.
 2. If there is none, it joins the pool's idle workers. Only the first of these looks again, and wakes the next one when
    it has picked an item.
-3. While a worker is idle, the pool stands in line (`line_async`). When it is the pool's turn, each change of the queue
+3. While a worker is idle, the pool stands in line (`idle_pools_async`). When it is the pool's turn, each change of the
+queue
    wakes that first worker. At other times, it looks every few seconds.
 
 An error that ends ``run`` lets the running items finish first. Only ``stop`` and ``close`` are permanent.
@@ -20,15 +21,15 @@ from typing import Any
 
 from zkcoord import ZkCoordError
 from zkcoord._runtime import clock, signals
-from zkcoord._runtime.retries import Retries, log_end
-from zkcoord._runtime.tasks import ASYNC, apart, name_current, spawn
+from zkcoord._runtime.retries import RetryPolicy, log_loop_failure
+from zkcoord._runtime.tasks import ASYNC, call_isolated, name_current, spawn
 from zkcoord.recipes._work_queue.claimed_item_async import AsyncItem
-from zkcoord.recipes._work_queue.claims_async import AsyncClaims, Claimed
-from zkcoord.recipes._work_queue.finder_async import AsyncFinder
-from zkcoord.recipes._work_queue.layout_async import AsyncLayout
-from zkcoord.recipes._work_queue.line_async import AsyncLine
-from zkcoord.recipes._work_queue.turns_async import AsyncClaimer, AsyncWaiters
-from zkcoord.recipes._work_queue.worker_async import AsyncWorker
+from zkcoord.recipes._work_queue.claims_async import AsyncClaimManager, ItemClaim
+from zkcoord.recipes._work_queue.finder_async import AsyncItemFinder
+from zkcoord.recipes._work_queue.idle_pools_async import AsyncIdlePoolQueue
+from zkcoord.recipes._work_queue.layout_async import AsyncQueueLayout
+from zkcoord.recipes._work_queue.shared_reads_async import AsyncClaimer, AsyncClaimerQueue
+from zkcoord.recipes._work_queue.worker_async import AsyncPoolWorker
 from zkcoord.znodes import DEFAULT_TIMEOUT_S, AsyncEvent, Deadline
 
 log: logging.Logger = logging.getLogger("zkcoord.recipes.work_queue")
@@ -48,7 +49,7 @@ def _calling_worker() -> Any:
     """Return the worker whose function is the caller. None in a task that has outlived the call that created it."""
     worker, mark = _call.get()
     claimed = worker and worker.claimed
-    return worker if claimed and claimed.mark is mark else None
+    return worker if claimed and claimed.claim_data is mark else None
 
 
 def _must_not_wait() -> bool:
@@ -56,7 +57,7 @@ def _must_not_wait() -> bool:
     return signals.must_not_wait(is_awaited=True)  # `run` waits instead
 
 
-class AsyncPool:
+class AsyncConsumerPool:
     """
     Runs once.
 
@@ -70,10 +71,10 @@ class AsyncPool:
 
     def __init__(
         self,
-        layout: AsyncLayout,
-        finder: AsyncFinder,
-        claims: AsyncClaims,
-        item_of: Callable[[Claimed], AsyncItem],
+        layout: AsyncQueueLayout,
+        finder: AsyncItemFinder,
+        claims: AsyncClaimManager,
+        item_of: Callable[[ItemClaim], AsyncItem],
         name: str | None,
     ) -> None:
         self.is_abandoned = False
@@ -85,14 +86,14 @@ class AsyncPool:
         self._stopped = AsyncEvent()
         self._errors: list[BaseException] = []  # `run` raises the first
         self._spawned: list[Any] = []
-        self._workers: set[AsyncWorker] = set()
-        self._idle = AsyncWaiters()
-        self._line = AsyncLine(layout, name, self._idle.wake)
-        self._retries = Retries(log, "queue", layout.path)
+        self._workers: set[AsyncPoolWorker] = set()
+        self._idle = AsyncClaimerQueue()
+        self._line = AsyncIdlePoolQueue(layout, name, self._idle.wake)
+        self._retries = RetryPolicy(log, "queue", layout.path)
 
     async def run(self, function: Callable[[AsyncItem], object], count: int) -> None:
-        """Work until `call_off`, an interruption or an error that does not pass."""
-        await apart(self._serve, function, count)
+        """Work until `request_stop`, an interruption or an error that does not pass."""
+        await call_isolated(self._serve, function, count)
         if self._errors:
             raise self._errors[0]
 
@@ -105,14 +106,14 @@ class AsyncPool:
             await self._stopped.wait()
             await self._join()
         except BaseException as error:
-            self.call_off()
+            self.request_stop()
             if not isinstance(error, GeneratorExit):
                 await self._join_unless_interrupted()
             raise
 
     # --- stopping
 
-    def call_off(self) -> None:
+    def request_stop(self) -> None:
         """Begin no more items. From any thread; does not wait."""
         self._stopped.set()
         self._finder.listeners.discard(self._on_change)
@@ -122,12 +123,13 @@ class AsyncPool:
     def _end(self, error: BaseException) -> None:
         """Stop, and have `run` raise an error."""
         self._errors.append(error)
-        self.call_off()
+        self.request_stop()
         if isinstance(error, Exception) and error is self._errors[0]:
-            log_end(log, "queue", self._path, error)
+            log_loop_failure(log, "queue", self._path, error)
 
     async def wait(self, deadline: Deadline) -> bool:
-        """Wait for the workers, after `call_off`. Return whether their items have ended, apart from the caller's."""
+        """Wait for the workers, after `request_stop`. Return whether their items have ended, apart from the
+        caller's."""
         if _must_not_wait():
             deadline = Deadline(0)
         caller = _calling_worker()
@@ -138,13 +140,13 @@ class AsyncPool:
                 await AsyncEvent().wait(deadline.within(STOP_LOOK_S))
             has_ended = not any(worker.claimed for worker in others)
             if not has_ended:
-                self._claims.excuse_pooled()
+                self._claims.mark_pooled_handed_back()
             return has_ended
         finally:
             if caller is not None:
                 caller.is_stopping = False
 
-    def _others(self) -> list[AsyncWorker]:
+    def _others(self) -> list[AsyncPoolWorker]:
         """Return the workers that the caller can wait for. Two functions must not wait for each other."""
         caller = _calling_worker()
         return [
@@ -176,7 +178,7 @@ class AsyncPool:
             await self._join()
         except BaseException:
             self.is_abandoned = True
-            self._claims.excuse_pooled()
+            self._claims.mark_pooled_handed_back()
             if ASYNC and not isinstance(sys.exception(), GeneratorExit):
                 self.cancel()
                 await self._join(HURRY_S)
@@ -190,11 +192,11 @@ class AsyncPool:
 
     async def _stand_in_line(self) -> None:
         name_current(f"zkcoord-idle {self._path}")
-        await self._line.stand()
+        await self._line.queue_while_idle()
 
     async def _work(self, function: Callable[[AsyncItem], object]) -> None:
         name_current(f"zkcoord-worker {self._path}")
-        worker = AsyncWorker(self._path, function, self._stopped, self._end)
+        worker = AsyncPoolWorker(self._path, function, self._stopped, self._end)
         try:
             self._workers.add(worker)
             is_new = True
@@ -205,22 +207,22 @@ class AsyncPool:
                         is_new = False
                         await self._do(worker, claimed)
                 except BaseException as error:
-                    if not signals.hand_over(error):
+                    if not signals.forward_to_main_greenlet(error):
                         self._end(error)
         finally:
             self._workers.discard(worker)
 
-    async def _do(self, worker: AsyncWorker, claimed: Claimed) -> None:
+    async def _do(self, worker: AsyncPoolWorker, claimed: ItemClaim) -> None:
         item = self._item_of(claimed)
         try:
             worker.claimed = claimed
-            _call.set((worker, claimed.mark))
-            await apart(worker.do, item)
+            _call.set((worker, claimed.claim_data))
+            await call_isolated(worker.process_item, item)
         finally:
-            await self._claims.let_go(claimed, Deadline(DEFAULT_TIMEOUT_S))
+            await self._claims.hand_back_if_open(claimed, Deadline(DEFAULT_TIMEOUT_S))
             worker.claimed = None
 
-    async def _next(self, is_new: bool) -> Claimed | None:
+    async def _next(self, is_new: bool) -> ItemClaim | None:
         """Wait for an item, and claim it. None once the pool is stopped."""
         claimer = AsyncClaimer(self._idle, self._stopped)
         began = clock.now()
@@ -232,34 +234,34 @@ class AsyncPool:
                 claimer.join()
                 try:
                     if claimed := await self._look_or_rest(claimer, began):
-                        self._line.note_item(claimer)
+                        self._line.on_worker_busy(claimer)
                         return claimed
                 except ZkCoordError as error:
                     if self._stopped.is_set():
                         return None
-                    if not self._retries.survives(error):
+                    if not self._retries.should_retry(error):
                         raise
                     await self._stopped.wait(self._retries.pause_s)
         finally:
             claimer.leave()
 
-    async def _look_or_rest(self, claimer: AsyncClaimer, began: float) -> Claimed | None:
+    async def _look_or_rest(self, claimer: AsyncClaimer, began: float) -> ItemClaim | None:
         """Claim a free item, or else sleep until it is time for another look. A look waits out outages."""
         finder = self._finder
         looked_at = clock.wall()
         no_limit = Deadline(None)
-        if claimed := await finder.look(claimer, no_limit, 0.0) or await finder.look(
+        if claimed := await finder.claim_first_free(claimer, no_limit, 0.0) or await finder.claim_first_free(
             claimer, no_limit, began
         ):
-            self._retries.note_success()
+            self._retries.record_success()
             return claimed
-        self._line.note_idle(claimer)
+        self._line.on_worker_idle(claimer)
         wait_s = None
         if self._idle.is_first(claimer):
             if not finder.may_have_item():  # else the server may be refusing its claim just now
-                self._retries.note_success()
+                self._retries.record_success()
             wait_s = (
-                finder.wait_s(looked_at)
+                finder.next_check_in_s(looked_at)
                 if self._line.is_watching
                 else random.SystemRandom().uniform(*OWN_LOOK_S)
             )

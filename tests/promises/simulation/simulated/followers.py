@@ -19,9 +19,9 @@ from tests.promises.simulation.simulated.virtual import Stream, Worker
 from zkcoord.server.codes import NOTIFICATION_XID, Code, Op, OperationError
 from zkcoord.server.prepare import WRITES
 from zkcoord.server.records import PathResponse, WatcherEvent
-from zkcoord.server.replica import Replica, write_record
+from zkcoord.server.replica import Replica, write_reply_record
 from zkcoord.server.requests import Record, Request, encode_reply
-from zkcoord.server.sessions import Connection
+from zkcoord.server.sessions import ServerConnection
 from zkcoord.server.transactions import EndSession, Transaction
 
 if TYPE_CHECKING:
@@ -66,7 +66,7 @@ class Wire:
     def __init__(self, server: Server, number: int, peer: Peer, random: Random) -> None:
         self.server = server
         self.peer = peer
-        self.link = Connection(number, "10.0.0.1", 0)
+        self.link = ServerConnection(number, "10.0.0.1", 0)
         self.up = Stream(server.scheduler, random)
         self._is_near = random.random() < NEAR
         self.down = Stream(server.scheduler, random, NEAR)
@@ -179,7 +179,7 @@ class Server:
                 wire.reply(xid, Code.OK, SYNCED)
             elif self.is_deserted and request.op == Op.MULTI and self._quorum.limits.has_two_majorities:
                 result, _ = self.replica.apply(self._quorum.propose(wire, request))
-                wire.reply(xid, result.error, write_record(result))
+                wire.reply(xid, result.error, write_reply_record(result))
             elif request.op in _FORWARDED:
                 wire.queue.append(xid)
                 self._forward(self._quorum.receive, self, wire, xid, request)
@@ -254,7 +254,7 @@ class Server:
             self.wires[watcher].send(NOTIFICATION_XID, -1, 0, WatcherEvent(type_, 3, path))
         if asker is not None:
             wire, xid = asker
-            self.answer(wire, xid, transaction.zxid, result.error, write_record(result))
+            self.answer(wire, xid, transaction.zxid, result.error, write_reply_record(result))
         if isinstance(transaction.change, EndSession):
             for wire in list(self.wires.values()):
                 if wire.link.session_id == transaction.session:

@@ -18,8 +18,8 @@ from zkcoord.server.codes import Code, Op
 from zkcoord.server.engine import ServerEngine, Settings
 from zkcoord.server.records import PathVersionRequest
 from zkcoord.server.requests import MultiRequest, MultiResponse, Output, Request, error_result, ok_result
-from zkcoord.server.sessions import Connection, password_of
-from zkcoord.server.transactions import EndSession, OpenSession, Result, Transaction
+from zkcoord.server.sessions import ServerConnection, password_of
+from zkcoord.server.transactions import ChangeResult, EndSession, OpenSession, Transaction
 
 #: Ctimes are on a clock that began with the Unix epoch.
 EPOCH_S = 1_700_000_000.0
@@ -36,7 +36,7 @@ class _Leader(ServerEngine):
     log: list[Transaction]
     on_ending: Callable[[int], object]
 
-    def commit(self, transaction: Transaction) -> tuple[Result, list[Output]]:
+    def commit(self, transaction: Transaction) -> tuple[ChangeResult, list[Output]]:
         self.log.append(transaction)
         return super().commit(transaction)
 
@@ -156,7 +156,7 @@ class Quorum:
         timeout_ms = min(settings.max_timeout_ms, max(settings.min_timeout_ms, timeout_ms))
         now_ms = int(self._clock() * 1000)
         if session == 0:
-            session = sessions.take_id()
+            session = sessions.next_id()
             sessions.open(session, timeout_ms, now_ms)
             self._homes[session] = server
             self._commit(self._transaction(session, OpenSession(timeout_ms)))
@@ -229,7 +229,7 @@ class Quorum:
         if node is None or node.children:
             return False
         request = Request(1, Op.DELETE, PathVersionRequest(path, -1))
-        self._commit(self.engine.propose(Connection(0, "10.0.0.9", 0), request, self._clock()))
+        self._commit(self.engine.propose(ServerConnection(0, "10.0.0.9", 0), request, self._clock()))
         self._spread()
         return True
 

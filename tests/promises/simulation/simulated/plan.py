@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 
-from zkcoord._core.names import EXCLUSIVE, READ, WRITE, Rule, permits
+from zkcoord._core.names import EXCLUSIVE, READ, WRITE, Rule, semaphore_rule
 from zkcoord._lock.spec import Spec
 
 #: A semaphore's permits.
@@ -112,7 +112,7 @@ class Plan:
 def rule_of(what: Round) -> Rule:
     """Return the rule by which a round's members queue."""
     if what.side == "permits":
-        return permits(what.weight, LIMIT)
+        return semaphore_rule(what.weight, LIMIT)
     return {"lock": EXCLUSIVE, "read": READ, "write": WRITE}[what.side]["curator"]
 
 

@@ -8,7 +8,7 @@ import pytest
 from tests.support.virtual_time.faulty_store import FaultyStore, MemoryReadWriteLock, MemorySemaphore
 from tests.support.virtual_time.virtual import VirtualTime
 from zkcoord import ConnectionLostError, GrantLostError, NotHeldError, Status
-from zkcoord._stores.leases.backend import NEWCOMER
+from zkcoord._stores.leases.backend import NEW_WAITER_ENTRY
 
 LEASE_S = 10.0
 
@@ -73,7 +73,7 @@ def test_dead_waiter_holds_up_others_briefly_whatever_its_lease(pool, elsewhere)
         dead, _ = elsewhere(lease=600.0)
         _, following = elsewhere()
         dead.kill()
-    assert following.result(NEWCOMER.keep_s + 1.0)
+    assert following.result(NEW_WAITER_ENTRY.ttl_s + 1.0)
 
 
 def test_waiter_with_a_short_lease_keeps_its_place(virtual, pool, elsewhere):
@@ -116,7 +116,7 @@ def test_limit_of_resize_stays_without_members_but_not_for_ever(virtual, memory,
     for days, is_kept in ((399, True), (399, True), (401, False)):
         pool(None).acquire(permits=2).release()
         virtual.sleep(days * 86_400)
-        assert is_kept == bool(memory.entry("/a").holder)
+        assert is_kept == bool(memory.lock_state("/a").holder)
 
 
 @pytest.mark.slow
@@ -213,5 +213,5 @@ def test_random_kills_pauses_and_lost_answers_never_make_too_many_holders(virtua
         call.result(60.0)
     assert ([], sorted(set(tokens))) == (wrong, tokens)
     assert len(held) > 10
-    virtual.sleep(NEWCOMER.keep_s + 4 * lease_s)
-    assert None is memory.entry("/a").holder
+    virtual.sleep(NEW_WAITER_ENTRY.ttl_s + 4 * lease_s)
+    assert None is memory.lock_state("/a").holder

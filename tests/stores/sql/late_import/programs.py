@@ -54,7 +54,7 @@ def raises(kind, function):
 def change(how, before=""):
     if before:
         __import__(before)
-    waits.WAIT_S = 10 * PATIENCE_S
+    waits.MAX_WAIT_S = 10 * PATIENCE_S
     finders = list(sys.meta_path)
     with lock():
         assert finders == sys.meta_path
@@ -95,18 +95,18 @@ def committed_by_a_framework():
 
 
 def reader():
-    waits.WAIT_S = 0.1
+    waits.MAX_WAIT_S = 0.1
     with suppress(OSError), lock(max_hold=3600) as grant:
         shop.read()
         raise OSError
     wait_until_free()
-    grant._hold.until = 0.0
+    grant._hold.max_hold_until = 0.0
     shop.write()
     shop.session.commit()  # needs the lock no more
 
 
 def seen_change(when):
-    waits.WAIT_S = 0.1 if when == "at the release" else 2.0
+    waits.MAX_WAIT_S = 0.1 if when == "at the release" else 2.0
     with lock():
         shop.add() if when == "at the release" else shop.read()
     if when == "later":
@@ -118,7 +118,7 @@ def seen_change(when):
 
 
 def error_after_a_change():
-    waits.WAIT_S = 0.1
+    waits.MAX_WAIT_S = 0.1
     with suppress(OSError), lock():
         shop.add()
         raise OSError
@@ -130,8 +130,8 @@ def loss(when):
     with suppress(GrantLostError), lock(max_hold=3600) as grant:
         shop.write()
         if when == "before the release":
-            grant._hold.until = 0.0
-    grant._hold.until = 0.0
+            grant._hold.max_hold_until = 0.0
+    grant._hold.max_hold_until = 0.0
     notes = []
     try:
         shop.session.commit()
@@ -169,7 +169,7 @@ def two_threads():
 
 def job():
     recipes.once(f"{ROOT}/job", slot="day")(lambda: shop.write("job"))()
-    assert not kept.keepers
+    assert not kept.keeping_transactions
 
 
 def older_sqlalchemy():

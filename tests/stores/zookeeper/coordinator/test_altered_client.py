@@ -9,7 +9,7 @@ from kazoo.protocol.connection import WATCH_XID, ConnectionHandler
 from tests.support.waiting import ANSWER_S, PATIENCE_S, coordinator_threads, in_thread, wait_until
 from zkcoord import ConfigError, Coordinator, ZkLock
 from zkcoord._stores.zookeeper.kazoo import private as kazoo_private
-from zkcoord._stores.zookeeper.session import wire
+from zkcoord._stores.zookeeper.session import protocol
 
 pytestmark = [pytest.mark.timing, pytest.mark.servers("embedded")]
 
@@ -28,10 +28,10 @@ def use(client, coordinator, path):
     def use(meanwhile):
         client.start()
         with Coordinator(kazoo=client) as borrowed:
-            wait_until(lambda: borrowed.session().connections)
+            wait_until(lambda: borrowed.session().connection_count)
             meanwhile()
             kazoo_private.drop_connection(client)
-            wait_until(lambda: borrowed.session().connections > 1)
+            wait_until(lambda: borrowed.session().connection_count > 1)
             with ZkLock(path, client=coordinator):
                 waiter = in_thread(ZkLock(path, client=borrowed).acquire)
                 wait_until(lambda: borrowed.session().watches)
@@ -101,15 +101,15 @@ def test_persistent_watch_on_the_locks_directory_goes_on(client, coordinator, zk
 
     class Own(ConnectionHandler):
         def _read_watch_event(self, data, at):
-            seen.append(wire.event(data, at)[1])
+            seen.append(protocol.unpack_event(data, at)[1])
 
     client._connection.__class__ = Own
     client.start()
     zk.ensure_path(path)
     add_watch = SimpleNamespace(
-        type=106, serialize=lambda: wire.text(path) + (1).to_bytes(4), deserialize=lambda *_: None
+        type=106, serialize=lambda: protocol.pack_text(path) + (1).to_bytes(4), deserialize=lambda *_: None
     )
-    kazoo_private.ask(client, add_watch).get(timeout=PATIENCE_S)
+    kazoo_private.send_request(client, add_watch).get(timeout=PATIENCE_S)
     lock = ZkLock(path, client=client, owner="other")
     with ZkLock(path, client=coordinator):
         assert None is lock.try_acquire(timeout=ANSWER_S)  # sets a watch, and removes it

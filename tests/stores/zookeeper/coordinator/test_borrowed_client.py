@@ -31,7 +31,7 @@ from zkcoord import (
     znodes,
 )
 from zkcoord._stores.zookeeper.kazoo import private as kazoo_private
-from zkcoord._stores.zookeeper.session.borrowed import Borrowed
+from zkcoord._stores.zookeeper.session.borrowed import BorrowedSession
 from zkcoord._stores.zookeeper.session.session import all_sessions
 
 pytestmark = pytest.mark.fronts("threads", "asyncio")
@@ -82,7 +82,7 @@ def test_lock_works_again_once_the_system_has_a_thread_left(
     with monkeypatch.context() as patch:
         patch.setattr(threading.Thread, "start", refuse)
         with pytest.raises(RuntimeError):
-            service.ensure()
+            service.ensure_running()
     user.start()
     assert lock.acquire().release()
 
@@ -163,7 +163,7 @@ def test_first_try_on_a_client_gets_a_free_lock(
     make_client: MakeClient, path: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The session is not known to be alive yet. A script that only tried once never got any lock."""
-    monkeypatch.setattr("zkcoord._platform.thread_started", lambda: None)
+    monkeypatch.setattr("zkcoord._platform.thread_started_at", lambda: None)
     grant = ZkLock(path, client=make_client()).try_acquire()
     assert grant is not None
     assert grant.release()
@@ -306,7 +306,7 @@ def test_ctrl_c_in_the_first_use_leaves_the_client_as_it_was(
         raise KeyboardInterrupt
 
     before = tables(user)
-    monkeypatch.setattr(Borrowed, "adopt", interrupted)
+    monkeypatch.setattr(BorrowedSession, "adopt", interrupted)
     with pytest.raises(KeyboardInterrupt):
         ZkLock(path, client=user)
 
@@ -491,7 +491,7 @@ def test_connect_does_not_wait_for_a_client_that_has_failed(make_client: MakeCli
     """It waited forever."""
     client = make_client(start=False, auth_data=[("nonsense", "x")])
     client.start_async()
-    wait_until(lambda: kazoo_private.has_ended(client))
+    wait_until(lambda: kazoo_private.will_not_reconnect(client))
     connecting = in_thread(Coordinator.of(client).connect)
     with pytest.raises(ConnectionLostError, match="has failed: start it again"):
         connecting.result(PATIENCE_S)

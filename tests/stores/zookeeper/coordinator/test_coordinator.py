@@ -25,7 +25,7 @@ from zkcoord import AcquireCancelledError, ConfigError, Coordinator, Grant, Gran
 from zkcoord._core.messages import Cancelled, Stop
 from zkcoord._runtime import callbacks
 from zkcoord._stores.zookeeper.session import owned as loop
-from zkcoord._stores.zookeeper.session.acquire import Acquire
+from zkcoord._stores.zookeeper.session.acquire import ZkAcquire
 
 
 def loss(grant: Grant) -> str:
@@ -41,7 +41,7 @@ def test_try_re_enters_without_a_server(
     lock = ZkLock(path, client=coordinator)
     with lock as grant:
         proxy.cut()
-        wait_until(lambda: not coordinator.session().is_up)
+        wait_until(lambda: not coordinator.session().is_connected)
         again = lock.try_acquire()
         proxy.restore()
         assert again is not None
@@ -353,13 +353,13 @@ def test_close_races_with_acquires(make_coordinator: MakeCoordinator, zk: KazooC
 def test_grant_that_is_made_during_a_close_is_lost(
     make_coordinator, make_client, zk, path, monkeypatch, is_borrowed
 ):
-    coordinator, win = Coordinator.of(make_client()) if is_borrowed else make_coordinator(), Acquire._win
+    coordinator, win = Coordinator.of(make_client()) if is_borrowed else make_coordinator(), ZkAcquire._win
 
     def close_first(acquire, outcome):
         in_thread(acquire.session.close, Stop(Cancelled("closed"))).result(PATIENCE_S)
         win(acquire, outcome)
 
-    monkeypatch.setattr(Acquire, "_win", close_first)
+    monkeypatch.setattr(ZkAcquire, "_win", close_first)
 
     assert "closed" == loss(ZkLock(path, client=coordinator).acquire())
     coordinator.close()
@@ -527,7 +527,7 @@ def test_locks_work_and_one_warning_says_that_they_take_longer(
     if missing == "epoll":  # FreeBSD has `eventfd`
         monkeypatch.delattr(select, "epoll", raising=False)
     else:
-        monkeypatch.setattr(loop.fit, "TESTED", "0.1")
+        monkeypatch.setattr(loop.compatibility, "TESTED_VERSION", "0.1")
     both = make_coordinator(), make_coordinator()
     holder = ZkLock(path, client=both[0]).acquire(timeout=PATIENCE_S)
     waiter = in_thread(lambda: ZkLock(path, client=both[1]).acquire(timeout=PATIENCE_S))
@@ -535,7 +535,7 @@ def test_locks_work_and_one_warning_says_that_they_take_longer(
 
     for coordinator in both:
         coordinator.client._connection._socket.shutdown(socket.SHUT_RDWR)
-    wait_until(lambda: [2, 2] == [coordinator.session().connections for coordinator in both])
+    wait_until(lambda: [2, 2] == [coordinator.session().connection_count for coordinator in both])
     holder.verify(timeout=PATIENCE_S)
     holder.release()
     waiter.result(PATIENCE_S).release()

@@ -36,14 +36,14 @@ def test_hosts_as_a_client_show_the_coordinator_to_make(kind, client, shown):
     ],
 )
 def test_a_server_is_missing_after_five_seconds_in_which_the_process_ran(looks, warned_at, monkeypatch):
-    session = Mock(is_up=False, heard_at=0.0)
-    tables = SimpleNamespace(acquires=["one"], waiters=[], holds={}, young=[], owners=Mock())
-    thread, logged = service.Service(session, tables, "test", lambda: None), []
+    session = Mock(is_connected=False, last_received_at=0.0)
+    tables = SimpleNamespace(acquires=["one"], waiters=[], holds={}, unwatched_holds=[], owners=Mock())
+    thread, logged = service.ServiceThread(session, tables, "test", lambda: None), []
     monkeypatch.setattr(service, "now", lambda: moment)
     monkeypatch.setattr(service, "log_later", lambda _, event, **fields: logged.append((moment, event)))
 
     for moment in looks:
-        thread._stalls.runs(moment, moment + 1)
-        thread.look()
+        thread._stalls.record_run(moment, moment + 1)
+        thread.run_due_work()
 
     assert [(warned_at, "session.no_server")] == logged

@@ -17,7 +17,7 @@ LONG_TICK_S = 4 * PATIENCE_S
 def test_start_of_a_thread_is_never_late():
     for _ in range(50):
         before = now()
-        running, started = in_thread(lambda: (now(), _platform.thread_started()), name="a) b").result(
+        running, started = in_thread(lambda: (now(), _platform.thread_started_at()), name="a) b").result(
             PATIENCE_S
         )
         assert before - 0.02 <= started <= running
@@ -35,7 +35,7 @@ def test_connect_is_the_proof_and_the_deadline_counts_from_before_it(make_client
 @pytest.mark.timing
 @pytest.mark.parametrize("age_s", [None, 4.0, -60.0], ids=["another system", "older", "another clock"])
 def test_otherwise_the_error_says_why(make_client, make_coordinator, path, monkeypatch, age_s):
-    monkeypatch.setattr(_platform, "thread_started", lambda: age_s and now() - age_s)
+    monkeypatch.setattr(_platform, "thread_started_at", lambda: age_s and now() - age_s)
     coordinator = make_coordinator(kazoo=make_client(timeout=10.0), tick_time=LONG_TICK_S)
     with pytest.raises(ConnectionLostError, match=r"prove its session alive: .*Coordinator.of\(client\)"):
         ZkLock(path, client=coordinator).acquire(timeout=ANSWER_S / 2)

@@ -46,7 +46,7 @@ def dns(monkeypatch):
 @pytest.fixture(params=["own loop", "kazoo's loop"])
 def connect(request, monkeypatch, make_coordinator, proxy):
     if request.param == "kazoo's loop":
-        monkeypatch.setattr(owned, "is_possible", lambda: False)
+        monkeypatch.setattr(owned, "is_supported", lambda: False)
         monkeypatch.setattr(owned, "warn_slower", lambda: None)
     return lambda *names: make_coordinator(",".join(f"{name}:{proxy.port}" for name in names))
 
@@ -59,7 +59,7 @@ def test_a_holder_reconnects_while_dns_is_down(dns, connect, proxy, path, outage
         dns["zk.test"] = outage
         for connections in (2, 3, 4):
             proxy.drop_connections()
-            wait_until(lambda wanted=connections: client.session().connections >= wanted)
+            wait_until(lambda wanted=connections: client.session().connection_count >= wanted)
             grant.verify()
     assert len(dns.hanging) <= 1
 
@@ -94,7 +94,7 @@ def test_the_error_names_a_host_without_an_address(dns, connect, outage, why):
 
 def test_the_old_address_of_a_denied_name_is_used_only_while_no_name_works(dns):
     def found():
-        return {ip for _, ip, _ in book.all_of([("a.test", 1), ("b.test", 1)], addresses.log.logger)}
+        return {ip for _, ip, _ in book.addresses_of([("a.test", 1), ("b.test", 1)], addresses.log.logger)}
 
     book = AddressBook(PATIENCE_S)
     dns.update({"a.test": "127.0.0.1", "b.test": "::1"})

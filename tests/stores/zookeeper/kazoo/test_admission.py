@@ -70,7 +70,7 @@ def given_up_at(script, monkeypatch):
         except SessionExpiredError:
             return clock_s - served_at
         if answer is serves:
-            rule.admit()
+            rule.record_admitted()
             served_at = clock_s
     return None
 

@@ -14,8 +14,8 @@ from kazoo.client import KazooClient
 from tests.support.servers.zookeeper import free_port
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import AsyncZkLock, ConnectionLostError, ZkLock
-from zkcoord._stores.zookeeper.kazoo.handler import Handler
-from zkcoord._stores.zookeeper.kazoo.servers import Servers
+from zkcoord._stores.zookeeper.kazoo.handler import OwnedClientHandler
+from zkcoord._stores.zookeeper.kazoo.servers import ServerOrder
 from zkcoord._stores.zookeeper.session import owned
 from zkcoord.cli.app import run
 
@@ -37,7 +37,7 @@ def in_given_order(monkeypatch):
 @pytest.fixture(params=["own loop", "kazoo's loop"])
 def loop(request, monkeypatch):
     if request.param == "kazoo's loop":
-        monkeypatch.setattr(owned, "is_possible", lambda: False)
+        monkeypatch.setattr(owned, "is_supported", lambda: False)
 
 
 @pytest.fixture
@@ -144,7 +144,7 @@ def test_only_host_has_the_whole_timeout(make_coordinator, connects):
 
 
 def test_round_without_an_address_does_not_count():
-    servers = Servers()
+    servers = ServerOrder()
     servers.in_order([])
     servers.in_order([("a", "10.0.0.1", 2181), ("b", "10.0.0.2", 2181)])
 
@@ -154,7 +154,7 @@ def test_round_without_an_address_does_not_count():
 def test_tls_and_the_login_have_the_whole_timeout(connects, monkeypatch):
     monkeypatch.setattr(ssl.SSLContext, "wrap_socket", lambda _, link, **__: link)
     monkeypatch.setattr("zkcoord._stores.zookeeper.kazoo.handler._poll", lambda *given: given[3])
-    handler = Handler(WHOLE_S, ssl.create_default_context)
+    handler = OwnedClientHandler(WHOLE_S, ssl.create_default_context)
     handler.servers.in_order([("a", "10.0.0.1", 2181), ("b", "10.0.0.2", 2181)])
     with (
         socket.create_server(("127.0.0.1", 0)) as server,

@@ -18,7 +18,7 @@ from kazoo.protocol.serialization import Auth, Delete, Exists
 from kazoo.protocol.states import Callback
 
 from tests.support.waiting import PATIENCE_S
-from zkcoord._stores.zookeeper.kazoo.handler import Handler, QuickHandler, _poll
+from zkcoord._stores.zookeeper.kazoo.handler import OwnedClientHandler, QuickHandler, _poll
 from zkcoord._stores.zookeeper.session.borrowed import _Hooks
 
 
@@ -128,7 +128,7 @@ def test_descriptors_beyond_1023_are_no_problem(pair):
             sock = stack.enter_context(pair[0].dup())
         pair[1].send(b"x")
 
-        assert ([sock], [sock], []) == Handler(1.0).select([sock], [sock], [], 0)
+        assert ([sock], [sock], []) == OwnedClientHandler(1.0).select([sock], [sock], [], 0)
         with pytest.raises(ValueError, match="out of range"):
             select.select([sock], [], [], 0)
 
@@ -136,7 +136,7 @@ def test_descriptors_beyond_1023_are_no_problem(pair):
 def test_the_handler_polls(pair):
     pair[1].send(b"x")
 
-    assert ([pair[0]], [], []) == Handler(1.0).select([pair[0]], [], [], 0.0)
+    assert ([pair[0]], [], []) == OwnedClientHandler(1.0).select([pair[0]], [], [], 0.0)
 
 
 class Recorder(SequentialThreadingHandler):
@@ -146,7 +146,7 @@ class Recorder(SequentialThreadingHandler):
         return args, kwargs
 
 
-class Probe(Handler, Recorder):
+class Probe(OwnedClientHandler, Recorder):
     """Our handler on top of the recorder."""
 
 
@@ -204,7 +204,7 @@ def test_command_over_tls_goes_to_the_host_that_the_client_is_connected_to(monke
     monkeypatch.setattr(
         "zkcoord._stores.zookeeper.kazoo.handler.connect_encrypted", lambda _, *asked, tcp_s: asked
     )
-    handler, server = Handler(0.5, ssl.create_default_context), ("10.0.0.1", 2281)
+    handler, server = OwnedClientHandler(0.5, ssl.create_default_context), ("10.0.0.1", 2281)
     connected = handler.create_connection(address=server, hostname="10.0.0.1", use_ssl=True)
     assert (server, "10.0.0.1", 0.5) == connected
     assert connected == handler.create_connection(server, hostname=2281, use_ssl=True)
@@ -229,7 +229,7 @@ class Tls(ssl.SSLSocket):
 @pytest.mark.parametrize("has_poll", [True, False])
 def test_what_tls_has_decrypted_can_be_read_though_the_kernel_has_nothing(pair, has_poll, monkeypatch):
     monkeypatch.setattr("zkcoord._platform.has_poll", lambda: has_poll)
-    handler = Handler(1.0)
+    handler = OwnedClientHandler(1.0)
     reader, writer = handler.create_socket_pair()
     tls = Tls.__new__(Tls)
     Tls.__init__(tls, pair[0])
@@ -252,7 +252,7 @@ class Quick:
             raise ZeroDivisionError
 
 
-@pytest.mark.parametrize("handler", [Handler(1.0), QuickHandler()], ids=["ours", "lent"])
+@pytest.mark.parametrize("handler", [OwnedClientHandler(1.0), QuickHandler()], ids=["ours", "lent"])
 def test_our_watchers_run_at_once_and_others_on_kazoos_thread(handler, caplog):
     quick, slow = Quick(), []
     handler.dispatch_callback(Callback("watch", quick, ("event",)))

@@ -20,7 +20,7 @@ from tests.support.waiting import PATIENCE_S, ROOM_S, wait_until
 from zkcoord._runtime.clock import now
 from zkcoord._stores.zookeeper.kazoo import private as kazoo_private
 from zkcoord._stores.zookeeper.kazoo.handler import QuickHandler
-from zkcoord._stores.zookeeper.session.borrowed import Borrowed
+from zkcoord._stores.zookeeper.session.borrowed import BorrowedSession
 
 
 def enqueue(client: KazooClient, request: Any, sink: Any) -> bool:
@@ -109,7 +109,7 @@ def test_states_of_a_client_from_new_to_stopped(make_client: MakeClient) -> None
         return (
             kazoo_private.is_live(client),
             kazoo_private.is_stopped(client),
-            kazoo_private.has_ended(client),
+            kazoo_private.will_not_reconnect(client),
             client._session_id is not None,
         )
 
@@ -129,7 +129,7 @@ def test_client_has_ended_after_a_rejected_authentication(make_client: MakeClien
     client.add_listener(states.append)
     client.start_async()
     wait_until(lambda: KazooState.LOST in states)
-    wait_until(lambda: kazoo_private.has_ended(client))
+    wait_until(lambda: kazoo_private.will_not_reconnect(client))
     assert not kazoo_private.is_stopped(client)
 
 
@@ -188,7 +188,7 @@ def test_kazoos_threads_are_known(zk: KazooClient, root: str) -> None:
 # --- connecting
 
 
-class Told(Borrowed):
+class Told(BorrowedSession):
     """A session that only notes when its client has connected."""
 
     def __init__(self, client: KazooClient) -> None:
@@ -285,8 +285,8 @@ def test_watch_of_the_user_that_is_set_just_now_is_not_removed(
         return []
 
     monkeypatch.setattr(session, "_under_way", answered_meanwhile)
-    monkeypatch.setattr(session, "ask", lambda *request: sent.append(request))
-    session.note_watch("/a", fired, session.inbox)
+    monkeypatch.setattr(session, "send_requests", lambda *request: sent.append(request))
+    session.add_watch("/a", fired, session.inbox)
     session.unwatch("/a", fired)
     assert [] == sent
     session.end()
@@ -302,10 +302,10 @@ def test_watch_that_another_session_sets_while_one_is_removed_fires(
 
     def fired(*_: object) -> None: ...
 
-    monkeypatch.setattr(session, "ask", lambda _, requests: sent.extend(requests))
-    session.note_watch("/a", fired, session.inbox)
+    monkeypatch.setattr(session, "send_requests", lambda _, requests: sent.extend(requests))
+    session.add_watch("/a", fired, session.inbox)
     session.unwatch("/a", fired)
-    other.note_watch("/a", fired, mailbox)
+    other.add_watch("/a", fired, mailbox)
     sent[0][2](0, b"", 0)
     assert fired is mailbox.get_nowait()[0]
     session.end()
@@ -329,7 +329,7 @@ def test_handler_of_another_class_stays_as_it_is(make_client: MakeClient) -> Non
 def test_negotiated_timeout_of_a_connected_client_is_read(
     make_client: MakeClient, asked: float, given: float
 ) -> None:
-    session = Borrowed(make_client(timeout=asked), "test", None, None)
+    session = BorrowedSession(make_client(timeout=asked), "test", None, None)
     session.adopt(None)
     assert pytest.approx(given) == session.timeout_s
     session.end()

@@ -11,8 +11,8 @@ from tests.support.servers.transports import TRANSPORTS, options_for
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import ZkLock
 from zkcoord._stores.zookeeper.kazoo import private as kazoo_private
-from zkcoord._stores.zookeeper.kazoo.handler import Handler, QuickHandler
-from zkcoord._stores.zookeeper.kazoo.servers import Servers
+from zkcoord._stores.zookeeper.kazoo.handler import OwnedClientHandler, QuickHandler
+from zkcoord._stores.zookeeper.kazoo.servers import ServerOrder
 from zkcoord._stores.zookeeper.session import owned
 
 pytestmark = pytest.mark.servers("embedded")
@@ -29,23 +29,23 @@ def slow(request, monkeypatch):
     `waits` has the seconds that each attempt has waited in vain.
     """
     if request.param == "kazoo's loop":
-        monkeypatch.setattr(owned, "is_possible", lambda: False)
+        monkeypatch.setattr(owned, "is_supported", lambda: False)
     state = SimpleNamespace(delay_s=lambda: 0, waits=[])
-    select, connect = QuickHandler.select, Handler.create_connection
+    select, connect = QuickHandler.select, OwnedClientHandler.create_connection
 
     def create_connection(handler, **named):
         state.waits.append(0)
         return connect(handler, **named)
 
     def slow_select(handler, readers, *rest):
-        if not isinstance(handler, Handler) or len(readers) != 1 or not state.waits:
+        if not isinstance(handler, OwnedClientHandler) or len(readers) != 1 or not state.waits:
             return select(handler, readers, *rest)
         if state.waits[-1] + rest[-1] < state.delay_s():
             state.waits[-1] += rest[-1]
             return [], [], []
         return select(handler, readers, [], [], PATIENCE_S)
 
-    monkeypatch.setattr(Handler, "create_connection", create_connection)
+    monkeypatch.setattr(OwnedClientHandler, "create_connection", create_connection)
     monkeypatch.setattr(QuickHandler, "select", slow_select)
     return state
 
@@ -85,7 +85,7 @@ def test_a_client_with_a_session_to_save_never_waits_longer(slow, make_coordinat
     session = client.session()
 
     proxy.drop_connections()
-    wait_until(lambda: session.connections == 2)
+    wait_until(lambda: session.connection_count == 2)
 
     assert [1, 1, 1, 3, 1, 1, 1, 1, 1, 0] == slow.waits
 
@@ -119,23 +119,23 @@ def test_close_does_not_wait_for_the_longer_timeout(slow, make_coordinator):
 
 @pytest.mark.parametrize(("count", "quick"), [(1, 3), (3, 3), (5, 3), (7, 4), (10, 6)])
 def test_a_frozen_minority_is_passed_as_quickly_as_ever(count, quick):
-    servers, waits = Servers(), []
+    servers, waits = ServerOrder(), []
     servers.in_order([(f"zk{number}", f"10.0.0.{number}", 2181) for number in range(count)])
     for attempt in range(quick + 1):
-        waits.append(servers.patience)
-        servers.note_unanswered(attempt % count)
+        waits.append(servers.timeout_multiplier)
+        servers.record_no_reply(attempt % count)
 
     assert [1] * quick + [4] == waits
 
 
 @pytest.mark.parametrize(("count", "frozen"), [(2, 1), (3, 1), (5, 2)])
 def test_frozen_servers_do_not_add_up_during_an_election(count, frozen):
-    servers = Servers()
+    servers = ServerOrder()
     servers.in_order([(f"zk{number}", f"10.0.0.{number}", 2181) for number in range(count)])
     for attempt in range(20):
-        servers.note_unanswered(attempt % frozen)
+        servers.record_no_reply(attempt % frozen)
 
-    assert 1 == servers.patience
+    assert 1 == servers.timeout_multiplier
 
 
 @pytest.mark.timing

@@ -20,8 +20,8 @@ from zkcoord._stores.zookeeper.kazoo.addresses import AddressBook
 from zkcoord.cli.app import run
 from zkcoord.cli.commands.serve import server_tls
 from zkcoord.cli.common import exit_codes
-from zkcoord.cli.common.liveness import ask
-from zkcoord.cli.common.options import Settings
+from zkcoord.cli.common.liveness import send_four_letter_word
+from zkcoord.cli.common.options import CliSettings
 from zkcoord.server import EmbeddedServer
 from zkcoord.testing import expire
 
@@ -140,7 +140,7 @@ def test_a_test_can_expire_the_session(make: Make) -> None:
 
 def test_server_that_has_moved_is_found(secure: str, make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     host, _, port = secure.partition(":")
-    monkeypatch.setattr(AddressBook, "all_of", lambda *_: [(host, "127.0.0.2", int(port))])
+    monkeypatch.setattr(AddressBook, "addresses_of", lambda *_: [(host, "127.0.0.2", int(port))])
     assert make(session_timeout=SESSION_S).connect(PATIENCE_S).exists("/")
 
 
@@ -159,7 +159,9 @@ def test_locks_and_four_letter_words_work_with_a_name_that_java_refuses(
     monkeypatch.setattr(socket, "getaddrinfo", lambda _, *more, **named: look_up("127.0.0.1", *more, **named))
     options |= {"tls": True, "check_hostname": is_checked}
 
-    assert "Mode: " in (ask(Settings(timeout=PATIENCE_S, **options), host, port, b"srvr") or "")
+    assert "Mode: " in (
+        send_four_letter_word(CliSettings(timeout=PATIENCE_S, **options), host, port, b"srvr") or ""
+    )
     assert (
         ZkLock(path, client=make_coordinator(f"{host}:{port}", **options))
         .acquire(timeout=PATIENCE_S)

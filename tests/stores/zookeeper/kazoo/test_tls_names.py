@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.servers.tls import CERTIFICATE, KEY
 from tests.support.waiting import PATIENCE_S
-from zkcoord._stores.zookeeper.kazoo.tls import connect_encrypted, problem_of
+from zkcoord._stores.zookeeper.kazoo.tls import connect_encrypted, describe_tls_error
 from zkcoord.server import EmbeddedServer
 
 
@@ -41,7 +41,7 @@ def connect(tmp_path, sent):
             try:
                 connect_encrypted(lambda: ours, ("127.0.0.1", server.port), host, PATIENCE_S).close()
             except OSError as error:
-                return f"failed: {problem_of(error)}"
+                return f"failed: {describe_tls_error(error)}"
         return "connected"
 
     return connect

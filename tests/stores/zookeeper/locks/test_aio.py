@@ -418,7 +418,7 @@ def test_what_lingers_from_a_closed_loop_is_not_taken_from_its_next_user(
     async def use_again() -> None:
         async with AsyncZkLock(path, **options) as grant:
             await until(is_swept)
-            await asyncio.to_thread(coordinator.session().wait_served)
+            await asyncio.to_thread(coordinator.session().wait_for_service_thread)
             assert (Status.HELD, [grant.name]) == (grant.status, await asyncio.to_thread(members, zk, path))
 
     run(use())
@@ -428,7 +428,7 @@ def test_what_lingers_from_a_closed_loop_is_not_taken_from_its_next_user(
     else:
         with ZkLock(path, **options) as grant:
             wait_until(is_swept)
-            coordinator.session().wait_served()
+            coordinator.session().wait_for_service_thread()
             assert (Status.HELD, [grant.name]) == (grant.status, members(zk, path))
     wait_until(lambda: [] == members(zk, path))
 

@@ -24,7 +24,7 @@ from zkcoord import (
     Coordinator,
     locked,
 )
-from zkcoord._stores.zookeeper.session.acquire import Acquire
+from zkcoord._stores.zookeeper.session.acquire import ZkAcquire
 
 pytestmark = pytest.mark.servers("embedded")
 
@@ -255,16 +255,16 @@ def test_a_wait_that_is_cut_short_leaves_nothing_and_the_lock_works_again(
 def test_a_cancelled_wait_makes_no_free_lock_busy(
     run: Run, coordinator: Coordinator, path: str, monkeypatch: pytest.MonkeyPatch, is_overtaken: bool
 ) -> None:
-    caught_up, looked, withdraw = threading.Event(), threading.Event(), Acquire.withdraw
+    caught_up, looked, withdraw = threading.Event(), threading.Event(), ZkAcquire.withdraw
 
-    def withdraw_late(acquire: Acquire) -> None:
+    def withdraw_late(acquire: ZkAcquire) -> None:
         """Let the service thread do what it has been told so far, and no more."""
         acquire.session.inbox.put((lambda: (caught_up.set(), looked.wait(PATIENCE_S)),))
         assert caught_up.wait(PATIENCE_S)
         withdraw(acquire)
 
     if is_overtaken:
-        monkeypatch.setattr(Acquire, "withdraw", withdraw_late)
+        monkeypatch.setattr(ZkAcquire, "withdraw", withdraw_late)
 
     async def main() -> None:
         lock = AsyncZkLock(path, client=coordinator)
@@ -297,7 +297,7 @@ def test_a_grant_that_comes_with_the_cancellation_is_given_back(
         await until(lambda: len(members(zk, path)) == 2)
         released = asyncio.create_task(holder.release())
         await asyncio.sleep(0)
-        hold = coordinator.session().tables.holds
+        hold = coordinator.session().state.holds
         give_up = time.monotonic() + PATIENCE_S
         while not hold and time.monotonic() < give_up:
             time.sleep(0.001)  # the loop is blocked on purpose: the outcome waits for it

@@ -27,19 +27,19 @@ from zkcoord import (
 from zkcoord._lock.hold import Hold
 from zkcoord._runtime import clock
 from zkcoord._runtime.mail import Mailbox
-from zkcoord._stores.zookeeper.session import wire
+from zkcoord._stores.zookeeper.session import protocol
 from zkcoord._stores.zookeeper.session.connection import Request
-from zkcoord._stores.zookeeper.session.session import Session
+from zkcoord._stores.zookeeper.session.session import ZkSession
 
 pytestmark = [pytest.mark.servers("embedded", "real"), pytest.mark.fronts("threads", "asyncio")]
 
 NAMES = {
-    wire.CREATE2: "Create2",
-    wire.DELETE: "Delete",
-    wire.GET_CHILDREN: "GetChildren",
-    wire.GET_DATA: "GetData",
-    wire.MULTI: "Transaction",
-    wire.SYNC: "Sync",
+    protocol.CREATE2: "Create2",
+    protocol.DELETE: "Delete",
+    protocol.GET_CHILDREN: "GetChildren",
+    protocol.GET_DATA: "GetData",
+    protocol.MULTI: "Transaction",
+    protocol.SYNC: "Sync",
 }
 
 #: Longer than any test: what ends before, ends for a reason.
@@ -51,14 +51,14 @@ def requests(coordinator: Coordinator, monkeypatch: pytest.MonkeyPatch) -> Count
     """What the coordinator asks its server for, by the name of the request."""
     counted: Counter[str] = Counter()
     session = coordinator.session()
-    ask = session.ask
+    ask = session.send_requests
 
     def count(mailbox: Mailbox, requests: Iterable[Request]) -> None:
         asked = tuple(requests)
         counted.update(NAMES.get(operation, "other") for operation, *_ in asked)
         ask(mailbox, asked)
 
-    monkeypatch.setattr(session, "ask", count)
+    monkeypatch.setattr(session, "send_requests", count)
     return counted
 
 
@@ -261,13 +261,13 @@ def test_a_release_without_a_server_waits_once_and_not_at_all_after_the_loss(
     make_coordinator: MakeCoordinator, proxy: FaultProxy, root: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     left_s: list[float] = []
-    delete = Session.delete
+    delete = ZkSession.delete
 
-    def note(session: Session, hold: Hold, mailbox: Mailbox, until: float) -> Any:
+    def note(session: ZkSession, hold: Hold, mailbox: Mailbox, until: float) -> Any:
         left_s.append(until - clock.now())
         return delete(session, hold, mailbox, until)
 
-    monkeypatch.setattr(Session, "delete", note)
+    monkeypatch.setattr(ZkSession, "delete", note)
     hasty = make_coordinator(proxy.hosts, release_timeout=0.2)
     patient = make_coordinator(proxy.hosts, release_timeout=LONG_S, session_timeout=4.0)
     held = ZkLock(f"{root}/held", client=hasty, linger=LONG_S).acquire()
@@ -531,16 +531,16 @@ def test_two_threads_of_an_owner_do_not_both_take_up_what_does_not_re_enter(
     lock = ZkLock(path, client=coordinator, owner="pool", reentrant=False, linger=LONG_S)
     with lock:
         pass
-    join = Hold.join
+    join = Hold.add_grant
     faster: list[Any] = []
 
     def join_late(hold: Hold, use: Any, claim: list[Hold]) -> bool:
-        monkeypatch.setattr(Hold, "join", join)
+        monkeypatch.setattr(Hold, "add_grant", join)
         faster.append(lock.acquire())
         hold.linger.end()
         return join(hold, use, claim)
 
-    monkeypatch.setattr(Hold, "join", join_late)
+    monkeypatch.setattr(Hold, "add_grant", join_late)
     with pytest.raises(AlreadyHeldError):
         lock.acquire()
     assert faster[0].release()

@@ -36,7 +36,7 @@ from zkcoord import (
     TransactionError,
     ZkLock,
 )
-from zkcoord._core.conflicts import kind_of
+from zkcoord._core.conflicts import lock_kind_of
 from zkcoord._core.status import LossReason
 from zkcoord._lock.hold import Hold
 from zkcoord._stores.zookeeper.kazoo import private as kazoo_private
@@ -345,7 +345,7 @@ def test_holder_is_told_of_a_delete_without_a_heartbeat(
 ) -> None:
     coordinator = make_coordinator(session_timeout=40.0)
     grant = ZkLock(path, client=coordinator).acquire()
-    coordinator.session().lease.heartbeat_s = PATIENCE_S  # it would find the delete as well
+    coordinator.session().session_deadline.heartbeat_s = PATIENCE_S  # it would find the delete as well
     assert not grant.lost.wait(0.3)  # by then its member is watched
     zk.delete(f"{path}/{grant.name}")
     assert grant.lost.wait(PATIENCE_S)
@@ -403,13 +403,13 @@ def test_with_of_a_lost_grant_does_not_run_its_body(
 def test_a_loss_between_the_last_look_and_the_release_comes_out(
     coordinator: Coordinator, path: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    leave = Hold.leave
+    leave = Hold.remove_grant
 
     def lose_first(hold: Hold, claim: list[Hold]) -> int | None:
         hold.lose(LossReason.EXPIRED)
         return leave(hold, claim)
 
-    monkeypatch.setattr(Hold, "leave", lose_first)
+    monkeypatch.setattr(Hold, "remove_grant", lose_first)
     with pytest.raises(GrantLostError, match="expired"), ZkLock(path, client=coordinator):
         pass
 
@@ -807,7 +807,7 @@ def test_a_dropped_re_entry_wakes_who_waits_for_its_loss(
     inner.on_revoke(lambda grant: None)
     waiting = in_thread(inner.lost.wait)
     wait_until(lambda: len(inner._ends) == 2)
-    inner._drop()
+    inner._release_without_waiting()
     assert not waiting.result(outer.remaining() / 2)
     assert not inner._ends
     assert not outer._hold._on_revoke
@@ -822,7 +822,7 @@ def test_a_grant_that_is_dropped_after_its_loss_is_told_of_it(coordinator: Coord
     dropped = threading.Event()
     coordinator.session().inbox.put((lambda: dropped.wait(PATIENCE_S),))
     grant._hold.lose(LossReason.DELETED)  # the service thread, which tells, has something else to do first
-    grant._drop()
+    grant._release_without_waiting()
     dropped.set()
     wait_until(lambda: calls == ["deleted"])
 
@@ -869,7 +869,7 @@ def test_foreign_member_is_a_conflict_and_nothing_of_ours_stays(
     lock = ZkLock(path, client=coordinator, dialect=dialect)
 
     for attempt in (lock.acquire, lock.try_acquire):
-        with pytest.raises(QueueConflictError, match=re.escape(kind_of(foreign) or foreign)) as caught:
+        with pytest.raises(QueueConflictError, match=re.escape(lock_kind_of(foreign) or foreign)) as caught:
             attempt()
         assert (path, (foreign,)) == (caught.value.path, caught.value.children)
 

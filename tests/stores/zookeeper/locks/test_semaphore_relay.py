@@ -8,7 +8,7 @@ from tests.support.faults.proxy import Op
 from tests.support.faults.trips import READS
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import ZkSemaphore, znodes
-from zkcoord._stores.zookeeper.rules import relay
+from zkcoord._stores.zookeeper.rules import semaphore_watches
 
 pytestmark = [pytest.mark.servers("embedded", "real"), pytest.mark.fronts("threads", "asyncio")]
 
@@ -18,7 +18,7 @@ def look_every(monkeypatch):
     """No lookout looks, unless the test says so."""
 
     def change(seconds):
-        monkeypatch.setattr(relay, "LOOK_S", seconds)
+        monkeypatch.setattr(semaphore_watches, "STALLED_CHECK_S", seconds)
 
     change(1000)
     return change
@@ -39,10 +39,12 @@ def join(path, kept):
 
     def begin(client):
         session = client.session()
-        before = set(session.tables.acquires)
+        before = set(session.state.acquires)
         call = in_thread(ZkSemaphore(path, permits=None, client=client).acquire)
         kept.append((client, call))
-        wait_until(lambda: any(one.places.watched for one in set(session.tables.acquires) - before))
+        wait_until(
+            lambda: any(one.queue_requests.watch_callbacks for one in set(session.state.acquires) - before)
+        )
         wait_until(lambda: session.oldest_sent() is None)
         return call
 
@@ -119,7 +121,7 @@ def test_any_number_of_paused_waiters_is_passed_at_one_look(make_coordinator, co
         grant.release()
 
     session = coordinator.session()
-    session.inbox.put((lambda: session.lookout._look(0.0),))
+    session.inbox.put((lambda: session.stalled_waiter_check._look(0.0),))
 
     assert all(one.result(PATIENCE_S) for one in waiting[:2])
     assert not waiting[2].done()
@@ -134,7 +136,7 @@ def test_waiters_share_one_small_read_until_a_permit_may_be_theirs(
     ahead = [join(coordinator) for _ in range(3)]
     for _ in range(20):
         join(client)
-    wait_until(lambda: client.session().lookout._listed)
+    wait_until(lambda: client.session().stalled_waiter_check._listed)
     proxy.reset_counts()
 
     for grant, waiting in zip(held, ahead[:2], strict=False):

@@ -11,7 +11,7 @@ from kazoo.protocol.serialization import GetChildren
 
 from zkcoord._runtime.deadline import Deadline
 from zkcoord._stores.zookeeper.monitoring.refresh import LockReader
-from zkcoord.cli.common.look import slots_of
+from zkcoord.cli.common.admin import slots_of
 from zkcoord.errors import ConnectionLostError
 
 

@@ -5,8 +5,8 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
 from zkcoord._core.names import MAX_SEQUENCE
-from zkcoord._lock.members import ordered
-from zkcoord._stores.zookeeper.monitoring.table import LockTable, Row
+from zkcoord._lock.members import ordered_members
+from zkcoord._stores.zookeeper.monitoring.table import LockRow, LockTable
 from zkcoord.cli.exporter.metrics import grouped, shortened
 
 NOW = datetime(2026, 11, 30, 12, tzinfo=UTC)
@@ -28,18 +28,18 @@ def name(sequence: int, marker: str = "lock-") -> str:
 
 
 def put(table: LockTable, path: str, *names: str, limit: int | None = None, now: datetime = NOW) -> None:
-    table.put(path, ordered(names), limit, now)
+    table.put(path, ordered_members(names), limit, now)
 
 
 def read(table: LockTable, now: datetime = NOW, **since: datetime) -> list[tuple[str, str]]:
     """Read all that is to be read; members that `since` names by their last digit were made then."""
-    wanted = table.unread()
+    wanted = table.members_to_read()
     found = {place: (b"", Stat(since.get(f"n{place[1][-1]}", now))) for place in wanted}
-    table.read(wanted, found, now)
+    table.add_members(wanted, found, now)
     return wanted
 
 
-def one_row(table: LockTable) -> Row:
+def one_row(table: LockTable) -> LockRow:
     (row,) = table.rows()
     return replace(row, members=())
 
@@ -51,20 +51,20 @@ def test_holders_come_first_then_first_waiters_and_nobody_twice() -> None:
 
     expected = [("/a", name(1)), ("/b", name(4)), ("/a", name(2)), ("/b", name(5)), ("/a", name(3))]
     assert expected == read(table)
-    assert [] == table.unread()
+    assert [] == table.members_to_read()
 
     put(table, "/b", name(5), name(6))
-    assert [("/b", name(6))] == table.unread()
+    assert [("/b", name(6))] == table.members_to_read()
 
 
 def test_row_tells_the_oldest_of_each() -> None:
     table = LockTable()
     put(table, "/a", name(1), name(2), name(3))
-    assert Row("/a", "curator", 1, 2, None, None, MAX_SEQUENCE - 3) == one_row(table)
+    assert LockRow("/a", "curator", 1, 2, None, None, MAX_SEQUENCE - 3) == one_row(table)
 
     read(table, n1=after(-9), n2=after(-3), n3=after(-5))
 
-    assert Row("/a", "curator", 1, 2, after(-9), after(-5), MAX_SEQUENCE - 3) == one_row(table)
+    assert LockRow("/a", "curator", 1, 2, after(-9), after(-5), MAX_SEQUENCE - 3) == one_row(table)
 
 
 def test_candidates_of_an_election_do_not_wait() -> None:
@@ -73,8 +73,10 @@ def test_candidates_of_an_election_do_not_wait() -> None:
     put(table, "/latch", name(1, "latch-"), name(2, "latch-"))
     put(table, "/ours", name(3), name(4))
     data = json.dumps({"v": 1, "owner": "election-01234567-89ab-4cde-8f01-23456789abcd"}).encode()
-    table.read(
-        wanted := table.unread(), {one: (data if one[0] == "/ours" else b"", Stat()) for one in wanted}, NOW
+    table.add_members(
+        wanted := table.members_to_read(),
+        {one: (data if one[0] == "/ours" else b"", Stat()) for one in wanted},
+        NOW,
     )
 
     assert [(1, 1, None)] * 2 == [(row.holders, row.waiters, row.waiting_since) for row in table.rows()]
@@ -95,7 +97,7 @@ def test_recorded_grant_counts_more() -> None:
     table = LockTable()
     put(table, "/a", name(1))
     data = json.dumps({"v": 1, "held_since": after(-4).isoformat()}).encode()
-    table.read(table.unread(), {("/a", name(1)): (data, Stat(after(-60)))}, NOW)
+    table.add_members(table.members_to_read(), {("/a", name(1)): (data, Stat(after(-60)))}, NOW)
 
     assert after(-4) == one_row(table).held_since
 
@@ -103,7 +105,9 @@ def test_recorded_grant_counts_more() -> None:
 def test_who_is_gone_when_it_is_read_holds_nothing() -> None:
     table = LockTable()
     put(table, "/a", name(1), name(2))
-    table.read(wanted := table.unread(), {(path, one): (b"", Stat()) for path, one in wanted[1:]}, NOW)
+    table.add_members(
+        wanted := table.members_to_read(), {(path, one): (b"", Stat()) for path, one in wanted[1:]}, NOW
+    )
 
     assert (1, 0, NOW) == (one_row(table).holders, one_row(table).waiters, one_row(table).held_since)
 
@@ -114,9 +118,9 @@ def test_directory_without_members_is_forgotten() -> None:
     read(table)
     table.drop({"/a", "/never-seen"})
 
-    assert (0, [], []) == (len(table), list(table.rows()), table.unread())
+    assert (0, [], []) == (len(table), list(table.rows()), table.members_to_read())
     put(table, "/a", name(2))
-    assert [("/a", name(2))] == table.unread()
+    assert [("/a", name(2))] == table.members_to_read()
 
 
 def test_limit_of_a_semaphore_decides_who_holds() -> None:
@@ -153,7 +157,7 @@ def stand(table: LockTable, path: str, **threads: str) -> None:
         )
         for one, thread in places.items()
     }
-    table.read(wanted := table.unread(), {place: found[place] for place in wanted}, NOW)
+    table.add_members(wanted := table.members_to_read(), {place: found[place] for place in wanted}, NOW)
 
 
 def test_deadlock_is_found_and_goes_with_one_of_its_members() -> None:
@@ -176,7 +180,9 @@ def test_holder_of_a_lock_that_nobody_wants_is_seen_waiting_for_another_one() ->
     mine, theirs = Stat(), Stat()
     theirs.ephemeralOwner = 2  # type: ignore[misc]
     found = {("/a", name(1)): mine, ("/b", name(2)): theirs, ("/b", name(3)): mine}
-    table.read(table.unread(), {place: (b"kazoo", stat) for place, stat in found.items()}, NOW)
+    table.add_members(
+        table.members_to_read(), {place: (b"kazoo", stat) for place, stat in found.items()}, NOW
+    )
 
     ((holder,),) = [row.members for row in table.rows() if row.path == "/a"]
     graph = table.graph()
@@ -185,10 +191,10 @@ def test_holder_of_a_lock_that_nobody_wants_is_seen_waiting_for_another_one() ->
 
 def test_locks_are_told_of_together_by_segments() -> None:
     rows = [
-        Row("/app/jobs/a", "curator", 1, 2, after(-9), after(-3), 100),
-        Row("/app/jobs/b", "curator", 1, 0, after(-5), None, 7),
-        Row("/app/jobs/b", "kazoo", 1, 0, None, None, 50),
-        Row("/app/x", "curator", 0, 0, None, None, 9),
+        LockRow("/app/jobs/a", "curator", 1, 2, after(-9), after(-3), 100),
+        LockRow("/app/jobs/b", "curator", 1, 0, after(-5), None, 7),
+        LockRow("/app/jobs/b", "kazoo", 1, 0, None, None, 50),
+        LockRow("/app/x", "curator", 0, 0, None, None, 9),
     ]
     sums = grouped(rows, "/app", 1)
 

@@ -13,7 +13,7 @@ from tests.support.subprocesses import cli
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import ConfigError, GrantLostError, ZkLock, ZkReadWriteLock, ZkSemaphore
 from zkcoord._core.status import LossReason
-from zkcoord._lock.members import who
+from zkcoord._lock.members import identity_fields
 from zkcoord._stores.zookeeper.monitoring import notes as kept
 from zkcoord.cli.app import run
 from zkcoord.cli.common import exit_codes
@@ -103,7 +103,7 @@ def test_holder_is_not_its_own_successor_but_another_label_is(ask, path, coordin
     lock = ZkLock(path, client=coordinator, label=first)
     with lock:
         (holder,) = lock.queue()
-    fields = {"names": (first, None)} if what == "lost" else {"holder": who(holder)}
+    fields = {"names": (first, None)} if what == "lost" else {"holder": identity_fields(holder)}
 
     with ZkLock(path, client=coordinator, label=second):  # before the event is written
         coordinator.notes.record(what, path, holder.token, **fields)
@@ -152,10 +152,10 @@ def test_revoke_records_each_holder_and_looks_for_one_successor(
     grants = [lock(coordinator, f"worker {number}").acquire() for number in range(HOLDERS)]
     coordinator.session().service.on_loss = lambda *_, **__: None  # only the operator's events count here
     searches = []
-    real_search = kept.BackgroundWriter._next
-    real_write = kept.BackgroundWriter._write_event
-    monkeypatch.setattr(kept.BackgroundWriter, "_next", search)
-    monkeypatch.setattr(kept.BackgroundWriter, "_write_event", write_late)
+    real_search = kept.NotesWriter._next
+    real_write = kept.NotesWriter._write_event
+    monkeypatch.setattr(kept.NotesWriter, "_next", search)
+    monkeypatch.setattr(kept.NotesWriter, "_write_event", write_late)
 
     if caller == "command":
         monkeypatch.setattr("zkcoord._stores.zookeeper.coordinator.coordinator._FLUSH_S", 0.0)
@@ -188,12 +188,12 @@ def test_break_of_the_last_reader_waits_for_its_event_and_names_the_writer(
 
 
 def test_only_a_few_losses_wait_to_be_written(ask, coordinator, monkeypatch):
-    def write_late(writer, real_write=kept.BackgroundWriter._write_event):
+    def write_late(writer, real_write=kept.NotesWriter._write_event):
         are_recorded.wait(PATIENCE_S)
         real_write(writer)
 
     are_recorded = threading.Event()
-    monkeypatch.setattr(kept.BackgroundWriter, "_write_event", write_late)
+    monkeypatch.setattr(kept.NotesWriter, "_write_event", write_late)
     coordinator.connect(PATIENCE_S)
     for token in range(HOLDERS):
         coordinator.notes.record("lost", "/a", token)
@@ -261,7 +261,7 @@ def test_last_line_of_a_command_is_its_note(ask, hosts, root, state, tmp_path):
 
 
 def test_only_the_newest_events_are_kept(zk, coordinator, state, monkeypatch):
-    monkeypatch.setattr(kept, "KEPT", 3)
+    monkeypatch.setattr(kept, "MAX_STORED_EVENTS", 3)
     coordinator.connect(PATIENCE_S)
     for number in range(8):
         coordinator.notes.record("lost", "/a", number)

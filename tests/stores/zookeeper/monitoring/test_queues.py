@@ -8,7 +8,7 @@ from kazoo.handlers.threading import KazooTimeoutError
 from kazoo.protocol.serialization import GetChildren
 
 from zkcoord._runtime.deadline import Deadline
-from zkcoord._stores.zookeeper.monitoring.foreign import iter_any
+from zkcoord._stores.zookeeper.monitoring.foreign import iter_all_locks
 from zkcoord._stores.zookeeper.monitoring.reading import read_queue
 from zkcoord.errors import ConfigError, ConnectionLostError
 
@@ -93,7 +93,7 @@ class Tree:
 
 
 def find_locks(client, root="/", unreadable=None):
-    return tuple(iter_any(client, root, Deadline(60.0), unreadable, with_waiters=False))
+    return tuple(iter_all_locks(client, root, Deadline(60.0), unreadable, with_waiters=False))
 
 
 def lock_tree(path, count, data=b""):

@@ -15,8 +15,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.support.virtual_time.schedules import World
-from zkcoord._core.messages import Busy, Stopped, Won
-from zkcoord._core.names import EXCLUSIVE, READ, WRITE, permits
+from zkcoord._core.messages import Acquired, Busy, Stopped
+from zkcoord._core.names import EXCLUSIVE, READ, WRITE, semaphore_rule
 
 # A world has one kind of lock.
 KINDS = ("lock", "read/write", "semaphore")
@@ -37,7 +37,7 @@ class Plan:
 def plan(random, kind, limit):
     directories = random.choice([("/a",), ("/a",), ("/b",), ("/a", "/b")])
     if kind == "semaphore":
-        directories, rules = directories[:1], [permits(random.randint(1, LIMIT), limit)]
+        directories, rules = directories[:1], [semaphore_rule(random.randint(1, LIMIT), limit)]
     elif kind == "lock":
         rules = [EXCLUSIVE["curator"]] * 2
     else:
@@ -74,7 +74,7 @@ def test_whatever_happens_acquires_end_once_keep_others_out_and_leave_nothing(se
 
     for client in world.clients:
         world.check_ended(client)
-        assert isinstance(client.outcomes[0], Won | Stopped | Busy)
+        assert isinstance(client.outcomes[0], Acquired | Stopped | Busy)
     assert [] == [name for members in world.server.directories.values() for name in members]
 
 
@@ -83,7 +83,7 @@ def test_whatever_happens_acquires_end_once_keep_others_out_and_leave_nothing(se
 @given(st.integers(0, 2**64 - 1))
 def test_in_a_long_queue_for_permits_nobody_waits_in_vain(seed):
     random = Random(seed)
-    rules = [permits(random.choice([1, 1, 1, 1, 2]), None) for _ in range(random.randint(6, 11))]
+    rules = [semaphore_rule(random.choice([1, 1, 1, 1, 2]), None) for _ in range(random.randint(6, 11))]
     plans = [Plan([("/a", rule)], False, False, True, random.random() < 0.2) for rule in rules]
     world = World(plans, "semaphore", is_made=True, mischief=random.randint(0, 8), can_grow=seed % 2)
     world.server.limits["/a"] = LIMIT

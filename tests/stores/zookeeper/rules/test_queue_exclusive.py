@@ -2,12 +2,12 @@
 
 import pytest
 
-from zkcoord._core.names import EXCLUSIVE, READ, WRITE, Rule, permits
+from zkcoord._core.names import EXCLUSIVE, READ, WRITE, Rule, semaphore_rule
 from zkcoord._stores.zookeeper.rules.queue import (
+    Blocked,
     Conflict,
-    Gone,
     Granted,
-    Wait,
+    MemberMissing,
     decide,
     decide_permits,
     find_conflicts,
@@ -37,28 +37,28 @@ def test_lowest_number_is_granted_whatever_stands_behind():
 def test_waiter_watches_the_nearest_ahead_and_knows_the_head_and_its_place():
     children = [lock(3), ME, lock(1, "z"), lock(4, "b"), lock(9), lock(2)]
 
-    assert Wait(lock(4, "b"), lock(1, "z"), 4) == decide(children, ME, CURATOR)
+    assert Blocked(lock(4, "b"), lock(1, "z"), 4) == decide(children, ME, CURATOR)
 
 
 def test_one_ahead_is_both_nearest_and_head():
-    assert Wait(lock(4), lock(4), 1) == decide([lock(4), ME], ME, CURATOR)
+    assert Blocked(lock(4), lock(4), 1) == decide([lock(4), ME], ME, CURATOR)
 
 
 @pytest.mark.parametrize("children", [[], [lock(4)], [lock(6)], [lock(5, "other")]])
 def test_own_member_missing_is_gone(children):
-    assert Gone() == decide(children, ME, CURATOR)
+    assert MemberMissing() == decide(children, ME, CURATOR)
 
 
 def test_numbers_are_compared_as_text_of_ten_digits():
     me = "x-lock-2147483647"
 
-    assert Wait("y-lock-0999999999", "y-lock-0999999999", 1) == decide(
+    assert Blocked("y-lock-0999999999", "y-lock-0999999999", 1) == decide(
         ["y-lock-0999999999", me, "y-lock-9999999999"], me, CURATOR
     )
 
 
 def test_an_equal_number_is_waited_for():
-    assert Wait(lock(5, "twin"), lock(5, "twin"), 1) == decide([ME, lock(5, "twin")], ME, CURATOR)
+    assert Blocked(lock(5, "twin"), lock(5, "twin"), 1) == decide([ME, lock(5, "twin")], ME, CURATOR)
 
 
 def test_peers_that_are_no_blockers_are_neither_waited_for_nor_a_conflict():
@@ -66,14 +66,14 @@ def test_peers_that_are_no_blockers_are_neither_waited_for_nor_a_conflict():
     me = "_c_me-__READ__0000000005"
 
     assert Granted() == decide([me, "_c_a-__READ__0000000004"], me, readers)
-    assert Wait("_c_b-__WRIT__0000000003", "_c_b-__WRIT__0000000003", 1) == decide(
+    assert Blocked("_c_b-__WRIT__0000000003", "_c_b-__WRIT__0000000003", 1) == decide(
         [me, "_c_a-__READ__0000000004", "_c_b-__WRIT__0000000003"], me, readers
     )
     assert not is_busy(["_c_a-__READ__0000000004"], readers)
 
 
 def test_the_name_in_front_of_the_marker_does_not_count():
-    assert Wait("zzz-lock-0000000004", "lock-0000000003", 2) == decide(
+    assert Blocked("zzz-lock-0000000004", "lock-0000000003", 2) == decide(
         [ME, "lock-0000000003", "zzz-lock-0000000004"], ME, CURATOR
     )
 
@@ -81,7 +81,7 @@ def test_the_name_in_front_of_the_marker_does_not_count():
 def test_kazoo_lock_waits_for_readers_too():
     me = "f__lock__0000000005"
 
-    assert Wait("0__rlock__0000000004", "e__lock__0000000002", 2) == decide(
+    assert Blocked("0__rlock__0000000004", "e__lock__0000000002", 2) == decide(
         [me, "0__rlock__0000000004", "e__lock__0000000002"], me, KAZOO
     )
 
@@ -195,7 +195,9 @@ def test_long_queues_of_our_own_kind_are_decided_as_short_ones_of_many_kinds():
         assert decide(odd, lock(4), CURATOR) == decide([*odd, "note"], lock(4), CURATOR)
 
 
-@pytest.mark.parametrize("rule", [EXCLUSIVE["curator"], READ["curator"], WRITE["kazoo"], permits(1, 4)])
+@pytest.mark.parametrize(
+    "rule", [EXCLUSIVE["curator"], READ["curator"], WRITE["kazoo"], semaphore_rule(1, 4)]
+)
 def test_waiters_that_share_a_list_do_not_each_read_all_names(rule):
     class Name(str):
         reads = 0

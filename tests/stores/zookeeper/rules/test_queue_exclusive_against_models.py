@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from zkcoord._core.names import EXCLUSIVE
-from zkcoord._stores.zookeeper.rules.queue import Conflict, Gone, Granted, Wait, decide
+from zkcoord._stores.zookeeper.rules.queue import Blocked, Conflict, Granted, MemberMissing, decide
 
 RULES = {"curator": "lock-", "curator-latch": "latch-"}
 
@@ -71,7 +71,7 @@ def test_every_member_decides_as_curator_would(queue):
         elif place == 0:
             expected = Granted()
         else:
-            expected = Wait(in_order[place - 1], in_order[0], place)
+            expected = Blocked(in_order[place - 1], in_order[0], place)
         assert expected == decide(children, me, rule)
 
 
@@ -107,7 +107,7 @@ def test_a_member_that_is_missing_is_never_granted(queue):
 
     for me in members:
         without = [name for name in children if name != me]
-        assert isinstance(decide(without, me, EXCLUSIVE[dialect]), Gone | Conflict)
+        assert isinstance(decide(without, me, EXCLUSIVE[dialect]), MemberMissing | Conflict)
 
 
 @pytest.mark.slow
@@ -120,7 +120,7 @@ def test_kazoos_members_stand_in_one_order_whatever_their_kind(order, random):
     in_order = sorted(members, key=lambda name: name[-10:])
 
     for place, me in enumerate(in_order):
-        expected = Wait(in_order[place - 1], in_order[0], place) if place else Granted()
+        expected = Blocked(in_order[place - 1], in_order[0], place) if place else Granted()
         assert expected == decide(members, me, EXCLUSIVE["kazoo"])
 
 
@@ -131,7 +131,7 @@ def test_one_departure_wakes_at_most_one_waiter(order):
     watched = [
         decision.name
         for me in members
-        if isinstance(decision := decide(members, me, EXCLUSIVE["curator"]), Wait)
+        if isinstance(decision := decide(members, me, EXCLUSIVE["curator"]), Blocked)
     ]
 
     assert len(members) - 1 == len(set(watched)) == len(watched)

@@ -2,19 +2,19 @@
 
 import pytest
 
-from zkcoord._core.names import READ, WRITE, parse, permits
+from zkcoord._core.names import READ, WRITE, parse, semaphore_rule
 from zkcoord._stores.zookeeper.rules.queue import (
+    Blocked,
     Conflict,
-    Gone,
     Granted,
-    Wait,
+    MemberMissing,
     conflicts_of,
     decide,
     decide_permits,
     find_conflicts,
     free_permits,
     is_busy,
-    prefix_of,
+    member_prefix,
 )
 
 UUID = "0a0b0c0d-0000-4000-8000-000000000001"
@@ -48,9 +48,9 @@ def test_readers_share(dialect):
 def test_readers_wait_for_the_nearest_writer_ahead_and_not_for_readers(dialect):
     children = [w(1, dialect), r(2, dialect), w(3, dialect), r(4, dialect), r(5, dialect), w(6, dialect)]
 
-    assert Wait(w(1, dialect), w(1, dialect), 1) == decide(children, r(2, dialect), READ[dialect])
+    assert Blocked(w(1, dialect), w(1, dialect), 1) == decide(children, r(2, dialect), READ[dialect])
     for number in (4, 5):
-        expected = Wait(w(3, dialect), w(1, dialect), 2)
+        expected = Blocked(w(3, dialect), w(1, dialect), 2)
         assert expected == decide(children, r(number, dialect), READ[dialect])
 
 
@@ -58,7 +58,7 @@ def test_readers_wait_for_the_nearest_writer_ahead_and_not_for_readers(dialect):
 def test_a_writer_waits_for_everybody_ahead(dialect):
     children = [r(2, dialect), r(3, dialect), w(5, dialect), r(7, dialect)]
 
-    assert Wait(r(3, dialect), r(2, dialect), 2) == decide(children, w(5, dialect), WRITE[dialect])
+    assert Blocked(r(3, dialect), r(2, dialect), 2) == decide(children, w(5, dialect), WRITE[dialect])
     assert Granted() == decide([w(5, dialect), r(7, dialect)], w(5, dialect), WRITE[dialect])
 
 
@@ -68,8 +68,8 @@ def test_a_downgraded_reader_with_its_writers_number_is_ahead_of_the_next_writer
 
     assert 2 == decide(children, w(6, dialect), WRITE[dialect]).position
     children.remove(w(5, dialect))
-    assert Wait(r(5, dialect), r(5, dialect), 1) == decide(children, w(6, dialect), WRITE[dialect])
-    assert Wait(w(6, dialect), w(6, dialect), 1) == decide(children, r(7, dialect), READ[dialect])
+    assert Blocked(r(5, dialect), r(5, dialect), 1) == decide(children, w(6, dialect), WRITE[dialect])
+    assert Blocked(w(6, dialect), w(6, dialect), 1) == decide(children, r(7, dialect), READ[dialect])
 
 
 @pytest.mark.parametrize("rule", [READ["curator"], WRITE["curator"]])
@@ -113,14 +113,14 @@ def test_a_try_to_read_is_busy_only_where_a_writer_is():
 
 
 def test_own_member_missing_is_told():
-    assert Gone() == decide([w(1)], r(2), READ["curator"])
+    assert MemberMissing() == decide([w(1)], r(2), READ["curator"])
 
 
 # --- permits
 
 
 def decided(children, me, limit):
-    return decide_permits(children, me, permits(parse(me).weight, limit), limit)
+    return decide_permits(children, me, semaphore_rule(parse(me).weight, limit), limit)
 
 
 def test_permits_are_granted_while_all_ahead_and_mine_fit():
@@ -128,37 +128,37 @@ def test_permits_are_granted_while_all_ahead_and_mine_fit():
 
     assert Granted() == decided(children, p(1, 2), 4)
     assert Granted() == decided(children, p(2), 4)
-    assert Wait(p(2), p(1, 2), 2, (p(1, 2),)) == decided(children, p(3, 3), 4)
+    assert Blocked(p(2), p(1, 2), 2, (p(1, 2),)) == decided(children, p(3, 3), 4)
     assert Granted() == decided(children, p(3, 3), 6)
 
 
 def test_only_as_many_are_watched_as_must_not_all_stay():
     children = [p(number) for number in range(1, 8)]
 
-    assert Wait(p(6), p(1), 6, (p(5), p(4))) == decided(children, p(7), 3)
+    assert Blocked(p(6), p(1), 6, (p(5), p(4))) == decided(children, p(7), 3)
 
 
 def test_a_heavy_one_right_ahead_is_watched_alone():
-    assert Wait(p(2, 4), p(1), 2) == decided([p(1), p(2, 4), p(3)], p(3), 4)
+    assert Blocked(p(2, 4), p(1), 2) == decided([p(1), p(2, 4), p(3)], p(3), 4)
 
 
 def test_those_behind_do_not_matter_and_a_light_one_does_not_overtake():
     children = [p(1, 3), p(2, 4), p(3)]
 
     assert Granted() == decided(children, p(1, 3), 4)
-    assert isinstance(decided(children, p(3), 4), Wait)
+    assert isinstance(decided(children, p(3), 4), Blocked)
 
 
 def test_more_held_than_a_shrunken_limit_has_only_makes_others_wait():
-    assert Wait(p(2, 3), p(1, 3), 2) == decided([p(1, 3), p(2, 3), p(3)], p(3), 2)
+    assert Blocked(p(2, 3), p(1, 3), 2) == decided([p(1, 3), p(2, 3), p(3)], p(3), 2)
 
 
 def test_a_number_past_the_counters_end_or_another_kind_is_a_conflict_and_the_rest_is_ignored():
     bad = ["_c_x-permit--000000001", r(1), "x-lock-0000000009"]
 
     assert Conflict(tuple(sorted(bad))) == decided([p(1), *bad, "config", "0"], p(1), 1)
-    assert tuple(sorted(bad)) == conflicts_of([p(1), *bad, "0"], p(1), permits(1, 1))
-    assert Gone() == decided([p(1), "config"], p(2), 1)
+    assert tuple(sorted(bad)) == conflicts_of([p(1), *bad, "0"], p(1), semaphore_rule(1, 1))
+    assert MemberMissing() == decided([p(1), "config"], p(2), 1)
 
 
 @pytest.mark.parametrize(
@@ -187,12 +187,12 @@ def test_permits_that_nobody_holds_are_free(children, limit, free):
         (WRITE["curator"], f"_c_{UUID}-__WRIT__"),
         (READ["kazoo"], f"{UUID.replace('-', '')}__rlock__"),
         (WRITE["kazoo"], f"{UUID.replace('-', '')}__lock__"),
-        (permits(1, 4), f"_c_{UUID}-permit-"),
-        (permits(3, 4), f"_c_{UUID}-permit3-"),
+        (semaphore_rule(1, 4), f"_c_{UUID}-permit-"),
+        (semaphore_rule(3, 4), f"_c_{UUID}-permit3-"),
     ],
 )
 def test_each_kind_has_its_name_and_is_parsed_back(rule, name):
-    assert name == prefix_of(rule, UUID)
+    assert name == member_prefix(rule, UUID)
     parsed = parse(f"{name}0000000012")
     assert (12, rule.dialect, rule.marker, rule.weight or 1) == (
         parsed.sequence,

@@ -4,11 +4,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from zkcoord._core.names import READ, WRITE, parse, permits
+from zkcoord._core.names import READ, WRITE, parse, semaphore_rule
 from zkcoord._stores.zookeeper.rules.queue import (
+    Blocked,
     Conflict,
     Granted,
-    Wait,
     decide,
     decide_permits,
     free_permits,
@@ -76,7 +76,7 @@ def test_holders_are_readers_only_or_one_writer_and_waiters_watch_who_blocks_the
     assert holders
     assert 1 == len(holders) or all("__READ__" in me for me in holders)
     for me, decision in decisions.items():
-        if isinstance(decision, Wait):
+        if isinstance(decision, Blocked):
             ahead = [name for name in members if name[-10:] < me[-10:]]
             blockers = [name for name in ahead if "__WRIT__" in (name, me)[("__WRIT__" in me)]]
             assert (len(blockers), max(blockers, key=lambda name: name[-10:])) == (
@@ -104,7 +104,7 @@ def pools(draw):
 
 
 def decided(children, me, limit):
-    return decide_permits(children, me, permits(parse(me).weight, limit), limit)
+    return decide_permits(children, me, semaphore_rule(parse(me).weight, limit), limit)
 
 
 @pytest.mark.slow
@@ -120,7 +120,7 @@ def test_whatever_order_they_leave_in_the_limit_holds_and_nobody_misses_a_wake_u
             held.add(me)
             watching.pop(me, None)
         else:
-            watching[me] = {decision.name, *decision.others}
+            watching[me] = {decision.name, *decision.also_watch}
 
     for me in members:
         look(me)
@@ -161,9 +161,9 @@ def test_a_release_wakes_at_most_as_many_as_there_are_permits_and_half_of_that_o
         holder = random.choice([me for me in left if decisions[me] == Granted()])
         woken.append(
             sum(
-                holder in (decision.name, *decision.others)
+                holder in (decision.name, *decision.also_watch)
                 for decision in decisions.values()
-                if isinstance(decision, Wait)
+                if isinstance(decision, Blocked)
             )
         )
         left.remove(holder)

@@ -7,20 +7,20 @@ from typing import Any
 from zkcoord import ZkLock
 from zkcoord._core import messages as m
 from zkcoord._lock.identity import current_thread_owner
-from zkcoord._stores.zookeeper.session import wire
-from zkcoord._stores.zookeeper.session.acquire import Acquire
-from zkcoord._stores.zookeeper.session.tables import Tables
+from zkcoord._stores.zookeeper.session import protocol
+from zkcoord._stores.zookeeper.session.acquire import ZkAcquire
+from zkcoord._stores.zookeeper.session.state import SessionState
 
 
 def test_a_recovery_catches_up_with_the_majority() -> None:
     """A leader that its followers have deserted still answers a sync, and its list may lack the own member."""
     asked: list[Any] = []
     session: Any = SimpleNamespace(
-        chroot="", tables=Tables(), ask=lambda mailbox, requests: asked.extend(requests)
+        chroot="", state=SessionState(), send_requests=lambda mailbox, requests: asked.extend(requests)
     )
-    acquire = Acquire(session, SimpleQueue(), ZkLock("/a")._spec, current_thread_owner(), (), None)
+    acquire = ZkAcquire(session, SimpleQueue(), ZkLock("/a")._spec, current_thread_owner(), (), None)
     acquire._contender = SimpleNamespace()  # type: ignore[assignment]
 
-    assert acquire._carry_out([m.CatchUp()]) is None
+    assert acquire._carry_out([m.SyncWithLeader()]) is None
 
-    assert [wire.MULTI] == [operation for operation, *_ in asked]
+    assert [protocol.MULTI] == [operation for operation, *_ in asked]

@@ -13,7 +13,7 @@ from tests.support.faults.sessions import add_member
 from tests.support.front_ends.loops import Run, until
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import AsyncZkLock, Coordinator, ZkLock
-from zkcoord._stores.zookeeper.session.reader import Reader
+from zkcoord._stores.zookeeper.session.reader import OwnedSession
 
 pytestmark = [
     pytest.mark.servers("embedded"),
@@ -25,8 +25,8 @@ def test_replies_are_read_by_the_loop(
     run: Run, coordinator: Coordinator, path: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     readers: set[int] = set()
-    route = Reader._route
-    monkeypatch.setattr(Reader, "_route", lambda one: (readers.add(threading.get_ident()), route(one)))
+    route = OwnedSession._route
+    monkeypatch.setattr(OwnedSession, "_route", lambda one: (readers.add(threading.get_ident()), route(one)))
 
     async def main() -> None:
         async with asyncio.timeout(PATIENCE_S):
@@ -50,10 +50,10 @@ def test_blocked_loop_keeps_no_thread_waiting_and_loses_no_grant(
         async with AsyncZkLock(f"{path}/task", client=coordinator) as grant:
             zk.delete(ahead)  # from here on, the loop is blocked
             waiting.result(PATIENCE_S).release()
-            proven_until = coordinator.session().lease.deadline
-            wait_until(lambda: coordinator.session().lease.deadline > proven_until)
+            proven_until = coordinator.session().session_deadline.deadline
+            wait_until(lambda: coordinator.session().session_deadline.deadline > proven_until)
             grant.check()
-            assert 1 == coordinator.session().connections
+            assert 1 == coordinator.session().connection_count
 
     run(main())
 
@@ -83,7 +83,7 @@ def test_next_loop_reads_once_the_first_is_closed(coordinator: Coordinator, path
             return asyncio.get_running_loop()
 
     session = coordinator.session()
-    assert isinstance(session, Reader)
+    assert isinstance(session, OwnedSession)
     for _ in range(2):
         assert asyncio.run(use()) is session._loop
 
@@ -98,6 +98,6 @@ def test_connection_that_breaks_while_the_loop_reads_is_made_again(
                 if number % 4 == 0:
                     coordinator.client._connection._socket.shutdown(2)
         assert time.monotonic() - began < PATIENCE_S
-        assert coordinator.session().connections > 1
+        assert coordinator.session().connection_count > 1
 
     run(main())

@@ -8,12 +8,12 @@ from tests.support.faults.proxy import Op
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import AcquireTimeoutError, ZkLock
 from zkcoord._stores.zookeeper.session import service
-from zkcoord._stores.zookeeper.session.turnstile import MOST_THREADS
+from zkcoord._stores.zookeeper.session.join_limit import MAX_JOINING_THREADS
 from zkcoord.testing import expire
 
 pytestmark = pytest.mark.servers("embedded")
 
-MANY = 4 * MOST_THREADS
+MANY = 4 * MAX_JOINING_THREADS
 
 
 def use(client, path, timeout=PATIENCE_S):
@@ -24,15 +24,20 @@ def use(client, path, timeout=PATIENCE_S):
 def test_threads_join_a_few_at_a_time_and_hinder_no_other_lock(make_coordinator, proxy, path):
     client = make_coordinator(proxy.hosts)
     use(client, path)
-    tables = client.session().tables
+    tables = client.session().state
     with proxy.hold(Op.CREATE2):
         crowd = [in_thread(use, client, path) for _ in range(MANY)]
-        wait_until(lambda: len(tables.sought) + len(tables.crowds.get(path, ())) >= MANY + MOST_THREADS)
+        wait_until(
+            lambda: (
+                len(tables.pending_creates) + len(tables.local_contenders.get(path, ()))
+                >= MANY + MAX_JOINING_THREADS
+            )
+        )
         with pytest.raises((AcquireTimeoutError, TimeoutError)):
             use(client, path, 0.05)
-        assert len(tables.sought) <= 2 * MOST_THREADS
+        assert len(tables.pending_creates) <= 2 * MAX_JOINING_THREADS
         crowd.append(in_thread(use, client, f"{path}-other"))
-        wait_until(lambda: any(name.startswith(f"{path}-other") for name in list(tables.sought)))
+        wait_until(lambda: any(name.startswith(f"{path}-other") for name in list(tables.pending_creates)))
 
     assert MANY + 1 == len({one.result(PATIENCE_S) for one in crowd})
 
@@ -86,7 +91,7 @@ def test_heartbeats_go_on_while_callers_keep_the_service_thread_busy(coordinator
         more()
         try:
             for _ in range(2):
-                heard = session.lease.heard
-                wait_until(lambda heard=heard: session.lease.heard > heard, 10)
+                heard = session.session_deadline.heard
+                wait_until(lambda heard=heard: session.session_deadline.heard > heard, 10)
         finally:
             is_over.set()

@@ -15,7 +15,7 @@ from tests.support.faults.proxy import Op
 from tests.support.servers.transports import options_for
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import AsyncZkLock, ZkLock
-from zkcoord._stores.zookeeper.session import encrypted, reader, wire
+from zkcoord._stores.zookeeper.session import encrypted, protocol, reader
 
 pytestmark = pytest.mark.servers("embedded")
 
@@ -93,7 +93,9 @@ def test_a_finalizer_may_send_anywhere_within_a_send_or_read(client, proxy, path
         place = frame.f_code, frame.f_lasti
         if frame.f_code.co_filename in (encrypted.__file__, ssl.__file__) and place not in places:
             places.add(place)
-            session.ask(mailbox, [(Op.GET_ACL, wire.text("/"), wire.ignored, None)])
+            session.send_requests(
+                mailbox, [(Op.GET_ACL, protocol.pack_text("/"), protocol.ignore_reply, None)]
+            )
 
     def work():
         use(client, path)
@@ -116,10 +118,12 @@ def test_a_loop_reads_many_records_in_one_iteration(run, client, monkeypatch):
     session, mailbox, replies = client.session(), SimpleQueue(), 100
 
     async def count_iterations():
-        session.read_on(asyncio.get_running_loop())
+        session.read_on_loop(asyncio.get_running_loop())
         wait_until(lambda: session._listening is session._loops_epoll)
         for _ in range(replies):
-            session.ask(mailbox, [(Op.GET_ACL, wire.text("/"), wire.ignored, None)])
+            session.send_requests(
+                mailbox, [(Op.GET_ACL, protocol.pack_text("/"), protocol.ignore_reply, None)]
+            )
             time.sleep(0.002)  # so that each reply has its own record
         iterations = 0
         while mailbox.qsize() < replies:
@@ -148,7 +152,7 @@ def test_a_loop_whose_thread_has_a_stale_error_keeps_the_connection(run, client,
             raise
 
     async def work():
-        session.read_on(asyncio.get_running_loop())
+        session.read_on_loop(asyncio.get_running_loop())
         wait_until(lambda: session._listening is session._loops_epoll)
         for _ in range(5):
             async with AsyncZkLock(path, client=client):

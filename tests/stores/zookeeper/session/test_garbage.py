@@ -7,7 +7,7 @@ import weakref
 import pytest
 
 from zkcoord import AsyncZkLock, Coordinator, ZkLock
-from zkcoord._stores.zookeeper.session.places import Places
+from zkcoord._stores.zookeeper.session.queue_requests import QueueRequests
 
 
 def in_thread(path, client):
@@ -25,7 +25,7 @@ def in_task(path, client):
 
 @pytest.mark.parametrize("cycle", [in_thread, in_task])
 def test_an_acquire_is_freed_without_the_collector(cycle, zk_hosts, path, monkeypatch):
-    made, create = [], Places.create
+    made, create = [], QueueRequests.create
 
     def noting(places, *arguments):
         made.append(weakref.ref(places))
@@ -33,7 +33,7 @@ def test_an_acquire_is_freed_without_the_collector(cycle, zk_hosts, path, monkey
 
     with Coordinator(zk_hosts) as client:
         cycle(path, client)
-        monkeypatch.setattr(Places, "create", noting)
+        monkeypatch.setattr(QueueRequests, "create", noting)
         gc.disable()
         try:
             for _ in range(20):

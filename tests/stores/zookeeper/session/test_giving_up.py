@@ -16,10 +16,15 @@ from tests.support.servers.zookeeper import first_address
 from tests.support.waiting import PATIENCE_S
 from zkcoord import AcquireTimeoutError, AsyncZkLock, AsyncZkReadWriteLock, AsyncZkSemaphore, ZkLock
 from zkcoord._runtime.clock import now
-from zkcoord._stores.zookeeper.session.connection import Connection
-from zkcoord._stores.zookeeper.session.lookout import Lookout
-from zkcoord._stores.zookeeper.session.tables import Tables
-from zkcoord._stores.zookeeper.session.turnstile import LONG_QUEUE, MOST_JOINING, MOST_THREADS, Joining
+from zkcoord._stores.zookeeper.session.connection import SessionConnection
+from zkcoord._stores.zookeeper.session.join_limit import (
+    LONG_QUEUE,
+    MAX_JOINING_THREADS,
+    MOST_JOINING,
+    LocalContenders,
+)
+from zkcoord._stores.zookeeper.session.stalled_waiters import StalledWaiterCheck
+from zkcoord._stores.zookeeper.session.state import SessionState
 
 pytestmark = pytest.mark.servers("embedded")
 
@@ -59,8 +64,8 @@ def start(acquire_of, count, timeout=PATIENCE_S):
 
 async def settled(client, waiters):
     session = client.session()
-    await until(lambda: [bool(one.position) for one in list(session.tables.acquires)] == [True] * waiters)
-    await until(lambda: not session.clean_up.leaving and session.oldest_sent() is None)
+    await until(lambda: [bool(one.position) for one in list(session.state.acquires)] == [True] * waiters)
+    await until(lambda: not session.clean_up.pending_deletes and session.oldest_sent() is None)
 
 
 def test_cancelled_waiters_and_those_behind_them_share_their_listings(acquire_of, client, proxy, zk, path):
@@ -73,7 +78,7 @@ def test_cancelled_waiters_and_those_behind_them_share_their_listings(acquire_of
                 task.cancel()
             await settled(client, CROWD // 2)
 
-            assert proxy.most_unanswered <= MOST_THREADS  # the first few came before there was a crowd
+            assert proxy.most_unanswered <= MAX_JOINING_THREADS  # the first few came before there was a crowd
             assert proxy.requests.total() <= 7 * CROWD
             assert 1 + CROWD // 2 == len(zk.get_children(path))
         tokens = await asyncio.gather(*crowd[1::2])
@@ -92,7 +97,7 @@ def test_members_of_unanswered_creates_are_sought_together(acquire_of, client, p
                 await until(lambda: 1 + MOST_JOINING == len(zk.get_children(path)))
                 for task in crowd:
                     task.cancel()
-                await until(lambda: not client.session().tables.acquires)
+                await until(lambda: not client.session().state.acquires)
             await settled(client, 0)
 
             assert proxy.listings - before <= 5  # three to join, two to clean up
@@ -110,7 +115,7 @@ def test_waiters_whose_time_ends_before_their_turn_send_nothing_and_report_a_bus
             before = proxy.requests[Op.CREATE2]
             crowd = start(acquire_of, CROWD, timeout=0.5)
             await asyncio.sleep(0)
-            joined = len(client.session().tables.sought)
+            joined = len(client.session().state.pending_creates)
             time.sleep(0.5)  # an overloaded loop
             errors = await asyncio.gather(*crowd, return_exceptions=True)
             await settled(client, 0)
@@ -150,30 +155,30 @@ def test_a_thread_does_not_wait_at_the_socket_for_a_shared_listing(client, path,
 
 
 def test_one_list_after_each_grant_goes_without_the_detour_of_sharing():
-    crowd = Joining()
-    crowd.is_long = crowd.has_moved = True
+    crowd = LocalContenders()
+    crowd.is_queue_long = crowd.has_moved = True
 
-    assert [True, False, True] == [crowd.must_share(has_waited) for has_waited in (False, True, True)]
+    assert [True, False, True] == [crowd.must_share_list(has_waited) for has_waited in (False, True, True)]
 
 
 @pytest.mark.parametrize(("heard_s", "is_silent"), [(0, False), (200, True)])
 def test_a_server_that_works_through_a_backlog_is_not_silent(heard_s, is_silent):
-    class Backlogged(Connection):
+    class Backlogged(SessionConnection):
         def oldest_sent(self):
             return now() - 300
 
     session = Backlogged(KazooClient())
-    session.is_up, session.heard_at = True, now() - heard_s
+    session.is_connected, session.last_received_at = True, now() - heard_s
 
     assert is_silent == (session.silent_s(100) is not None)
 
 
 def test_waiters_may_leave_while_the_lookout_reads_their_table():
     """On Python 3.11, a garbage collection lets other threads run in the middle of ``list(table.items())``."""
-    tables = Tables()
-    tables.relying = {number: ("/s", str(number), 4) for number in range(10_000)}
-    lookout = Lookout(None, tables, None)
-    gc.callbacks.append(leave := lambda *_: tables.relying.popitem())
+    tables = SessionState()
+    tables.waiters_relying_on_predecessor = {number: ("/s", str(number), 4) for number in range(10_000)}
+    lookout = StalledWaiterCheck(None, tables, None)
+    gc.callbacks.append(leave := lambda *_: tables.waiters_relying_on_predecessor.popitem())
     try:
         lookout._surveyed("/s", 4, 0, 0, bytes(4), 0)
     finally:

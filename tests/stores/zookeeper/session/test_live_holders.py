@@ -12,15 +12,15 @@ def hold(client):
     return zkcoord.ZkLock(ROOT + "/a", client=client, owner="first").acquire(timeout=30)
 
 def contend(grant, client):
-    from zkcoord._stores.zookeeper.session.ahead import Ahead
-    looked, has_judged = Ahead._looked, threading.Event()
+    from zkcoord._stores.zookeeper.session.predecessor import PredecessorWatcher
+    looked, has_judged = PredecessorWatcher._looked, threading.Event()
 
     def look(*arguments):
         if event := looked(*arguments):
             has_judged.set()
         return event
 
-    Ahead._looked = look
+    PredecessorWatcher._looked = look
     logging.getLogger("zkcoord.acquire").addHandler(said := logging.handlers.BufferingHandler(100))
     waiter = zkcoord.ZkLock(ROOT + "/a", client=client, owner="second", timeout=30)
     (thread := threading.Thread(target=lambda: waiter.acquire().release())).start()

@@ -25,7 +25,7 @@ from zkcoord import (
 )
 from zkcoord._stores.zookeeper.coordinator import default as _default
 from zkcoord._stores.zookeeper.kazoo.identities import Identities
-from zkcoord._stores.zookeeper.session.budget import RECORD_BYTES
+from zkcoord._stores.zookeeper.session.budget import MAX_LOG_RECORD_BYTES
 from zkcoord._stores.zookeeper.session.log_record import check_record
 from zkcoord.recipes import AsyncWorkQueue, WorkQueue
 from zkcoord.server import EmbeddedServer
@@ -116,7 +116,7 @@ def test_on_request_it_is_sent_with_a_warning(stored, tmp_path, caplog, way, cou
         send(way, client, count)
 
     said = [one.message for one in caplog.records if one.message.startswith("transaction.too_large")]
-    assert warnings == sum(size > RECORD_BYTES for size in long_records(tmp_path))
+    assert warnings == sum(size > MAX_LOG_RECORD_BYTES for size in long_records(tmp_path))
     assert bool(warnings) == bool(said)
     assert all("split the batch" in one and "refuse_large_transactions=False" in one for one in said)
 
@@ -129,7 +129,7 @@ def test_only_a_readable_transaction_is_sent(stored, tmp_path, way):
         assert ([], None) == (long_records(tmp_path), znodes.get("/n0", client=client))
         send(way, client, 20)
 
-    assert 2_000_000 < max(long_records(tmp_path)) <= RECORD_BYTES
+    assert 2_000_000 < max(long_records(tmp_path)) <= MAX_LOG_RECORD_BYTES
 
 
 def test_configure_decides_also_on_a_test_server(stored, tmp_path):
@@ -143,7 +143,7 @@ def test_configure_decides_also_on_a_test_server(stored, tmp_path):
             lambda writes: [writes.create(f"/{n}", acl=CREATOR_ALL_ACL) for n in range(21)]
         )
 
-    assert max(long_records(tmp_path)) > RECORD_BYTES
+    assert max(long_records(tmp_path)) > MAX_LOG_RECORD_BYTES
 
 
 @pytest.mark.slow
@@ -165,7 +165,7 @@ def test_server_that_accepts_a_larger_request_still_gets_it(stored, tmp_path):
         for name in "abc":
             writes.create(f"/{name}", bytes(800_000))
 
-    assert max(long_records(tmp_path)) > RECORD_BYTES
+    assert max(long_records(tmp_path)) > MAX_LOG_RECORD_BYTES
 
 
 @pytest.mark.slow
@@ -268,8 +268,8 @@ def send_the_longest(client):
         return int(re.search(r"take (\d+) bytes", str(refusal.value))[1])
 
     size = refused_size(1000)
-    more, padding = divmod(RECORD_BYTES - size, refused_size(1001) - size)
-    assert RECORD_BYTES + 1 == refused_size(1000 + more, padding + 1)
+    more, padding = divmod(MAX_LOG_RECORD_BYTES - size, refused_size(1001) - size)
+    assert MAX_LOG_RECORD_BYTES + 1 == refused_size(1000 + more, padding + 1)
     commit(1000 + more, padding)
 
 
@@ -296,7 +296,7 @@ def test_size_is_that_in_zookeepers_log(secured, secure_port, files, tmp_path, c
         own.write_text(KEY + CERTIFICATE)  # the connection keeps its subject
         send_the_longest(client)
 
-    assert [*before, RECORD_BYTES] == long_records(secured.data)
+    assert [*before, MAX_LOG_RECORD_BYTES] == long_records(secured.data)
 
 
 @pytest.mark.system
@@ -306,7 +306,7 @@ def test_zookeeper_restarts_with_the_longest_record(secured):
     secured.kill()
     secured.start()
 
-    assert RECORD_BYTES == long_records(secured.data)[-1]
+    assert MAX_LOG_RECORD_BYTES == long_records(secured.data)[-1]
 
 
 @pytest.fixture
@@ -321,6 +321,6 @@ def test_raised_jute_maxbuffer_reads_what_is_sent_on_request(roomy):
     roomy.kill()
     roomy.start()
 
-    assert long_records(roomy.data)[-1] > RECORD_BYTES
+    assert long_records(roomy.data)[-1] > MAX_LOG_RECORD_BYTES
     with Coordinator(roomy.hosts, auth=LOGINS) as client:
         assert znodes.get("/n29", client=client, timeout=PATIENCE_S)

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from zkcoord import Coordinator, ZkLock
-from zkcoord._stores.zookeeper.session.service import OWN_WATCH_AFTER_S, Service
+from zkcoord._stores.zookeeper.session.service import OWN_WATCH_AFTER_S, ServiceThread
 from zkcoord.server import EmbeddedServer
 
 
@@ -35,13 +35,13 @@ def test_thread_that_reads_its_own_replies_leaves_the_listening_of_others_as_it_
 @pytest.mark.slow
 def test_short_holds_do_not_wake_the_service_thread(lock: ZkLock, monkeypatch: pytest.MonkeyPatch) -> None:
     """It looks for new holds by itself. Woken for every fourth to eleventh, it took 7 % of a lock's processor time."""
-    cycles, looks, look = 1000, list[float](), Service.look
+    cycles, looks, look = 1000, list[float](), ServiceThread.run_due_work
 
-    def counted(service: Service) -> float:
+    def counted(service: ServiceThread) -> float:
         looks.append(time.monotonic())
         return look(service)
 
-    monkeypatch.setattr(Service, "look", counted)
+    monkeypatch.setattr(ServiceThread, "run_due_work", counted)
     began = time.monotonic()
     for _ in range(cycles):
         with lock:

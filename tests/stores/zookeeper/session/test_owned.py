@@ -21,19 +21,19 @@ from kazoo.security import OPEN_ACL_UNSAFE
 
 from tests.support.faults.sessions import end_session
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
-from zkcoord._core.messages import Won
+from zkcoord._core.messages import Acquired
 from zkcoord._core.names import EXCLUSIVE
-from zkcoord._lock.attempt import Owners
+from zkcoord._lock.acquire import OwnerTable
 from zkcoord._lock.hold import Hold
 from zkcoord._lock.identity import Owner
 from zkcoord._lock.spec import spec_of
 from zkcoord._runtime.clock import now
 from zkcoord._runtime.mail import Mail, Mailbox
-from zkcoord._stores.zookeeper.kazoo.handler import Handler
-from zkcoord._stores.zookeeper.session import wire
-from zkcoord._stores.zookeeper.session.acquire import Acquire
-from zkcoord._stores.zookeeper.session.owned import serve
-from zkcoord._stores.zookeeper.session.reader import Reader
+from zkcoord._stores.zookeeper.kazoo.handler import OwnedClientHandler
+from zkcoord._stores.zookeeper.session import protocol
+from zkcoord._stores.zookeeper.session.acquire import ZkAcquire
+from zkcoord._stores.zookeeper.session.owned import create_session
+from zkcoord._stores.zookeeper.session.reader import OwnedSession
 
 pytestmark = [
     pytest.mark.servers("embedded", "real"),
@@ -43,7 +43,7 @@ pytestmark = [
 CHECK_WATCHES, NO_WATCHER = 17, -121
 
 
-def run(one: Acquire) -> object:
+def run(one: ZkAcquire) -> object:
     """Acquire, in this thread; how it ended."""
     mailbox: Any = one.mailbox
     return one.session.run(mailbox, one.run())
@@ -52,13 +52,15 @@ def run(one: Acquire) -> object:
 def delete(hold: Hold) -> None:
     """Have a released hold's member deleted."""
     mailbox: SimpleQueue[Mail] = SimpleQueue()
-    hold._guard._session.run(mailbox, hold._guard._session.delete(hold, mailbox, now() + PATIENCE_S))
+    hold._background_worker._session.run(
+        mailbox, hold._background_worker._session.delete(hold, mailbox, now() + PATIENCE_S)
+    )
 
 
 @pytest.fixture
-def served(hosts: str, root: str) -> Iterator[tuple[KazooClient, Reader]]:
-    client = KazooClient(hosts, timeout=10.0, handler=Handler(5.0))
-    session = serve(client, "test", None, lambda: None)
+def served(hosts: str, root: str) -> Iterator[tuple[KazooClient, OwnedSession]]:
+    client = KazooClient(hosts, timeout=10.0, handler=OwnedClientHandler(5.0))
+    session = create_session(client, "test", None, lambda: None)
     client.start(PATIENCE_S)
     yield client, session
     client.stop()
@@ -67,7 +69,7 @@ def served(hosts: str, root: str) -> Iterator[tuple[KazooClient, Reader]]:
 
 
 @pytest.fixture
-def client(served: tuple[KazooClient, Reader]) -> KazooClient:
+def client(served: tuple[KazooClient, OwnedSession]) -> KazooClient:
     return served[0]
 
 
@@ -125,7 +127,7 @@ def test_watch_that_fires_right_behind_its_own_reply_is_told(client: KazooClient
 
 
 def test_watch_whose_reply_is_taken_while_its_event_is_read_is_told(
-    served: tuple[KazooClient, Reader], root: str
+    served: tuple[KazooClient, OwnedSession], root: str
 ) -> None:
     client, session = served
     connection = client._connection
@@ -146,7 +148,7 @@ def test_watch_whose_reply_is_taken_while_its_event_is_read_is_told(
 
 
 def test_watch_is_taken_off_while_others_wait_for_something_else(
-    served: tuple[KazooClient, Reader], root: str
+    served: tuple[KazooClient, OwnedSession], root: str
 ) -> None:
     client, session = served
     client.create(root, b"")
@@ -158,16 +160,18 @@ def test_watch_is_taken_off_while_others_wait_for_something_else(
     with session._reading:  # so that nothing is answered
         client.get_async(root)
         wait_until(lambda: client._pending)
-        session.ask(mailbox, [(wire.GET_DATA, wire.read(root, is_watched=True), read, (root, read))])
+        session.send_requests(
+            mailbox, [(protocol.GET_DATA, protocol.pack_read(root, is_watched=True), read, (root, read))]
+        )
         session.unwatch(root, read)
-        session.ask(mailbox, [(CHECK_WATCHES, wire.remove_watches(root), read, None)])
+        session.send_requests(mailbox, [(CHECK_WATCHES, protocol.pack_remove_watches(root), read, None)])
 
     assert [0, NO_WATCHER] == [mailbox.get(timeout=PATIENCE_S)[1] for _ in range(2)]
 
 
 @pytest.mark.timing
 def test_watch_that_the_user_sets_while_ours_is_removed_stays(
-    served: tuple[KazooClient, Reader], zk: KazooClient, root: str, monkeypatch: pytest.MonkeyPatch
+    served: tuple[KazooClient, OwnedSession], zk: KazooClient, root: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The server removes all watches of a session on a path. Nobody would tell the user of a change."""
     client, session = served
@@ -187,7 +191,9 @@ def test_watch_that_the_user_sets_while_ours_is_removed_stays(
                 setting[0].result(0.2)  # it has to wait for the removal
         return found
 
-    session.ask(mailbox, [(wire.GET_DATA, wire.read(root, is_watched=True), read, (root, read))])
+    session.send_requests(
+        mailbox, [(protocol.GET_DATA, protocol.pack_read(root, is_watched=True), read, (root, read))]
+    )
     mailbox.get(timeout=PATIENCE_S)
     monkeypatch.setattr(session, "is_watched_by_others", set_meanwhile)
     session.unwatch(root, read)
@@ -215,7 +221,7 @@ def test_later_authentication_may_be_answered_before_older_requests(client: Kazo
         assert [ZnodeStat] * 3 + [bool, tuple] == [type(answer) for answer in answers]
 
 
-def test_session_survives_a_broken_connection(served: tuple[KazooClient, Reader], root: str) -> None:
+def test_session_survives_a_broken_connection(served: tuple[KazooClient, OwnedSession], root: str) -> None:
     client, session = served
     states: list[str] = []
     client.add_listener(states.append)
@@ -227,11 +233,11 @@ def test_session_survives_a_broken_connection(served: tuple[KazooClient, Reader]
     wait_until(lambda: [KazooState.SUSPENDED, KazooState.CONNECTED] == states)
     assert before == client.client_id
     assert client.exists(root)
-    assert 2 == session.connections
+    assert 2 == session.connection_count
 
 
 def test_ended_session_is_followed_by_a_new_one(
-    served: tuple[KazooClient, Reader], hosts: str, root: str
+    served: tuple[KazooClient, OwnedSession], hosts: str, root: str
 ) -> None:
     client, session = served
     before = session.id
@@ -258,17 +264,17 @@ def test_stopped_client_ends_its_session_at_once_and_can_start_again(
 
 
 def test_many_threads_share_the_connection_with_the_engine(
-    served: tuple[KazooClient, Reader], root: str
+    served: tuple[KazooClient, OwnedSession], root: str
 ) -> None:
     client, session = served
     client.create(root, b"")
-    body = wire.read(root)
+    body = protocol.pack_read(root)
     wrong: list[object] = []
 
     def ask() -> None:
         for _ in range(200):
             mailbox: Mailbox = SimpleQueue()
-            session.ask(mailbox, [(wire.EXISTS, body, lambda code, data, at: code, None)])
+            session.send_requests(mailbox, [(protocol.EXISTS, body, lambda code, data, at: code, None)])
             mail = session.next(mailbox, None)
             if mail is None or mail[1]:
                 wrong.append(mail)
@@ -284,45 +290,45 @@ def test_many_threads_share_the_connection_with_the_engine(
     assert not any(thread.is_alive() for thread in threads)
 
 
-def acquire(session: Reader, root: str, owner: str) -> Acquire:
+def acquire(session: OwnedSession, root: str, owner: str) -> ZkAcquire:
     options: dict[str, Any] = dict.fromkeys(("timeout", "owner", "label", "acl"))
     spec = spec_of(f"{root}/lock", EXCLUSIVE, reentrant=True, dialect="curator", **options)
-    return Acquire(session, SimpleQueue(), spec, Owner(owner, None, 1, owner), tuple(OPEN_ACL_UNSAFE), None)
+    return ZkAcquire(session, SimpleQueue(), spec, Owner(owner, None, 1, owner), tuple(OPEN_ACL_UNSAFE), None)
 
 
 def test_a_wait_for_somebody_who_goes_while_we_look_leaves_no_watch(
-    served: tuple[KazooClient, Reader], root: str, monkeypatch: pytest.MonkeyPatch
+    served: tuple[KazooClient, OwnedSession], root: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     _, session = served
     ahead, behind = (acquire(session, root, name) for name in ("ahead", "behind"))
-    assert isinstance(run(ahead), Won)
-    (hold,) = ahead.claim
+    assert isinstance(run(ahead), Acquired)
+    (hold,) = ahead.hold_ref
 
     def gone(*_: object) -> bool:
-        if hold.leave(ahead.claim) == 0 and hold.release():
+        if hold.remove_grant(ahead.hold_ref) == 0 and hold.release():
             delete(hold)
         return False
 
-    monkeypatch.setattr("zkcoord._stores.zookeeper.session.ahead.is_known_here", gone)
-    assert isinstance(run(behind), Won)
+    monkeypatch.setattr("zkcoord._stores.zookeeper.session.predecessor.is_known_here", gone)
+    assert isinstance(run(behind), Acquired)
     wait_until(lambda: hold.members[0] not in session.watches)
 
 
 def test_a_hold_that_ends_while_its_owner_re_enters_is_no_hindrance(
-    served: tuple[KazooClient, Reader], root: str
+    served: tuple[KazooClient, OwnedSession], root: str
 ) -> None:
     """As after Ctrl-C, when another thread gives it back."""
     _, session = served
     first, again = (acquire(session, root, "me") for _ in range(2))
-    assert isinstance(run(first), Won)
-    (hold,) = first.claim
+    assert isinstance(run(first), Acquired)
+    (hold,) = first.hold_ref
 
-    class Ending(Owners):
+    class Ending(OwnerTable):
         def get(self, key: object, default: object = None) -> Any:
-            if hold.leave(first.claim) == 0 and hold.release():
+            if hold.remove_grant(first.hold_ref) == 0 and hold.release():
                 delete(hold)
             return super().get(key, default)
 
-    session.tables.owners = again._owners = Ending(session.tables.owners)
-    assert isinstance(run(again), Won)
-    assert hold not in again.claim
+    session.state.owners = again._owners = Ending(session.state.owners)
+    assert isinstance(run(again), Acquired)
+    assert hold not in again.hold_ref

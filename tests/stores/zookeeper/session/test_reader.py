@@ -16,23 +16,23 @@ from tests.support.waiting import PATIENCE_S
 from zkcoord import Coordinator, ZkLock
 from zkcoord._lock import identity
 from zkcoord._stores.zookeeper.kazoo import private as kazoo_private
+from zkcoord._stores.zookeeper.session import protocol
 from zkcoord._stores.zookeeper.session import reader as reading
-from zkcoord._stores.zookeeper.session import wire
-from zkcoord._stores.zookeeper.session.reader import Reader
+from zkcoord._stores.zookeeper.session.reader import OwnedSession
 
 
-def make_reader() -> Reader:
+def make_reader() -> OwnedSession:
     client: Any = SimpleNamespace(chroot="")
-    return Reader(client, "test", None, lambda: None)
+    return OwnedSession(client, "test", None, lambda: None)
 
 
 def test_a_closed_connection_can_still_be_woken() -> None:
     reader = make_reader()
     write = reader._wakeup.write  # by a thread that is just about to
-    reader.shut()
+    reader.close_descriptors()
     assert 8 == write((1).to_bytes(8, "little"))
     reader.wake()
-    reader.shut()
+    reader.close_descriptors()
 
 
 @pytest.mark.parametrize("moment", ["checked", "adding", "added"])
@@ -42,7 +42,7 @@ def test_a_connection_may_close_while_a_loop_begins_to_read(moment):
 
     def reach(step):
         if step == moment:
-            reader.shut()  # as by another thread
+            reader.close_descriptors()  # as by another thread
 
     class Loop(asyncio.SelectorEventLoop):
         def add_reader(self, *arguments):
@@ -51,10 +51,10 @@ def test_a_connection_may_close_while_a_loop_begins_to_read(moment):
             reach("added")
 
     with closing(Loop()) as loop:
-        reader.is_up, reader._loop = True, asyncio.new_event_loop()
+        reader.is_connected, reader._loop = True, asyncio.new_event_loop()
         reader._loop.close()
         reader._loop.is_closed = lambda: reach("checked") or True
-        reader.read_on(loop)
+        reader.read_on_loop(loop)
         loop.run_until_complete(asyncio.sleep(0))
 
         assert reader._loops_epoll.closed
@@ -63,26 +63,26 @@ def test_a_connection_may_close_while_a_loop_begins_to_read(moment):
 
 def test_a_loop_that_was_interrupted_begins_to_read_at_its_next_wait():
     reader = make_reader()
-    reader.is_up = True
+    reader.is_connected = True
     with closing(asyncio.new_event_loop()) as loop:
         with (
             patch.object(loop, "add_reader", side_effect=KeyboardInterrupt),
             pytest.raises(KeyboardInterrupt),
         ):
-            reader.read_on(loop)
-        reader.read_on(loop)
+            reader.read_on_loop(loop)
+        reader.read_on_loop(loop)
 
         assert loop.remove_reader(reader._loops_epoll.fileno())
-    reader.shut()
+    reader.close_descriptors()
 
 
 def test_each_session_names_its_members_differently() -> None:
     """Processes that were restored from one snapshot could delete each other's members after a lost answer."""
     reader, names = make_reader(), []
     for session in (17, 17, 18):
-        reader.renew(session, 10.0)
+        reader.prepare_connection(session, 10.0)
         names.append(identity.new_uuid()[:24])
-    reader.shut()
+    reader.close_descriptors()
     assert (True, False) == (names[0] == names[1], names[1] == names[2])
 
 
@@ -100,7 +100,7 @@ def test_a_broken_connection_sends_no_signal() -> None:
     finally:
         signal.signal(signal.SIGPIPE, before)
         mine.close()
-        reader.shut()
+        reader.close_descriptors()
     assert [] == signals
 
 
@@ -109,9 +109,9 @@ def test_the_connections_thread_is_woken_once_its_message_is_there() -> None:
     reader = make_reader()
     woken_with = []
     reader._wakeup.close()
-    reader._wakeup = SimpleNamespace(write=lambda _: woken_with.append(reader.others.qsize()))  # type: ignore[assignment]
-    reader._calls = dict.fromkeys((1, 2), (reader.others, lambda *_: None, 0.0, None))
-    reader._received = wire.REPLY.pack(16, 1, 7, 0) + wire.REPLY.pack(16, 2, 7, 0)
+    reader._wakeup = SimpleNamespace(write=lambda _: woken_with.append(reader.kazoo_replies.qsize()))  # type: ignore[assignment]
+    reader._calls = dict.fromkeys((1, 2), (reader.kazoo_replies, lambda *_: None, 0.0, None))
+    reader._received = protocol.REPLY_HEADER.pack(16, 1, 7, 0) + protocol.REPLY_HEADER.pack(16, 2, 7, 0)
     reader._route()
     assert [1, 2] == woken_with
 
@@ -147,4 +147,4 @@ def test_only_a_wrong_size_leads_to_the_other_timeval(error):
     sock = Mock(**{"setsockopt.side_effect": [error, None]})
     with pytest.raises(TimeoutError):
         (reader := make_reader())._attach(sock)
-    reader.shut()
+    reader.close_descriptors()

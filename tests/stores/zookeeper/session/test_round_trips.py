@@ -126,7 +126,7 @@ def test_a_server_that_closes_the_connection_at_the_removal_of_a_watch(proxy, cl
     def give_up():
         with pytest.raises(TimeoutError):
             lock.acquire(timeout=0.1)
-        return client.session().operations.lacking
+        return client.session().operations.unsupported
 
     with ZkLock(path, client=coordinator):
         wait_until(give_up)

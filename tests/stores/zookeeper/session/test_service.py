@@ -10,11 +10,11 @@ import pytest
 
 from tests.support.virtual_time.clock import FakeClock
 from zkcoord._core.deadline import SessionDeadline
-from zkcoord._lock.attempt import Owners
+from zkcoord._lock.acquire import OwnerTable
 from zkcoord._runtime import process
-from zkcoord._stores.zookeeper.session import wire
-from zkcoord._stores.zookeeper.session.clean_up import CleanUp
-from zkcoord._stores.zookeeper.session.service import Service
+from zkcoord._stores.zookeeper.session import protocol
+from zkcoord._stores.zookeeper.session.clean_up import MemberCleaner
+from zkcoord._stores.zookeeper.session.service import ServiceThread
 
 START = 1000.0
 LEASE = SessionDeadline(10.0)
@@ -25,16 +25,16 @@ class Session(SimpleNamespace):
     """As much of a session as heartbeats need."""
 
     def __init__(self, **tables: dict[Any, Any]) -> None:
-        super().__init__(**{"holds": {}, "acquires": {}, "owners": Owners()} | tables)
+        super().__init__(**{"holds": {}, "acquires": {}, "owners": OwnerTable()} | tables)
         self.inbox: SimpleQueue[Any] = SimpleQueue()
         self.asked: list[Any] = []
-        self.lease = SessionDeadline(10.0)
-        self.lease.connected(START)
-        self.leaving: dict[str, None] = {}
-        self.connections, self.heard_at = 0, START
-        self.chroot, self.observer, self.beat_s, self.is_up = "", None, 1.25, True
+        self.session_deadline = SessionDeadline(10.0)
+        self.session_deadline.connected(START)
+        self.pending_deletes: dict[str, None] = {}
+        self.connection_count, self.last_received_at = 0, START
+        self.chroot, self.observer, self.min_grant_s, self.is_connected = "", None, 1.25, True
 
-    def ask(self, mailbox: object, requests: list[Any]) -> None:
+    def send_requests(self, mailbox: object, requests: list[Any]) -> None:
         """Note the requests."""
         self.asked += requests
 
@@ -49,9 +49,9 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> FakeClock:
 @pytest.mark.parametrize(
     ("tables", "every_s", "operation"),
     [
-        ({}, SELDOM_S, wire.SYNC),
-        ({"holds": {"/a": SimpleNamespace(loss=lambda: None)}}, OFTEN_S, wire.MULTI),
-        ({"acquires": {"one": None}}, OFTEN_S, wire.MULTI),
+        ({}, SELDOM_S, protocol.SYNC),
+        ({"holds": {"/a": SimpleNamespace(loss=lambda: None)}}, OFTEN_S, protocol.MULTI),
+        ({"acquires": {"one": None}}, OFTEN_S, protocol.MULTI),
     ],
     ids=["idle", "holding", "waiting"],
 )
@@ -59,14 +59,14 @@ def test_heartbeats_go_on_and_are_as_frequent_as_the_session_is_used(
     clock: FakeClock, tables: dict[str, Any], every_s: float, operation: int
 ) -> None:
     session: Any = Session(**tables)
-    service = Service(session, session, "test", lambda: None)
+    service = ServiceThread(session, session, "test", lambda: None)
 
     for number in range(1, 4):
         assert clock.now + every_s == service._prove(clock.now)
         assert number == len(session.asked)
         sent, _, answered, _ = session.asked[-1]
         assert operation == sent or number > 1  # the first write may prove enough for a while
-        answered(wire.NO_NODE, b"", 0)
+        answered(protocol.NO_NODE, b"", 0)
         assert clock.now + every_s == service._prove(clock.now)
         clock.now += every_s
 
@@ -74,18 +74,18 @@ def test_heartbeats_go_on_and_are_as_frequent_as_the_session_is_used(
 def test_a_heartbeat_proves_the_session_only_for_when_it_was_sent(clock: FakeClock) -> None:
     """The server counts the session's time from its arrival there. The answer may take long."""
     session: Any = Session(holds={"/a": SimpleNamespace(loss=lambda: None)})
-    Service(session, session, "test", lambda: None)._prove(START)
+    ServiceThread(session, session, "test", lambda: None)._prove(START)
     clock.now += 2.0
-    session.asked[0][2](wire.NO_NODE, b"", 0)
+    session.asked[0][2](protocol.NO_NODE, b"", 0)
 
-    assert START == session.lease.led
+    assert START == session.session_deadline.led
 
 
 def test_an_answered_create_shows_that_the_server_admits_the_client(clock):
     session = Session()
-    service = Service(session, session, "test", lambda: None)
+    service = ServiceThread(session, session, "test", lambda: None)
 
-    service.count_write((session.connections, session.lease, START), SimpleQueue(), None)
+    service.count_write((session.connection_count, session.session_deadline, START), SimpleQueue(), None)
 
     assert service.admission.was_admitted
 
@@ -98,13 +98,13 @@ def test_the_thread_starts_after_ctrl_c_in_an_earlier_start(monkeypatch: pytest.
         raise KeyboardInterrupt
 
     session: Any = Session()
-    service = Service(session, session, "test", lambda: None)
+    service = ServiceThread(session, session, "test", lambda: None)
     monkeypatch.setattr(process, "start", interrupted)
     with pytest.raises(KeyboardInterrupt):
-        service.ensure()
+        service.ensure_running()
     monkeypatch.setattr(process, "start", started.append)
-    service.ensure()
-    service.ensure()
+    service.ensure_running()
+    service.ensure_running()
 
     assert 1 == len(started)
 
@@ -119,13 +119,13 @@ def test_ctrl_c_in_a_start_leads_to_no_second_thread(monkeypatch: pytest.MonkeyP
 
     runs: list[threading.Thread] = []
     session: Any = Session(detach=lambda: runs.append(threading.current_thread()))
-    service = Service(session, session, "test", lambda: None)
+    service = ServiceThread(session, session, "test", lambda: None)
     service.end(False)
     monkeypatch.setattr(process, "start", interrupted)
     with pytest.raises(KeyboardInterrupt):
-        service.ensure()
+        service.ensure_running()
     monkeypatch.setattr(process, "start", started.append)
-    service.ensure()
+    service.ensure_running()
     for thread in started:
         thread.start()
         thread.join()
@@ -138,14 +138,14 @@ def test_what_comes_too_late_revives_no_lost_grant(clock: FakeClock, what: str) 
     """Its owner may have been told already that it is lost."""
     deadlines: list[float] = []
     session: Any = Session()
-    session.holds["/a"] = SimpleNamespace(loss=lambda: deadlines.append(session.lease.deadline))
-    service = Service(session, session, "test", lambda: None)
+    session.holds["/a"] = SimpleNamespace(loss=lambda: deadlines.append(session.session_deadline.deadline))
+    service = ServiceThread(session, session, "test", lambda: None)
     service._prove(START)
     answered: Callable[[int, bytes, int], None] = session.asked[0][2]
-    before = session.lease.deadline
+    before = session.session_deadline.deadline
 
     clock.now = START + 11.0
-    answered(wire.NO_NODE, b"", 0) if what == "answer" else service.connected(clock.now, 10.0)
+    answered(protocol.NO_NODE, b"", 0) if what == "answer" else service.on_new_connection(clock.now, 10.0)
 
     assert [before] == deadlines
 
@@ -153,67 +153,69 @@ def test_what_comes_too_late_revives_no_lost_grant(clock: FakeClock, what: str) 
 def test_a_member_is_searched_for_behind_all_that_was_committed() -> None:
     """Else a server that is behind would not show it, and it would stay. A member with a known name is only deleted."""
     session: Any = Session()
-    clean_up = CleanUp(session, lambda *_: None)
+    clean_up = MemberCleaner(session, lambda *_: None)
 
     clean_up.discard("/a/lock-0000000001", True)
-    clean_up.go_on()
+    clean_up.send_deletes()
     clean_up.discard("/a/lock-", False)
-    clean_up.go_on()
+    clean_up.send_deletes()
 
-    assert [wire.DELETE, wire.MULTI, wire.GET_CHILDREN] == [operation for operation, *_ in session.asked]
+    assert [protocol.DELETE, protocol.MULTI, protocol.GET_CHILDREN] == [
+        operation for operation, *_ in session.asked
+    ]
 
 
 def test_a_delete_without_an_answer_is_sent_again() -> None:
     session: Any = Session()
-    clean_up = CleanUp(session, lambda *_: None)
+    clean_up = MemberCleaner(session, lambda *_: None)
 
     clean_up.discard("/a/lock-0000000001", True)
     for number in range(1, 3):
-        clean_up.go_on()
+        clean_up.send_deletes()
         assert number == len(session.asked)
-        session.asked[-1][2](wire.CONNECTION_LOSS, b"", 0)
+        session.asked[-1][2](protocol.CONNECTION_LOSS, b"", 0)
 
 
 def test_the_time_of_a_grant_overwrites_no_request_for_the_lock() -> None:
     session: Any = Session()
     hold: Any = SimpleNamespace(
-        is_over=False, stamp=(b'{"v":1}', "2026-01-01"), members=("/a/lock-0000000001",)
+        is_released_or_lost=False, pending_stamp=(b'{"v":1}', "2026-01-01"), members=("/a/lock-0000000001",)
     )
 
-    Service(session, session, "test", lambda: None)._stamp(hold, START)
+    ServiceThread(session, session, "test", lambda: None)._stamp(hold, START)
 
     [(operation, body, *_)] = session.asked
     version = body[-4:]  # only the znode as it was created
-    assert (wire.SET_DATA, bytes(4)) == (operation, version)
+    assert (protocol.SET_DATA, bytes(4)) == (operation, version)
 
 
 def test_unused_session_is_proven_soon_and_then_left_alone(clock: FakeClock) -> None:
     """On a borrowed client that held no lock, there were 20 heartbeats a second for ever."""
     session: Any = Session()
-    session.lease = SessionDeadline(10.0)
-    session.lease.connected(None)  # the connect request was not seen
-    service = Service(session, session, "test", lambda: None)
+    session.session_deadline = SessionDeadline(10.0)
+    session.session_deadline.connected(None)  # the connect request was not seen
+    service = ServiceThread(session, session, "test", lambda: None)
 
     while clock.now < START + 4 * SELDOM_S and len(session.asked) < 20:
         sent = len(session.asked)
         service._prove(clock.now)
         for _, _, answered, _ in session.asked[sent:]:
-            answered(0 if session.asked[-1][0] == wire.SYNC else wire.NO_NODE, b"", 0)
+            answered(0 if session.asked[-1][0] == protocol.SYNC else protocol.NO_NODE, b"", 0)
         clock.now = max(clock.now + 0.01, service._prove(clock.now))
 
-    assert not session.lease.unproven_s
+    assert not session.session_deadline.unproven_s
     assert len(session.asked) < 10
 
 
 def test_no_heartbeat_comes_before_the_connection_is_known(clock: FakeClock) -> None:
     """It was a write for each connection, since nothing was proven yet."""
     session: Any = Session()
-    service = Service(session, session, "test", lambda: None)
+    service = ServiceThread(session, session, "test", lambda: None)
 
-    session.connections = 1
+    session.connection_count = 1
     service._prove(START)
     assert [] == session.asked
 
-    service.connected(START, 10.0)
+    service.on_new_connection(START, 10.0)
     service._prove(START)
-    assert [wire.SYNC] == [operation for operation, *_ in session.asked]
+    assert [protocol.SYNC] == [operation for operation, *_ in session.asked]

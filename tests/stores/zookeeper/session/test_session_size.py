@@ -11,7 +11,7 @@ from kazoo.protocol.serialization import Create
 from tests.support.faults.sessions import members
 from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from zkcoord import AsyncZkLock, ConfigError, Coordinator, SessionFullError, ZkLock, ZkMultiLock, znodes
-from zkcoord._stores.zookeeper.session.budget import DEFAULT_LIMIT, RECORD_BYTES
+from zkcoord._stores.zookeeper.session.budget import DEFAULT_LIMIT, MAX_LOG_RECORD_BYTES
 from zkcoord.cli import app
 from zkcoord.cli.commands import doctor
 from zkcoord.cli.common.views import session_text
@@ -119,7 +119,10 @@ def test_server_settles_foreign_deletes_and_interrupted_writes(small, long, room
     znodes.create(long(0), ephemeral=True, client=small)
     zk.delete(long(0))
     for name in "sent", "unsent":
-        with suppress(KeyboardInterrupt), small.session().budget.writing([Create(long(name), b"", [], 3)]):
+        with (
+            suppress(KeyboardInterrupt),
+            small.session().budget.track_write([Create(long(name), b"", [], 3)]),
+        ):
             if name == "sent":
                 small.client.create(long(name), ephemeral=True, sequence=True)
             raise KeyboardInterrupt
@@ -173,7 +176,7 @@ def test_coordinators_on_one_client_share_the_count(zk, long, room):
 def test_default_has_room_for_15_000_ordinary_locks(coordinator, path):
     with ZkLock(path, client=coordinator) as grant:
         size = 4 + len(f"/shop/locks/orders/{uuid.uuid4()}/{grant.name}")
-    assert 15_000 * size < DEFAULT_LIMIT == coordinator.session().budget.limit < RECORD_BYTES
+    assert 15_000 * size < DEFAULT_LIMIT == coordinator.session().budget.limit < MAX_LOG_RECORD_BYTES
 
 
 @pytest.mark.parametrize("limit", [0, -1, True, 1.5, "2MB", None])
@@ -186,7 +189,7 @@ def test_wrong_limit_is_refused(hosts, limit):
 @pytest.mark.parametrize("has_dump", [True, False])
 def test_doctor_warns_of_the_large_session_only(zk, coordinator, hosts, root, capsys, monkeypatch, has_dump):
     if not has_dump:
-        monkeypatch.setattr(doctor, "ask", lambda *_: None)
+        monkeypatch.setattr(doctor, "send_four_letter_word", lambda *_: None)
     for number in range(32):
         zk.create(f"{root}/{number}/{'x' * 50_000}", ephemeral=True, makepath=True)
     znodes.create(f"{root}/{'y' * 50_000}", ephemeral=True, client=coordinator)

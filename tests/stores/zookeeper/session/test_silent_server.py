@@ -11,21 +11,23 @@ from tests.support.faults.proxy import FaultProxy
 from tests.support.servers.transports import TRANSPORTS, ServerEnd, options_for
 from tests.support.waiting import PATIENCE_S, in_thread
 from zkcoord import Coordinator, ZkLock
-from zkcoord._stores.zookeeper.rules.silence import Silence
-from zkcoord._stores.zookeeper.session import encrypted, owned, reader, wire
+from zkcoord._stores.zookeeper.rules.pings import PingPolicy
+from zkcoord._stores.zookeeper.session import encrypted, owned, protocol, reader
 from zkcoord.server import EmbeddedServer
 
-pytestmark = pytest.mark.skipif(not owned.is_possible(), reason="needs zkcoord's own loop")
+pytestmark = pytest.mark.skipif(not owned.is_supported(), reason="needs zkcoord's own loop")
 
 PINGED_AT, LEAVES_AT = 104.0, 108.0  # after an answer at 100, with a session of 12 s
 
 
 def frame(xid, body):
-    return wire.REPLY.pack(16 + len(body), xid, -1, 0) + body
+    return protocol.REPLY_HEADER.pack(16 + len(body), xid, -1, 0) + body
 
 
 def event(path="/watched"):
-    return frame(wire.EVENT_XID, wire.DELETED.to_bytes(4) + (3).to_bytes(4) + wire.text(path))
+    return frame(
+        protocol.EVENT_XID, protocol.DELETED.to_bytes(4) + (3).to_bytes(4) + protocol.pack_text(path)
+    )
 
 
 class Line:
@@ -37,10 +39,10 @@ class Line:
         self._tls = ServerEnd() if transport == "tls" else None
         if self._tls:
             self._near = stack.enter_context(self._shake_hands())
-        kind = encrypted.EncryptedReader if self._tls else reader.Reader
+        kind = encrypted.EncryptedSession if self._tls else reader.OwnedSession
         self.session = kind(SimpleNamespace(chroot=""), "test", None, lambda: None)
-        self.session.tell_up = lambda *_: None  # no heartbeats
-        stack.callback(self.session.shut)
+        self.session.notify_connected = lambda *_: None  # no heartbeats
+        stack.callback(self.session.close_descriptors)
 
     def _shake_hands(self):
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -65,18 +67,18 @@ class Line:
             if arrivals and arrivals[0][0] <= self.moment + timeout_s:
                 self.moment, data = arrivals.pop(0)
                 self._far.sendall(data)
-                type(self.session).hear(self.session, PATIENCE_S)
+                type(self.session).poll_socket(self.session, PATIENCE_S)
             else:
                 self.moment += timeout_s
             assert self.moment < 200
 
-        self.session.up(self._near, 17, 12.0, self.moment)
+        self.session.on_connected(self._near, 17, 12.0, self.moment)
         in_thread(self.session.read_arrived).result(PATIENCE_S)  # what remains of the handshake
-        self.session.hear, self.session.tell = hear, lambda *_: pings.append(self.moment)
-        connection = object.__new__(owned.Connection)
+        self.session.poll_socket, self.session.send_without_reply = hear, lambda *_: pings.append(self.moment)
+        connection = object.__new__(owned.OwnedConnectionHandler)
         connection.session, connection.client = self.session, SimpleNamespace(_queue=())
         with pytest.raises(owned.ConnectionDropped, match="silent"):
-            in_thread(lambda: connection._serve(Silence(12.0))).result(PATIENCE_S)
+            in_thread(lambda: connection._serve(PingPolicy(12.0))).result(PATIENCE_S)
         return pings, self.moment
 
 
@@ -98,7 +100,7 @@ def test_events_do_not_keep_a_client(line):
 
 
 def test_an_answer_between_events_keeps_a_client(line):
-    data = line.encode(event() + frame(wire.PING_XID, b"") + event())
+    data = line.encode(event() + frame(protocol.PING_XID, b"") + event())
     assert ([PINGED_AT, PINGED_AT + 7], LEAVES_AT + 7) == line.play([(107.0, data)])
 
 
@@ -122,13 +124,13 @@ def test_a_part_of_a_long_answer_counts(line):
 def test_an_answer_counts_that_another_thread_has_read_and_not_passed_on(line):
     """A signal handler may keep that thread."""
     session = line.session
-    session.up(line._near, 17, 12.0, line.moment)
+    session.on_connected(line._near, 17, 12.0, line.moment)
     in_thread(session.read_arrived).result(PATIENCE_S)
-    session.heard_at, session._chunks = 107.0, [frame(wire.PING_XID, b"")]
+    session.last_received_at, session._chunks = 107.0, [frame(protocol.PING_XID, b"")]
 
     in_thread(session.read_arrived).result(PATIENCE_S)
 
-    assert 107.0 == session.answered_at
+    assert 107.0 == session.last_reply_at
 
 
 @pytest.mark.timing

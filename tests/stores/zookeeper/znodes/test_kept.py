@@ -13,7 +13,7 @@ from tests.support.faults.sessions import end_session
 from tests.support.front_ends.fronts import Tasks
 from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from zkcoord import AlreadyHeldError, ConnectionLostError, Coordinator, QueueConflictError
-from zkcoord._stores.zookeeper.znodes import upkeep as _keeping
+from zkcoord._stores.zookeeper.znodes import persistent_znode as _keeping
 from zkcoord.coordinator import redirected
 from zkcoord.recipes import ServiceInstance, ServiceRegistry
 from zkcoord.server import EmbeddedServer
@@ -150,8 +150,12 @@ def test_it_need_not_be_allowed_to_create_a_parent_that_exists(
 def test_who_waits_for_what_is_no_longer_wanted_goes_on(coordinator: Coordinator, path: str) -> None:
     kept = Kept(path, client=coordinator)
     kept.set(b"1")
-    answers = [kept._want(data) for data in (b"2", b"3", None)]  # before anything can be done about them
-    answers.append(kept._want(b"4", is_change=True))  # of another thread, which has not seen the delete
+    answers = [
+        kept._request_state(data) for data in (b"2", b"3", None)
+    ]  # before anything can be done about them
+    answers.append(
+        kept._request_state(b"4", is_change=True)
+    )  # of another thread, which has not seen the delete
     for answer in answers:
         answer.result(PATIENCE_S)
     assert "deleted" == kept.ended
@@ -252,7 +256,7 @@ def test_another_clients_znode_with_the_same_data_is_not_replaced(
         await make(found, data)
 
     monkeypatch.setattr(kept, "_make", late)
-    kept._want(b"")
+    kept._request_state(b"")
     wait_until(lambda: kept._refused or kept.is_there)
     assert isinstance(kept._refused, AlreadyHeldError)
     assert [zk.exists(path).czxid] == made
@@ -301,7 +305,7 @@ def test_an_error_that_nobody_foresaw_is_told_and_got_over(
 
 
 def test_threads_that_begin_at_once_leave_one_loop(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zkcoord._runtime.keeper._loops", {})
+    monkeypatch.setattr("zkcoord._runtime.persistent_entry._loops", {})
     make, made = asyncio.new_event_loop, []
 
     def make_slowly() -> asyncio.AbstractEventLoop:
@@ -401,7 +405,7 @@ def test_a_znode_is_kept_with_a_client_that_is_started_again(
 def test_nothing_is_kept_with_a_client_that_was_stopped(
     make_client: Callable[..., KazooClient], path: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("zkcoord._stores.zookeeper.znodes.upkeep.RESTART_S", 0.2)
+    monkeypatch.setattr("zkcoord._stores.zookeeper.znodes.persistent_znode.RESTART_S", 0.2)
     client = make_client()
     kept = Kept(path, client=client)
     kept.set(b"")

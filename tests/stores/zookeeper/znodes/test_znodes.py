@@ -542,7 +542,7 @@ def test_a_parent_that_is_deleted_meanwhile_is_made_again(
         client.set_acls("/", [make_digest_acl("admin", "secret", all=True)])
     with Coordinator(f"{server.hosts}{chroot}") as coordinator:
         client, refusals = coordinator.connect(PATIENCE_S), [NoNodeError()]
-        ask = kazoo_private.ask
+        ask = kazoo_private.send_request
 
         def create_late(*arguments: Any, **more: Any) -> Any:
             if not refusals:
@@ -551,7 +551,7 @@ def test_a_parent_that_is_deleted_meanwhile_is_made_again(
             answer.set_exception(refusals.pop())
             return answer
 
-        monkeypatch.setattr(kazoo_private, "ask", create_late)
+        monkeypatch.setattr(kazoo_private, "send_request", create_late)
         assert do("create", "/a/b" if chroot else "/open/a/b", client=coordinator)
         assert not refusals
 

@@ -2,8 +2,8 @@
 The ``atomic`` blocks of Django, which is never imported here, and their end.
 
 Django has no hook before a commit or after a rollback, and drops the ``on_commit`` callbacks of a savepoint that is
-rolled back. So `Ending` wraps the public methods by which ``atomic`` ends a transaction, on that one connection, until
-then.
+rolled back. So `CommitHook` wraps the public methods by which ``atomic`` ends a transaction, on that one connection,
+until then.
 """
 
 import os
@@ -12,32 +12,36 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any, Protocol
 
-from zkcoord._lock.database.django.testcase import count_of_test, is_eager_task, savepoint_of_program
+from zkcoord._lock.database.django.testcase import (
+    count_testcase_blocks,
+    is_eager_task,
+    outermost_user_savepoint,
+)
 from zkcoord._lock.database.fence import fence_all
-from zkcoord._lock.database.tied import Tied
+from zkcoord._lock.database.transaction_grant import TransactionGrant
 from zkcoord._runtime import signals
 from zkcoord._runtime.user_code import open_connections
 
-#: Where a connection keeps the `Ending` of its transaction.
-ENDING = "zkcoord_ending"
+#: Where a connection keeps the `CommitHook` of its transaction.
+COMMIT_HOOK_ATTRIBUTE = "zkcoord_ending"
 
 #: What gives back places of reservations, by `Place.key`. Those of one end share a list, in which they note outages.
-type Releases = dict[tuple[str, str, int], Callable[[list[object]], None]]
+type PlaceReleases = dict[tuple[str, str, int], Callable[[list[object]], None]]
 
 
-class Keeping(Protocol):
+class LockKeeper(Protocol):
     """Keeps the plain locks of a transaction; see `keeping`."""
 
     def before_commit(self) -> None: ...
-    def explain(self, error: BaseException) -> None: ...
+    def explain_error(self, error: BaseException) -> None: ...
     def end(self) -> None: ...
-    def drop(self) -> None: ...
+    def end_without_waiting(self) -> None: ...
 
 
-def is_in_programs_block(connection: Any) -> bool:
+def is_in_user_atomic_block(connection: Any) -> bool:
     """Return whether an atomic block is open, other than those around a ``TestCase``."""
     blocks = getattr(connection, "atomic_blocks", ())
-    return bool(blocks) and len(blocks) > count_of_test(connection)
+    return bool(blocks) and len(blocks) > count_testcase_blocks(connection)
 
 
 def open_blocks() -> list[Any]:
@@ -46,32 +50,39 @@ def open_blocks() -> list[Any]:
 
     Do not cache them: Django shows each thread, task and greenlet its own.
     """
-    return [one for one in open_connections() if is_in_programs_block(one) and not one.closed_in_transaction]
+    return [
+        one for one in open_connections() if is_in_user_atomic_block(one) and not one.closed_in_transaction
+    ]
 
 
-def blocks_with_an_end() -> list[Any]:
-    """As `open_blocks`, but only those whose end `Ending` can see."""
-    return [one for one in open_blocks() if not count_of_test(one) or savepoint_of_program(one)]
+def hookable_atomic_blocks() -> list[Any]:
+    """As `open_blocks`, but only those whose end `CommitHook` can see."""
+    return [one for one in open_blocks() if not count_testcase_blocks(one) or outermost_user_savepoint(one)]
 
 
-def blocks_around_work() -> list[Any]:
+def atomic_blocks_around_work() -> list[Any]:
     """As `open_blocks`, but only those whose rollback would undo a job or work item."""
-    return [one for one in open_blocks() if not (count_of_test(one) and is_eager_task())]
+    return [one for one in open_blocks() if not (count_testcase_blocks(one) and is_eager_task())]
 
 
-def releases_of_blocks(*, is_to_add: bool) -> list[Releases]:
-    """Return the `Ending.releases` of the caller's blocks. Unless it `is_to_add` one, no block gets an `Ending`."""
-    return [Ending.of(one).releases for one in blocks_with_an_end() if is_to_add or ENDING in vars(one)]
+def pending_place_releases(*, is_to_add: bool) -> list[PlaceReleases]:
+    """Return the `CommitHook.place_releases` of the caller's blocks. Unless it `is_to_add` one, no block gets an
+    `CommitHook`."""
+    return [
+        CommitHook.of(one).place_releases
+        for one in hookable_atomic_blocks()
+        if is_to_add or COMMIT_HOOK_ATTRIBUTE in vars(one)
+    ]
 
 
-def has_file(settings: dict[str, Any], file: str) -> bool:
+def names_sqlite_file(settings: dict[str, Any], file: str) -> bool:
     """Return whether an entry of ``DATABASES`` names this SQLite file."""
     with suppress(OSError):
         return os.path.samefile(file, str(settings["NAME"]).removeprefix("file:").partition("?")[0])
     return False
 
 
-class Ending:
+class CommitHook:
     """
     Checks the grants of a transaction before its commit, and releases them at its end.
 
@@ -85,26 +96,26 @@ class Ending:
 
     def __init__(self, connection: Any) -> None:
         self.paths: set[str] = set()
-        self.block: Keeping | None = None
-        self.releases: Releases = {}
-        self._grants: list[Tied] = []
+        self.lock_keeper: LockKeeper | None = None
+        self.place_releases: PlaceReleases = {}
+        self._grants: list[TransactionGrant] = []
         self._connection = connection
         self._savepoint: str | None = None
         wrappers: dict[str, Callable[..., None]] = {"close": self._close}
-        if count_of_test(connection):
-            self._savepoint = savepoint_of_program(connection)
+        if count_testcase_blocks(connection):
+            self._savepoint = outermost_user_savepoint(connection)
             wrappers |= {"savepoint_commit": self._commit, "savepoint_rollback": self._roll_back}
         else:
             wrappers |= {"commit": self._commit, "rollback": self._roll_back}
         #: What the connection had in place of our attributes, such as a test's mock; None for the method of its class.
-        self._before: dict[str, object] = {ENDING: None}
+        self._before: dict[str, object] = {COMMIT_HOOK_ATTRIBUTE: None}
         self.wrap(wrappers)
-        vars(connection)[ENDING] = self
+        vars(connection)[COMMIT_HOOK_ATTRIBUTE] = self
 
     @classmethod
-    def of(cls, connection: Any) -> Ending:
+    def of(cls, connection: Any) -> CommitHook:
         """Return that of a connection's open transaction."""
-        return vars(connection).get(ENDING) or cls(connection)
+        return vars(connection).get(COMMIT_HOOK_ATTRIBUTE) or cls(connection)
 
     def wrap(self, wrappers: dict[str, Callable[..., Any]]) -> None:
         """Replace methods of the connection until the end. A wrapper's first argument is the method."""
@@ -113,7 +124,7 @@ class Ending:
         self._before |= {name: vars(connection).get(name) for name in own}
         vars(connection).update(own)
 
-    def keep(self, grant: Tied) -> None:
+    def keep(self, grant: TransactionGrant) -> None:
         self._grants.append(grant)
         self.paths.add(grant.path)
 
@@ -127,14 +138,14 @@ class Ending:
         try:
             for grant in self._grants:
                 grant.check()
-            if self.block is not None:
-                self.block.before_commit()
+            if self.lock_keeper is not None:
+                self.lock_keeper.before_commit()
             if not savepoint:
                 fence_all(self._grants, self._connection)
             commit(*savepoint)
         except BaseException as error:
-            if self.block is not None:
-                self.block.explain(error)
+            if self.lock_keeper is not None:
+                self.lock_keeper.explain_error(error)
             self._abort(error)
             raise
         finally:
@@ -149,7 +160,7 @@ class Ending:
             else:
                 connection.rollback()
         except Exception as failure:
-            signals.pass_on(failure)
+            signals.reraise_if_from_handler(failure)
             error.add_note(f"rolling back failed as well: {failure!r}")
             connection.close()
 
@@ -178,16 +189,16 @@ class Ending:
             else:
                 attributes[name] = before
         try:
-            if self.block is not None:
-                self.block.end()
+            if self.lock_keeper is not None:
+                self.lock_keeper.end()
             while self._grants:
                 self._grants.pop().release()
         finally:
-            if self.block is not None:  # Ctrl-C may have interrupted a release
-                self.block.drop()
+            if self.lock_keeper is not None:  # Ctrl-C may have interrupted a release
+                self.lock_keeper.end_without_waiting()
             for grant in self._grants:
-                grant._drop()
+                grant._release_without_waiting()
             with ExitStack() as stack:  # each runs, even if another raises
                 outages: list[object] = []
-                while self.releases:
-                    stack.callback(self.releases.popitem()[1], outages)
+                while self.place_releases:
+                    stack.callback(self.place_releases.popitem()[1], outages)

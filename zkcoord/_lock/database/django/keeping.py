@@ -13,12 +13,12 @@ from threading import current_thread
 from typing import Any, cast
 
 from zkcoord._lock.database import waits
-from zkcoord._lock.database.connections import has_snapshot, is_begun
-from zkcoord._lock.database.django.blocks import Ending, blocks_with_an_end, has_file
-from zkcoord._lock.database.django.testcase import count_of_test
-from zkcoord._lock.database.kept import STALE, Keeper
-from zkcoord._lock.database.tied import Tied
-from zkcoord._lock.database.writes import SAVEPOINTS, UNSEEN, may_write, verb_of
+from zkcoord._lock.database.connections import has_open_transaction, has_snapshot
+from zkcoord._lock.database.django.blocks import CommitHook, hookable_atomic_blocks, names_sqlite_file
+from zkcoord._lock.database.django.testcase import count_testcase_blocks
+from zkcoord._lock.database.kept import STALE_SNAPSHOT_MESSAGE, KeepingTransaction
+from zkcoord._lock.database.transaction_grant import TransactionGrant
+from zkcoord._lock.database.writes import COPY_METHODS, SAVEPOINT_VERBS, may_write, verb_of
 from zkcoord._lock.identity import running_task
 from zkcoord._runtime import process, signals
 from zkcoord._runtime.private_names import warn_missing
@@ -26,39 +26,42 @@ from zkcoord._runtime.user_code import is_under_async_to_sync
 from zkcoord.errors import ConfigError
 
 
-class Block(Keeper):
-    """An outermost ``atomic`` block, from the first lock that is used in it. Other threads may call `keep`."""
+class AtomicBlock(KeepingTransaction):
+    """An outermost ``atomic`` block, from the first lock that is used in it. Other threads may call
+    `before_release`."""
 
-    stays = "{} stays held until the end of the atomic block that has written under it"
-    against_deadlock = (
+    still_held_message = "{} stays held until the end of the atomic block that has written under it"
+    deadlock_hint = (
         "take locks in a fixed order and before other writes, and wait for other threads from transaction.on_commit();"
         " or open the transaction inside the lock"
     )
-    needs = "an atomic block has written under this lock and needs it until its commit, so it was rolled back"
-    fills = (
+    lost_lock_message = (
+        "an atomic block has written under this lock and needs it until its commit, so it was rolled back"
+    )
+    session_full_message = (
         "{} locks stay held until the end of the atomic block that has written under them, and Django opens one in"
         " calls such as QuerySet.delete(): use smaller transactions, or one lock for the whole batch"
     )
 
-    def __init__(self, connection: Any, ending: Ending) -> None:
+    def __init__(self, connection: Any, ending: CommitHook) -> None:
         super().__init__()
         self.connection = connection
         self.thread = current_thread()
         self._writes = 0
-        self._stale: list[Tied] = []  # the grants that are younger than its snapshot
+        self._stale: list[TransactionGrant] = []  # the grants that are younger than its snapshot
         self._running = 0  # statements
-        self._is_idle = connection.vendor == "postgresql" and not is_begun(connection.connection)
-        self._limit = waits.RowLimit(connection.vendor)
-        ending.block = self
+        self._is_idle = connection.vendor == "postgresql" and not has_open_transaction(connection.connection)
+        self._limit = waits.RowLockTimeout(connection.vendor)
+        ending.lock_keeper = self
         connection.execute_wrappers.insert(0, self._execute)  # Django removes the program's from the end
         ending.wrap({"validate_no_broken_transaction": self._validate})
         if connection.vendor == "postgresql":
             ending.wrap({"make_cursor": self._make_cursor, "make_debug_cursor": self._make_cursor})
 
     @classmethod
-    def of(cls, connection: Any) -> Block:
-        ending = Ending.of(connection)
-        return cast("Block | None", ending.block) or cls(connection, ending)
+    def of(cls, connection: Any) -> AtomicBlock:
+        ending = CommitHook.of(connection)
+        return cast("AtomicBlock | None", ending.lock_keeper) or cls(connection, ending)
 
     # --- the program's statements
 
@@ -69,17 +72,17 @@ class Block(Keeper):
             self._note_write()
         try:
             self._running += 1
-            if verb not in SAVEPOINTS:
+            if verb not in SAVEPOINT_VERBS:
                 self._limit_waits()
             result = execute(sql, *more)
         except Exception as error:
-            self.explain(error)
+            self.explain_error(error)
             raise
         finally:
             self._running -= 1
         if verb == "rollback":
-            self._limit.note_rollback()
-            self.note_rollback(sql)
+            self._limit.on_savepoint_rollback()
+            self.on_savepoint_rollback(sql)
         return result
 
     def _validate(self, validate: Callable[[], None]) -> None:
@@ -91,7 +94,7 @@ class Block(Keeper):
 
     def _make_cursor(self, make: Callable[[Any], Any], of_driver: Any) -> Any:
         cursor = make(of_driver)
-        for name in UNSEEN:
+        for name in COPY_METHODS:
             if hasattr(of_driver, name) and getattr(cursor, "db", None) is self.connection:  # and no mock
                 setattr(cursor, name, partial(self._write, getattr(cursor, name)))
         return cursor
@@ -103,23 +106,23 @@ class Block(Keeper):
 
     def _note_write(self) -> None:
         if self._stale:
-            self._stale = [grant for grant in self._stale if grant._claim and grant._may_be_kept]
+            self._stale = [grant for grant in self._stale if grant._hold_ref and grant._may_be_kept]
         if self._stale:
-            raise ConfigError(STALE.format("atomic block", self._stale[0].path))
+            raise ConfigError(STALE_SNAPSHOT_MESSAGE.format("atomic block", self._stale[0].path))
         self._writes += 1
 
     def count_writes(self) -> int:
         """Return how many statements may have written. One has if PostgreSQL's transaction has begun unseen."""
-        if self._is_idle and is_begun(self.connection.connection):
+        if self._is_idle and has_open_transaction(self.connection.connection):
             self._is_idle = False
             self._writes += 1
         return self._writes
 
-    def note_snapshot(self, grant: Tied) -> None:
+    def note_snapshot(self, grant: TransactionGrant) -> None:
         """Refuse writes under a new lock if MySQL would let them overwrite newer rows. PostgreSQL would not."""
         connection = self.connection
         if connection.vendor == "mysql" and getattr(connection, "isolation_level", None) != "read committed":
-            if count_of_test(connection):
+            if count_testcase_blocks(connection):
                 return
             with connection.wrap_database_errors:
                 if has_snapshot(connection.connection, "mysql", trusts_serializable=True):
@@ -127,48 +130,52 @@ class Block(Keeper):
 
     def _limit_waits(self) -> None:
         connection = self.connection
-        if self._limit.is_due and not (self.is_over or connection.needs_rollback) and self.hidden():
+        if (
+            self._limit.needs_set
+            and not (self.is_finished or connection.needs_rollback)
+            and self.find_lock_without_grant()
+        ):
             with connection.wrap_database_errors, closing(connection.connection.cursor()) as cursor:
                 self._limit.set(cursor)
 
     def _restore_waits(self) -> None:
-        if self._limit.outlasts and not self.connection.closed_in_transaction:
+        if self._limit.needs_restore and not self.connection.closed_in_transaction:
             # An error must not hide how the transaction has ended.
             with signals.ignoring_errors(), closing(self.connection.connection.cursor()) as cursor:
                 self._limit.restore(cursor)
 
-    def explain(self, error: BaseException) -> None:
+    def explain_error(self, error: BaseException) -> None:
         waits.explain_wait(error, self)
 
     # --- its locks
 
-    def _has_caller(self) -> bool:
+    def _is_used_by_caller(self) -> bool:
         if (executor := _executor_of_task()) is None:
-            return self.connection in blocks_with_an_end()
+            return self.connection in hookable_atomic_blocks()
         if (thread := getattr(executor, "_work_thread", None)) is None:
             warn_missing("asgiref", "_work_thread", "give a coroutine the lock that its atomic block keeps")
         return self.thread is thread
 
-    def keep(self, grant: Tied, writes_before: int | None) -> None:
+    def keep(self, grant: TransactionGrant, writes_before: int | None) -> None:
         """Keep a grant's lock if this block has written under it. `writes_before` is None if it is the younger one."""
-        if self.is_over or self.find(grant._hold):
+        if self.is_finished or self.find_kept_lock(grant._hold):
             return
         if self.count_writes() == writes_before or self._excludes_holders(grant):
             return
         if grant._hold.loss() is None:
-            self.share(grant)
+            self.keep_lock(grant)
         elif self._writes:
             savepoints = filter(None, list(self.connection.savepoint_ids))
-            self.note_loss(grant, map(self.connection.ops.savepoint_rollback_sql, savepoints))
+            self.record_loss(grant, map(self.connection.ops.savepoint_rollback_sql, savepoints))
 
-    def _excludes_holders(self, grant: Tied) -> bool:
+    def _excludes_holders(self, grant: TransactionGrant) -> bool:
         """Whether the lock is in this SQLite file. A write then keeps the next holder out, and the renewals too."""
         connection = self.connection
         if connection.vendor != "sqlite" or connection.is_in_memory_db():
             return False
-        if grant._django is connection:  # a fake store does as the real one
+        if grant._django_connection is connection:  # a fake store does as the real one
             return True
-        return has_file(connection.settings_dict, grant._sqlite_file)
+        return names_sqlite_file(connection.settings_dict, grant._sqlite_file)
 
     # --- its end
 
@@ -179,7 +186,7 @@ class Block(Keeper):
         self.check()
 
     def end(self) -> None:
-        self.is_over = True
+        self.is_finished = True
         with suppress(ValueError):
             self.connection.execute_wrappers.remove(self._execute)
         super().end()
@@ -191,33 +198,33 @@ class Block(Keeper):
 # --- for a grant
 
 
-def watch(grant: Tied) -> None:
+def on_acquire(grant: TransactionGrant) -> None:
     """At an acquire: note how much each of the caller's blocks has written so far."""
-    if not grant._spec.guards_rows:
+    if not grant._spec.excludes_same_kind:
         return
-    blocks: dict[Block, int] = {}
-    grant._blocks = blocks
+    blocks: dict[AtomicBlock, int] = {}
+    grant._writes_at_acquire = blocks
     if (executor := _executor_of_task()) is None:
-        _note_blocks(grant, blocks, grant._hold.grants)
+        _note_blocks(grant, blocks, grant._hold.grant_count)
         return
     with suppress(RuntimeError):  # the ``async_to_sync`` that has started this task is over
         # It runs before the task's next query.
-        executor.submit(_note_blocks, grant, blocks, grant._hold.grants)
+        executor.submit(_note_blocks, grant, blocks, grant._hold.grant_count)
 
 
-def _note_blocks(grant: Tied, into: dict[Block, int], grants: int) -> None:
-    for connection in blocks_with_an_end():
-        block = Block.of(connection)
+def _note_blocks(grant: TransactionGrant, into: dict[AtomicBlock, int], grants: int) -> None:
+    for connection in hookable_atomic_blocks():
+        block = AtomicBlock.of(connection)
         into[block] = block.count_writes()
         if grants == 1:  # else it has re-entered its lock
             block.note_snapshot(grant)
 
 
-def keep(grant: Tied) -> None:
+def before_release(grant: TransactionGrant) -> None:
     """Before a release: let each block that has written under the grant keep its lock."""
-    known, grant._blocks = grant._blocks, None
-    if grant._spec.guards_rows and ((connections := blocks_with_an_end()) or known):
-        for block, writes in (dict.fromkeys(map(Block.of, connections)) | (known or {})).items():
+    known, grant._writes_at_acquire = grant._writes_at_acquire, None
+    if grant._spec.excludes_same_kind and ((connections := hookable_atomic_blocks()) or known):
+        for block, writes in (dict.fromkeys(map(AtomicBlock.of, connections)) | (known or {})).items():
             block.keep(grant, writes)
 
 

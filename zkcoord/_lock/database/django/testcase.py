@@ -7,7 +7,7 @@ production does, with these exceptions, which correct suites need:
 - A block without a savepoint keeps no lock, since nothing shows its end.
 - An eager task of Celery may run jobs and work items, since a worker would run it in production.
 - An ``ack()`` acts at once, since ``on_commit`` never runs.
-- The end of a fake store releases the locks that are kept there; see `kept.let_go`.
+- The end of a fake store releases the locks that are kept there; see `kept.release_kept_locks`.
 
 Nothing is fenced, and no snapshot is refused: the transaction is the test's.
 """
@@ -18,7 +18,7 @@ from typing import Any
 from zkcoord._runtime.private_names import warn_missing
 
 
-def count_of_test(connection: Any) -> int:
+def count_testcase_blocks(connection: Any) -> int:
     """Return how many of a connection's outer blocks a ``TestCase`` has opened; 0 for another framework's."""
     blocks = getattr(connection, "atomic_blocks", ())
     try:
@@ -28,10 +28,10 @@ def count_of_test(connection: Any) -> int:
         return 0
 
 
-def savepoint_of_program(connection: Any) -> str | None:
+def outermost_user_savepoint(connection: Any) -> str | None:
     """In a ``TestCase``: return the program's outermost savepoint, if it has one."""
     # The first block has no entry there.
-    return next(filter(None, connection.savepoint_ids[count_of_test(connection) - 1 :]), None)
+    return next(filter(None, connection.savepoint_ids[count_testcase_blocks(connection) - 1 :]), None)
 
 
 def is_eager_task() -> bool:

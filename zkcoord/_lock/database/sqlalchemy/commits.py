@@ -15,23 +15,23 @@ from typing import Any
 
 from zkcoord._core.status import LossReason
 from zkcoord._lock.database.connections import check_not_aborted
-from zkcoord._lock.database.sqlalchemy.hooks import FOLLOWED
+from zkcoord._lock.database.sqlalchemy.hooks import STATEMENTS_ATTRIBUTE
 from zkcoord._lock.database.sqlalchemy.sessions import (
     fence_writer,
     flush_all,
     has_written_to,
     own_connections,
 )
-from zkcoord._lock.database.tied import Tied
+from zkcoord._lock.database.transaction_grant import TransactionGrant
 
 #: Raises if a grant does not have its lock.
-type _Check = Callable[[Tied], object]
+type _Check = Callable[[TransactionGrant], object]
 
 _check_grant: _Check = methodcaller("check")
 
 
 def check_held(
-    grants: Iterable[Tied], owner: Any, check: _Check = _check_grant, *, will_fence: bool = False
+    grants: Iterable[TransactionGrant], owner: Any, check: _Check = _check_grant, *, will_fence: bool = False
 ) -> None:
     """Raise if a loss may have let another holder in. `owner` is the session or Core connection, or None."""
     for grant in grants:
@@ -39,7 +39,7 @@ def check_held(
             check(grant)
 
 
-def _keeps_others_out(grant: Tied, owner: Any, will_fence: bool) -> bool:
+def _keeps_others_out(grant: TransactionGrant, owner: Any, will_fence: bool) -> bool:
     """
     Whether a lock's lease has ended during a write to its own SQLite file.
 
@@ -50,14 +50,14 @@ def _keeps_others_out(grant: Tied, owner: Any, will_fence: bool) -> bool:
         return False
     for connection in [owner] if hasattr(owner, "exec_driver_sql") else own_connections(owner):
         if has_written_to(file, connection):
-            statements = vars(connection).get(FOLLOWED)
+            statements = vars(connection).get(STATEMENTS_ATTRIBUTE)
             return will_fence or (statements is not None and statements.first_write_at < grant._hold.deadline)
     return False
 
 
 def check_commit(
     session: Any,
-    grants: Callable[[], Iterable[Tied]],
+    grants: Callable[[], Iterable[TransactionGrant]],
     check: _Check = _check_grant,
     *,
     after_flush: Callable[[], object] = lambda: None,
@@ -79,7 +79,7 @@ def check_commit(
         fence_session(session, grants(), fenced)
 
 
-def fence_session(session: Any, grants: Iterable[Tied], fenced: object = None) -> None:
+def fence_session(session: Any, grants: Iterable[TransactionGrant], fenced: object = None) -> None:
     """Fence each connection of a session that has flushed, but `fenced`. In SQLite, that one would block the others."""
     due = {
         id(one._hold): one for one in grants if one._has_fence and (fenced is None or not one._sqlite_file)
@@ -90,7 +90,7 @@ def fence_session(session: Any, grants: Iterable[Tied], fenced: object = None) -
 
 
 @contextmanager
-def listening_last(session: Any, check: Callable[[Any], None]) -> Iterator[None]:
+def last_before_commit_listener(session: Any, check: Callable[[Any], None]) -> Iterator[None]:
     """Surround a commit. `check` is its last ``before_commit`` listener, so that the others see the pending objects."""
     event = sys.modules["sqlalchemy"].event
     event.listen(session, "before_commit", check)

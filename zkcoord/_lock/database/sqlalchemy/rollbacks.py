@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from zkcoord._lock.database.sqlalchemy.session_rows import is_async, loaded_values, reloads
+from zkcoord._lock.database.sqlalchemy.session_rows import is_async, loaded_values, reload_queries
 from zkcoord._runtime import signals
 
 #: Seconds for each request of an ``AsyncSession``: its rollback, and each query that reloads objects.
@@ -36,7 +36,9 @@ async def roll_back_session_async(session: Any) -> bool:
         former = {state: loaded_values(state) for state in map(sys.modules["sqlalchemy"].inspect, objects)}
         await _awaited(session.rollback)
         try:
-            for query in reloads(session, {state: former[state] for state in former if state.persistent}):
+            for query in reload_queries(
+                session, {state: former[state] for state in former if state.persistent}
+            ):
                 await _awaited(query)
         finally:
             if (reads := session.get_transaction()) is not None:

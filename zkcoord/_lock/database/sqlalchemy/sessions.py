@@ -9,9 +9,9 @@ from collections.abc import Collection, Iterator
 from contextlib import suppress
 from typing import Any
 
-from zkcoord._lock.database.connections import commits_alone, has_written_file, is_on_sqlite
+from zkcoord._lock.database.connections import has_written_sqlite_file, is_autocommit, is_on_sqlite
 from zkcoord._lock.database.fence import fence
-from zkcoord._lock.database.tied import Tied
+from zkcoord._lock.database.transaction_grant import TransactionGrant
 from zkcoord._runtime import signals
 from zkcoord._runtime.private_names import missing_error, warn_missing
 from zkcoord.errors import ConfigError
@@ -122,9 +122,9 @@ def flush_all(session: Any) -> None:
             return
 
 
-def fence_writer(grants: Collection[Tied], connection: Any) -> None:
+def fence_writer(grants: Collection[TransactionGrant], connection: Any) -> None:
     """Fence a connection of a session that has flushed, unless it surely has nothing to commit."""
-    if not grants or commits_alone(connection.connection.dbapi_connection):
+    if not grants or is_autocommit(connection.connection.dbapi_connection):
         return
     if not is_on_sqlite(connection) or _written_files(connection):  # SQLite may refuse a reader's first write
         for grant in grants:
@@ -144,5 +144,5 @@ def _written_files(connection: Any) -> list[str]:
     return [
         path
         for _, schema, path in connection.exec_driver_sql("PRAGMA database_list").all()
-        if schema != "temp" and (not is_on_sqlite(driver) or has_written_file(driver, schema))
+        if schema != "temp" and (not is_on_sqlite(driver) or has_written_sqlite_file(driver, schema))
     ]

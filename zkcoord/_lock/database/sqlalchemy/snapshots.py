@@ -10,48 +10,48 @@ from contextlib import suppress
 from math import inf
 from typing import Any
 
-from zkcoord._lock.database.connections import bypassing, has_snapshot
+from zkcoord._lock.database.connections import has_snapshot, invalidate_if_cancelled
 from zkcoord._runtime import clock
 from zkcoord.errors import ConfigError
 
 #: Where a ``Connection`` has a time before which its transaction had no snapshot. It is infinite from
-#: `await_first_statement` until that statement.
+#: `date_from_first_statement` until that statement.
 _FRESH_AT = "_zkcoord_fresh_at"
 
 
-def note_begin(connection: object, before: float) -> None:
+def record_begin(connection: object, before: float) -> None:
     """Note a time before a connection's transaction began."""
     connection.__dict__[_FRESH_AT] = before  # `vars` would be one more call in each transaction
 
 
-def await_first_statement(connection: Any) -> None:
+def date_from_first_statement(connection: Any) -> None:
     """Let a transaction that zkcoord has just begun count from its first statement: another lock may come first."""
     sqlalchemy = sys.modules["sqlalchemy"]
-    if not ask_for_snapshot(connection):  # a listener may have read
+    if not query_has_snapshot(connection):  # a listener may have read
         with suppress(sqlalchemy.exc.InvalidRequestError):  # 2.0.36, for an engine from ``execution_options``
             # A repeat is ignored.
             sqlalchemy.event.listen(connection, "before_cursor_execute", _note_statement)
-            note_begin(connection, inf)
+            record_begin(connection, inf)
 
 
 def _note_statement(connection: object, *_: object) -> None:
-    if is_unused(connection):
-        note_begin(connection, clock.now())
+    if has_no_snapshot_yet(connection):
+        record_begin(connection, clock.now())
 
 
-def is_unused(connection: object) -> bool:
+def has_no_snapshot_yet(connection: object) -> bool:
     """Whether a transaction surely has no snapshot yet, so that a query could give it one."""
     return vars(connection).get(_FRESH_AT) == inf
 
 
-def may_be_older(connection: object, granted_at: float) -> bool:
+def snapshot_may_predate(connection: object, granted_at: float) -> bool:
     """Whether a transaction's snapshot, if it has one, may be from before a lock."""
     return bool(vars(connection).get(_FRESH_AT, -inf) <= granted_at)
 
 
 def check_snapshot(connection: Any, granted_at: float) -> None:
     """Reject a transaction that might not see what a lock's last holder has committed."""
-    if may_be_older(connection, granted_at) and ask_for_snapshot(connection):
+    if snapshot_may_predate(connection, granted_at) and query_has_snapshot(connection):
         raise ConfigError(
             f"the transaction on {connection.engine.url.set(query={})!r} began before the lock was acquired, and at its"
             ' isolation level, it keeps reading the rows from then: give that engine isolation_level="READ COMMITTED",'
@@ -59,8 +59,8 @@ def check_snapshot(connection: Any, granted_at: float) -> None:
         )
 
 
-def ask_for_snapshot(connection: Any) -> bool:
+def query_has_snapshot(connection: Any) -> bool:
     """Return whether the database says that a transaction may not see later commits."""
     driver = connection.connection.dbapi_connection
-    with bypassing(connection):
+    with invalidate_if_cancelled(connection):
         return has_snapshot(driver, connection.dialect.name, trusts_serializable=True)

@@ -13,27 +13,27 @@ from typing import Any
 from weakref import proxy
 
 from zkcoord._lock.database import waits
-from zkcoord._lock.database.connections import bypassing
-from zkcoord._lock.database.kept import Keeper
-from zkcoord._lock.database.sqlalchemy.hooks import FOLLOWED
-from zkcoord._lock.database.sqlalchemy.idleness import Idleness
-from zkcoord._lock.database.sqlalchemy.marks import Mark, Trail
-from zkcoord._lock.database.sqlalchemy.old_rows import OldRows, may_read_old_rows
-from zkcoord._lock.database.sqlalchemy.results import is_committed, is_idle, sql_of
+from zkcoord._lock.database.connections import invalidate_if_cancelled
+from zkcoord._lock.database.kept import KeepingTransaction
+from zkcoord._lock.database.sqlalchemy.acquire_ids import AcquireId, RequestContext
+from zkcoord._lock.database.sqlalchemy.hooks import STATEMENTS_ATTRIBUTE
+from zkcoord._lock.database.sqlalchemy.idleness import IdleMonitor
+from zkcoord._lock.database.sqlalchemy.results import is_committed, matched_no_rows, sql_of
+from zkcoord._lock.database.sqlalchemy.stale_reads import StaleReadCheck, may_read_stale_rows
 from zkcoord._lock.database.writes import is_change, locks_rows, verb_of
 from zkcoord._runtime import clock, signals
 
 
 @dataclass(eq=False)
 class _Savepoint:
-    wrote: dict[Trail, int]  # before it
+    wrote: dict[RequestContext, int]  # before it
 
 
 #: Stands for each savepoint that is older than all statements that were seen.
-UNSEEN = _Savepoint({})
+UNTRACKED_SAVEPOINT = _Savepoint({})
 
 
-class Statements:
+class StatementTracker:
     """
     Those of one transaction on one connection, as long as that is followed.
 
@@ -43,56 +43,62 @@ class Statements:
         old_rows: what it has read from MySQL's snapshot; None if that is not followed.
     """
 
-    def __init__(self, connection: Any, keeper: Keeper, idleness: Idleness, sees_reads: bool) -> None:
+    def __init__(
+        self, connection: Any, keeper: KeepingTransaction, idleness: IdleMonitor, sees_reads: bool
+    ) -> None:
         self.first_write_at = inf
-        self.is_in_the_way = False
+        self.may_block_others = False
         self._connection = proxy(connection)
-        self.keeper = keeper
-        self.old_rows = (
-            OldRows(self._connection, keeper) if sees_reads and may_read_old_rows(connection) else None
+        self.transaction = keeper
+        self.stale_read_check = (
+            StaleReadCheck(self._connection, keeper)
+            if sees_reads and may_read_stale_rows(connection)
+            else None
         )
         self._idleness = idleness
-        self._mark: Mark | None = None
-        self._wrote: dict[Trail, int] = {}  # as `Trail.used`. Savepoints share it, so it is never changed.
+        self._acquire_id: AcquireId | None = None
+        self._wrote: dict[
+            RequestContext, int
+        ] = {}  # as `RequestContext.used`. Savepoints share it, so it is never changed.
         self._savepoints: dict[str, _Savepoint] = {}
-        self._limit = waits.RowLimit(connection.dialect.name)
+        self._limit = waits.RowLockTimeout(connection.dialect.name)
 
-    def expect(self, mark: Mark | None) -> None:
+    def attribute_to(self, mark: AcquireId | None) -> None:
         """Note that the connection's next statements are the transaction's, under this mark."""
-        self._mark = mark
-        vars(self._connection)[FOLLOWED] = self
+        self._acquire_id = mark
+        vars(self._connection)[STATEMENTS_ATTRIBUTE] = self
 
-    def has_written(self, mark: Mark | None) -> bool:
+    def has_written(self, mark: AcquireId | None) -> bool:
         """Return whether a write under a mark waits for the commit."""
-        return self._wrote.get(mark.trail, 0) >= mark.number if mark else bool(self._wrote)
+        return self._wrote.get(mark.request_context, 0) >= mark.number if mark else bool(self._wrote)
 
     def savepoints(self) -> list[object]:
         """Return those that it has seen begin, and not end."""
         return list(self._savepoints.values())
 
     def run(self, statement: object, execute: Callable[[], Any]) -> Any:
-        with self._idleness.use():
-            if self.old_rows and self._mark:
-                self.old_rows.before(statement, self._mark)
+        with self._idleness.in_use():
+            if self.stale_read_check and self._acquire_id:
+                self.stale_read_check.before_statement(statement, self._acquire_id)
             self.limit_waits()
             try:
                 result = execute()
             except Exception as error:
-                self.note(None)
-                if self.old_rows:
-                    self.old_rows.raise_first_error(error)
-                waits.explain_wait(error, self.keeper)
+                self.record_result(None)
+                if self.stale_read_check:
+                    self.stale_read_check.raise_first_error(error)
+                waits.explain_wait(error, self.transaction)
                 raise
-        self.note(result)
+        self.record_result(result)
         return result
 
-    def note(self, result: Any) -> None:
+    def record_result(self, result: Any) -> None:
         """Note a statement by its result; None = it has failed."""
         if result is None and (self._connection.invalidated or self._connection.dialect.name == "postgresql"):
-            self.is_in_the_way = True
+            self.may_block_others = True
         if not (sql := sql_of(result)):
             return
-        old_rows = self.old_rows
+        old_rows = self.stale_read_check
         verb = verb_of(sql)
         name = sql.rpartition(" ")[2]
         if verb in ("savepoint", "save"):
@@ -100,38 +106,40 @@ class Statements:
         elif verb == "release":
             self._savepoints.pop(name, None)
         elif verb in ("rollback", "commit"):
-            savepoint = self._savepoints.get(name, UNSEEN)
+            savepoint = self._savepoints.get(name, UNTRACKED_SAVEPOINT)
             self._wrote = savepoint.wrote
             if verb == "rollback":
-                self.keeper.note_rollback(savepoint)
-            self._limit.note_rollback()
+                self.transaction.on_savepoint_rollback(savepoint)
+            self._limit.on_savepoint_rollback()
             if old_rows and sql.strip("; \n").lower() == verb:  # of no savepoint
-                old_rows.note_end()
+                old_rows.forget_snapshot()
         elif not is_change(verb, sql):
-            self.is_in_the_way |= locks_rows(sql)
-            if old_rows and (self._mark or self.keeper.kept):  # it may take a kept lock again
-                old_rows.note_read(verb, sql)
+            self.may_block_others |= locks_rows(sql)
+            if old_rows and (
+                self._acquire_id or self.transaction.kept_locks
+            ):  # it may take a kept lock again
+                old_rows.record_read(verb, sql)
         elif is_committed(self._connection, verb, sql, result):  # with all before it
             self._wrote = {}
             if old_rows:
-                old_rows.note_end()
-        elif self._mark and not is_idle(self._connection, verb, sql, result):
-            self._note_write(self._mark)
+                old_rows.forget_snapshot()
+        elif self._acquire_id and not matched_no_rows(self._connection, verb, sql, result):
+            self._note_write(self._acquire_id)
             if old_rows:
-                old_rows.check_write(self._mark)  # some writes are known only now
+                old_rows.check_write(self._acquire_id)  # some writes are known only now
 
-    def _note_write(self, under: Mark) -> None:
+    def _note_write(self, under: AcquireId) -> None:
         self.first_write_at = min(self.first_write_at, clock.now())
         self._wrote = {trail: number for trail, number in self._wrote.items() if trail.grants}
-        for mark in under.chain():
-            self._wrote[mark.trail] = max(mark.number, self._wrote.get(mark.trail, 0))
+        for mark in under.with_outer_ids():
+            self._wrote[mark.request_context] = max(mark.number, self._wrote.get(mark.request_context, 0))
 
     def limit_waits(self) -> None:
-        if self._limit.is_due and self.keeper.hidden():
+        if self._limit.needs_set and self.transaction.find_lock_without_grant():
             self._on_cursor(self._limit.set)
 
     def restore_waits(self) -> None:
-        if self._limit.outlasts:
+        if self._limit.needs_restore:
             self._on_cursor(self._limit.restore)
 
     def _on_cursor(self, use: Callable[[Any], None]) -> None:
@@ -139,7 +147,7 @@ class Statements:
         if not (connection := self._connection).invalidated:
             with (
                 signals.ignoring_errors(),
-                bypassing(connection),
+                invalidate_if_cancelled(connection),
                 closing(connection.connection.cursor()) as cursor,
             ):
                 use(cursor)

@@ -4,52 +4,56 @@
 from collections.abc import Iterator
 from typing import Any
 
-from zkcoord._lock.records import Format
+from zkcoord._lock.records import RecordFormat
 from zkcoord._runtime.deadline import Deadline
-from zkcoord._stores.leases.server import LEASE_S, LeaseServer
-from zkcoord._stores.leases.shared.presence import Presence
-from zkcoord._stores.leases.shared.roll import MOST_DATA, Roll
-from zkcoord._stores.leases.store import LeaseStore, Polls, ask
+from zkcoord._stores.leases.server import DEFAULT_LEASE_S, LeaseServer
+from zkcoord._stores.leases.shared.group_member import LeaseGroupMember
+from zkcoord._stores.leases.shared.group_reader import MAX_DATA_LENGTH, GroupReader
+from zkcoord._stores.leases.store import LeaseStore, PolledChanges, run_with_retries
 from zkcoord.errors import ConfigError
 
 
 class LeaseGroup:
     """One member, and the group around it."""
 
-    try_s = LeaseStore.try_s
-    release_s = 2.0  # as for the release of a lock
+    request_timeout_s = LeaseStore.request_timeout_s
+    release_timeout_s = 2.0  # as for the release of a lock
 
-    def __init__(self, server: LeaseServer, record: Format, id: str) -> None:
+    def __init__(self, server: LeaseServer, record: RecordFormat, id: str) -> None:
         self._server = server
         self._record = record
-        self.keeper = Presence(server, record, id)
+        self.persistent_entry = LeaseGroupMember(server, record, id)
 
     def encode(self, data: str) -> bytes:
-        if len(data) > MOST_DATA:
-            raise ConfigError(f"on Redis and SQL, data has at most {MOST_DATA} characters, not {len(data)}")
+        if len(data) > MAX_DATA_LENGTH:
+            raise ConfigError(
+                f"on Redis and SQL, data has at most {MAX_DATA_LENGTH} characters, not {len(data)}"
+            )
         return data.encode("utf-8", "surrogatepass")
 
     def members(self, deadline: Deadline) -> dict[str, tuple[str, int, int]]:
         server = self._server
         path = self._record.path
-        members = (ask(server, Roll(server, path).read, deadline.remaining())).checked().members
+        members = (
+            (run_with_retries(server, GroupReader(server, path).read, deadline.remaining())).checked().members
+        )
         if not members:
-            LeaseStore(server, path, LEASE_S).check_use(self._record, deadline, own=path)
+            LeaseStore(server, path, DEFAULT_LEASE_S).check_no_other_recipe(self._record, deadline, own=path)
         return {id: (one.data, 0, one.token) for id, one in members.items()}
 
-    def polls(self) -> _Rolls:
-        return _Rolls(self._server, self._record.path)
+    def poll_members(self) -> _GroupPolls:
+        return _GroupPolls(self._server, self._record.path)
 
 
-class _Rolls(Polls):
+class _GroupPolls(PolledChanges):
     """Yields the members at each poll, also if they are the same: that ends the watch's `problem`."""
 
     def __init__(self, server: LeaseServer, path: str) -> None:
         super().__init__()
         self._server = server
-        self._roll = Roll(server, path)
+        self._roll = GroupReader(server, path)
 
     def __iter__(self) -> Iterator[Any]:
         for _ in super().__iter__():
-            called = ask(self._server, self._roll.read, LeaseStore.try_s)
+            called = run_with_retries(self._server, self._roll.read, LeaseStore.request_timeout_s)
             yield called.checked().members

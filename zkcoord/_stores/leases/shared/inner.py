@@ -3,17 +3,17 @@
 
 from zkcoord._lock.spec import Spec
 from zkcoord._stores.leases.server import LeaseServer
-from zkcoord._stores.leases.shared.locks import LeaseSemaphore, RosterLock
-from zkcoord._stores.leases.store import Inner
+from zkcoord._stores.leases.shared.locks import LeaseSemaphore, ParticipantLock
+from zkcoord._stores.leases.store import InnerLockBase
 
 
-class InnerRosterLock(Inner, RosterLock):
+class InnerParticipantLock(InnerLockBase, ParticipantLock):
     """The same as a side of a `RedisReadWriteLock` or `SqlReadWriteLock` with the server's URL."""
 
     def __init__(self, spec: Spec, server: LeaseServer) -> None:
         super().__init__(spec, server)
-        _ = self._renewer().rosters  # refuses Redlock
+        _ = self._renewer().participant_backend  # refuses Redlock
 
 
-class InnerSemaphore(InnerRosterLock, LeaseSemaphore):
+class InnerSemaphore(InnerParticipantLock, LeaseSemaphore):
     """The same as a `RedisSemaphore` or `SqlSemaphore` with the server's URL."""

@@ -9,22 +9,22 @@ from zkcoord._runtime import clock
 from zkcoord._runtime.mail import Mail
 from zkcoord._runtime.threads import Mailbox, run
 from zkcoord._stores.zookeeper.coordinator.coordinator import Coordinator
-from zkcoord._stores.zookeeper.session.session import Session
+from zkcoord._stores.zookeeper.session.session import ZkSession
 
 session_of = Coordinator.session
 
 
-def wait_connected(session: Session, deadline: float) -> bool:
+def wait_connected(session: ZkSession, deadline: float) -> bool:
     """Wait until connected, or until `deadline`. Return whether it is connected."""
     session.check_thread()
     mailbox: Mailbox[Mail] = Mailbox()
-    return run(session, mailbox, session.wait_up(mailbox, deadline))
+    return run(session, mailbox, session.until_connected(mailbox, deadline))
 
 
-def answer_to(request: IAsyncResult[Any], deadline: float | None) -> Any:
+def wait_for_reply(request: IAsyncResult[Any], deadline: float | None) -> Any:
     """Wait for kazoo's answer to a request, and return or raise it. Raise `KazooTimeoutError` at the deadline."""
     while not request.ready():
-        left = clock.HEED_S if deadline is None else max(0.0, deadline - clock.now())
-        if not request.wait(min(left, clock.HEED_S)) and left <= 0:
+        left = clock.SIGNAL_POLL_S if deadline is None else max(0.0, deadline - clock.now())
+        if not request.wait(min(left, clock.SIGNAL_POLL_S)) and left <= 0:
             break
     return request.get(block=False)

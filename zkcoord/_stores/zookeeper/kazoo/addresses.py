@@ -24,7 +24,7 @@ log = get_logger("session")
 AT_ONCE_S = 0.05
 
 
-class _Name:
+class _HostName:
     """
     One host name.
 
@@ -89,9 +89,9 @@ class AddressBook:
 
     def __init__(self, patience_s: float) -> None:
         self._patience_s = patience_s
-        self._names: dict[tuple[str, int], _Name] = {}
+        self._names: dict[tuple[str, int], _HostName] = {}
 
-    def all_of(self, hosts: Iterable[tuple[str, int]], logger: logging.Logger) -> list[Address]:
+    def addresses_of(self, hosts: Iterable[tuple[str, int]], logger: logging.Logger) -> list[Address]:
         """Return the addresses for one round of attempts, in random order. `logger` hears of hosts without any."""
         is_first = not any(name.ips for name in self._names.values())
         names = [self._name(host.strip(), port) for host, port in hosts]
@@ -108,7 +108,7 @@ class AddressBook:
         random.shuffle(found)
         return found
 
-    def current(self, host: str, address: tuple[str, int]) -> tuple[str, int]:
+    def current_address(self, host: str, address: tuple[str, int]) -> tuple[str, int]:
         """Return `address`, unless `host` is known to have moved: then its new one."""
         name = self._name(host, address[1])
         name.ask()
@@ -116,9 +116,9 @@ class AddressBook:
         ips = name.ips
         return address if not ips or address[0] in ips else (random.choice(ips), address[1])
 
-    def _name(self, host: str, port: int) -> _Name:
+    def _name(self, host: str, port: int) -> _HostName:
         if (host, port) not in self._names:
-            self._names[host, port] = _Name(host, port)
+            self._names[host, port] = _HostName(host, port)
         return self._names[host, port]
 
 

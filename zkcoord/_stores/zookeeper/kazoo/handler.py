@@ -34,42 +34,42 @@ from zkcoord._runtime import clock, green, greenlets, process, signals
 from zkcoord._runtime.log import get_logger
 from zkcoord._runtime.mutex import BriefMutex
 from zkcoord._stores.zookeeper.kazoo.addresses import AddressBook
-from zkcoord._stores.zookeeper.kazoo.servers import Servers
+from zkcoord._stores.zookeeper.kazoo.servers import ServerOrder
 from zkcoord._stores.zookeeper.kazoo.tls import connect_encrypted
 
 #: A socket with one of these events counts as ready: the next read or write raises the error.
 _FAILED = _platform.POLL_FAILED
 
 #: How long a new client waits for one of several hosts to accept TCP, in seconds: its first lock is waiting, perhaps
-#: with a short timeout. `Servers.begin_attempt` says which attempts have this limit.
+#: with a short timeout. `ServerOrder.begin_attempt` says which attempts have this limit.
 _FIRST_ROUND_S = 0.5
 
 log = get_logger("session")
 
 
-class Calls(SimpleQueue[Any]):
+class CallbackQueue(SimpleQueue[Any]):
     """The queue of one of kazoo's worker threads."""
 
     def task_done(self) -> None:
         """Do nothing: kazoo calls this, but never `join`."""
 
 
-class _GreenCalls:
-    """As `Calls`, under gevent. kazoo's worker would swallow the exception of a signal handler."""
+class _GreenCallbackQueue:
+    """As `CallbackQueue`, under gevent. kazoo's worker would swallow the exception of a signal handler."""
 
     def __init__(self) -> None:
         self._queue: queue.SimpleQueue[Any] = queue.SimpleQueue()
         self.put = self._queue.put
 
     def get(self) -> Any:
-        call = clock.get(self._queue, None)
+        call = clock.get_until(self._queue, None)
         return partial(self._run, call) if callable(call) else call
 
     def _run(self, call: Callable[[], object]) -> None:
         try:
             call()
         except BaseException as error:
-            if not signals.hand_over(error):
+            if not signals.forward_to_main_greenlet(error):
                 raise
 
     def task_done(self) -> None:
@@ -88,7 +88,7 @@ class _Condition(BriefMutex):  # type: ignore[misc, unused-ignore]
         self._waiters.append(waiter)
         try:
             self.release()
-            clock.get(waiter, None if timeout is None else clock.now() + timeout)
+            clock.get_until(waiter, None if timeout is None else clock.now() + timeout)
         except Empty:
             pass
         finally:
@@ -118,13 +118,13 @@ class QuickHandler(SequentialThreadingHandler):
         try:
             callback.func(*callback.args)
         except Exception as error:
-            signals.hand_over(error)
+            signals.forward_to_main_greenlet(error)
             log.exception("watch.failed", watcher=repr(callback.func))
 
     def select(self, *args: Any, **kwargs: Any) -> Any:
-        if not green.is_followed:
+        if not green.has_adopted_patches:
             return QuickHandler._select(self, *args, **kwargs)
-        greenlets.adopt()  # also the connection's thread of a borrowed client
+        greenlets.mark_as_own()  # also the connection's thread of a borrowed client
         try:
             return QuickHandler._select(self, *args, **kwargs)
         finally:
@@ -138,13 +138,13 @@ class QuickHandler(SequentialThreadingHandler):
         return _poll(*args)
 
 
-def is_stock(handler: object) -> bool:
+def is_unmodified(handler: object) -> bool:
     """Whether a handler can become a `QuickHandler` without losing anything: its class is kazoo's, and not patched."""
     home = getattr(SequentialThreadingHandler.select, "__globals__", {}).get("__name__")
     return type(handler) is SequentialThreadingHandler and home == SequentialThreadingHandler.__module__
 
 
-class Handler(QuickHandler):
+class OwnedClientHandler(QuickHandler):
     """
     The handler of clients that zkcoord creates.
 
@@ -156,17 +156,17 @@ class Handler(QuickHandler):
         needs_session: tells whether the client is running and has no session. Only then may it wait longer.
     """
 
-    queue_impl: Any = Calls
+    queue_impl: Any = CallbackQueue
 
     def __init__(
         self, connect_timeout_s: float, new_context: Callable[[], ssl.SSLContext | None] | None = None
     ) -> None:
-        if green.is_on():  # both classes may be older than gevent's patches
-            vars(self).update(queue_impl=_GreenCalls, sleep_func=clock.sleep)
+        if green.threads_are_greenlets():  # both classes may be older than gevent's patches
+            vars(self).update(queue_impl=_GreenCallbackQueue, sleep_func=clock.sleep)
         super().__init__()
         self.connect_timeout_s = connect_timeout_s
         self.addresses = AddressBook(connect_timeout_s)
-        self.servers = Servers()
+        self.servers = ServerOrder()
         self.needs_session: Callable[[], bool] = lambda: False
         self._new_context = new_context
         self._is_connecting = False
@@ -178,7 +178,7 @@ class Handler(QuickHandler):
         atexit.unregister(self.stop)
 
     def spawn(self, func: Callable[..., object], *args: Any, **kwargs: Any) -> threading.Thread:
-        thread = process.own(threading.Thread(target=func, args=args, kwargs=kwargs, daemon=True))
+        thread = process.mark_as_own(threading.Thread(target=func, args=args, kwargs=kwargs, daemon=True))
         thread.start()
         return thread
 
@@ -193,7 +193,7 @@ class Handler(QuickHandler):
         tcp_s = min(timeout_s, _FIRST_ROUND_S) if self.servers.begin_attempt() else timeout_s
         if "address" in kwargs:  # not for `KazooClient.command`, which knows no host name
             self._host = kwargs["hostname"]
-            self._address = self.addresses.current(self._host, kwargs["address"])
+            self._address = self.addresses.current_address(self._host, kwargs["address"])
             kwargs["address"] = self._address
         try:
             if self._new_context is not None and kwargs.get("use_ssl"):
@@ -209,11 +209,13 @@ class Handler(QuickHandler):
             self._is_connecting = False
         if not self._is_connecting or len(args) != 4:
             return super().select(*args, **kwargs)
-        for _ in range(self.servers.patience):  # in parts, so that a stop does not wait for all of them
+        for _ in range(
+            self.servers.timeout_multiplier
+        ):  # in parts, so that a stop does not wait for all of them
             ready = super().select(*args[:3], min(args[3], self.connect_timeout_s), **kwargs)
             if not self.needs_session() or any(ready):
                 return ready
-        self.servers.note_unanswered(self._address)
+        self.servers.record_no_reply(self._address)
         return ready
 
 

@@ -7,7 +7,7 @@ from functools import partial
 
 from zkcoord._runtime import signals
 from zkcoord._runtime.log import as_event
-from zkcoord._stores.zookeeper.kazoo.tls import problem_of
+from zkcoord._stores.zookeeper.kazoo.tls import describe_tls_error
 
 
 class _Logger(logging.Logger):
@@ -15,7 +15,7 @@ class _Logger(logging.Logger):
 
     def isEnabledFor(self, level: int) -> bool:
         if level >= logging.WARNING:
-            signals.hand_over(sys.exception())
+            signals.forward_to_main_greenlet(sys.exception())
         return super().isEnabledFor(level)
 
 
@@ -48,7 +48,7 @@ class KazooLog:
         if record.levelno >= logging.WARNING:
             self.last_warning = record.getMessage()
             errors = [one for one in record.args or () if isinstance(one, BaseException)]
-            self.tls_problem = problem_of(errors[0]) if errors and self._is_encrypted else ""
+            self.tls_problem = describe_tls_error(errors[0]) if errors and self._is_encrypted else ""
             # Reconnecting is normal, so this is no warning; zkcoord logs lost locks itself.
             record.levelno = logging.INFO
             record.levelname = "INFO"

@@ -37,7 +37,7 @@ def load_identity(context: ssl.SSLContext, certfile: str, keyfile: str, password
             raise ConfigError(f"{both}: {name} {why}")
     if b"ENCRYPTED" in key:
         both += ", or keyfile_password does not match"
-        if isinstance(password, str) and (stray := settings.leftover(password)):
+        if isinstance(password, str) and (stray := settings.describe_stray_characters(password)):
             both += f" (it has {stray})"
     raise ConfigError(f"{both}: {problem}")
 

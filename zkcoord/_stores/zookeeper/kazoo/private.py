@@ -23,7 +23,7 @@ from zkcoord._runtime import process
 from zkcoord._stores.zookeeper.kazoo.records import full_path
 
 #: Flags to send without blocking, and without a SIGPIPE: programs that may be piped into `head` let that end them.
-AT_ONCE: int = _platform.MSG_DONTWAIT | _platform.MSG_NOSIGNAL
+NONBLOCKING_SEND_FLAGS: int = _platform.MSG_DONTWAIT | _platform.MSG_NOSIGNAL
 
 #: In these states, kazoo fails a new request at once.
 _REFUSING = (KeeperState.AUTH_FAILED, KeeperState.CLOSED, KeeperState.EXPIRED_SESSION)
@@ -76,7 +76,7 @@ def _enqueue(client: KazooClient, wake_later: Callable[[], object], request: Any
     return None
 
 
-def ask(client: KazooClient, request: Any) -> Any:
+def send_request(client: KazooClient, request: Any) -> Any:
     """Send a request for which kazoo has no method. Returns kazoo's ``IAsyncResult``."""
     answer = client.handler.async_result()
     client._call(request, answer)
@@ -90,7 +90,7 @@ def sync(client: Any, path: str) -> Any:
     That method passes its answer through a `queue.Queue`, which Ctrl-C can leave locked for all users of the client.
     """
     return (
-        ask(client, Sync(full_path(client, path)))
+        send_request(client, Sync(full_path(client, path)))
         if isinstance(client, KazooClient)
         else client.sync_async(path)
     )
@@ -107,7 +107,11 @@ def wake(client: KazooClient, count: int = 1) -> bool:
     if wake_socket is None:
         return True  # closed meanwhile: the state listener ends the requests
     # gevent's socket waits despite the flags, unless it gets a timeout, and raises if two greenlets wait.
-    options = (AT_ONCE, 0.0) if type(wake_socket).__module__.startswith("gevent.") else (AT_ONCE,)
+    options = (
+        (NONBLOCKING_SEND_FLAGS, 0.0)
+        if type(wake_socket).__module__.startswith("gevent.")
+        else (NONBLOCKING_SEND_FLAGS,)
+    )
     try:
         return wake_socket.send(b"\0" * count, *options) in (count, None)  # None: see `session.owned`
     except BlockingIOError:
@@ -128,7 +132,7 @@ def is_stopped(client: KazooClient) -> bool:
     return client._stopped.is_set()
 
 
-def has_ended(client: KazooClient) -> bool:
+def will_not_reconnect(client: KazooClient) -> bool:
     """
     Whether the client will not reconnect by itself: it is stopped, or its connection thread has ended after an error.
 
@@ -145,7 +149,7 @@ def is_inherited(client: KazooClient) -> bool:
     """Whether this is a forked child, and the client is connected in its parent: only there its thread runs."""
     # None if the client has connected before `start` has stored it.
     routine = client._connection._connection_routine
-    return is_live(client) and routine is not None and not process.runs_here(routine)
+    return is_live(client) and routine is not None and not process.runs_in_this_process(routine)
 
 
 def requested_timeout_s(client: KazooClient) -> float:

@@ -9,7 +9,7 @@ from kazoo.protocol.serialization import Create2
 #: The request was not answered: the connection is lost, or the server is about to close it because the session has
 #: ended or moved, or because the server has lost its quorum. Every other exception is an answer to the request. After a
 #: `ConnectionClosedError`, the request was certainly not sent.
-NO_ANSWER = (
+NO_REPLY_ERRORS = (
     exceptions.ConnectionLoss,
     exceptions.SessionExpiredError,
     exceptions.ConnectionClosedError,
@@ -20,7 +20,7 @@ NO_ANSWER = (
 )
 
 #: After these errors, the request certainly had no effect.
-NOT_APPLIED = (
+NOT_APPLIED_ERRORS = (
     exceptions.ThrottledOpError,
     exceptions.NoAuthError,
     exceptions.InvalidACLError,
@@ -29,14 +29,18 @@ NOT_APPLIED = (
 )
 
 #: The server is overloaded; the same request may succeed a moment later.
-OVERLOADED = exceptions.ThrottledOpError, exceptions.OperationTimeoutError, exceptions.RequestTimeoutError
+OVERLOAD_ERRORS = (
+    exceptions.ThrottledOpError,
+    exceptions.OperationTimeoutError,
+    exceptions.RequestTimeoutError,
+)
 
 #: The server has refused the request for now, without applying it: throttling, a hard quota, or the full disk or memory
 #: of `zkcoord serve`.
-PASSING = exceptions.ThrottledOpError, exceptions.QuotaExceededError, exceptions.SystemZookeeperError
+TRANSIENT_ERRORS = exceptions.ThrottledOpError, exceptions.QuotaExceededError, exceptions.SystemZookeeperError
 
 #: The longest request, header included, that a server accepts with the default ``jute.maxbuffer``.
-USUAL_REQUEST_BYTES = 1_048_575
+DEFAULT_MAX_REQUEST_BYTES = 1_048_575
 
 
 class CreateContainer(Create2):
@@ -46,7 +50,7 @@ class CreateContainer(Create2):
     FLAGS = 4
 
 
-def cause_of(answers: Iterable[object]) -> Exception | None:
+def transaction_error_of(answers: Iterable[object]) -> Exception | None:
     """Return the error that made a transaction fail, if it did; its other operations have errors, too."""
     failures = [answer for answer in answers if isinstance(answer, Exception)]
     bystanders = exceptions.RolledBackError | exceptions.RuntimeInconsistency
@@ -54,7 +58,7 @@ def cause_of(answers: Iterable[object]) -> Exception | None:
     return next(iter(causes or failures), None)
 
 
-def blamed(error: Exception, znode: str, permission: str) -> Exception:
+def with_denied_znode(error: Exception, znode: str, permission: str) -> Exception:
     """If an ACL has refused a request, note on the error which znode's it was, by its full path. Return the error."""
     if isinstance(error, exceptions.NoAuthError) and not error.args:
         error.args = (f"the ACL of {znode} denies {permission}",)

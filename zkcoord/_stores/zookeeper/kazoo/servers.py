@@ -11,7 +11,7 @@ _BY_CHANCE = 2
 _PATIENT = 4
 
 
-class Servers:
+class ServerOrder:
     """
     What a connection knows of its servers.
 
@@ -21,7 +21,7 @@ class Servers:
     """
 
     def __init__(self) -> None:
-        self.has_choice: bool = False
+        self.has_other_address: bool = False
         self.latest: Address | None = None
         self._attempts = 0
         self._most_dead = 0
@@ -29,7 +29,7 @@ class Servers:
         self._unanswered: Counter[Hashable] = Counter()  # each server's, since the latest connection
 
     @property
-    def patience(self) -> int:
+    def timeout_multiplier(self) -> int:
         """
         How many connect timeouts a server gets to answer a request for a new session.
 
@@ -39,11 +39,11 @@ class Servers:
         is_slow = len(self._unanswered) > self._minority and self._unanswered.total() > _BY_CHANCE
         return _PATIENT if is_slow else 1
 
-    def note_unanswered(self, server: Hashable) -> None:
+    def record_no_reply(self, server: Hashable) -> None:
         """Note that a server has accepted the connection, but not answered a request for a new session in time."""
         self._unanswered[server] += 1
 
-    def note_connected(self, server: Address) -> None:
+    def record_connected(self, server: Address) -> None:
         """Note that a server has let the client in."""
         self.latest = server
         self._unanswered.clear()
@@ -65,7 +65,7 @@ class Servers:
         in_six = sum(":" in ip for ip, _ in servers)
         names = {(host, port) for host, _, port in found}
         count = max(len(names), in_six, len(servers) - in_six)
-        self.has_choice = count > 1
+        self.has_other_address = count > 1
         self._minority = count // 2
-        self._most_dead = len(found) // 2 if self.has_choice else 0
+        self._most_dead = len(found) // 2 if self.has_other_address else 0
         return sorted(found, key=lambda one: one == self.latest)

@@ -10,10 +10,10 @@ from typing import Never, Self
 
 from kazoo.security import ACL
 
-from zkcoord._core.conflicts import foreign_children, kind_of
-from zkcoord._core.limits import bad_limit, decode_limit, encode_limit, is_missing_limit
+from zkcoord._core.conflicts import foreign_children_error, lock_kind_of
+from zkcoord._core.limits import bad_limit_error, decode_limit, encode_limit, is_missing_limit_error
 from zkcoord._core.names import parse
-from zkcoord._lock.identity import Owner, alone
+from zkcoord._lock.identity import Owner, with_new_key
 from zkcoord._lock.spec import DEFAULT, Default
 from zkcoord._runtime import clock
 from zkcoord._runtime.checks import check_count, seconds
@@ -21,7 +21,7 @@ from zkcoord._runtime.deadline import DEFAULT_TIMEOUT_S
 from zkcoord._runtime.log import get_logger
 from zkcoord._stores.zookeeper.coordinator.coordinator import Coordinator
 from zkcoord._stores.zookeeper.coordinator.waiting import session_of
-from zkcoord._stores.zookeeper.kazoo.client import StockClient
+from zkcoord._stores.zookeeper.kazoo.client import KazooClientLike
 from zkcoord._stores.zookeeper.locks.grant import ZkGrant
 from zkcoord._stores.zookeeper.locks.queue_lock import QueueLock
 from zkcoord._stores.zookeeper.locks.specs import semaphore_spec
@@ -63,7 +63,7 @@ class ZkSemaphore(QueueLock):
         path: str,
         *,
         permits: int | None,
-        client: Coordinator | StockClient | None = None,
+        client: Coordinator | KazooClientLike | None = None,
         timeout: float | timedelta | None = None,
         owner: str | None = None,
         label: str | None = None,
@@ -123,12 +123,12 @@ class ZkSemaphore(QueueLock):
         if limit is None:
             limit = self._restore_limit(by)
         elif self._spec.rule.limit is None:
-            (session_of(self._coordinator())).limits.note(self.path, limit)
+            (session_of(self._coordinator())).limits.remember(self.path, limit)
         children = znodes.children(self.path, client=self._coordinator(), timeout=by) or []
         if conflicts := find_conflicts(children, self._spec.rule):
-            raise foreign_children(self.path, conflicts)
+            raise foreign_children_error(self.path, conflicts)
         if limit is None:
-            raise bad_limit(self.path, self._spec.rule, None)
+            raise bad_limit_error(self.path, self._spec.rule, None)
         return free_permits(children, limit)
 
     def resize(self, permits: int, *, timeout: float | timedelta = 10.0) -> None:
@@ -166,14 +166,14 @@ class ZkSemaphore(QueueLock):
             is_written = znodes.replace(
                 self.path, found, encode_limit(limit), client=self._coordinator(), timeout=by
             )
-        (session_of(self._coordinator())).limits.note(self.path, limit)
+        (session_of(self._coordinator())).limits.remember(self.path, limit)
 
     def _acquire(self, limit_s: float | None, into: list[ZkGrant], *, is_upgrade: bool = False) -> ZkGrant:
         began = clock.now()
         try:
             return super()._acquire(limit_s, into)
         except ConfigError as error:
-            if not is_missing_limit(error) or self._restore_limit(Deadline(DEFAULT_TIMEOUT_S)) is None:
+            if not is_missing_limit_error(error) or self._restore_limit(Deadline(DEFAULT_TIMEOUT_S)) is None:
                 raise
         # A timeout must stay above 0, which would mean a try.
         return super()._acquire(limit_s and max(0.1, began + limit_s - clock.now()), into)
@@ -193,7 +193,7 @@ class ZkSemaphore(QueueLock):
             name for name in children if not ((member := parse(name)) and member.kind == "permit")
         ]:
             first_child = min(foreign)
-            kind = kind_of(first_child)
+            kind = lock_kind_of(first_child)
             use = (
                 f"is {kind}" if kind else f"has the child {first_child!r:.80} of another lock or application"
             )
@@ -211,7 +211,7 @@ class ZkSemaphore(QueueLock):
         """Return a copy whose acquires take so many permits. `cancel` of this semaphore ends them as well."""
         rule = replace(self._spec.rule, weight=check_count("permits", permits))
         if rule.limit is not None and rule.weight > rule.limit:
-            raise bad_limit(self.path, rule, rule.limit)
+            raise bad_limit_error(self.path, rule, rule.limit)
         weighted = copy.copy(self)
         weighted._spec = replace(self._spec, rule=rule)
         weighted._waiting = self._waiting
@@ -220,8 +220,8 @@ class ZkSemaphore(QueueLock):
     def _check_record(self, data: bytes) -> int | None:
         limit = decode_limit(data)
         if limit == 0:
-            raise bad_limit(self.path, self._spec.rule, 0)
+            raise bad_limit_error(self.path, self._spec.rule, 0)
         return limit
 
     def _owner(self) -> Owner:
-        return alone(super()._owner())
+        return with_new_key(super()._owner())

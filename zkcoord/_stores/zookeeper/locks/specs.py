@@ -8,14 +8,14 @@ from typing import NotRequired, TypedDict, Unpack
 from kazoo.security import ACL
 
 from zkcoord._core.names import READ, WRITE, Rule
-from zkcoord._core.names import permits as permit_rule
+from zkcoord._core.names import semaphore_rule as permit_rule
 from zkcoord._lock.spec import Spec, spec_of
 from zkcoord._runtime.checks import check_count, check_data
 from zkcoord._stores.zookeeper.kazoo.client import check_acl
 from zkcoord.errors import ConfigError
 
 
-class Options(TypedDict):
+class CommonLockOptions(TypedDict):
     """The arguments that all kinds have."""
 
     timeout: float | timedelta | None
@@ -32,7 +32,7 @@ def zk_spec(
     reentrant: object,
     dialect: object,
     linger: float | timedelta | None = None,
-    **options: Unpack[Options],
+    **options: Unpack[CommonLockOptions],
 ) -> Spec:
     """As `spec_of`, and check the ACL."""
     acl = options["acl"]
@@ -62,7 +62,7 @@ def with_identifier(spec: Spec, identifier: object) -> Spec:
 
 
 def read_write_specs(
-    path: object, *, reentrant: object, dialect: object, **options: Unpack[Options]
+    path: object, *, reentrant: object, dialect: object, **options: Unpack[CommonLockOptions]
 ) -> tuple[Spec, Spec]:
     """Return the specs of the read side and the write side."""
     read = zk_spec(path, READ, reentrant=reentrant, dialect=dialect, **options)
@@ -70,7 +70,9 @@ def read_write_specs(
     return replace(read, sibling=write.rule.marker), replace(write, sibling=read.rule.marker)
 
 
-def multi_spec(places: Sequence[tuple[str, Rule]], *, reentrant: object, **options: Unpack[Options]) -> Spec:
+def multi_spec(
+    places: Sequence[tuple[str, Rule]], *, reentrant: object, **options: Unpack[CommonLockOptions]
+) -> Spec:
     """Return the spec of a multi-lock. `places` are checked already,"""
     if not places:
         raise ConfigError("locks is empty: name at least one lock")
@@ -88,7 +90,7 @@ def multi_spec(places: Sequence[tuple[str, Rule]], *, reentrant: object, **optio
     return replace(first, more=tuple(more))
 
 
-def semaphore_spec(path: object, permits: object, **options: Unpack[Options]) -> Spec:
+def semaphore_spec(path: object, permits: object, **options: Unpack[CommonLockOptions]) -> Spec:
     """Return the spec of a semaphore. `permits` is its limit; None = the limit that is recorded on the server."""
     rule = permit_rule(1, None if permits is None else check_count("permits", permits))
     return zk_spec(path, {rule.dialect: rule}, reentrant=False, dialect=rule.dialect, **options)

@@ -5,8 +5,8 @@ A waiter can go on once all blockers ahead of it have gone or, with a semaphore,
 found by elimination: remove those that wait for nothing, then those that wait only for removed ones, and so on. Cycles
 among the rest are deadlocks; the other stuck actors wait behind a deadlock.
 
-Thousands may wait for the same thousands. So the waits of a queue share a `Line`, and each pass over the waits goes
-along that line once, not once for each wait.
+Thousands may wait for the same thousands. So the waits of a queue share a `BlockerList`, and each pass over the waits
+goes along that line once, not once for each wait.
 """
 
 from collections import deque
@@ -17,14 +17,14 @@ from typing import NamedTuple
 from zkcoord._lock.members import Member
 
 #: Identifies an actor.
-Key = tuple[str, ...]
+ActorKey = tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Actor:
     """A thread, task, owner or session that holds locks and waits for others."""
 
-    key: Key
+    key: ActorKey
     is_exact: bool  # False for a session, which several threads can share
 
 
@@ -35,54 +35,56 @@ class Blocker(NamedTuple):
 
 
 @dataclass(eq=False, slots=True)
-class Line:
+class BlockerList:
     """Members of one queue that block others. It only grows."""
 
     blockers: list[Blocker] = field(default_factory=list)
 
-    def so_far(self) -> Front:
-        return Front(self, len(self.blockers))
+    def current_prefix(self) -> BlockerPrefix:
+        return BlockerPrefix(self, len(self.blockers))
 
 
-class Front(NamedTuple):
+class BlockerPrefix(NamedTuple):
     """The first members of a line."""
 
-    line: Line
+    blocker_list: BlockerList
     size: int
 
 
 @dataclass(eq=False, slots=True)
-class Wait:
+class WaitingMember:
     """A waiting member."""
 
     member: Member
     actor: Actor
-    ahead: tuple[Front, ...]  # the members that it waits for, holders first
-    holders: Front  # those of them that hold the lock
-    room: int  # how many permits those may keep; 0 for any lock but a semaphore
+    ahead: tuple[BlockerPrefix, ...]  # the members that it waits for, holders first
+    holders: BlockerPrefix  # those of them that hold the lock
+    permits_for_others: int  # how many permits those may keep; 0 for any lock but a semaphore
 
 
 #: The waits of each actor.
-type Waits = Mapping[Key, list[Wait]]
+type Waits = Mapping[ActorKey, list[WaitingMember]]
 
 #: For each actor of a cycle, in order: its wait, and the member of the next actor.
-Cycle = dict[Key, tuple[Wait, Blocker]]
+Cycle = dict[ActorKey, tuple[WaitingMember, Blocker]]
 
 
 @dataclass(eq=False, slots=True)
 class _Scan:
     """Passes once along a line, for all its waits with the same room. It pauses at the stuck member that fills it."""
 
-    line: Line
+    line: BlockerList
     room: int  # less the weight of the stuck members that were passed
     passed: int = 0
-    waiters: list[tuple[int, Key]] = field(default_factory=list)  # with their fronts' sizes, largest first
+    waiters: list[tuple[int, ActorKey]] = field(
+        default_factory=list
+    )  # with their fronts' sizes, largest first
 
     def blocks(self, size: int) -> bool:
         return self.room < 0 and size >= self.passed
 
 
-class Elimination:
+class StuckActors:
     """`stuck` are the actors that are in a deadlock, or wait behind one."""
 
     def __init__(self, waits: Waits) -> None:
@@ -92,40 +94,40 @@ class Elimination:
             key: sum(len(wait.ahead) for wait in own) for key, own in waits.items()
         }  # blocked fronts
         self._behind: dict[
-            Key, list[tuple[_Scan, int]]
+            ActorKey, list[tuple[_Scan, int]]
         ] = {}  # the scans that have passed an actor, with its weight
-        self._scans: dict[tuple[Line, int], _Scan] = {}
-        self._pieces: dict[tuple[Line, int], list[Key]] = {}  # by their ends
+        self._scans: dict[tuple[BlockerList, int], _Scan] = {}
+        self._pieces: dict[tuple[BlockerList, int], list[ActorKey]] = {}  # by their ends
         for key, own in waits.items():
             for wait in own:
                 for line, size in wait.ahead:
-                    self._scans.setdefault((line, wait.room), _Scan(line, wait.room)).waiters.append(
-                        (size, key)
-                    )
+                    self._scans.setdefault(
+                        (line, wait.permits_for_others), _Scan(line, wait.permits_for_others)
+                    ).waiters.append((size, key))
         for scan in self._scans.values():
             scan.waiters.sort(key=lambda waiter: -waiter[0])
         self._go_on([(scan, 0) for scan in self._scans.values()])
 
-    def free(self, keys: Iterable[Key]) -> None:
+    def free(self, keys: Iterable[ActorKey]) -> None:
         """Suppose that these actors could go on."""
         self._go_on([passed for key in keys for passed in self._remove(key)])
 
-    def blocked(self, key: Key) -> Iterator[tuple[Wait, Front]]:
+    def blocked(self, key: ActorKey) -> Iterator[tuple[WaitingMember, BlockerPrefix]]:
         """Yield the fronts whose stuck members block an actor."""
         for wait in self._waits[key]:
             for front in wait.ahead:
-                if self._scans[front.line, wait.room].blocks(front.size):
+                if self._scans[front.blocker_list, wait.permits_for_others].blocks(front.size):
                     yield wait, front
 
-    def blocked_by_holders(self, key: Key) -> Iterator[tuple[Wait, Front]]:
+    def blocked_by_holders(self, key: ActorKey) -> Iterator[tuple[WaitingMember, BlockerPrefix]]:
         """As `blocked`, with only the holders."""
         return ((wait, wait.holders) for wait, _ in self.blocked(key) if wait.holders.size)
 
-    def least_blocker(self, key: Key) -> Key:
+    def least_blocker(self, key: ActorKey) -> ActorKey:
         """Return the least of the stuck actors that a stuck actor waits for."""
         return min(one for _, front in self.blocked(key) for one in self._least_in(front))
 
-    def _least_in(self, front: Front) -> Iterator[Key]:
+    def _least_in(self, front: BlockerPrefix) -> Iterator[ActorKey]:
         """Yield the least stuck actor of each piece of a front. Fronts share their pieces, as in a Fenwick tree."""
         line, end = front
         while end:
@@ -139,7 +141,7 @@ class Elimination:
             yield from piece[-1:]
             end = start
 
-    def _remove(self, key: Key) -> list[tuple[_Scan, int]]:
+    def _remove(self, key: ActorKey) -> list[tuple[_Scan, int]]:
         self.stuck.discard(key)
         return self._behind.pop(key, [])
 
@@ -162,11 +164,11 @@ class Elimination:
                     self._behind.setdefault(actor.key, []).append((scan, weight))
 
 
-def search(waits: Waits, freed: Iterable[Key] = ()) -> list[Cycle]:
+def find_cycles(waits: Waits, freed: Iterable[ActorKey] = ()) -> list[Cycle]:
     """Return the cycles that remain if those in `freed` could go on."""
-    rest = Elimination(waits)
+    rest = StuckActors(waits)
     found = list[Cycle]()
-    covered = set[Key]()
+    covered = set[ActorKey]()
     rest.free(freed)
     walker = _Walker()
     starts = sorted(rest.stuck)
@@ -179,7 +181,7 @@ def search(waits: Waits, freed: Iterable[Key] = ()) -> list[Cycle]:
     rest.free(covered)
     for start in starts:
         while start in rest.stuck:
-            met = set[Key]()
+            met = set[ActorKey]()
             key = start
             while key not in met:  # each waits for another one, so one of them comes again: it is in a cycle
                 met.add(key)
@@ -189,22 +191,22 @@ def search(waits: Waits, freed: Iterable[Key] = ()) -> list[Cycle]:
     return found
 
 
-def _groups(rest: Elimination) -> dict[Key, set[Key]]:
+def _groups(rest: StuckActors) -> dict[ActorKey, set[ActorKey]]:
     """Return for each actor in a cycle of holders all those that it shares one with."""
 
-    def following(node: Key | Front) -> Iterator[Key | Front]:
-        if not isinstance(node, Front):
+    def following(node: ActorKey | BlockerPrefix) -> Iterator[ActorKey | BlockerPrefix]:
+        if not isinstance(node, BlockerPrefix):
             yield from (front for _, front in rest.blocked_by_holders(node))
             return
-        if (last := node.line.blockers[node.size - 1].actor.key) in rest.stuck:
+        if (last := node.blocker_list.blockers[node.size - 1].actor.key) in rest.stuck:
             yield last
         if node.size > 1:
-            yield Front(node.line, node.size - 1)
+            yield BlockerPrefix(node.blocker_list, node.size - 1)
 
-    found: dict[Key, set[Key]] = {}
-    for nodes in _components(list[Key | Front](rest.stuck), following):
+    found: dict[ActorKey, set[ActorKey]] = {}
+    for nodes in _components(list[ActorKey | BlockerPrefix](rest.stuck), following):
         if len(nodes) > 1:
-            keys = {node for node in nodes if not isinstance(node, Front)}
+            keys = {node for node in nodes if not isinstance(node, BlockerPrefix)}
             found |= dict.fromkeys(keys, keys)
     return found
 
@@ -239,18 +241,21 @@ class _Walker:
     """Searches breadth first. It remembers where each actor first stands in a line."""
 
     def __init__(self) -> None:
-        self._places: dict[Line, dict[Key, int]] = {}
+        self._places: dict[BlockerList, dict[ActorKey, int]] = {}
 
     def shortest(
-        self, start: Key, among: Collection[Key], blocked: Callable[[Key], Iterator[tuple[Wait, Front]]]
+        self,
+        start: ActorKey,
+        among: Collection[ActorKey],
+        blocked: Callable[[ActorKey], Iterator[tuple[WaitingMember, BlockerPrefix]]],
     ) -> Cycle:
         """Return the shortest cycle through an actor that is in one."""
-        came: dict[Key, tuple[Key, Wait, Blocker]] = {}
+        came: dict[ActorKey, tuple[ActorKey, WaitingMember, Blocker]] = {}
 
-        def reached() -> Iterator[Key]:
+        def reached() -> Iterator[ActorKey]:
             yield start
             pending = deque([start])
-            passed = dict[Line, int]()
+            passed = dict[BlockerList, int]()
             while pending:
                 key = pending.popleft()
                 for wait, (line, size) in blocked(key):
@@ -274,7 +279,7 @@ class _Walker:
             steps[key] = wait, blocker
         return dict(reversed(steps.items()))
 
-    def _places_in(self, line: Line) -> dict[Key, int]:
+    def _places_in(self, line: BlockerList) -> dict[ActorKey, int]:
         if line not in self._places:
             self._places[line] = {one.actor.key: at for at, one in reversed(list(enumerate(line.blockers)))}
         return self._places[line]

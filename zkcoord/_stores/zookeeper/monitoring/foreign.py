@@ -13,19 +13,19 @@ from dataclasses import replace
 from kazoo.client import KazooClient
 
 from zkcoord._core.names import ParsedName
-from zkcoord._lock.members import LockView, Member, member, parse_member
+from zkcoord._lock.members import LockView, Member, member_from_znode, parse_member
 from zkcoord._runtime.deadline import Deadline
 from zkcoord._stores.zookeeper.monitoring.reading import locks_in, read_queue
 from zkcoord._stores.zookeeper.monitoring.requests import (
-    answer_if_any,
     list_children,
     read_each,
     read_members,
+    reply_if_readable,
     walk_batches,
 )
 
 #: The waiters for a kazoo `Semaphore` queue for a lock at the semaphore's path plus this suffix.
-OF_SEMAPHORE = "-__lock__"
+KAZOO_SEMAPHORE_LOCK_SUFFIX = "-__lock__"
 
 _LEASE_NAME = re.compile(r"[0-9a-f]{32}")
 
@@ -36,11 +36,11 @@ _LEASE = ParsedName("", "permit", 0, "kazoo")
 _KEY = ParsedName("", "key", 0, "ephemeral")
 
 
-def read_any(client: KazooClient, path: str, deadline: Deadline) -> tuple[Member, ...]:
+def read_any_lock(client: KazooClient, path: str, deadline: Deadline) -> tuple[Member, ...]:
     """As `read_queue`, but also for the semaphores of kazoo and Curator, and for any ephemeral znode."""
     if members := read_queue(client, path, timeout=deadline):
         return members
-    children = answer_if_any(client.get_children_async(path), deadline) or []
+    children = reply_if_readable(client.get_children_async(path), deadline) or []
     if "leases" in children:
         return _curator_semaphore(client, path, deadline)
     found = (
@@ -49,7 +49,7 @@ def read_any(client: KazooClient, path: str, deadline: Deadline) -> tuple[Member
     return next((view.members for view in found), ())
 
 
-def iter_any(
+def iter_all_locks(
     client: KazooClient,
     root: str,
     deadline: Deadline,
@@ -92,7 +92,7 @@ def _keys(client: KazooClient, paths: list[str], deadline: Deadline) -> Iterator
     places = {(path.rpartition("/")[0] or "/", path.rpartition("/")[2]): path for path in paths}
     for place, (data, stat) in read_members(client, places, deadline).items():
         if stat.ephemeralOwner and parse_member(place[1]) is None:  # a member of a queue may only be waiting
-            holder = member(places[place], place[1], _KEY, True, data, stat)
+            holder = member_from_znode(places[place], place[1], _KEY, True, data, stat)
             yield LockView(holder.path, _KEY.dialect, (holder,), 0)
 
 
@@ -100,15 +100,17 @@ def _kazoo_semaphores(
     client: KazooClient, batch: dict[str, list[str]], deadline: Deadline
 ) -> Iterator[LockView]:
     leases = {path: names for path in batch if (names := [*filter(_LEASE_NAME.fullmatch, batch[path])])}
-    for lock, answer in read_each(client, list_children, [path + OF_SEMAPHORE for path in leases]):
-        path = lock.removesuffix(OF_SEMAPHORE)
-        queued = answer_if_any(answer, deadline, lock)
+    for lock, answer in read_each(
+        client, list_children, [path + KAZOO_SEMAPHORE_LOCK_SUFFIX for path in leases]
+    ):
+        path = lock.removesuffix(KAZOO_SEMAPHORE_LOCK_SUFFIX)
+        queued = reply_if_readable(answer, deadline, lock)
         if queued is None:  # `zkcoord gc` may have deleted it: then the limit in the data is the only sign
-            node = answer_if_any(client.get_async(path), deadline)
+            node = reply_if_readable(client.get_async(path), deadline)
             if node is None or not (node[0] or b"").isdigit():
                 continue
         found = read_members(client, [(path, name) for name in leases[path]], deadline)
-        holders = [member(*place, _LEASE, True, *node) for place, node in found.items()]
+        holders = [member_from_znode(*place, _LEASE, True, *node) for place, node in found.items()]
         holders.sort(key=lambda one: one.token)
         waiters = [_waiting(one) for one in read_queue(client, lock, timeout=deadline)] if queued else []
         if holders or waiters:

@@ -14,40 +14,46 @@ from collections.abc import Iterable
 from functools import lru_cache
 from typing import NamedTuple
 
-from zkcoord._lock.members import ELECTION_OWNER, Member, json_object, leader_task, runs_around
+from zkcoord._lock.members import (
+    ELECTION_OWNER_PREFIX,
+    Member,
+    json_object,
+    leader_task_name,
+    outer_run_pids_in,
+)
 
 #: Size of the caches for parsed names and data: enough for ten thousand locks.
-KEPT = 65_536
+CACHE_SIZE = 65_536
 
 #: Names that only one task has: asyncio's default, ours, and numbered ones. anyio names a task after its function.
 _OWN_NAME = re.compile(r"Task-|zkcoord-|[^.]*[-_ ]\d+\Z")
 
 #: The beginnings of the owners of leaders and jobs, whose thread does their work until it releases the lock.
-_WORKING_OWNERS = (ELECTION_OWNER, "slot-")
+_WORKING_OWNERS = (ELECTION_OWNER_PREFIX, "slot-")
 
 #: The beginnings of the names of threads to which an event loop gives single steps of many requests.
 _LOOP_HELPERS = ("asyncio_", "uvloop_", "AnyIO worker thread")
 
 #: Host, boot and process id.
-type Process = tuple[str, ...]
+type ProcessId = tuple[str, ...]
 
 
 class Runner(NamedTuple):
     """The thread or task that has made a member. Greenlets share a thread's id, so its name counts too."""
 
-    process: Process
+    process: ProcessId
     thread: tuple[str, str]
     task: str | None
 
 
-class Runners:
+class WaitersByRunner:
     """The waiting members of many queues, by their runners. Each comes with the key of its owner."""
 
     def __init__(self, waiters: Iterable[tuple[Member, object]]) -> None:
         self._by_runner: dict[Runner, dict[str | None, list[Member]]] = {}  # and by the owner's name
-        self._by_process: dict[Process, dict[str, None]] = {}  # the paths, in order
+        self._by_process: dict[ProcessId, dict[str, None]] = {}  # the paths, in order
         self._under: dict[
-            Process, dict[str, None]
+            ProcessId, dict[str, None]
         ] = {}  # likewise, by the `zkcoord run` or `cron` around them
         # A runner waits for one owner at a time. Several mean that tasks share a name, as they do under anyio.
         self._shared: set[Runner] = set()
@@ -59,10 +65,10 @@ class Runners:
                 self._shared.add(runner)
             self._by_runner.setdefault(runner, {}).setdefault(waiter.owner, []).append(waiter)
             self._by_process.setdefault(runner.process, {})[waiter.path] = None
-            for pid in runs_around(waiter.raw):
+            for pid in outer_run_pids_in(waiter.raw):
                 self._under.setdefault((*runner.process[:2], str(pid)), {})[waiter.path] = None
 
-    def linked(self, holder: Member) -> list[Member]:
+    def linked_waiters(self, holder: Member) -> list[Member]:
         """
         Return the members through which a holder's runner waits for other locks, under another owner.
 
@@ -74,7 +80,7 @@ class Runners:
         """Return whether a holder's runner waits for the same lock, under another owner."""
         return any(waiter.path == holder.path for waiter in self._of_runner(holder))
 
-    def nearby(self, holder: Member) -> list[str]:
+    def possibly_related_paths(self, holder: Member) -> list[str]:
         """Return the paths of the waiters that may be doing a holder's work, although nothing links them to it."""
         runner = _runner(holder.raw)
         if runner is None or holder.lingering_since:
@@ -87,13 +93,13 @@ class Runners:
         if runner is None or holder.lingering_since or not holder.holds:
             return []
         runners = {runner}
-        if (holder.owner or "").startswith(ELECTION_OWNER):
-            runners.add(runner._replace(task=leader_task(holder.path)))
+        if (holder.owner or "").startswith(ELECTION_OWNER_PREFIX):
+            runners.add(runner._replace(task=leader_task_name(holder.path)))
         groups = (group for one in runners - self._shared for group in self._by_runner.get(one, {}).items())
         return [waiter for owner, waiters in groups if owner != holder.owner for waiter in waiters]
 
 
-def serves_many(holder: Member, waiter: Member) -> bool:
+def may_serve_many_requests(holder: Member, waiter: Member) -> bool:
     """Return whether the runner that links two members may well stand for several requests, which proves little."""
     runner = _runner(waiter.raw)
     if runner is None:
@@ -105,7 +111,7 @@ def serves_many(holder: Member, waiter: Member) -> bool:
     return not _OWN_NAME.match(runner.task)
 
 
-@lru_cache(maxsize=KEPT)
+@lru_cache(maxsize=CACHE_SIZE)
 def _runner(raw: bytes) -> Runner | None:
     """Return the runner that a zkcoord member records; None for other members."""
     fields = json_object(raw) or {}

@@ -14,18 +14,18 @@ from functools import cached_property
 from kazoo.protocol.states import ZnodeStat
 
 from zkcoord._core.names import MAX_SEQUENCE, ParsedName
-from zkcoord._lock.members import Member, holding, member, runs_around, search_text
-from zkcoord._stores.zookeeper.monitoring.deadlocks import Step, WaitGraph, is_standby
+from zkcoord._lock.members import Member, holder_names, member_from_znode, outer_run_pids_in, search_text
+from zkcoord._stores.zookeeper.monitoring.deadlocks import DeadlockEdge, WaitGraph, is_standby
 
 #: A member's path and name.
-Place = tuple[str, str]
+MemberKey = tuple[str, str]
 
 #: Identifies a session or a process.
 type Who = tuple[object, ...]
 
 
 @dataclass(unsafe_hash=True)
-class Row:
+class LockRow:
     """One lock, for one dialect."""
 
     path: str
@@ -52,13 +52,13 @@ class Row:
             ("process", one.host, pid)
             for one in self.members
             if one.pid is not None
-            for pid in (one.pid, *runs_around(one.raw))
+            for pid in (one.pid, *outer_run_pids_in(one.raw))
         ]
         return () if len(self.members) > 1 and len(set(found)) == 1 else tuple(found)
 
 
 @dataclass(eq=False, slots=True)
-class _Queue:
+class _QueueMembers:
     """One directory with members."""
 
     names: dict[str, ParsedName] = field(default_factory=dict)  # all members, oldest first
@@ -70,7 +70,7 @@ class _Queue:
 
     def settle(self, now: datetime) -> None:
         """Update the holders after `names` or `known` has changed."""
-        self.holders = holding(self.names, self.limit)
+        self.holders = holder_names(self.names, self.limit)
         self.known = {name: one for name, one in self.known.items() if name in self.names}
         self.granted = {name: at for name, at in self.granted.items() if name in self.holders}
         self.granted |= {name: now for name in self.holders & self.waited if name not in self.granted}
@@ -80,7 +80,7 @@ class _Queue:
         """Return the members that were read, oldest first."""
         return tuple(self._now(name, self.known[name]) for name in self.names if name in self.known)
 
-    def rows(self, path: str) -> Iterator[Row]:
+    def rows(self, path: str) -> Iterator[LockRow]:
         every = self.members()
         for dialect in dict.fromkeys(parsed.dialect for parsed in self.names.values()):
             names = [name for name, parsed in self.names.items() if parsed.dialect == dialect]
@@ -89,7 +89,7 @@ class _Queue:
             last = max(self.names[name].sequence for name in names)
             held = [one.held_since or one.since for one in members if one.holds]
             waiting = [one.since for one in members if not (one.holds or is_standby(one))]
-            yield Row(
+            yield LockRow(
                 path,
                 dialect,
                 holders,
@@ -116,10 +116,10 @@ class LockTable:
 
     def __init__(self, is_never_stuck: Callable[[str], bool] = lambda path: False) -> None:
         self._is_never_stuck = is_never_stuck
-        self._queues: dict[str, _Queue] = {}
-        self._rows: dict[str, tuple[Row, ...]] = {}
+        self._queues: dict[str, _QueueMembers] = {}
+        self._rows: dict[str, tuple[LockRow, ...]] = {}
         self._graph: WaitGraph | None = None
-        self._cycles: list[tuple[Step, ...]] | None = None
+        self._cycles: list[tuple[DeadlockEdge, ...]] | None = None
 
     def __len__(self) -> int:
         """Return the number of directories with members."""
@@ -139,17 +139,17 @@ class LockTable:
         """
         if not names:
             return self.drop([path])
-        queue = self._queues.setdefault(path, _Queue())
+        queue = self._queues.setdefault(path, _QueueMembers())
         queue.names = names
         queue.limit = limit
         queue.settle(now)
         self._changed(path)
 
-    def unread(self, *, with_waiters: bool = True) -> list[Place]:
+    def members_to_read(self, *, with_waiters: bool = True) -> list[MemberKey]:
         """Return the members to read: holders, then the next in line of each lock, then the other waiters."""
-        holders: list[Place] = []
-        first: list[Place] = []
-        others: list[Place] = []
+        holders: list[MemberKey] = []
+        first: list[MemberKey] = []
+        others: list[MemberKey] = []
         for path, queue in self._queues.items():
             if len(queue.known) == len(queue.names):
                 continue
@@ -161,8 +161,8 @@ class LockTable:
                 is_first = is_first and holds
         return [*holders, *first, *others] if with_waiters else holders
 
-    def read(
-        self, wanted: Iterable[Place], found: Mapping[Place, tuple[bytes, ZnodeStat]], now: datetime
+    def add_members(
+        self, wanted: Iterable[MemberKey], found: Mapping[MemberKey, tuple[bytes, ZnodeStat]], now: datetime
     ) -> None:
         """Add members that were read. Those in `wanted` but not in `found` have left their queue."""
         touched = set()
@@ -171,7 +171,9 @@ class LockTable:
             touched.add(path)
             if (path, name) in found:
                 data, stat = found[path, name]
-                queue.known[name] = member(path, name, queue.names[name], name in queue.holders, data, stat)
+                queue.known[name] = member_from_znode(
+                    path, name, queue.names[name], name in queue.holders, data, stat
+                )
             else:
                 del queue.names[name]
         for path in touched:
@@ -183,7 +185,7 @@ class LockTable:
         for queue in self._queues.values():
             yield queue.members(), queue.limit
 
-    def rows(self) -> Iterator[Row]:
+    def rows(self) -> Iterator[LockRow]:
         """Yield all locks."""
         for path, queue in self._queues.items():
             if path not in self._rows:
@@ -202,7 +204,7 @@ class LockTable:
             )
         return self._graph
 
-    def cycles(self) -> list[tuple[Step, ...]]:
+    def cycles(self) -> list[tuple[DeadlockEdge, ...]]:
         """Return the possible deadlocks. The queues were read at different times, so check that they still exist."""
         if self._cycles is None:
             self._cycles = self.graph().cycles()

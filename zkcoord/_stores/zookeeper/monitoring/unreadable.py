@@ -6,19 +6,19 @@ from contextvars import ContextVar
 
 from zkcoord._core.paths import parent
 from zkcoord._runtime.log import get_logger
-from zkcoord._runtime.rate_limit import RateLimit
+from zkcoord._runtime.log_throttle import LogThrottle
 
 log = get_logger("znodes")
 
 _collected: ContextVar[set[str] | None] = ContextVar("zkcoord_unreadable", default=None)
-_warnings = RateLimit()
+_warnings = LogThrottle()
 
 
 def report_unreadable(path: str) -> None:
     """Report that an answer lacks a znode, or its data. One warning stands for all znodes of a directory."""
     if (collected := _collected.get()) is not None:
         collected.add(path)
-    elif _warnings.admit(parent(path)):
+    elif _warnings.should_log(parent(path)):
         hint = "the answer is incomplete: give these credentials READ on this znode and its siblings"
         log.warning("znode.unreadable", path=path, hint=hint)
 

@@ -12,10 +12,10 @@ RECIPE = "work-queue"
 ITEM_DIRECTORIES = frozenset(("items", "claims", "dead"))
 
 #: Each consumer holds a read lock at the work queue's path plus this suffix, for as long as it runs.
-CONSUMERS = "/consumers"
+CONSUMERS_SUFFIX = "/consumers"
 
 #: Idle workers queue at a semaphore with the work queue's path plus this suffix. However long they wait, none is stuck.
-IDLE_LINE = f"{CONSUMERS}/idle"
+IDLE_QUEUE_SUFFIX = f"{CONSUMERS_SUFFIX}/idle"
 
 
 def is_work_queue(data: bytes) -> bool:

@@ -1,6 +1,6 @@
 """
 ZooKeeper's lock recipe, without I/O, threads, clock or randomness. Begin with `contender`, which is one acquire.
 
-- `queue` decides who holds a lock, and `relay` how the waiters of a semaphore wake each other.
-- `directories` guesses which parents are missing, and `silence` says when to leave an unresponsive server.
+- `queue` decides who holds a lock, and `semaphore_watches` how the waiters of a semaphore wake each other.
+- `directories` guesses which parents are missing, and `pings` says when to leave an unresponsive server.
 """

@@ -16,10 +16,10 @@ from functools import lru_cache
 from itertools import accumulate, islice, takewhile
 from operator import itemgetter
 
-from zkcoord._core.messages import BadLimit, Exhausted, Message, Node, Outcome
-from zkcoord._core.names import DIGITS, MAX_SEQUENCE, SEQUENCE_HEADROOM, Rule, parse
+from zkcoord._core.messages import BadLimit, MemberNode, Message, Outcome, SequenceExhausted
+from zkcoord._core.names import MAX_SEQUENCE, SEQUENCE_DIGITS, SEQUENCE_HEADROOM, Rule, parse
 
-_number = itemgetter(slice(-DIGITS, None))
+_number = itemgetter(slice(-SEQUENCE_DIGITS, None))
 
 
 class Granted(Message):
@@ -27,7 +27,7 @@ class Granted(Message):
 
 
 @dataclass(unsafe_hash=True)
-class Wait:
+class Blocked:
     """
     Blockers are ahead.
 
@@ -43,12 +43,12 @@ class Wait:
     name: str
     head: str
     position: int
-    others: tuple[str, ...] = ()
+    also_watch: tuple[str, ...] = ()
     waiters: int = field(default=0, compare=False)
     oldest: tuple[str, ...] = field(default=(), compare=False)
 
 
-class Gone(Message):
+class MemberMissing(Message):
     """The acquire's own member is not among the children."""
 
 
@@ -59,11 +59,11 @@ class Conflict(Message):
     children: tuple[str, ...]
 
 
-type Decision = Granted | Wait | Gone | Conflict
+type Decision = Granted | Blocked | MemberMissing | Conflict
 
 
 @dataclass(eq=False, repr=False)
-class Place:
+class PathQueue:
     """
     One queue of a contender: a directory, its rule, and the state of the contender's member there.
 
@@ -77,60 +77,66 @@ class Place:
     directory: str
     rule: Rule
     prefix: str = ""
-    node: Node | None = None
+    node: MemberNode | None = None
     decision: Decision | None = None
     limit: int | None = None
 
     @property
-    def me(self) -> str:
+    def member_name(self) -> str:
         """The member's name."""
         assert self.node is not None
         return self.node.name
 
     @property
-    def is_known(self) -> bool:
+    def has_stat(self) -> bool:
         """Whether the member's stat is known. The answer to a transaction does not include it."""
         return self.node is not None and self.node.czxid != 0
 
-    def exhaustion(self) -> Outcome | None:
+    def exhausted_outcome(self) -> Outcome | None:
         """Return the outcome if the member's number is too near the end of the counter, else None."""
-        number = self.me.removeprefix(self.prefix)
-        sequence = int(number) if len(number) >= DIGITS else -1  # no server writes fewer
+        number = self.member_name.removeprefix(self.prefix)
+        sequence = int(number) if len(number) >= SEQUENCE_DIGITS else -1  # no server writes fewer
         # Negative numbers mean that the counter has overflowed.
         is_usable = 0 <= sequence <= MAX_SEQUENCE - SEQUENCE_HEADROOM
-        return None if is_usable else Exhausted(self.directory, sequence)
+        return None if is_usable else SequenceExhausted(self.directory, sequence)
 
-    def bad_limit(self, recorded: int | None) -> Outcome | None:
+    def bad_limit_outcome(self, recorded: int | None) -> Outcome | None:
         """Return the outcome if the recorded limit differs from the caller's or is too small, else None."""
         asked = self.rule.limit
         if not recorded or recorded < self.rule.weight or asked not in (None, recorded):
             return BadLimit(self.directory, recorded)
         return None
 
-    def behind_holders(self, children: Sequence[str], limit: int | None) -> Wait | None:
+    def blocked_by_holders(self, children: Sequence[str], limit: int | None) -> Blocked | None:
         """Return where a new member would wait if the holders leave it no room. None if they do, or on a conflict."""
         rule = self.rule
         last = f"{rule.marker}{MAX_SEQUENCE}"
         decision: Decision | None = None
         if not rule.weight:
             decision = decide([*children, last], last, rule) if is_busy(children, rule) else None
-        elif limit is not None and not self.bad_limit(limit) and free_permits(children, limit) < rule.weight:
+        elif (
+            limit is not None
+            and not self.bad_limit_outcome(limit)
+            and free_permits(children, limit) < rule.weight
+        ):
             decision = decide_permits([*children, last], last, rule, limit)
-        return decision if isinstance(decision, Wait) else None
+        return decision if isinstance(decision, Blocked) else None
 
-    def decide(self, children: Sequence[str], paired_node: Node | None, is_paired_read: bool) -> Decision:
+    def decide(
+        self, children: Sequence[str], paired_node: MemberNode | None, is_paired_read: bool
+    ) -> Decision:
         """Return the decision for a list of children. If there is a paired node, it must be in the list."""
         if self.rule.weight:
             assert self.limit is not None
-            return decide_permits(children, self.me, self.rule, self.limit)
+            return decide_permits(children, self.member_name, self.rule, self.limit)
         if paired_node is None:
-            return decide(children, self.me, self.rule)
+            return decide(children, self.member_name, self.rule)
         if is_paired_read:
-            return Granted() if self.me in children else Gone()
-        return decide((name for name in children if name != paired_node.name), self.me, self.rule)
+            return Granted() if self.member_name in children else MemberMissing()
+        return decide((name for name in children if name != paired_node.name), self.member_name, self.rule)
 
 
-def prefix_of(rule: Rule, uuid: str) -> str:
+def member_prefix(rule: Rule, uuid: str) -> str:
     """Return a new member's name without the number, which the server appends. `uuid` is in canonical form."""
     if rule.dialect == "kazoo":
         return f"{uuid.replace('-', '')}{rule.marker}"
@@ -149,9 +155,9 @@ def decide(children: Iterable[str], me: str, rule: Rule) -> Decision:
     if conflicts:
         return Conflict(tuple(sorted(conflicts)))
     if me not in names:
-        return Gone()
+        return MemberMissing()
     ahead = _ahead_of(me, blockers)
-    return Wait(ahead[-1], ahead[0], len(ahead)) if ahead else Granted()
+    return Blocked(ahead[-1], ahead[0], len(ahead)) if ahead else Granted()
 
 
 @lru_cache(maxsize=4)
@@ -168,8 +174,8 @@ def _sort_blockers(
     queue = []
     strangers = []
     for name in names:
-        start = name[:-DIGITS]
-        number = name[-DIGITS:]
+        start = name[:-SEQUENCE_DIGITS]
+        number = name[-SEQUENCE_DIGITS:]
         if not (number.isdigit() and number.isascii() and start.endswith(known)):
             strangers.append(name)
         elif start.endswith(blocking):
@@ -199,7 +205,7 @@ def decide_permits(children: Iterable[str], me: str, rule: Rule, limit: int) -> 
     if conflicts:
         return Conflict(conflicts)
     if me not in weights:
-        return Gone()
+        return MemberMissing()
 
     def fitting(members: Iterable[str], permits: int) -> int:
         totals = accumulate(weights[name] for name in members)
@@ -213,7 +219,7 @@ def decide_permits(children: Iterable[str], me: str, rule: Rule, limit: int) -> 
     nearest, *others = islice(reversed(ahead), fitting(reversed(ahead), room) + 1)
     oldest = tuple(ahead[: harmless + 1])
     waiters = len(ahead) - fitting(ahead, limit)
-    return Wait(nearest, oldest[0], len(ahead), tuple(others), waiters, oldest)
+    return Blocked(nearest, oldest[0], len(ahead), tuple(others), waiters, oldest)
 
 
 @lru_cache(maxsize=4)
@@ -238,7 +244,7 @@ def free_permits(children: Iterable[str], limit: int) -> int:
 
     The oldest member is always a holder. If it has more permits than the limit, the limit was reduced later.
     """
-    queue = sorted((name[-DIGITS:], parsed.weight) for name in children if (parsed := parse(name)))
+    queue = sorted((name[-SEQUENCE_DIGITS:], parsed.weight) for name in children if (parsed := parse(name)))
     taken = 0
     for _, weight in queue:
         if taken and taken + weight > limit:
@@ -251,7 +257,7 @@ def is_busy(children: Iterable[str], rule: Rule) -> bool:
     """Whether a holder is a blocker, so that a try can end without creating a member."""
     # Only the oldest member counts, since a blocker behind it may be a try that is about to fail. A writer that also
     # reads has two members with one number.
-    markers = [(name[-DIGITS:], marker) for name in children if (marker := _marker(name, rule))]
+    markers = [(name[-SEQUENCE_DIGITS:], marker) for name in children if (marker := _marker(name, rule))]
     oldest = min(markers, default=("",))[0]
     return any(number == oldest and marker in rule.blockers for number, marker in markers)
 
@@ -278,10 +284,10 @@ def conflicts_of(names: Iterable[str], me: str, rule: Rule) -> tuple[str, ...]:
 
 def _marker(name: str, rule: Rule) -> str | None:
     """Return the marker in a member's name, or None if the rule does not know it."""
-    number = name[-DIGITS:]
-    if not (number.isdigit() and number.isascii() and len(number) == DIGITS):
+    number = name[-SEQUENCE_DIGITS:]
+    if not (number.isdigit() and number.isascii() and len(number) == SEQUENCE_DIGITS):
         return None
-    return next((marker for marker in rule.peers if name.endswith(marker, 0, -DIGITS)), None)
+    return next((marker for marker in rule.peers if name.endswith(marker, 0, -SEQUENCE_DIGITS)), None)
 
 
 def _is_conflict(name: str, mine: str, rule: Rule) -> bool:

@@ -25,67 +25,69 @@ from zkcoord._runtime import green
 from zkcoord._runtime.callbacks import log_later
 from zkcoord._runtime.clock import now
 from zkcoord._runtime.log import get_logger
-from zkcoord._stores.zookeeper.kazoo import fit
+from zkcoord._stores.zookeeper.kazoo import compatibility
 from zkcoord._stores.zookeeper.kazoo import private as kazoo_private
-from zkcoord._stores.zookeeper.kazoo.admission import LOGIN_REQUIRED, check_round
-from zkcoord._stores.zookeeper.kazoo.servers import Address, Servers
-from zkcoord._stores.zookeeper.rules.silence import Silence
-from zkcoord._stores.zookeeper.session import wire
-from zkcoord._stores.zookeeper.session.encrypted import EncryptedReader
-from zkcoord._stores.zookeeper.session.reader import Reader
+from zkcoord._stores.zookeeper.kazoo.admission import LOGIN_REQUIRED, check_sasl_round
+from zkcoord._stores.zookeeper.kazoo.servers import Address, ServerOrder
+from zkcoord._stores.zookeeper.rules.pings import PingPolicy
+from zkcoord._stores.zookeeper.session import protocol
+from zkcoord._stores.zookeeper.session.encrypted import EncryptedSession
+from zkcoord._stores.zookeeper.session.reader import OwnedSession
 
 log = get_logger("session")
 
 _has_warned = False
 
 
-def is_possible() -> bool:
+def is_supported() -> bool:
     """
-    Whether `serve` works in this process. If not, use `borrowed`, which is a little slower.
+    Whether `create_session` works in this process. If not, use `borrowed`, which is a little slower.
 
     It does not work with unknown releases of kazoo, with gevent, or without epoll and eventfd.
     """
-    return _platform.has_epoll() and fit.allows_own_loop() and not green.is_on()
+    return _platform.has_epoll() and compatibility.allows_own_loop() and not green.threads_are_greenlets()
 
 
 def warn_slower() -> None:
-    """Log once per process if another release of kazoo would make `serve` possible."""
+    """Log once per process if another release of kazoo would make `create_session` possible."""
     global _has_warned
-    if _has_warned or not _platform.has_epoll() or green.is_on():
+    if _has_warned or not _platform.has_epoll() or green.threads_are_greenlets():
         return
     _has_warned = True
     reason = f"this version of zkcoord does not know kazoo {__version__}"
-    hint = f"locks work, but take longer than with kazoo {fit.TESTED}"
+    hint = f"locks work, but take longer than with kazoo {compatibility.TESTED_VERSION}"
     log_later(log, "session.slower", reason=reason, hint=hint)
 
 
-class Connection(ConnectionHandler):
+class OwnedConnectionHandler(ConnectionHandler):
     """
-    A kazoo connection whose thread runs a `Reader`.
+    A kazoo connection whose thread runs a `OwnedSession`.
 
     Attributes:
         asked: paths of the user's requests that set a watch and are not answered yet.
     """
 
-    session: Reader
+    session: OwnedSession
     asked: list[str]
-    servers: Servers
+    servers: ServerOrder
     _socket: Any
 
     def _expand_client_hosts(self) -> list[Address]:
         client: Any = self.client
-        return self.servers.in_order(client.handler.addresses.all_of(client.hosts, client.logger))
+        return self.servers.in_order(client.handler.addresses.addresses_of(client.hosts, client.logger))
 
     def _read_header(self, timeout_s: float) -> tuple[Any, bytes, int]:
-        """Read an answer to a login. All others come through the `Reader`."""
+        """Read an answer to a login. All others come through the `OwnedSession`."""
         packet = super()._read_header(timeout_s)
-        check_round(packet[0].xid)
+        check_sasl_round(packet[0].xid)
         return packet
 
     def start(self) -> None:
         """Start the thread."""
         # To this socket, kazoo sends a byte for each request. It closes it when the client is closed.
-        wake_socket: Any = SimpleNamespace(send=lambda *_: self.session.wake(), close=self.session.shut)
+        wake_socket: Any = SimpleNamespace(
+            send=lambda *_: self.session.wake(), close=self.session.close_descriptors
+        )
         self._read_sock = wake_socket
         self._write_sock = wake_socket
         self.connection_closed.clear()
@@ -107,25 +109,25 @@ class Connection(ConnectionHandler):
                 self, server, self.session.timeout_s, partial(self._connect, *server)
             )
             retry.reset()
-            self.servers.note_connected(server)
+            self.servers.record_connected(server)
             timeout_s = read_ms * 1.5 / 1000  # kazoo reports 2/3 of what was negotiated
             self.asked.clear()
             session: Any = client._session_id
             log_later(log, "session.connected", logging.INFO, session=hex(session), timeout_s=timeout_s)
             self.session.budget.identities.read_certificate()
-            self.session.up(self._socket, session, timeout_s, sent)
+            self.session.on_connected(self._socket, session, timeout_s, sent)
             try:
-                self._serve(Silence(timeout_s))
+                self._serve(PingPolicy(timeout_s))
             finally:
                 client.last_zxid = max(client.last_zxid, self.session.zxid)
-                if self.session.ended_by == LOGIN_REQUIRED:
-                    admission.demand_login()
-                self.session.down()
+                if self.session.close_error_code == LOGIN_REQUIRED:
+                    admission.record_login_required()
+                self.session.on_disconnected()
                 log_later(log, "session.disconnected", logging.INFO, state=client.state)
-            self.session.over(LossReason.CLOSED)
+            self.session.lose_all_holds(LossReason.CLOSED)
             state = KeeperState.CLOSED
         except SessionExpiredError:
-            self.session.over(LossReason.EXPIRED)
+            self.session.lose_all_holds(LossReason.EXPIRED)
             state = KeeperState.EXPIRED_SESSION
         except AuthFailedError as error:
             self.logger.warning("AUTH_FAILED closing: %s", error)
@@ -140,35 +142,35 @@ class Connection(ConnectionHandler):
         client._session_callback(state)
         return STOP_CONNECTING if state in (KeeperState.CLOSED, KeeperState.AUTH_FAILED) else None
 
-    def _serve(self, silence: Silence) -> None:
+    def _serve(self, silence: PingPolicy) -> None:
         """Read answers and send the user's requests, until the client is closed or the server is silent."""
         session = self.session
-        while not session.has_ended:
+        while not session.is_closed_by_server:
             moment = now()
             left_s = self._patient_until(silence) - moment
             if left_s <= 0:
                 session.read_arrived()  # a process that was stalled has not looked yet
                 if self._patient_until(silence) <= moment:
                     self._ping_or_leave(silence)
-            wait_s = min(max(left_s, 0.0), silence.hurried_s)
-            session.hear(2 * silence.hurried_s if session.is_starved else wait_s)
-            while not session.others.empty():
-                if self._take(*session.others.get()) == CLOSE_RESPONSE:
+            wait_s = min(max(left_s, 0.0), silence.short_timeout_s)
+            session.poll_socket(2 * silence.short_timeout_s if session.is_starved else wait_s)
+            while not session.kazoo_replies.empty():
+                if self._take(*session.kazoo_replies.get()) == CLOSE_RESPONSE:
                     return
             self._pass_on()
         raise ConnectionDropped("the server has closed the connection")
 
-    def _patient_until(self, silence: Silence) -> float:
+    def _patient_until(self, silence: PingPolicy) -> float:
         session = self.session
-        is_hurried = bool(session.tables.holds) and self.servers.has_choice
-        return silence.due(session.answered_at, session.heard_at, is_hurried)
+        is_hurried = bool(session.state.holds) and self.servers.has_other_address
+        return silence.next_action_at(session.last_reply_at, session.last_received_at, is_hurried)
 
-    def _ping_or_leave(self, silence: Silence) -> None:
-        answered_at = self.session.answered_at
+    def _ping_or_leave(self, silence: PingPolicy) -> None:
+        answered_at = self.session.last_reply_at
         if silence.is_pinged(answered_at):
             raise ConnectionDropped(f"the server has been silent for {now() - answered_at:.1f} s")
-        self.session.tell(wire.PING_XID, wire.PING, b"")
-        silence.pinged(answered_at, now())
+        self.session.send_without_reply(protocol.PING_XID, protocol.PING, b"")
+        silence.record_ping(answered_at, now())
 
     def _pass_on(self) -> None:
         """Send the requests that the user has made through the kazoo client, in order."""
@@ -186,14 +188,14 @@ class Connection(ConnectionHandler):
             self.client._pending.append((request, sink, 0))
             queue.popleft()
             read = _authenticated if request.type == Auth.type else _reply
-            self.session.ask(self.session.others, [(request.type, body, read, None)])
+            self.session.send_requests(self.session.kazoo_replies, [(request.type, body, read, None)])
 
     def _take(self, read: object, code: int, data: bytes, at: int) -> object:
         """Let kazoo handle the answer to the user's oldest request, or a watch event."""
-        if read is wire.ignored:
+        if read is protocol.ignore_reply:
             self._read_watch_event(data, at)
             return None
-        if code == wire.CONNECTION_LOSS and not data:
+        if code == protocol.CONNECTION_LOSS and not data:
             return None  # kazoo itself reports the lost connection
         pending: Any = self.client._pending
         if read is _authenticated:
@@ -207,7 +209,7 @@ class Connection(ConnectionHandler):
             return None
         header, _ = ReplyHeader.deserialize(data, at - 16)
         request, sink, _ = pending[0]
-        pending[0] = request, sink, header.xid  # the `Reader` chose the xid when it sent the request
+        pending[0] = request, sink, header.xid  # the `OwnedSession` chose the xid when it sent the request
         ended = self._read_response(header, data, at)
         if _is_watching(request):
             self.asked.remove(request.path)
@@ -226,17 +228,20 @@ def _authenticated(code: int, data: bytes, at: int) -> None:
     """Do nothing. Identifies replies to authentications that the user has made through the kazoo client."""
 
 
-def serve(client: KazooClient, name: str, tick_s: float | None, revive: Callable[[], object]) -> Reader:
+def create_session(
+    client: KazooClient, name: str, tick_s: float | None, revive: Callable[[], object]
+) -> OwnedSession:
     """
-    Return a session on a client that is not started yet. It must have a `Handler`, and `is_possible` must be true.
+    Return a session on a client that is not started yet. It must have a `OwnedClientHandler`, and `is_supported` must
+    be true.
 
     `revive` starts the client again after kazoo's thread has ended. For the others, see `session.borrowed`.
     """
-    session = (EncryptedReader if client.use_ssl else Reader)(client, name, tick_s, revive)
-    session.service.ensure()
+    session = (EncryptedSession if client.use_ssl else OwnedSession)(client, name, tick_s, revive)
+    session.service.ensure_running()
     kazoo_private.replace_call(client, session.wake)
     connection: Any = client._connection
-    connection.__class__ = Connection
+    connection.__class__ = OwnedConnectionHandler
     connection.session = session
     connection.asked = []
     connection.servers = connection.handler.servers

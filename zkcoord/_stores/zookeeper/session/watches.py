@@ -16,10 +16,10 @@ from kazoo.protocol.serialization import Exists, GetChildren, GetChildren2
 from kazoo.protocol.states import WatchedEvent
 
 from zkcoord._stores.zookeeper.kazoo import private as kazoo_private
-from zkcoord._stores.zookeeper.kazoo.records import NO_ANSWER, full_path
-from zkcoord._stores.zookeeper.session import wire
+from zkcoord._stores.zookeeper.kazoo.records import NO_REPLY_ERRORS, full_path
+from zkcoord._stores.zookeeper.session import protocol
 from zkcoord._stores.zookeeper.session.connection import children_key
-from zkcoord._stores.zookeeper.session.operations import Read
+from zkcoord._stores.zookeeper.session.operations import ReplyCallback
 from zkcoord._stores.zookeeper.session.session import all_sessions
 
 #: ZooKeeper's ``WatcherType``.
@@ -28,14 +28,14 @@ _DATA = 2
 
 
 @dataclass(frozen=True)
-class Watch:
+class KazooWatcher:
     """A kazoo watcher that calls a function. Equal watchers count as one, so repeated reads do not pile them up."""
 
-    tell: Callable[[], object]
+    callback: Callable[[], object]
     is_quick: ClassVar[bool] = True
 
     def __call__(self, event: WatchedEvent) -> None:
-        self.tell()
+        self.callback()
 
 
 def remove_later(
@@ -74,7 +74,9 @@ class _Sweep:
         }
         sessions = [session for session in all_sessions() if session.client is client]
         of_locks = [session.watches for session in sessions]
-        learners = [one.operations.trying(wire.REMOVE_WATCHES, one.connections) for one in sessions]
+        learners = [
+            one.operations.probing_callback(protocol.REMOVE_WATCHES, one.connection_count) for one in sessions
+        ]
         for path in [full_path(client, path) for path in self.paths if not self.is_needed(path)]:
             for kind, table in ((_CHILDREN, client._child_watchers), (_DATA, client._data_watchers)):
                 watchers = table.get(path, set())
@@ -87,12 +89,12 @@ class _Sweep:
                     is_of_lock = any(key in watches for watches in of_locks)
                     if not is_of_lock and (kind, path) not in asked:
                         removals.append(_Removal(client, path, kind, learners))
-        is_lacking = any(wire.REMOVE_WATCHES in one.operations.lacking for one in sessions)
+        is_lacking = any(protocol.REMOVE_WATCHES in one.operations.unsupported for one in sessions)
         if removals and not is_lacking and kazoo_private.wake(client, len(removals)):
             client._queue.extendleft(zip(removals, removals, strict=True))
 
     def set_exception(self, error: BaseException) -> None:
-        if not isinstance(error, NO_ANSWER):  # else the watches have ended with the connection
+        if not isinstance(error, NO_REPLY_ERRORS):  # else the watches have ended with the connection
             self.set(None)
 
 
@@ -103,11 +105,11 @@ class _Removal:
     client: KazooClient
     path: str
     kind: int
-    learners: list[Read]
-    type: ClassVar[int] = wire.REMOVE_WATCHES
+    learners: list[ReplyCallback]
+    type: ClassVar[int] = protocol.REMOVE_WATCHES
 
     def serialize(self) -> bytes:
-        return wire.text(self.path) + self.kind.to_bytes(4)
+        return protocol.pack_text(self.path) + self.kind.to_bytes(4)
 
     def deserialize(self, data: bytes, at: int) -> None:
         """The reply is empty."""
@@ -117,11 +119,13 @@ class _Removal:
         self._report(0)
         for session in all_sessions():
             if session.client is self.client:
-                session.fire(self.path, 0 if self.kind == _DATA else wire.CHILDREN_CHANGED)
+                session.fire_watches(self.path, 0 if self.kind == _DATA else protocol.CHILDREN_CHANGED)
 
     def set_exception(self, error: BaseException) -> None:
         """The watch has fired meanwhile, or ends with the connection."""
-        self._report(wire.CONNECTION_LOSS if isinstance(error, NO_ANSWER) else getattr(error, "code", 0))
+        self._report(
+            protocol.CONNECTION_LOSS if isinstance(error, NO_REPLY_ERRORS) else getattr(error, "code", 0)
+        )
 
     def _report(self, code: int) -> None:
         for learn in self.learners:

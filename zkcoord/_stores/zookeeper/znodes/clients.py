@@ -7,11 +7,11 @@ lazy from kazoo.client import KazooClient
 from zkcoord._runtime import process
 from zkcoord._stores.zookeeper.coordinator.coordinator import Coordinator
 from zkcoord._stores.zookeeper.kazoo import private as kazoo_private
-from zkcoord._stores.zookeeper.kazoo.client import StockClient
+from zkcoord._stores.zookeeper.kazoo.client import KazooClientLike
 from zkcoord.errors import ConfigError
 
 #: The ``client=`` of every recipe and lock on ZooKeeper.
-Client = Coordinator | StockClient | None
+Client = Coordinator | KazooClientLike | None
 
 
 def check_client(client: Client) -> Client:
@@ -26,12 +26,12 @@ def has_ended(client: Client) -> bool:
     if process.is_exiting() and threading.current_thread().daemon:
         return True  # coordinators are being closed, and a background thread must not open new ones
     try:
-        return is_over(Coordinator.of(client))
+        return is_closed_or_stopped(Coordinator.of(client))
     except ConfigError:
         return True
 
 
-def is_over(coordinator: Coordinator) -> bool:
+def is_closed_or_stopped(coordinator: Coordinator) -> bool:
     return coordinator.is_closed or (coordinator.is_borrowed and is_stopped(coordinator.client))
 
 

@@ -7,8 +7,8 @@ from kazoo.client import KazooClient
 
 from zkcoord._runtime.tasks import OneShotEvent
 from zkcoord._stores.zookeeper.coordinator.coordinator import Coordinator
-from zkcoord._stores.zookeeper.session.watches import Watch, remove_later
-from zkcoord._stores.zookeeper.znodes.calls_async import node_of, read_all
+from zkcoord._stores.zookeeper.session.watches import KazooWatcher, remove_later
+from zkcoord._stores.zookeeper.znodes.calls_async import read_all, znode_from_reply
 from zkcoord._stores.zookeeper.znodes.clients import Client
 from zkcoord._stores.zookeeper.znodes.values import Deadline, Znode
 
@@ -33,14 +33,14 @@ class AsyncWatches:
     async def get(self, *paths: str) -> list[Znode | None]:
         """Return znodes, and watch those that exist."""
         self._paths.update(paths)
-        read = partial(KazooClient.get_async, watch=Watch(self._wake))
+        read = partial(KazooClient.get_async, watch=KazooWatcher(self._wake))
         found = await read_all([(path, read) for path in paths], self._coordinator, self._deadline)
-        return [one and node_of(one) for one in found]
+        return [one and znode_from_reply(one) for one in found]
 
     async def children(self, path: str) -> list[str]:
         """Return the names of a znode's children, and watch them if it exists."""
         self._paths.add(path)
-        read = partial(KazooClient.get_children_async, watch=Watch(self._wake))
+        read = partial(KazooClient.get_children_async, watch=KazooWatcher(self._wake))
         (names,) = await read_all([(path, read)], self._coordinator, self._deadline)
         return names or []
 
@@ -54,7 +54,7 @@ class AsyncWatches:
         """Remove the watches in the background."""
         if self._pid == os.getpid():  # in a forked child, they are the parent's
             self._coordinator.client.remove_listener(self._wake)
-            remove_later(self._coordinator.client, Watch(self._wake), self._paths)
+            remove_later(self._coordinator.client, KazooWatcher(self._wake), self._paths)
 
     def _wake(self, state: object = None) -> None:
         self._changed.set()

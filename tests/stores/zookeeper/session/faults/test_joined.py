@@ -11,7 +11,7 @@ from tests.support.faults.sessions import Background, members
 from tests.support.front_ends.loops import until
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import AsyncZkLock, Coordinator, ZkLock
-from zkcoord._stores.zookeeper.session.turnstile import MOST_JOINING
+from zkcoord._stores.zookeeper.session.join_limit import MOST_JOINING
 
 pytestmark = pytest.mark.timing
 
@@ -44,7 +44,7 @@ def test_they_share_a_list_and_pass_the_lock_on_without_another(
     wait_until(lambda: COUNT == lists() + waiting())
     asked = lists()
     held_back.release()
-    wait_until(lambda: all(one.position for one in tuple(proxied.session().tables.acquires)))
+    wait_until(lambda: all(one.position for one in tuple(proxied.session().state.acquires)))
     wait_until(lambda: proxied.session().oldest_sent() is None)
     held.release()
 
@@ -68,13 +68,15 @@ def test_only_some_tasks_ask_for_their_places_at_once(
         with pytest.raises(TimeoutError):
             await use(-1, timeout=0.1)
         flood.pop().cancel()
-        await until(lambda: 3 * MOST_JOINING - 1 == sum(map(len, session.tables.joining.values())))
+        await until(
+            lambda: 3 * MOST_JOINING - 1 == sum(map(len, session.state.join_permits_by_loop.values()))
+        )
         assert MOST_JOINING == proxy.requests[Op.CREATE2] - before
         held_back.release()
         assert all(await asyncio.gather(*flood))
 
     asyncio.run(main())
-    assert not any(session.tables.joining.values())
+    assert not any(session.state.join_permits_by_loop.values())
 
 
 def test_a_blocked_event_loop_holds_up_no_other(proxied: Coordinator, root: str) -> None:

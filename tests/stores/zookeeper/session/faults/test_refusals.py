@@ -24,7 +24,7 @@ from zkcoord import (
     ZkSemaphore,
 )
 from zkcoord._lock.identity import current_thread_owner, encode, new_uuid
-from zkcoord._stores.zookeeper.session import ahead
+from zkcoord._stores.zookeeper.session import predecessor
 from zkcoord.server import EmbeddedServer
 
 pytestmark = [pytest.mark.timing, pytest.mark.fronts("threads", "asyncio")]
@@ -238,7 +238,7 @@ def test_a_member_that_goes_while_it_is_looked_at_is_no_orphan(
         grant.release()
         return False
 
-    monkeypatch.setattr(ahead, "is_known_here", is_known_here)
+    monkeypatch.setattr(predecessor, "is_known_here", is_known_here)
     ZkLock(path, client=coordinator, owner=owner).acquire(timeout=10.0).release()
     assert grant.is_released
     assert "orphan_ahead" not in caplog.text

@@ -1,0 +1,89 @@
+"""
+With "end", a run keeps its place only while its process renews it. So the place of a killed worker ends soon.
+
+Each run has its own thread for that, so that no renewal waits for another. A renewal can be slow: the store may be
+distant, one of its nodes may be dead, and a busy gevent worker needs a turn of its loop for each reply. The thread
+starts with the run, since a later start would need such a turn too.
+"""
+
+from contextlib import suppress
+
+from zkcoord._celery.place import TaskPlace
+from zkcoord._runtime import clock, signals, threads
+from zkcoord._runtime.deadline import Deadline
+from zkcoord._runtime.log import get_logger
+from zkcoord._stores.choose import import_store
+from zkcoord.errors import ZkCoordError
+from zkcoord.recipes import Reservation
+from zkcoord.recipes._reservation.records import ReservationRecords
+
+log = get_logger("celery")
+
+#: The ttl that marks the place of a run. Stored.
+RUN_TTL_MS = 30_125
+
+#: How long such a place surely lasts, and the seconds between its renewals.
+_SURE_S = 30.0
+_RENEW_S = 10.0
+
+
+class PlaceRenewal:
+    """Keeps `place` from `begin` until `end`, for `ttl_s` at most."""
+
+    def __init__(self, place: TaskPlace, ttl_s: float) -> None:
+        self.place = place
+        self._due_at = clock.now() + _RENEW_S
+        self._until = Deadline(ttl_s)
+        self._sure: Deadline | None = None  # until the first write, the place is the sender's
+        self._ended = threads.OneShotEvent()
+
+    def begin(self) -> None:
+        """
+        Start the renewing thread, and then shorten the sender's place to that of a run.
+
+        If no thread can start, this raises, and the run keeps the sender's long place. Celery logs the error, and runs
+        the task.
+        """
+        with suppress(ZkCoordError):  # the first write logs it
+            import_store(None)
+        threads.spawn(signals.run_restarting, self._renew_until_end)
+        with self.place.logging_errors("unique.not_renewed"):
+            self._renew(self.place.timeout_s)
+
+    def end(self) -> None:
+        """Stop the renewals, and with them their thread. The place stays."""
+        self._ended.set()
+
+    def _renew_until_end(self) -> None:
+        threads.name_current("zkcoord-background-unique-run")
+        while not self._ended.wait_until(self._due_at):
+            self._due_at = clock.now() + _RENEW_S
+            with self.place.logging_errors("unique.not_renewed", Exception):  # the next renewal may succeed
+                self._renew(_RENEW_S)
+
+    def _renew(self, timeout_s: float) -> None:
+        """Take the place only if it may have run out. Otherwise an operator has freed it, or a retry has it."""
+        place = self.place
+        sure = Deadline(_SURE_S)
+        if not (ttl_s := self._until.within(RUN_TTL_MS / 1000).limit_s):
+            return self.end()
+        mark = RUN_TTL_MS if self._sure else None
+        has_place = (
+            ReservationRecords(None, place.path).renew(place.id, ttl_s, timeout_s, if_ttl_ms=mark) is not None
+        )
+        if not has_place and not self._ended.is_set():
+            has_place = (self._sure is None or self._sure.is_over) and self._take(ttl_s)
+            if not has_place:
+                log.warning("unique.runs_without_place", path=place.path, task_id=place.id)
+        self._sure = sure
+        if not has_place or ttl_s < RUN_TTL_MS / 1000:
+            self.end()
+
+    def _take(self, ttl_s: float) -> bool:
+        place = self.place
+        if self._sure:
+            log.warning("unique.renewed_late", path=place.path, task_id=place.id)
+        is_taken = Reservation(place.path).try_acquire(place.id, ttl=ttl_s) is not None
+        if is_taken and self._ended.is_set():  # its own release may have come too early
+            place.release_by(Deadline(place.timeout_s))
+        return is_taken

@@ -1,0 +1,58 @@
+"""The base class of all read/write locks for asyncio. It is the same for all stores."""
+
+from typing import TYPE_CHECKING, Any
+
+from zkcoord._lock.grant_async import AsyncGrant
+from zkcoord._lock.lock_async import AsyncBaseLock, missing_attribute_error
+from zkcoord._lock.pickling import ByPublicName
+from zkcoord.errors import AcquireTimeoutError, NotHeldError
+
+
+class AsyncBaseReadWriteLock[L: AsyncBaseLock[Any], G: AsyncGrant](ByPublicName):
+    """
+    The base class of all read/write locks. Not for direct use.
+
+    Attributes:
+        read: the lock of readers.
+        write: the lock of writers.
+    """
+
+    read: L
+    write: L
+
+    if not TYPE_CHECKING:  # a type checker would accept any attribute
+
+        def __getattr__(self, name):
+            if name.startswith("_") or not hasattr(type(vars(self).get("read")), name):
+                raise missing_attribute_error(self, name, is_pair=True)
+            raise AttributeError(
+                f"{type(self).__name__} has two sides, and no {name}() itself: call .read.{name}() or .write.{name}()"
+            )
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self.path}>"
+
+    @property
+    def path(self) -> str:
+        """The lock's path, normalised."""
+        return self.read.path
+
+    async def try_upgrade(self) -> G | None:
+        """
+        Upgrade to the write lock if this owner is the only reader and no other client waits; otherwise return None.
+
+        The read grant stays held in both cases.
+
+        Raises:
+            NotHeldError: this owner does not hold the lock, or has lost it.
+            GrantLostError: the read grant was lost during this call.
+            ConnectionLostError: no answer within 1 s; on ZooKeeper, a third of the session timeout if that is less.
+        """
+        write: AsyncBaseLock[G] = self.write
+        owner = write._owner().key
+        if all(write._find_hold(side._spec.hold_keys(owner)[0]) is None for side in (self.read, write)):
+            raise NotHeldError(self.path, "this owner holds no read grant to upgrade")
+        try:
+            return await write._acquire(0.0, [], is_upgrade=True)
+        except AcquireTimeoutError:
+            return None

@@ -1,0 +1,366 @@
+"""
+The one rule by which zkcoord ends a block of a task: a lock's body, a leader's or shard's function, or a job.
+
+1. The block is cancelled once. If it is already cleaning up after another cancellation or after a `GrantLostError`,
+   this one waits until that cleanup is over, since it would cut the cleanup short.
+2. The block then has `CLEANUP_S` to end, or longer if the caller of ``stop`` allows that.
+3. After that, it is cancelled again and again, with one warning. Libraries can swallow a cancellation. A
+   `TaskGroup` passes on only its first cancellation, so its tasks get the later ones directly.
+4. A block that still holds its lock, and was given no timeout, has no limit for its cleanup. Then only those of its
+   tasks are cancelled again that have left the ``finally``, ``except`` or ``__aexit__`` of their cancellation.
+
+Rule 4 cannot see a child task that swallows its cancellation behind `asyncio.wait`. Only a timeout ends that one.
+Neither the loss of a nested lock nor another ``stop`` shortens the time of rule 2.
+
+Rule 1 applies immediately after a loss, a revocation, a shard's move, or the ``stop`` of an election or partitioner.
+With ``timeout=None``, that ``stop`` never cancels again. A scheduler's ``stop`` applies rule 1 only after its timeout.
+"""
+
+import asyncio
+import gc
+import math
+import sys
+import weakref
+from collections.abc import Collection, Iterator
+from typing import Any
+
+from zkcoord._runtime import asyncio_names, clock
+from zkcoord._runtime.callbacks import log_later
+from zkcoord._runtime.log import get_logger
+from zkcoord.errors import GrantLostError
+
+log = get_logger("grant")
+
+#: Seconds that a cancelled block has for its cleanup.
+CLEANUP_S = 10.0
+
+#: An overdue block is cancelled in so many iterations of the loop in a row. A timer alone tends to fire in the same
+#: phase of a busy loop each time, which may be the one that swallows cancellations.
+_IN_A_ROW = 10
+
+#: Seconds between two such series.
+_AGAIN_S = 0.1
+
+#: Seconds between two checks whether an earlier cleanup is over.
+_POLL_S = 0.005
+
+#: The blocks of each task that have been told to end.
+_ending: weakref.WeakKeyDictionary[asyncio.Task[Any], weakref.WeakSet[CancellableBlock]] = (
+    weakref.WeakKeyDictionary()
+)
+
+
+class CancellableBlock:
+    """
+    What a task runs from now until `close`. Use it only on the task's event loop.
+
+    This counts cancellations as `asyncio.timeout` does. `close` takes back those made here; if requests are left that
+    were not there before the block, another caller has cancelled the task, too. So a cancellation from outside is never
+    swallowed, even at the same moment.
+    """
+
+    # Most blocks are never told to end. With these defaults, they cost a free lock nothing.
+    _is_open = True
+    # The messages of the cancellations that count as this block's. There are none until `end` is called.
+    _messages: tuple[object, ...] = ()
+    _requests = 0  # how many cancellations `close` has to take back
+    _spared_until = math.inf
+    _spares_only_cleanup = False
+    _repeats = 0
+    _timer: asyncio.Handle | None = None
+
+    def __init__(self, task: asyncio.Task[Any]) -> None:
+        self._task = task
+        self._before = task.cancelling()
+
+    def end(self, message: object, spared_until: float | None = 0.0) -> None:
+        """
+        Make the block end, by the module's rule. Safe to call often.
+
+        Args:
+            message: of the cancellation; it names the cause in the warning.
+            spared_until: no second cancellation comes before this time (see `clock.now`). The earliest one counts.
+                None spares the cleanup for as long as it takes, but nothing else.
+        """
+        if not self._is_open:
+            return
+        if spared_until is None:
+            is_sooner = not self._spares_only_cleanup
+            self._spares_only_cleanup = True
+        else:
+            is_sooner = spared_until < self._spared_until
+            self._spared_until = min(self._spared_until, spared_until)
+        if not self._messages:
+            asyncio_names.check_asyncio(self._task, _handled_in)
+            self._messages = (message,)
+            self._since = clock.now()
+            self._seen = self._before
+            _ending.setdefault(self._task, weakref.WeakSet()).add(self)
+            self._go_on()
+        elif is_sooner and self._requests:
+            self._go_on()
+
+    def stop_cancelling(self, *_: object) -> None:
+        """Do not cancel the task any more."""
+        self._is_open = False
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def close(self, error: BaseException | None) -> bool:
+        """Stop, and return whether `error`, which the block has raised, is only the cancellation made here."""
+        self._is_open = False
+        if not self._messages:
+            return False
+        self.stop_cancelling()
+        _ending.get(self._task, weakref.WeakSet()).discard(self)
+        requests, self._requests = self._requests, 0
+        if not requests:
+            return False
+        # Another task may be leaving the block, and then the cancellation is its own.
+        is_cancelled = isinstance(error, asyncio.CancelledError) and _is_running(self._task)
+        if is_cancelled and (outer := self._waiting_outer()) is not None:
+            outer._take_over(self, requests)
+            return False
+        for _ in range(requests):
+            left = self._task.uncancel()
+        is_alone = left <= self._before
+        return is_alone and is_cancelled
+
+    def _on_cancel(self) -> None:
+        """Called before each cancellation."""
+
+    def _has_reported(self, error: GrantLostError) -> bool:
+        """Whether this error was raised within the block. A block can also begin in the handler of an earlier one."""
+        return True
+
+    def _go_on(self) -> None:
+        """Cancel the task if that is due, and schedule the next call."""
+        if self._timer is not None:
+            self._timer.cancel()
+        if not self._is_open or self._task.done():
+            return
+        loop = self._task.get_loop()
+        if overdue := self._overdue_tasks():
+            if not self._repeats:
+                self._warn()
+            self._repeats += 1
+            for task in overdue:
+                if task is self._task:
+                    self._cancel()
+                else:
+                    task.cancel(self._messages[0])
+            self._timer = loop.call_later(0 if self._repeats % _IN_A_ROW else _AGAIN_S, self._go_on)
+            return
+        if not self._requests:
+            seen, self._seen = self._seen, self._task.cancelling()
+            if self._seen > seen:  # Another cancellation may be on its way: let the block see it first.
+                self._timer = loop.call_soon(self._go_on)
+                return
+            if self._is_cleaning_up():
+                self._timer = loop.call_later(_POLL_S, self._go_on)
+                return
+            self._since = clock.now()
+            self._cancel()
+        if self._spares_only_cleanup:
+            self._timer = loop.call_later(max(self._since + CLEANUP_S - clock.now(), _AGAIN_S), self._go_on)
+        elif self._spared_until < math.inf:
+            due = max(self._since + CLEANUP_S, self._spared_until)
+            self._timer = loop.call_later(min(due - clock.now(), 86_400.0), self._go_on)
+
+    def _overdue_tasks(self) -> list[asyncio.Task[Any]]:
+        """Return the tasks to cancel again now."""
+        if clock.now() < self._since + CLEANUP_S:
+            return []
+        if clock.now() >= self._spared_until:
+            return [self._task, *_group_members(self._task)]
+        return list(_swallowers(self._task)) if self._spares_only_cleanup else []
+
+    def _cancel(self) -> None:
+        self._on_cancel()
+        self._requests += self._task.cancel(self._messages[0])
+
+    def _warn(self) -> None:
+        hint = "its cleanup takes too long, or a cancellation was swallowed; cancelling it until it ends"
+        log_later(log, "block.overdue", task=self._task.get_name(), cause=self._messages[0], hint=hint)
+
+    def _is_cleaning_up(self) -> bool:
+        handled = list(_handled_by(self._task))
+        if any(isinstance(error, GrantLostError) and self._has_reported(error) for error in handled):
+            return True
+        # The task's count of cancellations is not enough, because one that was swallowed leaves it too high.
+        return self._task.cancelling() > self._before and (
+            any(block._requests for block in _ending[self._task])
+            or any(isinstance(error, asyncio.CancelledError) for error in handled)
+            or _has_passed_it_on(self._task)
+        )
+
+    def _waiting_outer(self) -> CancellableBlock | None:
+        """Return a block around this one that has to end, too, and has held back its cancellation for this one."""
+        waiting = (block for block in _ending[self._task] if block._is_open and not block._requests)
+        return next((block for block in waiting if block._before == self._before), None)
+
+    def _take_over(self, inner: CancellableBlock, requests: int) -> None:
+        """Let an inner block's cancellation go on as this one's. A new one would hit the cleanup between the two."""
+        self._on_cancel()
+        self._messages += inner._messages
+        self._requests = requests
+
+
+class _WholeTask(CancellableBlock):
+    """A task of zkcoord's own, from its start. Its cancellations end with it."""
+
+    def __init__(self, task: asyncio.Task[Any]) -> None:
+        super().__init__(task)
+        self._before = 0
+        task.add_done_callback(self.stop_cancelling)
+
+
+def end_task(task: asyncio.Task[Any], message: str) -> None:
+    """Make a task of zkcoord's own end, by the module's rule. Safe to call often."""
+    if not any(isinstance(block, _WholeTask) for block in _ending.get(task, ())):
+        _WholeTask(task).end(message)
+
+
+class TaskResultFuture(asyncio.Future[Any]):
+    """
+    The result of a task that does the work of the one that awaits this. A cancellation waits for the task's end.
+
+    The first cancellation is passed on by the module's rule, and later ones directly. anyio, however, repeats each one
+    in every iteration of the loop, and cannot see a shield in the other task. Its repetitions count as one.
+
+    The waiting task gets its `CancelledError` even if the other one has swallowed it.
+    """
+
+    _cancel_requested = False  # The future of `asyncio.gather` has the same attribute.
+
+    def __init__(self, task: asyncio.Task[Any]) -> None:
+        super().__init__(loop=task.get_loop())
+        self._task = task
+        self._block = _WholeTask(task)
+        self._message: object = None
+        task.add_done_callback(self._finish)
+
+    def cancel(self, msg: object = None) -> bool:
+        if self.done():
+            return False
+        if not self._cancel_requested:
+            self._cancel_requested = True
+            self._message = msg
+            self._block.end(msg, spared_until=math.inf)
+        elif asyncio_names.ANYIO_CANCEL_MESSAGE in str(msg):
+            self._block.end(msg)
+        else:
+            self._task.cancel(msg)
+            if msg and "anyio" in sys.modules:
+                asyncio_names.check_anyio()
+        return True
+
+    def _finish(self, task: asyncio.Task[Any]) -> None:
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self.set_exception(error)
+        elif task.cancelled() or self._cancel_requested:
+            super().cancel(self._message)
+        else:
+            self.set_result(task.result())
+
+
+def _is_running(task: asyncio.Task[Any]) -> bool:
+    return asyncio._get_running_loop() is not None and asyncio.current_task() is task
+
+
+def _handled_by(task: asyncio.Task[Any]) -> Iterator[object]:
+    """
+    Yield the exceptions in whose ``finally``, ``except`` or ``__aexit__`` a task is waiting, among other objects.
+
+    Python has no attribute for that, but the exception is the last object that a suspended coroutine refers to. If an
+    interpreter differs in this, such a cleanup is cancelled like any other code.
+    """
+    for step in _await_chain(task):
+        yield from _handled_in(step)
+
+
+def _handled_in(step: object) -> list[object]:
+    return gc.get_referents(step)[-1:]
+
+
+def _swallowers(task: asyncio.Task[Any]) -> Iterator[asyncio.Task[Any]]:
+    """Yield the tasks that go on despite a cancellation: this one, or those that it has passed it on to."""
+    awaited = [*_own_members(task), *_tasks_behind(_awaited_by(task))]
+    if cancelled := [other for other in awaited if other.cancelling()]:
+        for other in cancelled:
+            yield from _swallowers(other)
+    elif not (task.done() or _is_leaving_group(task) or any(map(_is_reason_to_clean_up, _handled_by(task)))):
+        yield task
+
+
+def _is_reason_to_clean_up(error: object) -> bool:
+    """Whether this is a cancellation or a loss, or an error that was raised while one was handled."""
+    while isinstance(error, BaseException):
+        if isinstance(error, asyncio.CancelledError | GrantLostError):
+            return True
+        error = error.__context__
+    return False
+
+
+def _group_members(task: asyncio.Task[Any]) -> Iterator[asyncio.Task[Any]]:
+    """Yield the tasks of each `TaskGroup` whose end a task waits for, also through other tasks and ``gather``."""
+    for member in _own_members(task):
+        yield member
+        yield from _group_members(member)
+    for other in _tasks_behind(_awaited_by(task)):
+        yield from _group_members(other)
+
+
+def _own_members(task: asyncio.Task[Any]) -> Iterator[asyncio.Task[Any]]:
+    """Yield the tasks of the `TaskGroup` in whose ``__aexit__`` this very task waits."""
+    for members in _own_groups(task):
+        yield from members
+
+
+def _is_leaving_group(task: asyncio.Task[Any]) -> bool:
+    """Whether a task waits for a `TaskGroup` whose last task has just ended."""
+    return any(not members for members in _own_groups(task))
+
+
+def _own_groups(task: asyncio.Task[Any]) -> Iterator[Collection[asyncio.Task[Any]]]:
+    for step in _await_chain(task):
+        frame = getattr(step, "cr_frame", None)
+        if frame is not None and frame.f_code is asyncio.TaskGroup.__aexit__.__code__:
+            yield getattr(frame.f_locals.get("self"), "_tasks", ())
+
+
+def _awaited_by(task: asyncio.Task[Any]) -> object:
+    """Return the future that a task waits for, or None."""
+    return getattr(task, "_fut_waiter", None)
+
+
+def _tasks_behind(future: object) -> Iterator[asyncio.Task[Any]]:
+    """Yield a task itself, the task of a `TaskResultFuture`, or those of ``gather``."""
+    if isinstance(future, asyncio.Task):
+        yield future
+    elif isinstance(future, TaskResultFuture):
+        yield future._task
+    else:
+        for child in getattr(future, "_children", ()):
+            yield from _tasks_behind(child)
+
+
+def _await_chain(task: asyncio.Task[Any]) -> Iterator[object]:
+    """Yield a task's coroutine, what that awaits, and so on."""
+    step: object = task.get_coro()
+    while step is not None:
+        yield step
+        if type(step).__name__ in ("async_generator_asend", "async_generator_athrow", "coroutine_wrapper"):
+            step = gc.get_referents(step)[0]
+        elif (wrapped := getattr(step, "__wrapped__", None)) is not None and hasattr(wrapped, "send"):
+            step = wrapped  # behind a proxy, such as that of New Relic's `background_task`
+        else:
+            step = getattr(step, "cr_await", None) or getattr(step, "ag_await", None)
+
+
+def _has_passed_it_on(task: asyncio.Task[Any]) -> bool:
+    """Whether a task's cancellation has gone to the tasks that it awaits, and these have not ended yet."""
+    awaited = _awaited_by(task)
+    if isinstance(awaited, asyncio.Task):
+        return awaited.cancelling() > 0
+    return bool(getattr(awaited, "_cancel_requested", False))

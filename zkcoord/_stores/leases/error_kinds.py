@@ -1,0 +1,160 @@
+"""
+Tells a server that refuses this client from one that is down: only the second is worth waiting for.
+
+Each store classifies its driver's errors as a `ErrorKind`. What follows from a verdict is the same on all stores.
+
+If a running server returns the same unrecognized error for 3 s, and this client has never succeeded, the wait ends with
+a `ConfigError` that quotes the error. After the first success, such an error counts as an outage, unless it keeps
+zkcoord from creating one of its tables.
+"""
+
+import re
+from copy import copy
+from enum import Enum, auto
+
+from zkcoord._core.refusals import access_denied_error, is_closed_port
+from zkcoord._runtime import clock
+from zkcoord.errors import ConfigError, ConnectionLostError
+
+#: An `UNKNOWN` error counts as a refusal once it has come so often, over so many seconds.
+_TIMES = 3
+_LASTS_S = 3.0
+
+#: Most different errors that are counted at a time.
+_MOST_COUNTED = 16
+
+#: The attribute that `mark_never_succeeded` sets.
+_UNTRIED = "zkcoord_is_untried"
+
+UNAVAILABLE_TEXT = "the server was unavailable"
+
+_REJECTS = (
+    "the server rejects this client: check the user, password, TLS settings, database, tables and permissions that"
+    " client= leads to"
+)
+_NO_FILE = (
+    "the server rejects this client: SQLite cannot open its file. Create its directory, and let this user"
+    " write there"
+)
+
+
+class ErrorKind(Enum):
+    """What an error of a driver means."""
+
+    OUTAGE = auto()  # no server has answered, or its error is known to pass
+    STARTING = auto()  # the server is about to serve
+    BLOCKED = auto()  # another session has locked the table or row
+    REFUSED = auto()  # a setting is wrong
+    NO_PERMISSION = auto()  # the user lacks a right
+    UNKNOWN = auto()  # any other error of a running server
+
+
+class BlockedError(Exception):
+    """
+    The server is up, but makes zkcoord's statements wait.
+
+    Attributes:
+        obstacle: cause and remedy; empty if the statement has only collided with another one.
+    """
+
+    def __init__(self, obstacle: str) -> None:
+        super().__init__(obstacle or "another transaction blocks the statement")
+        self.reason = obstacle
+
+
+class QueuedError(TimeoutError):
+    """The server answers, but the caller's timeout has ended while this process had earlier requests to send."""
+
+    def __init__(self, *_: object) -> None:
+        super().__init__("the server answers, but this process had too many requests to send in that time")
+
+
+def describe_error(error: BaseException) -> str:
+    """Return an error's type and text. The repr of redis-py's errors lacks the text."""
+    return f"{type(error).__name__}: {error}"
+
+
+def connection_lost_error(
+    text: str, note: str, *, maybe_applied: bool = False, hosts: str | None = None
+) -> ConnectionLostError:
+    """Return the error for a server that did not answer. If the `note` tells of a closed port, that comes first."""
+    note = " ".join(note.split())  # libpq's errors have several lines
+    if not is_closed_port(note):
+        return ConnectionLostError(text, maybe_applied, note=note, hosts=hosts)
+    text = f"connection refused: {text if text.startswith(UNAVAILABLE_TEXT) else UNAVAILABLE_TEXT}"
+    error = ConnectionLostError(text, maybe_applied, note=note, hosts=hosts)
+    error.add_note("hint: check the host and the port, and that the server is running")
+    return error
+
+
+def no_reply_error(hosts: str) -> ConnectionLostError:
+    """Return the error for a wait whose time is over before any request has failed."""
+    return connection_lost_error(
+        "the server did not answer in time", f"asked: {hosts}", maybe_applied=True, hosts=hosts
+    )
+
+
+def rejection_error(error: Exception, rights: str = "") -> ConfigError:
+    """Return the error for a refusal. The driver's text is only a note, since the message may reach a web page."""
+    text = _NO_FILE if "unable to open database file" in str(error) else _REJECTS
+    refused = access_denied_error(f"{text}. {rights}" if rights else text, describe_error(error))
+    refused.__cause__ = error
+    return refused
+
+
+def drop_tracebacks(error: BaseException | None, earlier: BaseException | None = None) -> None:
+    """Let an error and its context keep no frames. `earlier`, which the program is handling, stays as it is."""
+    while error is not None and error is not earlier:
+        error = error.with_traceback(None).__context__
+
+
+def copy_for_raising(error: Exception) -> Exception:
+    """Return a copy of a refusal. The original is in variables of the callers, and raising it would close a cycle."""
+    if type(error) is not ConfigError:
+        return error
+    fresh = copy(error).with_traceback(error.__traceback__)
+    fresh.__cause__ = error.__cause__
+    fresh.__context__ = error.__context__
+    fresh.__suppress_context__ = error.__suppress_context__
+    return fresh
+
+
+def mark_never_succeeded(error: Exception) -> None:
+    """Note that an error comes from a step that has never worked, whatever else has: `UnknownErrorCounter` always
+    counts it."""
+    vars(error)[_UNTRIED] = True
+
+
+class UnknownErrorCounter:
+    """
+    Counts `ErrorKind.UNKNOWN` errors until the first success.
+
+    No list has all refusals of all servers, proxies and languages. But if nothing has worked yet, and a running server
+    gives the same error again and again, the settings are the likely cause. After a success they are not.
+
+    Attributes:
+        is_over: set at the first success.
+    """
+
+    def __init__(self) -> None:
+        self.has_succeeded: bool = False
+        self._seen: dict[str, tuple[float, int]] = {}  # since when and how often, by text
+
+    def escalate_if_repeated(self, error: Exception) -> Exception:
+        """Return the error, or a `ConfigError` that quotes it if it keeps coming."""
+        if self.has_succeeded and not hasattr(error, _UNTRIED):
+            return error
+        if len(self._seen) > _MOST_COUNTED:
+            self._seen = {}
+        # without ids and ports
+        text = re.sub(r"[\da-f-]*\d[\da-f-]*", "", describe_error(error))
+        now = clock.now()
+        since, times = self._seen.get(text, (now, 0))
+        self._seen[text] = since, times + 1
+        if times + 1 < _TIMES or now < since + _LASTS_S:
+            return error
+        refused = access_denied_error(
+            f"the server rejects this client again and again: {describe_error(error)}"
+        )
+        refused.__cause__ = error
+        return refused

@@ -1,0 +1,188 @@
+"""
+`RedisParticipantBackend`: the steps of semaphores and read/write locks on Redis. Each is one script.
+
+The roster of ``/a`` stands in ``zkcoord:/a``, after the owner `SHARED_OWNER`; its last token is ``zkcoord:token:/a``.
+The hash ``zkcoord:members:/a`` has the descriptions of its members, by id. All three expire with the last lease.
+"""
+
+from collections.abc import Collection, Mapping, Sequence
+from functools import lru_cache
+from typing import Any
+
+from zkcoord._stores.leases.backend import CHANNEL_CHARS, RESERVED_OWNER, SHARED_OWNER
+from zkcoord._stores.leases.participant_backend import (
+    ANY_CAPACITY,
+    EXPIRY_PLACEHOLDER,
+    NO_NOTIFICATIONS,
+    PARTICIPANTS_END,
+    TOKEN_PLACEHOLDER,
+    CapacityCondition,
+    ParticipantEdit,
+    ParticipantsSnapshot,
+)
+from zkcoord._stores.redis.backend import FIND_PLACES_LUA, IS_RESERVED_LUA, LEASING_SCRIPTS, _evaluate, _pack
+from zkcoord._stores.redis.client import namespace, on_node
+from zkcoord._stores.redis.eviction import with_memory_check
+
+# The answer is one string, which a client reads much faster than a list: whether the roster was written, the
+# server's clock, a space, and the value of the lock's key.
+_READ = """
+local lock, last_token, members = unpack(KEYS)
+local time = redis.call('time')
+local now, held = time[1] * 1000000 + time[2], redis.call('get', lock)
+local function digits(number) return string.format('%.0f', number) end
+local function answer(is_changed) return is_changed .. digits(now) .. ' ' .. (held or '') end
+"""
+# ARGV[1] is the span. `fill` replaces the placeholders in a new entry. `save` never shortens the time of the keys.
+_WRITE = f"""{_READ}
+local is_roster, token = held and string.sub(held, 1, 32) == '{SHARED_OWNER}', nil
+local function fill(text)
+  if string.find(text, '{TOKEN_PLACEHOLDER}', 1, true) then
+    token = digits(math.max(tonumber(redis.call('get', last_token) or 0) + 1, now))
+    text = string.gsub(text, '{TOKEN_PLACEHOLDER}', token)
+  end
+  return (string.gsub(text, '{EXPIRY_PLACEHOLDER}', digits(now + ARGV[1])))
+end
+local function save()
+  local ms = digits(math.max(math.ceil(ARGV[1] / 1000) + 1, is_roster and redis.call('pttl', lock) or 0))
+  redis.call('set', lock, held, 'px', ms)
+  if token then redis.call('set', last_token, token, 'px', ms) else redis.call('pexpire', last_token, ms) end
+  redis.call('pexpire', members, ms)
+  return answer('1')
+end
+"""
+# ARGV ends in a `CapacityCondition`: its maximum, and then each string with its cost.
+_JOIN = with_memory_check(f"""{_WRITE}
+local _, me, entry, data, match, head, most = unpack(ARGV)
+local function has_room()
+  local sum = 0
+  for i = 8, #ARGV, 2 do sum = sum + ARGV[i + 1] * select(2, string.gsub(held, ARGV[i], '')) end
+  return sum <= tonumber(most)
+end
+if not held and head ~= '' then
+  {FIND_PLACES_LUA}{IS_RESERVED_LUA}
+  if is_reserved() then
+    held = '{RESERVED_OWNER}'
+    return answer('0')
+  end
+  held = '{SHARED_OWNER}' .. head .. fill(entry) .. '{PARTICIPANTS_END}'
+elseif is_roster and string.find(held, match, 1, true) and not string.find(held, me, 1, true) and has_room() then
+  held = string.sub(held, 1, -{len(PARTICIPANTS_END) + 1}) .. fill(entry) .. '{PARTICIPANTS_END}'
+else
+  return answer('0')
+end
+if data ~= '' then redis.call('hset', members, me, data) end
+return save()
+""")
+# ARGV ends in notifications, one to a line: a channel, a space and the message. `pcall` ignores a missing permission.
+_NOTIFY = r"""
+for channel, message in string.gmatch(ARGV[#ARGV], '(%S+) ([^\n]+)') do redis.pcall('publish', channel, message) end
+"""
+# After the span, ARGV has the four fields of each `ParticipantEdit`.
+#
+# A Redis that is full refuses a command that may need memory only if the script has not written yet. So the script
+# begins with an empty HDEL, and holders keep their leases. An edit leaves the roster about as long as it was.
+_SWAP = f"""{_WRITE}
+local is_changed = false
+redis.call('hdel', members, '')
+for i = 2, is_roster and #ARGV - 1 or 0, 4 do
+  local id, old, new, data = unpack(ARGV, i, i + 3)
+  local first, last = string.find(held, old, 1, true)
+  if first then
+    held, is_changed = string.sub(held, 1, first - 1) .. fill(new) .. string.sub(held, last + 1), true
+    if new == '' then redis.call('hdel', members, id) elseif data ~= '' then redis.call('hset', members, id, data) end
+  end
+end
+if not is_changed then return answer('0') end
+{_NOTIFY}
+return save()
+"""
+LEASING_SCRIPTS.add(_SWAP)
+_SNAPSHOT = f"{_READ} return answer('0')"
+# The next token will be the clock. A token that is ahead of the clock is kept, as long as a plain lock would.
+_CLOSE = f"""{_READ}
+if held ~= ARGV[1] then return 0 end
+if tonumber(redis.call('get', last_token) or 0) < now then
+  redis.call('del', lock, members, last_token)
+else
+  redis.call('del', lock, members)
+  redis.call('expire', last_token, 86400)
+end
+return 1
+"""
+_DESCRIPTIONS = """
+local found = {}
+for i = 1, #ARGV do found[i] = redis.call('hget', KEYS[3], ARGV[i]) or '' end
+return found
+"""
+
+
+class RedisParticipantBackend:
+    """The `ParticipantBackend` of Redis."""
+
+    def join(
+        self,
+        connection: Any,
+        name: str,
+        entry: ParticipantEdit,
+        span_us: int,
+        *,
+        match: str,
+        head: str,
+        room: CapacityCondition = ANY_CAPACITY,
+    ) -> ParticipantsSnapshot:
+        costs = [word for pair in room.costs.items() for word in pair]
+        values = span_us, entry.owner, entry.new, entry.data, match, head, room.max_cost, *costs
+        return _snapshot(_run(connection, _JOIN, name, *values))
+
+    def apply_edits(
+        self,
+        connection: Any,
+        name: str,
+        edits: Sequence[ParticipantEdit],
+        span_us: int,
+        notified: Mapping[str, int] = NO_NOTIFICATIONS,
+    ) -> ParticipantsSnapshot:
+        words = [word for edit in edits for word in edit]
+        return _snapshot(_run(connection, _SWAP, name, span_us, *words, _lines(connection, notified)))
+
+    def max_edits(self, connection: Any) -> int:
+        return 256  # the server serves nobody else meanwhile
+
+    def read(self, connection: Any, name: str) -> ParticipantsSnapshot:
+        return _snapshot(_run(connection, _SNAPSHOT, name))
+
+    def delete_if_unchanged(self, connection: Any, name: str, text: str, owners: Collection[str]) -> bool:
+        return bool(_run(connection, _CLOSE, name, SHARED_OWNER + text))
+
+    def descriptions(self, connection: Any, name: str, owners: Sequence[str]) -> Mapping[str, bytes]:
+        return dict(zip(owners, _run(connection, _DESCRIPTIONS, name, *owners), strict=True))
+
+    def notify(self, connection: Any, name: str, tokens: Mapping[str, int]) -> None:
+        _run(connection, _NOTIFY, name, _lines(connection, tokens))
+
+
+def _lines(connection: Any, notified: Mapping[str, int]) -> str:
+    return "\n".join(
+        f"{namespace(connection)}wake:{one[:CHANNEL_CHARS]} {one} {notified[one]}" for one in notified
+    )
+
+
+def _snapshot(answer: bytes) -> ParticipantsSnapshot:
+    start, _, held = answer.decode(errors="replace").partition(" ")
+    return ParticipantsSnapshot(
+        held[: len(SHARED_OWNER)], held[len(SHARED_OWNER) :], int(start[1:]), start[0] == "1"
+    )
+
+
+def _run(connection: Any, script: str, name: str, *values: str | int) -> Any:
+    answer = on_node(
+        connection, name, lambda node, keys: _evaluate(node, script, 3, _keys(*keys[:2]), values)
+    )
+    connection.zkcoord_on_answer()
+    return answer
+
+
+@lru_cache(maxsize=1024)
+def _keys(lock: str, last_token: str) -> bytes:
+    return _pack(lock, last_token, lock.replace("zkcoord:", "zkcoord:members:", 1))

@@ -1,0 +1,171 @@
+"""The errors of an acquire that ended without a grant. Locks for threads and for asyncio share them."""
+
+from typing import assert_never
+from weakref import WeakKeyDictionary
+
+from kazoo.exceptions import (
+    EphemeralOnLocalSessionError,
+    InvalidACLError,
+    NoAuthError,
+    NoChildrenForEphemeralsError,
+    QuotaExceededError,
+    SessionClosedRequireSaslError,
+    SystemZookeeperError,
+    ThrottledOpError,
+)
+
+from zkcoord._core import messages as m
+from zkcoord._core.conflicts import foreign_children_error
+from zkcoord._core.limits import bad_limit_error
+from zkcoord._core.refusals import AUTH_HINT, access_denied_error
+from zkcoord._core.status import LossReason
+from zkcoord._lock import timeout_messages
+from zkcoord._lock.overload import explain_overload
+from zkcoord._runtime import clock
+from zkcoord._stores.zookeeper.coordinator.coordinator import Coordinator
+from zkcoord._stores.zookeeper.kazoo.records import TRANSIENT_ERRORS
+from zkcoord._stores.zookeeper.session.acquire import ZkAcquire
+from zkcoord.errors import (
+    AcquireCancelledError,
+    AcquireTimeoutError,
+    AlreadyHeldError,
+    ConfigError,
+    ConnectionLostError,
+    GrantLostError,
+    LoginRefusedError,
+    SequenceExhaustedError,
+    SessionFullError,
+    ZkCoordError,
+)
+
+#: What to do if the server refuses a request with one of these errors.
+_REFUSALS: dict[type[Exception], str] = {
+    NoAuthError: "the server does not allow it: the lock's directory needs CREATE, READ and DELETE for these"
+    f" credentials; {AUTH_HINT}, or correct the ACL",
+    EphemeralOnLocalSessionError: "the server has only local sessions, which cannot hold locks: set"
+    " localSessionsUpgradingEnabled=true there",
+    InvalidACLError: "the server refuses the acl: check acl= and auth=",
+    NoChildrenForEphemeralsError: "the path is or contains an ephemeral znode, which cannot have children: use another"
+    " path",
+}
+
+#: Of all locks, only a semaphore writes to its directory: its first use stores the limit there.
+_NEEDS_WRITE = (
+    "the server does not allow it: the first use of a semaphore needs WRITE on its directory; grant that to these"
+    " credentials, or have an administrator run `zkcoord resize PATH PERMITS` once"
+)
+
+#: Where to look if the server refuses a request for now.
+_HINTS: dict[type[Exception], str] = {
+    SystemZookeeperError: "; its disk or memory may be full: see its log",
+    QuotaExceededError: "; a hard quota is used up: delete znodes, or raise it",
+    ThrottledOpError: "; it is overloaded: try again",
+}
+
+#: The time and the kind of each coordinator's last passing refusal, and for how many seconds it explains a timeout.
+_last: WeakKeyDictionary[Coordinator, tuple[float, type[Exception]]] = WeakKeyDictionary()
+_RECENT_S = 1.5
+
+
+def error_for(
+    acquire: ZkAcquire, outcome: m.Failure, coordinator: Coordinator, waited_s: float
+) -> ZkCoordError:
+    """Return the error to raise for an acquire that ended without a grant."""
+    spec = acquire.spec
+    match outcome:
+        case m.Busy():
+            return _busy(acquire, waited_s, acquire.position)
+        case m.Conflicted(directory, children):
+            return foreign_children_error(directory, children)
+        case m.SequenceExhausted(directory, sequence):
+            return SequenceExhaustedError(directory, sequence)
+        case m.BadLimit(directory, recorded):
+            return bad_limit_error(directory, spec.rule, recorded)
+        case m.PairedNodeGone():
+            hold = acquire.paired_hold
+            assert hold is not None
+            reason = (hold.loss() or LossReason.DELETED).value
+            detail = "this happened while the other lock of the pair was being acquired"
+            return GrantLostError(spec.path, hold.token, reason, detail)
+        case m.Stopped(m.Cancelled(reason)):
+            return AcquireCancelledError(spec.display_path, reason)
+        case m.Stopped(m.ClientEnded()):
+            hosts = coordinator.hosts
+            problem = coordinator.last_problem
+            return ConnectionLostError(
+                "the lock was not acquired: the kazoo client was stopped or has failed; start it, then acquire again",
+                note=f"{spec.display_path} at {hosts}{f' ({problem})' if problem else ''}",
+                hosts=hosts,
+            )
+        case m.Stopped(AlreadyHeldError() as held):
+            return held
+        case m.Stopped(m.Refused(where, error)):
+            refusal = refusal_error(where, error, coordinator)
+            refusal._follows_success = bool(acquire.first_position)  # The server had let it wait.
+            return refusal
+        case m.Stopped(_, position):  # the time is up
+            # Without anybody ahead, it has only waited for a proof that the session is alive.
+            is_seen = acquire.has_waited or (bool(position) and not acquire.is_try)
+            known = _busy(acquire, waited_s, position) if is_seen else _unproven(acquire, coordinator)
+            late = coordinator.error_for(known)
+            if known is None and acquire.was_delayed_locally and _is_answering(late):
+                return explain_overload(late, spec.display_path, waited_s, coordinator)
+            return late
+    assert_never(outcome)
+
+
+def _unproven(acquire: ZkAcquire, coordinator: Coordinator) -> ConnectionLostError | None:
+    """Return the error for a client that was borrowed too recently for a grant; None for others."""
+    needs_s = acquire.session.session_deadline.unproven_s
+    if not (coordinator.is_borrowed and needs_s):
+        return None
+    return ConnectionLostError(
+        f"zkcoord has not seen this KazooClient connect, and needs about {needs_s:.1f} s once to prove its session"
+        " alive: allow more time, call Coordinator.of(client) that much earlier, or use client=Coordinator(hosts)",
+        note=acquire.spec.display_path,
+        hosts=coordinator.hosts,
+    )
+
+
+def _busy(acquire: ZkAcquire, waited_s: float, position: int | None) -> AcquireTimeoutError:
+    paths = [path for path, _ in acquire.spec.queues]
+    return timeout_messages.timeout_error(
+        paths, acquire.spec.display_path, waited_s, position or 1, acquire.blocker, acquire.cause
+    )
+
+
+def refusal_error(path: str, error: Exception, coordinator: Coordinator) -> ZkCoordError:
+    """Return the error for a request that the server refused."""
+    if isinstance(error, LoginRefusedError | SessionClosedRequireSaslError):
+        return coordinator.error_for()
+    if isinstance(error, ConfigError | SessionFullError):
+        return error
+    where = f"{path} at {coordinator.hosts}"
+    problem = ZkCoordError(_text_of(type(error)), f"{where}: {error!r}")
+    if type(error) in _REFUSALS:
+        text = _NEEDS_WRITE if str(error).endswith(" denies WRITE") else _REFUSALS[type(error)]
+        problem = access_denied_error(text, f"{where}: {error}" if error.args else where)
+    problem.is_passing_refusal = isinstance(error, TRANSIENT_ERRORS)
+    problem.__cause__ = error
+    if problem.is_passing_refusal:
+        _last[coordinator] = clock.now(), type(error)
+    return problem
+
+
+def server_timeout_error(coordinator: Coordinator, *, maybe_applied: bool = False) -> ZkCoordError:
+    """Return the error for a wait for the server that has ended. If it was just refusing requests, say so."""
+    error = coordinator.error_for(maybe_applied=maybe_applied)
+    last = _last.get(coordinator)
+    if _is_answering(error) and last is not None and clock.now() < last[0] + _RECENT_S:
+        error = ConnectionLostError(_text_of(last[1]), maybe_applied, hosts=coordinator.hosts)
+        error.__cause__ = last[1]()
+        error.is_passing_refusal = True
+    return error
+
+
+def _is_answering(error: ZkCoordError) -> bool:
+    return isinstance(error, ConnectionLostError) and error.since is None
+
+
+def _text_of(kind: type[Exception]) -> str:
+    return f"the server refused a request: {kind.__name__}{_HINTS.get(kind, '')}"

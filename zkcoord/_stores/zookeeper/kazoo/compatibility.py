@@ -1,0 +1,72 @@
+"""
+Checks once whether the installed kazoo has the private names that zkcoord uses, before a real client is touched.
+
+``tests/stores/zookeeper/kazoo/test_compatibility.py`` fails if the code uses a name that is not listed here.
+"""
+
+from functools import cache
+from operator import attrgetter
+
+from kazoo.client import KazooClient
+from kazoo.protocol import connection
+from kazoo.version import __version__
+
+from zkcoord._runtime import signals
+from zkcoord.errors import ConfigError
+
+#: Any other release must also pass `rehearsal`.
+TESTED_VERSION = "2.11.0"
+
+#: What each session needs, starting from a `KazooClient`.
+REQUIRED_NAMES = """
+    _call _child_watchers _connection _data_watchers _live _pending _queue _session_id _session_timeout _stopped
+    _connection._connect _connection._connection_routine _connection._expand_client_hosts _connection._read_header
+    _connection._read_sock _connection._send_request _connection._socket _connection._write_sock handler._workers
+    _connection.sasl_options
+""".split()
+
+#: What `session.owned` needs in addition. Without them, kazoo's own loop serves the connection.
+FOR_OWN_LOOP = """
+    _session_callback _state _connection._connect_attempt _connection._read_response _connection._read_watch_event
+    _connection.connection_closed _connection.zk_loop
+""".split()
+
+
+@cache
+def _missing() -> frozenset[str]:
+    client = KazooClient()  # never started
+    missing = {name for name in ("AUTH_XID", "WATCH_XID") if not hasattr(connection, name)}
+    for name in (*REQUIRED_NAMES, *FOR_OWN_LOOP):
+        try:
+            attrgetter(name)(client)
+        except AttributeError:
+            missing.add(name)
+    return frozenset(missing)
+
+
+@cache
+def check() -> None:
+    """Raise `ConfigError` if locks cannot work with this kazoo."""
+    if missing := _missing().difference(FOR_OWN_LOOP):
+        raise _unfit(f"it has no {', '.join(sorted(missing))}")
+    if __version__ != TESTED_VERSION:
+        from zkcoord._stores.zookeeper.kazoo.self_test import run_self_test
+
+        try:
+            run_self_test()
+        except OSError:  # too many open files, which is not kazoo's fault
+            raise
+        except Exception as error:
+            signals.reraise_if_from_handler(error)
+            raise _unfit(f"its connection works in another way: {error!r}") from error
+
+
+def _unfit(why: str) -> ConfigError:
+    return ConfigError(
+        f"zkcoord cannot use kazoo {__version__} ({why}): pip install kazoo=={TESTED_VERSION}, or upgrade zkcoord"
+    )
+
+
+def allows_own_loop() -> bool:
+    """Whether zkcoord may replace the loop of kazoo's connection thread. `rehearsal` does not try that."""
+    return __version__ == TESTED_VERSION and not _missing()

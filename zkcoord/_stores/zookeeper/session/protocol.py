@@ -1,0 +1,203 @@
+"""The part of ZooKeeper's protocol that the engine uses: packs requests and unpacks replies."""
+
+from collections.abc import Sequence
+from functools import lru_cache
+from struct import Struct
+
+from kazoo.security import ACL
+
+from zkcoord._stores.zookeeper.rules.queue_cache import DELETED_COUNT_MODULUS, DirectoryStat
+
+CREATE = 1
+DELETE = 2
+EXISTS = 3
+GET_DATA = 4
+SET_DATA = 5
+GET_CHILDREN = 8
+SYNC = 9
+PING = 11
+GET_CHILDREN2 = 12
+MULTI = 14
+CREATE2 = 15
+REMOVE_WATCHES = 18
+CREATE_CONTAINER = 19
+
+#: Error codes. No server sends CONNECTION_LOSS: it replaces an answer that will not come. The third argument of the
+#: callback is then 1 if the request may have been sent, else 0.
+CONNECTION_LOSS = -4
+UNIMPLEMENTED = -6
+NO_NODE = -101
+NO_AUTH = -102
+NODE_EXISTS = -110
+
+#: Session unknown, expired or moved to another server: the connection is useless.
+SESSION_GONE = frozenset((-12, -112, -118))
+
+#: The xids of messages that are not replies to a request.
+EVENT_XID = -1
+PING_XID = -2
+
+#: Kinds of events.
+DELETED = 2
+CHILDREN_CHANGED = 4
+
+PERSISTENT = 0
+EPHEMERAL = 1
+EPHEMERAL_SEQUENTIAL = 3
+CONTAINER = 4
+
+#: The header of a request: length, xid, operation. The header of a reply: length, xid, zxid, error code.
+REQUEST_HEADER = Struct(">iii")
+REPLY_HEADER = Struct(">iiqi")
+
+_INT = Struct(">i")
+#: From a stat: czxid and ephemeralOwner.
+_STAT = Struct(">q36xq")
+#: From a stat: czxid and mzxid.
+_ZXIDS = Struct(">qq")
+#: From a multi's first result: operation and error code.
+_RESULT = Struct(">ixi")
+_CHECK = 13
+_FAILED = -1
+
+_ANY_VERSION = _INT.pack(-1)
+
+
+def ignore_reply(code: int, data: bytes, at: int) -> None:
+    """The callback for replies that nobody needs."""
+
+
+def pack_text(value: str) -> bytes:
+    data = value.encode()
+    return _INT.pack(len(data)) + data
+
+
+def pack_create(path: str, data: bytes, acl: bytes, flags: int) -> bytes:
+    """Pack a create of any kind. `acl` comes from `pack_acl`."""
+    return b"".join((pack_text(path), _INT.pack(len(data)), data, acl, _INT.pack(flags)))
+
+
+@lru_cache(maxsize=64)
+def pack_acl(acl: tuple[ACL, ...]) -> bytes:
+    entries = (_INT.pack(one.perms) + pack_text(one.id.scheme) + pack_text(one.id.id) for one in acl)
+    return _INT.pack(len(acl)) + b"".join(entries)
+
+
+def pack_delete(path: str) -> bytes:
+    """Pack a delete, for any version of the node."""
+    return pack_text(path) + _ANY_VERSION
+
+
+def pack_set_data(path: str, data: bytes, version: int) -> bytes:
+    """Pack a write, for this version of the node."""
+    return pack_text(path) + _INT.pack(len(data)) + data + _INT.pack(version)
+
+
+def pack_read(path: str, *, is_watched: bool = False) -> bytes:
+    """Pack a read of a node's stat, data or children."""
+    return pack_text(path) + (b"\1" if is_watched else b"\0")
+
+
+def pack_remove_watches(path: str) -> bytes:
+    """Pack a request that removes this session's data watch."""
+    return pack_text(path) + _INT.pack(2)
+
+
+@lru_cache(maxsize=64)
+def pack_check(path: str) -> bytes:
+    """
+    Pack a multi that only checks whether a node exists.
+
+    It changes nothing, but only a leader with a quorum can answer it. So the next read shows everything that was
+    committed before. A ``sync`` does not guarantee this: a leader that has lost its followers still answers it.
+    """
+    header = _INT.pack(_CHECK) + b"\0" + _ANY_VERSION
+    return header + pack_text(path) + _ANY_VERSION + _INT.pack(-1) + b"\1" + _ANY_VERSION
+
+
+def unpack_check_error(data: bytes, at: int) -> int:
+    """Return the error of the only check of a `pack_check`; 0 if it passed."""
+    operation, code = _RESULT.unpack_from(data, at)
+    return int(code) if operation == _FAILED else 0
+
+
+def unpack_created(data: bytes, at: int) -> tuple[str, int, int]:
+    """Return path, czxid and owner session from the reply to a CREATE2."""
+    path, at = _text(data, at)
+    czxid, session = _STAT.unpack_from(data, at)
+    return path, czxid, session
+
+
+def unpack_created_zxid(data: bytes, at: int) -> int:
+    """Return the czxid from the reply to a CREATE_CONTAINER."""
+    at += 4 + _INT.unpack_from(data, at)[0]
+    return int.from_bytes(data[at : at + 8])
+
+
+def unpack_created_path(data: bytes, at: int) -> str:
+    """Return the path from the reply to a CREATE."""
+    return _text(data, at)[0]
+
+
+def unpack_stat(data: bytes, at: int) -> tuple[int, int]:
+    """Return czxid and owner session from a stat."""
+    return _STAT.unpack_from(data, at)
+
+
+def unpack_deleted_children(data: bytes, at: int) -> int:
+    """Return how many children of a node were ever deleted, from its stat: ``cversion`` counts creates and deletes."""
+    changes = _INT.unpack_from(data, at + 36)[0]
+    present = _INT.unpack_from(data, at + 56)[0]
+    return int((changes - present) // 2 % DELETED_COUNT_MODULUS)
+
+
+def unpack_directory_stat(data: bytes, at: int) -> DirectoryStat:
+    """Return what a stat says about a node's children and data."""
+    count = _INT.unpack_from(data, at + 56)[0]
+    return DirectoryStat(count, unpack_deleted_children(data, at), _ZXIDS.unpack_from(data, at)[1])
+
+
+def unpack_version(data: bytes, at: int) -> int:
+    """Return the znode's version from the answer to a `GET_DATA`."""
+    at += 4 + len(unpack_node(data, at)[0]) + 32  # behind the data, two zxids and two times
+    return int.from_bytes(data[at : at + 4], signed=True)
+
+
+def unpack_zxids(data: bytes, at: int) -> tuple[int, int]:
+    """Return the transactions that created a node and last wrote it from the reply to a GET_DATA."""
+    return _ZXIDS.unpack_from(data, at + 4 + len(unpack_node(data, at)[0]))
+
+
+def stat_offset_after_children(data: bytes, at: int) -> int:
+    """Return where the stat begins in the reply to a GET_CHILDREN2."""
+    names = unpack_children(data, at)
+    return at + 4 + 4 * len(names) + len("".join(names).encode())
+
+
+def unpack_node(data: bytes, at: int) -> tuple[bytes, int]:
+    """Return a node's data and the session that owns it from the reply to a GET_DATA."""
+    size = max(0, _INT.unpack_from(data, at)[0])
+    at += 4
+    return data[at : at + size], _STAT.unpack_from(data, at + size)[1]
+
+
+@lru_cache(maxsize=4)
+def unpack_children(data: bytes, at: int) -> Sequence[str]:
+    """Return the names from the reply to a GET_CHILDREN."""
+    found = []
+    count = _INT.unpack_from(data, at)[0]
+    at = at + 4
+    for _ in range(count):
+        name, at = _text(data, at)
+        found.append(name)
+    return tuple(found)
+
+
+def unpack_event(data: bytes, at: int) -> tuple[int, str]:
+    """Return the kind and the path of a watch event."""
+    return _INT.unpack_from(data, at)[0], _text(data, at + 8)[0]
+
+
+def _text(data: bytes, at: int) -> tuple[str, int]:
+    end = at + 4 + _INT.unpack_from(data, at)[0]
+    return data[at + 4 : end].decode(), end

@@ -1,0 +1,276 @@
+"""
+`PersistentZnode`: the `PersistentEntry` of a znode.
+
+Each step depends only on the state that it has just read, so lost replies, lost watches and new sessions need no
+special handling.
+
+A service or group member that leaves just as its old session expires can delete a successor's znode. A zkcoord
+successor creates it again.
+"""
+
+import asyncio
+import logging
+import math
+from collections.abc import Callable
+from contextlib import suppress
+
+from kazoo.client import KazooClient, TransactionRequest
+
+from zkcoord._core.paths import normalize, parent
+from zkcoord._runtime import clock, signals
+from zkcoord._runtime.log import as_event
+from zkcoord._runtime.persistent_entry import PersistentEntry, set_result_once
+from zkcoord._stores.zookeeper.coordinator.acquire_errors import server_timeout_error
+from zkcoord._stores.zookeeper.coordinator.coordinator import Coordinator
+from zkcoord._stores.zookeeper.znodes import calls_async as znodes
+from zkcoord._stores.zookeeper.znodes.clients import Client, check_client, has_ended
+from zkcoord._stores.zookeeper.znodes.follow_async import follow_async
+from zkcoord._stores.zookeeper.znodes.foreign_data import check_not_foreign
+from zkcoord._stores.zookeeper.znodes.values import DEFAULT_TIMEOUT_S, Deadline, Record, Znode
+from zkcoord._stores.zookeeper.znodes.waits_async import backoff_async
+from zkcoord.errors import (
+    AlreadyHeldError,
+    ConnectionLostError,
+    LoginRefusedError,
+    QueueConflictError,
+    ZkCoordError,
+)
+
+log = logging.getLogger("zkcoord.znodes")
+
+#: How long another client has to replace a znode that it has deleted, in seconds. Curator does that in two requests.
+SUCCESSOR_S = 1.0
+
+#: How long the owner of a borrowed client has to start it again, in seconds. `KazooClient.restart` stops it first.
+RESTART_S = 10.0
+
+#: Seconds between two warnings about one znode. A tool may repeat its edit as often as that is undone.
+_WARN_EVERY_S = 60.0
+
+
+class PersistentZnode(PersistentEntry):
+    """Base class of `AsyncKept` and `Kept`, which add only the waiting."""
+
+    def __init__(
+        self,
+        path: str,
+        *,
+        client: Client = None,
+        ephemeral: bool = True,
+        takes_over: bool = False,
+        record: Record | None = None,
+    ) -> None:
+        super().__init__(normalize(path))
+        self._client = check_client(client)
+        # The coordinator that keeps the znode until it is closed. The next default one may lead to other servers: after
+        # a test, to those of the program.
+        self._coordinator: Client = client
+        self.is_ephemeral: bool = ephemeral
+        self._takes_over = takes_over
+        self._record = record
+        # For a recipe that knows its own data: it takes over no znode with other data.
+        self._may_replace: Callable[[bytes], bool] | None = None
+        self._sent: set[bytes] = set()  # data of creates that may have been applied but were not seen yet
+        self._written: set[bytes] = set()  # the data that the znode can have unless another client edits it
+        self._warns_from = -math.inf
+        self._czxid = 0  # czxid of the own znode when it was last seen
+        self._missed = 0  # czxid of the own znode that another client has deleted
+        self._session: int | None = None  # the session that created the znode; 0 if it is not ephemeral
+        self._noted: dict[object, str] = {}  # `Coordinator.ephemerals`, once the znode may exist
+
+    def __repr__(self) -> str:
+        state = self.ended or ("there" if self.is_there else "not there now")
+        return f"<{type(self).__name__} {self.path} {state}>"
+
+    @property
+    def is_there(self) -> bool:
+        """Whether the znode exists, as far as this process knows; False without a connection."""
+        coordinator = Coordinator.of(self._client)
+        current = coordinator.session_id
+        is_up = current is not None and coordinator.client.connected
+        return is_up and bool(self._czxid) and not self._sent and self._session in (0, current)
+
+    def _choose_client(self) -> None:
+        self._coordinator = self._client
+        with suppress(ZkCoordError):  # `_maintain` will report it
+            self._coordinator = Coordinator.of(self._client)
+
+    def _timeout_error(self) -> ZkCoordError:
+        return server_timeout_error(Coordinator.of(self._client), maybe_applied=True)
+
+    async def _maintain(self, data: bytes | None, done: asyncio.Future[bool]) -> None:
+        tries = 0
+        said = ""
+        last: Znode | None = None  # as it was last seen with `data`
+        while not self.ended:
+            try:
+                if data is None and not self._czxid and not self._sent:
+                    return self._end("deleted")  # nothing was ever sent
+                async for found in follow_async(self.path, client=self._coordinator):
+                    if data is None:
+                        set_result_once(done, await self._remove(found))
+                        return self._end("deleted")
+                    if not await self._is_so(found, data):
+                        break  # read again
+                    if last is not None and _was_deleted(last, found):
+                        self._warn_restored("deleted")
+                    last = found
+                    set_result_once(done, True)
+                    tries = 0
+                    said = ""
+                    if not self.is_ephemeral:
+                        return  # if another client deletes it, it stays deleted
+            except Exception as error:  # also unexpected ones, which would otherwise end this task silently
+                signals.forward_to_main_greenlet(error)
+                if has_ended(self._coordinator):
+                    if done.done() and await self._is_started_again():
+                        continue
+                    set_result_once(done, data is not None and error)
+                    return self._end("closed")
+                is_outage = isinstance(error, ConnectionLostError) and not isinstance(
+                    error, LoginRefusedError
+                )
+                self._refused = None if is_outage else error
+                if self._refused is not None:  # keep trying: the server may accept it later
+                    # The znode of a killed process disappears with its session, so the caller waits for that.
+                    if not isinstance(error, AlreadyHeldError):
+                        set_result_once(done, error)
+                    text = str(error) or repr(error)
+                    if text != said:
+                        is_odd = not isinstance(error, ZkCoordError)
+                        event = as_event("znode.refused", path=self.path, error=text)
+                        log.warning("znode.refused: %s: %s", self.path, text, exc_info=is_odd, extra=event)
+                        said = text
+                tries += 1
+                await backoff_async(tries)
+
+    async def _is_started_again(self) -> bool:
+        """Whether the owner of a borrowed client that was stopped starts it again."""
+        until = Deadline(RESTART_S)
+        while has_ended(self._coordinator) and not until.is_over:
+            if getattr(self._coordinator, "is_closed", True):
+                return False
+            await asyncio.sleep(0.1)
+        return not until.is_over
+
+    def _end(self, why: str) -> None:
+        self.ended: str | None = why
+        self._sent = set()
+        self._czxid = 0
+        self._noted.pop(self, None)
+
+    async def _is_so(self, found: Znode | None, data: bytes) -> bool:
+        """Return whether the znode exists with `data`. If not, take one step towards that; the caller reads again."""
+        session = Coordinator.of(self._coordinator).session_id if self.is_ephemeral else 0
+        if found is not None and self._is_ours(found):
+            self._czxid = found.stat.czxid
+            if found.stat.ephemeralOwner == session:
+                if found.data != data:
+                    if found.data not in self._written | self._sent:
+                        self._warn_restored("edited")
+                    self._written.add(data)
+                    await znodes.replace_async(self.path, found, data, client=self._coordinator)
+                    return False
+                self._sent = set()
+                self._session = session
+                self._written = {data}
+                return True
+        elif found is not None and not self._takes_over:
+            self._czxid = 0
+            raise AlreadyHeldError(self.path, "another client has created this znode")
+        elif found is not None and self._czxid:
+            event = as_event("znode.replaced", path=self.path)
+            log.warning("znode.replaced: another client has created %s", self.path, extra=event)
+            self._end("replaced")
+            return False
+        elif found is not None:
+            self._check_alone(found)
+            if not self._may_be_keepers(found):
+                check_not_foreign(self.path, found.data)
+        elif self._takes_over and self._session == session and self._czxid not in (0, self._missed):
+            # Another client has deleted it, perhaps to create it again.
+            self._missed = self._czxid
+            await asyncio.sleep(SUCCESSOR_S)
+            return False
+        await self._make(found, data)
+        return False
+
+    async def _make(self, found: Znode | None, data: bytes) -> None:
+        """Create the znode and missing parents. It replaces the one that was found."""
+        if self._record is not None:
+            await znodes.make_async(self._record, client=self._coordinator)
+
+        def write(writes: TransactionRequest) -> None:
+            coordinator = Coordinator.of(self._coordinator)
+            self._session = coordinator.session_id if self.is_ephemeral else 0
+            self._sent.add(data)
+            if self.is_ephemeral:
+                self._noted = coordinator.ephemerals
+                self._noted[self] = self.path
+            if found is not None:
+                writes.delete(self.path, found.stat.version)
+            writes.create(self.path, data, ephemeral=self.is_ephemeral)
+
+        before = {*self._sent}
+        is_made = await znodes.transaction_async(write, client=self._coordinator)
+        if not is_made:
+            self._sent = before  # another client may have created a znode with the same data
+        if not is_made and self._record is None:
+            above = parent(self.path)
+            exists = [(above, KazooClient.exists_async)]  # a create could be refused although it exists
+            if await znodes.read_all(exists, self._coordinator, DEFAULT_TIMEOUT_S) == [None]:
+                await znodes.create_async(above, client=self._coordinator)
+
+    async def _remove(self, found: Znode | None) -> bool:
+        """
+        Delete the znode if it is the own one; return whether it was there.
+
+        The delete is also sent if no znode was found, because the server may lag behind the leader.
+        """
+        if found is not None:
+            if not self._is_ours(found):
+                return False
+            self._check_alone(found)
+        session = self._session if found is None else found.stat.ephemeralOwner
+        current = Coordinator.of(self._coordinator).session_id
+        if found is not None and session not in (0, current):
+            if session != self._session and found.stat.czxid != self._czxid:
+                return False  # another client has created it, with the same data
+            # Its session was given up, or has expired since the read. If the znode goes between these two requests, and
+            # another client keeps one at this path by then, that client creates it again.
+            again = await znodes.get_async(self.path, client=self._coordinator)
+            if again is None or again.stat.czxid != found.stat.czxid:
+                return False
+            return await znodes.delete_async(self.path, session=current, client=self._coordinator)
+        # Only in the session that created it: after that, the path may belong to another client.
+        await znodes.delete_async(self.path, session=session or -1, client=self._coordinator)
+        return session in (0, Coordinator.of(self._coordinator).session_id)
+
+    def _warn_restored(self, change: str) -> None:
+        """Log that another client's change is undone, unless that was logged lately."""
+        if clock.now() >= self._warns_from:
+            self._warns_from = clock.now() + _WARN_EVERY_S
+            log.warning(
+                "znode.restored: another client has %s %s, and this process undoes that: make the change here instead",
+                change,
+                self.path,
+                extra=as_event("znode.restored", path=self.path, change=change),
+            )
+
+    def _check_alone(self, found: Znode) -> None:
+        if found.stat.numChildren:  # the server would refuse to delete it
+            raise QueueConflictError(self.path, (), "children")
+
+    def _may_be_keepers(self, found: Znode) -> bool:
+        """Whether an earlier keeper may have made a znode. That of an ephemeral one has made no persistent one."""
+        if self._may_replace is not None:
+            return self._may_replace(found.data)
+        return not self.is_ephemeral or bool(found.stat.ephemeralOwner)
+
+    def _is_ours(self, found: Znode) -> bool:
+        return found.stat.czxid == self._czxid or found.data in self._sent
+
+
+def _was_deleted(old: Znode, new: Znode) -> bool:
+    """Whether an ephemeral znode had to be created again although its session has not ended."""
+    return old.stat.czxid != new.stat.czxid and old.stat.ephemeralOwner == new.stat.ephemeralOwner

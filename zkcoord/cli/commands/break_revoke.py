@@ -1,0 +1,303 @@
+"""`zkcoord break` and `revoke`: take a lock away from its holder, or ask for it."""
+
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import replace
+from datetime import datetime
+from functools import partial
+
+import click
+
+from zkcoord._lock.members import Client, LeaseClient, Member
+from zkcoord._lock.spec import optional_text
+from zkcoord._runtime import clock
+from zkcoord._stores.zookeeper.locks import operators
+from zkcoord.cli.common import exit_codes, render, reservations, views
+from zkcoord.cli.common.admin import BaseAdmin, open_zk_admin
+from zkcoord.cli.common.columns import Column, ColumnKind, ColumnPriority
+from zkcoord.cli.common.confirm import confirm
+from zkcoord.cli.common.open_admin import open_for_action
+from zkcoord.cli.common.options import CliSettings, common_options, duration, path_argument
+from zkcoord.cli.common.stderr import say
+from zkcoord.cli.common.views import (
+    Json,
+    Summary,
+    View,
+    ViewRow,
+    is_unresponsive,
+    member_in_sentence,
+    next_command_hint,
+    path_text,
+)
+from zkcoord.errors import ZkCoordError
+from zkcoord.znodes import Deadline
+
+
+@click.command("break")
+@path_argument
+@click.option(
+    "--token", type=int, required=True, metavar="T", help="The holder's token, as `holders PATH` shows it."
+)
+@click.option("--reason", metavar="TEXT", help="Why, for `zkcoord history`.")
+@click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
+@common_options
+@click.pass_obj
+def break_(settings: CliSettings, path: str, token: int, reason: str | None, yes: bool) -> int:
+    """
+    Take the lock at PATH away from the holder with token T.
+
+    \b
+      zkcoord holders /locks/orders
+      zkcoord break /locks/orders --token 4711
+
+    On ZooKeeper, the next waiter gets the lock immediately, and a zkcoord holder is notified a round trip later. On
+    Redis and SQL, the next waiter gets it when the lease expires, and the holder is notified at its next renewal.
+
+    The old holder is not stopped. With kazoo and Curator, it may never be notified, and keeps running beside the new
+    holder. So ask it for the lock first (`zkcoord revoke`), or stop its process. Data is safe only if each write checks
+    the fencing token. If the holder has an open database transaction, stop its process: a break frees none of its rows,
+    and the next holder would wait for them.
+
+    You see whether the holder is alive and who the next waiter is before you confirm. If the holder is cut off, you can
+    also wait: it loses the lock when its session ends.
+
+    If the holder has changed, nothing is done and the exit code is 1. If a lock spans several paths, only this path is
+    broken.
+    """
+    reason = optional_text("reason", reason)
+    with open_for_action(settings) as look:
+        queue, holders = _holders(look, path, token)
+        if not yes:
+            _confirm(settings, look, queue, holders, f"Break {described(holders[0], clock.utc())}?")
+        if not look.break_or_revoke("break", holders[0], reason):
+            say("the holder has released the lock in the meantime")
+            return exit_codes.FAILED
+    render.show(outcomes_view([(holders[0], "broken")], path, clock.utc()), settings.output)
+    if look.lease_store_name:
+        say("the lock is free when its lease ends" + ("; to keep --reason needs ZooKeeper" if reason else ""))
+    return exit_codes.OK
+
+
+@click.command()
+@path_argument
+@click.option(
+    "--token", type=int, metavar="T", help="Only the holder with this token.  [default: all holders]"
+)
+@click.option(
+    "--wait",
+    type=duration,
+    default="0",
+    metavar="TIME",
+    help="Wait at most this long for the holders to release it.  [default: 0]",
+)
+@click.option(
+    "--then-break",
+    is_flag=True,
+    help="After --wait, break the lock if it is still held; see `zkcoord break -h`.",
+)
+@click.option("--reason", metavar="TEXT", help="Why, for the holder's log and `zkcoord history`.")
+@click.option("--yes", "-y", is_flag=True, help="With --then-break: do not ask for confirmation.")
+@common_options
+@click.pass_obj
+def revoke(
+    settings: CliSettings,
+    path: str,
+    token: int | None,
+    wait: float,
+    then_break: bool,
+    reason: str | None,
+    yes: bool,
+) -> int:
+    """
+    Ask the holders of the lock at PATH to release it.
+
+    \b
+      zkcoord revoke /locks/orders --wait 30
+      zkcoord revoke /locks/orders --wait 30 --then-break --yes
+
+    The request reaches commands under `zkcoord run`, leaders and shards in `run`, programs that use `grant.on_revoke`,
+    functions under `@once` that are coroutines or take `grant=`, and Curator's revocable locks. Others ignore it.
+    With --then-break, they lose the lock after --wait, but may run on for a moment, or longer if their library does not
+    tell them.
+
+    \b
+    Exit code:
+      0    the holders were asked (without --wait), or have lost the lock
+      1    the lock was free
+      124  the lock was still held after --wait
+    """
+    reason = optional_text("reason", reason)
+    with open_zk_admin(settings) as look:
+        look.before_output()
+        look.reset_deadline()
+        coordinator = look.coordinator
+        queue, holders = _holders(look, path, token)
+        if then_break and not yes:
+            whom = ", ".join(described(holder, clock.utc()) for holder in holders)
+            _confirm(settings, look, queue, holders, f"Ask, and after {wait:g} s break, {whom}?")
+
+        def act(on: Callable[..., bool], holder: Member, among: list[Member]) -> bool:
+            return on(coordinator, holder, settings.timeout, reason, is_last=holder is among[-1])
+
+        asked = [holder for holder in holders if act(operators.request_release, holder, holders)]
+        until = Deadline(wait)
+        left = [holder for holder in asked if not operators.wait_gone(coordinator, holder, until)]
+        is_over = wait and not then_break and left
+        if is_over:
+            still_held = ZkCoordError()
+            error = coordinator.error_for(still_held)
+            if error is not still_held:  # without a connection, nobody knows who holds the lock
+                raise error
+        outcomes = []
+        left_set = set(left)
+        for holder in holders:
+            if holder not in left_set or (then_break and not act(operators.break_member, holder, left)):
+                outcomes.append((holder, "given back"))
+            else:
+                outcomes.append((holder, "broken" if then_break else "still holds" if wait else "asked"))
+        coordinator.notes.flush(settings.timeout)  # closing the connection waits only briefly for the history
+    view = outcomes_view(outcomes, path, clock.utc())
+    if is_over:
+        view = replace(view, summary=_ignored(left, wait).with_reminder(settings.hosts_reminder))
+    render.show(view, settings.output)
+    return exit_codes.WAIT_ENDED if is_over else exit_codes.OK
+
+
+def _holders(look: BaseAdmin, path: str, token: int | None) -> tuple[tuple[Member, ...], list[Member]]:
+    """Return the lock's queue and holders; with a token, only the one that has it. Exits if there is none."""
+    _, queue = look.lock_at(path)
+    holders = [member for member in queue if member.holds]
+    found = [holder for holder in holders if token in (None, holder.token)]
+    if reservations.is_reservation(queue):
+        say(
+            f"{path_text(path)} is a reservation, not a lock: {reservations.break_alternative_hint(queue, token)}"
+        )
+    elif any(look.is_held_without_queue(holder, path) for holder in holders):
+        say(
+            f"{path_text(path)} is held, but this kind of lock cannot be taken back; `zkcoord holders` shows the holder"
+        )
+    elif found:
+        return queue, found
+    else:
+        say(_not_found(path, token, holders))
+    raise click.exceptions.Exit(exit_codes.FAILED)
+
+
+def _not_found(path: str, token: int | None, holders: list[Member]) -> str:
+    if not holders:
+        return f"nobody holds {path_text(path)}; {next_command_hint(path)}"
+    return f"no holder of {path_text(path)} has token {token}; now it is {described(holders[0], clock.utc())}"
+
+
+def _confirm(
+    settings: CliSettings, look: BaseAdmin, queue: tuple[Member, ...], holders: list[Member], question: str
+) -> None:
+    """Show whether the holders are alive and who the next waiter is, then ask; exits the command on a no."""
+    look.reset_deadline()
+    look.load_connections()
+    waiter = next((one for one in look.connections.with_client_states(queue) if not one.holds), None)
+    how = partial(views.command_for, "revoke")
+    states = holder_state_lines(
+        look.connections.with_client_states(holders), waiter, how, settings.hosts_reminder
+    )
+    for line in (*states, look.connections.hint()):
+        if line:
+            click.echo(line, err=True)
+    if not confirm(question):
+        raise click.exceptions.Exit(exit_codes.FAILED)
+
+
+# --- texts for the operator
+
+#: Descriptions of the states of a client, for an operator who is about to break its lock.
+_STATES: dict[str, Callable[[Client], str]] = {
+    "alive": lambda client: f"alive: its server heard from it {client.silent_s:.0f} s ago",
+    "frozen": lambda client: (
+        f"frozen: connected, but silent for {client.silent_s:.0f} s; its session ends after {client.timeout_s:g} s"
+    ),
+    "cut off": lambda client: "cut off: it has no connection, and loses the lock when its session ends",
+    "unknown": lambda client: "in an unknown state: no server says whether it is alive",
+}
+
+
+def described(holder: Member, now: datetime) -> str:
+    """Return a phrase with the holder, its host, and how long it has held which lock."""
+    return (
+        f"{member_in_sentence(holder)}, which has held {path_text(holder.path)}"
+        f" for {views.held_text(holder, now)} (token {holder.token})"
+    )
+
+
+def holder_state_lines(
+    holders: Iterable[Member], waiter: Member | None, how: Callable[[Member], str], reminder: str = ""
+) -> Iterator[str]:
+    """
+    Yield lines that help an operator decide whether to break a lock.
+
+    The members need the states of their clients. `how` returns the command or key that asks a holder for the lock.
+    `reminder` is `CliSettings.hosts_reminder`, for a command.
+    """
+    for holder in holders:
+        client = holder.client or Client()
+        name = views.holder_text(holder)
+        if isinstance(client, LeaseClient):
+            yield f"{name} {_lease_text(client)}"
+        elif holder.token and not holder.session:
+            yield f"{name} has no session: its znode stays until it is deleted"
+        else:
+            yield f"{name} is {_STATES[client.state](client)}"
+        if holder.note:
+            yield f"its last note: {holder.note}"
+        if holder.listens:
+            yield f"it reacts to requests for the lock{reminder}: {how(holder)}"
+    state = (
+        f", which is {waiter.client.state}" if waiter and waiter.client and is_unresponsive(waiter) else ""
+    )
+    yield f"next waiter: {'nobody' if waiter is None else member_in_sentence(waiter)}{state}"
+
+
+def _lease_text(client: LeaseClient) -> str:
+    ends = f"its lease ends in {client.left_s or 0:.0f} s, unless it is renewed"
+    if client.silent_s is None:
+        return f"does not say how often it renews; {ends}"
+    return f"is {client.state}: it renewed {client.silent_s:.0f} s ago; {ends}"
+
+
+def _ignored(holders: list[Member], wait_s: float) -> Summary:
+    first = holders[0]
+    others = len(holders) - 1
+    sentences = [
+        f"Still held after {wait_s:g} s by {member_in_sentence(first)}{f', and {others} more' if others else ''}."
+    ]
+    sentences.append("A holder keeps its lock if it does not listen for requests, or is still busy.")
+    advice = (
+        f"stop that process, which may still be working, or take the lock away {views.UNLESS_IN_TRANSACTION}"
+    )
+    return Summary(tuple(sentences), advice, views.command_for("break", first))
+
+
+def outcomes_view(outcomes: Iterable[tuple[Member, str]], path: str, now: datetime) -> View:
+    """Return a view with an outcome for each holder: ``broken``, ``asked``, ``given back`` or ``still holds``."""
+
+    def line(holder: Member, outcome: str) -> ViewRow:
+        cells = views.member_cells(holder, now) | {"OUTCOME": outcome, "HOLDER": views.holder_text(holder)}
+        data: dict[str, Json] = {
+            "outcome": outcome,
+            "path": holder.path,
+            "holder": views.member_json(holder, now),
+        }
+        shown = views.process_cells(holder, "HOLDER") | {"OUTCOME": outcome.replace("given back", "released")}
+        return ViewRow(cells, data, shown)
+
+    columns = (
+        Column("OUTCOME", ColumnKind.WHOLE),
+        Column("LOCK", ColumnKind.PATH, ColumnPriority.IMPORTANT),
+        Column("HOLDER", ColumnKind.PROCESS),
+        Column("LABEL", priority=ColumnPriority.USEFUL),
+        Column("TOKEN", ColumnKind.WHOLE),
+        Column("AGE", ColumnKind.WHOLE, ColumnPriority.USEFUL),
+        Column("THREAD", priority=ColumnPriority.DETAIL),
+    )
+    plain = ("OUTCOME", "LOCK", "TOKEN", "HOLDER", "HOST", "PID", "THREAD/TASK", "AGE")
+    return View(
+        f"holders of {path_text(path)}", columns, [line(*each) for each in outcomes], plain_columns=plain
+    )

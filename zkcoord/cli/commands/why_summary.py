@@ -1,0 +1,251 @@
+"""The sentences that end the tables of `zkcoord why` and `deadlocks`. They claim only what is known. No I/O."""
+
+import math
+from collections.abc import Sequence
+from datetime import datetime
+
+from zkcoord._lock.members import GROUP_OWNER_PATTERN, Client, LeaseClient, Member, json_object
+from zkcoord._stores.zookeeper.monitoring.deadlocks import DeadlockEdge
+from zkcoord.cli.commands.why_chain import WaitLink, format_paths
+from zkcoord.cli.common import views
+from zkcoord.cli.common.rate_limits import RateLimitMember, window_text
+from zkcoord.cli.common.reservations import command_to_end
+from zkcoord.cli.common.views import (
+    UNLESS_IN_TRANSACTION,
+    Summary,
+    command_for,
+    is_permanent,
+    is_unresponsive,
+    member_in_sentence,
+    path_text,
+)
+
+#: Most holders that are described. The table has the others.
+_DESCRIBED = 3
+
+#: What to do about a deadlock, by whether it is certain.
+_END_IT = {
+    True: f"stop one of its processes, or break one of its locks {UNLESS_IN_TRANSACTION}",
+    False: f"look at the stacks of its processes, then stop a stuck one, or break a lock {UNLESS_IN_TRANSACTION}",
+}
+
+
+def summarize_chain(
+    links: Sequence[WaitLink], now: datetime, *, has_waiters: bool, is_complete: bool
+) -> Summary:
+    """
+    Say who blocks a lock.
+
+    Args:
+        links: the result of `chain`, with the states of the clients; not empty.
+        now: for ages.
+        has_waiters: whether anybody waits for the lock.
+        is_complete: whether all other locks were read, so that no wait can be missing.
+    """
+    firsts = [link for link in links if link.earlier_step is None]
+    closing = [link for link in links if link.is_deadlock_certain is not None]
+    # The waits of a holder that is about to go block nobody for long, and its deadlock ends.
+    blockers = [link for link in firsts if link.waits_for and _is_leaving(link.holder)]
+    # The chain may have first met that process at another of its locks.
+    blockers = blockers or [link for link in closing if _is_broken(link.holder)][:1]
+    if not blockers and closing:
+        return _of_deadlock(closing)
+    blockers = blockers or [link for link in firsts if not link.waits_for]
+    if not blockers:
+        sentence = "Each of these processes waits for a lock, but no deadlock is known."
+        return Summary((sentence,), "look again in a moment", command_for("why", links[0].holder))
+    blockers.sort(key=lambda link: not _is_leaving(link.holder))
+    last = set(blockers)
+    if any(link.is_wait_uncertain for link in links if link not in last):
+        lead = "Perhaps blocked by"
+    elif has_waiters or blockers[0].holder.path != links[0].holder.path:
+        lead = "Blocked by"
+    else:
+        lead = "Nobody waits for it. Held by"
+    if len(blockers) == 1:
+        sentences = [
+            f"{lead} {member_in_sentence(blockers[0].holder)}.",
+            f"It {_doing(blockers[0], now, is_complete)}.",
+        ]
+    else:
+        are_readers = all(link.holder.kind == "read" for link in blockers)
+        sentences = [f"{lead} {len(blockers)} {'readers' if are_readers else 'holders'}:"]
+        for link in blockers[:_DESCRIBED]:
+            sentences.append(f"- {member_in_sentence(link.holder)} {_doing(link, now, is_complete)}.")
+        if len(blockers) > _DESCRIBED:
+            sentences.append(f"- and {len(blockers) - _DESCRIBED} more.")
+    return Summary(tuple(sentences), *_next_step([link.holder for link in blockers]))
+
+
+def _is_broken(holder: Member) -> bool:
+    """Return whether a holder's lock was broken on Redis or SQL, where it stays until its lease ends."""
+    return holder.lost_since is not None and isinstance(holder.client, LeaseClient)
+
+
+def _is_in_group(holder: Member) -> bool:
+    """Return whether a holder is a group's member on Redis or SQL, which joins again after a break."""
+    owner = (json_object(holder.raw) or {}).get("owner")  # `Member.owner` may be shortened
+    return holder.kind == "read" and GROUP_OWNER_PATTERN.fullmatch(str(owner)) is not None
+
+
+def _end_deadlock(holder: Member | None, is_certain: bool) -> tuple[str, str]:
+    """Return the advice and the command for a deadlock with this holder."""
+    if holder is not None and _is_in_group(holder):
+        return "stop the process that waits for the group's path as a lock", ""
+    return _END_IT[is_certain], command_for("break", holder) if holder else ""
+
+
+def _is_leaving(holder: Member) -> bool:
+    return is_unresponsive(holder) or _is_broken(holder)
+
+
+def _doing(link: WaitLink, now: datetime, is_complete: bool) -> str:
+    """Return the end of a sentence about a holder."""
+    holder = link.holder
+    client = link.holder.client or Client()
+    path = path_text(link.holder.path)
+    if is_permanent(holder):
+        return f"has no session, so it keeps {path} until its znode is deleted"
+    if _is_broken(holder):
+        return _loss(holder)
+    if is_unresponsive(holder):
+        return f"{_fate(client, path)}, unless it recovers"
+    if not holder.holds:
+        return f"is ahead in the queue of {path}"
+    age = views.age_s(holder, now)
+    held = f"holds {path}" if age is None else f"has held {path} for {views.held_text(holder, now)}"
+    unread = "" if is_complete or link.possibly_waits_for else " among those that were read"
+    if client.state == "alive":
+        held = f"is alive and {held}"
+    runner = f"task {holder.task}" if holder.task else f"thread {holder.thread}" if holder.thread else ""
+    if runner and not link.possibly_waits_for:  # others of its process may well wait
+        return f"{held}; its {runner} {link.status_in_sentence}{unread}"
+    return f"{held}, and {link.status_in_sentence}{unread}"
+
+
+def _loss(holder: Member) -> str:
+    return f"has lost {path_text(holder.path)}, and its lease ends in {views.lease_left_s(holder) or 0:.0f} s"
+
+
+def _fate(client: Client, path: str) -> str:
+    if isinstance(client, LeaseClient):
+        return f"has been silent for {client.silent_s:.0f} s, and loses {path} in {client.left_s or 0:.0f} s"
+    state = "is cut off" if client.state == "cut off" else f"has been frozen for {client.silent_s:.0f} s"
+    return f"{state}, and loses {path} when its session ends"
+
+
+def _next_step(holders: list[Member]) -> tuple[str, str]:
+    """Return the advice, and a command for the first holder."""
+    first = holders[0]
+    if _is_leaving(first) or not first.holds:
+        return "wait, and look again", command_for("holders", first)
+    logs = f"look at {'its' if len(holders) == 1 else 'their'} logs"
+    if is_permanent(first) and first.kind != "key":
+        return "if its process has ended, break the lock", command_for("break", first)
+    # No command can take back a key. Another library's holder may not listen, and `revoke` would overwrite its name.
+    if first.kind == "key" or first.pid is None or _is_in_group(first):
+        return f"{logs}, or stop the process", ""
+    whom = "it" if len(holders) == 1 else "the first"
+    if isinstance(first.client, LeaseClient):
+        return f"{logs}; if {whom} hangs, stop it, or break its lock {UNLESS_IN_TRANSACTION}", command_for(
+            "break", first
+        )
+    return f"{logs}, or ask {whom} to release", command_for("revoke", first)
+
+
+def _of_deadlock(closing: list[WaitLink]) -> Summary:
+    """`closing` are the links that come back to a deadlocked process."""
+    link = max(closing, key=lambda one: bool(one.is_deadlock_certain))
+    holder = link.holder
+    is_certain = bool(link.is_deadlock_certain)
+    has = "holds" if holder.holds else "is ahead in the queue of"
+    sentences = (
+        "Blocked by a deadlock."
+        if is_certain
+        else "Perhaps blocked by a deadlock; another thread may still end it.",
+        f"One process in it is {member_in_sentence(holder)}.",
+        f"It {has} {path_text(holder.path)}, and {'waits' if is_certain else 'may wait'} for"
+        f" {format_paths(link.waits_for)}.",
+    )
+    if (
+        len(closing) > 1 or link.closes_several_cycles or not holder.holds
+    ):  # breaking this lock may not be enough
+        return Summary(sentences, "see which locks are in the cycle", "zkcoord deadlocks")
+    return Summary(sentences, *_end_deadlock(holder, is_certain))
+
+
+def summarize_cycles(cycles: Sequence[tuple[DeadlockEdge, ...]]) -> Summary:
+    """Say how to end the first of some deadlocks, or the first certain one. Those with a broken lock come last."""
+    are_certain = [all(step.is_exact for step in cycle) for cycle in cycles]
+    broken = [[step.blocker for step in cycle if _is_broken(step.blocker)] for cycle in cycles]
+    at = max(range(len(cycles)), key=lambda one: (not broken[one], are_certain[one]))
+    if lost := broken[at]:
+        return Summary(
+            (f"In cycle {at + 1}, {member_in_sentence(lost[0])} {_loss(lost[0])}.",), *_next_step(lost)
+        )
+    is_certain = are_certain[at]
+    what = (
+        "is a deadlock: each row waits for the next"
+        if is_certain
+        else "may be a deadlock; another thread may still end it"
+    )
+    holder = next((step.blocker for step in (cycles[at][-1], *cycles[at]) if step.blocker.holds), None)
+    return Summary((f"Cycle {at + 1} {what}.",), *_end_deadlock(holder, is_certain))
+
+
+def summarize_transaction(holder: Member, backend_pid: int | None) -> Summary:
+    """Say that an open transaction keeps a lock. `backend_pid` is its process in PostgreSQL, if that is known."""
+    sentences = (
+        f"Blocked by an open transaction, which keeps {path_text(holder.path)} although its lease has ended.",
+        f"The last holder was {member_in_sentence(holder)}.",
+    )
+    command = f"SELECT pg_terminate_backend({backend_pid})" if backend_pid else ""
+    return Summary(sentences, "if it is stuck, end its session on the database", command)
+
+
+def summarize_rate_limit(rate_limit: RateLimitMember, waiters: Sequence[Member]) -> Summary:
+    """
+    Sum up the windows of a rate limit. Never advise to free its starts, which would break the vendor's limit.
+
+    `waiters` are in the reservation's queue, which a caller of this release only passes to create the record.
+    """
+    if rate_limit.error is not None:
+        sentences = [f"Nothing starts, because {rate_limit.error}."]
+    elif rate_limit.windows:
+        sentences = ["This rate limit has used:"]
+        sentences += [f"- {window_text(window)}" for window in rate_limit.windows]
+    else:
+        sentences = ["This rate limit has no recent starts."]
+    if count := rate_limit.waiting_processes:
+        sentences.append(f"Callers wait in {count} {'process' if count == 1 else 'processes'}.")
+    if waiters:
+        sentences.append(
+            f"{member_in_sentence(waiters[0])} waits in the queue. If it has zkcoord 2.3.0, it starts nothing"
+            " while newer hosts use this path: upgrade it."
+        )
+    if (pause := rate_limit.pause) is not None:
+        reason = f" ({pause.note})" if pause.note else ""
+        left_s = views.lease_left_s(pause)
+        length = "" if left_s is None else f" for another {views.age_text(math.ceil(left_s))}"
+        sentences.append(f"It is {pause.label}{reason}{length}.")
+        return Summary(tuple(sentences), "to end the pause now", command_to_end(pause))
+    advice = "after that, look again" if rate_limit.error else "starts end by themselves; to look again"
+    return Summary(tuple(sentences), advice, command_for("why", rate_limit))
+
+
+def summarize_reservation(holders: tuple[Member, ...]) -> Summary:
+    """Return the answer for the pauses and places of a reservation; if it has none, for its first waiter."""
+    first = holders[0]
+    if not first.holds:
+        advice = "if that has died, the next one goes on when its session or lease ends"
+        return Summary(
+            (f"All places are free, and {member_in_sentence(first)} is next.",),
+            advice,
+            command_for("holders", first),
+        )
+    if first.kind == "pause":
+        return Summary((f"The reservation is {first.label}.",), "to let it go on", command_to_end(first))
+    sentence = "A place needs no process: it ends when it is given back, or when its time is over."
+    return Summary(
+        (sentence,), "if the oldest holder's work is over, give back its place", command_to_end(first)
+    )

@@ -1,0 +1,675 @@
+"""`BaseAdmin`: everything that the commands for operators need from a store. `ZkAdmin` implements it for ZooKeeper."""
+
+import difflib
+import logging
+import math
+import re
+import sys
+import threading
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager, nullcontext, suppress
+from dataclasses import replace
+from typing import Any, cast
+
+import click
+from kazoo.client import KazooClient
+from kazoo.exceptions import KazooException
+
+from zkcoord import znodes
+from zkcoord._core.limits import decode_limit
+from zkcoord._core.paths import parent
+from zkcoord._core.refusals import AUTH_HINT, access_denied_error
+from zkcoord._lock.members import LockView, Member, json_object, parse_member, printable
+from zkcoord._lock.records import StoredRecord, job_lock_path, needs_zookeeper_error
+from zkcoord._lock.reservation_records import QUEUE_LOCK_SUFFIX, RecordsSnapshot, is_reservation_record
+from zkcoord._runtime import clock
+from zkcoord._runtime.deadline import Deadline
+from zkcoord._stores.zookeeper.kazoo.client import check_hosts
+from zkcoord._stores.zookeeper.monitoring.deadlocks import DeadlockEdge, WaitGraph
+from zkcoord._stores.zookeeper.monitoring.foreign import iter_all_locks, read_any_lock
+from zkcoord._stores.zookeeper.monitoring.notes import state_path
+from zkcoord._stores.zookeeper.monitoring.reading import gone_among, iter_queues, limits_of, read_queue
+from zkcoord._stores.zookeeper.monitoring.refresh import DirectoryTree, LockReader
+from zkcoord._stores.zookeeper.monitoring.requests import (
+    CountingClient,
+    list_children,
+    read_each,
+    read_nodes,
+    reply_if_readable,
+    reply_of,
+)
+from zkcoord._stores.zookeeper.monitoring.table import LockRow
+from zkcoord._stores.zookeeper.monitoring.unreadable import collecting_unreadable
+from zkcoord.cli.common import exit_codes, render, reservations
+from zkcoord.cli.common.connect import check_credentials, connected
+from zkcoord.cli.common.liveness import ClientConnections, HolderNote, list_connections, read_notes
+from zkcoord.cli.common.options import CliSettings
+from zkcoord.cli.common.stderr import say
+from zkcoord.cli.common.views import (
+    View,
+    ViewRow,
+    idle_limit_text,
+    is_member_path,
+    next_command_hint,
+    path_text,
+)
+from zkcoord.coordinator import Coordinator
+from zkcoord.errors import ConfigError, ConnectionLostError
+lazy from zkcoord import ZkSemaphore
+lazy from zkcoord._stores.choose import reservation_store_for
+lazy from zkcoord._stores.zookeeper.locks.operators import request_release
+lazy from zkcoord.recipes._jobs.slots import RECIPE, SLOT_PREFIX
+
+#: The members of a lock, and the limit of a semaphore.
+MembersAndLimit = tuple[tuple[Member, ...], int | None]
+
+#: Least time for reading, even if connecting took all of ``--timeout``.
+_LEAST_S = 0.1
+
+#: Longest wait of `ping` for a connection, so that a scrape reports the failure before Prometheus' own timeout.
+_CONNECT_S = 1.0
+
+#: After the deadline, the store gets so many seconds to show that it still answers.
+_PROBE_S = 2.0
+
+#: Two paths count as similar if at least this share of their characters matches.
+_SIMILAR = 0.8
+
+#: On a terminal, a command that has shown nothing for this long says what it waits for. If a server is down, each
+#: listing takes a second.
+SLOW_S = 1.5
+
+#: What to say about the path of a recipe at which processes wait, although it is no lock.
+_NO_LOCKS = {
+    "work-queue": "a work queue, not a lock: `zkcoord queues` shows its backlog",
+    "barrier": "a barrier, not a lock: it is shut, and its waiters go on when a program opens it",
+    "double-barrier": "a double barrier, not a lock: its members wait until all have entered, or want to leave",
+}
+
+
+def recipe_of(data: bytes) -> str | None:
+    """Return the name of the zkcoord recipe that wrote a record; None if there is none."""
+    fields = json_object(data) or {}
+    recipe = fields.get("recipe")
+    return (
+        printable(recipe) if isinstance(fields.get("v"), int) and isinstance(recipe, str) and recipe else None
+    )
+
+
+def slots_of(data: bytes) -> str | None:
+    """Return the prefix of the names of a job's slots; None if a record with this data is no job."""
+    recipe = recipe_of(data)
+    is_damaged = recipe is None and re.match(rb'\s*\{[^{]{0,99}"recipe":\s*"%b"' % RECIPE.encode(), data)
+    return SLOT_PREFIX if recipe == RECIPE or is_damaged else None
+
+
+def similar_paths(path: str, known: Collection[str]) -> list[str]:
+    """Return at most three of the known paths: those with a typo first, then those with the same end or start."""
+    by_lowercase = {other.lower(): other for other in sorted(known)}
+    wanted = path.lower()
+    typos = difflib.get_close_matches(wanted, by_lowercase, cutoff=_SIMILAR)
+    name = wanted[wanted.rindex("/") :]
+    related = (other for other in by_lowercase if other.endswith(name) or other.startswith(f"{wanted}/"))
+    return [by_lowercase[other] for other in dict.fromkeys([*typos, *related])][:3]
+
+
+class BaseAdmin(ABC):
+    """
+    A command's view of its store. Features that only ZooKeeper has are empty by default.
+
+    Attributes:
+        store: the ``client=`` for recipes.
+        begin: call this before anything is printed.
+        deadline: for all requests together; see `reset_deadline`.
+        connections: which clients are alive; filled by `load_connections`.
+        is_partial: whether the deadline passed before everything was read.
+        unreadable: the paths that these credentials may not list.
+        left_out: further znodes that they may not read, such as members and records.
+        lacks_root: whether the root did not exist at the last `refresh`.
+        unread: how many members the last `refresh` left to the next one.
+    """
+
+    #: The kind of store if it keeps leases, such as "redis"; empty for ZooKeeper.
+    lease_store_name = ""
+
+    def __init__(self, settings: CliSettings, store: object, begin: Callable[[], object] = bool) -> None:
+        self.store = store
+        self.before_output = begin
+        self.deadline: Deadline = Deadline(settings.timeout)
+        self.connections: ClientConnections = ClientConnections()
+        self.is_partial: bool = False
+        self.unreadable: list[str] = []
+        self.unreadable_znodes: set[str] = set()
+        self._reported: set[str] = set()
+        self.is_root_missing = False
+        self.deferred_members = 0
+        self._settings = settings
+        self._lacks_idle_limits = False
+
+    def reset_deadline(self) -> None:
+        """Give the following requests the whole of ``--timeout`` again."""
+        self.deadline = Deadline(self._settings.timeout)
+
+    @property
+    @abstractmethod
+    def request_count(self) -> int:
+        """How many requests were sent so far."""
+
+    @abstractmethod
+    def ping(self, path: str) -> float:
+        """Wait until the store proves that it works, and return the seconds that its answer took."""
+
+    @abstractmethod
+    def raise_if_misconfigured(self, error: Exception) -> None:
+        """Raise an error if a wrong setting is the cause of `error`, so that waiting would not help."""
+
+    @abstractmethod
+    def members(self, path: str) -> tuple[Member, ...]:
+        """Return the holders and waiters of one lock."""
+
+    @abstractmethod
+    def limit_of(self, path: str) -> int | None:
+        """Return the limit of a semaphore; None if there is none."""
+
+    @abstractmethod
+    def semaphore(self, path: str) -> Any:
+        """Return this store's semaphore, with the stored limit."""
+
+    @abstractmethod
+    def remove_limit(self, path: str) -> bool:
+        """Delete the limit of a semaphore. False if it has holders or waiters."""
+
+    @abstractmethod
+    def _probe(self, timeout_s: float) -> None:
+        """Make one small request. Raises `ConnectionLostError` if there is no answer in time."""
+
+    @abstractmethod
+    def queues(self, root: str, least: int = 1) -> Iterator[MembersAndLimit]:
+        """Yield the queues under a path that have at least so many members."""
+
+    @abstractmethod
+    def locks(self, root: str, *, with_waiters: bool) -> Iterator[LockView]:
+        """Yield the locks under a path. Their waiters are always counted, but may be read only `with_waiters`."""
+
+    @abstractmethod
+    def departed_members(self, members: set[Member]) -> set[Member]:
+        """Return those of the members that no longer hold or wait as they did."""
+
+    @abstractmethod
+    def locks_in_use(self, locks: Iterable[str]) -> set[str]:
+        """Return those of the locks that have a holder or waiter."""
+
+    @abstractmethod
+    def read_records(self, wanted: Mapping[str, list[str]]) -> dict[str, bytes]:
+        """Return the data of records by path, without missing ones. `wanted` has their paths, by their lock."""
+
+    @abstractmethod
+    def job_paths(self, root: str, *, is_repeated: bool) -> list[str]:
+        """Return the paths at which there may be jobs. `is_repeated` is as for `RecordBackend.list_with_records`."""
+
+    @abstractmethod
+    def refresh(self, root: str, until: float = math.inf, *, is_repeated: bool = True) -> Iterator[object]:
+        """
+        Read the changes for `rows` and `wait_graph`, always under the same root. Yields after each partial result.
+
+        After `until`, new members may be left to the next refresh. Without `is_repeated`, no other refresh follows.
+        """
+
+    @abstractmethod
+    def rows(self) -> tuple[LockRow, ...]:
+        """Return the locks of the last `refresh`, with the semaphores that have only a limit."""
+
+    @abstractmethod
+    def wait_graph(self) -> tuple[WaitGraph, list[tuple[DeadlockEdge, ...]]]:
+        """Return the wait-for graph of the last `refresh`, and its cycles. Confirm these with `departed_members`."""
+
+    @abstractmethod
+    def break_or_revoke(self, verb: str, holder: Member, reason: str | None) -> bool:
+        """Do "break" or "revoke", from any thread. False if the holder has already released the lock."""
+
+    @abstractmethod
+    def known_paths(self, root: str) -> set[str]:
+        """Return the paths under a root that a user may mean: at least those of jobs and held locks."""
+
+    @abstractmethod
+    def read_reservations(self, root: str) -> RecordsSnapshot:
+        """Return the records of the reservations under a root, after its `refresh` or `locks`."""
+
+    @abstractmethod
+    def partitioner_paths(self, root: str) -> list[str]:
+        """Return the paths at which there may be partitioners, after `queues`, or `refresh` and `job_paths`."""
+
+    def reservation_at(self, path: str) -> tuple[Member, ...]:
+        """Return the pauses, places and waiters of a reservation; none if it has none."""
+        survey = reservation_store_for(self.store, path).read_records("show", self.deadline)
+        return reservations.reservation_members(path, survey, self.members(path + QUEUE_LOCK_SUFFIX))
+
+    def report_idle_limit(self, path: str) -> bool:
+        """Say on stderr if a path without members has the limit of a semaphore; return whether it has."""
+        if limit := self.limit_of(path):
+            click.echo(idle_limit_text(path, limit), err=True)
+        return bool(limit)
+
+    def suggest_similar(self, path: str, root: str) -> None:
+        """Name on stderr the paths that resemble one at which there is nothing."""
+        if self._settings.is_json:
+            return
+        with suppress(ConfigError, ConnectionLostError):  # this is only a hint
+            known = self.known_paths(root)
+            if path not in known and (similar := similar_paths(path, known)):
+                click.echo(f"did you mean: {', '.join(map(path_text, similar))}", err=True)
+
+    def lock_at(self, path: str) -> tuple[str, tuple[Member, ...]]:
+        """Return the path and the queue of a lock or reservation. The path of a job stands for its lock."""
+        members = self.members(path)
+        lock = job_lock_path(path)
+        if not members and slots_of(self.read_records({lock: [path]}).get(path, b"")):
+            return lock, self.members(lock)
+        return path, members or self.reservation_at(path)
+
+    def contended_queues(self, root: str) -> Iterator[MembersAndLimit]:
+        """Yield the queues under a path that have waiters; stops at the deadline and sets `is_partial`."""
+        with self._by_deadline():
+            yield from self.queues(root, least=2)
+
+    def departed_members_or_none(self, members: set[Member]) -> set[Member] | None:
+        """As `departed_members`; None if the deadline has passed."""
+        found = None
+        with self._by_deadline():
+            found = self.departed_members(members)
+        return found
+
+    def require_kazoo(self, what: str) -> KazooClient:
+        """Return ZooKeeper's client, or refuse `what` on another store."""
+        raise needs_zookeeper_error(what)
+
+    def is_held_without_queue(self, holder: Member, path: str) -> bool:
+        """Return whether `path` is held without a queue, as keys and the semaphores of other libraries are."""
+        return False
+
+    def notes(self) -> tuple[HolderNote, ...]:
+        """Return the last note of each holder."""
+        return ()
+
+    def new_events(self) -> list[dict[str, object]] | None:
+        """Return the events that were added to the history since the last call; None if there is no history."""
+        return None
+
+    def load_connections(self) -> None:
+        """Fill `connections`. On a store with leases, each member already has the state of its lease."""
+        self.connections = ClientConnections(is_complete=True)
+
+    def permits_ahead(self, holder: Member) -> tuple[Member, ...]:
+        return ()
+
+    def with_recipe_hint(self, view: View, path: str) -> View:
+        """Return the view of a path without members, with a text that says so if it is a work queue or barrier."""
+        return view
+
+    def find_open_transaction(self, path: str) -> tuple[Member, int | None] | None:
+        """If a transaction keeps a lock without a holder, return the last holder, and PostgreSQL's pid if known."""
+        return None
+
+    def is_missing(self, path: str) -> bool:
+        return False
+
+    def suggest_path(self, path: str) -> None:
+        """Suggest on stderr where to look, since there is no lock at `path`."""
+        return
+
+    @contextmanager
+    def explaining_timeout(self) -> Iterator[None]:
+        """If the time runs out in the ``with`` block while the server answers, raise an error that says so."""
+        try:
+            yield
+        except ConnectionLostError as error:
+            # A full Redis, for example, answers the probe. Its refusal is the cause.
+            has_refused = self.lease_store_name and not isinstance(error.__cause__, TimeoutError | None)
+            if has_refused or not self.deadline.is_over:
+                raise
+            try:
+                self._probe(_PROBE_S)
+            except ConfigError, ConnectionLostError:
+                raise error from error.__cause__
+            raise ConnectionLostError(
+                f"the server answers, but not all answers came within {self._settings.timeout:g} s: give a longer"
+                " --timeout, or a smaller part of the tree"
+            ) from error
+
+    @contextmanager
+    def _by_deadline(self) -> Iterator[None]:
+        """Set `is_partial` if the deadline passes, instead of raising an error."""
+        try:
+            yield
+        except ConnectionLostError:
+            if self.deadline.remaining():
+                raise
+            self.is_partial = True
+
+    def show(self, view: View, path: str = "") -> int:
+        """
+        Print a view to stdout, and hints about missing data to stderr; return the number of rows.
+
+        Args:
+            view: what to print.
+            path: the command's own, see `check_readable`. If the view is empty and it does not exist, the message says
+                so.
+        """
+
+        def checked(entries: Iterable[ViewRow]) -> Iterator[ViewRow]:
+            self.check_readable(path)
+            yield from entries  # may read from the server only now
+            self.check_readable(path)
+
+        view = replace(view, rows=checked(view.rows))
+        if view.summary:
+            view = replace(view, summary=view.summary.with_reminder(self._settings.hosts_reminder))
+        count = render.show(
+            view, self._settings.output, lambda: path != "" and self.is_missing(path), self.before_output
+        )
+        self.report_unreadable()
+        if self._lacks_idle_limits:
+            click.echo("some idle semaphores may be missing: give a longer --timeout", err=True)
+        if count and (hint := self.connections.hint()):
+            click.echo(hint, err=True)
+        return count
+
+    def check_readable(self, path: str) -> None:
+        """Raise `ConfigError` if a command could not even list its own path: an empty answer would pass for true."""
+        if path in self.unreadable:
+            raise access_denied_error(f"these credentials may not read {path_text(path)}: {AUTH_HINT}")
+
+    def report_unreadable(self) -> None:
+        """Report on stderr the unreadable znodes that were not reported yet."""
+        if paths := [
+            path for path in (*self.unreadable, *sorted(self.unreadable_znodes)) if path not in self._reported
+        ]:
+            self._reported.update(paths)
+            first = path_text(paths[0])
+            number = len(set(paths))
+            click.echo(f"left out, not readable with these credentials: {first} ({number} in all)", err=True)
+
+    def report_partial(self) -> int:
+        """Report on stderr if the deadline passed before everything was read; return the exit code."""
+        if not self.is_partial:
+            return exit_codes.OK
+        click.echo(
+            f"partial: not all locks could be read within {self._settings.timeout:g} s: give a longer --timeout,"
+            " or a smaller part of the tree",
+            err=True,
+        )
+        return exit_codes.UNAVAILABLE
+
+
+class ZkAdmin(BaseAdmin):
+    """One read of ZooKeeper's tree. `client` is connected."""
+
+    def __init__(
+        self, settings: CliSettings, coordinator: Coordinator, begin: Callable[[], object] = bool
+    ) -> None:
+        super().__init__(settings, coordinator, begin)
+        self._counted = CountingClient(coordinator.client)
+        self.client: KazooClient = coordinator.client
+        self.coordinator = coordinator
+        self._reader: LockReader | None = None
+        self._events: set[str] | None = None  # the names in the history at the last `new_events`
+        self._places: list[str] = []  # the records of reservations that `locks` has passed
+        self._with_members: list[str] = []  # the znodes with a child "members" that `queues` has passed
+
+    def count_requests(self) -> None:
+        """Make `request_count` count from now on."""
+        self.client = cast(KazooClient, self._counted)
+
+    @property
+    def request_count(self) -> int:
+        return self._counted.requests
+
+    def ping(self, path: str) -> float:
+        """
+        Run a no-op transaction through the quorum. Afterwards, the server is up to date.
+
+        A server that is cut off still answers reads, and a leader even a sync, but not this.
+        """
+        self._counted.client = self.coordinator.connect(min(_CONNECT_S, self._settings.timeout))
+        began = clock.now()
+        transaction = self.client.transaction()
+        transaction.check(path, -1)
+        self._counted.requests += 1
+        reply_of(transaction.commit_async(), self.deadline)
+        return clock.now() - began
+
+    def raise_if_misconfigured(self, error: Exception) -> None:
+        check_credentials(self.coordinator)
+
+    def notes(self) -> tuple[HolderNote, ...]:
+        return tuple(read_notes(self.client, self.deadline).values())
+
+    def new_events(self) -> list[dict[str, object]]:
+        directory = f"{state_path()}/history"
+        names = set(
+            reply_if_readable(self.client.get_children_async(directory), self.deadline, directory) or ()
+        )
+        new = () if self._events is None else names - self._events
+        nodes = read_nodes(self.client, [f"{directory}/{name}" for name in new], self.deadline)
+        self._events = names
+        return [json_object(data) or {} for data, _ in nodes.values()]
+
+    def load_connections(self) -> None:
+        """Ask the servers which clients are alive, unless the deadline has passed."""
+        if left_s := self.deadline.remaining():
+            self.connections: ClientConnections = list_connections(
+                replace(self._settings, timeout=left_s), self.coordinator
+            )
+
+    def members(self, path: str) -> tuple[Member, ...]:
+        return read_any_lock(self.client, path, self.deadline)
+
+    def queues(self, root: str, least: int = 1) -> Iterator[MembersAndLimit]:
+        def note(path: str, children: list[str]) -> bool:
+            if "members" in children:
+                self._with_members.append(path)
+            return False
+
+        return iter_queues(self.client, root, self.deadline, self.unreadable, least=least, also=note)
+
+    def partitioner_paths(self, root: str) -> list[str]:
+        if self._reader is None:
+            return self._with_members
+        return [parent(path) for path in self._reader.directories.paths - {root} if path.endswith("/members")]
+
+    def contended_queues(self, root: str) -> Iterator[MembersAndLimit]:
+        with self._by_deadline():
+            yield from iter_queues(
+                self.client, root, self.deadline, self.unreadable, least=2, with_idle_workers=False
+            )
+
+    def work_queues(self) -> list[str]:
+        """Return the paths of the work queues at the last `refresh`."""
+        return sorted(self._reader.directories.work_queues) if self._reader else []
+
+    def with_recipe_hint(self, view: View, path: str) -> View:
+        what = _NO_LOCKS.get(recipe_of(self.read_records({path: [path]}).get(path, b"")) or "")
+        return replace(view, empty_text=f"{path_text(path)} is {what}") if what else view
+
+    def locks(self, root: str, *, with_waiters: bool) -> Iterator[LockView]:
+        def limits(leaves: list[str]) -> dict[str, int]:
+            self._places += filter(is_reservation_record, leaves)
+            return self._idle_limits([path for path in leaves if not is_reservation_record(path)])
+
+        return iter_all_locks(
+            self.client, root, self.deadline, self.unreadable, with_waiters=with_waiters, idle_limits=limits
+        )
+
+    def _idle_limits(self, leaves: list[str]) -> dict[str, int]:
+        """Return the limits in these znodes. That takes a read of each, so it gets at most half of the time."""
+        wanted = [path for path in leaves if not path.rpartition("/")[2].startswith("slot-")]
+        if wanted and (self.deadline.remaining() or 0.0) < self._settings.timeout / 2:
+            self._lacks_idle_limits = True
+            return {}
+        limits = limits_of(read_nodes(self.client, wanted, self.deadline))
+        return {path: limit for path, limit in limits.items() if limit}
+
+    def read_reservations(self, root: str) -> RecordsSnapshot:
+        """The time is this host's: only a write would show the server's."""
+        paths = (
+            filter(is_reservation_record, self._reader.directories.paths) if self._reader else self._places
+        )
+        nodes = read_nodes(self.client, paths, self.deadline, are_small=True)
+        found = {
+            path: StoredRecord(data or b"", stat.version, stat.mtime) for path, (data, stat) in nodes.items()
+        }
+        return RecordsSnapshot(found, int(clock.wall() * 1000))
+
+    def limit_of(self, path: str) -> int | None:
+        return limits_of(read_nodes(self.client, [path], self.deadline)).get(path)
+
+    def remove_limit(self, path: str) -> bool:
+        """The znode stays, with its ACL. `zkcoord gc` deletes it."""
+        while not self.members(path):
+            node = znodes.get(path, client=self.coordinator, timeout=self.deadline)
+            if node is None or not decode_limit(node.data):
+                return True
+            if znodes.replace(path, node, b"", client=self.coordinator, timeout=self.deadline):
+                return True
+        return False
+
+    def semaphore(self, path: str) -> Any:
+        return ZkSemaphore(path, permits=None, client=self.coordinator)
+
+    def _probe(self, timeout_s: float) -> None:
+        reply_if_readable(self.client.exists_async("/"), Deadline(timeout_s))
+
+    def departed_members(self, members: set[Member]) -> set[Member]:
+        return gone_among(self.client, members, self.deadline)
+
+    def locks_in_use(self, locks: Iterable[str]) -> set[str]:
+        answers = read_each(self.client, list_children, locks)
+        return {lock for lock, answer in answers if reply_if_readable(answer, self.deadline, lock)}
+
+    def read_records(self, wanted: Mapping[str, list[str]]) -> dict[str, bytes]:
+        paths = [path for own_paths in wanted.values() for path in own_paths]
+        nodes = read_nodes(self.client, paths, self.deadline, are_small=True)
+        return {path: data or b"" for path, (data, _) in nodes.items()}
+
+    def job_paths(self, root: str, *, is_repeated: bool) -> list[str]:
+        if self._reader is not None:
+            return sorted(self._reader.directories.with_leaves)
+        directories = self._read_directories(root)
+        self.unreadable += sorted(directories.unreadable)
+        return sorted(directories.with_leaves)
+
+    def known_paths(self, root: str) -> set[str]:
+        with collecting_unreadable(set()):  # a suggestion need not be complete
+            directories = self._read_directories(root)
+        return directories.paths - {job_lock_path(job) for job in directories.with_leaves} - {"/"}
+
+    def refresh(self, root: str, until: float = math.inf, *, is_repeated: bool = True) -> Iterator[object]:
+        reader = self._reader or LockReader(root, slots_of)
+        self._reader = reader
+        if not self.client.connected:
+            raise ConnectionLostError("there is no connection")
+        yield from (None for _ in reader.refresh(self.client, self.deadline, until) if len(reader.table))
+        self.unreadable: list[str] = sorted(reader.unreadable)
+        self.deferred_members: int = reader.unread
+        self.is_root_missing: bool = reader.directories.is_missing
+
+    def rows(self) -> tuple[LockRow, ...]:
+        if self._reader is None:
+            return ()
+        idle = self._reader.directories.idle_limits.items()
+        idle_rows = (LockRow(path, "semaphore", 0, 0, None, None, None, (), limit) for path, limit in idle)
+        return (*self._reader.table.rows(), *idle_rows)
+
+    def wait_graph(self) -> tuple[WaitGraph, list[tuple[DeadlockEdge, ...]]]:
+        assert self._reader is not None
+        return self._reader.table.graph(), self._reader.table.cycles()
+
+    def break_or_revoke(self, verb: str, holder: Member, reason: str | None) -> bool:
+        # Use a new connection while this one follows a large tree, or the request would wait behind those reads.
+        with connected(self._settings) if self._reader else nullcontext(self.coordinator) as coordinator:
+            was_held = request_release(
+                coordinator, holder, self._settings.timeout, reason, breaks=verb == "break"
+            )
+            coordinator.notes.flush(self._settings.timeout)  # closing waits only briefly for the history
+            return was_held
+
+    def require_kazoo(self, what: str) -> KazooClient:
+        return self.client
+
+    def is_held_without_queue(self, holder: Member, path: str) -> bool:
+        return parse_member(holder.name) is None or holder.path == f"{path}/leases"
+
+    def permits_ahead(self, holder: Member) -> tuple[Member, ...]:
+        """
+        Return the permits of a Curator semaphore that this holder waits for; empty if it waits for none.
+
+        The next waiter holds the lock ``PATH/locks`` and has already created the newest znode in ``PATH/leases``.
+        """
+        path, _, name = holder.path.rpartition("/")
+        permits: tuple[Member, ...] = ()
+        if name == "locks":
+            with suppress(ConfigError, ConnectionLostError):  # unknown
+                permits = read_queue(self.client, f"{path}/leases", timeout=self.deadline)
+        is_waiting = len(permits) > 1 and permits[-1].session == holder.session
+        return permits[:-1] if is_waiting else ()
+
+    def _read_directories(self, root: str) -> DirectoryTree:
+        directories = DirectoryTree(root, slots_of)
+        for _ in directories.refresh(self.client, self.deadline):
+            continue
+        return directories
+
+    def is_missing(self, path: str) -> bool:
+        """Return whether the znode does not exist; False if no server answers."""
+        try:
+            return reply_of(self.client.exists_async(path), self.deadline) is None
+        except KazooException, ConnectionLostError:
+            return False
+
+    def suggest_path(self, path: str) -> None:
+        """Suggest on stderr where to look if `path` is not a lock but has znodes below it, or is a lock's member."""
+        if self._settings.is_json:
+            return
+        with suppress(KazooException, ConnectionLostError):
+            stat = reply_of(self.client.exists_async(path), self.deadline)
+            if is_member_path(path) or (stat is not None and stat.numChildren):
+                click.echo(next_command_hint(path), err=True)
+
+
+@contextmanager
+def reporting_slow_wait(settings: CliSettings) -> Iterator[Callable[[], object]]:
+    """
+    Say on a terminal what the command waits for if the ``with`` block takes longer than `SLOW_S`.
+
+    Yields a function to call before the first output: afterwards, nothing is said. The library's own warnings, such as
+    that no server answers, are not printed: the command's error says the same.
+    """
+    hosts = check_hosts(settings.hosts) if settings.driver.has_znodes else "the server"  # without a password
+    text = f"waiting for answers from {hosts}, for at most {settings.timeout:g} s (--timeout)"
+    teller = threading.Timer(SLOW_S, say, [text])
+    logger = logging.getLogger("zkcoord")
+    nowhere = logging.NullHandler()
+    try:
+        logger.addHandler(nowhere)
+        if sys.stderr.isatty():
+            teller.start()
+        yield teller.cancel
+    finally:
+        teller.cancel()
+        logger.removeHandler(nowhere)
+
+
+@contextmanager
+def open_zk_admin(settings: CliSettings) -> Iterator[ZkAdmin]:
+    deadline = Deadline(settings.timeout)
+    with reporting_slow_wait(settings) as begin, connected(settings) as coordinator:
+        look = ZkAdmin(settings, coordinator, begin)
+        look.deadline.at = deadline.at_least(_LEAST_S).at
+        try:
+            with look.explaining_timeout(), collecting_unreadable(look.unreadable_znodes):
+                yield look
+        except click.exceptions.Exit:  # an answer, too, such as that no holder has this token
+            look.report_unreadable()
+            raise
+        look.report_unreadable()

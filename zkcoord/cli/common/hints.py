@@ -1,0 +1,84 @@
+"""Rewrites the advice in the library's errors for the command line, where there are options and no arguments."""
+
+import re
+import sys
+from functools import partial
+
+from zkcoord import errors
+from zkcoord.cli.common import stderr
+
+#: Phrases of the library, and what a command says instead.
+PHRASES = {
+    "auth=[('digest', 'user:password')]": "--auth digest:USER:PASSWORD",
+    " to Coordinator or configure()": "",
+    " (auth_data= to a KazooClient)": "",
+    "auth= or sasl_options=, or with ": "",
+    "auth= and sasl_options=": "--auth and --kerberos",
+    "auth= or --auth": "--auth",
+    "tls=True or --tls": "--tls",
+    "tls=True": "--tls",
+    "verify_certs=False": "--no-verify-certs",
+    "check_hostname=False": "--no-check-hostname",
+    "use rediss:// or ssl=True": "use rediss://",
+    "that client= leads to": "that --hosts leads to",
+    ", or as sentinel_kwargs= of redis-py's Sentinel": "",
+    "a plain lock of the default dialect": "`zkcoord run` without --shared, --exclusive, --permits or --dialect",
+    "the .read or .write of a read/write lock": "`zkcoord run --shared` or `--exclusive`",
+    "a semaphore with permits=None": "`zkcoord run --permits 1`",
+    'a lock with dialect="kazoo"': "`zkcoord run --dialect kazoo`",
+    'a lock with dialect="curator-latch"': "`zkcoord run --dialect curator-latch`",
+    "resize() or `zkcoord resize`, or give permits= to the semaphore, or": "`zkcoord resize`, or give",
+    "names that come from data with zkcoord.quote()": "such names, for example as in a URL (%2F)",
+    " as the hosts of Coordinator or configure()": "",
+    ", or pass a function that returns a new connection": "",
+    " or SlotName()": "",
+    " or late=": "",
+    "use a longer timeout": "give a longer --timeout",
+}
+
+#: An argument that has an option of the same name. Inside a path or URL, it is part of the user's own text.
+_ARGUMENT = r"(?<![^\s(])(?P<name>auth|acl|ca|certfile|keyfile|keyfile_password|permits)=(?=(?P<next>\S?))"
+
+#: A path in a message, in the quotes of Python or the shell, or bare.
+_PATH = r"""(?P<path>'/(?:'"'"'|[^'\n])*'|"/[^"\n]*"|(?<!\S)/\S+)"""
+
+#: How the library begins an error about a store's URL.
+_CLIENT = re.compile(r"\A(?:client(?= is | has | lists | must list )|RedisLock(?= needs ))")
+
+
+def with_cli_hints(text: str) -> str:
+    """Return a message of the library with advice for the command line. Paths in it stay as they are."""
+    for phrase, instead in PHRASES.items():
+        if phrase in text:
+            text = re.sub(f"{_PATH}|{re.escape(phrase)}", partial(_unless_path, instead), text)
+    return re.sub(f"{_PATH}|{_ARGUMENT}", lambda found: found["path"] or _as_option(found), text)
+
+
+def _unless_path(instead: str, found: re.Match[str]) -> str:
+    return found["path"] or instead
+
+
+def explain_for_cli(error: BaseException) -> str:
+    """As `zkcoord.errors.explain`, with advice for the command line."""
+    return with_cli_hints(errors.explain(error))
+
+
+def print_error(error: BaseException, store_option: str = "--hosts") -> None:
+    """Print an error: in one line, or on a terminal with a line for each note. `store_option` has named the store."""
+    is_terminal = stderr.structured_sink is None and sys.stderr.isatty()
+    text = with_cli_hints(_in_lines(error)) if is_terminal else explain_for_cli(error)
+    stderr.say(_CLIENT.sub(store_option, text))
+
+
+def _in_lines(error: BaseException) -> str:
+    """Return the error's text, its notes, and last its hints. A note that is only the path goes before the text."""
+    text = str(error) or type(error).__name__
+    notes = list(getattr(error, "__notes__", ()))
+    if notes and notes[0] == getattr(error, "path", None):
+        text = f"{notes.pop(0)}: {text}"
+    return "\n".join([text, *sorted(notes, key=lambda note: note.startswith("hint: "))])
+
+
+def _as_option(argument: re.Match[str]) -> str:
+    has_value = argument["next"] not in ",;:.)"
+    return f"--{argument['name'].replace('_', '-')}{' ' * has_value}"

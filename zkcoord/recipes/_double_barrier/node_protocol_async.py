@@ -1,0 +1,235 @@
+"""
+Tickets: each member of a double barrier creates a child, and the last one writes the record for all.
+
+The ticket to enter, ``e-ID``, is ephemeral. The write that begins a round deletes its members' tickets, so it fails if
+one of them has withdrawn. The ticket to leave, ``l-ID``, is persistent: it still counts if its member dies.
+
+A ticket can be left behind. Without DELETE, each ``enter`` leaves one until its session ends. If a member dies in
+``leave``, or is interrupted there and cannot clean up, its ticket can stay until a later round with tickets begins or
+ends.
+
+A surplus member keeps its ticket for a later round, so that faster ones cannot starve it. If it dies, a round can
+begin with it until its session expires, and then fails.
+
+Only one leaver watches all the others. If it hangs or is disconnected, they notice a death when its session expires,
+or after 30 s at most.
+"""
+
+from collections.abc import Collection, Set
+from contextlib import closing
+from typing import NamedTuple
+
+from kazoo.client import TransactionRequest
+from kazoo.exceptions import NoAuthError
+
+from zkcoord import ConfigError, znodes
+from zkcoord._stores.zookeeper.znodes.clean_up import discard
+from zkcoord._stores.zookeeper.znodes.watches_async import AsyncWatches
+from zkcoord.recipes._double_barrier.abandoned import remove_leave_node_later
+from zkcoord.recipes._double_barrier.member_async import (
+    ALIVE_PREFIX,
+    GIVE_UP_TIMEOUT_S,
+    AsyncBarrierMember,
+    ids_in,
+    ignoring_lost_reply,
+)
+from zkcoord.recipes._double_barrier.record_protocol_async import AsyncRecordProtocolMember
+from zkcoord.recipes._double_barrier.rounds import BarrierState, FinishedRound
+from zkcoord.znodes import Deadline, Znode
+
+#: Before a member's id, the names of its tickets.
+ENTERS = "e-"
+LEAVES = "l-"
+
+#: Seconds after which a waiter reads again without an event: the member that should write the record may hang.
+RECHECK_S = 30.0
+
+
+class BarrierChildren(NamedTuple):
+    """The ids of the members that are alive, that have a ticket to enter, and that have one to leave."""
+
+    alive: Set[str]
+    entering: Set[str]
+    leaving: Set[str]
+
+    @classmethod
+    def of(cls, names: list[str]) -> BarrierChildren:
+        return cls(ids_in(names, ALIVE_PREFIX), ids_in(names, ENTERS), ids_in(names, LEAVES))
+
+
+class AsyncFallbackMember(AsyncRecordProtocolMember):
+    """A member that may not delete tickets. It writes itself into the record, and counts the tickets of the others."""
+
+    async def _state_after_leave(
+        self, state: BarrierState, children: Collection[str], deadline: Deadline
+    ) -> BarrierState | None:
+        names = children
+        if {*state.members} - ids_in(children, ALIVE_PREFIX):
+            # A tree is not read at one instant, so it may lack the ticket of a member that it shows as dead.
+            names = await znodes.children_async(self._path, client=self._client, timeout=deadline) or ()
+        return await super()._state_after_leave(state.with_leavers(ids_in(names, LEAVES)), children, deadline)
+
+    async def _state_after_break(self, state: BarrierState) -> BarrierState:
+        names = await znodes.children_async(self._path, client=self._client, timeout=GIVE_UP_TIMEOUT_S)
+        return state.after_break_by_node(self._me, ids_in(names or (), LEAVES))
+
+
+class AsyncNodeProtocolMember(AsyncBarrierMember):
+    """A member that creates tickets. It writes the record only to begin or end a round."""
+
+    async def enter(self, deadline: Deadline) -> int:
+        try:
+            return await super().enter(deadline)
+        except ConfigError as error:
+            if not _is_forbidden(error):
+                raise
+        member = self._without_tickets()
+        number = await member.enter(deadline)
+        self.has_joined |= member.has_joined
+        return number or await self._withdraw()  # it has a ticket if the ACL was changed while it waited
+
+    async def leave(self, number: int, deadline: Deadline) -> FinishedRound:
+        try:
+            try:
+                return await super().leave(number, deadline)
+            except ConfigError as error:
+                if not _is_forbidden(error):
+                    raise
+            return await self._without_tickets().leave(number, deadline)
+        except BaseException:
+            remove_leave_node_later(self._record, LEAVES, self._me, self._client)
+            raise
+
+    async def remove(self) -> None:
+        ticket = self._child(LEAVES)  # still there if the member that ended the round did not see it
+        try:
+            await znodes.delete_async(ticket, client=self._client, timeout=GIVE_UP_TIMEOUT_S)
+        except BaseException:
+            discard(ticket, self._client)
+            raise
+        await super().remove()
+
+    def give_up(self) -> None:
+        super().give_up()
+        discard(self._child(ENTERS), self._client)
+
+    async def _wait_to_enter(self, failed: Set[str], deadline: Deadline) -> int | None:
+        with closing(AsyncWatches(self._client, deadline)) as watches:
+            while not deadline.is_over:
+                found, own = await watches.get(self._path, self._node)
+                state = self._decode(found)
+                if not await self._is_present(found, own, deadline) or found is None:
+                    continue
+                if number := self._round_in(state):
+                    return number
+                children = await self._list(deadline)
+                if await watches.wait(0):  # saves most of a crowd a large write that would fail
+                    continue
+                state = state.with_leavers(children.leaving)
+                alive = children.alive - failed
+                if new := state.after_enter_by_node(self._me, alive, children.entering):
+                    await self._write_for_all(found, new, children, deadline)
+                elif self._me not in children.entering:
+                    await self._create_ticket(ENTERS, found, deadline)
+                elif state.inside:
+                    # It waits for the next round, and has to end this one if all its members die.
+                    await self._wait_for(self._child(ALIVE_PREFIX, max(alive & {*state.members})), watches)
+                else:
+                    self.has_joined = True
+                    # The ticket may expire with an earlier session.
+                    await self._wait_for(self._child(ENTERS), watches)
+        return None
+
+    async def _withdraw(self) -> int:
+        ticket = self._child(ENTERS)
+        while True:
+            # In this order: once the ticket is gone, the record shows whether a round has used it.
+            unused, found = await znodes.get_many_async(
+                [ticket, self._path], client=self._client, timeout=GIVE_UP_TIMEOUT_S
+            )
+            if unused is None:
+                return self._decode(found).round_of(self._me)
+            with ignoring_lost_reply():
+                await znodes.delete_async(ticket, client=self._client, timeout=GIVE_UP_TIMEOUT_S)
+
+    async def _wait_to_leave(self, number: int, deadline: Deadline) -> FinishedRound | None:
+        with closing(AsyncWatches(self._client, deadline)) as watches:
+            while not deadline.is_over:
+                (found,) = await watches.get(self._path)
+                state = self._decode(found)
+                if past := state.outcome(number, self._me):
+                    return past
+                assert found, "without a record, every round has ended"
+                children = await self._list(deadline)
+                if await watches.wait(0):
+                    continue
+                if new := state.after_leave_by_node(self._me, children.alive, children.leaving):
+                    await self._write_for_all(found, new, children, deadline)
+                elif self._me not in children.leaving:
+                    await self._create_ticket(LEAVES, found, deadline)
+                elif before := state.leaver_before(self._me, children.alive, children.leaving):
+                    await self._wait_for(self._child(ALIVE_PREFIX, before), watches)
+                elif children == BarrierChildren.of(await watches.children(self._path)):
+                    await watches.wait(RECHECK_S)  # the first leaver watches for deaths
+        return None
+
+    async def _break(self, number: int) -> FinishedRound:
+        while True:
+            found = await znodes.get_async(self._path, client=self._client, timeout=GIVE_UP_TIMEOUT_S)
+            state = self._decode(found)
+            if past := state.outcome(number, self._me):
+                return past
+            assert found, "without a record, every round has ended"
+            children = await self._list(Deadline(GIVE_UP_TIMEOUT_S))
+            new = state.after_break_by_node(self._me, children.leaving)
+            # Hundreds may time out together, so keep the write small: the living delete their own tickets.
+            children = children._replace(leaving=children.leaving - children.alive)
+            with ignoring_lost_reply():
+                await self._write_for_all(found, new, children, Deadline(GIVE_UP_TIMEOUT_S))
+
+    def _without_tickets(self) -> AsyncFallbackMember:
+        return AsyncFallbackMember(self._record, self._count, self._node, self._client)
+
+    def _child(self, prefix: str, member: str = "") -> str:
+        return f"{self._path}/{prefix}{member or self._me}"
+
+    async def _list(self, deadline: Deadline) -> BarrierChildren:
+        return BarrierChildren.of(
+            await znodes.children_async(self._path, client=self._client, timeout=deadline) or []
+        )
+
+    async def _wait_for(self, child: str, watches: AsyncWatches) -> None:
+        """Wait until a child is gone, or one of the other watches fires."""
+        if await watches.get(child) != [None]:
+            await watches.wait(RECHECK_S)
+
+    async def _create_ticket(self, prefix: str, found: Znode, deadline: Deadline) -> None:
+        def create(writes: TransactionRequest) -> None:
+            # If the record has changed, the ticket may be missing because it was just used.
+            writes.check(self._path, found.stat.version)
+            ticket = self._child(prefix)
+            # The delete fails without the permission, so no ticket is made that could not be withdrawn.
+            writes.create(ticket)
+            writes.delete(ticket)
+            writes.create(ticket, ephemeral=prefix == ENTERS)
+
+        await znodes.transaction_async(create, client=self._client, timeout=deadline)
+
+    async def _write_for_all(
+        self, found: Znode, new: BarrierState, children: BarrierChildren, deadline: Deadline
+    ) -> None:
+        """Begin or end a round, and delete the used tickets. Do nothing if the record or one of these has changed."""
+
+        def write(writes: TransactionRequest) -> None:
+            writes.set_data(self._path, self._record.encode(**vars(new)), found.stat.version)
+            for member in children.entering & {*new.members}:
+                writes.delete(self._child(ENTERS, member))
+            for member in children.leaving:  # also those that dead members of earlier rounds have left behind
+                writes.delete(self._child(LEAVES, member))
+
+        await znodes.transaction_async(write, client=self._client, timeout=deadline)
+
+
+def _is_forbidden(error: ConfigError) -> bool:
+    """Return whether an ACL has refused the request."""
+    return isinstance(error.__cause__, NoAuthError)

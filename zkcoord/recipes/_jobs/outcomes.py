@@ -1,0 +1,120 @@
+"""How an attempt and a call can end, in the terms of a command: exit code 0, another code, or a signal."""
+
+import re
+import traceback
+from dataclasses import dataclass
+from typing import Any
+
+from zkcoord import GrantLostError, ZkCoordError
+from zkcoord._runtime.signals import is_interruption
+from zkcoord.recipes._jobs.pauses import Pause
+from zkcoord.recipes._jobs.progress import SlotProgress
+from zkcoord.recipes._jobs.slots import MAX_ERROR_LENGTH, JobAttempt, SlotState
+
+#: The exit code of an attempt that lost its lock or died, as that of ``zkcoord run``.
+LOST_EXIT_CODE = 75
+
+
+@dataclass(frozen=True, slots=True)
+class AttemptOutcome:
+    """How the work of one attempt has ended on this host."""
+
+    exit_code: int  # 0 = done
+    error_text: str | None = None  # what is stored of a failure
+    error: BaseException | None = None  # what the function has raised, also ``sys.exit(0)``
+    value: Any = None  # what it has returned
+    saw_no_loss: bool = True  # False = the work has seen a loss of the lock, and so may have returned early
+    is_interrupted: bool = False  # the caller is to end at once, as after Ctrl-C
+    # It fails, and no host retries it: it has reported success after it was asked to end, or no host can try again.
+    is_final: bool = False
+    is_for_task_queue: bool = (
+        False  # the caller's task queue must get it now, so this call does not try again
+    )
+
+    @property
+    def state(self) -> SlotState:
+        return SlotState.FAILED if self.exit_code else SlotState.DONE
+
+    @property
+    def must_not_repeat(self) -> bool:
+        """Whether the work has, or may have, run to its end."""
+        return self.state is SlotState.DONE or self.is_final
+
+
+@dataclass(frozen=True, slots=True)
+class CallResult:
+    """How a call has ended."""
+
+    state: (
+        SlotState  # DONE, FAILED, DIED or SKIPPED. After a failure on this host, the slot may still be open
+    )
+    number: int = 0  # of the last attempt
+    wrote_final_record: bool = False  # this call has written the slot's final record
+    outcome: AttemptOutcome | None = None  # of the last attempt, if it was made here
+    last_attempt: JobAttempt | None = None  # else that attempt, while it is in the job's history
+    loss: ZkCoordError | None = None  # the lock was lost during or after the attempt here
+    pause: Pause | None = (
+        None  # has kept it from running. The state is SKIPPED, or FAILED after an attempt here
+    )
+
+    @property
+    def exit_code(self) -> int:
+        """The exit code of the last attempt; 1 for a failure of which no more is known."""
+        if self.outcome:
+            return self.outcome.exit_code
+        if self.state in (SlotState.DONE, SlotState.SKIPPED):
+            return 0
+        if self.state is SlotState.DIED:
+            return LOST_EXIT_CODE
+        text = self.last_attempt.error or "" if self.last_attempt else ""
+        found = re.match(r"exit code ([1-9]\d{0,2})\b", text)
+        if found and int(found[1]) < 256:
+            return int(found[1])
+        return LOST_EXIT_CODE if text.startswith(GrantLostError.__name__) else 1
+
+    def failure_message(self, slot: str) -> str:
+        """Return a sentence on a slot whose last attempt has failed elsewhere, or has died."""
+        where = f" on {self.last_attempt.host}" if self.last_attempt else ""
+        if self.state is SlotState.DIED:
+            return f"the process{where} that made the last of {self.number} attempts at slot {slot} has died"
+        why = (
+            f": {self.last_attempt.error.splitlines()[0]}"
+            if self.last_attempt and self.last_attempt.error
+            else ""
+        )
+        return f"the last of {self.number} attempts at slot {slot} has failed{where}{why}"
+
+
+def result_of(found: SlotProgress, *, is_here: bool = False) -> CallResult:
+    """Return the result of a slot that has ended without an attempt here. `is_here`: this call has found it dead."""
+    # The record of a slot calls a death a failure.
+    has_died = (
+        found.final_state is SlotState.FAILED
+        and found.last_attempt is not None
+        and found.last_attempt.state is SlotState.DIED
+    )
+    state = SlotState.DIED if has_died or is_here else found.final_state or SlotState.FAILED
+    return CallResult(state, found.number, is_here, last_attempt=found.last_attempt)
+
+
+def outcome_of_error(error: BaseException, *, is_kept: bool = False, is_whole: bool = True) -> AttemptOutcome:
+    """Return the ending of a function that has raised. With `is_kept`, the error's text is stored, too."""
+    is_stop = is_interruption(error)
+    if isinstance(error, SystemExit) and not is_stop:
+        if error.code in (0, None):  # as the ``main`` of many programs ends
+            return AttemptOutcome(0, error=error, saw_no_loss=is_whole)
+        code = int(error.code) if isinstance(error.code, int) else 1
+        more = error.code if is_kept and not isinstance(error.code, int) else None
+        return AttemptOutcome(code, failure_text(f"exit code {code}", more and str(more)), error)
+    code = 1
+    head = type(error).__name__
+    if isinstance(error, GrantLostError):
+        code = LOST_EXIT_CODE
+        head = f"{GrantLostError.__name__} ({error.reason})"
+    text = "".join(traceback.format_exception_only(error)).rstrip() if is_kept else None
+    return AttemptOutcome(code, failure_text(head, text), error, saw_no_loss=is_whole, is_interrupted=is_stop)
+
+
+def failure_text(head: str, output: str | None) -> str:
+    """Return what is stored of a failure: a first line without secrets, and the end of the output that is kept."""
+    return f"{head}\n{output[len(head) + 1 - MAX_ERROR_LENGTH :]}" if output else head

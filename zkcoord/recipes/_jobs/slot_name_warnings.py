@@ -1,0 +1,75 @@
+"""Recognizes the name of a slot that was probably meant as a schedule."""
+
+import difflib
+import re
+
+#: What a shell, a template or strftime would have removed, and the stump that an empty variable leaves.
+_UNEXPANDED = r"""[$`\\{}\x00-\x1f]|%[-(]?[a-zA-Z]|^[\s'"“‘<]|[\s'"”’_=/:+-]$"""
+
+#: Wildcards, macros, and a row of fields, in which a shell may have put names of files.
+_CRON = r"[*?]|^@|tz=|^(\d\d?([,/-]\d+)*\s+){2}(\S+\s+){2}\S"
+
+_UNIT = r"(sec(ond)?|min(ute)?|hour|hr|day|night|week|month|quarter|year)s?"
+
+#: Numbers that do not tell one run from the next: lengths of time, and times of day.
+_TIMES = rf"\b(p?(t?\d{{1,3}}(\.\d+)?\W?[smhdwy])+|\d+\W?{_UNIT}|\d\d?(:\d\d)+|\d\d? ?[ap]m|at \d\d?(?!:))\b"
+_WORDS = rf"\b(every\w*|(?!second\b){_UNIT}|\w*(day|night)s?|week\w+|\w*({_UNIT}|dai|annual)ly)\b"
+_PERIODS = ("minute", "hour", "hourly", "day", "daily", "week", "weekly", "month", "monthly")
+
+# A name is refused only for the following. It may come from data, as "@acme/api@1.4", "Outer$Inner" or "payday" do.
+
+#: A substitution or variable of a shell, a field of strftime, and the placeholder of a template.
+_SURELY_UNEXPANDED = (
+    r"\$[({]|^\$[A-Za-z_]\w*$|(?<![A-Za-z0-9~$])\$[A-Z][A-Z_]+\b|`date\b|^`.*`$"
+    r"|(?<!\d)%-?[A-Za-z](?![A-Za-z0-9])|%\(\w+\)s|\{\{.*\}\}|^\{[a-z_]*\}$"
+)
+
+_DAY = r"(mon|tue|wed|thu|fri|sat|sun)"
+
+#: The schedules of other programs, and the fields of cron or systemd with a wildcard among them.
+_SURELY_FIELDS = (
+    r"^@(reboot|every)\b|^(rate|cron)\(|^oncalendar=|(^|\s)(\d+-)?\*-\*"
+    r"|^(\*(/\d+)?|\d\d?([,/-]\d+)*) [\d*]\S* (\S+ ){0,2}[*?]( |$)"
+    rf"|^(?=(.*[ :-])?[*?]([ /:-]|$))([\d*?,./:~ -]|{_DAY})+$"
+)
+
+_SURE_WORDS = (
+    r"\b((every)?(minute|hour|day|night|week|month|quarter|year)s?|midnight|week(day|end)s?|workdays?"
+    rf"|(mon|tues|wednes|thurs|fri|satur|sun)days?|{_DAY}|(bi|half|semi|fort)?({_UNIT}|dai|annual)ly)\b"
+)
+
+_ADVERBS = [word for word in _PERIODS if word.endswith("ly")]
+
+#: Words that may stand beside those, and a time zone.
+_FILLERS = (
+    rf"\b(a|and|at|each|every|on|once|per|twice|utc|{_UNIT})\b"
+    r"|\b(africa|america|asia|atlantic|australia|etc|europe|pacific)/[a-z/ -]+$"
+)
+
+#: A hash or a hardware address, which can look like lengths of time or a time of day.
+_HEXADECIMAL = r"[0-9a-f]{6,}|(\w\w:){3,}\w\w"
+
+
+def name_warning(name: str) -> str | None:
+    """A name is in doubt if it has syntax, or speaks of time without a number that could change from run to run."""
+    if re.search(_UNEXPANDED, name):
+        return "looks as if it should have been expanded or unquoted"
+    text = name.lower().replace("_", " ")
+    rest, times = re.subn(_TIMES, "", text)
+    is_of_time = times or re.search(_WORDS, rest) or difflib.get_close_matches(text, _PERIODS, cutoff=0.75)
+    if re.search(_CRON, name.lower()) or (is_of_time and not re.search(r"\d", rest)):
+        return "looks like a schedule, but zkcoord cannot parse it"
+    return None
+
+
+def is_surely_not_a_name(doubted: str) -> bool:
+    """Return whether a name in doubt has the syntax of a shell or of a scheduler, or speaks of nothing but time."""
+    text = " ".join(doubted.lower().split()).strip("'\"“”‘’")
+    text = re.sub(r"^(cron_)?tz=\S* ", "", text).replace("_", " ")
+    if re.search(_SURELY_UNEXPANDED, doubted) or re.search(_SURELY_FIELDS, text):
+        return True
+    if re.fullmatch(r"@?[a-z]+ly", text) and difflib.get_close_matches(text, _ADVERBS, cutoff=0.8):
+        return True
+    rest, count = re.subn(rf"{_TIMES}|\bevery {_UNIT}\b|{_SURE_WORDS}", "", text)
+    is_only_of_time = count > 0 and not re.search(r"\w", re.sub(_FILLERS, "", rest))
+    return is_only_of_time and not re.fullmatch(_HEXADECIMAL, text)
