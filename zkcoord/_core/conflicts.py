@@ -1,4 +1,10 @@
-"""The error for a path that another kind of lock uses, on every store: it names that kind, and what to use."""
+"""
+The error for a path that another kind of lock uses, on every store: it names that kind, and what to use
+instead.
+
+On ZooKeeper, each holder or waiter of a lock is a *member*: a child znode of the lock's path. A *marker* in
+its name, such as ``lock-``, shows the kind of lock. A *dialect* is another library's scheme for these names.
+"""
 
 from collections.abc import Iterable
 
@@ -23,7 +29,7 @@ _KINDS = {
     "latch-": _LATCH,
 }
 
-#: What can share a path with each kind.
+#: For each kind of lock that is found at a path, what the caller can use there.
 _INSTEAD = {
     PLAIN: "a plain lock of the default dialect",
     READ_WRITE: "the .read or .write of a read/write lock",
@@ -43,7 +49,12 @@ def lock_kind_of(name: str) -> str | None:
 def wrong_kind_error(
     path: str, kind: str, children: Iterable[str] = (), holder: str = ""
 ) -> QueueConflictError:
-    """Return the error for a path that is a lock of this `kind`. `holder` is a process that is known to hold it."""
+    """
+    Return the error for a path that is in use as a lock of this `kind`.
+
+    `children` are the names of the conflicting znodes, and `holder` is a process that holds the lock, if
+    known.
+    """
     error = QueueConflictError(path, tuple(children) or (kind,))
     error.__notes__ = [
         f"{path} is {kind}" + (f", held by {holder}" if holder else ""),
@@ -53,7 +64,11 @@ def wrong_kind_error(
 
 
 def foreign_children_error(path: str, children: tuple[str, ...]) -> QueueConflictError:
-    """Return the error for znodes that cannot share a queue with this lock. It names only those of no known kind."""
+    """
+    Return the error for child znodes of `path` that cannot share a queue with the caller's lock.
+
+    The message names the kinds of lock that it recognizes, and lists the znodes of no known kind.
+    """
     kinds = sorted(set(filter(None, map(lock_kind_of, children))))
     unknown = tuple(name for name in children if not lock_kind_of(name))
     if len(kinds) == 1 and not unknown:

@@ -1,4 +1,9 @@
-"""The recorded limit of a semaphore: ``{"v":1,"permits":n}`` as the data of its directory."""
+"""
+A semaphore's *limit*, which is its total number of permits: how it is stored, and the errors about it.
+
+On ZooKeeper, it is recorded as ``{"v":1,"permits":n}`` in the data of the semaphore's *directory*, the znode
+at its path.
+"""
 
 import json
 from collections import OrderedDict
@@ -8,15 +13,16 @@ from contextlib import suppress
 from zkcoord._core.names import Rule
 from zkcoord.errors import ConfigError, LimitMismatchError, ZkCoordError
 
-#: Most permits a semaphore can have.
+#: The maximum number of permits of a semaphore.
 MAX_PERMITS = 2**31 - 1
 
 #: Longer data cannot be a limit, and are not parsed.
 _MAX_BYTES = 4_096
 
+#: The start of the message by which `is_missing_limit_error` recognizes its error.
 _MISSING = "no limit is recorded at "
 
-#: Most limits that `SeenLimits` remembers.
+#: The maximum number of limits that `SeenLimits` remembers.
 _MOST_SEEN = 10_000
 
 
@@ -27,7 +33,10 @@ class SeenLimits:
         self._limits: OrderedDict[Hashable, int] = OrderedDict()
 
     def remember(self, key: Hashable, limit: int) -> None:
-        """Remember a limit. The limit that was seen longest ago makes room for it, if necessary."""
+        """
+        Remember the limit of the semaphore `key`. If there are too many, forget the one that was seen longest
+        ago.
+        """
         self._limits[key] = limit
         with suppress(KeyError):  # Another thread has just removed the entry.
             self._limits.move_to_end(key)
@@ -62,7 +71,14 @@ def decode_limit(data: bytes) -> int | None:
 
 
 def bad_limit_error(directory: str, rule: Rule, recorded: int | None) -> ZkCoordError:
-    """Return the error for a semaphore's recorded limit that does not suit the rule; see `BadLimit`."""
+    """
+    Return the error for a semaphore whose recorded limit does not suit the caller.
+
+    Args:
+        rule: has the limit that the caller expects, if any, and as `weight` the number of permits that it
+            wants.
+        recorded: the limit on the store; None if there is none, 0 if the directory has other data.
+    """
     if recorded == 0:
         return ConfigError(
             f"{directory} has data of another recipe or library, so it cannot be a semaphore: use another path."

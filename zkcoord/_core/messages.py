@@ -1,11 +1,32 @@
-"""The events, commands and outcomes of the state machine in `zookeeper.rules.contender`."""
+"""
+The messages of the state machine that acquires a lock on ZooKeeper (`zookeeper.rules.contender`).
+
+The machine does no I/O. It gets *events*, and returns *commands*. Its caller carries these out, and *reports*
+their results as new events. The last command has the *outcome*.
+
+A lock's *directory* is the znode at its path. Each holder or waiter creates a *member*: a child of the
+directory, whose name ends in a sequence number. The members form the lock's *queue*, and the lock is
+*granted* to a member that has no conflicting member ahead of it. A semaphore's *limit* is its number of
+permits, and is recorded in its directory.
+
+These fields mean the same in all messages:
+
+- `queue_index`: which of the acquire's queues is meant. A multi-lock joins several, and any other lock one.
+- `prefix`: the name of the acquire's member without its sequence number. Each attempt has a new prefix, so
+  late replies to an earlier attempt can be recognized.
+- `name`: a member's name in its directory.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
 
 
 class Message:
-    """Compares and prints by fields. `dataclass` would compile these methods for each class, at each start."""
+    """
+    The base class of all messages. It compares and prints them by their fields.
+
+    `dataclass` would compile these methods for each class, at each start of a program.
+    """
 
     def __eq__(self, other: object) -> bool:
         return type(self) is type(other) and vars(self) == vars(other)
@@ -46,7 +67,12 @@ class MemberNode(Message):
 
 @dataclass(eq=False, repr=False)
 class Start(Message):
-    """Begin. `session` is None while disconnected. With `list_first`, a busy lock ends the acquire before a create."""
+    """
+    Begin the acquire.
+
+    `session` is the session's id; None while disconnected. With `list_first`, the children are listed first,
+    and a busy lock ends the acquire before it creates a member.
+    """
 
     session: int | None
     list_first: bool = False
@@ -54,14 +80,14 @@ class Start(Message):
 
 @dataclass(eq=False, repr=False)
 class Connected(Message):
-    """Connected, or connected again. Answers to earlier requests will not come."""
+    """The client has connected, or connected again. Replies to earlier requests will not come."""
 
     session: int
 
 
 @dataclass(eq=False, repr=False)
 class Created(Message):
-    """The create of `prefix` succeeded. There is one node for each place, in their order."""
+    """The create of `prefix` succeeded. `nodes` has one member for each queue, in the order of the queues."""
 
     prefix: str
     nodes: tuple[MemberNode, ...]
@@ -75,17 +101,19 @@ class ParentMissing(Message):
 
 
 class ParentsMade(Message):
-    """The directories of all places have been created, or existed."""
+    """The directories of all queues have been created, or existed."""
 
 
 @dataclass(eq=False, repr=False)
 class ChildrenListed(Message):
     """
-    The children of a place. `children` is None if the directory does not exist.
+    The names of the members in a queue.
 
-    `limit` is a semaphore's recorded limit: None if the directory has no data, 0 if it has other data.
-    `is_watched` is set if this very read has set a watch on the children.
-    `count` is the number of all children, if those behind the acquire's member are left out.
+    Attributes:
+        children: the names; None if the directory does not exist.
+        limit: a semaphore's recorded limit; None if the directory has no data, 0 if it has other data.
+        is_watched: whether this very read has set a watch on the children.
+        count: the number of all children, if `children` leaves out those behind the acquire's member.
     """
 
     prefix: str
@@ -98,7 +126,7 @@ class ChildrenListed(Message):
 
 @dataclass(eq=False, repr=False)
 class OwnStatRead(Message):
-    """The stat of the acquire's own member. `node` is None if it does not exist."""
+    """The reply to `ReadOwnStat`. `node` is the acquire's own member; None if that does not exist."""
 
     queue_index: int
     name: str
@@ -108,9 +136,14 @@ class OwnStatRead(Message):
 @dataclass(eq=False, repr=False)
 class WatchReply(Message):
     """
-    The answer to Watch. If `exists` is False, the member is gone and there is no watch.
+    The reply to `Watch`.
 
-    `limit` is the semaphore's limit at that moment, as in Listed. For `will_not_notify`, see `semaphore_watches.py`.
+    Attributes:
+        exists: if False, the member is gone, and no watch was set.
+        limit: the semaphore's recorded limit at that moment; None if the directory has no data, 0 if it has
+            other data.
+        will_not_notify: whether the watched member of a semaphore cannot be relied on to write its znode when
+            it is granted. That write would wake the waiter behind it.
     """
 
     queue_index: int
@@ -135,7 +168,7 @@ class ChildrenChanged(Message):
 
 
 class PermitsAvailable(Message):
-    """The member of the last Remind seems to have its permits."""
+    """The member of the last `TrackStalledWaiter` seems to fit into the semaphore's limit now."""
 
 
 @dataclass(eq=False, repr=False)
@@ -147,14 +180,16 @@ class OwnMemberGone(Message):
 
 @dataclass(eq=False, repr=False)
 class DeadlineConfirmed(Message):
-    """The session's lease has enough time left for a grant."""
+    """The reply to `ConfirmDeadline`: the session cannot expire too soon for the lock to be granted."""
 
     prefix: str
 
 
 @dataclass(eq=False, repr=False)
 class Withdrawn(Message):
-    """The answer to Withdraw. If it is not `is_done`, one of the members was gone, and nothing was deleted."""
+    """
+    The reply to `Withdraw`. If `is_done` is False, one of the members was gone, and nothing was deleted.
+    """
 
     prefix: str
     is_done: bool
@@ -162,7 +197,12 @@ class Withdrawn(Message):
 
 @dataclass(eq=False, repr=False)
 class Stop(Message):
-    """End without a grant. The outcome has the same `cause`: one of the following classes, or an `AlreadyHeldError`."""
+    """
+    End the acquire without the lock.
+
+    `cause` is an object of one of the next five classes, or an `AlreadyHeldError`. The outcome has the same
+    `cause`.
+    """
 
     cause: object
 
@@ -173,7 +213,7 @@ class TimedOut(Message):
 
 @dataclass(eq=False, repr=False)
 class Cancelled(Message):
-    """The caller cancelled it ("cancelled"), or the coordinator was closed ("closed")."""
+    """The caller cancelled the acquire (`reason` is "cancelled"), or the client was closed ("closed")."""
 
     reason: str
 
@@ -183,7 +223,10 @@ class ClientEnded(Message):
 
 
 class HasPairedHold(Message):
-    """The owner has acquired the write lock in the meantime: acquire the read lock again, paired with that."""
+    """
+    The same owner has acquired the write lock in the meantime: acquire the read lock again, paired with that
+    lock.
+    """
 
 
 @dataclass(eq=False, repr=False)
@@ -218,10 +261,10 @@ Event = (
 @dataclass(eq=False, repr=False)
 class Create(Message):
     """
-    Create a member in each place, all at once. Report Created or ParentMissing.
+    Create a member in each queue, all at once. Report `Created` or `ParentMissing`.
 
-    A member's name is `prefix` and a number from the server. If `number` is given, it is used instead. `other_prefixes`
-    are the prefixes in the other places.
+    A member's name is `prefix` and a number from the server. If `number` is given, it is used instead.
+    `other_prefixes` are the prefixes for the queues after the first.
     """
 
     prefix: str
@@ -230,7 +273,7 @@ class Create(Message):
 
 
 class MakeParents(Message):
-    """Create the missing directories. Report ParentsMade."""
+    """Create the missing directories. Report `ParentsMade`."""
 
 
 class SyncWithLeader(Message):
@@ -239,7 +282,7 @@ class SyncWithLeader(Message):
 
 @dataclass(eq=False, repr=False)
 class ListChildren(Message):
-    """Read the children of a place. Report Listed."""
+    """Read the children of a queue's directory. Report `ChildrenListed`."""
 
     prefix: str
     queue_index: int
@@ -248,9 +291,10 @@ class ListChildren(Message):
 @dataclass(eq=False, repr=False)
 class ListAgain(Message):
     """
-    Read a semaphore's children again. Report Listed and, with `is_watched`, Changed at their next change.
+    Read a semaphore's children again. Report `ChildrenListed`.
 
-    That watch is never removed: it fires when the own member goes.
+    With `is_watched`, also report `ChildrenChanged` at their next change. That watch is never removed: it
+    fires when the acquire's own member is deleted.
     """
 
     prefix: str
@@ -259,7 +303,11 @@ class ListAgain(Message):
 
 @dataclass(eq=False, repr=False)
 class TrackStalledWaiter(Message):
-    """Report Reminded soon after this member of a semaphore fits into the limit. Replaces an earlier Remind."""
+    """
+    Report `PermitsAvailable` soon after this member of a semaphore fits into the limit.
+
+    A waiter ahead that is paused would not wake it. This command replaces an earlier one of its kind.
+    """
 
     name: str
     limit: int
@@ -267,21 +315,21 @@ class TrackStalledWaiter(Message):
 
 @dataclass(eq=False, repr=False)
 class NotifySuccessor(Message):
-    """Write the own member of a semaphore, to wake those who watch it. Nothing to report."""
+    """Write the acquire's own member of a semaphore, to wake the waiters that watch it. Nothing to report."""
 
     name: str
 
 
 @dataclass(eq=False, repr=False)
 class TriggerWatches(Message):
-    """Fire the watches on a place's children, and leave the children as they are. Nothing to report."""
+    """Fire the watches on a directory's children, and leave the children as they are. Nothing to report."""
 
     queue_index: int
 
 
 @dataclass(eq=False, repr=False)
 class ReadOwnStat(Message):
-    """Read the stat of the acquire's own member. Report Found."""
+    """Read the stat, which is a znode's metadata, of the acquire's own member. Report `OwnStatRead`."""
 
     queue_index: int
     name: str
@@ -290,7 +338,7 @@ class ReadOwnStat(Message):
 @dataclass(eq=False, repr=False)
 class Watch(Message):
     """
-    Read a member's data and set a watch. Report Watched, and Fired when it fires.
+    Read a member's data and set a watch. Report `WatchReply`, and `WatchFired` when the watch fires.
 
     An empty name stands for the directory, whose data hold a semaphore's limit.
     """
@@ -309,7 +357,9 @@ class Unwatch(Message):
 
 @dataclass(eq=False, repr=False)
 class RecordLimit(Message):
-    """Record a semaphore's limit in its directory, unless it has one; then list again. Report Listed."""
+    """
+    Record a semaphore's limit in its directory, unless it has one; then list again. Report `ChildrenListed`.
+    """
 
     prefix: str
     queue_index: int
@@ -318,7 +368,10 @@ class RecordLimit(Message):
 
 @dataclass(eq=False, repr=False)
 class ConfirmDeadline(Message):
-    """Wait until the session's lease has enough time left for a grant. Report Confirmed."""
+    """
+    Wait until the session is proven to last long enough for the lock to be granted. Report
+    `DeadlineConfirmed`.
+    """
 
     prefix: str
 
@@ -334,7 +387,13 @@ class Abandon(Message):
 
 @dataclass(eq=False, repr=False)
 class Withdraw(Message):
-    """Delete the own members, but only if all the `blockers` in a place still exist; atomically. Report Withdrawn."""
+    """
+    Delete the acquire's own members, `nodes`, but only if all `blockers` still exist; atomically. Report
+    `Withdrawn`.
+
+    `blockers` are the names of members ahead in the queue `queue_index`. If one is gone, the acquire may yet
+    succeed.
+    """
 
     prefix: str
     nodes: tuple[MemberNode, ...]
@@ -373,7 +432,15 @@ type Command = (
 
 @dataclass(eq=False, repr=False)
 class Acquired(Message):
-    """Granted. `nodes` are in the order of the places; `first_position` is how many were ahead at first."""
+    """
+    The lock is granted.
+
+    Attributes:
+        nodes: the acquire's members, in the order of the queues.
+        first_position: how many members were ahead at first.
+        token: the fencing token, if it is not that of the new member: a read lock that is acquired under the
+            same owner's write lock has the write lock's token.
+    """
 
     nodes: tuple[MemberNode, ...]
     first_position: int
@@ -381,7 +448,7 @@ class Acquired(Message):
 
 
 class Busy(Message):
-    """A try found other members ahead."""
+    """A non-blocking acquire found other members ahead."""
 
 
 @dataclass(eq=False, repr=False)
@@ -402,7 +469,10 @@ class SequenceExhausted(Message):
 
 @dataclass(eq=False, repr=False)
 class Stopped(Message):
-    """Ended by Stop. `position` is how many members were ahead at the last list; None if there was none."""
+    """
+    A `Stop` has ended the acquire. `position` is how many members were ahead in the last listing; None
+    without one.
+    """
 
     cause: object
     position: int | None
@@ -421,7 +491,12 @@ class BadLimit(Message):
 
 
 class PairedNodeGone(Message):
-    """The paired node was deleted, or its session has ended; see `zookeeper.rules.contender`."""
+    """
+    The paired node was deleted, or its session has ended.
+
+    That is the member by which the same owner holds the other side of a read/write lock, and on which this
+    acquire depends.
+    """
 
 
 type Failure = Busy | Conflicted | SequenceExhausted | Stopped | BadLimit | PairedNodeGone

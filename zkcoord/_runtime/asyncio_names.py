@@ -1,8 +1,9 @@
 """
-Checks that asyncio and anyio still have what `blocks` reads of them, and warns if not.
+Checks that asyncio and anyio still have the private details that `cancellation` relies on, and warns if not.
 
-Without one of these, a block still ends, but its cleanup may be cut short, or a `TaskGroup` may keep it waiting. Each
-check runs once, when it first matters.
+`cancellation` cancels a *block*, which is user code in a task, such as the ``with`` block of a lock that was
+lost. If one of the details is missing, a block still ends, but its cleanup may be cut short, or a `TaskGroup`
+may keep it waiting. Each check runs once, when it first matters.
 """
 
 import asyncio
@@ -16,60 +17,74 @@ from zkcoord._runtime.private_names import warn_missing
 #: Part of the message of each cancellation by anyio.
 ANYIO_CANCEL_MESSAGE = "cancel scope"
 
+#: The features that the warning names as degraded. Each follows the word "cannot".
 _SPARING = "spare the cleanup of a cancelled block"
 _ENDING = "cancel the tasks within a block again"
 
 _is_checked = False
+# The running tasks of `check_anyio`. An event loop keeps only weak references to its tasks.
 _checks: set[asyncio.Task[None]] = set()
 
 
 def check_asyncio(task: asyncio.Task[object], handled_in: Callable[[object], Iterable[object]]) -> None:
-    """Check with a task on its loop. `handled_in` must yield the exception that a suspended coroutine handles."""
+    """
+    Warn if asyncio or `gc` lacks a detail that `cancellation` reads. Only the first call in a process checks.
+
+    Args:
+        task: any task. Call this on its event loop.
+        handled_in: the function to test. Given a suspended coroutine, it must yield the exception that the
+            coroutine is handling.
+    """
     global _is_checked
     if _is_checked:
         return
     _is_checked = True
-    child = task.get_loop().create_future()
-    gathered = asyncio.gather(child)
-    child.set_result(None)
-    for label, one, name, feature in (
+    future = task.get_loop().create_future()
+    gathered = asyncio.gather(future)
+    future.set_result(None)
+    for label, instance, name, feature in (
         ("Task", task, "_fut_waiter", _ENDING),
         ("TaskGroup", asyncio.TaskGroup(), "_tasks", _ENDING),
         ("gather()", gathered, "_children", _ENDING),
         ("gather()", gathered, "_cancel_requested", _SPARING),
     ):
-        if not hasattr(one, name):
+        if not hasattr(instance, name):
             warn_missing("asyncio", f"{label}.{name}", feature)
     error = KeyError()
-    cleaning = _clean_up_after(error)
-    cleaning.send(None)
-    if error not in handled_in(cleaning):
+    suspended_cleanup = _clean_up_after(error)
+    suspended_cleanup.send(None)
+    if error not in handled_in(suspended_cleanup):
         warn_missing("gc", "handled exception in get_referents()", _SPARING)
-    cleaning.close()
+    suspended_cleanup.close()
 
 
 @cache
 def check_anyio() -> None:
-    """Have a task look at the message of anyio's cancellations. anyio must be loaded."""
+    """
+    Start a task, once, that warns if anyio's cancellations lack the expected message. anyio must be loaded.
+    """
     check = asyncio.create_task(_cancel_with_anyio(), name="zkcoord-check-anyio")
     _checks.add(check)
     check.add_done_callback(_checks.discard)
 
 
 async def _cancel_with_anyio() -> None:
+    """
+    Let anyio cancel this task's wait, and warn if the cancellation's message lacks `ANYIO_CANCEL_MESSAGE`.
+    """
     with sys.modules["anyio"].CancelScope() as scope:
         scope.cancel()
         try:
             await asyncio.Event().wait()
         except asyncio.CancelledError as error:
-            if error.args and ANYIO_CANCEL_MESSAGE not in str(
-                error
-            ):  # the end of the loop cancels without a message
+            # A cancellation without a message comes from the shutdown of the event loop.
+            if error.args and ANYIO_CANCEL_MESSAGE not in str(error):
                 warn_missing("anyio", f"{ANYIO_CANCEL_MESSAGE!r} in its cancellations", _SPARING)
             raise
 
 
 async def _clean_up_after(error: Exception) -> None:
+    """Suspend inside an ``except`` that handles `error`, as a coroutine does that is cleaning up."""
     try:
         raise error
     except Exception:
@@ -78,4 +93,5 @@ async def _clean_up_after(error: Exception) -> None:
 
 @types.coroutine
 def _pause() -> Generator[None]:
+    """Suspend the calling coroutine once, without an event loop."""
     yield

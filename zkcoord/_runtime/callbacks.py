@@ -1,4 +1,9 @@
-"""Runs users' callbacks on daemon threads of their own, so that a callback that blocks cannot stop heartbeats."""
+"""
+Runs users' callbacks on daemon threads of their own, so that a callback that blocks cannot stop heartbeats.
+
+A logging handler can block, too. So the threads that keep locks alive hand their log records to a thread that
+does nothing else (`log_later`).
+"""
 
 import logging
 import queue
@@ -15,19 +20,23 @@ from zkcoord._runtime.mutex import BriefMutex
 
 log = get_logger("callbacks")
 
-#: An idle thread ends after so many seconds.
+#: Seconds after which an idle thread ends.
 _IDLE_S = 5.0
 
-#: Most log records that wait for a logging handler that blocks. Later ones are dropped.
+#: The maximum number of log records that wait for a logging handler that blocks. Later records are dropped.
 _MOST_RECORDS = 10_000
 
 
 class CallbackExecutor:
-    """An executor that starts a new thread if all others are busy, up to `most`, which may change. Thread-safe."""
+    """
+    An executor that starts a new thread if all others are busy, up to `max_threads`, which may change.
+    Thread-safe.
+    """
 
     def __init__(self, name: str, most: int = 100) -> None:
         self._name = name
         self.max_threads = most
+        # None in the queue wakes an idle thread, so that it ends.
         self._queue: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
         self._lock = BriefMutex()
         self._names = count(1)
@@ -50,7 +59,13 @@ class CallbackExecutor:
         return self.start_thread_if_needed()
 
     def start_thread_if_needed(self) -> bool:
-        """Start a thread if callbacks wait for one. Returns and raises as `run`."""
+        """
+        Start a thread if callbacks wait for one, and the limit allows it. Return whether the executor has a
+        thread.
+
+        Raises:
+            RuntimeError: the system has no thread left.
+        """
         is_counted = False
         is_started = False
         try:
@@ -70,6 +85,7 @@ class CallbackExecutor:
         return is_started or self._threads > 0
 
     def _uncount(self) -> None:
+        """Subtract a thread that ends, or has failed to start, from the number of threads."""
         with self._lock:
             self._threads = max(0, self._threads - 1)
 
@@ -91,6 +107,7 @@ class CallbackExecutor:
                 self._queue.put(None)
 
     def _work(self) -> None:
+        """Run queued callbacks and log their errors, until this thread has been idle for too long."""
         while True:
             try:
                 callback = clock.get_until(self._queue, clock.now() + (0.0 if self._is_closed else _IDLE_S))
@@ -105,9 +122,8 @@ class CallbackExecutor:
                 return
             try:
                 callback()
-            except (
-                BaseException
-            ) as error:  # also SystemExit: if this thread ended, later callbacks might never run
+            # Also SystemExit: if this thread ended, later callbacks might never run.
+            except BaseException as error:
                 if not signals.forward_to_main_greenlet(error):
                     with suppress(BaseException):  # from a logging handler
                         log.exception("callback.failed", callback=repr(callback))
@@ -117,16 +133,18 @@ class CallbackExecutor:
 
 
 class RecordWriter(CallbackExecutor):
-    """Writes records in order on one thread, for callers that must not wait. It lasts as long as the process."""
+    """
+    Writes log records in order on one thread, for callers that must not wait. It lasts as long as the
+    process.
+    """
 
     def __init__(self, name: str) -> None:
         super().__init__(name, 1)
-        process.on_fork_in_child(
-            partial(CallbackExecutor.__init__, self, name, 1)
-        )  # its thread is the parent's
+        # A forked child starts afresh, since the thread is the parent's.
+        process.on_fork_in_child(partial(CallbackExecutor.__init__, self, name, 1))
 
     def write(self, write: Callable[[], object]) -> None:
-        """Queue a record, unless too many wait."""
+        """Queue `write`, a function that writes one record. Drop it if too many records are waiting."""
         if self._under_way >= _MOST_RECORDS:
             return
         with suppress(RuntimeError):  # the system has no thread left: the next record tries again
@@ -136,19 +154,21 @@ class RecordWriter(CallbackExecutor):
     def wait(self, timeout_s: float) -> None:
         """Wait until the records are written, for at most `timeout_s`."""
         written: queue.SimpleQueue[None] = queue.SimpleQueue()
-        with suppress(queue.Empty, RuntimeError):  # RuntimeError: see `write`
+        with suppress(queue.Empty, RuntimeError):  # RuntimeError: the system has no thread left
             if self.is_busy and self.run(partial(written.put, None)):
                 clock.get_until(written, clock.now() + timeout_s)
 
 
 def log_later(log: EventLog, event: str, level: int = logging.WARNING, **fields: Any) -> None:
-    """Log an event as `write_later` does."""
+    """Log an event on another thread, so that the caller does not wait for a logging handler."""
     if level >= log.logger.getEffectiveLevel():
         write_later(partial(log.log, level, event, **fields))
 
 
 def write_later(write: Callable[[], object]) -> None:
-    """Write a log record on another thread, because one that keeps locks alive must not wait for a logging handler."""
+    """
+    Run `write` on the logging thread: a thread that keeps locks alive must not wait for a logging handler.
+    """
     _records.write(write)
 
 

@@ -1,19 +1,27 @@
 """
-The one rule by which zkcoord ends a block of a task: a lock's body, a leader's or shard's function, or a job.
+The rules by which zkcoord cancels user code that runs in an asyncio task.
 
-1. The block is cancelled once. If it is already cleaning up after another cancellation or after a `GrantLostError`,
-   this one waits until that cleanup is over, since it would cut the cleanup short.
+A *block* is the code to be ended: a lock's ``with`` block, the function of a leader or of a shard, or a job.
+Its *cleanup* is the ``finally``, ``except`` or ``__aexit__`` that runs after the cancellation. A block
+*swallows* a cancellation if it catches the `CancelledError` and continues.
+
+1. The block is cancelled once. If it is already cleaning up after another cancellation or after a
+   `GrantLostError`, the new cancellation waits until that cleanup is done, since it would cut the cleanup
+   short.
 2. The block then has `CLEANUP_S` to end, or longer if the caller of ``stop`` allows that.
-3. After that, it is cancelled again and again, with one warning. Libraries can swallow a cancellation. A
-   `TaskGroup` passes on only its first cancellation, so its tasks get the later ones directly.
-4. A block that still holds its lock, and was given no timeout, has no limit for its cleanup. Then only those of its
-   tasks are cancelled again that have left the ``finally``, ``except`` or ``__aexit__`` of their cancellation.
+3. After that, it is *overdue*, and is cancelled again and again, with one warning. Libraries can swallow a
+   cancellation. A `TaskGroup` passes on only its first cancellation, so its tasks get the later ones
+   directly.
+4. A block that still holds its lock, and was given no timeout, has no limit for its cleanup. Then only those
+   of its tasks are cancelled again that have left the ``finally``, ``except`` or ``__aexit__`` of their
+   cancellation.
 
-Rule 4 cannot see a child task that swallows its cancellation behind `asyncio.wait`. Only a timeout ends that one.
-Neither the loss of a nested lock nor another ``stop`` shortens the time of rule 2.
+Rule 4 cannot see a child task that swallows its cancellation behind `asyncio.wait`. Only a timeout ends such
+a task. Neither the loss of a nested lock nor another ``stop`` shortens the time of rule 2.
 
-Rule 1 applies immediately after a loss, a revocation, a shard's move, or the ``stop`` of an election or partitioner.
-With ``timeout=None``, that ``stop`` never cancels again. A scheduler's ``stop`` applies rule 1 only after its timeout.
+Rule 1 applies immediately after a lock is lost or revoked, a shard moves to another process, or an election
+or partitioner is stopped. With ``timeout=None``, that ``stop`` never cancels again. A scheduler's ``stop``
+applies rule 1 only after its timeout.
 """
 
 import asyncio
@@ -34,17 +42,17 @@ log = get_logger("grant")
 #: Seconds that a cancelled block has for its cleanup.
 CLEANUP_S = 10.0
 
-#: An overdue block is cancelled in so many iterations of the loop in a row. A timer alone tends to fire in the same
-#: phase of a busy loop each time, which may be the one that swallows cancellations.
+#: An overdue block is cancelled in this many consecutive iterations of the loop. A timer alone tends to fire
+#: in the same phase of a busy loop each time, which may be the phase that swallows cancellations.
 _IN_A_ROW = 10
 
-#: Seconds between two such series.
+#: Seconds between two such series of cancellations.
 _AGAIN_S = 0.1
 
-#: Seconds between two checks whether an earlier cleanup is over.
+#: Seconds between two checks whether an earlier cleanup is done.
 _POLL_S = 0.005
 
-#: The blocks of each task that have been told to end.
+#: For each task, its blocks on which `end` has been called, and `close` not yet.
 _ending: weakref.WeakKeyDictionary[asyncio.Task[Any], weakref.WeakSet[CancellableBlock]] = (
     weakref.WeakKeyDictionary()
 )
@@ -52,35 +60,37 @@ _ending: weakref.WeakKeyDictionary[asyncio.Task[Any], weakref.WeakSet[Cancellabl
 
 class CancellableBlock:
     """
-    What a task runs from now until `close`. Use it only on the task's event loop.
+    The code that a task runs from this object's creation until `close`. Use it only on the task's event loop.
 
-    This counts cancellations as `asyncio.timeout` does. `close` takes back those made here; if requests are left that
-    were not there before the block, another caller has cancelled the task, too. So a cancellation from outside is never
-    swallowed, even at the same moment.
+    This counts cancellations as `asyncio.timeout` does. `close` undoes the cancellations made here, with
+    `Task.uncancel`. If the task then has more than it had before the block, another caller has cancelled it,
+    too. So a cancellation from outside is never swallowed, even at the same moment.
     """
 
-    # Most blocks are never told to end. With these defaults, they cost a free lock nothing.
+    # Most blocks are never ended early. With these defaults on the class, they add no cost to an uncontended
+    # lock.
     _is_open = True
     # The messages of the cancellations that count as this block's. There are none until `end` is called.
     _messages: tuple[object, ...] = ()
-    _requests = 0  # how many cancellations `close` has to take back
-    _spared_until = math.inf
-    _spares_only_cleanup = False
-    _repeats = 0
-    _timer: asyncio.Handle | None = None
+    _requests = 0  # how many cancellations `close` has to undo
+    _spared_until = math.inf  # the earliest time at which rule 3 may apply
+    _spares_only_cleanup = False  # whether rule 4 applies
+    _repeats = 0  # how often overdue tasks have been cancelled
+    _timer: asyncio.Handle | None = None  # the next call of `_go_on`
 
     def __init__(self, task: asyncio.Task[Any]) -> None:
         self._task = task
-        self._before = task.cancelling()
+        self._before = task.cancelling()  # the task's cancellations from before the block
 
     def end(self, message: object, spared_until: float | None = 0.0) -> None:
         """
-        Make the block end, by the module's rule. Safe to call often.
+        Make the block end, by the rules at the top of this module. Safe to call often.
 
         Args:
-            message: of the cancellation; it names the cause in the warning.
-            spared_until: no second cancellation comes before this time (see `clock.now`). The earliest one counts.
-                None spares the cleanup for as long as it takes, but nothing else.
+            message: the message of the cancellation. It also names the cause in the warning of rule 3.
+            spared_until: no second cancellation comes before this time of `clock.now`. Of several calls, the
+                earliest time counts. None selects rule 4: the cleanup may take any time, but other code is
+                cancelled again.
         """
         if not self._is_open:
             return
@@ -93,8 +103,8 @@ class CancellableBlock:
         if not self._messages:
             asyncio_names.check_asyncio(self._task, _handled_in)
             self._messages = (message,)
-            self._since = clock.now()
-            self._seen = self._before
+            self._since = clock.now()  # when the time for the cleanup began
+            self._seen = self._before  # the task's number of cancellations at the last check
             _ending.setdefault(self._task, weakref.WeakSet()).add(self)
             self._go_on()
         elif is_sooner and self._requests:
@@ -107,7 +117,13 @@ class CancellableBlock:
             self._timer.cancel()
 
     def close(self, error: BaseException | None) -> bool:
-        """Stop, and return whether `error`, which the block has raised, is only the cancellation made here."""
+        """
+        Mark the end of the block, and undo its cancellations.
+
+        Returns:
+            Whether `error`, which the block has raised, is only the cancellation made here, so that the
+            caller may replace it. False also if a surrounding block has adopted the cancellation.
+        """
         self._is_open = False
         if not self._messages:
             return False
@@ -116,25 +132,33 @@ class CancellableBlock:
         requests, self._requests = self._requests, 0
         if not requests:
             return False
-        # Another task may be leaving the block, and then the cancellation is its own.
+        # Another task may be leaving the block. A `CancelledError` is then that task's, and was not made
+        # here.
         is_cancelled = isinstance(error, asyncio.CancelledError) and _is_running(self._task)
         if is_cancelled and (outer := self._waiting_outer()) is not None:
             outer._take_over(self, requests)
             return False
         for _ in range(requests):
-            left = self._task.uncancel()
-        is_alone = left <= self._before
-        return is_alone and is_cancelled
+            remaining_cancellations = self._task.uncancel()
+        has_no_other_cancellation = remaining_cancellations <= self._before
+        return has_no_other_cancellation and is_cancelled
 
     def _on_cancel(self) -> None:
-        """Called before each cancellation."""
+        """Do nothing. A subclass can override this to act before each cancellation of the task."""
 
     def _has_reported(self, error: GrantLostError) -> bool:
-        """Whether this error was raised within the block. A block can also begin in the handler of an earlier one."""
+        """
+        Return whether `error` was raised within the block, as opposed to before it. For subclasses to
+        override.
+
+        A block can also begin in the ``except`` of an earlier `GrantLostError`, which is not its cleanup.
+        """
         return True
 
     def _go_on(self) -> None:
-        """Cancel the task if that is due, and schedule the next call."""
+        """
+        Cancel the task, or its overdue tasks, if that is due. Then schedule the next call of this method.
+        """
         if self._timer is not None:
             self._timer.cancel()
         if not self._is_open or self._task.done():
@@ -152,8 +176,10 @@ class CancellableBlock:
             self._timer = loop.call_later(0 if self._repeats % _IN_A_ROW else _AGAIN_S, self._go_on)
             return
         if not self._requests:
-            seen, self._seen = self._seen, self._task.cancelling()
-            if self._seen > seen:  # Another cancellation may be on its way: let the block see it first.
+            seen_earlier, self._seen = self._seen, self._task.cancelling()
+            if (
+                self._seen > seen_earlier
+            ):  # Another cancellation may be on its way: let the block see it first.
                 self._timer = loop.call_soon(self._go_on)
                 return
             if self._is_cleaning_up():
@@ -168,7 +194,7 @@ class CancellableBlock:
             self._timer = loop.call_later(min(due - clock.now(), 86_400.0), self._go_on)
 
     def _overdue_tasks(self) -> list[asyncio.Task[Any]]:
-        """Return the tasks to cancel again now."""
+        """Return the tasks that rule 3 or 4 says to cancel again now."""
         if clock.now() < self._since + CLEANUP_S:
             return []
         if clock.now() >= self._spared_until:
@@ -176,6 +202,7 @@ class CancellableBlock:
         return list(_swallowers(self._task)) if self._spares_only_cleanup else []
 
     def _cancel(self) -> None:
+        """Cancel the block's task, and count the cancellation for `close`."""
         self._on_cancel()
         self._requests += self._task.cancel(self._messages[0])
 
@@ -184,6 +211,9 @@ class CancellableBlock:
         log_later(log, "block.overdue", task=self._task.get_name(), cause=self._messages[0], hint=hint)
 
     def _is_cleaning_up(self) -> bool:
+        """
+        Return whether the task is still handling an earlier cancellation or a `GrantLostError` (rule 1).
+        """
         handled = list(_handled_by(self._task))
         if any(isinstance(error, GrantLostError) and self._has_reported(error) for error in handled):
             return True
@@ -195,19 +225,29 @@ class CancellableBlock:
         )
 
     def _waiting_outer(self) -> CancellableBlock | None:
-        """Return a block around this one that has to end, too, and has held back its cancellation for this one."""
+        """
+        Return a surrounding block that has to end, too, and has postponed its cancellation because of this
+        block.
+        """
         waiting = (block for block in _ending[self._task] if block._is_open and not block._requests)
         return next((block for block in waiting if block._before == self._before), None)
 
     def _take_over(self, inner: CancellableBlock, requests: int) -> None:
-        """Let an inner block's cancellation go on as this one's. A new one would hit the cleanup between the two."""
+        """
+        Adopt the cancellations of an inner block that has just closed, as if this block had made them.
+
+        A new cancellation would hit the cleanup code between the ends of the two blocks.
+        """
         self._on_cancel()
         self._messages += inner._messages
         self._requests = requests
 
 
 class _WholeTask(CancellableBlock):
-    """A task of zkcoord's own, from its start. Its cancellations end with it."""
+    """
+    A block that spans a whole task that zkcoord has started. It needs no `close`: it stops when the task is
+    done.
+    """
 
     def __init__(self, task: asyncio.Task[Any]) -> None:
         super().__init__(task)
@@ -216,19 +256,21 @@ class _WholeTask(CancellableBlock):
 
 
 def end_task(task: asyncio.Task[Any], message: str) -> None:
-    """Make a task of zkcoord's own end, by the module's rule. Safe to call often."""
+    """End a task that zkcoord has started, by the rules at the top of this module. Safe to call often."""
     if not any(isinstance(block, _WholeTask) for block in _ending.get(task, ())):
         _WholeTask(task).end(message)
 
 
 class TaskResultFuture(asyncio.Future[Any]):
     """
-    The result of a task that does the work of the one that awaits this. A cancellation waits for the task's end.
+    A future for the result of a worker task. If it is cancelled, it still completes only when the worker is
+    done.
 
-    The first cancellation is passed on by the module's rule, and later ones directly. anyio, however, repeats each one
-    in every iteration of the loop, and cannot see a shield in the other task. Its repetitions count as one.
+    The first cancellation is passed on to the worker by the rules at the top of this module, and later ones
+    directly. anyio, however, repeats each cancellation in every iteration of the loop, and cannot see a
+    shield in the worker. So its repetitions count as one cancellation.
 
-    The waiting task gets its `CancelledError` even if the other one has swallowed it.
+    The task that awaits this future gets its `CancelledError` even if the worker has swallowed it.
     """
 
     _cancel_requested = False  # The future of `asyncio.gather` has the same attribute.
@@ -241,6 +283,7 @@ class TaskResultFuture(asyncio.Future[Any]):
         task.add_done_callback(self._finish)
 
     def cancel(self, msg: object = None) -> bool:
+        """Cancel the worker, but leave this future pending. Return False if the future is already done."""
         if self.done():
             return False
         if not self._cancel_requested:
@@ -256,6 +299,7 @@ class TaskResultFuture(asyncio.Future[Any]):
         return True
 
     def _finish(self, task: asyncio.Task[Any]) -> None:
+        """Complete this future with the outcome of the worker, which is done."""
         if not task.cancelled() and (error := task.exception()) is not None:
             self.set_exception(error)
         elif task.cancelled() or self._cancel_requested:
@@ -265,6 +309,7 @@ class TaskResultFuture(asyncio.Future[Any]):
 
 
 def _is_running(task: asyncio.Task[Any]) -> bool:
+    """Return whether `task` is the calling task."""
     return asyncio._get_running_loop() is not None and asyncio.current_task() is task
 
 
@@ -275,26 +320,37 @@ def _handled_by(task: asyncio.Task[Any]) -> Iterator[object]:
     Python has no attribute for that, but the exception is the last object that a suspended coroutine refers to. If an
     interpreter differs in this, such a cleanup is cancelled like any other code.
     """
-    for step in _await_chain(task):
-        yield from _handled_in(step)
+    for coroutine in _await_chain(task):
+        yield from _handled_in(coroutine)
 
 
-def _handled_in(step: object) -> list[object]:
-    return gc.get_referents(step)[-1:]
+def _handled_in(coroutine: object) -> list[object]:
+    """
+    Return the last object that a suspended coroutine refers to, in a list: its handled exception, if it has
+    one.
+    """
+    return gc.get_referents(coroutine)[-1:]
 
 
 def _swallowers(task: asyncio.Task[Any]) -> Iterator[asyncio.Task[Any]]:
-    """Yield the tasks that go on despite a cancellation: this one, or those that it has passed it on to."""
+    """
+    Yield the tasks that have swallowed a cancellation, and so run code other than their cleanup.
+
+    If `task` has passed the cancellation on to tasks that it awaits, these are examined instead of it.
+    """
     awaited = [*_own_members(task), *_tasks_behind(_awaited_by(task))]
-    if cancelled := [other for other in awaited if other.cancelling()]:
-        for other in cancelled:
-            yield from _swallowers(other)
+    if cancelled := [awaited_task for awaited_task in awaited if awaited_task.cancelling()]:
+        for awaited_task in cancelled:
+            yield from _swallowers(awaited_task)
     elif not (task.done() or _is_leaving_group(task) or any(map(_is_reason_to_clean_up, _handled_by(task)))):
         yield task
 
 
 def _is_reason_to_clean_up(error: object) -> bool:
-    """Whether this is a cancellation or a loss, or an error that was raised while one was handled."""
+    """
+    Return whether `error` is a cancellation or a `GrantLostError`, or was raised while one of these was
+    handled.
+    """
     while isinstance(error, BaseException):
         if isinstance(error, asyncio.CancelledError | GrantLostError):
             return True
@@ -304,27 +360,31 @@ def _is_reason_to_clean_up(error: object) -> bool:
 
 def _group_members(task: asyncio.Task[Any]) -> Iterator[asyncio.Task[Any]]:
     """Yield the tasks of each `TaskGroup` whose end a task waits for, also through other tasks and ``gather``."""
-    for member in _own_members(task):
-        yield member
-        yield from _group_members(member)
-    for other in _tasks_behind(_awaited_by(task)):
-        yield from _group_members(other)
+    for group_task in _own_members(task):
+        yield group_task
+        yield from _group_members(group_task)
+    for awaited_task in _tasks_behind(_awaited_by(task)):
+        yield from _group_members(awaited_task)
 
 
 def _own_members(task: asyncio.Task[Any]) -> Iterator[asyncio.Task[Any]]:
     """Yield the tasks of the `TaskGroup` in whose ``__aexit__`` this very task waits."""
-    for members in _own_groups(task):
-        yield from members
+    for group_tasks in _own_groups(task):
+        yield from group_tasks
 
 
 def _is_leaving_group(task: asyncio.Task[Any]) -> bool:
     """Whether a task waits for a `TaskGroup` whose last task has just ended."""
-    return any(not members for members in _own_groups(task))
+    return any(not group_tasks for group_tasks in _own_groups(task))
 
 
 def _own_groups(task: asyncio.Task[Any]) -> Iterator[Collection[asyncio.Task[Any]]]:
-    for step in _await_chain(task):
-        frame = getattr(step, "cr_frame", None)
+    """
+    Yield the unfinished tasks of each `TaskGroup` in whose ``__aexit__`` `task` waits, one collection a
+    group.
+    """
+    for coroutine in _await_chain(task):
+        frame = getattr(coroutine, "cr_frame", None)
         if frame is not None and frame.f_code is asyncio.TaskGroup.__aexit__.__code__:
             yield getattr(frame.f_locals.get("self"), "_tasks", ())
 
@@ -335,7 +395,10 @@ def _awaited_by(task: asyncio.Task[Any]) -> object:
 
 
 def _tasks_behind(future: object) -> Iterator[asyncio.Task[Any]]:
-    """Yield a task itself, the task of a `TaskResultFuture`, or those of ``gather``."""
+    """
+    Yield the tasks that a future stands for: itself, the worker of a `TaskResultFuture`, or those of
+    ``gather``.
+    """
     if isinstance(future, asyncio.Task):
         yield future
     elif isinstance(future, TaskResultFuture):
@@ -347,15 +410,20 @@ def _tasks_behind(future: object) -> Iterator[asyncio.Task[Any]]:
 
 def _await_chain(task: asyncio.Task[Any]) -> Iterator[object]:
     """Yield a task's coroutine, what that awaits, and so on."""
-    step: object = task.get_coro()
-    while step is not None:
-        yield step
-        if type(step).__name__ in ("async_generator_asend", "async_generator_athrow", "coroutine_wrapper"):
-            step = gc.get_referents(step)[0]
-        elif (wrapped := getattr(step, "__wrapped__", None)) is not None and hasattr(wrapped, "send"):
-            step = wrapped  # behind a proxy, such as that of New Relic's `background_task`
+    awaitable: object = task.get_coro()
+    while awaitable is not None:
+        yield awaitable
+        # These wrappers have no attribute for the generator or coroutine that they drive.
+        if type(awaitable).__name__ in (
+            "async_generator_asend",
+            "async_generator_athrow",
+            "coroutine_wrapper",
+        ):
+            awaitable = gc.get_referents(awaitable)[0]
+        elif (wrapped := getattr(awaitable, "__wrapped__", None)) is not None and hasattr(wrapped, "send"):
+            awaitable = wrapped  # behind a proxy, such as that of New Relic's `background_task`
         else:
-            step = getattr(step, "cr_await", None) or getattr(step, "ag_await", None)
+            awaitable = getattr(awaitable, "cr_await", None) or getattr(awaitable, "ag_await", None)
 
 
 def _has_passed_it_on(task: asyncio.Task[Any]) -> bool:

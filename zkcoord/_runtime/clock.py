@@ -64,7 +64,7 @@ def other_threads_cpu_s() -> float:
 
 
 def sleep(seconds: float) -> None:
-    """Let the calling thread sleep."""
+    """Let the calling thread sleep. It really sleeps even if a test has replaced `time.sleep` with a mock."""
     if green.threads_are_greenlets():
         greenlets.call(time.sleep, seconds)
     elif isinstance(time.sleep, BuiltinFunctionType):
@@ -76,26 +76,29 @@ def sleep(seconds: float) -> None:
 
 
 def deadline_in(limit_s: float | None) -> float:
-    """Return the time in `limit_s` seconds; infinite for None."""
+    """Return the time of `now` that is `limit_s` seconds ahead; infinite for None."""
     return float("inf") if limit_s is None else now() + limit_s
 
 
 def get_until[T](queue: SimpleQueue[T], until: float | None) -> T:
     """
-    Return the next item of the queue. If several threads wait for one queue, some may wait longer than `until`.
+    Return the next item of the queue, and wait for it until the time `until`; None means forever.
+
+    If several threads wait for one queue, some may wait longer than `until`. Under gevent, a wait that a
+    forked child has inherited never returns there.
 
     Raises:
-        queue.Empty: there was no item until then; None = wait forever.
+        queue.Empty: no item came in time.
     """
     if green.has_adopted_patches and not greenlets.is_in_call():
         return greenlets.call(lambda: get_until(queue, until))
-    is_main = threading.get_ident() == threading.main_thread().ident
-    longest_s = SIGNAL_POLL_S if is_main else threading.TIMEOUT_MAX
+    is_main_thread = threading.get_ident() == threading.main_thread().ident
+    max_wait_s = SIGNAL_POLL_S if is_main_thread else threading.TIMEOUT_MAX
     while True:
         try:
             return queue.get_nowait()
         except Empty:
-            left_s = longest_s if until is None else min(longest_s, until - now())
+            left_s = max_wait_s if until is None else min(max_wait_s, until - now())
             if left_s <= 0:
                 raise
         try:

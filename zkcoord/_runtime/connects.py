@@ -1,11 +1,11 @@
 """
-Keeps the exit of the process apart from the connects of zkcoord's threads.
+Keeps the process from exiting while one of zkcoord's threads opens a connection (a *connect*).
 
-Drivers load certificates without the GIL, PyMySQL even for a connection without TLS. If the process exits meanwhile,
-OpenSSL frees what that thread is using, and the process ends with a segmentation fault.
+Drivers load certificates without the GIL, PyMySQL even for a connection without TLS. If the process exits
+meanwhile, OpenSSL frees what that thread is using, and the process ends with a segmentation fault.
 
-The exit waits at most `_WAIT_S`. That does not cover a slower connect, or locks that are used during an `atexit`
-function that was registered before zkcoord was imported.
+The exit waits at most `_WAIT_S`. That does not cover a slower connect, or locks that are used during an
+`atexit` function that was registered before zkcoord was imported.
 """
 
 import threading
@@ -17,21 +17,26 @@ from zkcoord._runtime import clock
 #: Longest wait of the exit, in seconds.
 _WAIT_S = 0.9
 
-#: A connect that is so many seconds old is waiting for the network, even on a busy machine. The exit ignores it.
+#: A connect that is this many seconds old is waiting for the network, even on a busy machine. The exit
+#: ignores it.
 _CONNECT_S = 2.5
 
-#: No connect begins for so many seconds after the exit's wait; by then, Python has stopped its threads. Connects
+#: Seconds after the exit's wait in which no connect begins; by then, Python has stopped its threads. Connects
 #: cannot be refused for good, since an `atexit` function that runs after zkcoord's may use a lock.
 _PAUSE_S = 0.1
 
-#: When each connect began that is under way, by its thread.
+#: The start time of each connect that is in progress, by the id of its thread.
 _began: dict[int, float] = {}
+# New connects wait until this time. None before `finish`, and after `resume`.
 _paused_until: float | None = None
 
 
 @contextmanager
 def in_progress() -> Iterator[None]:
-    """Make the exit wait for the connect in the body. Can be nested."""
+    """
+    Make the exit wait for the connect in the ``with`` block. During the exit's pause, wait first. Can be
+    nested.
+    """
     thread = threading.get_ident()
     if thread in _began:
         yield
@@ -52,12 +57,15 @@ def _is_paused() -> bool:
 
 
 def finish() -> None:
-    """Wait for the connects that are under way, and hold back new ones. The last thing that zkcoord does at exit."""
+    """
+    Wait for the connects in progress, and pause new connects. This is the last thing that zkcoord does at
+    exit.
+    """
     global _paused_until
-    latest = clock.now() + _WAIT_S
-    _paused_until = latest + _PAUSE_S
+    deadline = clock.now() + _WAIT_S
+    _paused_until = deadline + _PAUSE_S
     with suppress(KeyboardInterrupt):  # it only ends the wait: the process is exiting already
-        while (began := list(_began.values())) and clock.now() < min(latest, max(began) + _CONNECT_S):
+        while (starts := list(_began.values())) and clock.now() < min(deadline, max(starts) + _CONNECT_S):
             clock.sleep(0.001)
     _paused_until = clock.now() + _PAUSE_S
 

@@ -1,4 +1,9 @@
-"""The hooks for a forked child."""
+"""
+The list of functions that reset zkcoord's state in a forked child, and the ways to run them.
+
+Python normally runs them, in the order of `os.register_at_fork`. Under gevent, they may have to run earlier,
+before another library's hook waits and so lets the parent's greenlets run.
+"""
 
 import os
 from collections.abc import Callable
@@ -9,8 +14,9 @@ from zkcoord import _platform
 #: that the user registers after that may use locks, and must not find the parent's session.
 child_hooks: list[Callable[[], None]] = []
 
-#: The process in which the hooks have last run, and the one in which they have run ahead of their turn.
+#: The id of the process in which the hooks have last run.
 _ran_in = os.getpid()
+# The id of the process in which `after_fork_early` has run them, before Python's own call; otherwise 0.
 _ran_early_in = 0
 
 
@@ -23,7 +29,7 @@ def after_fork() -> None:
 
 
 def after_fork_early() -> None:
-    """Run all hooks now instead of in their turn, if this is a child in which they have not run yet."""
+    """Run all hooks now, before Python calls them, if this is a child in which they have not run yet."""
     global _ran_early_in
     if _ran_in != os.getpid():
         _ran_early_in = os.getpid()
@@ -31,6 +37,9 @@ def after_fork_early() -> None:
 
 
 def _after_fork_in_turn() -> None:
+    """
+    Run all hooks, unless `after_fork_early` has run them in this child. Python calls this after each fork.
+    """
     global _ran_early_in
     early_in, _ran_early_in = _ran_early_in, 0
     if early_in != os.getpid():  # not `_ran_in`: in a new namespace, a child can have its parent's pid

@@ -1,8 +1,10 @@
 """
-gevent, which may patch the standard library after zkcoord was imported, as under ``gunicorn -k gevent --preload``.
+Adapts zkcoord to gevent, which may patch the standard library after zkcoord was imported.
 
-zkcoord's modules then still have the names that they imported before: a wait for such a queue would stop all greenlets,
-and all greenlets would be one owner. `adopt_patches` updates these names. It changes no module but zkcoord's own.
+That happens under ``gunicorn -k gevent --preload``. zkcoord's modules then still have the names that they
+imported before: a wait for such a queue would stop all greenlets, and all greenlets would count as one
+thread, and so as one owner of a lock. `adopt_patches` updates these names. It changes no module but zkcoord's
+own.
 """
 
 import sys
@@ -13,14 +15,15 @@ from zkcoord.errors import ConfigError
 #: The patched names that zkcoord's modules may import with ``from``.
 PATCHED_NAMES = (("queue", "SimpleQueue"), ("threading", "get_ident"))
 
-#: `adopt_patches` runs them, for what else a module has derived from the standard library.
+#: Functions that `adopt_patches` calls. Each updates other things that a module has derived from the standard
+#: library.
 hooks: list[Callable[[], None]] = []
 
 has_adopted_patches = False
 
 
 def threads_are_greenlets() -> bool:
-    """Whether threads are greenlets."""
+    """Return whether gevent has patched `threading`, so that each new thread is a greenlet."""
     if "gevent.monkey" not in sys.modules:
         return False
     is_patched = getattr(sys.modules["gevent.monkey"], "is_module_patched", None)  # None during its import
@@ -43,7 +46,7 @@ def adopt_patches() -> None:
 
 
 def rebind(old: object, new: object) -> None:
-    """Let each global name of zkcoord that means `old` mean `new`."""
+    """In all of zkcoord's loaded modules, set each global variable whose value is `old` to `new`."""
     for name, module in list(sys.modules.items()):
         if name.startswith("zkcoord."):
             names = vars(module)

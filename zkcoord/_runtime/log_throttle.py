@@ -2,15 +2,19 @@
 
 from zkcoord._runtime import clock
 
-#: Each key is admitted once in so many seconds.
+#: Each key is logged at most once in a period of this many seconds.
 PERIOD_S = 60.0
 
-#: Most keys that are admitted in one period.
+#: The maximum number of different keys that are logged in one period.
 MOST_KEYS = 200
 
 
 class LogThrottle:
-    """The limit of one warning. It takes no lock, so threads that race may both be admitted."""
+    """
+    Decides how often one warning is logged for each *key*, which is what it is about, such as a lock's path.
+
+    It takes no lock, so two threads that race may both log.
+    """
 
     def __init__(self) -> None:
         self._began = 0.0

@@ -1,8 +1,9 @@
 """
-`PersistentEntry`: the base of what keeps something on a server until it is taken away, such as a znode or a group's
-member.
+`PersistentEntry`: the base class of objects that keep an entry on a server until the program deletes it.
 
-All keepers of a process share one background thread, which runs an event loop. `keeping` waits for them.
+An *entry* is a znode, or a process's membership in a group. A background task creates it. If it is a kind
+that ends with a session or a lease, the task also restores it. All such tasks of a process share one background
+thread, which runs an event loop. Callers wait for them with `persistent_entry_waits`.
 """
 
 import asyncio
@@ -33,17 +34,18 @@ def in_background[T](work: Coroutine[Any, Any, T]) -> Future[T]:
     """
     loop = _loops.get(os.getpid())
     if loop is None:
-        made = new_loop()
+        created_loop = new_loop()
         process.mark_as_own(
-            threading.Thread(target=_run, args=(made,), name="zkcoord-background", daemon=True)
+            threading.Thread(target=_run, args=(created_loop,), name="zkcoord-background", daemon=True)
         ).start()
-        loop = _loops.setdefault(os.getpid(), made)
-        if loop is not made:  # another thread was faster
-            made.call_soon_threadsafe(made.stop)
+        loop = _loops.setdefault(os.getpid(), created_loop)
+        if loop is not created_loop:  # another thread was faster
+            created_loop.call_soon_threadsafe(created_loop.stop)
     return asyncio.run_coroutine_threadsafe(work, loop)
 
 
 def _run(loop: asyncio.AbstractEventLoop) -> None:
+    """Run the background thread's event loop until it is stopped, and then close it."""
     try:
         signals.run_restarting(loop.run_forever)
     finally:
@@ -51,37 +53,50 @@ def _run(loop: asyncio.AbstractEventLoop) -> None:
 
 
 class PersistentEntry(ABC):
-    """Has at most one task, which works towards the newest wish."""
+    """
+    An entry that a background task keeps in the last requested state: existing with certain data, or deleted.
+
+    There is at most one such task. Each new request cancels it, and starts another.
+    """
 
     def __init__(self, path: str) -> None:
         self.path: str = path
         self._data: bytes | None = None  # the data that it should have; None = it should not exist
-        #: Why it is no longer kept: "deleted", "replaced" or "closed" (the client was); None if it is.
+        #: Why the entry is no longer kept: "deleted", "replaced", or "closed" if its client was closed.
+        #: Otherwise None.
         self.ended: str | None = None
-        self._pid = 0  # the process that keeps it
+        self._pid = 0  # the process that keeps the entry; 0 before the first request
         self._task: asyncio.Task[None] | None = None
-        self._refused: Exception | None = None  # why it could not be created yet
+        self._refused: Exception | None = None  # the error that has kept the entry from being created so far
 
     @property
     def data(self) -> bytes | None:
-        """The data that it is kept with; None if it is not kept."""
+        """The data that the entry is kept with; None if it is not kept."""
         return None if self.ended else self._data
 
     @property
     def is_inherited(self) -> bool:
-        """Whether this is a forked child and the parent keeps it."""
+        """Whether this process is a forked child, and the entry is its parent's."""
         return not self.ended and self._pid not in (0, os.getpid())
 
     def delete_later(self) -> None:
-        """Delete it in the background, if this process keeps it. Takes no lock."""
+        """Delete the entry in the background, if this process keeps it. Takes no lock."""
         if self.data is not None and not self.is_inherited:
             self._request_state(None)
 
     def _request_state(self, data: bytes | None, *, is_change: bool = False) -> Future[bool]:
         """
-        Start to keep it with `data`, or to delete it if that is None. `is_change`: only if it is still kept.
+        Start to keep the entry with `data`, or to delete it if `data` is None.
 
-        The future is done when it is as wanted. After a delete, its result says whether there was one.
+        With `is_change`, the request has no effect unless the entry is still kept.
+
+        Returns:
+            A future that is done when the entry is in the requested state, or a newer request has replaced
+            this one. After a delete, its result says whether the entry existed.
+            It can also end with an error.
+
+        Raises:
+            ForeignProcessError: the entry belongs to the parent of this process.
         """
         if self.is_inherited:
             raise process.foreign_process_error(self._pid, "this keeper")
@@ -91,6 +106,10 @@ class PersistentEntry(ABC):
         return in_background(self._begin(data, is_change))
 
     async def _begin(self, data: bytes | None, is_change: bool) -> bool:
+        """
+        Replace the entry's task by one for the new request, and return its first result. Runs in the
+        background.
+        """
         if is_change and self.data is None:
             return False
         self._data = data
@@ -101,25 +120,32 @@ class PersistentEntry(ABC):
         done: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self.ended = None
         self._refused = None
-        # Not the caller's context: that may have its transaction, which is none of the keeper's business.
+        # Not the caller's context: that may have the caller's transaction, which the background task must not
+        # use.
         self._task = asyncio.create_task(self._maintain(data, done), context=Context())
         # Without a result so far, the task was cancelled by a newer call, or there is nothing more to keep.
         self._task.add_done_callback(lambda _: set_result_once(done, False))
         return await done
 
     def _choose_client(self) -> None:  # noqa: B027
-        """Choose the client for new data, if that may be another one than before."""
+        """
+        Do nothing. A subclass whose client can change overrides this, to choose the client for new data.
+        """
 
     @abstractmethod
     async def _maintain(self, data: bytes | None, done: asyncio.Future[bool]) -> None:
-        """Keep it with `data`, or delete it if that is None. `done` gets the first result."""
+        """
+        Keep the entry with `data`, or delete it if `data` is None.
+
+        Set `done` as soon as there is a first result or error for the caller who has made the request.
+        """
 
     @abstractmethod
     def _timeout_error(self) -> ZkCoordError:
-        """Return the error for a caller whose time is over."""
+        """Return the error for a caller whose timeout has expired before the request had a result."""
 
 
 def set_result_once(done: asyncio.Future[bool], result: bool | Exception) -> None:
-    """Give the caller its result, unless it has one."""
+    """Complete the future `done` with a result or an exception, unless it is already done."""
     if not done.done():
         done.set_exception(result) if isinstance(result, Exception) else done.set_result(result)

@@ -1,4 +1,4 @@
-"""Waits for a `PersistentEntry`, for asyncio."""
+"""Waits for a `PersistentEntry`, which keeps an entry such as a znode on a server, for asyncio."""
 
 from zkcoord._runtime.deadline import Deadline
 from zkcoord._runtime.persistent_entry import PersistentEntry
@@ -8,10 +8,16 @@ from zkcoord._runtime.tasks import OneShotEvent
 async def request_state_async(
     keeper: PersistentEntry, data: bytes | None, limit: Deadline, *, is_change: bool = False
 ) -> bool:
-    """Tell a keeper what to keep, and return its first result. After an error, it keeps trying."""
-    answer = keeper._request_state(data, is_change=is_change)
-    answered = OneShotEvent()
-    answer.add_done_callback(lambda _: answered.set())
-    if not await answered.wait_until(limit.at):
+    """
+    Have `entry` kept with `data`, or deleted if `data` is None, and wait for the first result.
+
+    With `is_change`, nothing happens unless the entry is still kept. After a delete, the result says whether
+    the entry existed. At the deadline, this raises the error that has blocked the request so far, or else a
+    timeout error. The entry then keeps trying in the background.
+    """
+    future = keeper._request_state(data, is_change=is_change)
+    finished = OneShotEvent()
+    future.add_done_callback(lambda _: finished.set())
+    if not await finished.wait_until(limit.at):
         raise keeper._refused or keeper._timeout_error()
-    return answer.result()
+    return future.result()

@@ -12,17 +12,20 @@ class Picklable:
     The other process gets a new object, made with the same arguments. So does whoever copies one.
     """
 
+    # Calls the object's class again, with the arguments that the object was made with.
     _remake: Callable[[], Any]
 
     def __init_subclass__(cls, **options: Any) -> None:
+        """Wrap the subclass's ``__init__``, so that it records its arguments in `_remake`."""
         super().__init_subclass__(**options)
-        make: Any = cls.__init__
+        original_init: Any = cls.__init__
 
-        @wraps(make)
-        def remember(self: Picklable, /, *given: Any, **named: Any) -> None:
-            # A subclass calls this first, and its arguments stay.
-            vars(self).setdefault("_remake", partial(type(self), *given, **named))
-            make(self, *given, **named)
+        @wraps(original_init)
+        def remember(self: Picklable, /, *arguments: Any, **keywords: Any) -> None:
+            # The most derived class's wrapper runs first. Its arguments count, not those of
+            # ``super().__init__``.
+            vars(self).setdefault("_remake", partial(type(self), *arguments, **keywords))
+            original_init(self, *arguments, **keywords)
 
         cast(Any, cls).__init__ = remember
 

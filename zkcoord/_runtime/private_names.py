@@ -48,7 +48,7 @@ def _release_of(library: str) -> str:
 
 
 def _installed_version(library: str) -> str:
-    """Ask the package's metadata, if the module for that is loaded."""
+    """Return a library's version from its package's metadata, if `importlib.metadata` is already loaded."""
     try:
         return str(sys.modules["importlib.metadata"].version(library))
     except KeyError, AttributeError, ImportError:

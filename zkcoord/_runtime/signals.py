@@ -33,7 +33,7 @@ def reraise_if_from_handler(error: BaseException) -> None:
 
 
 class ignoring_errors:
-    """Like ``suppress(Exception)``, with `reraise_if_from_handler`."""
+    """Like ``suppress(Exception)``, but an exception from a signal handler still reaches the program."""
 
     def __enter__(self) -> None:
         pass
@@ -47,15 +47,20 @@ class ignoring_errors:
 
 def forward_to_main_greenlet(error: BaseException | None) -> bool:
     """
-    The part of `reraise_if_from_handler` for zkcoord's own threads: it never raises. In a forked child, it stops a
-    parent's greenlet.
+    If the caller is one of zkcoord's own greenlets, throw a signal handler's exception into the main
+    greenlet.
+
+    This is the part of `reraise_if_from_handler` for zkcoord's own threads: it never raises `error`. In a
+    forked child, it suspends a greenlet of the parent for good.
 
     Returns:
-        Whether the main greenlet gets, or has got, `error` or an exception in whose place that was raised.
+        Whether the main greenlet gets, or has got, `error` or an exception in its chain of contexts. Always
+        False without gevent.
     """
     greenlets.stop_if_inherited()
     while error is not None and greenlets.is_own_greenlet():
-        # Each exception is judged once, where it is seen first: `sys.exit` in a callback must not end the program.
+        # Each exception is classified once, where it is first seen: `sys.exit` in a callback must not end the
+        # program.
         if "zkcoord_is_handed_over" not in vars(error):
             is_exit = isinstance(error, SystemExit) and not greenlets.is_in_user_code()
             is_signal = is_exit or isinstance(error, KeyboardInterrupt) or is_from_handler(error)
@@ -81,17 +86,27 @@ def run_restarting(loop: Callable[[], object]) -> None:
 
 
 def is_from_handler(error: BaseException) -> bool:
-    """Return whether `error` has passed through a signal handler that is still installed; for an exit, any handler."""
-    codes = {_code_of(signal.getsignal(number)) for number in signal.valid_signals()}
+    """
+    Return whether `error` was raised in a signal handler, as its traceback shows.
+
+    The handler must still be installed. Only a `SystemExit` is also recognized by the arguments of a
+    handler's call.
+    """
+    handler_codes = {_code_of(signal.getsignal(number)) for number in signal.valid_signals()}
     frames = [frame for frame, _ in walk_tb(error.__traceback__)]
-    if any(frame.f_code in codes for frame in frames):
+    if any(frame.f_code in handler_codes for frame in frames):
         return True
-    # The first frame has caught the error. A copy of its variables would keep that alive.
+    # Skip the first frame, which has caught the error: a copy of its variables would keep the error alive.
     return isinstance(error, SystemExit) and any(map(_is_handler_call, frames[1:]))
 
 
 def is_interruption(error: BaseException) -> bool:
-    """Return whether a function was stopped from outside. That includes ``sys.exit`` in a signal handler."""
+    """
+    Return whether `error` has stopped a function from outside, as opposed to a failure of the function.
+
+    That is true of `KeyboardInterrupt`, a cancellation and other errors that are no `Exception`. A
+    `SystemExit` counts only if it comes from a signal handler.
+    """
     if not isinstance(error, SystemExit):
         return not isinstance(error, Exception)
     return is_from_handler(error)
@@ -99,13 +114,16 @@ def is_interruption(error: BaseException) -> bool:
 
 def must_not_wait(*, is_awaited: bool = False) -> bool:
     """
-    Whether the caller is gevent's hub, or a signal handler that has interrupted zkcoord in its own greenlet.
+    Return whether the caller is gevent's hub, or a signal handler that has interrupted one of zkcoord's
+    greenlets.
 
-    A wait for running work might never end there: the work needs the hub, and may need the interrupted greenlet.
-    A handler that has interrupted the user's code does wait, since it may exit next.
+    A wait for running work might never end there: the work needs the hub, which is gevent's event loop, and
+    may need the interrupted greenlet. A handler that has interrupted the user's code does wait, since it may
+    exit next.
 
     Args:
-        is_awaited: the program waits for the work even after an exit, so handlers wait only in the main greenlet.
+        is_awaited: True if the program waits for the work even after an exit. A handler then waits only in
+            the main greenlet.
     """
     if not green.threads_are_greenlets():
         return False
@@ -117,7 +135,7 @@ def must_not_wait(*, is_awaited: bool = False) -> bool:
         return True
     is_internal = greenlets.is_own_greenlet() and not greenlets.is_in_user_code()
     return (is_internal or is_awaited) and any(
-        _is_handler_call(one) for one, _ in walk_stack(sys._getframe(1))
+        _is_handler_call(frame) for frame, _ in walk_stack(sys._getframe(1))
     )
 
 
@@ -142,12 +160,13 @@ def _is_handler_call(frame: FrameType) -> bool:
     This misses a handler that has deleted or reassigned its arguments, and those of ``loop.add_signal_handler`` and
     ``gevent.signal_handler``.
     """
-    names, rest, _, values = inspect.getargvalues(frame)
+    names, varargs_name, _, values = inspect.getargvalues(frame)
     arguments = [values.get(name) for name in names]
-    if rest is not None and isinstance(values.get(rest), tuple):
-        arguments += values[rest]
+    if varargs_name is not None and isinstance(values.get(varargs_name), tuple):
+        arguments += values[varargs_name]
     return frame.f_back is not None and any(
-        one is frame.f_back and isinstance(number, int) and number > 0 for number, one in pairwise(arguments)
+        next_argument is frame.f_back and isinstance(number, int) and number > 0
+        for number, next_argument in pairwise(arguments)
     )
 
 

@@ -14,7 +14,8 @@ from typing import Any, get_type_hints
 
 from zkcoord._runtime import signals
 
-#: Evaluates the annotations. Only for a signature that frameworks will read.
+#: Returns a function's signature, and evaluates its annotations. Use it only for a signature that frameworks
+#: will read.
 annotated_signature_of = partial(inspect.signature, annotation_format=Format.FORWARDREF)
 
 
@@ -23,25 +24,31 @@ def signature_of(function: Callable[..., object], *, follow_wrapped: bool = True
     return annotated_signature_of(_bare(function, follow_wrapped), follow_wrapped=follow_wrapped)
 
 
-def _bare(given: Any, follow: bool) -> Any:
-    """Return a callable with the same parameters and no annotations. One of a rare kind is returned as it is."""
-    if follow:
-        given = inspect.unwrap(given, stop=lambda one: hasattr(one, "__signature__") or inspect.ismethod(one))
-    if hasattr(given, "__signature__") or hasattr(given, "__partialmethod__"):
-        return given
-    if inspect.ismethod(given):
-        return MethodType(_bare(given.__func__, follow), given.__self__)
-    if isinstance(given, partial):
-        return partial(_bare(given.func, follow), *given.args, **given.keywords)
-    if inspect.isfunction(given) and not hasattr(given, "__text_signature__"):
-        bare = FunctionType(given.__code__, {}, None, given.__defaults__, given.__closure__)
-        bare.__kwdefaults__ = given.__kwdefaults__
+def _bare(function: Any, follow_wrapped: bool) -> Any:
+    """
+    Return a stand-in for `function` with the same parameters and no annotations, only to be inspected.
+
+    With `follow_wrapped`, look behind decorators. A callable of a rare kind is returned as it is.
+    """
+    if follow_wrapped:
+        function = inspect.unwrap(
+            function, stop=lambda wrapper: hasattr(wrapper, "__signature__") or inspect.ismethod(wrapper)
+        )
+    if hasattr(function, "__signature__") or hasattr(function, "__partialmethod__"):
+        return function
+    if inspect.ismethod(function):
+        return MethodType(_bare(function.__func__, follow_wrapped), function.__self__)
+    if isinstance(function, partial):
+        return partial(_bare(function.func, follow_wrapped), *function.args, **function.keywords)
+    if inspect.isfunction(function) and not hasattr(function, "__text_signature__"):
+        bare = FunctionType(function.__code__, {}, None, function.__defaults__, function.__closure__)
+        bare.__kwdefaults__ = function.__kwdefaults__
         return bare
-    call = inspect.getattr_static(type(given), "__call__", None)
-    if call is type.__call__ and given.__new__ is object.__new__:  # a class
-        call = given.__init__
-    is_plain = inspect.isfunction(call) and not hasattr(given, "__code__")  # no proxy of a function
-    return MethodType(_bare(call, follow), given) if is_plain else given
+    call = inspect.getattr_static(type(function), "__call__", None)
+    if call is type.__call__ and function.__new__ is object.__new__:  # a class
+        call = function.__init__
+    is_plain = inspect.isfunction(call) and not hasattr(function, "__code__")  # no proxy of a function
+    return MethodType(_bare(call, follow_wrapped), function) if is_plain else function
 
 
 def set_signature(wrapper: Any, signature: inspect.Signature) -> None:
@@ -55,17 +62,22 @@ def set_signature(wrapper: Any, signature: inspect.Signature) -> None:
         if form == Format.STRING
         else {name: hint for name, hint in hints.items() if _resolves(hint, wrapper)}
     )
-    # Python keeps this result, which is still empty. So the wrapper itself gets all hints, and none is resolved now.
-    own = wrapper.__annotations__
-    found = [(name, one.annotation) for name, one in signature.parameters.items()]
-    for name, hint in *found, ("return", signature.return_annotation):
+    # Python caches this dict, which is still empty. Filling it gives the wrapper itself all hints, and
+    # resolves none of them now.
+    cached_annotations = wrapper.__annotations__
+    parameter_hints = [(name, parameter.annotation) for name, parameter in signature.parameters.items()]
+    for name, hint in *parameter_hints, ("return", signature.return_annotation):
         if hint is not signature.empty:
             hints[name] = hint
-            own[name] = hint
+            cached_annotations[name] = hint
 
 
 def _resolves(hint: object, wrapper: Any) -> bool:
-    """Return whether a hint is safe to pass on. typer, for one, fails on an undefined type that it does not need."""
+    """
+    Return whether a type hint can be evaluated in the wrapped function's module, and so is safe to pass on.
+
+    typer, for example, fails on an undefined type even if it does not need that type.
+    """
     probe = wraps(wrapper)(lambda: None)
     probe.__annotations__ = {"return": hint}
     with signals.ignoring_errors():

@@ -1,4 +1,6 @@
-"""What the ``timeout`` of a leader's or partitioner's ``stop`` means for the cleanup of its function; see `blocks`."""
+"""
+Turns the ``timeout`` of an election's or partitioner's ``stop`` into a time limit for its function's cleanup.
+"""
 
 import math
 from datetime import timedelta
@@ -7,7 +9,7 @@ from zkcoord._runtime.deadline import Deadline
 
 
 class _Default(float):
-    """The default of an argument, which can be told from the same number given by the caller."""
+    """The default value of an argument. ``is`` distinguishes it from the same number given by the caller."""
 
 
 #: How long ``stop`` waits. Unlike a timeout that the caller names, it does not limit the cleanup.
@@ -15,7 +17,12 @@ DEFAULT_STOP_TIMEOUT_S: float = _Default(10.0)
 
 
 def cleanup_deadline(timeout: float | timedelta | None) -> float | None:
-    """Return the `spared_until` of `Block.end` for a timeout of ``stop``."""
+    """
+    Return the time until which a cancelled function is not cancelled again, for `CancellableBlock.end`.
+
+    The result is infinite for ``timeout=None``. It is None for the default timeout: the cleanup may then take
+    any time, but a function that swallows the cancellation is cancelled again.
+    """
     if timeout is DEFAULT_STOP_TIMEOUT_S:
         return None
     end = Deadline(timeout).at

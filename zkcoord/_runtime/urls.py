@@ -28,9 +28,10 @@ _SQL = {
     "mariadb": "mariadb",
 }
 
+#: Matches the start of a URL. Group 1 has any stray signs before the scheme, and group 2 the scheme.
 _START = re.compile(r"(?i)(\W*)(?:jdbc:)?([a-z][\w+-]*)://")
 
-#: Celery gives each sentinel a URL of its own.
+#: The pattern between two Redis sentinels in Celery's form, which gives each sentinel a URL of its own.
 NEXT_SENTINEL = "(?i);sentinel://"
 
 ESCAPE_HINT = "in a password, write / as %2F, ? as %3F, # as %23, @ as %40, [ as %5B and ] as %5D"
@@ -48,10 +49,13 @@ def store_of(text: str) -> Literal["redis", "sql"] | None:
 
 def clean(text: str) -> str:
     """
-    Return a URL with the scheme that its library knows, and without what a file of variables leaves around it.
+    Return a URL with its scheme as redis-py or SQLAlchemy spells it, and without quotes or a comment around
+    it.
+
+    A text that is no URL is returned unchanged.
 
     Raises:
-        ConfigError: it is unclear where the URL ends. The text has no part of it.
+        ConfigError: it is unclear where the URL begins or ends. The message quotes no part of the URL.
     """
     bare = trim(unwrap(text))
     start = _START.match(bare)
@@ -64,19 +68,22 @@ def clean(text: str) -> str:
     if re.match(r"[^#?]*://[^#?]*[,;\s][\w+]+://", re.sub(NEXT_SENTINEL, "", bare)):
         raise ConfigError("give one URL, not several: only a RedisLock takes a list of servers")
     scheme = start[2].lower()
-    rest = bare[start.end() :]
-    name, plus, driver = scheme.partition("+")
-    scheme = _REDIS.get(scheme) or f"{_SQL.get(name, name)}{plus}{driver}"
+    after_scheme = bare[start.end() :]
+    dialect, plus, driver = scheme.partition("+")
+    scheme = _REDIS.get(scheme) or f"{_SQL.get(dialect, dialect)}{plus}{driver}"
     if scheme.startswith("sqlite"):
-        # Such a file can exist, and running programs may keep their locks in it. "shop #2/locks.db" has no comment.
+        # A file with stray characters in its name can exist, and running programs may keep their locks in it.
+        # So they are refused, not removed. The "#" in "shop #2/locks.db" begins no comment.
         check_exact(
             "client", re.sub(r"#(?=\S.*\.\w+(\?|\Z))", "", text if text.startswith("sqlite") else bare)
         )
-        return f"{scheme}://{rest}"
-    rest = trim(re.sub(r"\s+#([^@]*|\s[^/]*)$", "", rest))  # a comment, not a part of the password
-    if what := describe_stray_characters(re.sub(r"^.*@|password=[^&]*", "", rest)):
-        raise ConfigError(f"client is a URL that has {what}: remove it")
-    return f"{scheme}://{rest}"
+        return f"{scheme}://{after_scheme}"
+    after_scheme = trim(
+        re.sub(r"\s+#([^@]*|\s[^/]*)$", "", after_scheme)
+    )  # a comment, not a part of the password
+    if stray := describe_stray_characters(re.sub(r"^.*@|password=[^&]*", "", after_scheme)):
+        raise ConfigError(f"client is a URL that has {stray}: remove it")
+    return f"{scheme}://{after_scheme}"
 
 
 def redact(url: str) -> str:
@@ -90,7 +97,9 @@ def without_password(url: str) -> str:
         return url
     parts = re.split(NEXT_SENTINEL, url)
     if len(parts) > 1:
-        return ";".join(map(without_password, [parts[0], *(f"sentinel://{one}" for one in parts[1:])]))
+        return ";".join(
+            map(without_password, [parts[0], *(f"sentinel://{address}" for address in parts[1:])])
+        )
     if "sentinel" in url.partition("://")[0].lower():  # a single word before the @ is the password
         url = re.sub("://[^:/?]*@", "://", url)
     url = re.sub(r"(://[^:/?]*):[^/?]*@", r"\1@", trim(unwrap(url)), count=1)
