@@ -33,9 +33,9 @@ class CallbackExecutor:
     Thread-safe.
     """
 
-    def __init__(self, name: str, most: int = 100) -> None:
+    def __init__(self, name: str, max_threads: int = 100) -> None:
         self._name = name
-        self.max_threads = most
+        self.max_threads = max_threads
         # None in the queue wakes an idle thread, so that it ends.
         self._queue: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
         self._lock = BriefMutex()

@@ -6,7 +6,7 @@ from zkcoord._runtime.tasks import OneShotEvent
 
 
 async def request_state_async(
-    keeper: PersistentEntry, data: bytes | None, limit: Deadline, *, is_change: bool = False
+    entry: PersistentEntry, data: bytes | None, deadline: Deadline, *, is_change: bool = False
 ) -> bool:
     """
     Have `entry` kept with `data`, or deleted if `data` is None, and wait for the first result.
@@ -15,9 +15,9 @@ async def request_state_async(
     the entry existed. At the deadline, this raises the error that has blocked the request so far, or else a
     timeout error. The entry then keeps trying in the background.
     """
-    future = keeper._request_state(data, is_change=is_change)
+    future = entry._request_state(data, is_change=is_change)
     finished = OneShotEvent()
     future.add_done_callback(lambda _: finished.set())
-    if not await finished.wait_until(limit.at):
-        raise keeper._refused or keeper._timeout_error()
+    if not await finished.wait_until(deadline.at):
+        raise entry._refused or entry._timeout_error()
     return future.result()
