@@ -10,13 +10,16 @@ from collections import deque
 #: A thread that is late by this many seconds was stalled.
 STALL_S = 0.1
 
+#: How many of the latest stalls are remembered.
+_MAX_STALLS = 128
+
 
 class StallTracker:
     """The latest stalls of one thread, which alone calls `record_run`. The caller passes in all times."""
 
     def __init__(self) -> None:
         self._due = float("inf")  # when the thread should run next
-        self._past: deque[tuple[float, float]] = deque(maxlen=128)  # when each stall began and ended
+        self._past: deque[tuple[float, float]] = deque(maxlen=_MAX_STALLS)  # when each stall began and ended
 
     def record_run(self, moment: float, again: float) -> None:
         """

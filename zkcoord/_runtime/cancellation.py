@@ -52,6 +52,9 @@ _AGAIN_S = 0.1
 #: Seconds between two checks whether an earlier cleanup is done.
 _POLL_S = 0.005
 
+#: The longest timer: a day, since some event loops reject much longer ones.
+_MAX_TIMER_S = 86_400.0
+
 #: For each task, its blocks on which `end` has been called, and `close` not yet.
 _ending: weakref.WeakKeyDictionary[asyncio.Task[Any], weakref.WeakSet[CancellableBlock]] = (
     weakref.WeakKeyDictionary()
@@ -191,7 +194,7 @@ class CancellableBlock:
             self._timer = loop.call_later(max(self._since + CLEANUP_S - clock.now(), _AGAIN_S), self._go_on)
         elif self._spared_until < math.inf:
             due = max(self._since + CLEANUP_S, self._spared_until)
-            self._timer = loop.call_later(min(due - clock.now(), 86_400.0), self._go_on)
+            self._timer = loop.call_later(min(due - clock.now(), _MAX_TIMER_S), self._go_on)
 
     def _overdue_tasks(self) -> list[asyncio.Task[Any]]:
         """Return the tasks that rule 3 or 4 says to cancel again now."""
@@ -204,7 +207,7 @@ class CancellableBlock:
     def _cancel(self) -> None:
         """Cancel the block's task, and count the cancellation for `close`."""
         self._on_cancel()
-        self._requests += self._task.cancel(self._messages[0])
+        self._requests += self._task.cancel(self._messages[0])  # False, and so 0, if the task is done
 
     def _warn(self) -> None:
         hint = "its cleanup takes too long, or a cancellation was swallowed; cancelling it until it ends"

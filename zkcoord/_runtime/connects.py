@@ -25,6 +25,10 @@ _CONNECT_S = 2.5
 #: cannot be refused for good, since an `atexit` function that runs after zkcoord's may use a lock.
 _PAUSE_S = 0.1
 
+#: Seconds between two checks whether that pause has ended, and between two checks whether all connects have.
+_PAUSE_POLL_S = 0.01
+_CONNECT_POLL_S = 0.001
+
 #: The start time of each connect that is in progress, by the id of its thread.
 _began: dict[int, float] = {}
 # New connects wait until this time. None before `finish`, and after `resume`.
@@ -45,7 +49,7 @@ def in_progress() -> Iterator[None]:
         _began[thread] = clock.now()  # first: then either the exit sees this connect, or this sees the pause
         while _is_paused():
             del _began[thread]
-            clock.sleep(0.01)
+            clock.sleep(_PAUSE_POLL_S)
             _began[thread] = clock.now()
         yield
     finally:
@@ -66,7 +70,7 @@ def finish() -> None:
     _paused_until = deadline + _PAUSE_S
     with suppress(KeyboardInterrupt):  # it only ends the wait: the process is exiting already
         while (starts := list(_began.values())) and clock.now() < min(deadline, max(starts) + _CONNECT_S):
-            clock.sleep(0.001)
+            clock.sleep(_CONNECT_POLL_S)
     _paused_until = clock.now() + _PAUSE_S
 
 

@@ -148,4 +148,7 @@ class PersistentEntry(ABC):
 def set_result_once(done: asyncio.Future[bool], result: bool | Exception) -> None:
     """Complete the future `done` with a result or an exception, unless it is already done."""
     if not done.done():
-        done.set_exception(result) if isinstance(result, Exception) else done.set_result(result)
+        if isinstance(result, Exception):
+            done.set_exception(result)
+        else:
+            done.set_result(result)
