@@ -210,6 +210,7 @@ class CancellableBlock:
         self._requests += self._task.cancel(self._messages[0])  # False, and so 0, if the task is done
 
     def _warn(self) -> None:
+        """Log that the block is overdue."""
         hint = "its cleanup takes too long, or a cancellation was swallowed; cancelling it until it ends"
         log_later(log, "block.overdue", task=self._task.get_name(), cause=self._messages[0], hint=hint)
 

@@ -71,16 +71,16 @@ class PersistentEntry(ABC):
 
     @property
     def data(self) -> bytes | None:
-        """The data that the entry is kept with; None if it is not kept."""
+        """The data that this object keeps on the server; None if it keeps nothing."""
         return None if self.ended else self._data
 
     @property
     def is_inherited(self) -> bool:
-        """Whether this process is a forked child, and the entry is its parent's."""
+        """Whether this process is a forked child, and its parent does the keeping."""
         return not self.ended and self._pid not in (0, os.getpid())
 
     def delete_later(self) -> None:
-        """Delete the entry in the background, if this process keeps it. Takes no lock."""
+        """Delete what this object keeps, in the background, unless it is inherited. Takes no lock."""
         if self.data is not None and not self.is_inherited:
             self._request_state(None)
 
