@@ -1,4 +1,11 @@
-"""`locked` for generators: they hold the lock from their first step until they end or are closed."""
+"""
+The decorator `locked` for generators: they hold the lock from their first step until they end or are closed.
+
+A *step* is one run of the generator, up to its next ``yield``. The steps may run on different threads or
+tasks, so the lock's owner is the generator itself, as a `GeneratorOwner`. That owner *joins* the thread or
+task that runs a step, so that the code in the step can re-enter the lock, and *leaves* it afterwards. The
+*consumer* is the code that takes the generator's values. A *grant* is what acquiring the lock returns.
+"""
 
 import inspect
 from collections.abc import AsyncGenerator, Callable, Generator
@@ -10,6 +17,7 @@ from zkcoord._lock.generator_owner import GeneratorOwner
 from zkcoord._lock.identity import current_task_owner, current_thread_owner, running_task
 from zkcoord.errors import AcquireTimeoutError
 
+# Turns the error for a busy lock into the result of the call. None means that the error is raised.
 type BusyHandler = Callable[[AcquireTimeoutError], object] | None
 
 
@@ -30,6 +38,7 @@ class _OwnedGenerator(Generator[object, object, object]):
         self._step(self._generator.close)
 
     def _step(self, method: Callable[..., object], *arguments: object) -> object:
+        """Run one step by calling a method of the generator. Afterwards, let the consumer re-enter the lock."""
         try:
             self._owner.join(current_thread_owner())
             value = method(*arguments)
@@ -42,18 +51,29 @@ class _OwnedGenerator(Generator[object, object, object]):
 def wrap_generator(
     function: Callable[..., Any], lock_of: Callable[..., Any], busy: BusyHandler, grant: str | None
 ) -> Callable[..., object]:
-    """Return a generator function of the same kind, for threads or asyncio, that runs `function` under a lock."""
+    """
+    Return a generator function of the same kind, for threads or asyncio, that runs `function` under a lock.
 
-    def start(arguments: tuple[object, ...], keywords: dict[str, object], held: object) -> Any:
-        return function(*arguments, **(keywords if grant is None else {**keywords, grant: held}))
+    Args:
+        function: the user's generator function.
+        lock_of: returns a new lock for the positional and the keyword arguments of a call.
+        busy: is called with the error if the lock is busy, and the generator then yields nothing. None raises
+            it.
+        grant: the name of the parameter that receives the grant; None if there is none.
+    """
+
+    def start(arguments: tuple[object, ...], keywords: dict[str, object], held_grant: object) -> Any:
+        """Create the user's generator, and pass it the grant if it has a parameter for that."""
+        return function(*arguments, **(keywords if grant is None else {**keywords, grant: held_grant}))
 
     def for_threads(*arguments: object, **keywords: object) -> Generator[object, object, object]:
+        """Acquire the lock, and delegate to the user's plain generator."""
         owner = GeneratorOwner()
         try:
             owner.join(current_thread_owner())
-            with lock_of(arguments, keywords) as held:
+            with lock_of(arguments, keywords) as held_grant:
                 owner.is_acquiring = False
-                return (yield from _OwnedGenerator(start(arguments, keywords, held), owner))
+                return (yield from _OwnedGenerator(start(arguments, keywords, held_grant), owner))
         except AcquireTimeoutError as error:
             if not owner.is_acquiring or busy is None:
                 raise
@@ -63,36 +83,41 @@ def wrap_generator(
             owner.leave()
 
     async def for_tasks(*arguments: object, **keywords: object) -> AsyncGenerator[object, object]:
+        """Acquire the lock, and pass values and exceptions between the consumer and the user's async generator."""
         owner = GeneratorOwner()
         try:
             owner.join(current_task_owner())
-            async with lock_of(arguments, keywords) as held:
+            async with lock_of(arguments, keywords) as held_grant:
                 owner.is_acquiring = False
-                cancels = bool(getattr(held, "_scopes", None))
-                async with aclosing(start(arguments, keywords, held)) as generator:
-                    step = generator.__anext__
+                # A grant's cancel scope cancels its task when the lock is lost. With ``on_lost="signal"`` it
+                # has none.
+                cancels_on_loss = bool(getattr(held_grant, "_scopes", None))
+                async with aclosing(start(arguments, keywords, held_grant)) as generator:
+                    next_step = generator.__anext__
                     while True:
                         try:
-                            value = await step()
+                            value = await next_step()
                         except StopAsyncIteration:
                             return
-                        # A loss cancels the task that waits for a value, never the consumer's own code.
-                        if cancels:
-                            held._scopes.pop().close(None)
+                        # Close the scope while the consumer runs: a loss cancels the task that waits for a
+                        # value, never the consumer's own code.
+                        if cancels_on_loss:
+                            held_grant._scopes.pop().close(None)
                         try:
-                            step = partial(generator.asend, (yield value))
+                            next_step = partial(generator.asend, (yield value))
                         except GeneratorExit:
                             return  # an ordinary end, so that `aclose` waits for the release
                         except BaseException as thrown:
-                            step = partial(generator.athrow, thrown)
+                            next_step = partial(generator.athrow, thrown)
                         else:
-                            if cancels and not held.is_released:
-                                held.check()
+                            if cancels_on_loss and not held_grant.is_released:
+                                held_grant.check()
                         finally:
-                            if running_task() is not None:  # The garbage collector may be closing it.
+                            # Without a task, the garbage collector may be closing the generator.
+                            if running_task() is not None:
                                 owner.join(current_task_owner())
-                        if cancels:
-                            held._begin_scope()
+                        if cancels_on_loss:
+                            held_grant._begin_scope()
         except AcquireTimeoutError as error:
             if not owner.is_acquiring or busy is None:
                 raise

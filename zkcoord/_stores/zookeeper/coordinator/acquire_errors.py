@@ -1,4 +1,10 @@
-"""The errors of an acquire that ended without a grant. Locks for threads and for asyncio share them."""
+"""
+Builds the errors for an acquire on ZooKeeper that has failed, and for other requests that time out or are refused.
+
+Locks for threads and for asyncio share these functions. A *coordinator* has the kazoo client and its session,
+and knows the state of the connection. A *passing refusal* is a transient error of the server, such as
+overload: the same request may succeed later.
+"""
 
 from typing import assert_never
 from weakref import WeakKeyDictionary
@@ -38,7 +44,7 @@ from zkcoord.errors import (
     ZkCoordError,
 )
 
-#: What to do if the server refuses a request with one of these errors.
+#: The message, with its remedy, for each error with which the server refuses a request permanently.
 _REFUSALS: dict[type[Exception], str] = {
     NoAuthError: "the server does not allow it: the lock's directory needs CREATE, READ and DELETE for these"
     f" credentials; {AUTH_HINT}, or correct the ACL",
@@ -55,22 +61,26 @@ _NEEDS_WRITE = (
     " credentials, or have an administrator run `zkcoord resize PATH PERMITS` once"
 )
 
-#: Where to look if the server refuses a request for now.
+#: What to add to the message for each passing refusal.
 _HINTS: dict[type[Exception], str] = {
     SystemZookeeperError: "; its disk or memory may be full: see its log",
     QuotaExceededError: "; a hard quota is used up: delete znodes, or raise it",
     ThrottledOpError: "; it is overloaded: try again",
 }
 
-#: The time and the kind of each coordinator's last passing refusal, and for how many seconds it explains a timeout.
+#: The time and the error class of each coordinator's last passing refusal.
 _last: WeakKeyDictionary[Coordinator, tuple[float, type[Exception]]] = WeakKeyDictionary()
+#: Seconds after a passing refusal during which it is reported as the cause of a timeout.
 _RECENT_S = 1.5
 
 
 def error_for(
     acquire: ZkAcquire, outcome: m.Failure, coordinator: Coordinator, waited_s: float
 ) -> ZkCoordError:
-    """Return the error to raise for an acquire that ended without a grant."""
+    """
+    Return the error to raise for an acquire that has ended with `outcome` after `waited_s` seconds, without
+    the lock.
+    """
     spec = acquire.spec
     match outcome:
         case m.Busy():
@@ -97,25 +107,31 @@ def error_for(
                 note=f"{spec.display_path} at {hosts}{f' ({problem})' if problem else ''}",
                 hosts=hosts,
             )
-        case m.Stopped(AlreadyHeldError() as held):
-            return held
-        case m.Stopped(m.Refused(where, error)):
-            refusal = refusal_error(where, error, coordinator)
-            refusal._follows_success = bool(acquire.first_position)  # The server had let it wait.
+        case m.Stopped(AlreadyHeldError() as already_held):
+            return already_held
+        case m.Stopped(m.Refused(refused_path, error)):
+            refusal = refusal_error(refused_path, error, coordinator)
+            refusal._follows_success = bool(acquire.first_position)  # the server had let the acquire wait
             return refusal
-        case m.Stopped(_, position):  # the time is up
-            # Without anybody ahead, it has only waited for a proof that the session is alive.
-            is_seen = acquire.has_waited or (bool(position) and not acquire.is_try)
-            known = _busy(acquire, waited_s, position) if is_seen else _unproven(acquire, coordinator)
-            late = coordinator.error_for(known)
-            if known is None and acquire.was_delayed_locally and _is_answering(late):
-                return explain_overload(late, spec.display_path, waited_s, coordinator)
-            return late
+        case m.Stopped(_, position):  # the timeout has passed
+            # If nobody was ahead, the acquire has only waited for a proof that the session is alive.
+            was_lock_busy = acquire.has_waited or (bool(position) and not acquire.is_try)
+            known_cause = (
+                _busy(acquire, waited_s, position) if was_lock_busy else _unproven(acquire, coordinator)
+            )
+            timeout_error = coordinator.error_for(known_cause)
+            if known_cause is None and acquire.was_delayed_locally and _is_answering(timeout_error):
+                return explain_overload(timeout_error, spec.display_path, waited_s, coordinator)
+            return timeout_error
     assert_never(outcome)
 
 
 def _unproven(acquire: ZkAcquire, coordinator: Coordinator) -> ConnectionLostError | None:
-    """Return the error for a client that was borrowed too recently for a grant; None for others."""
+    """
+    Return the error for a timeout on a user's kazoo client whose session is not yet proven alive; else None.
+
+    zkcoord has not seen such a client connect, so its first lock has to wait for that proof.
+    """
     needs_s = acquire.session.session_deadline.unproven_s
     if not (coordinator.is_borrowed and needs_s):
         return None
@@ -128,6 +144,7 @@ def _unproven(acquire: ZkAcquire, coordinator: Coordinator) -> ConnectionLostErr
 
 
 def _busy(acquire: ZkAcquire, waited_s: float, position: int | None) -> AcquireTimeoutError:
+    """Return the error for a lock that was still busy after `waited_s` seconds, with `position` others ahead."""
     paths = [path for path, _ in acquire.spec.queues]
     return timeout_messages.timeout_error(
         paths, acquire.spec.display_path, waited_s, position or 1, acquire.blocker, acquire.cause
@@ -135,37 +152,49 @@ def _busy(acquire: ZkAcquire, waited_s: float, position: int | None) -> AcquireT
 
 
 def refusal_error(path: str, error: Exception, coordinator: Coordinator) -> ZkCoordError:
-    """Return the error for a request that the server refused."""
+    """
+    Return the error to raise for a request about `path` that was refused with `error`.
+
+    A passing refusal is also remembered, so that `server_timeout_error` can name it.
+    """
     if isinstance(error, LoginRefusedError | SessionClosedRequireSaslError):
         return coordinator.error_for()
     if isinstance(error, ConfigError | SessionFullError):
         return error
-    where = f"{path} at {coordinator.hosts}"
-    problem = ZkCoordError(_text_of(type(error)), f"{where}: {error!r}")
+    location = f"{path} at {coordinator.hosts}"
+    refusal = ZkCoordError(_text_of(type(error)), f"{location}: {error!r}")
     if type(error) in _REFUSALS:
         text = _NEEDS_WRITE if str(error).endswith(" denies WRITE") else _REFUSALS[type(error)]
-        problem = access_denied_error(text, f"{where}: {error}" if error.args else where)
-    problem.is_passing_refusal = isinstance(error, TRANSIENT_ERRORS)
-    problem.__cause__ = error
-    if problem.is_passing_refusal:
+        refusal = access_denied_error(text, f"{location}: {error}" if error.args else location)
+    refusal.is_passing_refusal = isinstance(error, TRANSIENT_ERRORS)
+    refusal.__cause__ = error
+    if refusal.is_passing_refusal:
         _last[coordinator] = clock.now(), type(error)
-    return problem
+    return refusal
 
 
 def server_timeout_error(coordinator: Coordinator, *, maybe_applied: bool = False) -> ZkCoordError:
-    """Return the error for a wait for the server that has ended. If it was just refusing requests, say so."""
+    """
+    Return the error for a wait for the server that has timed out. If the server was just refusing requests, say so.
+
+    `maybe_applied` says whether a request without a reply may have taken effect.
+    """
     error = coordinator.error_for(maybe_applied=maybe_applied)
-    last = _last.get(coordinator)
-    if _is_answering(error) and last is not None and clock.now() < last[0] + _RECENT_S:
-        error = ConnectionLostError(_text_of(last[1]), maybe_applied, hosts=coordinator.hosts)
-        error.__cause__ = last[1]()
+    last_refusal = _last.get(coordinator)
+    if _is_answering(error) and last_refusal is not None and clock.now() < last_refusal[0] + _RECENT_S:
+        error = ConnectionLostError(_text_of(last_refusal[1]), maybe_applied, hosts=coordinator.hosts)
+        error.__cause__ = last_refusal[1]()
         error.is_passing_refusal = True
     return error
 
 
 def _is_answering(error: ZkCoordError) -> bool:
+    """
+    Return whether `error` is a `ConnectionLostError` for a reply that was only late, with no outage of the servers.
+    """
     return isinstance(error, ConnectionLostError) and error.since is None
 
 
-def _text_of(kind: type[Exception]) -> str:
-    return f"the server refused a request: {kind.__name__}{_HINTS.get(kind, '')}"
+def _text_of(error_class: type[Exception]) -> str:
+    """Return the message for a request that the server refused with an error of this class."""
+    return f"the server refused a request: {error_class.__name__}{_HINTS.get(error_class, '')}"

@@ -1,4 +1,13 @@
-"""The `AsyncReservationStore` of ZooKeeper. Only a write shows the server's clock."""
+"""
+Stores reservations on ZooKeeper: the implementation of `AsyncReservationStore`.
+
+A *reservation* at PATH gives named holders *places*, which outlive their processes and can expire. Its
+*records*, the places and the pauses, are znodes right below PATH. Callers wait in the queue of an ordinary
+lock, the *queue lock* at ``PATH/%line``. Only the holder of the queue lock adds a place.
+
+Expiry is judged by the server's clock. On ZooKeeper only a write shows that clock, as the ``mtime`` of a
+znode.
+"""
 
 import random
 from collections.abc import Callable, Iterable
@@ -31,30 +40,40 @@ from zkcoord._stores.zookeeper.monitoring.unreadable import collecting_unreadabl
 from zkcoord._stores.zookeeper.znodes import calls_async as znodes
 from zkcoord.errors import ConfigError, GrantLostError
 
-#: A sample has so many neighbours.
+#: The maximum number of sibling paths whose records `sample_nearby_records` reads.
 _SAMPLE = 8
 
-#: It lists no directory with more children: a server can only list all of them at once.
+#: A sample lists no directory with more children than this, since a server can only list all of them at once.
 _MOST_LISTED = 2_000
 
 _random = random.SystemRandom()
 
 
 class AsyncZkReservationStore(AsyncZkStore):
-    """Its lock is the line of a reservation."""
+    """The records of one reservation. The path of this store is that of the reservation's queue lock."""
 
     @property
     def destination(self) -> object:
+        """The coordinator, which is the same for all stores whose requests use the same connection."""
         return Coordinator.of(self._client)
 
     async def check_caller(self) -> None:
-        """No transaction can block a write."""
+        """Do nothing: on ZooKeeper, no database transaction of the caller can block a write."""
 
     async def read_records(self, purpose: ReadPurpose, limit: SharedDeadline) -> RecordsSnapshot:
+        """
+        Return the reservation's records by path, and the server's time in ms; 0 if that is not needed or unknown.
+
+        To "take" a place, this also checks the reservation's path, and raises `QueueConflictError` if it has
+        data or is a lock. To "give back" a place, no time is read. To "show" the records, this host's clock
+        replaces the server's if the credentials may not write.
+        """
         path = parent(self._path)
         reads: list[Any] = [KazooClient.get_children_async, *[KazooClient.get_async] * (purpose == "take")]
-        names, *own = await znodes.read_all([(path, read) for read in reads], self._client, _rest_of(limit))
-        if own and own[0] and (own[0][0] or ordered_members(names or ())):
+        names, *directory_reads = await znodes.read_all(
+            [(path, read) for read in reads], self._client, _rest_of(limit)
+        )
+        if directory_reads and directory_reads[0] and (directory_reads[0][0] or ordered_members(names or ())):
             raise other_use_error(path)
         children = [join(path, name) for name in names or ()]
         paths = [child for child in children if is_reservation_record(child)]
@@ -69,20 +88,27 @@ class AsyncZkReservationStore(AsyncZkStore):
             return RecordsSnapshot(records, int(clock.wall() * 1000))
 
     async def _records(self, paths: list[str], limit: SharedDeadline) -> dict[str, StoredRecord]:
-        """Read up to a thousand records in a few requests. Those that are gone are left out."""
-        answers = await znodes.read_all(data_requests(paths), self._client, _rest_of(limit))
+        """
+        Return the records at `paths`, by path, without those that are gone. A thousand take only a few requests.
+        """
+        batches = await znodes.read_all(data_requests(paths), self._client, _rest_of(limit))
         records = {}
-        for path, found in zip(paths, chain.from_iterable(answers), strict=True):
-            if not isinstance(found, Exception):
-                records[path] = StoredRecord(found[0], found[1].version, found[1].mtime)
-            elif not isinstance(found, NoNodeError) and (alone := (await self.read([path], limit))[0]):
-                records[path] = alone  # mostly, that read raises the error in our words
+        for path, reply in zip(paths, chain.from_iterable(batches), strict=True):
+            if not isinstance(reply, Exception):
+                records[path] = StoredRecord(reply[0], reply[1].version, reply[1].mtime)
+            elif not isinstance(reply, NoNodeError) and (record := (await self.read([path], limit))[0]):
+                records[path] = record  # mostly, that single read raises the error as one of zkcoord's
         return records
 
     async def add_first_place(self, head: bytes, tail: bytes, limit: SharedDeadline) -> None:
-        """It cannot: a transaction can neither see that a directory is empty, nor write its own id as a token."""
+        """
+        Return None: ZooKeeper cannot add a first place in one request, without the queue lock.
+
+        A transaction can neither see that a directory is empty, nor write its own id as a token.
+        """
 
     async def add(self, grant: AsyncGrant, path: str, data: bytes, limit: SharedDeadline) -> None:
+        """Create a record if `grant` still holds the queue lock on the server. Otherwise raise `GrantLostError`."""
         assert isinstance(grant, AsyncZkGrant)
 
         def write(writes: TransactionRequest) -> None:
@@ -93,60 +119,81 @@ class AsyncZkReservationStore(AsyncZkStore):
             raise GrantLostError(self._path, grant.token, LossReason.DELETED.value)
 
     async def remove(self, path: str, found: StoredRecord, limit: SharedDeadline) -> int | None:
+        """
+        Delete a record if it still has the version that was read. Return the server's time in ms; else None."""
+
         def write(writes: TransactionRequest) -> None:
-            writes.set_data(path, b"", found.version)
+            writes.set_data(path, b"", found.version)  # checks the version, and its result shows the time
             writes.delete(path)
 
         results = await znodes.transaction_results_async(write, self._client, _rest_of(limit))
         return None if results is None else int(results[0].mtime)
 
     def for_lock(self, lock_path: str) -> AsyncZkStore:
+        """Return the store of another lock on the same servers."""
         return AsyncZkStore(self.driver, self._client, lock_path)
 
     async def queue_head_id(self, holder: str, limit: SharedDeadline) -> str | None:
-        first = next(iter(ordered_members(await self.children(self._path, limit))), None)
-        (found,) = await self.read([join(self._path, first)], limit) if first else [None]
-        return first if found and has_holder_name(holder, found.data) else None
+        """
+        Return the name of the znode that holds the queue lock, if it is a call for the name `holder`; else None.
+        """
+        head = next(iter(ordered_members(await self.children(self._path, limit))), None)
+        (head_record,) = await self.read([join(self._path, head)], limit) if head else [None]
+        return head if head_record and has_holder_name(holder, head_record.data) else None
 
     async def remove_queue_head(self, turn: str, limit: SharedDeadline) -> None:
+        """Free the queue lock by deleting the znode that `queue_head_id` has named, if it still exists."""
         await self.delete(join(self._path, turn), None, limit)
 
     async def sample_nearby_records(self, limit: SharedDeadline) -> RecordsSnapshot:
-        near = await self._below([parent(parent(self._path))], limit)
-        below = await self._below(_random.sample(near, min(len(near), _SAMPLE)), limit)
-        nodes = await self._each(KazooClient.get_async, filter(is_reservation_record, below), limit)
+        """
+        Return the records of a few random reservations with the same parent path as this one, and the server's time.
+        """
+        siblings = await self._below([parent(parent(self._path))], limit)
+        children = await self._below(_random.sample(siblings, min(len(siblings), _SAMPLE)), limit)
+        nodes = await self._each(KazooClient.get_async, filter(is_reservation_record, children), limit)
         records = {
             path: StoredRecord(data or b"", stat.version, stat.mtime) for path, (data, stat) in nodes.items()
         }
         return RecordsSnapshot(records, await self._now_ms(records, limit))
 
     async def _below(self, paths: list[str], limit: SharedDeadline) -> list[str]:
-        """Return the paths of the children of those directories that are small."""
+        """Return the paths of the children of the directories at `paths`. Very large directories are left out."""
         stats = await self._each(KazooClient.exists_async, paths, limit)
-        small = (path for path, stat in stats.items() if 0 < stat.numChildren <= _MOST_LISTED)
-        listings = await self._each(KazooClient.get_children_async, small, limit)
+        small_directories = (path for path, stat in stats.items() if 0 < stat.numChildren <= _MOST_LISTED)
+        listings = await self._each(KazooClient.get_children_async, small_directories, limit)
         return [join(path, name) for path, names in listings.items() for name in names]
 
     async def _each(
-        self, read: Callable[..., Any], paths: Iterable[str], limit: SharedDeadline
+        self, read: Callable[..., Any], paths: Iterable[str], deadline: SharedDeadline
     ) -> dict[str, Any]:
-        """Return the answers by path, without znodes that are gone, or are another user's."""
+        """
+        Call kazoo's method `read` for each path, and return the replies by path.
+
+        Empty replies are left out, and so are znodes that are gone, or that these credentials may not read.
+        """
         requests = [(path, read) for path in paths]
         with collecting_unreadable(set()):
-            found = await znodes.read_all(requests, self._client, _rest_of(limit), (NoNodeError, NoAuthError))
-        return {path: one for (path, _), one in zip(requests, found, strict=True) if one}
+            replies = await znodes.read_all(
+                requests, self._client, _rest_of(deadline), (NoNodeError, NoAuthError)
+            )
+        return {path: reply for (path, _), reply in zip(requests, replies, strict=True) if reply}
 
-    async def _now_ms(self, records: dict[str, StoredRecord], limit: SharedDeadline) -> int:
-        """Return the leader's time if a record can expire, from a transaction that leaves nothing behind."""
-        beside = next((path for path, one in records.items() if expires_at_ms(one)), None)
-        if beside is None:
+    async def _now_ms(self, records: dict[str, StoredRecord], deadline: SharedDeadline) -> int:
+        """
+        Return the time of ZooKeeper's leader in ms, from a transaction that leaves nothing behind.
+
+        Return 0 if none of the records can expire, or if the transaction was not applied.
+        """
+        expiring_path = next((path for path, record in records.items() if expires_at_ms(record)), None)
+        if expiring_path is None:
             return 0
-        probe = join(parent(beside), "%now")
+        probe = join(parent(expiring_path), "%now")
 
         def write(writes: TransactionRequest) -> None:
             writes.create(probe)
             writes.set_data(probe, b"")
             writes.delete(probe)
 
-        results = await znodes.transaction_results_async(write, self._client, _rest_of(limit))
+        results = await znodes.transaction_results_async(write, self._client, _rest_of(deadline))
         return 0 if results is None else int(results[1].mtime)

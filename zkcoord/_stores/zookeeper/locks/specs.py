@@ -1,4 +1,10 @@
-"""Checks the arguments of each kind of ZooKeeper lock."""
+"""
+Checks the arguments of each kind of ZooKeeper lock, and returns them as a *spec*. A wrong one raises `ConfigError`.
+
+A spec has a lock's path and options, and its `Rule`, which says whom the lock waits for. The rule depends on
+the *dialect*: the library, Curator or kazoo, whose names the lock's znodes use. A rule's *marker* is the part
+of such a name that shows the kind of lock.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -16,7 +22,7 @@ from zkcoord.errors import ConfigError
 
 
 class CommonLockOptions(TypedDict):
-    """The arguments that all kinds have."""
+    """The arguments that all kinds of lock have."""
 
     timeout: float | timedelta | None
     owner: str | None
@@ -34,7 +40,7 @@ def zk_spec(
     linger: float | timedelta | None = None,
     **options: Unpack[CommonLockOptions],
 ) -> Spec:
-    """As `spec_of`, and check the ACL."""
+    """Check a lock's arguments, including its ACL, and return its spec. `rules` has the rule for each dialect."""
     acl = options["acl"]
     return spec_of(
         path,
@@ -51,7 +57,7 @@ def zk_spec(
 
 
 def with_identifier(spec: Spec, identifier: object) -> Spec:
-    """Return the spec with an ``identifier=`` argument."""
+    """Check an ``identifier=`` argument, and return the spec with it. None leaves the spec as it is."""
     if identifier is None:
         return spec
     if not isinstance(identifier, str):
@@ -64,7 +70,7 @@ def with_identifier(spec: Spec, identifier: object) -> Spec:
 def read_write_specs(
     path: object, *, reentrant: object, dialect: object, **options: Unpack[CommonLockOptions]
 ) -> tuple[Spec, Spec]:
-    """Return the specs of the read side and the write side."""
+    """Return the specs of the read side and the write side. Each has the marker of the other as its `sibling`."""
     read = zk_spec(path, READ, reentrant=reentrant, dialect=dialect, **options)
     write = zk_spec(path, WRITE, reentrant=reentrant, dialect=dialect, **options)
     return replace(read, sibling=write.rule.marker), replace(write, sibling=read.rule.marker)
@@ -73,21 +79,25 @@ def read_write_specs(
 def multi_spec(
     places: Sequence[tuple[str, Rule]], *, reentrant: object, **options: Unpack[CommonLockOptions]
 ) -> Spec:
-    """Return the spec of a multi-lock. `places` are checked already,"""
+    """
+    Return the spec of a multi-lock, from the path and the rule of each of its locks, which are checked already.
+
+    This checks that there is a lock, that no path appears twice, and that all have the same dialect.
+    """
     if not places:
         raise ConfigError("locks is empty: name at least one lock")
     paths = [path for path, _ in places]
-    twice = sorted({path for path in paths if paths.count(path) > 1})
-    if twice:
-        raise ConfigError(f"locks has {', '.join(twice)} twice: name each lock once")
+    duplicates = sorted({path for path in paths if paths.count(path) > 1})
+    if duplicates:
+        raise ConfigError(f"locks has {', '.join(duplicates)} twice: name each lock once")
     dialects = {rule.dialect for _, rule in places}
     if len(dialects) > 1:
         raise ConfigError(
             f"all locks of a multi-lock must have the same dialect, not {' and '.join(sorted(dialects))}"
         )
-    (path, rule), *more = places
-    first = zk_spec(path, {rule.dialect: rule}, reentrant=reentrant, dialect=rule.dialect, **options)
-    return replace(first, more=tuple(more))
+    (path, rule), *other_queues = places
+    first_spec = zk_spec(path, {rule.dialect: rule}, reentrant=reentrant, dialect=rule.dialect, **options)
+    return replace(first_spec, more=tuple(other_queues))
 
 
 def semaphore_spec(path: object, permits: object, **options: Unpack[CommonLockOptions]) -> Spec:

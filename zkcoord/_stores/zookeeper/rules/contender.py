@@ -1,48 +1,62 @@
 """
 ZooKeeper's lock recipe, as the state machine of one acquire.
 
-1. Create an ephemeral sequential znode, the *member*, under the lock's path, and list its siblings (`_create`).
-2. If none is ahead, the lock is granted (`_listed`, and `decide` in `queue.py`).
-3. Otherwise watch only the nearest one ahead (`_advance`), and decide again when it goes (`_decide_again`).
+1. Create an ephemeral sequential znode, the *member*, under the lock's path, and list its siblings
+   (`_create`).
+2. If no member is ahead, the lock is granted (`_listed`, and `decide` in `queue.py`).
+3. Otherwise watch only the nearest member ahead (`_advance`), and decide again when it goes
+   (`_decide_again`).
 
-A release deletes the member, and so does the end of its session. The rest is recovery and other kinds of lock.
+A release deletes the member, and so does the end of its session. The rest is recovery and other kinds of
+lock.
 
-A contender joins one or more queues at once; a plain lock has one. Each queue is a *place*: a directory and its rule.
-The machine gets events and returns commands. It does no I/O and has no clock: its caller must carry out the commands
-in order, and report the results as events.
+A *queue* is the members in one directory, with the `Rule` that says which of them block a new member. A plain
+lock joins one queue, and a multi-lock joins several at once. Events and commands name a queue by its index. A
+*try* is a non-blocking acquire.
 
-    IDLE ──Start──► OFFLINE (no session yet) ──Up──► CREATING
+The machine gets events and returns commands. It does no I/O and has no clock: its caller must carry out the
+commands in order, and report the results as events.
+
+    IDLE ──Start──► OFFLINE (no session yet) ──Connected──► CREATING
     IDLE ──Start──► LOOKING (a try that lists first) ──► CREATING, or ENDED as busy
-    CREATING ──Created, Listed──► QUEUED ⇄ (watch fired: list again) ──first in line──► CONFIRMING ──► ENDED as granted
-    QUEUED ──a try is behind others──► WITHDRAWING ──► ENDED as busy, or QUEUED if one of those has gone
+    CREATING ──Created──► QUEUED ⇄ (watch fired: list again)
+    QUEUED ──no blocker is ahead──► CONFIRMING ──► ENDED as granted
+    QUEUED ──a try is behind others──► WITHDRAWING ──► ENDED as busy, or QUEUED if a blocker has gone
     CREATING ──ParentMissing──► PARENTS ──ParentsMade──► CREATING
-    CREATING ──Up, same session: was it applied?──► RECOVERING ──► QUEUED or CREATING
-    any ──Up with another session, or own member gone──► CREATING with a new name
+    CREATING ──Connected, same session: was the create applied?──► RECOVERING ──► QUEUED or CREATING
+    any ──Connected with another session, or own member gone──► CREATING with a new name
     any ──Stop──► ENDED; `Abandon` has the members deleted
 
-A *paired node* is a member that the same owner already holds on the same path, on the other side of a read/write lock:
+A *paired node* is a member that the same owner already holds on the same path, on the other side of a
+read/write lock:
 
-* A writer that also takes the read lock creates a read member with the number of its write member, as Curator 5.5 does.
-  The read member is granted if the write member still exists.
+* A writer that also takes the read lock creates a read member with the number of its write member, as Curator
+  5.5 does. The read member is granted if the write member still exists.
 * A reader that tries to upgrade queues a write member, which does not wait for the owner's own read member.
 
 If the paired node is gone, the acquire ends.
 
-A try withdraws its member in a transaction which checks that the members ahead are still there. If they are gone, it
-lists again, and may win. So the first member of a queue always becomes a holder, and tries that fail cannot keep each
-other out of a free lock.
+A try withdraws its member in a transaction which checks that the members ahead are still there. If they are
+gone, it lists again, and may be granted. So the first member of a queue always becomes a holder, and tries
+that fail cannot keep each other out of a free lock.
 
-A *heavy* try, for a write lock, several permits or several places, can fail while there is room for a lighter one,
-which its members would turn away. So it lists first, and creates none if the holders leave it no room.
+A *heavy* try is a try for a write lock, several permits or several paths. It can fail while a lighter try
+would succeed, and its members would make that try fail too. So it lists first, and creates no member if the
+holders block it.
+
+A semaphore's *limit* is its number of permits, which is stored in its directory's data. Its waiters may
+*notify* the waiter behind them when they are granted, by a write to their own member; `semaphore_watches.py`
+has the scheme.
 
 Three rules keep the machine small:
 
-* There is no event for a lost connection. All outstanding requests are void, and the next ``Connected`` starts
-  recovery.
-* A watch event is only a hint: the children are listed again, and only a list leads to a grant. See `is_next` for the
-  one exception.
-* Each attempt has a unique name. Late answers to an earlier attempt are recognised and dropped, and a member whose
-  create was never answered can be found by name and deleted.
+* There is no event for a lost connection. All outstanding requests are void, and the next ``Connected``
+  starts recovery.
+* A watch event is only a hint: the children are listed again, and only a list leads to a grant. See `is_next`
+  for the one exception.
+* Each attempt to create members has a unique *prefix*, which begins the member's name. Late replies to an
+  earlier attempt are recognised by it and dropped, and a member whose create got no reply can be found by it
+  and deleted.
 """
 
 from collections.abc import Callable, Sequence
@@ -69,12 +83,19 @@ _WITHDRAWALS = 6
 #: A conditional delete checks at most this many of the members ahead.
 _MOST_CHECKED = 128
 
-#: A semaphore's waiter with more waiters ahead does not expect to be the first when the nearest one gives up.
+#: When the member ahead of a semaphore's waiter goes, the waiter expects to be the first waiter only if at
+#: most this many waiters were ahead.
 _NEAR_FRONT = 16
 
 
 class Phase(Enum):
-    """The states of a contender; see the diagram above."""
+    """
+    The states of a contender. The diagram at the top of this file shows the transitions.
+
+    LOOKING lists the queues before any member is created. PARENTS waits for missing directories to be
+    created. RECOVERING searches for the members of a create whose reply was lost. CONFIRMING waits for proof
+    that the session has enough time left for a grant.
+    """
 
     IDLE = auto()
     OFFLINE = auto()
@@ -92,16 +113,24 @@ class Contender:
     """
     The state machine of one acquire. Pass events to `handle`, and carry out the commands that it returns, in order.
 
+    The private methods that return commands leave them to the caller of `handle` too: none sends a request.
+
     Args:
         places: directory and rule of each queue, at least one. All must have the same dialect.
         new_uuid: returns a new random UUID in canonical form; called once for each attempt.
-        is_try: end as `Busy` if a member is ahead.
-        is_heavy: it is a heavy try; see above.
-        paired_node: the member that the same owner already holds on the other side of a read/write lock; see above.
+        is_try: end as `Busy` if a blocking member is ahead.
+        is_heavy: the acquire is a heavy try, which lists first and creates no member if the holders block it.
+        paired_node: the member that the same owner already holds on the other side of a read/write lock.
         is_paired_read: the new member is a read member that takes the number of `paired_node`.
-        is_next: when the only member ahead, or a holder, is deleted, treat this as the grant, without another list.
-            This is safe because numbers only grow, so no other member can get in between. Only for a single exclusive
-            queue; the caller must also watch the acquire's own member, and report `OwnMemberGone`.
+        is_next: when the only member ahead, or a holder, is deleted, treat this as the grant, without another
+            list. This is safe because numbers only grow, so no other member can get in between. Only for a
+            single exclusive queue; the caller must also watch the acquire's own member, and report
+            `OwnMemberGone`.
+
+    Attributes:
+        position: how many blocking members were ahead at the last decision; None before the first.
+        first_position: how many were ahead at the first decision; None before it.
+        head: the name of the oldest blocking member at the last decision; None if there was none.
     """
 
     def __init__(
@@ -123,36 +152,41 @@ class Contender:
         self._new_uuid = new_uuid
         self._is_try = is_try
         self._is_heavy = is_heavy
-        self._is_repeated = False  # whether a try has just failed, so that any blocking holder ends this one
+        # Whether a try of this lock has just failed, so that any blocking holder ends this try before a
+        # create.
+        self._is_repeated = False
         self._paired_node = paired_node
+        # The sequence number that a paired read member copies from the write member; else empty.
         self._number = paired_node.name[-10:] if paired_node and is_paired_read else ""
         self._is_next = is_next
-        self._session = 0
-        self._prefix = ""
+        self._session = 0  # the id of the current session
+        self._prefix = ""  # of the current attempt's member in the first queue; empty before the first create
+        # An ordered set of the watches, as (queue index, member name). An empty name is a semaphore's
+        # directory.
         self._watching: dict[tuple[int, str], None] = {}
         self._relay = SemaphoreWatchPlan()
-        self._withdrawals = 0
+        self._withdrawals = 0  # how many conditional deletes this try has sent
 
     @property
     def predecessor(self) -> str | None:
-        """The nearest member ahead, for messages."""
+        """The name of the nearest member ahead, for messages; None if no member is watched."""
         return next((name for _, name in self._watching if name), None)
 
     @property
     def nodes(self) -> tuple[m.MemberNode, ...]:
         """The members of this acquire that are known to exist."""
-        return tuple(place.node for place in self._places if place.node)
+        return tuple(queue.node for queue in self._places if queue.node)
 
     def handle(self, event: m.Event) -> list[m.Command]:
         """
         Process one event.
 
         Returns:
-            Commands to carry out in order. Empty if the event has no effect, such as a late answer.
+            Commands to carry out in order. Empty if the event has no effect, such as a late reply.
         """
         if self.phase is Phase.ENDED:
             return []
-        match event:  # those of a free lock first
+        match event:  # the events of a free lock come first
             case m.Start():
                 return self._start(event)
             case m.Created():
@@ -193,8 +227,9 @@ class Contender:
     # --- start and restart
 
     def _start(self, event: m.Start) -> list[m.Command]:
+        """Begin the acquire: wait for a session, list the queues first, or create the members."""
         if self.phase is not Phase.IDLE:
-            return []  # an earlier Up has started it
+            return []  # an earlier `Connected` has started the acquire
         if event.session is None:
             self.phase = Phase.OFFLINE
             return []
@@ -208,34 +243,42 @@ class Contender:
         return self._list_all()
 
     def _begin(self) -> list[m.Command]:
+        """Create the members now that there is a session. A heavy try lists the queues first instead."""
         if not self._is_heavy:
             return self._create()
         self.phase = Phase.LOOKING
+        # Sync first, since a server that lags may still list a holder that has left.
         return [
             m.SyncWithLeader(),
             *self._list_all(),
-        ]  # a server that lags may still list a holder that has left
+        ]
 
     def _create(self) -> list[m.Command]:
-        """Create members with a new name. The list is sent right after the create: one round trip for both."""
+        """Create members with a new prefix. With one queue, the list follows the create in the same round trip."""
         self.phase = Phase.CREATING
         uuid = self._new_uuid()
-        for place in self._places:
-            place.node = None
-            place.prefix = member_prefix(place.rule, uuid)
+        for queue in self._places:
+            queue.node = None
+            queue.prefix = member_prefix(queue.rule, uuid)
         self._prefix = self._places[0].prefix
         if len(self._places) == 1:
             return [m.Create(self._prefix, self._number), *self._list_all()]
-        # A transaction's members are only known from its answer, so the lists have to wait for it.
-        return [m.Create(self._prefix, self._number, tuple([place.prefix for place in self._places[1:]]))]
+        # The members of a transaction are only known from its reply, so the lists have to wait for it.
+        return [m.Create(self._prefix, self._number, tuple([queue.prefix for queue in self._places[1:]]))]
 
     def _restart(self) -> list[m.Command]:
         """Abandon the current members, and join at the end of the queue."""
         return [*self._give_up(), *self._create()]
 
     def _up(self, session: int) -> list[m.Command]:
+        """
+        Handle a new connection, whose session has the id `session`: resume what the lost connection interrupted.
+
+        If the session is another one than before, the members are gone, and the acquire joins the queues
+        again.
+        """
         assert self.phase is not Phase.ENDED  # `handle` returns before
-        is_same = session == self._session
+        is_same_session = session == self._session
         self._session = session
         if self._paired_node is not None and self._paired_node.session != session:
             return self._end(m.PairedNodeGone())
@@ -247,7 +290,7 @@ class Contender:
             case Phase.PARENTS:
                 return [m.MakeParents()]
             case Phase.CREATING | Phase.RECOVERING | Phase.QUEUED | Phase.CONFIRMING:
-                if not is_same:
+                if not is_same_session:
                     return self._restart()
                 if self.phase in (Phase.CREATING, Phase.RECOVERING):
                     self.phase = Phase.RECOVERING
@@ -256,93 +299,111 @@ class Contender:
         assert_never(self.phase)
 
     def _check_place(self) -> list[m.Command]:
-        """Look for the own members and those ahead after a reconnect, since all watches are gone."""
-        finds = [m.ReadOwnStat(index, place.member_name) for index, place in enumerate(self._places)]
-        is_decided = all(place.decision and place.has_stat for place in self._places)
-        if self._watching and is_decided and not self._relay.is_first_waiter:
-            return [*finds, *(m.Watch(place, name) for place, name in self._watching)]
-        self.phase = Phase.QUEUED
-        unknown = [find for find in finds if not self._places[find.queue_index].has_stat]
-        return [*self._watch(-1, ()), *unknown, *self._list_all()]
+        """
+        After a reconnect, check that the own members still exist, and set the watches again, since all are gone.
 
-    # --- answers
+        If watches alone cannot restore the wait, as when a decision is missing, list the queues again.
+        """
+        stat_reads = [m.ReadOwnStat(index, queue.member_name) for index, queue in enumerate(self._places)]
+        is_decided = all(queue.decision and queue.has_stat for queue in self._places)
+        if self._watching and is_decided and not self._relay.is_first_waiter:
+            return [*stat_reads, *(m.Watch(index, name) for index, name in self._watching)]
+        self.phase = Phase.QUEUED
+        missing_stat_reads = [read for read in stat_reads if not self._places[read.queue_index].has_stat]
+        return [*self._watch(-1, ()), *missing_stat_reads, *self._list_all()]
+
+    # --- replies
 
     def _created(self, event: m.Created) -> list[m.Command]:
+        """Record the members that a create has made, and request the stats and lists that are still missing."""
         if event.prefix != self._prefix or self.phase not in (Phase.CREATING, Phase.RECOVERING):
             return []
-        for index, place in enumerate(self._places):
-            place.node = event.nodes[index]
-        joined = self._join()
-        if joined or (len(self._places) == 1 and event.nodes[0].czxid):
-            return joined
-        finds = [
-            m.ReadOwnStat(index, place.member_name)
-            for index, place in enumerate(self._places)
-            if not place.has_stat
+        for index, queue in enumerate(self._places):
+            queue.node = event.nodes[index]
+        join_failure = self._join()
+        if join_failure or (len(self._places) == 1 and event.nodes[0].czxid):
+            return join_failure
+        stat_reads = [
+            m.ReadOwnStat(index, queue.member_name)
+            for index, queue in enumerate(self._places)
+            if not queue.has_stat
         ]
-        # The list of a single place was sent with the create.
-        return [*finds] if len(self._places) == 1 else [*finds, *self._list_all()]
+        # The list of a single queue was sent with the create.
+        return [*stat_reads] if len(self._places) == 1 else [*stat_reads, *self._list_all()]
 
     def _join(self) -> list[m.Command]:
-        """Enter the queue, unless a member belongs to an old session or its number is too high."""
-        for place in self._places:
-            exhausted = place.exhausted_outcome()
+        """
+        Enter the phase QUEUED, and return no commands, if all new members are usable.
+
+        Otherwise return the commands that end the acquire, if a member's number is too high, or that restart
+        it, if a member belongs to an old session.
+        """
+        for queue in self._places:
+            exhausted = queue.exhausted_outcome()
             if exhausted:
                 return self._end(exhausted)
-            if place.node and place.has_stat and place.node.session != self._session:
+            if queue.node and queue.has_stat and queue.node.session != self._session:
                 return self._restart()
         self.phase = Phase.QUEUED
         return []
 
     def _parent_missing(self, event: m.ParentMissing) -> list[m.Command]:
+        """Have the missing directories created, or end if a paired node or a semaphore's limit is missing too."""
         if event.prefix != self._prefix or self.phase is not Phase.CREATING:
             return []
         self.phase = Phase.PARENTS
         if self._paired_node is not None:
             return self._end(m.PairedNodeGone())
-        for place in self._places:
-            if place.rule.weight and place.rule.limit is None:
-                return self._end(m.BadLimit(place.directory, None))  # a new semaphore needs a limit
+        for queue in self._places:
+            if queue.rule.weight and queue.rule.limit is None:
+                return self._end(m.BadLimit(queue.directory, None))  # a new semaphore needs a limit
         return [m.MakeParents()]
 
     def _listed(self, event: m.ChildrenListed) -> list[m.Command]:
+        """
+        Handle the list of one queue's children. In the phase QUEUED, decide by it whether the member is granted.
+
+        For a semaphore, first check the limit that was read with the list, or have it stored if there is
+        none.
+        """
         if event.prefix != self._prefix:
             return []
-        place = self._places[event.queue_index]
+        queue = self._places[event.queue_index]
         children = event.children or ()
         if self.phase is Phase.LOOKING:
-            return self._looked(place, children, event.limit)
+            return self._looked(queue, children, event.limit)
         if self.phase is Phase.RECOVERING:
             return self._recovered(event.queue_index, children)
-        if self.phase is not Phase.QUEUED or place.decision is not None:
+        if self.phase is not Phase.QUEUED or queue.decision is not None:
             return []  # the create failed, or an earlier list has decided already
         if self._paired_node is not None and self._paired_node.name not in children:
             return self._end(m.PairedNodeGone())
-        if place.rule.weight:
-            if place.member_name not in children:
+        if queue.rule.weight:
+            if queue.member_name not in children:
                 return self._restart()  # the directory may have been deleted, too, and the limit with it
-            if (event.limit or 0) < (place.limit or 0):  # holders may look like waiters now
+            # The limit has shrunk: holders may look like waiters now.
+            if (event.limit or 0) < (queue.limit or 0):
                 self._relay.non_notifying_members |= {name for _, name in self._watching}
             self._relay.has_watch &= event.is_watched
-            place.limit = event.limit
-            if event.limit is None and place.rule.limit is not None:
-                conflicts = find_conflicts(children, place.rule)
+            queue.limit = event.limit
+            if event.limit is None and queue.rule.limit is not None:
+                conflicts = find_conflicts(children, queue.rule)
                 if conflicts:  # it is the directory of another lock: write nothing there
-                    return self._end(m.Conflicted(place.directory, conflicts))
-                return [m.RecordLimit(self._prefix, event.queue_index, place.rule.limit)]
-            wrong = place.bad_limit_outcome(event.limit)
-            if wrong:
-                return self._end(wrong)
-        place.decision = place.decide(children, self._paired_node, bool(self._number))
-        is_permit = place.limit is not None and isinstance(place.decision, Granted)
-        if is_permit and must_notify_successor(
-            children, place.member_name, place.limit or 0, bool(self.first_position)
+                    return self._end(m.Conflicted(queue.directory, conflicts))
+                return [m.RecordLimit(self._prefix, event.queue_index, queue.rule.limit)]
+            bad_limit = queue.bad_limit_outcome(event.limit)
+            if bad_limit:
+                return self._end(bad_limit)
+        queue.decision = queue.decide(children, self._paired_node, bool(self._number))
+        has_permits = queue.limit is not None and isinstance(queue.decision, Granted)
+        if has_permits and must_notify_successor(
+            children, queue.member_name, queue.limit or 0, bool(self.first_position)
         ):
-            return [m.NotifySuccessor(place.member_name), *self._advance()]
+            return [m.NotifySuccessor(queue.member_name), *self._advance()]
         return self._advance()
 
     def _looked(self, place: PathQueue, children: Sequence[str], limit: int | None) -> list[m.Command]:
-        """Decide whether a try that lists first joins the queues."""
+        """Handle a list in the phase LOOKING. Once all queues are listed, create the members or end as busy."""
         if self._is_repeated and is_busy(children, place.rule):
             return self._end(m.Busy())
         if (paired := self._paired_node) is not None:
@@ -353,65 +414,77 @@ class Contender:
         if not all(other.decision for other in reversed(self._places)):
             return []
         decisions = [other.decision for other in self._places]
-        waits = {index: wait for index, wait in enumerate(decisions) if isinstance(wait, Blocked)}
-        if not waits:
+        blocked_by_index = {
+            index: blocked for index, blocked in enumerate(decisions) if isinstance(blocked, Blocked)
+        }
+        if not blocked_by_index:
             return self._create()
-        first = waits[min(waits)]
-        self._note(first.position, first.head)
-        # A holder that only lingers must learn that its lock is wanted.
+        first_blocked = blocked_by_index[min(blocked_by_index)]
+        self._note(first_blocked.position, first_blocked.head)
+        # A holder with ``linger=`` keeps an unused lock until it learns that another client wants it.
         return [
-            *(m.TriggerWatches(index) for index, wait in waits.items() if _may_linger(wait)),
+            *(m.TriggerWatches(index) for index, blocked in blocked_by_index.items() if _may_linger(blocked)),
             *self._end(m.Busy()),
         ]
 
     def _recovered(self, index: int, children: Sequence[str]) -> list[m.Command]:
-        """Look for the member of a create whose answer was lost. After `SyncWithLeader`, the list is conclusive."""
-        place = self._places[index]
-        found = sorted(
-            (name for name in children if name.startswith(place.prefix)), key=lambda name: name[-10:]
+        """
+        Search a queue's children for the member of a create whose reply was lost, and read its stat.
+
+        The list follows `SyncWithLeader`, so it is conclusive: without such a member, create it again. If
+        several have the prefix, keep the oldest and delete the others.
+        """
+        queue = self._places[index]
+        own_names = sorted(
+            (name for name in children if name.startswith(queue.prefix)), key=lambda name: name[-10:]
         )
-        if not found:
+        if not own_names:
             return self._restart()
-        oldest, *others = found
+        oldest, *duplicates = own_names
         commands: list[m.Command] = [
-            m.Abandon(index, place.prefix, m.MemberNode(place.directory, name, session=self._session))
-            for name in others
+            m.Abandon(index, queue.prefix, m.MemberNode(queue.directory, name, session=self._session))
+            for name in duplicates
         ]
         return [*commands, m.ReadOwnStat(index, oldest)]
 
     def _found(self, event: m.OwnStatRead) -> list[m.Command]:
-        place = self._places[event.queue_index]
+        """Handle the stat of an own member. Restart if the member is gone, or belongs to an old session."""
+        queue = self._places[event.queue_index]
         if self.phase is Phase.RECOVERING:
-            if not event.name.startswith(place.prefix):
+            if not event.name.startswith(queue.prefix):
                 return []
             if event.node is None or event.node.session != self._session:
                 return self._restart()
-            place.node = event.node
+            queue.node = event.node
             if any(other.node is None for other in reversed(self._places)):
                 return []
             return self._join() or self._list_all()
-        if not self._is_own(event.name, [place]):
+        if not self._is_own(event.name, [queue]):
             return []
         if event.node is None or event.node.session != self._session:
             return self._restart()
-        if place.has_stat:
+        if queue.has_stat:
             return []
-        place.node = event.node  # now with its stat, which the answer to a transaction does not have
+        queue.node = event.node  # now with its stat, which the reply to a transaction does not have
         return self._advance()
 
     def _watched(self, event: m.WatchReply) -> list[m.Command]:
+        """Handle the reply to `Watch`, which may show that the member is gone or will not notify, or a new limit."""
         if not event.exists:
             return self._decide_again(event.queue_index, event.name)
         if event.will_not_notify:
             return self._fell_silent(event.name)
-        place = self._places[event.queue_index]
-        is_other = not event.name and event.limit != place.limit and place.decision is not None
-        if (event.queue_index, event.name) not in self._watching or not is_other:
+        queue = self._places[event.queue_index]
+        has_limit_changed = not event.name and event.limit != queue.limit and queue.decision is not None
+        if (event.queue_index, event.name) not in self._watching or not has_limit_changed:
             return []
-        place.decision = None  # the limit has changed between the list and the watch
+        queue.decision = None  # the limit has changed between the list and the watch
         return [m.ListChildren(self._prefix, event.queue_index)]
 
     def _fired(self, event: m.WatchFired) -> list[m.Command]:
+        """
+        Handle a watch that has fired: a member ahead was written or deleted, or a semaphore's directory changed.
+        """
         is_written = not event.is_deleted and event.name and (event.queue_index, event.name) in self._watching
         if is_written and self._relay.decision is None:
             return [m.Watch(event.queue_index, event.name)]  # only its data changed
@@ -421,89 +494,119 @@ class Contender:
         return self._decide_again(event.queue_index, event.name, event.was_held)
 
     def _decide_again(self, index: int, name: str, was_held: bool = False) -> list[m.Command]:
-        """Act on the end of a member ahead, or on a new limit."""
+        """
+        Handle the end of the watched member `name` in the queue `index`; with an empty name, a new limit.
+
+        This usually lists the queue again. `was_held` says that the deleted member is known to have been a
+        holder.
+        """
         if (index, name) not in self._watching:
             return []
         del self._watching[index, name]
         if name and self._relay.decision is not None:
             return self._fell_silent(name)
-        place = self._places[index]
-        if place.decision is None:
+        queue = self._places[index]
+        if queue.decision is None:
             return []  # a list is on its way, and will show this change
         if (
             self._is_next
-            and isinstance(place.decision, Blocked)
-            and (place.decision.position == 1 or was_held)
+            and isinstance(queue.decision, Blocked)
+            and (queue.decision.position == 1 or was_held)
         ):
-            place.decision = Granted()
+            queue.decision = Granted()
             return self._advance()
-        place.decision = None
+        queue.decision = None
         return [m.ListChildren(self._prefix, index), *self._find_others(index)]
 
     def _find_others(self, index: int) -> list[m.Command]:
-        """Check the own members in the other places, too: those were last listed some time ago."""
-        finds: list[m.Command] = []
-        for other, place in enumerate(self._places):
-            if other != index and place.node is not None and place.has_stat:
-                place.node = m.MemberNode(place.node.directory, place.node.name, session=place.node.session)
-                finds.append(m.ReadOwnStat(other, place.member_name))
-        return finds
+        """
+        Read the stats of the own members in all queues except `index`, since those were last listed some time ago.
+
+        The known stats are dropped, so that `_advance` waits for the replies.
+        """
+        stat_reads: list[m.Command] = []
+        for other_index, queue in enumerate(self._places):
+            if other_index != index and queue.node is not None and queue.has_stat:
+                queue.node = m.MemberNode(queue.node.directory, queue.node.name, session=queue.node.session)
+                stat_reads.append(m.ReadOwnStat(other_index, queue.member_name))
+        return stat_reads
 
     def _confirmed(self, event: m.DeadlineConfirmed) -> list[m.Command]:
+        """
+        End as granted, since the session has enough time left. A paired read gets the token of the write member.
+        """
         if event.prefix != self._prefix or self.phase is not Phase.CONFIRMING:
             return []
         self.phase = Phase.ENDED
-        nodes = tuple([place.node for place in self._places if place.node])
+        nodes = tuple([queue.node for queue in self._places if queue.node])
         token = self._paired_node.czxid if self._paired_node and self._number else None
         return [m.Finish(m.Acquired(nodes, self.first_position or 0, token))]
 
     # --- the waiters of a semaphore; see `semaphore_watches.py`
 
-    def _wait_for_permits(self, wait: Blocked) -> list[m.Command]:
-        relay = self._relay
-        commands = self._watch(0, (*relay.choose_watches(wait), ""))
-        if relay.is_first_waiter and not relay.has_watch:
+    def _wait_for_permits(self, blocked: Blocked) -> list[m.Command]:
+        """
+        Set the watches of a semaphore's waiter: on members ahead, and on the directory, which has the limit.
+
+        The first waiter also watches the children. A waiter that relies on the waiter ahead has its session
+        check regularly whether it fits, in case that waiter is stalled.
+        """
+        plan = self._relay
+        commands = self._watch(0, (*plan.choose_watches(blocked), ""))
+        if plan.is_first_waiter and not plan.has_watch:
             commands += self._look(is_watched=True)
-        elif relay.relies_on_predecessor:
+        elif plan.relies_on_predecessor:
             commands.append(m.TrackStalledWaiter(self._places[0].member_name, self._places[0].limit or 0))
         return commands
 
     def _fell_silent(self, name: str, *, has_told: bool = False) -> list[m.Command]:
-        """Act on a member ahead that has told, is gone, or will never tell."""
-        wait = self._relay.decision
+        """
+        Record that the member `name` will send no further notification. List again if this waiter relied on it.
+
+        The member has notified already, which `has_told` says, or it is gone, or it never notifies.
+        """
+        blocked = self._relay.decision
         self._relay.non_notifying_members |= {name}
-        if wait is None or not wait.waiters or name != wait.name:
+        if blocked is None or not blocked.waiters or name != blocked.name:
             return []
-        # Only the first waiter needs the watch, and a list without one can be shared.
-        return self._look(is_watched=has_told or wait.waiters <= _NEAR_FRONT)
+        # Only the first waiter needs the watch, and a list without a watch can be shared with other waiters.
+        return self._look(is_watched=has_told or blocked.waiters <= _NEAR_FRONT)
 
     def _look(self, *, is_watched: bool) -> list[m.Command]:
-        place = self._places[0]
-        if not isinstance(place.decision, Blocked):
-            return []  # it is granted, or a list is on its way
-        place.decision = None
+        """List a semaphore's children again if its member is blocked. With `is_watched`, also watch them."""
+        queue = self._places[0]
+        if not isinstance(queue.decision, Blocked):
+            return []  # the member is granted, or a list is on its way
+        queue.decision = None
         self._relay.has_watch = is_watched
         return [m.ListAgain(self._prefix, is_watched)]
 
     # --- decisions
 
     def _advance(self) -> list[m.Command]:
-        """Act on the decisions of all places, once they are complete."""
-        # Answers come in the order of the places. From the front, each would pass all those before it.
-        for place in reversed(self._places):
-            if place.decision is None or not place.has_stat:
+        """
+        Once each queue has a decision and its member's stat, act on the first decision that is not `Granted`.
+
+        If all are `Granted`, remove the watches, and have the session's deadline confirmed.
+        """
+        # Replies come in the order of the queues. A search from the front would pass all earlier queues for
+        # each reply.
+        for queue in reversed(self._places):
+            if queue.decision is None or not queue.has_stat:
                 return []
-        for index, place in enumerate(self._places):
-            match place.decision:
+        for index, queue in enumerate(self._places):
+            match queue.decision:
                 case Conflict(children):
-                    return self._end(m.Conflicted(place.directory, children))
+                    return self._end(m.Conflicted(queue.directory, children))
                 case MemberMissing():
                     return self._restart()
-                case Blocked(name, head, position) as wait:
+                case Blocked(name, head, position) as blocked:
                     self._note(position, head)
                     if self._is_try:
-                        return self._withdraw(index, wait)
-                    return self._wait_for_permits(wait) if place.rule.weight else self._watch(index, (name,))
+                        return self._withdraw(index, blocked)
+                    return (
+                        self._wait_for_permits(blocked) if queue.rule.weight else self._watch(index, (name,))
+                    )
                 case _:
                     continue  # granted
         self._note(0, None)
@@ -511,46 +614,57 @@ class Contender:
         return [*self._watch(-1, ()), m.ConfirmDeadline(self._prefix)]
 
     def _watch(self, index: int, names: tuple[str, ...]) -> list[m.Command]:
-        """Watch exactly these members of one place, and remove all other watches."""
+        """Watch exactly these members of the queue `index`, and remove all other watches. No names removes all."""
         if not names and not self._watching:
             return []
-        wanted = dict.fromkeys((index, name) for name in names)
-        commands: list[m.Command] = [m.Unwatch(*old) for old in self._watching if old not in wanted]
-        commands += [m.Watch(*new) for new in wanted if new not in self._watching]
-        self._watching = wanted
+        needed = dict.fromkeys((index, name) for name in names)
+        commands: list[m.Command] = [m.Unwatch(*old) for old in self._watching if old not in needed]
+        commands += [m.Watch(*new) for new in needed if new not in self._watching]
+        self._watching = needed
         return commands
 
     def _note(self, position: int, head: str | None) -> None:
+        """Record how many blocking members are ahead, and the name of the oldest."""
         self.position = position
         self.head = head
         if self.first_position is None:
             self.first_position = position
 
     def _list_all(self) -> list[m.Command]:
+        """Drop the decisions, and list all queues."""
         commands: list[m.Command] = []
-        for index, place in enumerate(self._places):
-            place.decision = None
+        for index, queue in enumerate(self._places):
+            queue.decision = None
             commands.append(m.ListChildren(self._prefix, index))
         return commands
 
-    def _is_own(self, name: str, places: Sequence[PathQueue]) -> bool:
+    def _is_own(self, name: str, queues: Sequence[PathQueue]) -> bool:
+        """Return whether `name` is this acquire's member in one of `queues`. Only in QUEUED and CONFIRMING."""
         return self.phase in (Phase.QUEUED, Phase.CONFIRMING) and any(
-            place.node is not None and place.node.name == name for place in places
+            queue.node is not None and queue.node.name == name for queue in queues
         )
 
     # --- ending
 
-    def _withdraw(self, index: int, wait: Blocked) -> list[m.Command]:
-        """End a try that is behind others, unless they have gone by then."""
+    def _withdraw(self, index: int, blocked: Blocked) -> list[m.Command]:
+        """
+        Delete the members of a try that is blocked in the queue `index`, on condition that its blockers still exist.
+        """
         if self._withdrawals == _WITHDRAWALS:
             return self._end(m.Busy())
-        # The oldest members hold the lock, and mostly stay. In a queue that moves fast, the nearest ones stay longer.
-        blockers = (wait.name, *wait.also_watch) if self._withdrawals % 2 else wait.oldest or (wait.head,)
+        # Check the oldest and the nearest blockers alternately. The oldest members hold the lock, and mostly
+        # stay. In a queue that moves fast, the nearest ones stay longer.
+        blockers = (
+            (blocked.name, *blocked.also_watch)
+            if self._withdrawals % 2
+            else blocked.oldest or (blocked.head,)
+        )
         self._withdrawals += 1
         self.phase = Phase.WITHDRAWING
         return [m.Withdraw(self._prefix, self.nodes, index, blockers[:_MOST_CHECKED])]
 
     def _withdrawn(self, event: m.Withdrawn) -> list[m.Command]:
+        """End as busy if the conditional delete has succeeded. Otherwise a blocker has gone: list again."""
         if event.prefix != self._prefix or self.phase is not Phase.WITHDRAWING:
             return []
         if not event.is_done:
@@ -564,17 +678,18 @@ class Contender:
         commands = self._watch(-1, ())
         if self._prefix and self.phase is not Phase.PARENTS:
             commands += [
-                m.Abandon(index, place.prefix, place.node) for index, place in enumerate(self._places)
+                m.Abandon(index, queue.prefix, queue.node) for index, queue in enumerate(self._places)
             ]
         return commands
 
     def _end(self, outcome: m.Outcome) -> list[m.Command]:
+        """End without a grant: remove the watches and members, and report `outcome`."""
         commands = self._give_up()
         self.phase = Phase.ENDED
         return [*commands, m.Finish(outcome)]
 
 
-def _may_linger(wait: Blocked) -> bool:
-    """Return whether the member ahead may be a lock with ``linger=``: those are exclusive, and alone in their queue."""
-    holder = parse(wait.head)
-    return wait.position == 1 and holder is not None and holder.kind in ("exclusive", "latch")
+def _may_linger(blocked: Blocked) -> bool:
+    """Return whether the blocker may be a lock with ``linger=``, which is exclusive and the only member ahead."""
+    holder = parse(blocked.head)
+    return blocked.position == 1 and holder is not None and holder.kind in ("exclusive", "latch")

@@ -1,12 +1,20 @@
 """
 Decides from the children of a lock's directory whether a member is granted, or which member it has to wait for.
 
-A member watches only the *nearest* blocker ahead. It cannot be granted while that one exists, and a release wakes only
-one waiter. ZooKeeper's lock recipe and Curator's ``StandardLockInternalsDriver`` do the same.
+A *member* is the znode of one holder or waiter. Its name ends in a *marker*, which shows its kind, such as
+``lock-`` or ``__READ__``, and a ten-digit sequence number, which orders the queue. A member's `Rule` has its
+own marker, the markers of the members that it must wait for (its *blockers*), and all markers that may share
+the directory (its *peers*). For a semaphore, the rule's *weight* is how many permits the member takes, and
+the *limit* is how many permits there are. Other locks have the weight 0. `me` is the name of the member for
+which a function decides.
 
-Curator sorts *all* children by the text after the last marker, or by the whole name. If it would sort some child in a
-different order than this module, or if a child belongs to another library, both could grant the lock. Such children
-are reported as a conflict.
+A member watches only the *nearest* blocker ahead. It cannot be granted while that blocker exists, and a
+release wakes only one waiter. ZooKeeper's lock recipe and Curator's ``StandardLockInternalsDriver`` do the
+same.
+
+Curator sorts *all* children by the text after the last marker, or by the whole name. If it would sort some
+child in a different order than this module, or if a child belongs to another library, both could grant the
+lock. Such children are reported as a conflict.
 """
 
 from bisect import bisect_left, bisect_right
@@ -19,6 +27,7 @@ from operator import itemgetter
 from zkcoord._core.messages import BadLimit, MemberNode, Message, Outcome, SequenceExhausted
 from zkcoord._core.names import MAX_SEQUENCE, SEQUENCE_DIGITS, SEQUENCE_HEADROOM, Rule, parse
 
+# Returns the sequence number at the end of a member's name, as text.
 _number = itemgetter(slice(-SEQUENCE_DIGITS, None))
 
 
@@ -35,9 +44,10 @@ class Blocked:
         name: the member to watch: the nearest blocker ahead.
         head: the first blocker in the queue, which may be the same.
         position: how many blockers are ahead, at least 1.
-        others: more members to watch, for a semaphore. As long as all of them and `name` exist, it cannot be granted.
+        also_watch: more members to watch, for a semaphore. No grant is possible while all of them and `name`
+            exist.
         waiters: how many of a semaphore's members ahead are waiting themselves.
-        oldest: for a semaphore, the oldest members that together leave too little room.
+        oldest: for a semaphore, the oldest members that together leave too few permits.
     """
 
     name: str
@@ -65,12 +75,12 @@ type Decision = Granted | Blocked | MemberMissing | Conflict
 @dataclass(eq=False, repr=False)
 class PathQueue:
     """
-    One queue of a contender: a directory, its rule, and the state of the contender's member there.
+    One queue that an acquire joins: a directory, its rule, and the state of the acquire's member there.
 
     Attributes:
         prefix: the member's name without the number, which the server appends.
-        node: the member; None until the create is answered.
-        decision: the result of the last list; None while a list is on its way.
+        node: the member; None until the reply to the create has come.
+        decision: the result of the last list of the children; None while a list is on its way.
         limit: a semaphore's limit at the last list.
     """
 
@@ -89,11 +99,13 @@ class PathQueue:
 
     @property
     def has_stat(self) -> bool:
-        """Whether the member's stat is known. The answer to a transaction does not include it."""
+        """Whether the member's stat is known. The reply to a transaction does not include it."""
         return self.node is not None and self.node.czxid != 0
 
     def exhausted_outcome(self) -> Outcome | None:
-        """Return the outcome if the member's number is too near the end of the counter, else None."""
+        """
+        Return `SequenceExhausted` if the member's number is too near the end of the server's counter, else None.
+        """
         number = self.member_name.removeprefix(self.prefix)
         sequence = int(number) if len(number) >= SEQUENCE_DIGITS else -1  # no server writes fewer
         # Negative numbers mean that the counter has overflowed.
@@ -101,31 +113,47 @@ class PathQueue:
         return None if is_usable else SequenceExhausted(self.directory, sequence)
 
     def bad_limit_outcome(self, recorded: int | None) -> Outcome | None:
-        """Return the outcome if the recorded limit differs from the caller's or is too small, else None."""
-        asked = self.rule.limit
-        if not recorded or recorded < self.rule.weight or asked not in (None, recorded):
+        """
+        Return `BadLimit` if the limit on the server is missing, is not the caller's, or is too small; else None.
+        """
+        callers_limit = self.rule.limit
+        if not recorded or recorded < self.rule.weight or callers_limit not in (None, recorded):
             return BadLimit(self.directory, recorded)
         return None
 
     def blocked_by_holders(self, children: Sequence[str], limit: int | None) -> Blocked | None:
-        """Return where a new member would wait if the holders leave it no room. None if they do, or on a conflict."""
+        """
+        Return what a new member at the end of the queue would wait for, if the present holders alone block it.
+
+        Return None if they do not, or if there is a conflict or an unusable `limit`. This creates nothing.
+        """
         rule = self.rule
-        last = f"{rule.marker}{MAX_SEQUENCE}"
+        imagined_member = f"{rule.marker}{MAX_SEQUENCE}"
         decision: Decision | None = None
         if not rule.weight:
-            decision = decide([*children, last], last, rule) if is_busy(children, rule) else None
+            decision = (
+                decide([*children, imagined_member], imagined_member, rule)
+                if is_busy(children, rule)
+                else None
+            )
         elif (
             limit is not None
             and not self.bad_limit_outcome(limit)
             and free_permits(children, limit) < rule.weight
         ):
-            decision = decide_permits([*children, last], last, rule, limit)
+            decision = decide_permits([*children, imagined_member], imagined_member, rule, limit)
         return decision if isinstance(decision, Blocked) else None
 
     def decide(
         self, children: Sequence[str], paired_node: MemberNode | None, is_paired_read: bool
     ) -> Decision:
-        """Return the decision for a list of children. If there is a paired node, it must be in the list."""
+        """
+        Return the decision for this queue's member, by a list of the directory's children.
+
+        `paired_node` is a member that the same owner holds on the other side of this read/write lock, and
+        must be in the list. It never blocks. With `is_paired_read` it is the write member, so the read member
+        is granted.
+        """
         if self.rule.weight:
             assert self.limit is not None
             return decide_permits(children, self.member_name, self.rule, self.limit)
@@ -146,12 +174,12 @@ def member_prefix(rule: Rule, uuid: str) -> str:
 
 
 def decide(children: Iterable[str], me: str, rule: Rule) -> Decision:
-    """Decide whether the member `me`, which ends in a ten-digit number, is granted. Conflicts come first."""
+    """Decide whether the member `me` of a lock that is no semaphore is granted. A conflict outranks other results."""
     names = tuple(children)
     if names == (me,):
         return Granted()
-    blockers, strangers = _sort_blockers(names, rule.peers, rule.blockers)
-    conflicts = [name for name in strangers if name != me and _is_conflict(name, _number(me), rule)]
+    blockers, non_members = _sort_blockers(names, rule.peers, rule.blockers)
+    conflicts = [name for name in non_members if name != me and _is_conflict(name, _number(me), rule)]
     if conflicts:
         return Conflict(tuple(sorted(conflicts)))
     if me not in names:
@@ -165,32 +193,32 @@ def _sort_blockers(
     names: tuple[str, ...], peers: frozenset[str], blockers: frozenset[str]
 ) -> tuple[list[str], list[str]]:
     """
-    Return the blockers, oldest first, and the children that are no members of this kind of queue.
+    Return the members with a marker in `blockers`, oldest first, and the children that are no members of `peers`.
 
-    Thousands of waiters may decide by the same list. This reads it only once.
+    Thousands of waiters may decide by the same list. The cache lets them share one pass over it.
     """
-    known = tuple(peers)
-    blocking = tuple(blockers)
+    peer_markers = tuple(peers)
+    blocker_markers = tuple(blockers)
     queue = []
-    strangers = []
+    non_members = []
     for name in names:
-        start = name[:-SEQUENCE_DIGITS]
+        prefix = name[:-SEQUENCE_DIGITS]
         number = name[-SEQUENCE_DIGITS:]
-        if not (number.isdigit() and number.isascii() and start.endswith(known)):
-            strangers.append(name)
-        elif start.endswith(blocking):
+        if not (number.isdigit() and number.isascii() and prefix.endswith(peer_markers)):
+            non_members.append(name)
+        elif prefix.endswith(blocker_markers):
             queue.append(name)
-    return sorted(queue, key=_number), strangers
+    return sorted(queue, key=_number), non_members
 
 
 def _ahead_of(me: str, queue: list[str]) -> list[str]:
     """Return the members of a sorted queue that are ahead of `me`, oldest first."""
-    mine = _number(me)
-    lower = bisect_left(queue, mine, key=_number)
-    higher = bisect_right(queue, mine, key=_number)
-    ahead = queue[:lower]
+    own_number = _number(me)
+    equal_start = bisect_left(queue, own_number, key=_number)
+    equal_end = bisect_right(queue, own_number, key=_number)
+    ahead = queue[:equal_start]
     # Equal numbers mean that the server's counter has stopped. Waiting is safe then, a grant is not.
-    ahead += [name for name in queue[lower:higher] if name != me]
+    ahead += [name for name in queue[equal_start:equal_end] if name != me]
     return ahead
 
 
@@ -198,8 +226,8 @@ def decide_permits(children: Iterable[str], me: str, rule: Rule, limit: int) -> 
     """
     Decide whether a semaphore's member is granted: its permits and those of all members ahead must fit the limit.
 
-    If not, it names the nearest members ahead that together leave too little room. It cannot be granted while all of
-    them exist. The limit must be at least the rule's weight.
+    If they do not, `Blocked` names the nearest members ahead that together leave too few permits. The member
+    cannot be granted while all of them exist. The limit must be at least the rule's weight.
     """
     queue, weights, conflicts = _sort_permits(tuple(children), rule.marker)
     if conflicts:
@@ -208,23 +236,28 @@ def decide_permits(children: Iterable[str], me: str, rule: Rule, limit: int) -> 
         return MemberMissing()
 
     def fitting(members: Iterable[str], permits: int) -> int:
+        """Return how many of the first `members` together take at most `permits`."""
         totals = accumulate(weights[name] for name in members)
         return len(list(takewhile(lambda total: total <= permits, totals)))
 
     ahead = _ahead_of(me, queue)
-    room = limit - rule.weight
-    harmless = fitting(ahead, room)
-    if harmless == len(ahead):
+    permits_for_others = limit - rule.weight
+    fitting_count = fitting(ahead, permits_for_others)
+    if fitting_count == len(ahead):
         return Granted()
-    nearest, *others = islice(reversed(ahead), fitting(reversed(ahead), room) + 1)
-    oldest = tuple(ahead[: harmless + 1])
+    nearest, *also_watch = islice(reversed(ahead), fitting(reversed(ahead), permits_for_others) + 1)
+    oldest = tuple(ahead[: fitting_count + 1])
     waiters = len(ahead) - fitting(ahead, limit)
-    return Blocked(nearest, oldest[0], len(ahead), tuple(others), waiters, oldest)
+    return Blocked(nearest, oldest[0], len(ahead), tuple(also_watch), waiters, oldest)
 
 
 @lru_cache(maxsize=4)
 def _sort_permits(names: tuple[str, ...], marker: str) -> tuple[list[str], dict[str, int], tuple[str, ...]]:
-    """Return a semaphore's members, oldest first, their weights, and the conflicts. Cached like `_sort_blockers`."""
+    """
+    Return a semaphore's members, oldest first; their weights by name; and the members that conflict with it.
+
+    The result is cached, since thousands of waiters may decide by the same list.
+    """
     weights = {}
     conflicts = []
     for name in names:
@@ -254,16 +287,18 @@ def free_permits(children: Iterable[str], limit: int) -> int:
 
 
 def is_busy(children: Iterable[str], rule: Rule) -> bool:
-    """Whether a holder is a blocker, so that a try can end without creating a member."""
-    # Only the oldest member counts, since a blocker behind it may be a try that is about to fail. A writer that also
-    # reads has two members with one number.
+    """
+    Return whether a holder blocks members of this rule, so that a non-blocking acquire can fail without a create.
+    """
+    # Only the oldest member counts, since a blocker behind it may be a non-blocking acquire that is about to
+    # fail. A writer that also reads has two members with one number.
     markers = [(name[-SEQUENCE_DIGITS:], marker) for name in children if (marker := _marker(name, rule))]
-    oldest = min(markers, default=("",))[0]
-    return any(number == oldest and marker in rule.blockers for number, marker in markers)
+    oldest_number = min(markers, default=("",))[0]
+    return any(number == oldest_number and marker in rule.blockers for number, marker in markers)
 
 
 def find_conflicts(names: Iterable[str], rule: Rule) -> tuple[str, ...]:
-    """Return the members of other libraries or kinds of lock among `names`, sorted."""
+    """Return, sorted, the members among `names` of other libraries or kinds of lock, or with an overflowed number."""
     parsed = ((name, parse(name)) for name in names)
     return tuple(
         sorted(
@@ -290,12 +325,19 @@ def _marker(name: str, rule: Rule) -> str | None:
     return next((marker for marker in rule.peers if name.endswith(marker, 0, -SEQUENCE_DIGITS)), None)
 
 
-def _is_conflict(name: str, mine: str, rule: Rule) -> bool:
+def _is_conflict(name: str, own_number: str, rule: Rule) -> bool:
+    """
+    Return whether a child that is no valid member of this queue is a conflict for the member with `own_number`.
+
+    It is if it is some other lock's member, or if Curator could sort it ahead of that member.
+    """
     if parse(name) is not None:
         return True  # of another library or kind, or with an overflowed number
-    key = name
+    sort_key = name
     # Curator sorts by the text after the last __READ__, or after the last __WRIT__ in that.
     for marker in sorted(rule.peers):
-        _, _, after = key.rpartition(marker)
-        key = after if marker in key else key
-    return key <= mine and rule.dialect != "kazoo"  # of equal keys, Curator takes the one listed first
+        _, _, after = sort_key.rpartition(marker)
+        sort_key = after if marker in sort_key else sort_key
+    return (
+        sort_key <= own_number and rule.dialect != "kazoo"
+    )  # of equal keys, Curator takes the one listed first

@@ -1,19 +1,24 @@
 """
-Decides what wakes a waiter of a semaphore. Only a list of the children grants, so no choice here can exceed the limit.
+Decides which znodes a waiter of a semaphore watches, and so what wakes it.
 
-To miss no release, a waiter has to watch about as many members as there are permits, and each release wakes many.
-So with more than two, waiters pass the word on:
+Each holder or waiter has a *member*: a child of the semaphore's directory, with a sequence number and a
+*weight*, the number of permits that it takes. The *limit* is the number of all permits. Only a list of the
+children leads to a grant, so no choice here can exceed the limit.
+
+To miss no release, a waiter has to watch about as many members as there are permits, and each release wakes
+many waiters. So if a waiter would have to watch more than two members, the waiters form a chain instead:
 
 * The first waiter watches the children.
-* Any other watches the waiter ahead, which *tells* when it is granted: it writes its own member.
-* Behind a *silent* waiter, it watches all those members after all. Silent are the members that do not promise to
-  tell, and those that have been written before.
+* Any other waiter watches the waiter ahead, which *notifies* it when it is granted, by a write to its own
+  member.
+* Behind a *non-notifying* waiter, it watches all the blocking members after all. Those are the waiters that
+  do not promise to notify, and those whose member has been written before.
 
-Every waiter also watches the limit, because a resize can make room too.
+Every waiter also watches the limit, because a resize can free permits too.
 
-Any number of waiters ahead may be paused or dead. So each session has a *lookout*, which regularly asks how many
-children have been deleted. Only when that is enough for one of its waiters does it list them; see
-`find_grantable_waiters`.
+Any number of waiters ahead may be paused or dead. So each session has a *stalled waiter check*, which
+regularly reads how many children have been deleted. Only when that is enough for one of its waiters does it
+list the children, and call `find_grantable_waiters`.
 """
 
 import math
@@ -22,24 +27,25 @@ from collections.abc import Container, Iterable, Sequence
 from zkcoord._core.names import SEQUENCE_DIGITS, parse
 from zkcoord._stores.zookeeper.rules.queue import Blocked
 
-#: Seconds between two questions of a lookout.
+#: Seconds between two reads of a session's stalled waiter check.
 STALLED_CHECK_S = 2.0
 
-#: To watch so many members costs less than passing the word on.
+#: Watching up to this many members costs less than a chain of notifications.
 FEW = 2
 
-#: Shared, since each waiter has a relay and an empty set takes 216 bytes.
+#: Shared, since each waiter has a `SemaphoreWatchPlan`, and an empty set takes 216 bytes.
 _NOBODY: frozenset[str] = frozenset()
 
 
 class SemaphoreWatchPlan:
     """
-    The choices of one waiter.
+    Chooses what one waiter of a semaphore watches.
 
     Attributes:
-        wait: the last decision, if the waiter relies on the relay for it.
-        silent: members ahead that will not tell.
-        has_watch: whether it has asked for a watch on the children, and no event has come since.
+        decision: what blocked the waiter at its last list, if it is part of the chain of notifications. None
+            if it watches all blocking members itself.
+        non_notifying_members: members ahead that will not notify.
+        has_watch: whether the waiter has requested a watch on the children, and no event has come since.
     """
 
     def __init__(self) -> None:
@@ -49,16 +55,16 @@ class SemaphoreWatchPlan:
 
     @property
     def is_first_waiter(self) -> bool:
-        """Whether it has to watch the children."""
+        """Whether this waiter is the first of the chain, and so has to watch the children."""
         return self.decision is not None and not self.decision.waiters
 
     @property
     def relies_on_predecessor(self) -> bool:
-        """Whether only the waiter ahead wakes it, so that it needs the lookout."""
+        """Whether only the waiter ahead wakes this waiter, so that it needs the stalled waiter check."""
         return self.decision is not None and self.decision.waiters > 0
 
     def choose_watches(self, wait: Blocked) -> tuple[str, ...]:
-        """Take a new decision, and return the members to watch."""
+        """Join or leave the chain according to what blocks the waiter now, and return the members to watch."""
         if len(wait.also_watch) < FEW or (wait.waiters and wait.name in self.non_notifying_members):
             self.decision = None
             return wait.name, *wait.also_watch
@@ -68,9 +74,10 @@ class SemaphoreWatchPlan:
 
 def must_notify_successor(children: Sequence[str], me: str, limit: int, has_waited: bool) -> bool:
     """
-    Whether another member may have taken `me`, which this list grants, for a waiter.
+    Return whether the member `me`, which this list grants, must notify: a member behind may think that it waits.
 
-    Without a wait, that takes releases between its create and its list. A half-empty semaphore saves the write.
+    If `me` has not waited, that can only happen through releases between its create and its list. So in that
+    case, a semaphore that is at most half full saves the write.
     """
     if limit <= FEW or all(name[-SEQUENCE_DIGITS:] <= me[-SEQUENCE_DIGITS:] for name in children):
         return False
@@ -81,9 +88,10 @@ def find_grantable_waiters(
     children: Iterable[str], mine: Container[str], limit: int
 ) -> tuple[list[str], int]:
     """
-    Return those of the waiters `mine` that fit into the limit, and how many children must go before the next look.
+    Return the waiters among `mine` that fit into the limit, and how many children must go before the next list.
 
-    That number is 0 unless the first of `mine` still has to wait. Members that join later cannot get ahead of it.
+    `mine` are the member names of this session's waiters. The number is 0 unless the first of them still has
+    to wait. Members that join later cannot get ahead of it.
     """
     queue = sorted(
         (name[-SEQUENCE_DIGITS:], parsed.weight, name) for name in children if (parsed := parse(name))
