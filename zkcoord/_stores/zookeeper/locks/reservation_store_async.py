@@ -87,16 +87,16 @@ class AsyncZkReservationStore(AsyncZkStore):
                 raise
             return RecordsSnapshot(records, int(clock.wall() * 1000))
 
-    async def _records(self, paths: list[str], limit: SharedDeadline) -> dict[str, StoredRecord]:
+    async def _records(self, paths: list[str], deadline: SharedDeadline) -> dict[str, StoredRecord]:
         """
         Return the records at `paths`, by path, without those that are gone. A thousand take only a few requests.
         """
-        batches = await znodes.read_all(data_requests(paths), self._client, _rest_of(limit))
+        batches = await znodes.read_all(data_requests(paths), self._client, _rest_of(deadline))
         records = {}
         for path, reply in zip(paths, chain.from_iterable(batches), strict=True):
             if not isinstance(reply, Exception):
                 records[path] = StoredRecord(reply[0], reply[1].version, reply[1].mtime)
-            elif not isinstance(reply, NoNodeError) and (record := (await self.read([path], limit))[0]):
+            elif not isinstance(reply, NoNodeError) and (record := (await self.read([path], deadline))[0]):
                 records[path] = record  # mostly, that single read raises the error as one of zkcoord's
         return records
 
@@ -157,11 +157,11 @@ class AsyncZkReservationStore(AsyncZkStore):
         }
         return RecordsSnapshot(records, await self._now_ms(records, limit))
 
-    async def _below(self, paths: list[str], limit: SharedDeadline) -> list[str]:
+    async def _below(self, paths: list[str], deadline: SharedDeadline) -> list[str]:
         """Return the paths of the children of the directories at `paths`. Very large directories are left out."""
-        stats = await self._each(KazooClient.exists_async, paths, limit)
+        stats = await self._each(KazooClient.exists_async, paths, deadline)
         small_directories = (path for path, stat in stats.items() if 0 < stat.numChildren <= _MOST_LISTED)
-        listings = await self._each(KazooClient.get_children_async, small_directories, limit)
+        listings = await self._each(KazooClient.get_children_async, small_directories, deadline)
         return [join(path, name) for path, names in listings.items() for name in names]
 
     async def _each(

@@ -77,25 +77,25 @@ def read_write_specs(
 
 
 def multi_spec(
-    places: Sequence[tuple[str, Rule]], *, reentrant: object, **options: Unpack[CommonLockOptions]
+    queues: Sequence[tuple[str, Rule]], *, reentrant: object, **options: Unpack[CommonLockOptions]
 ) -> Spec:
     """
     Return the spec of a multi-lock, from the path and the rule of each of its locks, which are checked already.
 
     This checks that there is a lock, that no path appears twice, and that all have the same dialect.
     """
-    if not places:
+    if not queues:
         raise ConfigError("locks is empty: name at least one lock")
-    paths = [path for path, _ in places]
+    paths = [path for path, _ in queues]
     duplicates = sorted({path for path in paths if paths.count(path) > 1})
     if duplicates:
         raise ConfigError(f"locks has {', '.join(duplicates)} twice: name each lock once")
-    dialects = {rule.dialect for _, rule in places}
+    dialects = {rule.dialect for _, rule in queues}
     if len(dialects) > 1:
         raise ConfigError(
             f"all locks of a multi-lock must have the same dialect, not {' and '.join(sorted(dialects))}"
         )
-    (path, rule), *other_queues = places
+    (path, rule), *other_queues = queues
     first_spec = zk_spec(path, {rule.dialect: rule}, reentrant=reentrant, dialect=rule.dialect, **options)
     return replace(first_spec, more=tuple(other_queues))
 

@@ -116,7 +116,7 @@ class Contender:
     The private methods that return commands leave them to the caller of `handle` too: none sends a request.
 
     Args:
-        places: directory and rule of each queue, at least one. All must have the same dialect.
+        queues: directory and rule of each queue, at least one. All must have the same dialect.
         new_uuid: returns a new random UUID in canonical form; called once for each attempt.
         is_try: end as `Busy` if a blocking member is ahead.
         is_heavy: the acquire is a heavy try, which lists first and creates no member if the holders block it.
@@ -135,7 +135,7 @@ class Contender:
 
     def __init__(
         self,
-        places: Sequence[tuple[str, Rule]],
+        queues: Sequence[tuple[str, Rule]],
         new_uuid: Callable[[], str],
         *,
         is_try: bool = False,
@@ -148,7 +148,7 @@ class Contender:
         self.position: int | None = None
         self.first_position: int | None = None
         self.head: str | None = None
-        self._places = [PathQueue(directory, rule) for directory, rule in places]
+        self._places = [PathQueue(directory, rule) for directory, rule in queues]
         self._new_uuid = new_uuid
         self._is_try = is_try
         self._is_heavy = is_heavy
@@ -402,15 +402,15 @@ class Contender:
             return [m.NotifySuccessor(queue.member_name), *self._advance()]
         return self._advance()
 
-    def _looked(self, place: PathQueue, children: Sequence[str], limit: int | None) -> list[m.Command]:
+    def _looked(self, queue: PathQueue, children: Sequence[str], limit: int | None) -> list[m.Command]:
         """Handle a list in the phase LOOKING. Once all queues are listed, create the members or end as busy."""
-        if self._is_repeated and is_busy(children, place.rule):
+        if self._is_repeated and is_busy(children, queue.rule):
             return self._end(m.Busy())
         if (paired := self._paired_node) is not None:
             if paired.name not in children:
                 return self._end(m.PairedNodeGone())
             children = [name for name in children if name != paired.name]
-        place.decision = (self._is_heavy and place.blocked_by_holders(children, limit)) or Granted()
+        queue.decision = (self._is_heavy and queue.blocked_by_holders(children, limit)) or Granted()
         if not all(other.decision for other in reversed(self._places)):
             return []
         decisions = [other.decision for other in self._places]
@@ -490,7 +490,7 @@ class Contender:
             return [m.Watch(event.queue_index, event.name)]  # only its data changed
         if is_written:
             del self._watching[event.queue_index, event.name]
-            return self._fell_silent(event.name, has_told=True)
+            return self._fell_silent(event.name, has_notified=True)
         return self._decide_again(event.queue_index, event.name, event.was_held)
 
     def _decide_again(self, index: int, name: str, was_held: bool = False) -> list[m.Command]:
@@ -559,18 +559,18 @@ class Contender:
             commands.append(m.TrackStalledWaiter(self._places[0].member_name, self._places[0].limit or 0))
         return commands
 
-    def _fell_silent(self, name: str, *, has_told: bool = False) -> list[m.Command]:
+    def _fell_silent(self, name: str, *, has_notified: bool = False) -> list[m.Command]:
         """
         Record that the member `name` will send no further notification. List again if this waiter relied on it.
 
-        The member has notified already, which `has_told` says, or it is gone, or it never notifies.
+        The member has notified already, which `has_notified` says, or it is gone, or it never notifies.
         """
         blocked = self._relay.decision
         self._relay.non_notifying_members |= {name}
         if blocked is None or not blocked.waiters or name != blocked.name:
             return []
         # Only the first waiter needs the watch, and a list without a watch can be shared with other waiters.
-        return self._look(is_watched=has_told or blocked.waiters <= _NEAR_FRONT)
+        return self._look(is_watched=has_notified or blocked.waiters <= _NEAR_FRONT)
 
     def _look(self, *, is_watched: bool) -> list[m.Command]:
         """List a semaphore's children again if its member is blocked. With `is_watched`, also watch them."""

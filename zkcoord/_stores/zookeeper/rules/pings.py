@@ -10,7 +10,7 @@ class PingPolicy:
     """
     When to ping or leave the server of one connection. It has no clock: the caller passes in all times.
 
-    A *silence* is the time since the last reply, which arrived at `answered_at`. Only a reply ends a silence,
+    A *silence* is the time since the last reply, which arrived at `last_reply_at`. Only a reply ends a silence,
     since a server sends watch events even if it can serve no request.
 
     After a third of the session timeout `timeout_s`, a ping is due. If that has no reply for as long, the
@@ -20,26 +20,26 @@ class PingPolicy:
 
     def __init__(self, timeout_s: float) -> None:
         self.short_timeout_s: float = timeout_s / 6  # the wait in a hurry; the normal wait is twice as long
-        self._pinged_for = float("-inf")  # the `answered_at` of the silence in which the last ping was sent
+        self._pinged_for = float("-inf")  # the `last_reply_at` of the silence of the last ping
         self._pinged_at = float("-inf")
 
-    def next_action_at(self, answered_at: float, heard_at: float, is_hurried: bool) -> float:
+    def next_action_at(self, last_reply_at: float, last_received_at: float, is_hurried: bool) -> float:
         """
         Return the time at which to ping, or, if a ping was sent during this silence, at which to leave the server.
 
-        `heard_at` is when the last bytes arrived. `is_hurried` halves the waits: set it if the session holds
+        `last_received_at` is when the last bytes arrived. `is_hurried` halves the waits: set it if the session holds
         locks that it could lose, and there is another server to go to.
         """
         wait_s = self.short_timeout_s * (1 if is_hurried else 2)
-        if not self.is_pinged(answered_at):
-            return answered_at + wait_s
-        return max(self._pinged_at + wait_s, heard_at + min(_GAP_S, wait_s))
+        if not self.is_pinged(last_reply_at):
+            return last_reply_at + wait_s
+        return max(self._pinged_at + wait_s, last_received_at + min(_GAP_S, wait_s))
 
-    def is_pinged(self, answered_at: float) -> bool:
-        """Return whether a ping was sent during the silence that began at `answered_at`."""
-        return answered_at == self._pinged_for
+    def is_pinged(self, last_reply_at: float) -> bool:
+        """Return whether a ping was sent during the silence that began at `last_reply_at`."""
+        return last_reply_at == self._pinged_for
 
-    def record_ping(self, answered_at: float, moment: float) -> None:
-        """Record that a ping had been sent by `moment`, during the silence that began at `answered_at`."""
-        self._pinged_for = answered_at
+    def record_ping(self, last_reply_at: float, moment: float) -> None:
+        """Record that a ping had been sent by `moment`, during the silence that began at `last_reply_at`."""
+        self._pinged_for = last_reply_at
         self._pinged_at = moment

@@ -63,13 +63,13 @@ class SemaphoreWatchPlan:
         """Whether only the waiter ahead wakes this waiter, so that it needs the stalled waiter check."""
         return self.decision is not None and self.decision.waiters > 0
 
-    def choose_watches(self, wait: Blocked) -> tuple[str, ...]:
+    def choose_watches(self, blocked: Blocked) -> tuple[str, ...]:
         """Join or leave the chain according to what blocks the waiter now, and return the members to watch."""
-        if len(wait.also_watch) < FEW or (wait.waiters and wait.name in self.non_notifying_members):
+        if len(blocked.also_watch) < FEW or (blocked.waiters and blocked.name in self.non_notifying_members):
             self.decision = None
-            return wait.name, *wait.also_watch
-        self.decision = wait
-        return () if wait.name in self.non_notifying_members else (wait.name,)
+            return blocked.name, *blocked.also_watch
+        self.decision = blocked
+        return () if blocked.name in self.non_notifying_members else (blocked.name,)
 
 
 def must_notify_successor(children: Sequence[str], me: str, limit: int, has_waited: bool) -> bool:
