@@ -181,10 +181,12 @@ def server_timeout_error(coordinator: Coordinator, *, maybe_applied: bool = Fals
     """
     error = coordinator.error_for(maybe_applied=maybe_applied)
     last_refusal = _last.get(coordinator)
-    if _is_answering(error) and last_refusal is not None and clock.now() < last_refusal[0] + _RECENT_S:
-        error = ConnectionLostError(_text_of(last_refusal[1]), maybe_applied, hosts=coordinator.hosts)
-        error.__cause__ = last_refusal[1]()
-        error.is_passing_refusal = True
+    if _is_answering(error) and last_refusal is not None:
+        refused_at, error_class = last_refusal
+        if clock.now() < refused_at + _RECENT_S:
+            error = ConnectionLostError(_text_of(error_class), maybe_applied, hosts=coordinator.hosts)
+            error.__cause__ = error_class()
+            error.is_passing_refusal = True
     return error
 
 

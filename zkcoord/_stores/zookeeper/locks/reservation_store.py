@@ -70,12 +70,16 @@ class ZkReservationStore(ZkStore):
         replaces the server's if the credentials may not write.
         """
         path = parent(self._path)
-        reads: list[Any] = [KazooClient.get_children_async, *[KazooClient.get_async] * (purpose == "take")]
+        reads: list[Any] = [KazooClient.get_children_async]
+        if purpose == "take":
+            reads += [KazooClient.get_async]
         names, *directory_reads = znodes.read_all(
             [(path, read) for read in reads], self._client, _rest_of(limit)
         )
-        if directory_reads and directory_reads[0] and (directory_reads[0][0] or ordered_members(names or ())):
-            raise other_use_error(path)
+        if directory_reads and directory_reads[0]:  # the directory was read, and exists
+            directory_data, _ = directory_reads[0]
+            if directory_data or ordered_members(names or ()):
+                raise other_use_error(path)
         children = [join(path, name) for name in names or ()]
         paths = [child for child in children if is_reservation_record(child)]
         records = self._records(paths, limit)

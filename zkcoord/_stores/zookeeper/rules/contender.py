@@ -64,7 +64,7 @@ from enum import Enum, auto
 from typing import assert_never
 
 from zkcoord._core import messages as m
-from zkcoord._core.names import Rule, parse
+from zkcoord._core.names import SEQUENCE_DIGITS, Rule, parse
 from zkcoord._stores.zookeeper.rules.queue import (
     Blocked,
     Conflict,
@@ -86,6 +86,12 @@ _MOST_CHECKED = 128
 #: When the member ahead of a semaphore's waiter goes, the waiter expects to be the first waiter only if at
 #: most this many waiters were ahead.
 _NEAR_FRONT = 16
+
+#: The queue index for a call of `Contender._watch` that only removes watches.
+_NO_QUEUE = -1
+
+#: In a watch, this member name stands for a semaphore's directory, whose data contain the limit.
+_DIRECTORY = ""
 
 
 class Phase(Enum):
@@ -157,7 +163,7 @@ class Contender:
         self._is_repeated = False
         self._paired_node = paired_node
         # The sequence number that a paired read member copies from the write member; else empty.
-        self._number = paired_node.name[-10:] if paired_node and is_paired_read else ""
+        self._number = paired_node.name[-SEQUENCE_DIGITS:] if paired_node and is_paired_read else ""
         self._is_next = is_next
         self._session = 0  # the id of the current session
         self._prefix = ""  # of the current attempt's member in the first queue; empty before the first create
@@ -310,7 +316,7 @@ class Contender:
             return [*stat_reads, *(m.Watch(index, name) for index, name in self._watching)]
         self.phase = Phase.QUEUED
         missing_stat_reads = [read for read in stat_reads if not self._places[read.queue_index].has_stat]
-        return [*self._watch(-1, ()), *missing_stat_reads, *self._list_all()]
+        return [*self._watch(_NO_QUEUE, ()), *missing_stat_reads, *self._list_all()]
 
     # --- replies
 
@@ -436,7 +442,8 @@ class Contender:
         """
         queue = self._places[index]
         own_names = sorted(
-            (name for name in children if name.startswith(queue.prefix)), key=lambda name: name[-10:]
+            (name for name in children if name.startswith(queue.prefix)),
+            key=lambda name: name[-SEQUENCE_DIGITS:],
         )
         if not own_names:
             return self._restart()
@@ -552,7 +559,7 @@ class Contender:
         check regularly whether it fits, in case that waiter is stalled.
         """
         plan = self._relay
-        commands = self._watch(0, (*plan.choose_watches(blocked), ""))
+        commands = self._watch(0, (*plan.choose_watches(blocked), _DIRECTORY))
         if plan.is_first_waiter and not plan.has_watch:
             commands += self._look(is_watched=True)
         elif plan.relies_on_predecessor:
@@ -611,7 +618,7 @@ class Contender:
                     continue  # granted
         self._note(0, None)
         self.phase = Phase.CONFIRMING
-        return [*self._watch(-1, ()), m.ConfirmDeadline(self._prefix)]
+        return [*self._watch(_NO_QUEUE, ()), m.ConfirmDeadline(self._prefix)]
 
     def _watch(self, index: int, names: tuple[str, ...]) -> list[m.Command]:
         """Watch exactly these members of the queue `index`, and remove all other watches. No names removes all."""
@@ -654,11 +661,10 @@ class Contender:
             return self._end(m.Busy())
         # Check the oldest and the nearest blockers alternately. The oldest members hold the lock, and mostly
         # stay. In a queue that moves fast, the nearest ones stay longer.
-        blockers = (
-            (blocked.name, *blocked.also_watch)
-            if self._withdrawals % 2
-            else blocked.oldest or (blocked.head,)
-        )
+        if self._withdrawals % 2:
+            blockers = (blocked.name, *blocked.also_watch)
+        else:
+            blockers = blocked.oldest or (blocked.head,)
         self._withdrawals += 1
         self.phase = Phase.WITHDRAWING
         return [m.Withdraw(self._prefix, self.nodes, index, blockers[:_MOST_CHECKED])]
@@ -675,7 +681,7 @@ class Contender:
 
     def _give_up(self) -> list[m.Command]:
         """Remove all watches, and have the members deleted."""
-        commands = self._watch(-1, ())
+        commands = self._watch(_NO_QUEUE, ())
         if self._prefix and self.phase is not Phase.PARENTS:
             commands += [
                 m.Abandon(index, queue.prefix, queue.node) for index, queue in enumerate(self._places)

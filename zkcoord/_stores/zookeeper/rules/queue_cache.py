@@ -52,7 +52,10 @@ class QueueCache:
         self._others: list[str] = []  # the children that are no valid members
         for name in children:
             member = parse(name)  # Digits alone prove nothing: another lock's directory may end in an id.
-            (self._queue if member and member.sequence >= 0 else self._others).append(name)
+            if member and member.sequence >= 0:
+                self._queue.append(name)
+            else:
+                self._others.append(name)
         self._queue.sort(key=sequence_of)
         self._members = set(self._queue)
         self._last = int(sequence_of(self._queue[-1])) if self._queue else None  # the highest number so far
